@@ -39,6 +39,11 @@ impl LockKey {
         let hash = HASHING.hash_one((db, &*name));
         LockKey { db, name, hash }
     }
+
+    /// The hash computed when the key was made. It differs between processes.
+    pub fn cached_hash(&self) -> u64 {
+        self.hash
+    }
 }
 
 impl Hash for LockKey {

@@ -331,8 +331,7 @@ impl Coordinator {
     ) -> LockReply {
         match answer {
             Answer::Granted { grant, .. } => {
-                self.got_over(key, &args.owner, grant.fence, asker.session, lease_ms);
-                self.settings.users.took(&asker.user, key, &grant.value);
+                self.record_grant(asker, key, (&args.owner, grant.fence), lease_ms, self.now());
                 let fence = grant.fence.0;
                 if args.bond == Bond::None {
                     asker.keepalives.ends(self, key, &args.owner);
@@ -401,7 +400,7 @@ fn attempt_once<C: Caller>(
         let _fault = FaultWatch::watch(&coordinator, &key, turn.line);
         let (call, sent, mut times, offers) = (asked.call, turn.sent(), coordinator.times(&turn), turn.offers);
         if store.has_outlived() {
-            times.stands = coordinator.stats.holds.stands(&key, coordinator.now());
+            times.stands = coordinator.holds.by_key.fence(&key, coordinator.now());
         }
         let ask = Ask { call, form: asked.form, level: asked.level, standing };
         let is_rule_key = coordinator.settings.lock_keys.matches(&key.name);

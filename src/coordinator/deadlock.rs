@@ -5,9 +5,7 @@
 //! where to look: before anybody is aborted every wait is asked for at its node and every key is read, twice.
 
 mod found;
-mod held;
 mod search;
-mod taken;
 mod words;
 
 use std::collections::{HashSet, VecDeque};
@@ -17,24 +15,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 use super::Coordinator;
+use super::holds::HoldId;
 use super::settings::DeadlockMode;
-use crate::domain::{CallId, Fence, LockKey, Moment, OwnerId, PlainLease};
+use crate::domain::{CallId, LockKey, OwnerId};
 use crate::events::What;
 use crate::locks::survey::Cycle;
 use crate::locks::victim::VictimPolicy;
-use crate::locks::wait::{HeldBy, Hold, Wait, WaitId};
+use crate::locks::wait::{HeldBy, Wait, WaitId};
 use crate::locks::wait_graph::WaitGraph;
 use crate::locks::{AskedFor, Form};
 use crate::store::BRIDGE;
 use crate::store::value::Fields;
 use found::BrokenDeadlock;
-use held::HeldLocks;
-use taken::TakenLocks;
 
-pub(super) use words::{Suspect, read_holds, write_holds};
+pub(super) use words::{Suspect, read_holds, write_holds, write_keys};
 
 /// Calls that are to be searched from; beyond that they wait for the next round through all of them.
 const SUSPECTS_MAX: usize = 4096;
+/// Most locks of one owner that a node reports for the `fewest_locks` policy.
+const COUNTED_LOCKS_MAX: usize = 128;
 
 /// What one node knows of deadlocks.
 #[derive(Debug)]
@@ -45,8 +44,7 @@ pub(super) struct Deadlocks {
     graph: Mutex<WaitGraph>,
     /// How many waits are in it; read without its lock, so that what is free costs little.
     waits: AtomicUsize,
-    taken: TakenLocks,
-    held: HeldLocks,
+    counts_locks: AtomicBool,
     suspects: Mutex<HashSet<CallId>>,
     /// Rings when a search is due.
     bell: Notify,
@@ -119,8 +117,7 @@ impl Deadlocks {
             is_off: AtomicBool::default(),
             graph: Mutex::default(),
             waits: AtomicUsize::new(0),
-            taken: TakenLocks::default(),
-            held: HeldLocks::new(false),
+            counts_locks: AtomicBool::default(),
             suspects: Mutex::default(),
             bell: Notify::new(),
             history: Mutex::default(),
@@ -136,7 +133,7 @@ impl Deadlocks {
         let policy = if mode == DeadlockMode::Prevent { VictimPolicy::Requester } else { policy };
         *self.ways.lock().unwrap_or_else(PoisonError::into_inner) = (mode, policy);
         self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
-        self.held.changes(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off);
+        self.counts_locks.store(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off, Ordering::Relaxed);
     }
 
     fn ways(&self) -> (DeadlockMode, VictimPolicy) {
@@ -159,7 +156,7 @@ impl Deadlocks {
         self.waits.load(Ordering::SeqCst)
     }
 
-    fn is_off(&self) -> bool {
+    pub fn is_off(&self) -> bool {
         self.is_off.load(Ordering::Relaxed)
     }
 
@@ -175,44 +172,21 @@ impl Deadlocks {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An owner was granted a lock.
-    pub fn granted(&self, key: &LockKey, owner: &OwnerId, lease_ms: u64, now: Moment) {
-        self.held.granted(key, owner, now.plus_ms(lease_ms), now);
+    /// Whether the victim policy needs to know how many locks each owner holds.
+    pub fn counts_locks(&self) -> bool {
+        self.counts_locks.load(Ordering::Relaxed)
     }
 
-    /// He let go of it.
-    pub fn let_go(&self, key: &LockKey, owner: &OwnerId) {
-        self.held.ended(key, owner);
-    }
-
-    /// A connection took a lock by `SET NX`.
-    pub fn took(&self, key: &LockKey, connection: u64, value: &[u8], lease: PlainLease, now: Moment, now_ms: u64) {
-        let until = match lease {
-            PlainLease::Ms(ms) => Some(now.plus_ms(ms)),
-            PlainLease::AtMs(at_ms) => Some(now.plus_ms(at_ms.saturating_sub(now_ms))),
-            PlainLease::Forever => None,
-        };
-        if !self.is_off() {
-            self.note_taker(key, connection, &HeldBy::plain(value), until, now);
-        }
-    }
-
-    fn note_taker(&self, key: &LockKey, connection: u64, by: &HeldBy, until: Option<Moment>, now: Moment) {
-        self.taken.took(key, connection, by.print(), until, now);
-        // Whoever begins to wait later looks into what is noted by now.
+    /// The hold `id` was taken over `connection` and is already in the registry, where later waiters look it up.
+    pub fn taken_over(&self, key: &LockKey, id: HoldId, connection: u64) {
         if self.waits.load(Ordering::SeqCst) == 0 {
             return;
         }
         // Somebody may have seen the value before this node knew who took the lock.
         let mut graph = self.graph();
-        if let Some(known) = graph.holder(key).filter(|known| known.print() == by.print()).cloned() {
+        if let Some(known) = graph.holder(key).filter(|known| HoldId::of(known) == id).cloned() {
             graph.held(key, Some(known), Some(connection));
         }
-    }
-
-    /// The connection of this node that took what is held so.
-    fn taker(&self, hold: &Hold) -> Option<u64> {
-        self.taken.taker(&hold.key, hold.by.print())
     }
 }
 
@@ -296,17 +270,12 @@ impl Coordinator {
     }
 
     fn taken_by(&self, key: &LockKey, by: Option<&HeldBy>) -> Option<u64> {
-        self.deadlocks.taken.taker(key, by?.print())
+        self.holds.by_key.connection(key, by?)
     }
 
-    /// An owner was granted a lock over `connection`. Where no `SET NX` ever waits, nothing can stand between him and his release.
-    pub(super) fn got_over(&self, key: &LockKey, owner: &OwnerId, fence: Fence, connection: u64, lease_ms: u64) {
-        let (deadlocks, now) = (&self.deadlocks, self.now());
-        deadlocks.granted(key, owner, lease_ms, now);
-        if !deadlocks.is_off() && self.settings.lock_keys.read(|rules| rules.have_waits()) {
-            let by = HeldBy::Owner { owner: owner.clone(), fence, since_ms: 0 };
-            deadlocks.note_taker(key, connection, &by, Some(now.plus_ms(lease_ms)), now);
-        }
+    /// The keys that `owner` may hold through this node.
+    pub(super) fn keys_of(&self, owner: &OwnerId) -> Vec<LockKey> {
+        self.holds.by_owner.list(owner, COUNTED_LOCKS_MAX).into_iter().map(|hold| hold.key).collect()
     }
 
     /// These waits may have closed a cycle. Whom nobody waits for has closed none on this node, and the rest is found by the nodes that

@@ -235,8 +235,7 @@ impl Coordinator {
         let Wanted { keys, owner, lease_ms, .. } = &all.wanted;
         let mut fences = vec![LockReply::Nil; keys.len()];
         for ((key, place), taken) in keys.iter().zip(order).zip(taken) {
-            self.got_over(key, owner, taken.grant.fence, asker.session, *lease_ms);
-            self.settings.users.took(&asker.user, key, &taken.grant.value);
+            self.record_grant(asker, key, (owner, taken.grant.fence), *lease_ms, self.now());
             if !taken.is_new {
                 asker.keepalives.renamed(key, owner, &taken.grant.value);
                 self.keepalives.is_to_be_looked_at(key, owner.as_bytes());

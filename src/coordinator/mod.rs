@@ -20,7 +20,6 @@ mod hurry;
 mod info;
 mod keepalive;
 mod leadership;
-mod leases;
 mod list;
 mod many;
 mod nodes;
@@ -93,12 +92,12 @@ use fallback::Fallback;
 use fit::Fit;
 use hand_over::FaultWatch;
 use handed_on::HandedOn;
-use leases::Leases;
+use holds::{HoldEnd, Holds};
 use nodes::{Me, Nodes};
 use replicas::Untold;
 use shadow::Shadow;
 use shards::Shards;
-use stats::{HoldEnd, Stats};
+use stats::Stats;
 use watched_keys::WatchedKeys;
 
 /// Who asks, and how the upstream is reached for him. Cheap to make for each command.
@@ -133,7 +132,7 @@ pub struct Coordinator {
     shards: Shards,
     stats: Stats,
     events: Arc<Events>,
-    leases: Leases,
+    holds: Holds,
     keepalives: AllKeepalives,
     deadlocks: Deadlocks,
     errands: Arc<Errands>,
@@ -185,7 +184,7 @@ impl Coordinator {
             shards,
             stats: Stats::default(),
             events: Events::new(node.as_str().into(), settings.events_buffer),
-            leases: Leases::default(),
+            holds: Holds::default(),
             keepalives: AllKeepalives::new(renewed_bytes_max(settings.waiting_bytes)),
             deadlocks: Deadlocks::new(settings.deadlock_mode, settings.victim),
             errands: Arc::default(),
@@ -368,6 +367,9 @@ impl Coordinator {
     /// What is done about deadlocks from here on, and whose call is ended.
     pub fn treats_deadlocks(&self, mode: DeadlockMode, victim: VictimPolicy) {
         self.deadlocks.change(mode, victim);
+        if !self.deadlocks.counts_locks() {
+            self.holds.by_owner.clear();
+        }
     }
 
     /// How much of Lockgate is at work for the locks.
@@ -504,7 +506,6 @@ impl Coordinator {
                 if outcome == Outcome::Released {
                     asker.keepalives.ends(self, &key, &owner);
                     self.keepalives.lets_go(&key, owner.as_bytes());
-                    self.deadlocks.let_go(&key, &owner);
                 }
                 LockReply::Integer(match outcome {
                     Outcome::Released => 1,
@@ -603,7 +604,7 @@ impl Coordinator {
     ) {
         let Ok(Freed { outcome, since_ms, taken, .. }) = freed else { return };
         if *outcome != Outcome::HeldByAnother {
-            self.settings.users.let_go(key);
+            self.holds.unindex(key, owner);
         }
         match outcome {
             Outcome::Released => {
@@ -659,7 +660,7 @@ impl Coordinator {
             };
             match extended {
                 Ok(Outcome::Released) => {
-                    coordinator.stats.holds.extended(&key, lease_ms, coordinator.now());
+                    coordinator.holds.by_key.extended(&key, lease_ms, coordinator.now());
                     // Who renews it has reckoned with another lease.
                     coordinator.keepalives.is_to_be_looked_at(&key, owner.as_bytes());
                     coordinator.fed(&key, Event::Extended { lease_ms }, &service);
@@ -703,7 +704,7 @@ impl Coordinator {
         // A plain value does not tell since when it stands; who has seen it begin knows.
         let since_ms = match Fields::read(value) {
             Some(fields) => fields.acquired_at_ms,
-            None => self.unix_us_at(self.stats.holds.since(key, now)?) / 1000,
+            None => self.unix_us_at(self.holds.by_key.since(key, now)?) / 1000,
         };
         Some(since_ms.saturating_add(most_ms).saturating_sub(self.unix_us_at(now) / 1000).min(most_ms))
     }

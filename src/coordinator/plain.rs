@@ -83,11 +83,7 @@ impl Coordinator {
         }
         self.fallback.note(&key);
         let ask = &self.within_limits(&asker.user, ask.clone());
-        let answer = self.plain(asker, ask, form).await;
-        if answer == SetNxAnswer::Set {
-            self.deadlocks.took(&key, asker.session, &ask.value, ask.lease, self.now(), self.unix_us() / 1000);
-        }
-        answer
+        self.plain(asker, ask, form).await
     }
 
     /// Whether the client's user may run `SETNX` on the key; `SET` may be allowed to it all the same. `true` where that cannot be found
@@ -120,7 +116,10 @@ impl Coordinator {
         let grant = Grant { fence: Fence(0), value: ask.value.clone() };
         let form = Form::Plain { value: ask.value.clone(), lease: ask.lease };
         match self.confirmed_by_replicas(&key, (&grant, true), &form, &asker.service).await {
-            Ok(()) => answer,
+            Ok(()) => {
+                self.record_set_nx(asker, &key, &ask.value, ask.lease, self.now());
+                answer
+            }
             Err(line) => SetNxAnswer::Error(line),
         }
     }

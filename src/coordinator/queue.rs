@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::deadlock::{Suspect, write_holds};
+use super::deadlock::{Suspect, write_holds, write_keys};
 use super::peers::{AskedByNode, NodeAnswers, Question};
 use super::{Asker, Coordinator, LockReply, holder, integer};
 use crate::domain::{Level, LockKey, OwnerId};
@@ -168,7 +168,7 @@ impl Coordinator {
                 return None;
             }
             Question::Holds(holds) => self.known_of(holds).words(),
-            Question::Locks(owner) => self.deadlocks.tell_locks(owner),
+            Question::Locks(owner) => write_keys(&self.keys_of(owner)),
             Question::Suspect(Suspect(call)) => number(u64::from(self.is_suspected(*call))),
             Question::Waits => self.edges_here().words(),
             Question::Deadlocks(count) => self.deadlocks.tell_found(*count),
@@ -184,7 +184,7 @@ impl Coordinator {
                 Vec::new()
             }
             Question::Configure(pairs) => self.is_told_to_set(pairs, &asked.from),
-            Question::HeldBy(user) => write_holds(&self.settings.users.held(user)),
+            Question::HeldBy(user) => write_holds(&self.holds.by_user.list(user, usize::MAX)),
         })
     }
 

@@ -8,7 +8,7 @@
 //!
 //! The general mode and the rule's both count for the first line, whichever leaves more to the upstream; the general one alone for the second.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -210,6 +210,7 @@ pub struct LockKeys(Arc<RulesInForce>);
 struct RulesInForce {
     rules: RwLock<Rules>,
     version: AtomicU64,
+    have_waits: AtomicBool,
 }
 
 impl Default for LockKeys {
@@ -227,7 +228,8 @@ impl LockKeys {
 
     /// These rules, until others take their place.
     pub fn of(rules: Rules) -> Self {
-        LockKeys(Arc::new(RulesInForce { rules: RwLock::new(rules), version: AtomicU64::new(0) }))
+        let have_waits = AtomicBool::new(rules.have_waits());
+        LockKeys(Arc::new(RulesInForce { have_waits, rules: RwLock::new(rules), version: AtomicU64::new(0) }))
     }
 
     /// `true` where a rule takes the key of that name for a lock.
@@ -245,6 +247,11 @@ impl LockKeys {
         self.read(Rules::general_mode)
     }
 
+    /// Whether any rule lets a `SET NX` wait. Takes no lock.
+    pub fn have_waits(&self) -> bool {
+        self.0.have_waits.load(Ordering::Relaxed)
+    }
+
     /// Reads something off the rules in force.
     pub fn read<T>(&self, read: impl FnOnce(&Rules) -> T) -> T {
         read(&self.0.rules.read().unwrap_or_else(PoisonError::into_inner))
@@ -252,7 +259,9 @@ impl LockKeys {
 
     /// Others count from here on, for calls that begin now.
     pub fn replace(&self, rules: Rules) {
-        *self.0.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
+        let mut current = self.0.rules.write().unwrap_or_else(PoisonError::into_inner);
+        self.0.have_waits.store(rules.have_waits(), Ordering::Relaxed);
+        *current = rules;
         self.0.version.fetch_add(1, Ordering::Release);
     }
 

@@ -111,8 +111,7 @@ impl Coordinator {
         let Some(answer) = answer else { return SetNxAnswer::NotSet };
         match answer {
             Answer::Granted { .. } => {
-                self.settings.users.took(&asker.user, &key, &written);
-                self.deadlocks.took(&key, asker.session, &written, lease, self.now(), self.unix_us() / 1000);
+                self.record_set_nx(asker, &key, &written, lease, self.now());
                 SetNxAnswer::Set
             }
             // At the end of this node, too: a client that is told no tries again, elsewhere.

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::deeds::is_refusal_of_user;
-use super::holds::{Holds, Noted};
 use super::slow_log::{Slow, SlowLog};
 use super::tally::{Buckets, Share, Span, Spread, Sum, Tally};
 use super::{Coordinator, LockReply, SetNxAnswer, Would, integer, told};
@@ -20,7 +19,6 @@ use crate::locks::Handed;
 pub(super) struct Stats {
     pub tally: Tally,
     pub slow_log: SlowLog,
-    pub holds: Holds,
     /// Since when the locks of claims of this node are being handed over; told when the claim is confirmed.
     claimed: Mutex<Claimed>,
 }
@@ -106,18 +104,6 @@ pub struct Figures {
     pub hand_over: Buckets,
 }
 
-/// What is known of a hold that ends beside what is noted here.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum HoldEnd {
-    /// Nothing: it may have ended before.
-    AsNoted,
-    /// The upstream says that it was held until now.
-    Upstream {
-        /// And since when, Unix time in ms, where the value tells.
-        since_ms: Option<u64>,
-    },
-}
-
 /// Claims whose hand-over is measured at a time; the others are left out.
 const CLAIMED_MAX: usize = 1024;
 /// A claim that is older was never confirmed, in µs.
@@ -192,8 +178,6 @@ impl Asking<'_> {
                 };
                 let waited_us = self.waited_us(now);
                 if let [key] = self.keys {
-                    // It has no fence; each of them begins a hold.
-                    self.coordinator.hold_begins(key, Fence(now.0), lease_ms, now);
                     let what = What::Acquired { waited_us, lease_ms };
                     self.coordinator.happens_by(Some(self.by), what, key, self.owner, None, now);
                 }
@@ -225,7 +209,6 @@ impl Asking<'_> {
     fn is_granted(&mut self, fences: &[i64], lease_ms: u64, now: Moment) {
         for (key, fence) in self.keys.iter().zip(fences) {
             let fence = Fence(u64::try_from(*fence).unwrap_or_default());
-            self.coordinator.hold_begins(key, fence, Some(lease_ms), now);
             let what = What::Acquired { waited_us: self.waited_us(now), lease_ms: Some(lease_ms) };
             self.coordinator.happens_by(Some(self.by), what, key, self.owner, Some(fence), now);
         }
@@ -289,8 +272,8 @@ impl Coordinator {
         match what {
             What::Acquired { lease_ms, .. } => {
                 let before = match lease_ms {
-                    Some(lease_ms) => self.leases.begins(key, owner, fence, now.plus_ms(lease_ms)),
-                    None => self.leases.ends(key),
+                    Some(lease_ms) => self.holds.by_expiry.begins(key, owner, fence, now.plus_ms(lease_ms)),
+                    None => self.holds.by_expiry.ends(key),
                 };
                 // Nobody has let go of it: the lease of the one before was over.
                 if let Some(before) = before.filter(|before| before.until <= now && before.fence != fence) {
@@ -302,7 +285,7 @@ impl Coordinator {
             | What::Transferred { .. }
             | What::Expired
             | What::Lost { .. } => {
-                self.leases.ends(key);
+                self.holds.by_expiry.ends(key);
             }
             _ => {}
         }
@@ -321,37 +304,10 @@ impl Coordinator {
 
     /// Nobody holds the lock any more, and nobody has told of its end.
     pub(super) fn is_found_free(&self, key: &LockKey) {
-        self.stats.holds.ended(key, self.now());
-        if let Some(lease) = self.leases.ends(key).filter(|lease| lease.until <= self.now()) {
+        self.holds.by_key.ended(key, self.now());
+        if let Some(lease) = self.holds.by_expiry.ends(key).filter(|lease| lease.until <= self.now()) {
             self.tell(None, What::Expired, key, &lease.owner, lease.fence, self.now());
         }
-    }
-
-    /// A lock was granted, or asked for again by its holder; one without a lease is not noted.
-    pub(super) fn hold_begins(&self, key: &LockKey, fence: Fence, lease_ms: Option<u64>, now: Moment) {
-        let holds = &self.stats.holds;
-        if lease_ms.is_none_or(|lease_ms| holds.granted(key, fence, lease_ms, now)) {
-            holds.begun.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// A lock was let go of; returns for how long it was held, in µs, where that is known. Every end that is counted belongs to a hold that is: one that began elsewhere, or before this node did,
-    /// is counted now.
-    pub(super) fn hold_ends(&self, key: &LockKey, ended: HoldEnd) -> Option<u64> {
-        let (now, holds) = (self.now(), &self.stats.holds);
-        let us = match (holds.ended(key, now), ended) {
-            (Noted::Held { us }, _) => Some(us),
-            (_, HoldEnd::AsNoted) => return None,
-            (noted, HoldEnd::Upstream { since_ms }) => {
-                if noted == Noted::Nothing {
-                    holds.begun.fetch_add(1, Ordering::Relaxed);
-                }
-                let at_ms = self.unix_us_at(now) / 1000;
-                since_ms.map(|since_ms| at_ms.saturating_sub(since_ms).saturating_mul(1000))
-            }
-        };
-        holds.let_go.fetch_add(1, Ordering::Relaxed);
-        us
     }
 
     /// What was let go of, or found free, at `since` has gone to `handed`.
@@ -419,12 +375,12 @@ impl Coordinator {
                 ("failed", ends(End::Failed)),
             ],
             expired: counts.expired,
-            released: self.stats.holds.let_go.load(Ordering::Relaxed),
+            released: self.holds.released.load(Ordering::Relaxed),
             fallbacks: self.fallback.count(),
             deadlocks: self.deadlocks.count(),
             queue_depth: self.shards.waiting(),
             longest_wait_ms: self.shards.longest_wait_ms(self.now()),
-            active_locks: self.stats.holds.count(self.now()) as u64,
+            active_locks: self.holds.by_key.count(self.now()) as u64,
             bound_locks: self.keepalives.count() as u64,
             nodes: self.nodes.names().len() as u64 + 1,
             mode: self.mode(),
@@ -464,7 +420,7 @@ impl Coordinator {
             ("version", LockReply::Bulk(env!("CARGO_PKG_VERSION").into())),
             ("uptime", integer(self.now().0 / 1_000_000)),
             ("memory", resident_bytes().map_or(LockReply::Nil, integer)),
-            ("active_locks", integer(self.stats.holds.count(self.now()) as u64)),
+            ("active_locks", integer(self.holds.by_key.count(self.now()) as u64)),
             ("total_requests", integer(counts.requests)),
             ("successful_acquires", ends(End::Granted)),
             ("refused", ends(End::Refused)),
@@ -472,8 +428,8 @@ impl Coordinator {
             ("cancelled", ends(End::Cancelled)),
             ("failed", ends(End::Failed)),
             ("expired", integer(counts.expired)),
-            ("holds", integer(self.stats.holds.begun.load(Ordering::Relaxed))),
-            ("released", integer(self.stats.holds.let_go.load(Ordering::Relaxed))),
+            ("holds", integer(self.holds.begun.load(Ordering::Relaxed))),
+            ("released", integer(self.holds.released.load(Ordering::Relaxed))),
             ("fallbacks", integer(self.fallback.count())),
             ("deadlocks", integer(self.deadlocks.count())),
             ("health_score", integer(u64::from(self.health_report().score))),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::detached::Detached;
-use super::stats::HoldEnd;
+use super::holds::HoldEnd;
 use super::{Asker, Coordinator, LockReply, integer};
 use crate::commands::lock_args::TransferArgs;
 use crate::domain::{CallId, LockKey, Replicas};
@@ -55,13 +55,8 @@ impl Coordinator {
                 let held_us = self.hold_ends(&key, HoldEnd::Upstream { since_ms });
                 let what = What::Transferred { to: to.as_bytes(), held_us };
                 self.happens_by(Some(&asker.by()), what, &key, from.as_bytes(), Some(grant.fence), self.now());
-                self.deadlocks.let_go(&key, &from);
-                if let Some(left_ms) = left_ms {
-                    self.deadlocks.granted(&key, &to, left_ms, self.now());
-                    self.hold_begins(&key, grant.fence, Some(left_ms), self.now());
-                }
-                // Who gives it away has it to answer for until it ends.
-                self.settings.users.took(&asker.user, &key, &grant.value);
+                self.holds.unindex(&key, Some(&from));
+                self.record_transfer(&asker.user, &key, (&to, grant.fence), left_ms);
                 match self.transfer_replicated(&key, &grant, &asker.service).await {
                     Ok(()) => integer(grant.fence.0),
                     Err(line) => LockReply::Error(line),

@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use super::deadlock::held_by;
+use super::holds::HolderIndex;
 use super::many::join_all;
 use super::peers::Question;
 use super::{Asker, Coordinator};
 use crate::config;
 use crate::domain::{Level, LockKey, PlainLease};
-use crate::locks::wait::{HeldBy, Hold};
+use crate::locks::wait::Hold;
 use crate::store::Store;
 use crate::upstream::call::Caller;
 
@@ -58,26 +59,8 @@ impl Limits {
 struct TakenByUser {
     waiting: AtomicU64,
     connections: AtomicU64,
-    locks: Mutex<Locks>,
-}
-
-#[derive(Debug, Default)]
-struct Locks {
-    /// Those that were granted through this node. How most of them end is not seen here: before one is refused they are looked at.
-    held: HashMap<LockKey, HeldBy>,
-    /// Calls under way that may bring one, by its key.
-    asked_for: HashMap<LockKey, usize>,
-}
-
-impl Locks {
-    /// How many are held, or may be before long.
-    fn count(&self) -> usize {
-        self.held.len() + self.asked_for.keys().filter(|key| !self.held.contains_key(key)).count()
-    }
-
-    fn is_counted(&self, key: &LockKey) -> bool {
-        self.held.contains_key(key) || self.asked_for.contains_key(key)
-    }
+    /// The number of calls in flight for each key. Granted locks are in the registry of holds.
+    requested: Mutex<HashMap<LockKey, usize>>,
 }
 
 /// A user with limits.
@@ -88,8 +71,8 @@ struct Limited {
 }
 
 impl TakenByUser {
-    fn locks(&self) -> MutexGuard<'_, Locks> {
-        self.locks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn requested(&self) -> MutexGuard<'_, HashMap<LockKey, usize>> {
+        self.requested.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -114,9 +97,9 @@ pub(super) struct Counted {
 impl Drop for Counted {
     fn drop(&mut self) {
         if !self.locks.is_empty() {
-            let asked_for = &mut self.taken.locks().asked_for;
+            let mut requested = self.taken.requested();
             for key in &self.locks {
-                if let Entry::Occupied(mut calls) = asked_for.entry(key.clone()) {
+                if let Entry::Occupied(mut calls) = requested.entry(key.clone()) {
                     *calls.get_mut() -= 1;
                     if *calls.get() == 0 {
                         calls.remove();
@@ -234,42 +217,28 @@ impl UserLimits {
             user = user.escape_ascii()
         ))
     }
-
-    /// The user holds this lock now.
-    pub(super) fn took(&self, user: &[u8], key: &LockKey, value: &[u8]) {
-        if let Some(Limited { limits: Limits { locks_max: Some(_), .. }, taken }) = self.find(user)
-            && let Some(by) = held_by(value)
-        {
-            taken.locks().held.insert(key.clone(), by);
-        }
-    }
-
-    /// Nobody holds it any more.
-    pub(super) fn let_go(&self, key: &LockKey) {
-        if self.are_there() {
-            let users = self.0.users.read().unwrap_or_else(PoisonError::into_inner);
-            users.values().for_each(|limited| drop(limited.taken.locks().held.remove(key)));
-        }
-    }
-
-    /// The locks of the user that were granted through this node, and may stand.
-    pub(super) fn held(&self, user: &[u8]) -> Vec<Hold> {
-        let Some(limited) = self.find(user) else { return Vec::new() };
-        let locks = limited.taken.locks();
-        locks.held.iter().map(|(key, by)| Hold { key: key.clone(), by: by.clone() }).collect()
-    }
 }
 
 impl TakenByUser {
     /// Counts calls for `keys`, unless they would be more than `most` together with `elsewhere` locks.
-    fn asks_for(self: &Arc<Self>, keys: &[LockKey], elsewhere: usize, most: usize) -> Option<Counted> {
-        let mut locks = self.locks();
-        // Whoever asks again for what he holds takes no more; but he may hold it no longer, and then have it once more.
-        let more = keys.iter().filter(|key| !locks.is_counted(key)).count();
-        if more > 0 && locks.count() + elsewhere + more > most {
+    fn asks_for(
+        self: &Arc<Self>,
+        (index, user): (&HolderIndex<Arc<[u8]>>, &Arc<[u8]>),
+        keys: &[LockKey],
+        elsewhere: usize,
+        most: usize,
+    ) -> Option<Counted> {
+        let mut requested = self.requested();
+        let is_too_many = index.read(user, |held, is_held| {
+            let pending = requested.keys().filter(|key| !is_held(key)).count();
+            let more = keys.iter().filter(|key| !is_held(key) && !requested.contains_key(key)).count();
+            more > 0 && held + pending + elsewhere + more > most
+        });
+        if is_too_many {
             return None;
         }
-        keys.iter().for_each(|key| *locks.asked_for.entry(key.clone()).or_default() += 1);
+        // Held keys are counted too: the hold may end now, and this call may take the key again.
+        keys.iter().for_each(|key| *requested.entry(key.clone()).or_default() += 1);
         Some(Counted { taken: self.clone(), locks: keys.to_vec(), waits: false })
     }
 }
@@ -287,24 +256,19 @@ impl Coordinator {
         let answers = self.ask_others(&LockKey::new(0, b""), &Question::HeldBy(asker.user.clone()), &[]).await;
         let told =
             answers.came.iter().filter_map(|(_, words)| super::deadlock::read_holds(words.iter().map(Vec::as_slice)));
+        let (index, user) = (&self.holds.by_user, &asker.user);
         // A lock that was taken here and there is the same one.
-        let elsewhere: Vec<Hold> = told.flatten().filter(|hold| !taken.locks().held.contains_key(&hold.key)).collect();
-        if let Some(counted) = taken.asks_for(keys, elsewhere.len(), most) {
+        let elsewhere: Vec<Hold> =
+            told.flatten().filter(|hold| !index.read(user, |_, is_held| is_held(&hold.key))).collect();
+        if let Some(counted) = taken.asks_for((index, user), keys, elsewhere.len(), most) {
             return Ok(Some(counted));
         }
-        let here = self.settings.users.held(&asker.user);
-        let gone = over(&self.store, asker, here).await;
-        {
-            let mut locks = taken.locks();
-            for hold in gone {
-                // Another grant of the key may have come meanwhile.
-                if locks.held.get(&hold.key) == Some(&hold.by) {
-                    locks.held.remove(&hold.key);
-                }
-            }
+        for hold in over(&self.store, asker, index.list(user, usize::MAX)).await {
+            // Another grant of the key may have come meanwhile.
+            index.remove_if(user, &hold.key, |by| *by == hold.by);
         }
         let elsewhere = elsewhere.len() - over(&self.store, asker, elsewhere).await.len();
-        taken.asks_for(keys, elsewhere, most).map(Some).ok_or_else(|| {
+        taken.asks_for((index, user), keys, elsewhere, most).map(Some).ok_or_else(|| {
             format!(
                 "LIMIT user '{user}' holds, or asks for, {most} locks, and may hold no more (acl.limits.{user}.max_locks); release one \
                  first",
@@ -331,6 +295,8 @@ async fn over<C: Caller>(store: &Store, asker: &Asker<C>, holds: Vec<Hold>) -> V
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::domain::Moment;
+    use crate::locks::wait::HeldBy;
 
     fn limits(change: impl FnOnce(&mut config::UserLimitsConfig)) -> UserLimits {
         let mut one = config::UserLimitsConfig::default();
@@ -373,22 +339,23 @@ mod tests {
         let users = limits(|one| one.max_locks = 2);
         let taken = users.find(b"app").expect("it is named").taken;
         let key = |name: &[u8]| LockKey::new(0, name);
-        users.took(b"app", &key(b"a"), b"me");
-        users.took(b"other", &key(b"b"), b"me");
-        assert_eq!(users.held(b"app").len(), 1);
-        let asked = taken.asks_for(&[key(b"c")], 0, 2).expect("one more may be");
-        assert!(taken.asks_for(&[key(b"d")], 0, 2).is_none(), "one is asked for");
-        assert!(taken.asks_for(&[key(b"a")], 0, 2).is_some());
+        let (index, user) = (&HolderIndex::default(), &Arc::from(&b"app"[..]));
+        let took = |user: &[u8], key: &LockKey| index.insert(&user.into(), key, HeldBy::plain(b"me"), None, Moment(0));
+        took(b"app", &key(b"a"));
+        took(b"other", &key(b"b"));
+        let asked = taken.asks_for((index, user), &[key(b"c")], 0, 2).expect("one more may be");
+        assert!(taken.asks_for((index, user), &[key(b"d")], 0, 2).is_none(), "one is asked for");
+        assert!(taken.asks_for((index, user), &[key(b"a")], 0, 2).is_some());
         drop(asked);
-        assert!(taken.asks_for(&[key(b"d")], 1, 2).is_none(), "one is held elsewhere");
-        users.let_go(&key(b"a"));
-        assert!(taken.asks_for(&[key(b"d")], 1, 2).is_some());
-        users.took(b"app", &key(b"a"), b"me");
-        let again = taken.asks_for(&[key(b"a")], 0, 2).expect("it is held");
-        users.let_go(&key(b"a"));
-        users.took(b"app", &key(b"b"), b"me");
-        assert!(taken.asks_for(&[key(b"c")], 0, 2).is_none(), "what was over may be had again");
+        assert!(taken.asks_for((index, user), &[key(b"d")], 1, 2).is_none(), "one is held elsewhere");
+        index.remove_key(&key(b"a"));
+        assert!(taken.asks_for((index, user), &[key(b"d")], 1, 2).is_some());
+        took(b"app", &key(b"a"));
+        let again = taken.asks_for((index, user), &[key(b"a")], 0, 2).expect("it is held");
+        index.remove_key(&key(b"a"));
+        took(b"app", &key(b"b"));
+        assert!(taken.asks_for((index, user), &[key(b"c")], 0, 2).is_none(), "what was over may be had again");
         drop(again);
-        assert!(taken.asks_for(&[key(b"c")], 0, 2).is_some());
+        assert!(taken.asks_for((index, user), &[key(b"c")], 0, 2).is_some());
     }
 }

@@ -3,8 +3,8 @@
 use super::super::peers::Question;
 use super::super::{Coordinator, LockReply, integer};
 use super::Deadlocks;
-use super::words::{Edge, Edges, write_keys};
-use crate::domain::{LockKey, OwnerId};
+use super::words::{Edge, Edges};
+use crate::domain::LockKey;
 use crate::locks::wait::Told;
 
 /// Deadlocks that are kept in mind.
@@ -41,11 +41,6 @@ impl Deadlocks {
     pub fn tell_found(&self, most: usize) -> Vec<Vec<u8>> {
         let history = self.history();
         history.iter().take(most).flat_map(words).collect()
-    }
-
-    /// What another node is told of an owner's locks.
-    pub fn tell_locks(&self, owner: &OwnerId) -> Vec<Vec<u8>> {
-        write_keys(&self.held.of(owner))
     }
 }
 

@@ -177,10 +177,11 @@ impl Coordinator {
 
     /// What this node knows of these holds.
     pub(in super::super) fn known_of(&self, holds: &[Hold]) -> KnownWaits {
-        let links = self.deadlocks.graph().behind(holds, |hold| self.deadlocks.taker(hold));
+        let links = self.deadlocks.graph().behind(holds, |hold| self.holds.by_key.connection(&hold.key, &hold.by));
         let links = links.into_iter().filter(|link| !self.is_being_let_go(&link.hold));
         let links = links.filter_map(|link| Some(WaitLink { to: self.as_it_is_now(link.to)?, ..link }));
-        let claims = holds.iter().filter_map(|hold| Some((hold.clone(), self.deadlocks.taker(hold)?)));
+        let claims =
+            holds.iter().filter_map(|hold| Some((hold.clone(), self.holds.by_key.connection(&hold.key, &hold.by)?)));
         KnownWaits { links: links.collect(), claims: claims.collect() }
     }
 
@@ -262,7 +263,7 @@ impl Coordinator {
     async fn count_locks(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<HashMap<OwnerId, u64>> {
         let mut locks = HashMap::new();
         for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
-            let mut keys: HashSet<LockKey> = self.deadlocks.held.of(owner).into_iter().collect();
+            let mut keys: HashSet<LockKey> = self.keys_of(owner).into_iter().collect();
             let answers = self.ask_others(&nothing(), &Question::Locks(owner.clone()), &[]).await;
             let may_answer = self.others(&[]).0;
             if answers.silent.iter().any(|node| may_answer.contains(node)) {
@@ -288,7 +289,7 @@ impl Coordinator {
                     let Ok(value) = value else { continue };
                     match value.as_ref().and_then(|held| held_by(&held.value)) {
                         Some(HeldBy::Owner { owner: holder, .. }) if holder == *owner => held += 1,
-                        _ => self.deadlocks.let_go(key, owner),
+                        _ => self.holds.by_owner.remove_if(owner, key, |_| true),
                     }
                 }
             }

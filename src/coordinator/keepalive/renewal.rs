@@ -4,7 +4,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use super::super::detached::Errand;
-use super::super::stats::HoldEnd;
+use super::super::holds::HoldEnd;
 use super::super::{Coordinator, holder};
 use super::KeepaliveConnection;
 use super::kept::KeptLock;
@@ -102,7 +102,7 @@ impl<C: Caller> Service<C> {
         match coordinator.store.renew(&self.caller, key, &value, lease_ms).await {
             Ok(true) => {
                 let now = coordinator.now();
-                coordinator.stats.holds.extended(key, lease_ms, now);
+                coordinator.holds.by_key.extended(key, lease_ms, now);
                 coordinator.fed(key, Event::Extended { lease_ms }, &self.caller);
                 let connection = connection.upgrade()?;
                 connection.kept.borrow_mut().get_mut(key)?.until = now.plus_ms(lease_ms);
@@ -126,7 +126,7 @@ impl<C: Caller> Service<C> {
         let lock = connection.kept.borrow_mut().take(key, |lock| Arc::ptr_eq(&lock.value, value));
         let Some(lock) = lock else { return };
         coordinator.keepalives.ends(key, holder(value));
-        coordinator.settings.users.let_go(key);
+        coordinator.holds.unindex(key, None);
         connection.has_lost(coordinator, key, &lock, HELD_TOO_LONG);
         let event = Event::GivesBack { value: value.clone(), lease_ms: lock.lease_ms };
         let fed = coordinator.shards.feed_always(key, event, coordinator.now());
@@ -211,7 +211,7 @@ impl Coordinator {
     }
 
     pub(super) fn note_loss(&self, key: &LockKey, owner: &OwnerId, value: &[u8], reason: &str) {
-        self.stats.holds.ended(key, self.now());
+        self.holds.by_key.ended(key, self.now());
         let fence = Fields::read(value).map(|fields| fields.fence);
         self.happens(What::Lost { reason }, key, owner.as_bytes(), fence, self.now());
         let fence = fence.map_or(0, |fence| fence.0);

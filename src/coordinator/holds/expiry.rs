@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use super::{Coordinator, holder};
+use crate::coordinator::{Coordinator, holder};
 use crate::domain::{FastMap, Fence, LockKey, Moment};
 use crate::events::What;
 use crate::store::Held;
@@ -30,7 +30,7 @@ const RESTS: u32 = 4;
 
 /// A lock as it was granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Lease {
+pub struct Lease {
     key: LockKey,
     pub owner: Arc<[u8]>,
     pub fence: Option<Fence>,
@@ -88,7 +88,7 @@ impl DueLeases {
 
 /// Those that are looked after.
 #[derive(Debug, Default)]
-pub(super) struct Leases {
+pub struct Leases {
     ends: Mutex<DueLeases>,
     /// Rings when one comes before all others.
     is_sooner: Notify,
@@ -145,23 +145,23 @@ impl Leases {
 
 impl Coordinator {
     /// Tells of leases that end, for as long as it is awaited.
-    pub(super) async fn tell_of_expiry(self: Arc<Self>, router: Rc<Router>) {
+    pub(in crate::coordinator) async fn tell_of_expiry(self: Arc<Self>, router: Rc<Router>) {
         tokio::join!(self.look_after_leases(&router), self.adopt_again_and_again(&router));
     }
 
     async fn look_after_leases(&self, router: &Rc<Router>) {
         loop {
-            match self.leases.next_due() {
-                None => self.leases.is_sooner.notified().await,
+            match self.holds.by_expiry.next_due() {
+                None => self.holds.by_expiry.is_sooner.notified().await,
                 Some(due) => tokio::select! {
-                    () = self.leases.is_sooner.notified() => {}
+                    () = self.holds.by_expiry.is_sooner.notified() => {}
                     () = self.sleep_until(due) => {}
                 },
             }
             if !self.events.is_wanted() {
-                self.leases.clear();
+                self.holds.by_expiry.clear();
             }
-            while let Some(lease) = self.leases.take_due(self.now()) {
+            while let Some(lease) = self.holds.by_expiry.take_due(self.now()) {
                 self.is_about_to_end(router, lease).await;
             }
         }
@@ -187,10 +187,10 @@ impl Coordinator {
                 let fields = Fields::read(&value);
                 // What has happened since is newer than this look.
                 if let Some(left_ms) =
-                    left_ms.filter(|_| !self.leases.knows(&key) && self.is_to_tell_of(fields.as_ref()))
+                    left_ms.filter(|_| !self.holds.by_expiry.knows(&key) && self.is_to_tell_of(fields.as_ref()))
                 {
                     let fence = fields.map(|fields| fields.fence);
-                    self.leases.begins(&key, holder(&value), fence, self.now().plus_ms(left_ms));
+                    self.holds.by_expiry.begins(&key, holder(&value), fence, self.now().plus_ms(left_ms));
                 }
             }
             cursor = next;
@@ -230,7 +230,7 @@ impl Coordinator {
                 let is_ours = fields.is_none() || self.is_to_tell_of(fields.as_ref());
                 if let Some(left_ms) = left_ms.filter(|_| is_ours) {
                     let until = self.now().plus_ms(left_ms.max(1));
-                    self.leases.add(Lease { until, next: LeaseLook::after(left_ms, *fence), ..lease });
+                    self.holds.by_expiry.add(Lease { until, next: LeaseLook::after(left_ms, *fence), ..lease });
                 }
             }
             _ if lease.next == LeaseLook::End || (is_late && lease.next == LeaseLook::Near) => {
