@@ -1,12 +1,12 @@
-//! What a line hears, and what it wants done.
+//! The events that a line receives and the actions that it returns.
 
 use std::sync::Arc;
 
 use super::rank::{Place, Rank};
 use crate::domain::{CallId, Fence, Level, Moment, OwnerId, PlainLease};
 
-/// A granted lock: its fence, and the whole value that stands in the key, by which alone Lockgate takes a grant back or renews it.
-/// Fence and owner are shared with the owner's repeats, and undoing by those would free a lock that somebody was just told he has.
+/// A granted lock. Lockgate renews or gives back a grant only by comparing the whole value.
+/// Repeats share the fence and the owner, so matching on those could free a lock that a client has just been granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
     /// The fencing token; 0 for a `SET NX`, which has none.
@@ -15,27 +15,27 @@ pub struct Grant {
     pub value: Arc<[u8]>,
 }
 
-/// Who asks. Two calls of one actor are one wish, of which the newer counts.
+/// The identity behind a call. An actor's newer call replaces its older one.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Actor {
     /// The owner that a `LOCK.*` call names.
     Owner(OwnerId),
-    /// A `SET NX` call: many clients write the same value, so the call itself is who waits.
+    /// A `SET NX` call. Many clients write the same value, so each call is its own actor.
     Call(CallId),
-    /// A `SET NX` poller with a ticket: whoever writes this value, on any connection.
+    /// A `SET NX` poller with a ticket, identified by its value on any connection.
     Poller(Arc<[u8]>),
 }
 
-/// What is to stand in the key.
+/// What a grant writes to the key.
 #[derive(Debug, Clone)]
 pub enum Form {
     /// A lock of `LOCK.*`.
     Lock {
         /// Its owner.
         owner: OwnerId,
-        /// The lease he wants, in ms.
+        /// The requested lease, in ms.
         lease_ms: u64,
-        /// What he notes in the lock's value.
+        /// Metadata stored in the lock's value.
         meta: Arc<[u8]>,
     },
     /// Exactly what a `SET NX` writes.
@@ -48,7 +48,7 @@ pub enum Form {
 }
 
 impl Form {
-    /// The owner for others to see.
+    /// The owner shown in listings.
     pub fn shown_owner(&self) -> &[u8] {
         match self {
             Form::Lock { owner, .. } => owner.as_bytes(),
@@ -56,7 +56,7 @@ impl Form {
         }
     }
 
-    /// What the owner notes for others; nothing for a `SET NX`.
+    /// The metadata shown in listings; empty for a `SET NX`.
     pub fn shown_meta(&self) -> &[u8] {
         match self {
             Form::Lock { meta, .. } => meta,
@@ -77,28 +77,28 @@ impl Form {
 /// One `LOCK.ACQUIRE` or `SET NX`.
 #[derive(Debug, Clone)]
 pub struct AskedFor {
-    /// Its number, never given twice.
+    /// Its unique id.
     pub call: CallId,
     /// Who asks.
     pub actor: Actor,
-    /// For what.
+    /// What it would write.
     pub form: Form,
-    /// How urgently.
+    /// Its priority.
     pub level: Level,
     /// `false` without a wait: a refusal is the answer.
     pub may_wait: bool,
     /// For how long a refused poller's place is kept, in ms; 0 for not at all.
     pub ticket_ms: u64,
-    /// Most waiters of this key, where it is not the general number.
+    /// The queue limit of this key, if a rule overrides the default.
     pub queue_max: Option<u64>,
     /// The place it had elsewhere; `None` for a newcomer.
     pub place: Option<Place>,
-    /// When the wait ends; for others to see, the call's own timer ends it.
+    /// The deadline, for listings only. The call's own timer enforces it.
     pub deadline: Option<Moment>,
 }
 
 impl AskedFor {
-    /// What is kept for it, in bytes, but for its key.
+    /// Its size in bytes, without the key.
     pub fn bytes(&self) -> usize {
         match &self.form {
             Form::Lock { owner, meta, .. } => owner.as_bytes().len() + meta.len(),
@@ -121,31 +121,31 @@ impl Actor {
 /// A waiter whom a script may grant the lock to.
 #[derive(Debug, Clone)]
 pub struct Offer {
-    /// His call.
+    /// Its call.
     pub call: CallId,
-    /// His rank.
+    /// Its rank.
     pub rank: Rank,
-    /// His level.
+    /// Its level.
     pub level: Level,
-    /// What he asks for.
+    /// What it asks for.
     pub form: Form,
-    /// How long a claim of his stands unconfirmed, in ms.
+    /// The lease of an unconfirmed claim for it, in ms.
     pub claim_ms: u64,
 }
 
 /// Whom a script may grant to, and what was known when it was sent.
 #[derive(Debug, Clone, Default)]
 pub struct Turn {
-    /// This node's best waiters, the best first. The script leaves the best of them who is not granted registered upstream.
+    /// This node's best waiters, best first. The script registers the best one that it does not grant to.
     pub offers: Vec<Offer>,
     /// When it was decided.
     pub at: Moment,
-    /// Tries that were sent later than this had not been answered by then: whom they have registered stays registered.
+    /// Tries sent after this time may still be in flight, so the script keeps their registrations.
     pub knows_until: Moment,
     /// See [`Sent::epoch`].
     pub epoch: u64,
-    /// A call that is registered as this node's and that nobody here knows: an earlier life of the node has left it, whose clock need not
-    /// have been this one's.
+    /// A call registered under this node's name but unknown here. An earlier run of the node left it, possibly with a
+    /// different clock.
     pub left_over: Option<CallId>,
     /// See [`Sent::line`].
     pub line: u64,
@@ -163,24 +163,24 @@ impl Turn {
 pub struct Sent {
     /// The waiters it could have granted to.
     pub offered: Vec<CallId>,
-    /// How often what is known of the registration had changed by then: replies of different links overtake one another.
+    /// The registration epoch when it was sent. Detects replies that were reordered between links.
     pub epoch: u64,
     /// The number of the line that sent it; 0 for none. A line that failed is followed by another, which knows nothing of it.
     pub line: u64,
 }
 
-/// How an asker stands among waiters, should he have to wait.
+/// How a call ranks if it has to wait.
 #[derive(Debug, Clone, Copy)]
 pub struct Standing {
-    /// His first call.
+    /// Its first call.
     pub first_call: CallId,
-    /// When he came, Unix time of the upstream in µs; `None` for now.
+    /// Its arrival, Unix time of the upstream in µs; `None` means now.
     pub arrival_us: Option<u64>,
     /// By how much one level outweighs waiting, in µs; 0 for strict levels.
     pub promote_after_us: u64,
-    /// A refusal registers him, if he is his node's best.
+    /// A refusal registers it if it is the node's best waiter.
     pub waits: bool,
-    /// How long a claim of his stands unconfirmed, in ms.
+    /// The lease of an unconfirmed claim for it, in ms.
     pub claim_ms: u64,
 }
 
@@ -193,7 +193,7 @@ pub struct Seen {
     pub left_ms: Option<u64>,
     /// The call of this node that the value names.
     pub ours: Option<Named>,
-    /// The owner who holds it by `LOCK.*`, and has been told; `None` for a claim, and for what others wrote.
+    /// The owner that holds it by `LOCK.*`; `None` for a claim or a plain value.
     pub by: Option<OwnerId>,
 }
 
@@ -206,7 +206,7 @@ pub struct Named {
     pub fence: Fence,
     /// It only repeated: an older call of its owner was granted this fence.
     pub is_repeat: bool,
-    /// It is a claim: nobody holds the lock before it is confirmed.
+    /// It is a claim, which has no holder until it is confirmed.
     pub is_claim: bool,
 }
 
@@ -215,12 +215,12 @@ pub struct Named {
 pub enum Handed {
     /// A waiter of this node has it.
     To {
-        /// His call.
+        /// Its call.
         call: CallId,
-        /// What he has.
+        /// The grant.
         grant: Grant,
     },
-    /// A claim stands in the key.
+    /// The key holds a claim.
     Claimed {
         /// The call of this node that is to confirm it; `None` where it is another node's.
         call: Option<CallId>,
@@ -232,23 +232,23 @@ pub enum Handed {
 /// The call of this node that is registered upstream after a script.
 pub type Registered = Option<CallId>;
 
-/// What a call's own try brought.
+/// The result of a call's own try.
 #[derive(Debug, Clone)]
 pub enum Tried {
     /// The key was free and is the caller's.
     Granted {
-        /// What he has.
+        /// The grant.
         grant: Grant,
-        /// Told where somebody waits somewhere.
+        /// Reported only if the key has waiters on some node.
         registered: Option<Registered>,
     },
-    /// The owner held it already, by the call `before` if that was one of this node.
+    /// The owner already held it.
     Repeated {
         /// Same fence, the caller's value.
         grant: Grant,
         /// The whole value until then.
         before: Arc<[u8]>,
-        /// It was a claim: nobody had been told.
+        /// It was a claim, so no client had received its fence.
         was_claim: bool,
         /// Which call of this node that named.
         ours: Option<Named>,
@@ -257,7 +257,7 @@ pub enum Tried {
     HandedOver {
         /// To whom.
         handed: Handed,
-        /// Who is registered now.
+        /// The call registered afterwards.
         registered: Registered,
         /// The upstream's clock, Unix time in µs.
         arrival_us: u64,
@@ -266,7 +266,7 @@ pub enum Tried {
     Refused {
         /// The holder.
         seen: Seen,
-        /// Who is registered now; `None` where the script did not look.
+        /// The call registered afterwards; `None` where the script did not look.
         registered: Option<Registered>,
         /// The upstream's clock, Unix time in µs.
         arrival_us: u64,
@@ -277,23 +277,23 @@ pub enum Tried {
     Failed {
         /// The whole error line.
         line: Arc<str>,
-        /// It will pass (loading, say): a call that may wait tries again.
+        /// The error is temporary (LOADING, for example), so a call that may wait retries.
         passes: bool,
     },
-    /// The upstream is away and the try never went out.
+    /// The upstream is unreachable and the try was not sent.
     NotReached(Arc<str>),
     /// The try went out, its reply is lost: it may have been granted.
     Lost(Arc<str>),
 }
 
-/// What a RELEASE brought.
+/// The result of a RELEASE.
 #[derive(Debug, Clone)]
 pub enum Released {
     /// The key was free or is free now.
     Freed {
         /// Who has it next.
         handed: Option<Handed>,
-        /// Who is registered now; `None` where nobody waits anywhere.
+        /// The registered call; `None` if the key has no waiters on any node.
         registered: Option<Registered>,
     },
     /// Nothing changed.
@@ -302,49 +302,49 @@ pub enum Released {
     Lost,
 }
 
-/// What a hand-over brought.
+/// The result of a hand-over.
 #[derive(Debug, Clone)]
 pub enum Handing {
-    /// The key was free, and somebody has it now.
+    /// The key was free and went to a waiter.
     To {
         /// Who.
         handed: Handed,
-        /// Who is registered now.
+        /// The call registered afterwards.
         registered: Registered,
     },
     /// The claim is a lock now.
     Confirmed {
         /// What the waiter has.
         grant: Grant,
-        /// Who is registered now.
+        /// The call registered afterwards.
         registered: Registered,
     },
-    /// The key is free and nobody waits.
+    /// The key is free and has no waiters.
     Free {
-        /// Who is registered now.
+        /// The call registered afterwards.
         registered: Registered,
     },
-    /// The moment until which the confirmed call wanted the key has passed by the upstream's clock: the call ends. Its claim
-    /// stands still.
+    /// The absolute expiry that the call asked for has passed by the upstream's clock, so the call ends. Its claim
+    /// is still in the key.
     Over {
-        /// Who is registered now.
+        /// The call registered afterwards.
         registered: Registered,
     },
     /// Another holds it.
     Held {
         /// The holder.
         seen: Seen,
-        /// Who is registered now.
+        /// The call registered afterwards.
         registered: Registered,
     },
     /// The upstream answered with an error.
     Failed {
         /// The whole error line.
         line: Arc<str>,
-        /// The key is no lock: nobody needs to wait for it.
+        /// The key is not a lock, so waiting is pointless.
         is_final: bool,
     },
-    /// The upstream is away and the script never went out.
+    /// The upstream is unreachable and the script was not sent.
     NotReached,
     /// The reply is lost.
     Lost,
@@ -355,7 +355,7 @@ pub enum Handing {
 pub enum Event {
     /// A call arrives.
     Asks(AskedFor),
-    /// A call that was told to try later, or to go on, does.
+    /// A call retries after [`Action::TryLater`] or [`Action::GoOn`].
     TriesAgain(CallId),
     /// A call's own try has returned.
     Tried {
@@ -363,60 +363,60 @@ pub enum Event {
         call: CallId,
         /// What the script was sent with.
         sent: Sent,
-        /// What came of it.
+        /// The result.
         outcome: Tried,
     },
     /// The client has gone, or no longer wants to wait.
     Leaves(CallId),
-    /// The call has waited as long as it was willing to.
+    /// The call's deadline has passed.
     TimesOut(CallId),
-    /// It waits no longer, since something stands behind it; with a ticket it keeps its place.
+    /// The call stops waiting because it blocks later commands. With a ticket it keeps its place.
     Yields(CallId),
-    /// The call waits in a deadlock, and is the one that ends it.
+    /// The call is the victim of a deadlock.
     Aborts {
         /// The call.
         call: CallId,
-        /// What its client is told: a whole error line. A `SET NX` is told that it has not got the lock.
+        /// The whole error line for its client. A `SET NX` gets nil instead.
         line: Arc<str>,
     },
-    /// Somebody cancels the wait of whoever shows this owner.
+    /// A client cancels this owner's wait.
     Cancels(Arc<[u8]>),
-    /// A waiter's level changes; his arrival stands.
+    /// A waiter's level changes; its arrival time stays.
     Promotes {
-        /// The owner he shows.
+        /// The owner it shows.
         owner: Arc<[u8]>,
-        /// His level from here on.
+        /// Its level from here on.
         level: Level,
     },
     /// A RELEASE is about to be sent.
     Releases {
-        /// Who releases; `None` where the lock is taken from whoever holds it.
+        /// The releasing owner; `None` for a forced release.
         owner: Option<OwnerId>,
     },
     /// A RELEASE has returned.
     Released {
-        /// Whose calls on the key end with it: the upstream heard him, and it was no release of the past.
+        /// The owner whose calls end with it. `None` if the release failed or named a stale fence.
         ends_calls_of: Option<OwnerId>,
         /// What the script was sent with.
         sent: Sent,
-        /// What came of it.
+        /// The result.
         outcome: Released,
     },
-    /// The owner has let go of the key through another node: his calls that had come by then end.
+    /// The owner released the key through another node, which ends its earlier calls.
     ReleasedElsewhere {
         /// Who.
         owner: OwnerId,
-        /// When, Unix time of the upstream in µs: what he asks for after that is a new wish.
+        /// When, Unix time of the upstream in µs. Later calls are not affected.
         at_us: u64,
     },
-    /// A grant is given back: nobody was told of it, or its connection has ended.
+    /// A grant is given back because no client received it, or because its connection has closed.
     GivesBack {
         /// The whole value.
         value: Arc<[u8]>,
         /// Its lease in ms: after that it is gone by itself.
         lease_ms: u64,
     },
-    /// The holder set his lease anew.
+    /// The holder set a new lease.
     Extended {
         /// The lease in ms from now.
         lease_ms: u64,
@@ -425,25 +425,25 @@ pub enum Event {
     HandedOver {
         /// What the script was sent with.
         sent: Sent,
-        /// What came of it.
+        /// The result.
         outcome: Handing,
     },
-    /// The watch link has looked at the key, and tells of its next change.
+    /// The watch link has read the key and will report its next change.
     Observed {
-        /// Who holds it; `None` where nobody does.
+        /// The holder; `None` if the key is free.
         seen: Option<Seen>,
         /// The call of this node that is registered upstream.
         registered: Registered,
     },
-    /// The watch link tells of changes around us, as it did before anybody waited here.
+    /// The watch link was already tracking the key before this line existed.
     Watched,
-    /// Nobody tells of changes around us any more.
+    /// Change notifications have stopped.
     Unwatched,
-    /// The key may have changed around us.
+    /// The key may have changed.
     Hint,
     /// Time has passed.
     Tick,
-    /// Nobody is to wait any more: the node ends, or queues are switched off.
+    /// All waits end: the node is shutting down, or queues were disabled.
     ShutsDown,
 }
 
@@ -478,23 +478,23 @@ pub enum Answer {
     Granted {
         /// The fence and the value.
         grant: Grant,
-        /// `false` where the owner had been told of this fence before: his hold does not end with this call.
+        /// `false` if the owner had received this fence before, so that the hold must outlive this call.
         is_new: bool,
     },
     /// It has not.
     NotGranted,
-    /// There is no place to wait at.
+    /// The queue is full.
     QueueFull {
         /// How many wait.
         waiting: usize,
     },
-    /// The upstream refused, in its own words.
+    /// The upstream's error line.
     Failed(Arc<str>),
     /// The upstream was not reached: nothing of the call has run.
     Unreached(Arc<str>),
     /// The upstream did not answer: what was sent may have run.
     Unavailable(Arc<str>),
-    /// Nobody is to wait any more.
+    /// The node is shutting down, or queues were disabled.
     ShuttingDown,
 }
 
@@ -514,19 +514,19 @@ pub enum Task {
     },
 }
 
-/// What the world should do.
+/// What the coordinator must do.
 #[derive(Debug, Clone)]
 pub enum Action {
     /// The call's own try goes out, on its client's link.
     Try {
         /// The call.
         call: CallId,
-        /// How it would stand among the waiters.
+        /// How it would rank among the waiters.
         standing: Standing,
         /// Whom a free key may go to instead.
         turn: Turn,
     },
-    /// The call tries again after so long.
+    /// The call retries after a pause.
     TryLater {
         /// The call.
         call: CallId,

@@ -1,268 +1,146 @@
-//! The line's own work on the upstream: giving back what nobody was told of, and looking whether a waited-for key has come free.
-//! Either hands the key to the best waiter in the same step. One at a time for each line.
+//! Runs the line's own jobs, one at a time: confirm a claim, give back a grant, or look at the key. Each job also hands a free key to
+//! the best waiter and updates this node's registration.
 
-use std::sync::Arc;
-
-use super::claim::{Claim, QueueEntry};
-use super::event::{Action, Answer, Event, Handing, Seen, Sent, Task};
-use super::line::{GiveBack, Line, pause_ms};
-use crate::domain::{CallId, Moment};
-
-/// The line's own work on the upstream.
-#[derive(Debug, Default)]
-pub(super) enum OwnWork {
-    /// None is under way.
-    #[default]
-    None,
-    /// A hand-over is.
-    UnderWay {
-        aim: Aim,
-        /// The line's count of grants when it was sent.
-        grants_before: u64,
-    },
-}
-
-/// What a hand-over is for, beside handing the key to the best waiter.
-#[derive(Debug)]
-pub(super) enum Aim {
-    Looks,
-    TakesBack(GiveBack),
-    Confirms(Claim),
-}
-
-impl OwnWork {
-    pub fn is_under_way(&self) -> bool {
-        matches!(self, OwnWork::UnderWay { .. })
-    }
-
-    /// What it takes back.
-    pub fn giving_back(&self) -> Option<&GiveBack> {
-        if let OwnWork::UnderWay { aim: Aim::TakesBack(give_back), .. } = self { Some(give_back) } else { None }
-    }
-
-    /// The claim that it confirms.
-    pub fn confirming(&self) -> Option<&Claim> {
-        if let OwnWork::UnderWay { aim: Aim::Confirms(claim), .. } = self { Some(claim) } else { None }
-    }
-}
+use super::event::{Action, Answer, Handing, Seen, Sent, Task};
+use super::line::Line;
+use super::state::{Claim, LineJob};
+use crate::domain::Moment;
 
 impl Line {
-    /// Sends what is due, unless something is under way or a failure asks for a pause.
-    pub(super) fn hand_on(&mut self, now: Moment, out: &mut Vec<Action>) {
-        if self.own_work.is_under_way() {
+    pub(super) fn send_due_job(&mut self, now: Moment, out: &mut Vec<Action>) {
+        if self.jobs.is_in_flight() {
             return;
         }
-        // What expires by itself needs nobody.
-        self.give_backs.retain(|give_back| give_back.until > now);
-        let expired: Vec<CallId> =
-            self.unsettled.extract_if(.., |(_, until)| *until <= now).map(|(id, _)| id).collect();
-        for id in expired {
-            self.settle(id);
-        }
-        self.forget_entry(now);
-        if self.work_at().is_none_or(|at| at > now) {
+        self.jobs.drop_expired(now);
+        self.calls.unpin(self.lost.take_expired(now));
+        self.registration.expire_orphan(self.best(), self.rules.queue_kept_ms, now);
+        if self.next_job_at().is_none_or(|at| at > now) {
             return;
         }
-        self.retry_at = None;
-        self.wants_look = false;
-        self.look_again_at = None;
-        self.settling = std::mem::take(&mut self.unsettled);
-        let (task, aim) = self.next_task(now);
-        self.own_work = OwnWork::UnderWay { aim, grants_before: self.grants };
-        let turn = self.turn_but(None, now);
+        self.pacing.job_sent();
+        self.lost.begin_check();
+        let (job, task) = self.next_job(now);
+        self.jobs.begin(job, self.key.lease_version());
+        let turn = self.turn_without(None, now);
         out.push(Action::HandOver { task, turn });
     }
 
-    fn next_task(&mut self, now: Moment) -> (Task, Aim) {
-        if let Some((task, claim)) = self.next_confirmation(now) {
-            return (task, Aim::Confirms(claim));
-        }
-        match self.give_backs.pop_front() {
-            Some(give_back) => (Task::TakeBack(give_back.value.clone()), Aim::TakesBack(give_back)),
-            None => (Task::Look, Aim::Looks),
-        }
+    pub(super) fn next_job_at(&self) -> Option<Moment> {
+        let has_waiters = !self.queue.is_empty();
+        let is_in_doubt = self.lost.needs_check()
+            || self.registration.is_stale(self.best())
+            || (self.pacing.wants_look() && has_waiters);
+        let backlog_at = self.jobs.has_backlog().then(Moment::default);
+        let doubt_at = is_in_doubt.then(|| self.pacing.earliest_recheck());
+        let look_at = self.key.next_look_at(self.rules.look_every_ms).filter(|_| has_waiters);
+        let at = backlog_at.into_iter().chain(doubt_at).chain(look_at).min()?;
+        Some(at.max(self.pacing.earliest_job()))
     }
 
-    /// What is registered upstream goes by itself some time after its last change: nobody needs to try for ever.
-    fn forget_entry(&mut self, now: Moment) {
-        if !self.queue.is_empty() || !self.entry_is_off() {
-            self.empty_since = None;
-        } else {
-            let since = *self.empty_since.get_or_insert(now);
-            if now >= since.plus_ms(self.rules.queue_kept_ms) {
-                self.entry = QueueEntry::Known(None);
+    fn next_job(&mut self, now: Moment) -> (LineJob, Task) {
+        loop {
+            let job = self.jobs.pop();
+            match job.clone() {
+                LineJob::Look => return (job, Task::Look),
+                LineJob::GiveBack(give_back) => return (job, Task::TakeBack(give_back.value)),
+                LineJob::Confirm(Claim { call, value }) => {
+                    match self.calls.get_mut(call).and_then(|call| call.offer(&self.rules)) {
+                        Some(offer) => return (job, Task::Confirm { claim: value, offer }),
+                        // Its waiter has left.
+                        None => self.jobs.give_back(value, self.rules.claim_ms, now),
+                    }
+                }
             }
         }
     }
 
-    /// A hand-over has returned.
-    pub(super) fn handed_over(&mut self, sent: Sent, outcome: Handing, now: Moment, out: &mut Vec<Action>) {
-        let OwnWork::UnderWay { aim, grants_before } = std::mem::take(&mut self.own_work) else {
-            unreachable!("a hand-over returned that never went out");
-        };
-        let brought_nothing =
-            matches!(aim, Aim::Looks) && matches!(outcome, Handing::Held { .. } | Handing::Free { .. });
-        let (giving_back, confirming) = match aim {
-            Aim::Looks => (None, None),
-            Aim::TakesBack(give_back) => (Some(give_back), None),
-            Aim::Confirms(claim) => (None, Some(claim)),
-        };
-        let mut was_lost = false;
+    pub(super) fn on_job_reply(&mut self, sent: Sent, outcome: Handing, now: Moment, out: &mut Vec<Action>) {
+        let (job, lease_version) = self.jobs.finish();
+        let claim = if let LineJob::Confirm(claim) = &job { Some(claim) } else { None };
+        let was_lost = matches!(outcome, Handing::Lost);
+        match (&job, &outcome) {
+            (LineJob::Look, Handing::Held { .. } | Handing::Free { .. }) => {
+                self.pacing.look_was_fruitless(&self.rules, now)
+            }
+            _ => self.pacing.progressed(),
+        }
         match outcome {
             Handing::To { handed, registered } => {
-                self.registered(registered, &sent);
-                self.answered(now);
-                self.settle_plain(None, now, out);
-                self.handed(handed, now, out);
+                self.note_registered(registered, &sent);
+                self.job_succeeded(now);
+                self.settle_unconfirmed(None, now, out);
+                self.note_handed(handed, now, out);
             }
             Handing::Confirmed { grant, registered } => {
-                self.registered(registered, &sent);
-                self.answered(now);
-                if let Some(claim) = &confirming {
-                    self.confirmed(claim, grant, now, out);
+                self.note_registered(registered, &sent);
+                self.job_succeeded(now);
+                if let Some(claim) = claim {
+                    self.claim_confirmed(claim.call, grant, now, out);
                 }
             }
             Handing::Free { registered } => {
-                self.registered(registered, &sent);
-                self.answered(now);
-                self.settle_plain(None, now, out);
-                self.came_free();
+                self.note_registered(registered, &sent);
+                self.job_succeeded(now);
+                self.settle_unconfirmed(None, now, out);
+                self.note_free();
             }
             Handing::Over { registered } => {
-                self.registered(registered, &sent);
-                self.answered(now);
-                self.came_too_late(confirming.as_ref(), now, out);
+                self.note_registered(registered, &sent);
+                self.job_succeeded(now);
+                if let Some(claim) = claim {
+                    self.reject(claim.call, Answer::NotGranted, now, out);
+                    self.jobs.give_back(claim.value.clone(), self.rules.claim_ms, now);
+                }
             }
             Handing::Held { seen, registered } => {
-                self.registered(registered, &sent);
-                if let Some(give_back) = &giving_back {
-                    self.may_have_taken_over(&seen, give_back);
+                self.note_registered(registered, &sent);
+                self.key.seen_by_job(seen.left_ms, lease_version, now);
+                self.job_found_holder(&job, &seen, now, out);
+            }
+            failure => self.job_failed(&job, failure, &sent, now, out),
+        }
+        if let Some(claim) = claim {
+            self.confirmation_ended(claim.call, was_lost, now, out);
+            self.calls.unpin([claim.call]);
+        }
+        self.calls.unpin(sent.offered);
+    }
+
+    fn job_found_holder(&mut self, job: &LineJob, seen: &Seen, now: Moment, out: &mut Vec<Action>) {
+        // A newer call of the owner may have repeated the grant first. If its client leaves too, that call must give it back.
+        if let LineJob::GiveBack(give_back) = job
+            && let Some(newer) = seen.ours.and_then(|ours| self.calls.get_mut(ours.call))
+        {
+            newer.unreported.note_replaced(give_back.value.clone());
+        }
+        // In this order: the value may name a call that is kept only until its doubt is settled.
+        self.note_holder(seen, now, out);
+        self.job_succeeded(now);
+    }
+
+    fn job_succeeded(&mut self, now: Moment) {
+        self.pacing.job_succeeded();
+        self.key.looked(now);
+        self.calls.unpin(self.lost.take_checked());
+    }
+
+    fn job_failed(&mut self, job: &LineJob, failure: Handing, sent: &Sent, now: Moment, out: &mut Vec<Action>) {
+        match (&failure, job) {
+            (Handing::Failed { line, is_final: true }, _) => {
+                for id in self.queue.in_order() {
+                    self.reject(id, Answer::Failed(line.clone()), now, out);
                 }
-                self.found_held(&seen, grants_before, now, out);
+                self.registration.script_failed(!sent.offered.is_empty());
             }
-            Handing::Failed { line, is_final } => {
-                if is_final {
-                    self.all_fail(&line, &sent, now, out);
-                } else {
-                    self.give_backs.extend(giving_back);
-                    self.confirm_again(&confirming);
-                }
-                self.failed(now);
-            }
-            Handing::NotReached => {
-                self.give_backs.extend(giving_back);
-                self.confirm_again(&confirming);
-                self.failed(now);
-            }
-            Handing::Lost => {
-                was_lost = true;
-                // Taking back compares the whole value: it is safe to ask again.
-                self.give_backs.extend(giving_back);
-                self.failed(now);
-                self.lost(&sent, now);
-            }
+            // It may have run; the next look shows that.
+            (Handing::Lost, LineJob::Confirm(_)) => {}
+            // A give-back compares the whole value, so it is safe to repeat even if it has run.
+            _ => self.jobs.retry(job),
         }
-        if let Some(claim) = confirming {
-            self.confirmation_ended(&claim, was_lost, now, out);
-            // It was counted once more for its confirmation.
-            self.withdraw_offer(claim.call);
-        }
-        self.withdraw(&sent);
-        self.looked_in_vain(brought_nothing, now);
-    }
-
-    /// The moment at which the lock of a `SET NX` was to end has passed before its claim was confirmed.
-    fn came_too_late(&mut self, confirming: Option<&Claim>, now: Moment, out: &mut Vec<Action>) {
-        if let Some(claim) = confirming {
-            self.end_living(claim.call, Some(Answer::NotGranted), false, now, out);
-            self.give_back(claim.value.clone(), self.rules.claim_ms, now);
+        self.pacing.job_failed(&self.rules, self.key.looked_at().0, now);
+        self.lost.check_failed();
+        if matches!(failure, Handing::Lost) {
+            self.note_lost_reply(sent, now);
         }
     }
-
-    /// The upstream refuses for good: whoever waits is told `line`.
-    fn all_fail(&mut self, line: &Arc<str>, sent: &Sent, now: Moment, out: &mut Vec<Action>) {
-        for id in self.queue.in_order() {
-            self.end_living(id, Some(Answer::Failed(line.clone())), false, now, out);
-        }
-        // The script has left the best of whom it was sent with registered.
-        self.entry = if sent.offered.is_empty() { QueueEntry::Known(None) } else { QueueEntry::Unsure };
-    }
-
-    /// What was to be taken back may have become the owner's newer call's, whose reply is on its way: if its client leaves as well, that
-    /// call has to give it back.
-    fn may_have_taken_over(&mut self, seen: &Seen, give_back: &GiveBack) {
-        if let Some(newer) = seen.ours.and_then(|ours| self.calls.get_mut(&ours.call)) {
-            newer.took_over = Some(give_back.value.clone());
-        }
-    }
-
-    /// The hand-over has changed nothing: somebody holds the key.
-    fn found_held(&mut self, seen: &Seen, grants_before: u64, now: Moment, out: &mut Vec<Action>) {
-        let left = seen.left_ms.map(|left_ms| now.plus_ms(left_ms));
-        self.expires = match self.expires.filter(|_| self.grants != grants_before) {
-            // The lease was set anew while the look was on its way back.
-            Some(known) => Some(left.map_or(known, |left| left.min(known))),
-            None => left,
-        };
-        // Those whose lost replies this look settles are still known to `saw`.
-        self.saw(seen, now, out);
-        self.answered(now);
-    }
-
-    /// A look that brought nothing may have left the doubt that it was made for: whatever keeps that alive (somebody else under this
-    /// node's name, say), looks do not follow one another without a pause.
-    fn looked_in_vain(&mut self, brought_nothing: bool, now: Moment) {
-        self.vain_looks = if brought_nothing { self.vain_looks.saturating_add(1) } else { 0 };
-        if let Some(further) = self.vain_looks.checked_sub(VAIN_LOOKS_MAX).filter(|further| *further > 0) {
-            self.look_again_at = Some(now.plus_ms(pause_ms(&self.rules, further, now.0)));
-        }
-    }
-
-    /// The confirmation did not go out, or changed nothing: the claim may still stand.
-    fn confirm_again(&mut self, confirming: &Option<Claim>) {
-        if self.to_confirm.is_none() {
-            self.to_confirm.clone_from(confirming);
-        }
-    }
-
-    /// The upstream has answered: what was lost before is settled now.
-    fn answered(&mut self, now: Moment) {
-        self.failures = 0;
-        self.looked = now;
-        for (id, _) in std::mem::take(&mut self.settling) {
-            self.settle(id);
-        }
-    }
-
-    fn settle(&mut self, id: CallId) {
-        if let Some(call) = self.calls.get_mut(&id) {
-            call.is_unsettled = false;
-            self.forget_if_past(id);
-        }
-    }
-
-    fn failed(&mut self, now: Moment) {
-        self.failures += 1;
-        let spread = self.looked.0;
-        self.retry_at = Some(now.plus_ms(pause_ms(&self.rules, self.failures, spread)));
-        self.wants_look = true;
-        self.unsettled.append(&mut self.settling);
-    }
-}
-
-/// So many looks in a row may bring nothing before there is a pause between them.
-const VAIN_LOOKS_MAX: u32 = 3;
-
-/// Events that a client or the upstream is behind, not the line's own work: they ask for a look for a new reason.
-pub(super) fn is_news(event: &Event) -> bool {
-    match event {
-        Event::HandedOver { .. } | Event::Hint | Event::Watched | Event::Unwatched | Event::Tick => false,
-        Event::Observed { seen, .. } => seen.is_none(),
-        _ => true,
-    }
-}
-
-/// Events after which [`Line::step`] sends nothing.
-pub(super) fn may_send_after(event: &Event) -> bool {
-    !matches!(event, Event::Hint | Event::Observed { .. } | Event::Watched | Event::Unwatched | Event::ShutsDown)
 }

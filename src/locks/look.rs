@@ -1,26 +1,26 @@
-//! What can be asked of a line about those who wait in it. Changes nothing.
+//! Read-only queries on a line.
 
 use std::sync::Arc;
 
-use super::call::Call;
+use super::event::Actor;
 use super::line::Line;
 use super::rank::Rank;
-use crate::domain::{CallId, Level, Moment};
+use crate::domain::{CallId, Level, Moment, OwnerId};
 
-/// A waiter, for others to see.
+/// A waiter as listings show it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiter {
-    /// His rank among the waiters of all nodes.
+    /// Its rank among the waiters of all nodes.
     pub rank: Rank,
-    /// The owner he shows.
+    /// The owner it shows.
     pub owner: Arc<[u8]>,
-    /// His level.
+    /// Its level.
     pub level: Level,
-    /// Since when his call asks, in ms before now.
+    /// How long it has waited, in ms.
     pub waited_ms: u64,
-    /// When his wait ends, in ms from now; `None` where nothing ends it.
+    /// The time to its deadline in ms, if it has one.
     pub left_ms: Option<u64>,
-    /// What he notes for others.
+    /// Its metadata.
     pub meta: Arc<[u8]>,
 }
 
@@ -29,9 +29,8 @@ impl Line {
     pub fn waiters(&self, count: usize, now: Moment) -> Vec<Waiter> {
         let queued = (0..count).map_while(|before| self.queue.nth(before));
         let waiters = queued.map(|(rank, id)| {
-            let call = &self.calls[&id];
-            let until =
-                call.in_queue().and_then(|in_queue| Some(in_queue.ticket.as_ref()?.until)).or(call.asked.deadline);
+            let call = &self.calls[id];
+            let until = call.ticket_until().or(call.asked.deadline);
             Waiter {
                 rank,
                 owner: call.asked.form.shown_owner().into(),
@@ -44,44 +43,94 @@ impl Line {
         waiters.collect()
     }
 
-    /// At what level the call stands in line, and since when it asks, in ms before now; `None` where it does not.
+    /// The number of waiters.
+    pub fn waiting(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// The number of calls and kept places, and their size in bytes without the key.
+    pub fn kept(&self) -> (usize, usize) {
+        (self.calls.count() + self.kept.count(), self.calls.bytes() + self.kept.bytes())
+    }
+
+    /// The queued call that shows this owner; the best one if several `SET NX` write the same value.
+    pub fn waiting_as(&self, owner: &[u8]) -> Option<CallId> {
+        OwnerId::new(owner).and_then(|owner| self.calls.queued(&Actor::Owner(owner))).or_else(|| {
+            let calls = self.calls.iter().filter(|call| call.is_set_nx() && call.asked.form.shown_owner() == owner);
+            let ranked = calls.filter_map(|call| Some((call.rank(self.rules.promote_after_us)?, call.asked.call)));
+            ranked.min().map(|(_, id)| id)
+        })
+    }
+
+    /// Whether this owner has a wait that can still be cancelled.
+    pub fn waits(&self, owner: &[u8]) -> bool {
+        let may_wait = |owner| self.calls.find(&Actor::Owner(owner), |call| call.asked.may_wait).is_some();
+        let can_leave = |id: CallId| !self.calls[id].is_set_nx() || !self.jobs.confirms(id);
+        OwnerId::new(owner).is_some_and(may_wait) || self.waiting_as(owner).is_some_and(can_leave)
+    }
+
+    /// Whether this owner has a call or a kept place.
+    pub fn knows(&self, owner: &OwnerId) -> bool {
+        let actor = Actor::Owner(owner.clone());
+        self.calls.knows(&actor) || self.kept.knows(&actor)
+    }
+
+    /// The rank of the queued call that shows this owner.
+    pub fn rank_of(&self, owner: &[u8]) -> Option<Rank> {
+        self.calls[self.waiting_as(owner)?].rank(self.rules.promote_after_us)
+    }
+
+    /// How many of this node's waiters are ahead of `rank`.
+    pub fn count_before(&self, rank: Rank) -> usize {
+        self.queue.count_before(rank)
+    }
+
+    /// The owner's position among this node's waiters, from 1.
+    pub fn position(&self, owner: &[u8]) -> Option<usize> {
+        Some(self.queue.count_before(self.rank_of(owner)?) + 1)
+    }
+
+    /// The level of a waiting call, and how long it has waited in ms.
     pub fn waits_at(&self, id: CallId, now: Moment) -> Option<(Level, u64)> {
-        let call = self.calls.get(&id).filter(|_| self.is_waiting(id))?;
+        let call = self.calls.get(id).filter(|_| self.is_waiting(id))?;
         Some((call.asked.level, now.since_us(call.asked_at) / 1000))
     }
 
-    /// A value that `is_it` is about to be taken back: whoever holds the key by it is about to let go.
+    /// Whether a matching value is about to be removed from the key.
     pub fn gives_back(&self, is_it: impl Fn(&[u8]) -> bool) -> bool {
-        self.give_backs.iter().chain(self.own_work.giving_back()).any(|give_back| is_it(&give_back.value))
+        self.jobs.gives_back(is_it)
     }
 
-    /// The call stands in line, and nobody is about to tell it that it has the lock.
+    /// Whether exactly this value is about to be removed from the key.
+    pub fn is_giving_back(&self, value: &[u8]) -> bool {
+        self.gives_back(|other| other == value)
+    }
+
+    /// The call is queued, unanswered, and not about to get the lock.
     pub fn is_waiting(&self, id: CallId) -> bool {
-        self.stands_in_line(id) && !self.is_being_confirmed(id) && !self.unconfirmed.contains(&id)
+        self.is_blocked(id) && !self.awaits_confirmation(id)
     }
 
-    /// The call waits, though it may be about to be told that it has the lock.
-    pub(super) fn stands_in_line(&self, id: CallId) -> bool {
-        let waits = |call: &Call| call.in_queue().is_some_and(|in_queue| in_queue.ticket.is_none());
-        self.calls.get(&id).is_some_and(waits)
+    /// The call is queued and unanswered.
+    pub(super) fn is_blocked(&self, id: CallId) -> bool {
+        self.calls.get(id).is_some_and(|call| call.in_queue().is_some() && !call.has_ticket())
     }
 
-    /// The line looks at nothing by itself, because changes are told.
+    /// The watch link reports changes of the key, so the line does not poll.
     pub fn is_watched(&self) -> bool {
-        self.is_watched
+        self.key.is_watched()
     }
 
-    /// The value in which the link that tells of changes last saw who holds the key.
+    /// The value that the watch link saw last.
     pub fn last_observed(&self) -> Option<&Arc<[u8]>> {
-        self.last_observed.as_ref()
+        self.key.last_observed()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::OwnerId;
-    use crate::locks::{Actor, AskedFor, Event, Form, LineRules, Seen, Sent, Tried};
+    use crate::locks::{AskedFor, Event, Form, LineRules, Seen, Sent, Tried};
 
     const RULES: LineRules = LineRules {
         promote_after_us: 0,

@@ -1,7 +1,6 @@
-//! Who waits for which lock, and who is next: pure. No clock, no dice, no upstream in here; the coordinator brings them.
+//! Queues and deadlock detection as pure logic. The coordinator supplies the clock and does all I/O.
 
 mod asking;
-mod call;
 mod claim;
 mod ending;
 pub mod event;
@@ -12,7 +11,9 @@ mod passing;
 mod places;
 pub mod rank;
 mod ranking;
+mod reports;
 mod slab;
+mod state;
 pub mod survey;
 pub mod victim;
 pub mod wait;

@@ -1,17 +1,17 @@
-//! Who goes first.
+//! The order of waiters.
 
 use crate::domain::{CallId, Level};
 
-/// When a waiter came. Kept when he asks again, whatever his level then.
+/// When a waiter arrived. Kept when it asks again, at any level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
-    /// The upstream's clock when it refused his first try, Unix time in µs.
+    /// The upstream's clock when it refused its first try, Unix time in µs.
     pub arrival_us: u64,
-    /// His first call: tells two of the same microsecond apart.
+    /// Its first call, which breaks ties within a microsecond.
     pub first_call: CallId,
 }
 
-/// A waiter's rank in line: the lower, the sooner. Static, so that nothing is ever ranked anew because time went by.
+/// A waiter's rank: lower goes first. It does not depend on the current time, so the queue is never re-sorted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rank {
     tier: u8,
@@ -55,9 +55,9 @@ impl Rank {
 pub struct Parts {
     /// The tier.
     pub tier: u8,
-    /// By how much he is ahead of his arrival, in µs.
+    /// By how much it is ahead of its arrival, in µs.
     pub ahead_us: u64,
-    /// What his rank ends with, before his first call of [`CALL_DIGITS`] digits.
+    /// What its rank ends with, before its first call of [`CALL_DIGITS`] digits.
     pub below_critical: u8,
 }
 

@@ -1,5 +1,5 @@
-//! The waiters of one key in the order of their ranks, with every question answered in O(log n): who is first, who leaves, who
-//! stands where. A treap in an arena, each node counting those below it.
+//! The waiters of one key in rank order. Insertion, removal and position all take O(log n).
+//! This is a treap in an arena, where each node stores the size of its subtree.
 
 use std::cmp::Ordering;
 
@@ -41,12 +41,12 @@ impl Ranking {
         self.count(self.root) as usize
     }
 
-    /// Nobody waits.
+    /// There are no waiters.
     pub fn is_empty(&self) -> bool {
         self.root == NIL
     }
 
-    /// A waiter takes his place. No two have the same rank.
+    /// Adds a waiter. Ranks are unique.
     pub fn insert(&mut self, rank: Rank, call: CallId) {
         let (before, after) = self.split(self.root, rank, false);
         let new = self.new_node(rank, call);
@@ -54,7 +54,7 @@ impl Ranking {
         self.root = self.merge(left, after);
     }
 
-    /// A waiter leaves; `false` where nobody has that rank.
+    /// Removes a waiter; `false` if none has that rank.
     pub fn remove(&mut self, rank: Rank) -> bool {
         let (before, rest) = self.split(self.root, rank, false);
         let (found, after) = self.split(rest, rank, true);
@@ -70,7 +70,7 @@ impl Ranking {
         was_there
     }
 
-    /// Who has so many before him.
+    /// The waiter that has `before` others ahead of it.
     pub fn nth(&self, before: usize) -> Option<(Rank, CallId)> {
         let (mut at, mut before) = (self.node(self.root)?, before);
         loop {
@@ -86,7 +86,7 @@ impl Ranking {
         }
     }
 
-    /// How many stand before `rank`.
+    /// How many waiters are ahead of `rank`.
     pub fn count_before(&self, rank: Rank) -> usize {
         let (mut at, mut before) = (self.root, 0);
         while let Some(node) = self.node(at) {

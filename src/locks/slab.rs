@@ -1,4 +1,4 @@
-//! Things with a number each, the numbers of those that are gone given out anew.
+//! A slab: values addressed by index, with freed indexes reused.
 
 /// A list whose entries keep their places.
 #[derive(Debug)]
@@ -14,7 +14,7 @@ impl<T> Default for Slab<T> {
 }
 
 impl<T> Slab<T> {
-    /// Adds one; its number.
+    /// Adds a value and returns its index.
     pub fn add(&mut self, entry: T) -> usize {
         match self.free.pop() {
             Some(place) => {
@@ -28,7 +28,7 @@ impl<T> Slab<T> {
         }
     }
 
-    /// Takes one out. What many have left behind is given back to the machine once none is there.
+    /// Removes a value. A large slab frees its memory when it becomes empty.
     pub fn take(&mut self, place: usize) -> Option<T> {
         let entry = self.entries.get_mut(place)?.take()?;
         self.free.push(place);
@@ -38,12 +38,12 @@ impl<T> Slab<T> {
         Some(entry)
     }
 
-    /// The one of that number.
+    /// The value at that index.
     pub fn get(&self, place: usize) -> &T {
         self.entries[place].as_ref().expect("a number is used only while its entry is there")
     }
 
-    /// The one of that number.
+    /// The value at that index.
     pub fn get_mut(&mut self, place: usize) -> &mut T {
         self.entries[place].as_mut().expect("a number is used only while its entry is there")
     }

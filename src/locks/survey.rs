@@ -1,4 +1,4 @@
-//! What several nodes have told of their waits, put together, and the cycles in it.
+//! Merges the waits reported by several nodes and finds cycles in them.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::victim::{Candidate, VictimPolicy, victim};
 use super::wait::{HeldBy, Hold, Told, Via, Wait, WaitId, WaitLink};
 
-/// Names in the line that tells of a cycle are cut to this, in bytes …
+/// The description of a cycle cuts names to this many bytes …
 const NAME_MAX: usize = 128;
 /// … and of longer cycles only so many parties are named.
 const NAMED_MAX: usize = 64;
@@ -28,7 +28,7 @@ pub struct Cycle {
     steps: Vec<CycleStep>,
 }
 
-/// All that was told.
+/// All reports.
 #[derive(Debug, Default)]
 pub struct Survey {
     links: HashMap<Hold, Vec<WaitLink>>,
@@ -37,7 +37,7 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Adds what a node told. Of a wait that two answers tell of, the first counts.
+    /// Adds a node's report. If a wait is reported twice, the first report counts.
     pub fn add(&mut self, links: Vec<WaitLink>) {
         for link in links {
             let known = self.links.entry(link.hold.clone()).or_default();
@@ -52,7 +52,7 @@ impl Survey {
         self.claims.entry(hold).or_default().insert((node, connection));
     }
 
-    /// The holds that the told waits wait for.
+    /// The holds that the reported waits are waiting for.
     pub fn holds(&self) -> HashSet<Hold> {
         self.links.values().flatten().filter_map(|link| link.to.hold()).collect()
     }
@@ -63,12 +63,12 @@ impl Survey {
     }
 
     /// The waits that `hold` cannot end before. Where several connections have taken a lock by the same value, one after the other and
-    /// through different nodes, nobody can tell whose it is now, and none of them counts.
+    /// through different nodes, the current holder is unknown and none of them counts.
     fn after<'a>(&'a self, hold: &Hold, waiter: &'a Wait) -> impl Iterator<Item = &'a WaitLink> {
         let links = self.links.get(hold).map(Vec::as_slice).unwrap_or_default();
         let claims = self.claims.get(hold).map_or(0, HashSet::len);
         links.iter().filter(move |link| match link.via {
-            // An owner does not wait for himself: what he holds his next call repeats.
+            // An owner does not wait for itself: its next call repeats the hold.
             Via::Owner => waiter.owner.is_none() || waiter.owner != link.to.wait.owner,
             Via::Took | Via::Over => claims == 1,
             Via::Behind => true,
@@ -112,7 +112,7 @@ fn path(start: &Told, last: &Told, via: Via, met: &HashMap<&WaitId, (&Told, &Tol
 }
 
 impl Cycle {
-    /// Wherever one begins to count, the same cycle comes of it.
+    /// Normalizes the cycle, so that its starting point does not matter.
     fn new(mut steps: Vec<CycleStep>) -> Self {
         let first = steps.iter().enumerate().min_by_key(|(_, step)| step.wait.id.clone()).map_or(0, |(place, _)| place);
         steps.rotate_left(first);
@@ -124,7 +124,7 @@ impl Cycle {
         &self.steps
     }
 
-    /// Which of its waits is to end. `locks` tells how many locks a party holds.
+    /// The wait to abort. `locks` returns how many locks a party holds.
     pub fn victim(&self, policy: VictimPolicy, locks: impl Fn(&Wait) -> u64) -> Option<&Wait> {
         let before = self.steps.iter().cycle().skip(self.steps.len().saturating_sub(1));
         let candidates = self.steps.iter().zip(before).map(|(step, before)| Candidate {
@@ -142,7 +142,7 @@ impl Cycle {
         victim(&candidates, policy).map(|place| &self.steps[place].wait)
     }
 
-    /// The line for people, beginning and ending with the wait `first`: `a -> orders:1 -> b -> orders:2 -> a`. A connection stands in it
+    /// Describes the cycle from the wait `first`: `a -> orders:1 -> b -> orders:2 -> a`. A connection appears in it
     /// where a hold cannot end because of the call that blocks it.
     pub fn line(&self, first: &WaitId) -> String {
         let at = self.steps.iter().position(|step| step.wait.id == *first).unwrap_or(0);

@@ -145,8 +145,8 @@ impl Story {
         let (call, promote) = (self.id(name), self.line.rules.promote_after_us);
         let rank = Rank::new(self.tries[&call].0, Place { arrival_us, first_call: call }, promote);
         match self.line.best() {
-            Some(best) if self.line.calls[&best].rank(promote).unwrap() < rank => Some(best),
-            _ if self.line.calls[&call].asked.may_wait || self.line.calls[&call].asked.ticket_ms > 0 => Some(call),
+            Some(best) if self.line.calls[best].rank(promote).unwrap() < rank => Some(best),
+            _ if self.line.calls[call].asked.may_wait || self.line.calls[call].asked.ticket_ms > 0 => Some(call),
             best => best,
         }
     }
@@ -888,7 +888,11 @@ fn looks_that_bring_nothing_are_made_again_with_growing_pauses_only() {
         at_once += 1;
         assert!(at_once <= 3, "it looks without end");
     }
-    assert_eq!(story.line.left_over, Some(CallId(999)), "nobody here knows that call");
+    assert_eq!(
+        story.line.registration.turn(Vec::new(), 0, Moment(0)).left_over,
+        Some(CallId(999)),
+        "nobody here knows that call"
+    );
     let mut pauses = Vec::new();
     for _ in 0..8 {
         let at = story.line.wake_at().unwrap();
@@ -1012,7 +1016,7 @@ fn a_release_through_another_node_may_be_told_before_the_try_has_returned() {
         }
         let told = story.refused("ann");
         let waits = story.line.position(b"ann").is_some();
-        let is_known = story.line.kept_place(&Actor::Owner(owner("ann")), story.now).is_some() || waits;
+        let is_known = story.line.kept.get(&Actor::Owner(owner("ann")), story.now).is_some() || waits;
         assert_eq!(is_known, later_us > 0, "{told:?}");
         assert_eq!(told.contains(&"ann gets nil".to_owned()), later_us == 0 && !leaves, "{told:?}");
     }

@@ -8,10 +8,10 @@ use crate::domain::Level;
 /// How the victim of a deadlock is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VictimPolicy {
-    /// Who waits at the lowest level.
+    /// The waiter with the lowest priority.
     #[default]
     LowestPriority,
-    /// Whose lock in the cycle was taken last: he has done the least since.
+    /// The party that took its lock last, and so loses the least work.
     Youngest,
     /// Who holds the fewest locks.
     FewestLocks,
@@ -20,7 +20,7 @@ pub enum VictimPolicy {
 }
 
 impl VictimPolicy {
-    /// The word for people, as the configuration has it.
+    /// Its name in the configuration.
     pub fn name(self) -> &'static str {
         match self {
             VictimPolicy::LowestPriority => "lowest_priority",
@@ -36,7 +36,7 @@ impl VictimPolicy {
 pub struct Candidate {
     /// Its wait.
     pub id: WaitId,
-    /// A `SET NX`: it loses nothing but its patience when it gets nil early.
+    /// A `SET NX`, for which an early nil is harmless.
     pub is_plain: bool,
     /// At what level it waits.
     pub level: Level,

@@ -1,10 +1,10 @@
-//! A wait and what it waits for, in words that all nodes understand: what a search for deadlocks is made of.
+//! The waits and holds that nodes exchange in a search for deadlocks.
 
 use std::sync::Arc;
 
 use crate::domain::{CallId, Fence, Level, LockKey, OwnerId};
 
-/// Names one waiting call among all nodes. It is never given twice, so that whoever reads it twice has read of one and the same wait.
+/// Identifies one waiting call across all nodes. Ids are never reused.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct WaitId {
     /// The node where the call waits.
@@ -35,7 +35,7 @@ pub struct Wait {
 /// Who holds a lock, as its value says.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum HeldBy {
-    /// An owner, under a fence that tells this hold from all others.
+    /// An owner, with the fence that identifies this hold.
     Owner {
         /// Who.
         owner: OwnerId,
@@ -44,11 +44,11 @@ pub enum HeldBy {
         /// Since when, Unix time in ms.
         since_ms: u64,
     },
-    /// Whoever wrote this value by a `SET NX`.
+    /// The client that wrote this value by `SET NX`.
     Plain {
         /// The value, or its beginning.
         shown: Arc<[u8]>,
-        /// A print of all of it.
+        /// A hash of the whole value.
         print: u64,
     },
 }
@@ -62,7 +62,7 @@ impl HeldBy {
         HeldBy::Plain { shown: value[..value.len().min(SHOWN_MAX)].into(), print: print(value) }
     }
 
-    /// What tells this hold from others on its key, in a word.
+    /// A hash that distinguishes this hold from others on its key.
     pub fn print(&self) -> u64 {
         match self {
             HeldBy::Owner { owner, fence, .. } => print(owner.as_bytes()) ^ fence.0.wrapping_mul(0x9E37_79B9_7F4A_7C15),
@@ -96,13 +96,13 @@ pub struct Hold {
 /// Why a hold does not end before a wait does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Via {
-    /// The holder himself waits: an owner is one actor, wherever he acts.
+    /// The holder itself is waiting, on any connection or node.
     Owner,
     /// The connection that took the lock is blocked by the waiting call.
     Took,
-    /// A `SET NX` blocks the connection over which the owner got the lock: behind it he cannot release it there.
+    /// A `SET NX` blocks the connection over which the owner got the lock, so it cannot release the lock there.
     Over,
-    /// The holder's release has been sent, and stands behind the waiting call on its connection.
+    /// The holder's release is pipelined behind the waiting call.
     Behind,
 }
 
@@ -111,7 +111,7 @@ pub enum Via {
 pub struct Told {
     /// The wait.
     pub wait: Wait,
-    /// `None` where nobody does, or nobody knows.
+    /// `None` if the key is free or its holder is unknown.
     pub by: Option<HeldBy>,
 }
 
@@ -125,7 +125,7 @@ impl Told {
 /// An edge: `hold` does not end before `to` does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitLink {
-    /// What somebody waits for.
+    /// The hold being waited for.
     pub hold: Hold,
     /// Why it does not end.
     pub via: Via,

@@ -1,15 +1,15 @@
 //! Who waits for whom on one node: kept up to date with every wait, and searched when one begins.
 //!
 //! An edge goes from a waiting call to the calls that have to end before its lock can come free:
-//! - the waiting calls of the owner who holds the lock (one actor, wherever he acts);
+//! - the waiting calls of the owner who holds the lock (one actor, wherever it acts);
 //! - the call that blocks the connection which took the lock by `SET NX`;
 //! - the `SET NX` that blocks the connection over which the lock's owner got it;
-//! - the call behind which, on the same connection, the holder's release stands.
+//! - the call behind which the holder's release is pipelined.
 //!
-//! There are no edges to those who rank before a waiter in the same line, although he waits for them, too. Whoever stands in a line
-//! waits for its holder first, so that a cycle over such an edge has a shorter one through the holder, unless the one who ranks
-//! before waits in several lines at once. That cycle is no deadlock while the holder is outside of it: he lets go, the line moves, and
-//! with the lock in the hands of the next the edge goes to a holder. Nobody is aborted for an order that could still be another.
+//! There are no edges to waiters further ahead in the same queue. Every waiter also waits for the holder, so a cycle over such an
+//! edge has a shorter one through the holder, unless the waiter ahead is in several queues at once. That cycle is not a deadlock
+//! while the holder is outside it: the holder releases, the queue moves, and the edge then leads to a holder. No call is aborted
+//! because of an order that could still change.
 
 use std::collections::HashMap;
 
@@ -17,11 +17,11 @@ use super::slab::Slab;
 use super::wait::{HeldBy, Hold, Told, Via, Wait, WaitLink};
 use crate::domain::{CallId, LockKey, OwnerId};
 
-/// Releases behind one blocked call that are kept in mind.
+/// Most releases that are tracked behind one blocked call.
 pub const BEHIND_MAX: usize = 256;
-/// So often a change is news: other nodes may have heard of it only after the first time.
+/// How often a change is reported. Other nodes may learn their part of a cycle only after the first report.
 const NEWS_TOLD: u8 = 2;
-/// The place of the connection over which an owner got his lock, among the parties that hold it.
+/// The place of the connection over which an owner got its lock, among the parties that hold it.
 const OVER: usize = 2;
 /// Links that one question is answered with at most.
 pub const LINKS_MAX: usize = 4096;
@@ -43,19 +43,19 @@ struct KnownParty {
     holds: usize,
 }
 
-/// A key that somebody waits for.
+/// A key that has waiters.
 #[derive(Debug)]
 struct Awaited {
     key: LockKey,
     by: Option<HeldBy>,
     /// The holder: an owner, or the connection that took it …
     holder: Option<usize>,
-    /// … the connection on which the holder's release stands …
+    /// … the connection on which the holder's release is blocked …
     behind: Option<usize>,
-    /// … and the one over which he got it.
+    /// … and the one over which it got it.
     over: Option<usize>,
     waits: usize,
-    /// How often waits for it were told as news since anything changed.
+    /// How often its waits were reported since the last change.
     told: u8,
 }
 
@@ -79,7 +79,7 @@ pub struct WaitGraph {
     by_call: HashMap<CallId, usize>,
     by_key: HashMap<LockKey, usize>,
     by_party: HashMap<Party, usize>,
-    /// Releases that stand behind a blocked call, by its connection.
+    /// Releases pipelined behind a blocked call, by connection.
     behind: HashMap<u64, Vec<(LockKey, OwnerId)>>,
     behind_by_hold: HashMap<(LockKey, OwnerId), u64>,
     search: u32,
@@ -140,8 +140,8 @@ impl WaitGraph {
         }
     }
 
-    /// Who holds `key` now; `taken_by` is the connection of this node that took it. `true` where somebody waits for it and
-    /// that is news.
+    /// Records the holder of `key`; `taken_by` is the connection of this node that took it. `true` if the key has waiters and
+    /// the holder has changed.
     pub fn held(&mut self, key: &LockKey, by: Option<HeldBy>, taken_by: Option<u64>) -> bool {
         let Some(place) = self.by_key.get(key).copied() else { return false };
         let taken_by = taken_by.map(Party::Connection);
@@ -168,7 +168,7 @@ impl WaitGraph {
         true
     }
 
-    /// These releases stand behind the call that blocks `connection`; none of them where it is blocked no more.
+    /// Records the releases pipelined behind the call that blocks `connection`; empty once it is unblocked.
     pub fn stands_behind(&mut self, connection: u64, mut releases: Vec<(LockKey, OwnerId)>) {
         releases.truncate(BEHIND_MAX);
         let gone = self.behind.remove(&connection).unwrap_or_default();
@@ -195,7 +195,7 @@ impl WaitGraph {
         }
     }
 
-    /// Whether somebody waits on this node for what the waiting party holds: without that its wait closes no cycle here.
+    /// Whether a call on this node waits for a lock that this call's party holds. If not, its wait closes no cycle here.
     pub fn is_awaited(&self, call: CallId) -> bool {
         let Some(place) = self.by_call.get(&call) else { return false };
         let entry = self.waits.get(*place);
@@ -214,7 +214,7 @@ impl WaitGraph {
         'search: while let Some(at) = stack.pop() {
             let entry = self.waits.get(at);
             let awaited = self.keys.get(entry.key);
-            // An owner does not wait for himself: what he holds his next call repeats.
+            // An owner does not wait for itself: its next call repeats the hold.
             let holder = awaited.holder.filter(|holder| entry.owner != Some(*holder));
             let parties = [holder, awaited.behind, awaited.over];
             for (kind, party) in parties.into_iter().enumerate().filter_map(|(kind, party)| Some((kind, party?))) {
@@ -253,7 +253,7 @@ impl WaitGraph {
         self.waits.iter().map(|(place, _)| self.tell(place))
     }
 
-    /// The waiting calls of whoever holds `key`.
+    /// The waiting calls of the holder of `key`.
     pub fn calls_of_holder(&self, key: &LockKey) -> Vec<CallId> {
         let Some(place) = self.by_key.get(key) else { return Vec::new() };
         let awaited = self.keys.get(*place);
@@ -268,7 +268,7 @@ impl WaitGraph {
         self.parties.get(*party).waits.first().map(|wait| self.waits.get(*wait).wait.id.call)
     }
 
-    /// Who holds `key`, where somebody waits for it.
+    /// The holder of `key`, if the key has waiters.
     pub fn holder(&self, key: &LockKey) -> Option<&HeldBy> {
         self.keys.get(*self.by_key.get(key)?).by.as_ref()
     }
@@ -286,7 +286,7 @@ impl WaitGraph {
         news
     }
 
-    /// The wait of `call` is news again.
+    /// Marks the wait of `call` to be reported again.
     pub fn is_news(&mut self, call: CallId) {
         if let Some(place) = self.by_call.get(&call) {
             let key = self.waits.get(*place).key;
@@ -294,7 +294,7 @@ impl WaitGraph {
         }
     }
 
-    /// Nobody waits.
+    /// There are no waits.
     pub fn is_empty(&self) -> bool {
         self.by_call.is_empty()
     }

@@ -1,0 +1,304 @@
+//! One `LOCK.ACQUIRE` or `SET NX`, from its arrival until no script in flight can affect it.
+
+use std::sync::Arc;
+
+use crate::domain::{Fence, Moment};
+use crate::locks::event::{Answer, AskedFor, Form, Grant, Named, Offer};
+use crate::locks::line::LineRules;
+use crate::locks::rank::{Place, Rank};
+
+/// One call. Its stage is what the client sees. The rest can outlive the answer, because scripts may still be in flight.
+#[derive(Debug)]
+pub struct Call {
+    pub asked: AskedFor,
+    pub asked_at: Moment,
+    pub stage: Stage,
+    pub arrival: CallArrival,
+    pub unreported: UnreportedGrant,
+    /// The registration epoch of its last promotion. Scripts sent earlier register its old rank.
+    pub rank_epoch: u64,
+    pub(super) own_try: OwnTry,
+    /// Scripts in flight that may grant to it, plus one while a lost reply may have.
+    pub(super) pins: u32,
+}
+
+/// How far a call has come.
+#[derive(Debug)]
+pub enum Stage {
+    /// Not queued yet. No other script of this node grants to it: only its own try proves that the client may access the key.
+    Asking {
+        /// Tries sent so far.
+        tries: u32,
+        /// Why the last try failed.
+        last_error: Option<Arc<str>>,
+        /// An older call of the same owner was granted during its try, so a refusal is out of date.
+        owner_was_granted: bool,
+    },
+    /// Refused once, and queued.
+    Waiting(InQueue),
+    /// Answered with this fence.
+    Granted(Fence),
+    /// Ended without reporting a grant.
+    Gone {
+        /// The client disconnected and may come back for its place.
+        keeps_place: bool,
+    },
+}
+
+/// The state of a queued call.
+#[derive(Debug)]
+pub struct InQueue {
+    pub place: Place,
+    pub state: WaitState,
+    /// Its owner got the lock through another call, so it tries again to repeat that hold.
+    pub must_repeat: bool,
+}
+
+/// What the client of a queued call is doing.
+#[derive(Debug)]
+pub enum WaitState {
+    /// It is blocked on the answer.
+    Blocked,
+    /// Its deadline has passed; the try or confirmation in flight decides the answer.
+    Overdue,
+    /// It was refused and will poll again. The call only holds its place.
+    Ticket {
+        /// When the place is given up.
+        until: Moment,
+        /// A claim reserved for the next poll.
+        reserved: Option<Arc<[u8]>>,
+    },
+}
+
+/// The state of the call's own script.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnTry {
+    /// None is in flight.
+    Idle,
+    /// It waits for the try of an older call of the same actor. Two tries on different links could be reordered, and the older call
+    /// would overwrite the newer one's value.
+    Deferred,
+    /// It has been sent.
+    InFlight {
+        /// When.
+        sent: Moment,
+        /// The key's count of frees at that time.
+        frees_before: u64,
+    },
+}
+
+/// Orders a call against releases by its owner through other nodes. Times are the upstream's Unix time in µs.
+#[derive(Debug, Clone, Copy)]
+pub enum CallArrival {
+    /// No refusal has come back yet.
+    Unknown,
+    /// No refusal has come back yet, and the owner's latest release was at this time.
+    RacesRelease(u64),
+    /// The time of its first refusal. Its place may be older, inherited from another call.
+    At(u64),
+}
+
+impl CallArrival {
+    /// Records a refusal. Returns whether a later release has already ended the call.
+    pub fn refused(&mut self, at_us: u64) -> bool {
+        let was_released = match *self {
+            CallArrival::At(_) => return false,
+            CallArrival::Unknown => false,
+            CallArrival::RacesRelease(released_us) => at_us <= released_us,
+        };
+        *self = CallArrival::At(at_us);
+        was_released
+    }
+
+    /// Records a release. Returns whether it is known to end the call.
+    pub fn released(&mut self, at_us: u64) -> bool {
+        *self = match *self {
+            CallArrival::At(arrived_us) => return arrived_us <= at_us,
+            CallArrival::Unknown => CallArrival::RacesRelease(at_us),
+            CallArrival::RacesRelease(earlier_us) => CallArrival::RacesRelease(earlier_us.max(at_us)),
+        };
+        false
+    }
+}
+
+/// Evidence that the key may hold a grant for this call that no client knows about. Such a grant must be reported or given back.
+#[derive(Debug, Default)]
+pub struct UnreportedGrant {
+    is_reply_lost: bool,
+    inherited: InheritedGrant,
+    /// A value that the line failed to give back, because this call's repeat had just replaced it.
+    replaced: Option<Arc<[u8]>>,
+}
+
+/// A grant to an older call of the same owner, whose client had left.
+#[derive(Debug, Default)]
+enum InheritedGrant {
+    #[default]
+    None,
+    /// This call must repeat it or give it back.
+    Owed(Grant),
+    /// That has been done. The fence still identifies the grant in late replies.
+    Discharged(Fence),
+}
+
+impl UnreportedGrant {
+    /// The reply to a try or confirmation was lost.
+    pub fn lose_reply(&mut self) {
+        self.is_reply_lost = true;
+    }
+
+    pub fn is_reply_lost(&self) -> bool {
+        self.is_reply_lost
+    }
+
+    pub fn inherit(&mut self, grant: Grant) {
+        self.inherited = InheritedGrant::Owed(grant);
+    }
+
+    pub fn note_replaced(&mut self, value: Arc<[u8]>) {
+        self.replaced = Some(value);
+    }
+
+    /// A refusal proves that the owner does not hold the key.
+    pub fn refute(&mut self) {
+        (self.is_reply_lost, self.inherited) = (false, InheritedGrant::None);
+    }
+
+    /// Hands what is open to the caller: the inherited value, and whether a reply was lost.
+    pub fn discharge(&mut self) -> (Option<Arc<[u8]>>, bool) {
+        let mut owed = None;
+        if let InheritedGrant::Owed(grant) = &self.inherited {
+            (owed, self.inherited) = (Some(grant.value.clone()), InheritedGrant::Discharged(grant.fence));
+        }
+        (owed, std::mem::take(&mut self.is_reply_lost))
+    }
+
+    /// Whether a value that names this call has a fence that no older call has reported.
+    pub fn is_first_report(&self, named: Named) -> bool {
+        !named.is_repeat || self.has_inherited(named.fence)
+    }
+
+    /// Whether the value `before`, which this call's repeat replaced, was unreported. `is_ours` if it named this node; otherwise
+    /// another node may have reported the same fence.
+    pub fn covers(&self, fence: Fence, before: &Arc<[u8]>, is_ours: bool) -> bool {
+        let is_unchanged = matches!(&self.inherited, InheritedGrant::Owed(grant) if grant.value == *before);
+        (self.has_inherited(fence) && (is_ours || is_unchanged)) || self.replaced.as_ref() == Some(before)
+    }
+
+    fn has_inherited(&self, wanted: Fence) -> bool {
+        match self.inherited {
+            InheritedGrant::None => false,
+            InheritedGrant::Owed(Grant { fence, .. }) | InheritedGrant::Discharged(fence) => fence == wanted,
+        }
+    }
+}
+
+impl Call {
+    pub(super) fn new(asked: AskedFor, asked_at: Moment, own_try: OwnTry) -> Self {
+        Call {
+            asked,
+            asked_at,
+            stage: Stage::Asking { tries: 0, last_error: None, owner_was_granted: false },
+            arrival: CallArrival::Unknown,
+            unreported: UnreportedGrant::default(),
+            rank_epoch: 0,
+            own_try,
+            pins: 0,
+        }
+    }
+
+    /// The answer for a call that the upstream never replied to.
+    pub fn no_answer(&self, why: Arc<str>) -> Answer {
+        if self.unreported.is_reply_lost { Answer::Unavailable(why) } else { Answer::Unreached(why) }
+    }
+
+    /// It is asking or queued.
+    pub fn is_pending(&self) -> bool {
+        matches!(self.stage, Stage::Asking { .. } | Stage::Waiting(_))
+    }
+
+    pub fn is_asking(&self) -> bool {
+        matches!(self.stage, Stage::Asking { .. })
+    }
+
+    pub fn is_set_nx(&self) -> bool {
+        matches!(self.asked.form, Form::Plain { .. })
+    }
+
+    /// A refusal puts it in the queue, blocked or with a ticket.
+    pub fn may_queue(&self) -> bool {
+        self.asked.may_wait || self.asked.ticket_ms > 0
+    }
+
+    pub fn in_queue(&self) -> Option<&InQueue> {
+        if let Stage::Waiting(in_queue) = &self.stage { Some(in_queue) } else { None }
+    }
+
+    pub fn in_queue_mut(&mut self) -> Option<&mut InQueue> {
+        if let Stage::Waiting(in_queue) = &mut self.stage { Some(in_queue) } else { None }
+    }
+
+    /// When its ticket expires, if it has one.
+    pub fn ticket_until(&self) -> Option<Moment> {
+        if let WaitState::Ticket { until, .. } = self.in_queue()?.state { Some(until) } else { None }
+    }
+
+    pub fn has_ticket(&self) -> bool {
+        self.ticket_until().is_some()
+    }
+
+    /// Takes the claim reserved on its ticket.
+    pub fn take_reserved(&mut self) -> Option<Arc<[u8]>> {
+        if let WaitState::Ticket { reserved, .. } = &mut self.in_queue_mut()?.state { reserved.take() } else { None }
+    }
+
+    pub fn is_overdue(&self) -> bool {
+        matches!(self.stage, Stage::Waiting(InQueue { state: WaitState::Overdue, .. }))
+    }
+
+    pub fn is_trying(&self) -> bool {
+        matches!(self.own_try, OwnTry::InFlight { .. })
+    }
+
+    pub fn is_deferred(&self) -> bool {
+        self.own_try == OwnTry::Deferred
+    }
+
+    /// It has ended, and no reply can refer to it any more.
+    pub(super) fn is_finished(&self) -> bool {
+        !self.is_pending() && !self.is_trying() && self.pins == 0
+    }
+
+    /// Its place, while it is queued.
+    pub fn place(&self) -> Option<Place> {
+        self.in_queue().map(|in_queue| in_queue.place)
+    }
+
+    /// Its rank, while it is queued.
+    pub fn rank(&self, promote_after_us: u64) -> Option<Rank> {
+        Some(Rank::new(self.asked.level, self.place()?, promote_after_us))
+    }
+
+    /// The lease of an unconfirmed claim for it, in ms.
+    pub fn claim_ms(&self, rules: &LineRules) -> u64 {
+        self.asked.ticket_ms.max(rules.claim_ms)
+    }
+
+    /// For how long an unreported grant to it is worth giving back, in ms.
+    pub fn cleanup_ms(&self, rules: &LineRules) -> u64 {
+        self.asked.form.lease_ms().unwrap_or(rules.claim_ms)
+    }
+
+    /// Keeps the call in its table until the matching `unpin`.
+    pub fn pin(&mut self) {
+        self.pins += 1;
+    }
+
+    /// Pins a queued call and describes it for a script that may grant to it.
+    pub fn offer(&mut self, rules: &LineRules) -> Option<Offer> {
+        let rank = self.rank(rules.promote_after_us)?;
+        self.pin();
+        let AskedFor { call, form, level, .. } = &self.asked;
+        Some(Offer { call: *call, rank, level: *level, form: form.clone(), claim_ms: self.claim_ms(rules) })
+    }
+}
