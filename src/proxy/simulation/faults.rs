@@ -102,6 +102,7 @@ pub async fn happen(world: Rc<World>, seed: u64) {
                     process.steps(step_us);
                 }
                 world.net.serve(|server| server.forgets_scripts());
+                world.judge(|judge| judge.has_lost_scripts = true);
             }
             9 if faults.disasters && now_us > disaster_us + DISASTERS_APART_MS * 1000 => {
                 disaster(&world, &mut dice).await;

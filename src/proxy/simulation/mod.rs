@@ -46,6 +46,9 @@ const LOOKS_EVERY: Duration = Duration::from_millis(100);
 /// After the last person has gone, all leases, places and registrations are over within this.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
 
+/// From this seed on, clients also pipeline lock commands.
+const FIRST_PIPELINE_DAY: u64 = 1_000_000_000;
+
 /// One day.
 pub struct World {
     plan: Plan,
@@ -73,7 +76,7 @@ pub struct World {
 impl World {
     fn new(seed: u64, tells: bool, tasks: Rc<LocalSet>) -> Rc<World> {
         let mut dice = fastrand::Rng::with_seed(seed);
-        let plan = Plan::draw(&mut dice);
+        let plan = Plan::draw(&mut dice, seed >= FIRST_PIPELINE_DAY);
         // What the code itself draws.
         fastrand::seed(seed);
         let net = Net::install(tasks.clone(), seed ^ 0x5eed, BEGINS_US);
@@ -273,7 +276,25 @@ fn no_day_breaks_a_promise() {
         return;
     }
     let first = number("LOCKGATE_FIRST_DAY").unwrap_or(0);
-    let (next, last) = (AtomicU64::new(first), first + number("LOCKGATE_DAYS").unwrap_or(SEEDS));
+    let (_, coverage) = play_days(first, number("LOCKGATE_DAYS").unwrap_or(SEEDS));
+    let is_slice = number("LOCKGATE_DAYS").is_none() && first == 0;
+    let missing = if is_slice { coverage.missing() } else { Vec::new() };
+    assert!(missing.is_empty(), "the days do not show all that they are to show: {missing:#?}");
+}
+
+#[test]
+fn no_day_with_pipelines_breaks_a_promise() {
+    if number("LOCKGATE_DAY").is_some() {
+        return;
+    }
+    let days = number("LOCKGATE_DAYS").unwrap_or(SEEDS).div_ceil(4);
+    let (counts, _) = play_days(FIRST_PIPELINE_DAY + number("LOCKGATE_FIRST_DAY").unwrap_or(0), days);
+    assert!(counts.pipelined >= days, "too few pipelines were checked: {counts:?}");
+}
+
+/// Plays consecutive days on all cores, and panics if one fails.
+fn play_days(first: u64, days: u64) -> (Counts, Coverage) {
+    let (next, last) = (AtomicU64::new(first), first + days);
     let (failed, sum) = (Mutex::new(Vec::new()), Mutex::new((Counts::default(), Coverage::default())));
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, std::num::NonZero::get) {
@@ -298,12 +319,10 @@ fn no_day_breaks_a_promise() {
     let failed = failed.into_inner().expect("nobody panics with it");
     let (counts, coverage) = sum.into_inner().expect("nobody panics with it");
     println!("{}{} days: {counts:?}", coverage.report(), last - first);
-    let is_slice = number("LOCKGATE_DAYS").is_none() && first == 0 && failed.is_empty();
-    let missing = if is_slice { coverage.missing() } else { Vec::new() };
-    assert!(missing.is_empty(), "the days do not show all that they are to show: {missing:#?}");
     if let Some(seed) = failed.iter().min() {
         panic!("day {seed} failed; LOCKGATE_DAY={seed} cargo test --lib no_day -- --nocapture tells its story");
     }
+    (counts, coverage)
 }
 
 /// Whatever the clocks of nodes say, fences go by the upstream's (found by day 906).

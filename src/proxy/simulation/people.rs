@@ -4,6 +4,7 @@ mod asks;
 mod ends;
 mod looks;
 mod lurks;
+mod pipelines;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -64,6 +65,9 @@ impl Client {
     }
 
     async fn does_something(&mut self) {
+        if self.world.plan.has_pipelines && self.dice.u8(..3) == 0 {
+            return self.pipelines().await;
+        }
         let (has_family, holds) = (self.world.plan.has_family, !self.mine.is_empty());
         match self.dice.u8(..110) {
             0..40 if holds => self.lets_go().await,

@@ -45,6 +45,9 @@ const NO_RULE: KeyRule = KeyRule {
     wait_ms: SET_NX_WAIT_MS,
 };
 
+/// Keys that only one pipeline uses begin with this. Their client checks them, not the judge.
+pub const PRIVATE_PREFIX: &str = "private:";
+
 /// The rules of days that have some.
 const RULES: [KeyRule; 2] = [
     KeyRule { key: "lock:b", max_ttl_ms: Some(900), default_ttl_ms: Some(600), level: Some(Level::High), ..NO_RULE },
@@ -92,6 +95,10 @@ pub struct Plan {
     pub bypasses: bool,
     /// Somebody keeps data under the name that others lock, now and then.
     pub has_data: bool,
+    /// Clients also pipeline lock commands.
+    pub has_pipelines: bool,
+    /// A `SET NX` waits as long as its rule says. Otherwise it is answered at once.
+    set_nx_waits: bool,
     pub day_ms: u64,
     pub longest_way_ms: u64,
     deadlocks: DeadlockConfig,
@@ -102,7 +109,7 @@ pub struct Plan {
 
 impl Plan {
     /// Draws one.
-    pub fn draw(dice: &mut fastrand::Rng) -> Plan {
+    pub fn draw(dice: &mut fastrand::Rng, has_pipelines: bool) -> Plan {
         let policies =
             [VictimConfig::LowestPriority, VictimConfig::Youngest, VictimConfig::FewestLocks, VictimConfig::Requester];
         let plan = Plan {
@@ -123,6 +130,8 @@ impl Plan {
             victim: policies[dice.usize(..4)],
             promote_after_ms: if dice.u8(..3) == 0 { PROMOTES_AFTER_MS } else { 0 },
             faults: Faults::draw(dice),
+            has_pipelines,
+            set_nx_waits: !has_pipelines || dice.bool(),
         };
         // Where a rule takes a key for a lock, a string is none the less.
         let has_data = plan.has_data && !plan.has_users;
@@ -157,7 +166,7 @@ impl Plan {
 
     /// How long it waits.
     pub fn plain_wait_ms(&self, key: &[u8], person: Person) -> u64 {
-        self.rule(key, person).filter(|_| !self.tickets).map_or(0, |rule| rule.wait_ms)
+        self.rule(key, person).filter(|_| !self.tickets && self.set_nx_waits).map_or(0, |rule| rule.wait_ms)
     }
 
     /// How long its place is kept when it is refused.
@@ -199,6 +208,7 @@ impl Plan {
         (config.default_ttl, config.max_ttl) =
             (Duration::from_millis(DEFAULT_TTL_MS), Duration::from_millis(MAX_TTL_MS));
         config.lock_keys = self.rules().chain([&NO_RULE]).map(|rule| self.written(rule)).collect();
+        config.lock_keys.extend(self.has_pipelines.then(|| RuleConfig::matching(&format!("{PRIVATE_PREFIX}*"))));
         config
     }
 
@@ -206,7 +216,7 @@ impl Plan {
         let ticket = self.tickets.then(|| Duration::from_millis(TICKET_MS));
         RuleConfig {
             users: rule.users.iter().map(|user| (*user).into()).collect(),
-            wait: (!self.tickets).then(|| Duration::from_millis(rule.wait_ms)),
+            wait: (!self.tickets && self.set_nx_waits).then(|| Duration::from_millis(rule.wait_ms)),
             poll_ticket: ticket,
             wait_while_holding: true,
             max_ttl: rule.max_ttl_ms.map(Duration::from_millis),

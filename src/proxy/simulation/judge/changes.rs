@@ -3,6 +3,7 @@
 use super::mark::{Held, Hold, Lock, Mark};
 use super::{Judge, Wish};
 use crate::protocol::args::args;
+use crate::proxy::simulation::plan::PRIVATE_PREFIX;
 use crate::store::value::Fields;
 use crate::store::{BRIDGE, is_renewal, is_transfer, released_by};
 use crate::upstream::simulated::server::{Cause, Change};
@@ -10,7 +11,7 @@ use crate::upstream::simulated::server::{Cause, Change};
 impl Judge {
     /// A lock has changed. `is_ours`: through one of the nodes.
     pub fn changed(&mut self, change: &Change, is_ours: bool) {
-        if change.key.starts_with(b"lockgate:") {
+        if change.key.starts_with(b"lockgate:") || change.key.starts_with(PRIVATE_PREFIX.as_bytes()) {
             return;
         }
         self.now(change.at_us);

@@ -21,6 +21,8 @@ pub struct Counts {
     pub releases: u64,
     /// Looks that were compared with what stood upstream.
     pub looks: u64,
+    /// Replies in pipelines that were checked.
+    pub pipelined: u64,
     /// Faults.
     pub faults: u64,
 }
@@ -37,6 +39,7 @@ impl Counts {
         self.faults += other.faults;
         self.extensions += other.extensions;
         self.releases += other.releases;
+        self.pipelined += other.pipelined;
         self.looks += other.looks;
     }
 }

@@ -141,6 +141,8 @@ pub struct Judge {
     plan: Plan,
     /// The upstream has lost something.
     pub had_disaster: bool,
+    /// Its script cache was flushed while links stayed open.
+    pub has_lost_scripts: bool,
     /// Who has cancelled and promoted whom.
     meddlings: Vec<meddling::Meddling>,
     /// Whose calls may have come to something that nobody knows.
@@ -173,6 +175,7 @@ impl Judge {
             is_troubled: false,
             plan,
             had_disaster: false,
+            has_lost_scripts: false,
             meddlings: Vec::new(),
             unknown: BTreeSet::new(),
             ended: BTreeMap::new(),
@@ -232,6 +235,12 @@ impl Judge {
 
     pub(super) fn is_calm_for(&self, us: u64) -> bool {
         !self.is_troubled && self.now_us >= self.trouble_us + CALMS_DOWN_US + us
+    }
+
+    /// Whether a pipeline sent at `sent_us` must have taken effect in order. A retry after a lost link, or after the upstream has
+    /// lost its scripts, runs behind the commands that followed it.
+    pub fn keeps_pipeline_order(&self, sent_us: u64) -> bool {
+        !self.had_trouble_since(sent_us) && !self.has_lost_scripts
     }
 
     /// Everybody has gone: what is wrong with what is left, if anything.

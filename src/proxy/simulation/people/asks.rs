@@ -16,11 +16,16 @@ const POLLS_MAX: u8 = 8;
 impl Client {
     /// Asks for locks; loses patience now and then. Returns whether it may ask again on this connection.
     async fn asks_for(&mut self, asked: Asked, words: &[&[u8]], is_ephemeral: bool) {
-        let (keys, owner, value) = (asked.keys.clone(), asked.owner.clone(), asked.value.clone());
-        let question = self.question(words, &keys, if value.is_some() { b"" } else { &owner });
-        let call = self.world.judge(|judge| judge.asks(asked));
+        let question = self.question(words, &asked.keys, if asked.value.is_some() { b"" } else { &asked.owner });
+        let call = self.world.judge(|judge| judge.asks(asked.clone()));
         let said = self.hears_or_leaves(words).await;
         self.world.saw(&question, said.as_ref().and_then(Option::as_ref));
+        self.takes_answer(call, asked, said, is_ephemeral);
+    }
+
+    /// Reports the end of a call to the judge. `None` if the client left, `Some(None)` if the connection was lost.
+    pub(super) fn takes_answer(&mut self, call: u64, asked: Asked, said: Option<Option<Said>>, is_ephemeral: bool) {
+        let Asked { keys, owner, value, .. } = asked;
         let fences = match said {
             None | Some(None) => {
                 if is_ephemeral {
@@ -127,7 +132,7 @@ impl Client {
         self.asks_for(asked, &words, bond == [b"EPHEMERAL"]).await;
     }
 
-    fn asked(&self, keys: Vec<Vec<u8>>, owner: Vec<u8>, level: u8, wait_ms: u64) -> Asked {
+    pub(super) fn asked(&self, keys: Vec<Vec<u8>>, owner: Vec<u8>, level: u8, wait_ms: u64) -> Asked {
         Asked {
             person: self.number,
             connection: self.connection,
