@@ -14,12 +14,12 @@ use super::keepalive::Granted;
 use super::shards::{CallWord, Entered, Fed, Next};
 use super::{Asker, Coordinator, LockReply, seen};
 use crate::commands::lock_args::{AcquireArgs, Bond};
-use crate::domain::{LockKey, Moment, OwnerId};
+use crate::domain::{CallId, Fence, LockKey, OwnerId};
 use crate::events::What;
 use crate::locks::{Actor, Answer, AskedFor, Event, Form, Standing, Tried, Turn};
 use crate::protocol::unavailable::{self, Upshot};
 use crate::store::value::Fields;
-use crate::store::{Acquired, Ask, StoreError};
+use crate::store::{Acquired, Ask, StoreError, Times};
 use crate::upstream::call::{CallError, Caller};
 
 /// What a call is told that may not wait, because too much is kept for those who do.
@@ -31,9 +31,9 @@ const TOO_MANY_RENEWED: &str = "LIMIT the locks that are renewed (KEEPALIVE, EPH
                                 which is all they may; raise it, or take the lock without";
 
 /// What a try came to.
-struct Came {
+pub(super) struct Came {
     /// What the call does next.
-    next: Option<Next>,
+    pub next: Option<Next>,
     /// It has not got the lock.
     refusal: Option<TryRefusal>,
 }
@@ -47,7 +47,7 @@ struct TryRefusal {
 }
 
 /// A call's presence in its line.
-struct Stay<C: Caller> {
+pub(super) struct Stay<C: Caller> {
     coordinator: Arc<Coordinator>,
     key: LockKey,
     asked: AskedFor,
@@ -72,6 +72,12 @@ impl<C: Caller> Drop for Stay<C> {
 }
 
 impl<C: Caller> Stay<C> {
+    /// Of a call that has entered its key without a line.
+    pub(super) fn passing(coordinator: &Arc<Coordinator>, key: &LockKey, asked: AskedFor, service: &C) -> Self {
+        let (coordinator, key, service) = (coordinator.clone(), key.clone(), service.clone());
+        Stay { coordinator, key, asked, service, bell: None, is_answered: false, waiting: None }
+    }
+
     /// Feeds an event of this call; what concerns others is carried out, what concerns the call returned.
     fn feed(&self, event: Event) -> Option<Next> {
         let fed = self.coordinator.shards.feed(&self.key, event, Some(self.asked.call), self.coordinator.now())?;
@@ -108,26 +114,43 @@ impl<C: Caller> Stay<C> {
         }
     }
 
-    /// The only try of a call that passes. Where it does not end so, it stands in line from here on.
-    async fn passes(&mut self, asker: &Asker<C>, with: (Standing, Turn)) -> Option<Next> {
-        let next = Detached::new(&self.coordinator.errands, self.attempt(asker, with)).await.next;
-        if !matches!(next, Some(Next::Answer(_))) {
-            self.bell = Some(self.coordinator.shards.bell_of(&self.key, self.asked.call));
+    /// Takes the call from `next` to its one answer; `None` where it was granted and its client had left.
+    pub(super) async fn answer(
+        mut self,
+        asker: &Asker<C>,
+        next: Option<Next>,
+        hurry: Option<&Hurry>,
+        is_there: impl Fn() -> bool,
+    ) -> Option<Answer> {
+        let answer = match next {
+            Some(Next::Answer(answer)) => answer,
+            next => self.goes_on(asker, next, hurry).await,
+        };
+        self.is_answered = true;
+        self.waiting = None;
+        let Stay { coordinator, key, asked, service, .. } = &self;
+        let Answer::Granted { grant, is_new } = &answer else { return Some(answer) };
+        if coordinator.is_told_later()
+            && let Err(line) =
+                Box::pin(coordinator.confirmed_by_replicas(key, (grant, *is_new), &asked.form, service)).await
+        {
+            return Some(Answer::Failed(line.into()));
         }
-        next
+        if !is_there() {
+            if *is_new && grant.fence.0 > 0 {
+                let event = Event::GivesBack { value: grant.value.clone(), lease_ms: kept_ms(&asked.form) };
+                coordinator.carry_out(coordinator.shards.feed_always(key, event, coordinator.now()), key, service);
+            }
+            return None;
+        }
+        Some(answer)
     }
 
     /// Tries, and waits where it may, until it is answered.
-    async fn goes_on(
-        &mut self,
-        asker: &Asker<C>,
-        mut next: Option<Next>,
-        mut deadline: Option<Moment>,
-        mut hurry: Option<&Hurry>,
-    ) -> Answer {
+    async fn goes_on(&mut self, asker: &Asker<C>, mut next: Option<Next>, mut hurry: Option<&Hurry>) -> Answer {
         let coordinator = self.coordinator.clone();
         let mut attempt: Option<Detached<Came>> = None;
-        let mut retry_at: Option<Moment> = None;
+        let (mut retry_at, mut deadline) = (None, self.asked.deadline);
         loop {
             match next.take() {
                 Some(Next::Answer(answer)) => return answer,
@@ -137,6 +160,11 @@ impl<C: Caller> Stay<C> {
                 Some(Next::Later(after_ms)) => retry_at = Some(coordinator.now().plus_ms(after_ms)),
                 None => {}
             }
+            if self.bell.is_none() && attempt.is_none() {
+                // It was passing, and its try has not settled it: it is in a line now.
+                self.bell = Some(coordinator.shards.bell_of(&self.key, self.asked.call));
+            }
+            let wake_at = retry_at.into_iter().chain(deadline).min();
             tokio::select! {
                 biased;
                 came = finished(&mut attempt), if attempt.is_some() => {
@@ -150,17 +178,18 @@ impl<C: Caller> Stay<C> {
                     CallWord::Answer(answer) => return answer,
                     CallWord::GoOn => next = self.feed(Event::TriesAgain(self.asked.call)),
                 },
-                () = coordinator.sleep_till(retry_at), if retry_at.is_some() => {
-                    retry_at = None;
-                    next = self.feed(Event::TriesAgain(self.asked.call));
-                }
-                () = hurries(hurry), if hurry.is_some() => {
+                () = hurries(hurry), if hurry.is_some() && self.bell.is_some() => {
                     (hurry, deadline) = (None, None);
                     next = self.feed(Event::Yields(self.asked.call));
                 }
-                () = coordinator.sleep_till(deadline), if deadline.is_some() => {
-                    deadline = None;
-                    next = self.feed(Event::TimesOut(self.asked.call));
+                () = coordinator.sleep_till(wake_at), if wake_at.is_some() => {
+                    if retry_at == wake_at {
+                        retry_at = None;
+                        next = self.feed(Event::TriesAgain(self.asked.call));
+                    } else {
+                        deadline = None;
+                        next = self.feed(Event::TimesOut(self.asked.call));
+                    }
                 }
             }
         }
@@ -177,37 +206,52 @@ impl Coordinator {
         self: &Arc<Self>,
         asker: &Asker<C>,
         key: LockKey,
-        args: AcquireArgs,
+        args: &AcquireArgs,
         is_there: impl Fn() -> bool,
     ) -> LockReply {
         let by = asker.by();
         let asking = self.asks(std::slice::from_ref(&key), args.owner.as_bytes(), &by, args.wait_ms);
-        let (asked, deadline) = self.asked_for(&args, &key, &asker.user);
-        let lease_ms = kept_ms(&asked.form);
-        let reply = self.acquired(asker, &key, &args, (asked, deadline), is_there).await;
+        let (reply, lease_ms) = self.acquired(asker, &key, args, is_there).await;
         asking.ends(&reply, lease_ms);
         reply
     }
 
+    /// The reply, and the lease of a grant in ms.
     async fn acquired<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
         key: &LockKey,
         args: &AcquireArgs,
-        (asked, deadline): (AskedFor, Option<Moment>),
         is_there: impl Fn() -> bool,
-    ) -> LockReply {
+    ) -> (LockReply, u64) {
         if args.bond != Bond::None && !self.keepalives.has_room(key, args.owner.as_bytes()) {
-            return LockReply::Error(TOO_MANY_RENEWED.into());
+            return (LockReply::Error(TOO_MANY_RENEWED.into()), 0);
         }
+        let asked = self.asked_for(args, key, &asker.user);
         let _counted = match self.asks_for(asker, std::slice::from_ref(key)).await {
             Ok(counted) => counted,
-            Err(line) => return LockReply::Error(line),
+            Err(line) => return (LockReply::Error(line), 0),
         };
         let lease_ms = kept_ms(&asked.form);
-        let Some(answer) = self.wait_for(asker, key, asked, deadline, None, is_there).await else {
-            return LockReply::Nil;
-        };
+        let answer = self.wait_for(asker, key, asked, None, is_there).await;
+        (self.acquire_ends(asker, key, args, lease_ms, answer).await, lease_ms)
+    }
+
+    /// Whether `answer` can go to its client as it is: neither [`Stay::answer`] nor [`Coordinator::acquire_ends`] would await anything.
+    pub(super) fn is_final(&self, answer: &Answer) -> bool {
+        !matches!(answer, Answer::Granted { is_new, .. } if !is_new || self.is_told_later())
+    }
+
+    /// The reply for `answer`, which is `None` where the client had left.
+    pub(super) async fn acquire_ends<C: Caller>(
+        self: &Arc<Self>,
+        asker: &Asker<C>,
+        key: &LockKey,
+        args: &AcquireArgs,
+        lease_ms: u64,
+        answer: Option<Answer>,
+    ) -> LockReply {
+        let Some(answer) = answer else { return LockReply::Nil };
         if let Answer::Granted { grant, is_new: false } = &answer {
             Box::pin(self.ends_in_time(asker, key, &args.owner, lease_ms, &grant.value)).await;
         }
@@ -238,13 +282,12 @@ impl Coordinator {
         self: &Arc<Self>,
         asker: &Asker<C>,
         key: &LockKey,
-        asked: AskedFor,
-        deadline: Option<Moment>,
+        mut asked: AskedFor,
         hurry: Option<&Hurry>,
         is_there: impl Fn() -> bool,
     ) -> Option<Answer> {
         // Where too many of its user wait, the call has what its try brings.
-        let (mut asked, mut too_many) = (asked, None);
+        let mut too_many = None;
         let _counted = match asked.may_wait.then(|| self.settings.users.waits(&asker.user)) {
             Some(Err(line)) => {
                 (asked.may_wait, too_many) = (false, Some(line));
@@ -253,51 +296,26 @@ impl Coordinator {
             Some(Ok(counted)) => counted,
             None => None,
         };
-        let Entered { bell, fed, is_crowded_out } = self.shards.enter(key, asked.clone(), self.now());
-        let (key, service, passes) = (key.clone(), asker.service.clone(), bell.is_none());
-        let mut stay = Stay { coordinator: self.clone(), key, asked, service, bell, is_answered: false, waiting: None };
-        let next = match stay.sort_out(fed) {
-            Some(Next::Try(standing, turn)) if passes => stay.passes(asker, (standing, turn)).await,
-            next => next,
+        let (answer, is_crowded_out) = {
+            let Entered { bell, fed, is_crowded_out } = self.shards.enter(key, asked.clone(), self.now());
+            let is_crowded_out = is_crowded_out && asked.may_wait;
+            let mut stay = Stay::passing(self, key, asked, &asker.service);
+            stay.bell = bell;
+            let next = stay.sort_out(fed);
+            (Box::pin(stay.answer(asker, next, hurry, is_there)), is_crowded_out)
         };
-        let answer = match next {
-            Some(Next::Answer(answer)) => answer,
-            // On the heap: those that pass are many, and small without it.
-            next => Box::pin(stay.goes_on(asker, next, deadline, hurry)).await,
-        };
-        stay.is_answered = true;
-        stay.waiting = None;
-        let answer = match answer {
-            Answer::Granted { grant, is_new } if self.is_told_later() => {
-                let told = (&grant, is_new);
-                match Box::pin(self.confirmed_by_replicas(&stay.key, told, &stay.asked.form, &stay.service)).await {
-                    Ok(()) => Answer::Granted { grant, is_new },
-                    Err(line) => Answer::Failed(line.into()),
-                }
-            }
-            answer => answer,
-        };
-        if let Answer::Granted { grant, is_new } = &answer
-            && !is_there()
-        {
-            if *is_new && grant.fence.0 > 0 {
-                let event = Event::GivesBack { value: grant.value.clone(), lease_ms: kept_ms(&stay.asked.form) };
-                let fed = self.shards.feed_always(&stay.key, event, self.now());
-                self.carry_out(fed, &stay.key, &stay.service);
-            }
-            return None;
-        }
+        let answer = answer.await?;
         if let Some(line) = too_many.filter(|_| answer == Answer::NotGranted) {
             return Some(Answer::Failed(line.into()));
         }
-        if is_crowded_out && stay.asked.may_wait && answer == Answer::NotGranted {
+        if is_crowded_out && answer == Answer::NotGranted {
             return Some(Answer::Failed(CROWDED_OUT.into()));
         }
         Some(answer)
     }
 
-    /// The call as its line takes it, and when its wait ends.
-    pub(super) fn asked_for(&self, args: &AcquireArgs, key: &LockKey, user: &[u8]) -> (AskedFor, Option<Moment>) {
+    /// The call as its line takes it.
+    pub(super) fn asked_for(&self, args: &AcquireArgs, key: &LockKey, user: &[u8]) -> AskedFor {
         let wait_ms = args.wait_ms.min(self.settings.max_wait_ms.get());
         let deadline = (wait_ms > 0).then(|| self.now().plus_ms(wait_ms));
         let (level, lease_ms, queue_max) = self.settings.lock_keys.read(|rules| {
@@ -307,7 +325,7 @@ impl Coordinator {
         });
         let lease_ms = self.settings.users.cut(user, lease_ms);
         let level = self.settings.users.limits(user).level_max.map_or(level, |most| level.min(most));
-        let asked = AskedFor {
+        AskedFor {
             call: self.next_call(),
             actor: Actor::Owner(args.owner.clone()),
             form: Form::Lock { owner: args.owner.clone(), lease_ms, meta: args.meta.clone() },
@@ -317,8 +335,7 @@ impl Coordinator {
             queue_max,
             place: deadline.and_then(|_| self.handed_on.take(key, args.owner.as_bytes(), self.now())),
             deadline,
-        };
-        (asked, deadline)
+        }
     }
 
     pub(super) fn acquire_reply<C: Caller>(
@@ -382,7 +399,7 @@ async fn finished(attempt: &mut Option<Detached<Came>>) -> Came {
 }
 
 /// How long a grant of this form stands at most where nobody renews it, in ms; 0 where that is not known.
-fn kept_ms(form: &Form) -> u64 {
+pub(super) fn kept_ms(form: &Form) -> u64 {
     form.lease_ms().unwrap_or(0)
 }
 
@@ -396,15 +413,32 @@ fn attempt_once<C: Caller>(
 ) -> impl Future<Output = Came> + 'static {
     let (caller, service) = (asker.caller.clone(), asker.service.clone());
     async move {
-        let store = &coordinator.store;
         let _fault = FaultWatch::watch(&coordinator, &key, turn.line);
-        let (call, sent, mut times, offers) = (asked.call, turn.sent(), coordinator.times(&turn), turn.offers);
-        if store.has_outlived() {
-            times.stands = coordinator.holds.by_key.fence(&key, coordinator.now());
-        }
-        let ask = Ask { call, form: asked.form, level: asked.level, standing };
+        let times = Times { stands: coordinator.standing_fence(&key), ..coordinator.times(&turn) };
+        let ask = Ask { call: asked.call, form: asked.form, level: asked.level, standing };
         let is_rule_key = coordinator.settings.lock_keys.matches(&key.name);
-        let outcome = match store.acquire(&caller, &key, &ask, &offers, times, is_rule_key).await {
+        let acquired = coordinator.store.acquire(&caller, &key, &ask, &turn.offers, times, is_rule_key).await;
+        coordinator.has_tried(&key, ask.call, &turn, acquired, &service)
+    }
+}
+
+impl Coordinator {
+    /// See [`Times::stands`]; it matters only after a failover.
+    pub(super) fn standing_fence(&self, key: &LockKey) -> Option<Fence> {
+        self.store.has_outlived().then(|| self.holds.by_key.fence(key, self.now())).flatten()
+    }
+
+    /// Takes in the outcome of the try that `call` sent with `turn`.
+    pub(super) fn has_tried<C: Caller>(
+        self: &Arc<Self>,
+        key: &LockKey,
+        call: CallId,
+        turn: &Turn,
+        acquired: Result<Acquired, StoreError>,
+        service: &C,
+    ) -> Came {
+        let store = &self.store;
+        let outcome = match acquired {
             Ok(Acquired::Granted(grant, registered)) => Tried::Granted { grant, registered },
             Ok(Acquired::Repeated(grant, before)) => {
                 let was_claim = Fields::read(&before).is_some_and(|fields| fields.is_claim);
@@ -421,7 +455,7 @@ fn attempt_once<C: Caller>(
             Err(StoreError::Call(error @ CallError::Lost(_))) => Tried::Lost(error.to_string().into()),
             Err(error) => Tried::Failed { passes: error.passes(), line: error.to_string().into() },
         };
-        let outcome = match coordinator.shards.passed(&key, call, outcome) {
+        let outcome = match self.shards.passed(key, call, outcome) {
             Ok(answer) => return Came { next: Some(Next::Answer(answer)), refusal: None },
             Err(outcome) => outcome,
         };
@@ -432,13 +466,13 @@ fn attempt_once<C: Caller>(
             Tried::HandedOver { arrival_us, .. } => Some(TryRefusal { value: None, arrival_us: *arrival_us }),
             _ => None,
         };
-        let event = Event::Tried { call, sent, outcome };
-        let Some(mut fed) = coordinator.shards.feed(&key, event, Some(call), coordinator.now()) else {
+        let event = Event::Tried { call, sent: turn.sent(), outcome };
+        let Some(mut fed) = self.shards.feed(key, event, Some(call), self.now()) else {
             // A fault has ended the line meanwhile, and told the call.
             return Came { next: None, refusal: None };
         };
         let next = fed.next.take();
-        coordinator.carry_out(fed, &key, &service);
+        self.carry_out(fed, key, service);
         Came { next, refusal }
     }
 }

@@ -1,40 +1,32 @@
 //! What the audit is told of commands that change something else than who holds a lock, and of those that were refused.
 
+use std::sync::atomic::Ordering;
+
 use super::set_nx::is_about_rights;
 use super::{Asker, Coordinator, LockReply};
 use crate::commands::lock_args::{LockCommand, SlowLogArgs};
 use crate::domain::{Db, LockKey};
 use crate::events::{Deed, What};
 
-/// What is kept of a command while it is carried out.
-pub(super) struct ToWrite {
-    /// It, where it may be a deed.
-    command: Option<LockCommand>,
-    /// Its first key.
-    key: Option<LockKey>,
-}
-
 impl Coordinator {
-    /// What is to be written down of `command` later; `None` where there is no audit.
-    pub(super) fn to_write(&self, db: Db, command: &LockCommand) -> Option<ToWrite> {
-        self.events.audit()?;
-        Some(ToWrite {
-            command: command.is_about_others().then(|| command.clone()),
-            key: command.keys().first().map(|name| LockKey::at(db, name.clone())),
-        })
+    /// Counts and audits what `reply` says about `command`.
+    pub(super) fn note_reply<C>(&self, asker: &Asker<C>, command: LockCommand, reply: &LockReply) {
+        if let LockReply::Error(_) = reply {
+            let key = command.keys().first().map(|name| LockKey::at(asker.db, name.clone()));
+            self.note_refusal(asker, key.as_ref(), reply);
+        } else if command.is_about_others()
+            && let Some(deed) = deed(asker.db, command, reply)
+        {
+            self.events.is_done(&deed, &asker.by(), self.unix_ms());
+        }
     }
 
-    /// The command was answered.
-    pub(super) fn writes<C>(&self, asker: &Asker<C>, ToWrite { command, key }: ToWrite, reply: &LockReply) {
-        match (reply, key) {
-            (LockReply::Error(why), Some(key)) if is_refusal_of_user(why) => {
-                self.happens_by(Some(&asker.by()), What::Denied { why }, &key, b"", None, self.now());
-            }
-            _ => {
-                if let Some(deed) = command.and_then(|command| deed(asker.db, command, reply)) {
-                    self.events.is_done(&deed, &asker.by(), self.unix_ms());
-                }
-            }
+    /// Counts and audits `reply` if it refuses the user a command on `key`.
+    pub(super) fn note_refusal<C>(&self, asker: &Asker<C>, key: Option<&LockKey>, reply: &LockReply) {
+        let LockReply::Error(why) = reply else { return };
+        self.denied.fetch_add(u64::from(is_about_rights(why)), Ordering::Relaxed);
+        if let Some(key) = key.filter(|_| is_refusal_of_user(why)) {
+            self.happens_by(Some(&asker.by()), What::Denied { why }, key, b"", None, self.now());
         }
     }
 }

@@ -44,23 +44,23 @@ impl Coordinator {
 }
 
 /// Something is carried out for a line, which waits for what comes of it. Should that panic, the line is given up.
-pub(super) struct FaultWatch {
-    coordinator: Arc<Coordinator>,
-    key: LockKey,
+pub(super) struct FaultWatch<'a> {
+    coordinator: &'a Coordinator,
+    key: &'a LockKey,
     line: u64,
 }
 
-impl FaultWatch {
+impl<'a> FaultWatch<'a> {
     /// To be kept for as long as the line waits.
-    pub(super) fn watch(coordinator: &Arc<Coordinator>, key: &LockKey, line: u64) -> FaultWatch {
-        FaultWatch { coordinator: coordinator.clone(), key: key.clone(), line }
+    pub(super) fn watch(coordinator: &'a Coordinator, key: &'a LockKey, line: u64) -> Self {
+        FaultWatch { coordinator, key, line }
     }
 }
 
-impl Drop for FaultWatch {
+impl Drop for FaultWatch<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.coordinator.shards.give_up_line(&self.key, self.line);
+            self.coordinator.shards.give_up_line(self.key, self.line);
         }
     }
 }

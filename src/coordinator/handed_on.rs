@@ -48,13 +48,18 @@ impl HandedOn {
 
     /// Where `who` stood, if he comes back in time. It is his once.
     pub fn take(&self, key: &LockKey, who: &[u8], now: Moment) -> Option<Place> {
-        if !self.has_some.load(Ordering::Relaxed) {
+        if !self.has_some() {
             return None;
         }
         let mut places = self.lock();
         let (place, until) = places.remove(&(key.clone(), who.into()))?;
         self.has_some.store(!places.is_empty(), Ordering::Relaxed);
         (now < until).then_some(place)
+    }
+
+    /// Whether any place is kept.
+    pub fn has_some(&self) -> bool {
+        self.has_some.load(Ordering::Relaxed)
     }
 
     fn lock(&self) -> MutexGuard<'_, Places> {

@@ -279,8 +279,8 @@ impl Coordinator {
             meta: BRIDGE.into(),
             bond: Bond::None,
         };
-        let (asked, deadline) = self.asked_for(&for_one, key, &asker.user);
-        match self.wait_for(asker, key, asked, deadline, None, is_there).await {
+        let asked = self.asked_for(&for_one, key, &asker.user);
+        match self.wait_for(asker, key, asked, None, is_there).await {
             None => Err(LockReply::Nil),
             Some(Answer::Granted { grant, is_new }) => Ok(is_new.then(|| Bridge {
                 coordinator: self.clone(),

@@ -6,6 +6,7 @@
 //! concerns a call of another worker reaches it by its door.
 
 mod acquire;
+mod batch;
 mod configure;
 mod deadlock;
 mod deeds;
@@ -30,6 +31,7 @@ mod post;
 mod presence;
 mod queue;
 mod queues;
+mod release;
 mod replicas;
 mod reply;
 mod rules;
@@ -54,6 +56,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+pub use batch::{Batch, BatchReplies, BatchSpan, Concluded, Eventually};
 pub use deadlock::StandsBehind;
 pub use hurry::Hurry;
 use keepalive::AllKeepalives;
@@ -71,18 +74,17 @@ pub use tally::Buckets;
 pub use user_limits::{Limits, UserLimits, UserSeat};
 pub use watch::Observed;
 
-use self::set_nx::is_about_rights;
 use crate::access::Judge;
 use crate::commands::lock_args::{LockCommand, NameLimits};
 use crate::config::Mode;
 use crate::domain::{CallId, Db, Fence, LockKey, Moment, OwnerId};
-use crate::events::{By, Events, What};
+use crate::events::{By, Events};
 use crate::health::Health;
 use crate::locks::victim::VictimPolicy;
-use crate::locks::{Event, Released, Seen, Turn};
+use crate::locks::{Event, Seen, Turn};
 use crate::protocol::unavailable::{self, UNAUDITED, Upshot};
 use crate::store::value::Fields;
-use crate::store::{Freed, Held, Outcome, Store, StoreError, Times, companion};
+use crate::store::{Held, Outcome, Store, StoreError, Times, companion};
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::dial::is_full;
 use configure::Configured;
@@ -90,9 +92,8 @@ use deadlock::Deadlocks;
 use detached::{Detached, Errands};
 use fallback::Fallback;
 use fit::Fit;
-use hand_over::FaultWatch;
 use handed_on::HandedOn;
-use holds::{HoldEnd, Holds};
+use holds::Holds;
 use nodes::{Me, Nodes};
 use replicas::Untold;
 use shadow::Shadow;
@@ -101,6 +102,7 @@ use stats::Stats;
 use watched_keys::WatchedKeys;
 
 /// Who asks, and how the upstream is reached for him. Cheap to make for each command.
+#[derive(Clone)]
 pub struct Asker<C> {
     /// The session's logical database.
     pub db: Db,
@@ -231,28 +233,31 @@ impl Coordinator {
         command: LockCommand,
         is_there: impl Fn() -> bool,
     ) -> LockReply {
+        if let Some(line) = self.refusal(&command) {
+            return LockReply::Error(line);
+        }
+        let reply = match self.is_too_urgent(&asker.user, &command) {
+            Some(line) => LockReply::Error(line),
+            None => self.serve_while_fit(asker, &command, is_there).await,
+        };
+        self.note_reply(asker, command, &reply);
+        reply
+    }
+
+    /// The error line for a command that no user may run now.
+    fn refusal(&self, command: &LockCommand) -> Option<String> {
         if command.keys().iter().any(|key| companion::is_own(key)) {
-            return LockReply::Error(OWN_KEYS.into());
+            return Some(OWN_KEYS.into());
         }
         let limits = NameLimits { owner: self.settings.owner_max.get(), meta: self.settings.meta_max.get() };
         if let Some(line) = command.too_long(&limits) {
-            return LockReply::Error(line);
+            return Some(line);
         }
         self.nodes.is_used();
         if command.gives_or_takes() && self.cannot_be_audited() {
-            return LockReply::Error(UNAUDITED.into());
+            return Some(UNAUDITED.into());
         }
-        let to_write = self.to_write(asker.db, &command);
-        let reply = match self.is_too_urgent(&asker.user, &command) {
-            Some(line) => LockReply::Error(line),
-            None => self.serve_while_fit(asker, command, is_there).await,
-        };
-        let is_denied = matches!(&reply, LockReply::Error(line) if is_about_rights(line));
-        self.denied.fetch_add(u64::from(is_denied), Ordering::Relaxed);
-        if let Some(to_write) = to_write {
-            self.writes(asker, to_write, &reply);
-        }
-        reply
+        None
     }
 
     /// The error line for a call at a higher level than its user may ask for.
@@ -272,7 +277,7 @@ impl Coordinator {
     async fn serve_while_fit<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
-        command: LockCommand,
+        command: &LockCommand,
         is_there: impl Fn() -> bool,
     ) -> LockReply {
         if !command.needs_service() {
@@ -295,12 +300,27 @@ impl Coordinator {
     async fn serve<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
+        command: &LockCommand,
+        is_there: impl Fn() -> bool,
+    ) -> LockReply {
+        match command {
+            LockCommand::Acquire(args) => {
+                self.acquire(asker, LockKey::at(asker.db, args.key.clone()), args, is_there).await
+            }
+            // On the heap, so that a waiting acquire does not keep room for them.
+            command => Box::pin(self.serve_other(asker, command.clone(), is_there)).await,
+        }
+    }
+
+    async fn serve_other<C: Caller>(
+        self: &Arc<Self>,
+        asker: &Asker<C>,
         command: LockCommand,
         is_there: impl Fn() -> bool,
     ) -> LockReply {
         let at = |name| LockKey::at(asker.db, name);
         match command {
-            LockCommand::Acquire(args) => self.acquire(asker, at(args.key.clone()), args, is_there).await,
+            LockCommand::Acquire(_) => unreachable!("`serve` runs acquires"),
             LockCommand::Release { key, owner, fence } => self.release(asker, at(key), owner, fence).await,
             LockCommand::Extend { key, owner, ttl_ms, fence } => {
                 self.extend(asker, at(key), owner, ttl_ms, fence).await
@@ -492,137 +512,6 @@ impl Coordinator {
             ("bytes of waiting calls", usize::try_from(self.shards.bytes()).unwrap_or(usize::MAX)),
         ];
         kept.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}")).collect()
-    }
-
-    async fn release<C: Caller>(
-        self: &Arc<Self>,
-        asker: &Asker<C>,
-        key: LockKey,
-        owner: OwnerId,
-        fence: Option<Fence>,
-    ) -> LockReply {
-        match self.end_hold(asker, &key, Some(owner.clone()), fence).await {
-            Ok((outcome, _)) => {
-                if outcome == Outcome::Released {
-                    asker.keepalives.ends(self, &key, &owner);
-                    self.keepalives.lets_go(&key, owner.as_bytes());
-                }
-                LockReply::Integer(match outcome {
-                    Outcome::Released => 1,
-                    Outcome::HeldByAnother => 0,
-                    Outcome::HeldByNobody => -1,
-                })
-            }
-            Err(line) => LockReply::Error(line),
-        }
-    }
-
-    /// Takes the lock from whoever holds it, and hands it to the next.
-    pub(super) async fn force<C: Caller>(self: &Arc<Self>, asker: &Asker<C>, key: LockKey) -> LockReply {
-        match self.end_hold(asker, &key, None, None).await {
-            Ok((outcome, taken)) => {
-                if let Some(value) = taken {
-                    let fence = Fields::read(&value).map_or(0, |fields| fields.fence.0);
-                    let (owner, by, user) = (holder(&value).escape_ascii(), asker.session, asker.user.escape_ascii());
-                    tracing::warn!(%key, %owner, fence, by, %user, "a lock was taken from its holder (LOCK.FORCE)");
-                    self.tell_taken(&key, &value);
-                }
-                LockReply::Integer(i64::from(outcome == Outcome::Released))
-            }
-            Err(line) => LockReply::Error(line),
-        }
-    }
-
-    /// Ends the hold of `owner` (of whoever holds the lock for `None`, whose value comes back). The error is a whole error line.
-    async fn end_hold<C: Caller>(
-        self: &Arc<Self>,
-        asker: &Asker<C>,
-        key: &LockKey,
-        owner: Option<OwnerId>,
-        fence: Option<Fence>,
-    ) -> Result<(Outcome, Option<Arc<[u8]>>), String> {
-        let event = Event::Releases { owner: owner.clone() };
-        let turn = self.shards.feed(key, event, None, self.now()).and_then(|mut fed| {
-            let turn = fed.release_to.take();
-            self.carry_out(fed, key, &asker.service);
-            turn
-        });
-        let (coordinator, caller, service) = (self.clone(), asker.caller.clone(), asker.service.clone());
-        let (key, since, by) = (key.clone(), self.now(), asker.by());
-        let work = async move {
-            let store = &coordinator.store;
-            let turn = turn.unwrap_or_else(|| {
-                let now = coordinator.now();
-                Turn { at: now, knows_until: now, ..Turn::default() }
-            });
-            let _fault = FaultWatch::watch(&coordinator, &key, turn.line);
-            let (sent, times, offers) = (turn.sent(), coordinator.times(&turn), turn.offers);
-            let is_rule_key = coordinator.settings.lock_keys.matches(&key.name);
-            let name = owner.as_ref().map(OwnerId::as_bytes);
-            let freed = store.release(&caller, &key, name, fence, &offers, times, is_rule_key).await;
-            if let Ok(Freed { handed: Some(handed), .. }) = &freed {
-                coordinator.handed_over(&key, handed, since);
-            }
-            // Written down before the next one is told: what begins then is his hold.
-            coordinator.note_release(&by, &key, owner.as_ref(), fence, &freed);
-            let outcome = match &freed {
-                Ok(freed) if freed.outcome == Outcome::HeldByAnother => Released::Kept,
-                Ok(freed) => Released::Freed { handed: freed.handed.clone(), registered: freed.registered },
-                Err(StoreError::Call(CallError::Lost(_))) => Released::Lost,
-                Err(_) => Released::Kept,
-            };
-            // A release under a fence may be one of the past, unless it was heeded.
-            let ends_calls = match &freed {
-                Ok(freed) => fence.is_none() || freed.outcome == Outcome::Released,
-                Err(_) => false,
-            };
-            let ends_calls_of = owner.filter(|_| ends_calls);
-            if let (Some(owner), Ok(Freed { at_us: Some(at_us), .. })) = (&ends_calls_of, &freed) {
-                coordinator.tell_released(&key, owner, *at_us);
-            }
-            coordinator.fed(&key, Event::Released { ends_calls_of, sent, outcome }, &service);
-            freed.map(|freed| (freed.outcome, freed.taken))
-        };
-        Detached::new(&self.errands, work).await.map_err(|error| match error {
-            // Never sent again blindly: between the two somebody else may have become the holder under this name.
-            StoreError::Call(CallError::Lost(why)) => unavailable::line(format_args!(
-                "the link to the upstream was lost before the reply: {why}; whether the lock was released is unknown, \
-                 ask LOCK.INFO"
-            )),
-            error => error.into_line(),
-        })
-    }
-
-    /// What a release brought, for the statistics.
-    fn note_release(
-        &self,
-        by: &By,
-        key: &LockKey,
-        owner: Option<&OwnerId>,
-        fence: Option<Fence>,
-        freed: &Result<Freed, StoreError>,
-    ) {
-        let Ok(Freed { outcome, since_ms, taken, .. }) = freed else { return };
-        if *outcome != Outcome::HeldByAnother {
-            self.holds.unindex(key, owner);
-        }
-        match outcome {
-            Outcome::Released => {
-                let by_force = owner.is_none();
-                let owner = owner.map(OwnerId::as_bytes).or(taken.as_deref().map(holder)).unwrap_or_default();
-                let held_us = self.hold_ends(key, HoldEnd::Upstream { since_ms: *since_ms });
-                let fence = fence.or(taken.as_deref().and_then(Fields::read).map(|fields| fields.fence));
-                let what = if by_force { What::Forced { held_us } } else { What::Released { held_us } };
-                self.happens_by(Some(by), what, key, owner, fence, self.now());
-            }
-            Outcome::HeldByNobody => {
-                self.is_found_free(key);
-                if let Some(owner) = owner {
-                    self.happens(What::FoundOver, key, owner.as_bytes(), None, self.now());
-                }
-            }
-            Outcome::HeldByAnother => {}
-        }
     }
 
     async fn extend<C: Caller>(

@@ -68,35 +68,17 @@ impl Coordinator {
         if self.cannot_be_audited() {
             return SetNxAnswer::Error(UNAUDITED.into());
         }
-        let SetNx { key, value, lease, terms } = self.within_limits(&asker.user, ask);
-        let written = value.clone();
-        let key = LockKey::at(asker.db, key);
+        let ask = self.within_limits(&asker.user, ask);
+        let key = LockKey::at(asker.db, ask.key.clone());
         let _counted = match self.asks_for(asker, std::slice::from_ref(&key)).await {
             Ok(counted) => counted,
             Err(line) => return SetNxAnswer::Error(line),
         };
-        let call = self.next_call();
-        // Nobody waits beyond the time at which his lease would have ended.
-        let useful_ms = match lease {
-            PlainLease::AtMs(at_ms) => at_ms.saturating_sub(self.unix_us() / 1000),
-            _ => u64::MAX,
-        };
-        let deadline = (terms.wait_ms > 0).then(|| self.now().plus_ms(terms.wait_ms.min(useful_ms)));
-        let asked = AskedFor {
-            call,
-            actor: if terms.ticket_ms > 0 { Actor::Poller(value.clone()) } else { Actor::Call(call) },
-            form: Form::Plain { value, lease },
-            level: terms.level,
-            may_wait: terms.wait_ms > 0,
-            ticket_ms: terms.ticket_ms,
-            queue_max: terms.max_queue,
-            place: self.stood_before(&key, &written),
-            deadline,
-        };
+        let asked = self.plain_asked_for(&key, &ask);
         let own = Hurry::default();
         let hurry = hurry.unwrap_or(&own);
         let is_hurried = async {
-            if terms.wait_ms > 0 {
+            if ask.terms.wait_ms > 0 {
                 self.fit.turns_bad().await;
                 // Nobody would tell it that the key is free. So it has what its try has brought, as without a wait.
                 hurry.give();
@@ -105,13 +87,47 @@ impl Coordinator {
         };
         let answer = tokio::select! {
             biased;
-            answer = self.wait_for(asker, &key, asked, deadline, Some(hurry), is_there) => answer,
+            answer = self.wait_for(asker, &key, asked, Some(hurry), is_there) => answer,
             () = is_hurried => unreachable!("it only hurries the call"),
         };
+        self.set_nx_answer(asker, &key, &ask, answer)
+    }
+
+    /// The call as its line takes it.
+    pub(super) fn plain_asked_for(&self, key: &LockKey, ask: &SetNx) -> AskedFor {
+        let (value, lease, terms) = (&ask.value, ask.lease, ask.terms);
+        let call = self.next_call();
+        // Nobody waits beyond the time at which his lease would have ended.
+        let useful_ms = match lease {
+            PlainLease::AtMs(at_ms) => at_ms.saturating_sub(self.unix_us() / 1000),
+            _ => u64::MAX,
+        };
+        let deadline = (terms.wait_ms > 0).then(|| self.now().plus_ms(terms.wait_ms.min(useful_ms)));
+        AskedFor {
+            call,
+            actor: if terms.ticket_ms > 0 { Actor::Poller(value.clone()) } else { Actor::Call(call) },
+            form: Form::Plain { value: value.clone(), lease },
+            level: terms.level,
+            may_wait: terms.wait_ms > 0,
+            ticket_ms: terms.ticket_ms,
+            queue_max: terms.max_queue,
+            place: self.stood_before(key, value),
+            deadline,
+        }
+    }
+
+    /// Records a grant, and says how the `SET NX` ends; `answer` is `None` where its client had left.
+    pub(super) fn set_nx_answer<C: Caller>(
+        &self,
+        asker: &Asker<C>,
+        key: &LockKey,
+        ask: &SetNx,
+        answer: Option<Answer>,
+    ) -> SetNxAnswer {
         let Some(answer) = answer else { return SetNxAnswer::NotSet };
         match answer {
             Answer::Granted { .. } => {
-                self.record_set_nx(asker, &key, &written, lease, self.now());
+                self.record_set_nx(asker, key, &ask.value, ask.lease, self.now());
                 SetNxAnswer::Set
             }
             // At the end of this node, too: a client that is told no tries again, elsewhere.

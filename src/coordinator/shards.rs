@@ -1,6 +1,5 @@
 //! The lines of all keys, shared by all workers. A shard's lock is held for one step of one line, never over an await.
 
-use std::hash::BuildHasher;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 use super::handed_on::Stood;
-use crate::domain::{CallId, FastMap, Hashing, LockKey, Moment};
+use crate::domain::{CallId, FastMap, LockKey, Moment};
 use crate::locks::{Action, Answer, AskedFor, Event, Grant, Line, LineRules, Passing, Standing, Task, Tried, Turn};
 
 /// Enough that workers seldom meet at one.
@@ -117,13 +116,18 @@ struct Shard {
     last_words: FastMap<CallId, CallWord>,
 }
 
+impl Shard {
+    fn is_quiet(&self, key: &LockKey) -> bool {
+        !self.seats.contains_key(key) && !self.passing.contains_key(key)
+    }
+}
+
 /// The lines of all keys.
 #[derive(Debug)]
 pub struct Shards {
     shards: Vec<Mutex<Shard>>,
     /// The number of the newest line.
     last_line: AtomicU64,
-    hasher: Hashing,
     rules: LineRules,
     /// The two of the rules that can change.
     waiting_max: AtomicUsize,
@@ -142,7 +146,6 @@ impl Shards {
         Shards {
             shards,
             last_line: AtomicU64::new(0),
-            hasher: Hashing::default(),
             waiting_max: AtomicUsize::new(rules.waiting_max),
             promote_after_us: AtomicU64::new(rules.promote_after_us),
             rules,
@@ -174,7 +177,8 @@ impl Shards {
     /// A call arrives.
     pub fn enter(&self, key: &LockKey, mut asked: AskedFor, now: Moment) -> Entered {
         let mut shard = self.lock(key);
-        if let Some(fed) = self.lets_pass(&mut shard, key, &asked, now) {
+        if let Some((standing, turn)) = self.lets_pass(&mut shard, key, &asked, now) {
+            let fed = Fed { next: Some(Next::Try(standing, turn)), ..Fed::default() };
             return Entered { bell: None, fed, is_crowded_out: false };
         }
         self.makes_line(&mut shard, key);
@@ -194,15 +198,24 @@ impl Shards {
         Entered { bell: Some(bell), fed, is_crowded_out }
     }
 
-    /// A call that need not stand in line, where there is none.
-    fn lets_pass(&self, shard: &mut Shard, key: &LockKey, asked: &AskedFor, now: Moment) -> Option<Fed> {
-        if shard.seats.contains_key(key) || shard.passing.contains_key(key) {
+    /// Lets a call pass without a line, if it can, and returns what its try is sent with. Otherwise nothing changes.
+    pub fn pass(&self, key: &LockKey, asked: &AskedFor, now: Moment) -> Option<(Standing, Turn)> {
+        self.lets_pass(&mut self.lock(key), key, asked, now)
+    }
+
+    /// Whether this node has neither a line nor a passing call for `key`.
+    pub fn is_quiet(&self, key: &LockKey) -> bool {
+        self.lock(key).is_quiet(key)
+    }
+
+    fn lets_pass(&self, shard: &mut Shard, key: &LockKey, asked: &AskedFor, now: Moment) -> Option<(Standing, Turn)> {
+        if !shard.is_quiet(key) {
             return None;
         }
         let passing = Passing::new(asked, self.last_line.fetch_add(1, Ordering::Relaxed) + 1, now)?;
-        let (standing, turn) = passing.first_try(&self.rules());
+        let first_try = passing.first_try(&self.rules());
         shard.passing.insert(key.clone(), passing);
-        Some(Fed { next: Some(Next::Try(standing, turn)), ..Fed::default() })
+        Some(first_try)
     }
 
     /// The try of a call that does not wait has come back: its answer, where nobody else is concerned. Otherwise it is to be fed.
@@ -499,7 +512,7 @@ impl Shards {
     }
 
     fn lock(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
-        let number = self.hasher.hash_one(key) as usize % SHARDS;
+        let number = key.cached_hash() as usize % SHARDS;
         // No step panics under the lock, see `step`; what else may have did not change a line.
         self.shards[number].lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -147,8 +147,12 @@ pub struct Asking<'a> {
 
 impl Asking<'_> {
     /// It was answered.
-    pub fn ends(mut self, reply: &LockReply, lease_ms: u64) {
+    pub fn ends(self, reply: &LockReply, lease_ms: u64) {
         let now = self.coordinator.now();
+        self.ends_at(reply, lease_ms, now);
+    }
+
+    pub(super) fn ends_at(mut self, reply: &LockReply, lease_ms: u64, now: Moment) {
         self.is_answered = true;
         match reply {
             LockReply::Integer(fence) => self.is_granted(&[*fence], lease_ms, now),
@@ -239,9 +243,20 @@ impl Drop for Asking<'_> {
 impl Coordinator {
     /// Somebody asks for locks. With several keys, the first stands for all of them.
     pub fn asks<'a>(&'a self, keys: &'a [LockKey], owner: &'a [u8], by: &'a By, wait_ms: u64) -> Asking<'a> {
+        self.asks_since(keys, owner, by, wait_ms, self.now())
+    }
+
+    /// The same for a call that arrived at `since`.
+    pub fn asks_since<'a>(
+        &'a self,
+        keys: &'a [LockKey],
+        owner: &'a [u8],
+        by: &'a By,
+        wait_ms: u64,
+        since: Moment,
+    ) -> Asking<'a> {
         let rule = keys.first().and_then(|key| self.settings.lock_keys.rule_for(&key.name, &by.user));
         let wait_ms = wait_ms.min(self.settings.max_wait_ms.get());
-        let since = self.now();
         if let Some(key) = keys.first() {
             self.happens(What::Asked { rule: rule.as_deref() }, key, owner, None, since);
         }

@@ -27,7 +27,7 @@ const PLAIN_DIGITS_MAX: usize = 18;
 /// The common case of a length line, read in one go: a kind byte (not looked at), digits, CR and one more byte (not
 /// looked at) at the front of `input`. The number and the bytes of the line, or `None` for whatever is not so plain.
 #[inline]
-pub(super) fn plain_line(input: &[u8]) -> Option<(u64, usize)> {
+pub fn plain_line(input: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0u64;
     let mut at = 1;
     loop {
@@ -54,7 +54,15 @@ pub fn push(number: i64, out: &mut Vec<u8>) {
 }
 
 /// Appends `number` in decimal, with zeros before it where it has fewer than `digits` digits.
+#[inline]
 pub fn push_unsigned(number: u64, digits: usize, out: &mut Vec<u8>) {
+    match u8::try_from(number) {
+        Ok(digit @ ..10) if digits <= 1 => out.push(b'0' + digit),
+        _ => push_digits(number, digits, out),
+    }
+}
+
+fn push_digits(number: u64, digits: usize, out: &mut Vec<u8>) {
     // A lock command has a dozen long numbers.
     let mut text = itoa::Buffer::new();
     let text = text.format(number).as_bytes();

@@ -2,6 +2,7 @@
 //! what the answer says; who is asked for, and when, the layers above decide.
 
 mod acquire_all;
+mod batch;
 pub mod companion;
 #[cfg(test)]
 mod conformance;
@@ -22,15 +23,15 @@ use tokio::sync::Notify;
 use crate::domain::{CallId, FIELD_SEPARATOR, Fence, Level, LockKey, PlainLease, WallClock};
 use crate::locks::rank::{self, Parts};
 use crate::locks::{Form, Grant, Handed, Named, Offer, Registered, Standing, Task};
-use crate::protocol::number;
 use crate::protocol::unavailable;
 use crate::upstream::call::{CallError, Caller};
 pub use acquire_all::{AllAcquired, AllAsked, BRIDGE, Taken};
+pub use batch::{BATCH_MAX, BatchStep, ScriptReply, Transition};
 pub use companion::Layout;
 use reply::Reply;
 use script::Script;
 #[cfg(test)]
-pub use script::{is_renewal, is_transfer, released_by};
+pub use script::{is_renewal, is_transfer, releases_of};
 pub use transfer::{Moved, Transfer};
 use value::{FENCE_MAX, Fields};
 use words::Words;
@@ -350,20 +351,28 @@ impl Store {
         }
         self.reach(caller, key).await?;
         let (script, words) = self.asking(ask, others, times, is_rule_key);
-        let args = words.list();
-        let reply = self.run_on(script, caller, key, &args).await?;
+        let reply = self.run_on(script, caller, key, &words.list()).await?;
+        self.acquired(ScriptReply(reply), key, ask, others, times, is_rule_key)
+    }
+
+    /// Reads the reply to a call for `key` that was sent with these arguments.
+    pub fn acquired(
+        &self,
+        ScriptReply(reply): ScriptReply,
+        key: &LockKey,
+        ask: &Ask,
+        others: &[Offer],
+        times: Times,
+        is_rule_key: bool,
+    ) -> Result<Acquired, StoreError> {
         let is_plain = matches!(ask.form, Form::Plain { .. });
         let standing = &ask.standing;
         let granted = |fence: i64| -> Result<Grant, StoreError> {
             Ok(match &ask.form {
-                Form::Lock { .. } => {
-                    let fence = self.fence(fence)?;
-                    let mut value = Vec::with_capacity(args[2].len() + args[4].len() + 18);
-                    value.extend_from_slice(args[2]);
-                    value.push(FIELD_SEPARATOR);
-                    number::push_unsigned(fence.0, 1, &mut value);
-                    value.extend_from_slice(args[4]);
-                    Grant { fence, value: value.into() }
+                Form::Lock { owner, meta, .. } => {
+                    let (fence, mut value) = (self.fence(fence)?, Words::new());
+                    self.write_after_fence(value.put(owner.as_bytes()).and().number(fence.0), ask, meta, times);
+                    Grant { fence, value: value.bytes().into() }
                 }
                 Form::Plain { value, .. } => Grant { fence: Fence(0), value: value.clone() },
             })
@@ -407,36 +416,39 @@ impl Store {
     /// asker stands, and the others who wait.
     fn asking(&self, ask: &Ask, others: &[Offer], times: Times, is_rule_key: bool) -> (&'static Script, Words) {
         let mut words = self.head(times);
-        let is_plain = matches!(ask.form, Form::Plain { .. });
+        self.write_form(&mut words, ask, times);
         let script: &'static Script = match &ask.form {
-            Form::Lock { owner, lease_ms, meta } => {
-                words.word(owner.as_bytes());
-                words.number(*lease_ms).end();
-                words.and().number(ask.level.number().into()).and().number(times.sent_us / 1000).and();
-                words.put(self.node.as_bytes()).put(b":").call(ask.call).and().put(meta).end();
-                &script::ACQUIRE
-            }
-            Form::Plain { value, lease } => {
-                words.word(value);
-                words.word(plain_lease(*lease).as_bytes());
+            Form::Lock { .. } => &script::ACQUIRE,
+            Form::Plain { .. } => {
                 words.word(b"");
                 &script::SET_NX
             }
         };
-        let Standing { first_call, arrival_us, promote_after_us, waits, claim_ms } = ask.standing;
-        if let Some(arrival_us) = arrival_us {
-            words.number(arrival_us);
-        }
-        words.and().put(flag(is_rule_key || is_plain)).and();
-        let Parts { tier, ahead_us, below_critical } = rank::parts(ask.level, promote_after_us);
-        words.number(tier.into()).and().number(ahead_us).and();
-        words.number(below_critical.into()).padded(first_call.0, rank::CALL_DIGITS);
-        if waits {
-            words.put(&after_rank(ask.call, ask.level, &ask.form, claim_ms));
-        }
+        standing(&mut words, ask, is_rule_key);
         words.end();
         others.iter().for_each(|offer| words.word(&offer_text(offer)));
         (script, words)
+    }
+
+    /// Owner, lease and the rest of the value for `LOCK.*`; value and lease for `SET NX`.
+    fn write_form(&self, words: &mut Words, ask: &Ask, times: Times) {
+        match &ask.form {
+            Form::Lock { owner, lease_ms, meta } => {
+                words.word(owner.as_bytes());
+                words.number(*lease_ms).end();
+                self.write_after_fence(words, ask, meta, times);
+            }
+            Form::Plain { value, lease } => {
+                words.word(value);
+                write_plain_lease(words, *lease);
+            }
+        }
+        words.end();
+    }
+
+    fn write_after_fence(&self, words: &mut Words, ask: &Ask, meta: &[u8], times: Times) {
+        words.and().number(ask.level.number().into()).and().number(times.sent_us / 1000).and();
+        words.put(self.node.as_bytes()).put(b":").call(ask.call).and().put(meta);
     }
 
     /// What is done in place of confirming a claim from before this node met the present master: a failover may have brought it back, after
@@ -522,14 +534,36 @@ impl Store {
             return Box::pin(self.release_on_most(masters, key, (owner, fence), offers, times, is_rule_key)).await;
         }
         self.reach(caller, key).await?;
+        let words = self.releasing(owner, fence, offers, times, is_rule_key);
+        let reply = self.run_on(&script::RELEASE, caller, key, &words.list()).await?;
+        self.freed(ScriptReply(reply), key, owner.is_none(), offers, times)
+    }
+
+    /// The arguments of `lua/release.lua`.
+    fn releasing(
+        &self,
+        owner: Option<&[u8]>,
+        fence: Option<Fence>,
+        offers: &[Offer],
+        times: Times,
+        is_rule_key: bool,
+    ) -> Words {
         let mut words = self.head(times);
-        words.word(owner.unwrap_or_default());
-        if let Some(fence) = fence {
-            words.number(fence.0);
-        }
-        words.and().put(flag(is_rule_key)).and().put(flag(owner.is_none())).end();
+        release_terms(&mut words, owner, fence, is_rule_key);
         offers.iter().for_each(|offer| words.word(&offer_text(offer)));
-        let parts = match self.run_on(&script::RELEASE, caller, key, &words.list()).await? {
+        words
+    }
+
+    /// Reads the reply to a release of `key` that was sent with these arguments.
+    pub fn freed(
+        &self,
+        ScriptReply(reply): ScriptReply,
+        key: &LockKey,
+        is_forced: bool,
+        offers: &[Offer],
+        times: Times,
+    ) -> Result<Freed, StoreError> {
+        let parts = match reply {
             Reply::Integer(number) => return Freed::alone(number, None),
             Reply::Array(parts) => parts,
             _ => return Err(odd_reply()),
@@ -539,9 +573,9 @@ impl Store {
         };
         let at_us = if secs.is_empty() { None } else { Some(time(secs, micros)?) };
         let freed = Freed::alone(*number, at_us)?;
-        let (parts, taken) = match (owner, parts.split_last(), freed.outcome) {
+        let (parts, taken) = match (is_forced, parts.split_last(), freed.outcome) {
             (_, _, Outcome::HeldByAnother) => return Ok(freed),
-            (None, Some((Reply::Text(value), parts)), Outcome::Released) => (parts, Some(value.as_slice().into())),
+            (true, Some((Reply::Text(value), parts)), Outcome::Released) => (parts, Some(value.as_slice().into())),
             _ => (parts, None),
         };
         let (handed, registered) = match parts {
@@ -645,16 +679,15 @@ impl Store {
         args: &[&[u8]],
     ) -> Result<Reply, StoreError> {
         let raw = script.run(caller, keys, args).await?;
-        match Reply::read(&raw) {
-            Some(Reply::Error(line)) => {
-                if line.starts_with("READONLY") {
-                    self.master_doubted.notify_one();
-                }
-                Err(StoreError::Refused(line))
-            }
-            Some(reply) => Ok(reply),
-            None => Err(odd_reply()),
+        self.unless_refused(Reply::read(&raw).ok_or_else(odd_reply)?)
+    }
+
+    fn unless_refused(&self, reply: Reply) -> Result<Reply, StoreError> {
+        let Reply::Error(line) = reply else { return Ok(reply) };
+        if line.starts_with("READONLY") {
+            self.master_doubted.notify_one();
         }
+        Err(StoreError::Refused(line))
     }
 
     /// The lowest fence that may be given: in whichever database, so that none goes back where somebody swaps them.
@@ -681,8 +714,13 @@ impl Store {
     /// What every script that decides whose turn it is begins its arguments with: the floor of fences, and what `lua/turn.lua` calls
     /// the context.
     fn head(&self, times: Times) -> Words {
-        let Times { sent_us, knows_us, left_over, stands } = times;
         let mut words = Words::new();
+        self.write_head(&mut words, times);
+        words
+    }
+
+    fn write_head(&self, words: &mut Words, times: Times) {
+        let Times { sent_us, knows_us, left_over, stands } = times;
         words.number(self.floor()).end();
         words.number(self.ahead_us()).and().put(self.node.as_bytes()).and().number(sent_us).and();
         words.number(self.queue_kept_ms.load(Ordering::Relaxed)).and().number(knows_us).and();
@@ -691,7 +729,6 @@ impl Store {
         }
         let outlived = self.outlived.load(Ordering::Relaxed);
         words.and().number(stands.map_or(outlived, |fence| outlived.min(fence.0))).end();
-        words
     }
 
     /// From here on a queue is kept so long after its last change, if it was not kept longer already: somebody may wait that long.
@@ -733,6 +770,31 @@ impl Store {
     }
 }
 
+/// How the asker ranks among waiters, see `lua/ask.lua`.
+fn standing(words: &mut Words, ask: &Ask, is_rule_key: bool) {
+    let is_plain = matches!(ask.form, Form::Plain { .. });
+    let Standing { first_call, arrival_us, promote_after_us, waits, claim_ms } = ask.standing;
+    if let Some(arrival_us) = arrival_us {
+        words.number(arrival_us);
+    }
+    words.and().put(flag(is_rule_key || is_plain)).and();
+    let Parts { tier, ahead_us, below_critical } = rank::parts(ask.level, promote_after_us);
+    words.number(tier.into()).and().number(ahead_us).and();
+    words.number(below_critical.into()).padded(first_call.0, rank::CALL_DIGITS);
+    if waits {
+        words.put(&after_rank(ask.call, ask.level, &ask.form, claim_ms));
+    }
+}
+
+/// The owner and the terms of a release, see `lua/release.lua`.
+fn release_terms(words: &mut Words, owner: Option<&[u8]>, fence: Option<Fence>, is_rule_key: bool) {
+    words.word(owner.unwrap_or_default());
+    if let Some(fence) = fence {
+        words.number(fence.0);
+    }
+    words.and().put(flag(is_rule_key)).and().put(flag(owner.is_none())).end();
+}
+
 /// A waiter as scripts take him, see `lua/turn.lua`.
 fn offer_text(offer: &Offer) -> Vec<u8> {
     let mut text = format!("{}\x1f0", offer.rank.text()).into_bytes();
@@ -759,11 +821,17 @@ fn lease_text(form: &Form) -> String {
 }
 
 fn plain_lease(lease: PlainLease) -> String {
+    let mut text = Words::default();
+    write_plain_lease(&mut text, lease);
+    String::from_utf8_lossy(text.bytes()).into_owned()
+}
+
+fn write_plain_lease(words: &mut Words, lease: PlainLease) {
     match lease {
-        PlainLease::Ms(ms) => format!("P{ms}"),
-        PlainLease::AtMs(at) => format!("A{at}"),
-        PlainLease::Forever => "N".into(),
-    }
+        PlainLease::Ms(ms) => words.put(b"P").number(ms),
+        PlainLease::AtMs(at) => words.put(b"A").number(at),
+        PlainLease::Forever => words.put(b"N"),
+    };
 }
 
 /// What a claim becomes when it is confirmed.

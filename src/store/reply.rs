@@ -1,5 +1,7 @@
 //! Reads the replies of our own scripts: integers, strings, errors, and arrays of those.
 
+use crate::protocol::number::plain_line;
+
 /// A reply of the upstream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
@@ -15,7 +17,7 @@ pub enum Reply {
     Nil,
 }
 
-/// Our scripts answer with at most one array of plain elements.
+/// A batch answers with an array of the replies of single scripts, which are at most one array of plain elements.
 const DEPTH_MAX: usize = 2;
 
 impl Reply {
@@ -28,6 +30,12 @@ impl Reply {
 }
 
 fn read(rest: &mut &[u8], depth: usize) -> Option<Reply> {
+    if rest.first() == Some(&b':')
+        && let Some((integer, len)) = plain_line(rest)
+    {
+        *rest = &rest[len..];
+        return i64::try_from(integer).ok().map(Reply::Integer);
+    }
     let line = take_line(rest)?;
     let (&kind, text) = line.split_first()?;
     match kind {

@@ -14,7 +14,10 @@ pub struct Script {
 }
 
 /// What scripts share, by the line in their text that asks for it. What is included may ask for what stands below it.
-const INCLUDES: [(&str, &str, &str); 6] = [
+const INCLUDES: [(&str, &str, &str); 9] = [
+    ("-- include acquire.lua\n", "acquire.lua", include_str!("../../lua/acquire.lua")),
+    ("-- include set_nx.lua\n", "set_nx.lua", include_str!("../../lua/set_nx.lua")),
+    ("-- include release.lua\n", "release.lua", include_str!("../../lua/release.lua")),
     ("-- include ask.lua\n", "ask.lua", include_str!("../../lua/ask.lua")),
     ("-- include turn.lua\n", "turn.lua", include_str!("../../lua/turn.lua")),
     ("-- include queue.lua\n", "queue.lua", include_str!("../../lua/queue.lua")),
@@ -95,12 +98,14 @@ fn request(named: &[u8], keys: &[&[u8]], args: &[&[u8]]) -> Vec<u8> {
     out
 }
 
+#[inline]
 fn push_word(out: &mut Vec<u8>, word: &[u8]) {
     push_length(out, b'$', word.len());
     out.extend_from_slice(word);
     out.extend_from_slice(b"\r\n");
 }
 
+#[inline]
 fn push_length(out: &mut Vec<u8>, kind: u8, length: usize) {
     // Nearly all of them.
     if let Ok(length @ ..100) = u8::try_from(length) {
@@ -127,6 +132,8 @@ script!("Asks for a lock.", ACQUIRE, "acquire.lua");
 script!("SET NX on a lock key.", SET_NX, "set_nx.lua");
 script!("A node's own turn at a lock.", HAND_OVER, "hand_over.lua");
 script!("Ends a hold and hands over in the same step.", RELEASE, "release.lua");
+script!("Several acquires and releases that do not wait.", BATCH, "batch.lua");
+script!("Whether a connection may run batches.", MAY_BATCH, "may_batch.lua");
 script!("Sets the lease of the owner who holds the lock.", EXTEND, "extend.lua");
 script!("Renews the lease of one grant.", RENEW, "renew.lua");
 script!("Gives a lock to another owner.", TRANSFER, "transfer.lua");
@@ -140,15 +147,26 @@ script!("Removes registrations that nobody is behind.", CLEAN, "clean.lua");
 script!("One master's part in a step on a lock that several decide about.", BALLOT, "ballot.lua");
 script!("What a master that never counted is told of the others.", FOUND, "found.lua");
 
-/// Whose hold a RELEASE that was sent with these words is to end, and under which fence; `None` for the owner where it takes the lock from
-/// whoever holds it, `None` at all where it is no RELEASE.
+/// The owner (`None` for `LOCK.FORCE`) and fence of each release of `key` among the calls that `words` stand for.
 #[cfg(test)]
-pub fn released_by<'a>(words: &[&'a [u8]]) -> Option<(Option<&'a [u8]>, Option<u64>)> {
-    let [_, script, _, _, _, _, _, _, owner, terms, ..] = words else { return None };
-    let is_release = *script == RELEASE.digest.as_bytes() || *script == RELEASE.text.as_bytes();
-    let mut terms = std::str::from_utf8(terms).ok().filter(|_| is_release)?.split('\x1f');
-    let (fence, is_forced) = (terms.next()?.parse().ok(), terms.nth(1)? == "1");
-    Some(((!is_forced).then_some(*owner), fence))
+pub fn releases_of<'a>(words: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
+    let runs = |script: &Script| {
+        words.get(1).is_some_and(|word| [&script.digest, &script.text].iter().any(|name| name.as_bytes() == *word))
+    };
+    let release = |at: usize| {
+        let terms: Vec<&str> = std::str::from_utf8(words[at + 1]).unwrap().split('\x1f').collect();
+        ((terms[2] != "1").then_some(words[at]), terms[0].parse().ok())
+    };
+    if !runs(&BATCH) {
+        return runs(&RELEASE).then(|| release(8)).into_iter().collect();
+    }
+    let args = 3 + std::str::from_utf8(words[2]).unwrap().parse::<usize>().unwrap();
+    let (mut at, mut releases) = (args + 4, Vec::new());
+    for (kind, lock) in words[args + 2].iter().zip(&words[3..]) {
+        releases.extend((*kind == b'R' && *lock == key).then(|| release(at)));
+        at += if *kind == b'A' { 3 } else { 2 };
+    }
+    releases
 }
 
 /// Whether these words ask for a renewal.
@@ -174,6 +192,7 @@ mod tests {
             &SET_NX,
             &HAND_OVER,
             &RELEASE,
+            &BATCH,
             &EXTEND,
             &RENEW,
             &UNDO,

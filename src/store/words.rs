@@ -24,6 +24,19 @@ impl Words {
         Words { bytes: Vec::with_capacity(USUAL_BYTES), ends: SmallVec::new() }
     }
 
+    /// None yet, with room for a batch of so many calls.
+    pub fn for_calls(calls: usize) -> Words {
+        Words {
+            bytes: Vec::with_capacity(USUAL_BYTES / 2 * (calls + 1)),
+            ends: SmallVec::with_capacity(5 * (calls + 1)),
+        }
+    }
+
+    /// Everything written so far.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     /// Adds to the word at hand.
     pub fn put(&mut self, bytes: &[u8]) -> &mut Words {
         self.bytes.extend_from_slice(bytes);
@@ -50,7 +63,8 @@ impl Words {
 
     /// Ends a field of the word at hand.
     pub fn and(&mut self) -> &mut Words {
-        self.put(&[FIELD_SEPARATOR])
+        self.bytes.push(FIELD_SEPARATOR);
+        self
     }
 
     /// The word at hand is whole.

@@ -85,6 +85,12 @@ impl LinkCaller {
         LinkCaller { masters, ..first }
     }
 
+    /// The same for the server that is master now, whichever is later.
+    pub fn to_present_master(&self) -> LinkCaller {
+        let (links, pool) = self.way.now();
+        LinkCaller::new(links, pool)
+    }
+
     /// The same, but that the first command goes over `link`. The flag tells when it has been sent.
     pub fn in_place(self, link: &Rc<Link>) -> (LinkCaller, Rc<Cell<bool>>) {
         let is_sent = Rc::new(Cell::new(false));

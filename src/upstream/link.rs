@@ -1,6 +1,7 @@
 //! A pipelined link to the upstream that many sessions share. What they send within one turn of the worker leaves in
 //! one write; what comes back is cut at the ends of replies and handed to whom it is owed, in order.
 
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::cluster::stream::Stream;
+use super::deferred::{Batching, Deferred};
 use super::dial::{DialError, Dialled};
 use super::lost::Trail;
 use super::replaced::READ_ONLY;
@@ -99,6 +101,9 @@ pub struct Link {
     /// A write was refused as by a replica since that was last asked.
     was_read_only: Cell<bool>,
     out: RefCell<Vec<u8>>,
+    /// The request that follows `out`, while it can still grow.
+    deferred: Cell<Option<Box<dyn Deferred>>>,
+    batching: Cell<Batching>,
     owed: RefCell<VecDeque<Owed>>,
     owed_replies: Cell<u64>,
     waker: RefCell<Option<Waker>>,
@@ -156,6 +161,8 @@ impl Link {
             needs_auth: Cell::new(false),
             was_read_only: Cell::new(false),
             out: RefCell::default(),
+            deferred: Cell::new(None),
+            batching: Cell::new(Batching::Unknown),
             owed: RefCell::default(),
             owed_replies: Cell::new(0),
             waker: RefCell::new(None),
@@ -350,6 +357,7 @@ impl Link {
         if let Some(stream) = &self.stream {
             return stream.send(requests, sink, false);
         }
+        self.send_deferred();
         let mut out = self.out.borrow_mut();
         let was_empty = out.is_empty();
         out.extend_from_slice(requests);
@@ -376,6 +384,42 @@ impl Link {
         }
     }
 
+    /// Keeps the next place for `request`, which either `is_new` or was just taken by [`Link::take_deferred`].
+    pub fn defer(&self, request: Box<dyn Deferred>, is_new: bool) {
+        debug_assert!(self.is_open() && self.stream.is_none(), "no task would send the request");
+        self.send_deferred();
+        self.deferred.set(Some(request));
+        if is_new {
+            self.wake();
+        }
+    }
+
+    /// Takes the deferred request if it is a `T`. The caller sends it, or defers it again.
+    pub fn take_deferred<T: Deferred>(&self) -> Option<Box<T>> {
+        let request = self.deferred.take()?;
+        if !(&*request as &dyn Any).is::<T>() {
+            request.send();
+            return None;
+        }
+        (request as Box<dyn Any>).downcast().ok()
+    }
+
+    fn send_deferred(&self) {
+        if let Some(request) = self.deferred.take() {
+            request.send();
+        }
+    }
+
+    /// Whether several lock calls may share one script here.
+    pub fn batching(&self) -> Batching {
+        self.batching.get()
+    }
+
+    /// Records what the upstream has said about that.
+    pub fn set_batching(&self, batching: Batching) {
+        self.batching.set(batching);
+    }
+
     /// Wakes `waker` once the backlog is below [`BACKLOG_MAX`] again or the link is gone.
     pub fn wake_when_room(&self, waker: &Waker) {
         if let Some(stream) = &self.stream {
@@ -392,6 +436,7 @@ impl Link {
 
     /// No new requests; what is owed is still delivered, then the link closes.
     pub fn retire(&self) {
+        self.send_deferred();
         self.retired.set(true);
         // Nobody looks at it from here on.
         self.keeps_waiting();
@@ -450,12 +495,10 @@ impl Link {
     }
 
     fn poll(&self, cx: &mut Context<'_>, wire: &mut Wire, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
-        {
-            let mut waker = self.waker.borrow_mut();
-            if !waker.as_ref().is_some_and(|w| w.will_wake(cx.waker())) {
-                *waker = Some(cx.waker().clone());
-            }
-        }
+        // Without its waker meanwhile: the request is written below, and needs no further poll.
+        let waker = self.waker.take().filter(|waker| waker.will_wake(cx.waker()));
+        self.send_deferred();
+        self.waker.replace(waker.or_else(|| Some(cx.waker().clone())));
         if let Some(why) = self.given_up.get() {
             return Poll::Ready(why.into());
         }

@@ -7,6 +7,7 @@ pub mod breaker;
 pub mod call;
 pub mod caller;
 pub mod cluster;
+pub mod deferred;
 pub mod dial;
 pub mod embedded;
 pub mod facts;

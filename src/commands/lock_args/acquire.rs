@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::words::{fence, level, once, owner, syntax_error, ttl, wait};
+use super::words::{fence, level, lower_case, once, owner, syntax_error, ttl, wait};
 use crate::domain::{Fence, Level, OwnerId};
 
 /// Whether a lock is tied to the connection that took it.
@@ -49,7 +49,7 @@ impl AcquireArgs {
         let mut words = options.iter();
         while let Some(word) = words.next() {
             let mut value = || words.next().copied().ok_or_else(|| syntax_error(word));
-            match word.to_ascii_lowercase().as_slice() {
+            match lower_case(word, &mut [0; 9]) {
                 b"ttl" => once(&mut ttl_ms, word, ttl(value()?))?,
                 b"wait" => once(&mut wait_ms, word, wait(value()?))?,
                 b"priority" if named_level.is_none() => once(&mut level_option, word, level(value()?))?,
@@ -65,7 +65,7 @@ impl AcquireArgs {
             ttl_ms,
             wait_ms: wait_ms.unwrap_or(0),
             level: named_level.or(level_option),
-            meta: meta.unwrap_or_default().into(),
+            meta: meta.map(Arc::from).unwrap_or_default(),
             bond: bond.unwrap_or_default(),
         })
     }
@@ -93,7 +93,7 @@ impl TransferArgs {
         let mut words = args[3..].iter();
         while let Some(word) = words.next() {
             let mut value = || words.next().copied().ok_or_else(|| syntax_error(word));
-            match word.to_ascii_lowercase().as_slice() {
+            match lower_case(word, &mut [0; 9]) {
                 b"ttl" => once(&mut ttl_ms, word, ttl(value()?))?,
                 b"fence" => once(&mut fence_option, word, fence(value()?))?,
                 _ => return Err(syntax_error(word)),

@@ -36,6 +36,13 @@ pub(super) fn level(text: &[u8]) -> Result<Level, String> {
     Level::parse(text).ok_or_else(|| "ERR PRIORITY must be low, normal, high, critical or 0 to 3".into())
 }
 
+/// `word` in lower case; empty if it is longer than `room`, which fits the longest option.
+pub(super) fn lower_case<'a>(word: &[u8], room: &'a mut [u8]) -> &'a [u8] {
+    let Some(room) = room.get_mut(..word.len()) else { return &[] };
+    room.iter_mut().zip(word).for_each(|(to, from)| *to = from.to_ascii_lowercase());
+    room
+}
+
 /// An option that stands twice is a mistake, whatever its values.
 pub(super) fn once<T>(option: &mut Option<T>, word: &[u8], value: Result<T, String>) -> Result<(), String> {
     if option.is_some() {
@@ -62,8 +69,11 @@ pub(super) fn number(text: &[u8], least: u64) -> Option<u64> {
 
 /// The same, of any size.
 pub(super) fn unsigned(text: &[u8]) -> Option<u64> {
-    let is_plain = text == b"0" || (text.first()? != &b'0' && text.iter().all(u8::is_ascii_digit));
-    std::str::from_utf8(text).ok().filter(|_| is_plain)?.parse().ok()
+    if matches!(text, [] | [b'0', _, ..]) {
+        return None;
+    }
+    text.iter()
+        .try_fold(0u64, |number, byte| number.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into()))
 }
 
 /// Redis' own words, and the word that does not fit: no option, one too many, or without its value.

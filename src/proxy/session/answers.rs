@@ -71,12 +71,17 @@ impl Answers {
     }
 
     /// The answer at `place` is known; `out` takes what it is the turn of.
-    pub fn answer_came(&mut self, place: AnswerPlace, bytes: Vec<u8>, out: impl FnMut(&[u8])) {
+    pub fn answer_came(&mut self, place: AnswerPlace, bytes: &[u8], mut out: impl FnMut(&[u8])) {
         let at = usize::try_from(place.0.wrapping_sub(self.first)).unwrap_or(usize::MAX);
-        if let Some(Part::Answer(answer)) = self.parts.get_mut(at) {
-            *answer = Some(bytes);
-            self.settle(out);
+        let Some(Part::Answer(answer)) = self.parts.get_mut(at) else { return };
+        if at > 0 {
+            *answer = Some(bytes.to_vec());
+            return;
         }
+        out(bytes);
+        self.parts.pop_front();
+        self.first += 1;
+        self.settle(out);
     }
 
     fn settle(&mut self, mut out: impl FnMut(&[u8])) {
@@ -123,9 +128,9 @@ mod tests {
         assert_eq!(told, b"a");
         answers.replies_came(b"b", 1, |bytes| told.extend_from_slice(bytes));
         answers.replies_came(b"c", 1, |bytes| told.extend_from_slice(bytes));
-        answers.answer_came(second, b"2".to_vec(), |bytes| told.extend_from_slice(bytes));
+        answers.answer_came(second, b"2", |bytes| told.extend_from_slice(bytes));
         assert_eq!((told.as_slice(), answers.early()), (&b"ab"[..], 1));
-        answers.answer_came(first, b"1".to_vec(), |bytes| told.extend_from_slice(bytes));
+        answers.answer_came(first, b"1", |bytes| told.extend_from_slice(bytes));
         assert_eq!(told, b"ab1c2");
         assert!(answers.is_empty() && answers.early() == 0);
     }
@@ -136,7 +141,7 @@ mod tests {
         let place = answers.owe_answer(0);
         answers.owe_replies(1);
         answers.replies_came(b"ha", 0, |bytes| told.extend_from_slice(bytes));
-        answers.answer_came(place, b"1".to_vec(), |bytes| told.extend_from_slice(bytes));
+        answers.answer_came(place, b"1", |bytes| told.extend_from_slice(bytes));
         assert_eq!(told, b"1ha");
         answers.replies_came(b"lf", 1, |bytes| told.extend_from_slice(bytes));
         assert_eq!(told, b"1half");
@@ -173,7 +178,7 @@ mod tests {
                 let at = pick.index(places.len() + 1);
                 if at < places.len() {
                     let (place, byte) = places.remove(at);
-                    answers.answer_came(place, vec![byte], |bytes| told.extend_from_slice(bytes));
+                    answers.answer_came(place, &[byte], |bytes| told.extend_from_slice(bytes));
                 } else if let Some(byte) = replies.pop_front() {
                     answers.replies_came(&[byte], 1, |bytes| told.extend_from_slice(bytes));
                 }
@@ -183,7 +188,7 @@ mod tests {
                 answers.replies_came(&[byte], 1, |bytes| told.extend_from_slice(bytes));
             }
             for (place, byte) in places {
-                answers.answer_came(place, vec![byte], |bytes| told.extend_from_slice(bytes));
+                answers.answer_came(place, &[byte], |bytes| told.extend_from_slice(bytes));
             }
             prop_assert_eq!(told, expected);
             prop_assert!(answers.is_empty());

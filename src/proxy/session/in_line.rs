@@ -1,36 +1,43 @@
-//! Lock commands that need not wait, in their place among what a client pipelines: each is one script on the link that the session is on
+//! Lock commands that need not wait, in their place among what a client pipelines: each is a script, or a part of one ([`super::batch`]), on the link that the session is on
 //! anyway, sent where the command stood, and its answer has its place among the replies (see [`super::answers`]). So the stream goes on,
 //! and the order of effects is that of a direct connection.
 //!
 //! What such a command could not be in order with runs as a step: a call that may wait, one that is not sent at once, and a second
 //! one on the same key while the first is under way, which the lock engine would take for the owner's newer call.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use futures_util::stream::{FuturesUnordered, Stream};
 use smallvec::SmallVec;
 
 use super::Session;
 use super::answers::AnswerPlace;
+use super::batch::{self, Joined, Recipient};
 use super::grants::TakenKey;
+use super::io::ClientIo;
 use super::set_nx::Gate;
 use super::set_nx_call::goes_on;
-use crate::access::Permitted;
+use crate::access::{Judge, Permitted};
 use crate::commands::lock_args::{LockCommand, LockRequest};
 use crate::commands::set_nx::{PlainCall, PlainForm};
 use crate::commands::{self, Here, Treatment};
-use crate::coordinator::{Asker, RuleCounts, SetNx, SetNxAnswer};
-use crate::domain::{FastSet, LockKey, Resp};
+use crate::coordinator::{
+    Asker, BatchSpan, Concluded, Eventually, Keepalives, LockReply, RuleCounts, SetNx, SetNxAnswer,
+};
+use crate::domain::{Db, FastSet, LockKey, Moment, Resp};
+use crate::events::By;
 use crate::protocol::args::args;
 use crate::protocol::frame;
 use crate::protocol::request::RequestFrame;
 use crate::proxy::registry::Path;
+use crate::proxy::worker::Worker;
 use crate::upstream::caller::LinkCaller;
 use crate::upstream::dial::{Identity, LinkKey};
+use crate::upstream::link::Sink;
 use crate::upstream::pools::Lane;
 
 /// What became of a lock command at the front of the input.
@@ -44,50 +51,181 @@ pub(super) enum Queued {
     Alone,
 }
 
-/// A call that has come to its end.
-struct Done {
-    place: AnswerPlace,
-    key: LockKey,
-    outcome: CallOutcome,
-}
-
+/// How a call ended.
 enum CallOutcome {
-    /// The whole reply, and what a `SET NX` took.
-    Answer(Vec<u8>, Option<TakenKey>),
-    /// The upstream is away: a whole error line, which only a client that asked for errors is told.
-    Away(String),
+    Lock(LockReply),
+    SetNx(SetNx, SetNxAnswer),
 }
 
-type Work = Pin<Box<dyn Future<Output = Done>>>;
+type Work = Pin<Box<dyn Future<Output = (Recipient, CallOutcome)>>>;
 
-/// The calls of one session that are under way in their places.
-#[derive(Default)]
+/// The calls of one session that are in flight in their places. Only the session keeps it alive.
 pub(super) struct InLine {
-    calls: FuturesUnordered<Work>,
-    /// The locks that they are about.
-    keys: FastSet<LockKey>,
-    /// The newest of them was not sent at once: nothing goes on before it has come to its end.
-    is_holding: bool,
+    worker: Rc<Worker>,
+    io: Rc<ClientIo>,
+    pub keepalives: Keepalives,
+    /// The calls that have a future of their own; batches hold the others.
+    calls: RefCell<FuturesUnordered<Work>>,
+    /// The hashes of the keys of all of them. A collision only makes a command wait for an earlier one.
+    keys: RefCell<FastSet<u64>>,
+    /// A call that was not sent at once: nothing goes on before it has ended.
+    holds_back: Cell<Option<AnswerPlace>>,
+    /// The session has to be woken when a batch has been answered.
+    needs_session: Cell<bool>,
+    /// What `SET NX` calls have taken since the session last looked.
+    taken: RefCell<Vec<TakenKey>>,
 }
 
-/// Most calls of a session that are under way at once: each keeps some KB.
+/// Most calls of a session that are in flight at once: each keeps up to some KB.
 const CALLS_MAX: usize = 256;
 
-/// As long as the reply with a fence is, in bytes.
-const FENCE_REPLY: usize = 24;
-
 impl InLine {
-    fn is_in_the_way_of(&self, key: &LockKey) -> bool {
-        self.calls.len() >= CALLS_MAX || self.keys.contains(key)
+    /// Whether a call on `key` may begin now; if not, the session is woken when a call ends.
+    fn has_room_for(&self, key: &LockKey) -> bool {
+        let keys = self.keys.borrow();
+        let has_room = keys.len() < CALLS_MAX && !keys.contains(&key.cached_hash());
+        self.needs_session.set(self.needs_session.get() || !has_room);
+        has_room
+    }
+
+    fn hold_back_for(&self, place: AnswerPlace) {
+        self.holds_back.set(Some(place));
+    }
+
+    /// Goes on with a batched call that has its reply.
+    pub fn has_concluded(&self, to: &Recipient, concluded: Concluded, span: BatchSpan, scratch: &mut Vec<u8>) {
+        let work: Work = match concluded {
+            Concluded::Abandoned => return,
+            Concluded::Lock(Eventually::Now(reply)) => return self.answer(to, CallOutcome::Lock(reply), scratch),
+            Concluded::SetNx(ask, Eventually::Now(answer @ (SetNxAnswer::Set | SetNxAnswer::NotSet))) => {
+                let keys = std::slice::from_ref(&to.key);
+                let asking = self.worker.coordinator().asks_since(keys, &ask.value, &to.callers.by, 0, span.since);
+                asking.ends_plainly(&answer, ask.lease);
+                return self.answer(to, CallOutcome::SetNx(ask, answer), scratch);
+            }
+            Concluded::Lock(Eventually::Later(reply)) => {
+                let to = to.clone();
+                Box::pin(async move { (to, CallOutcome::Lock(reply.await)) })
+            }
+            Concluded::SetNx(ask, first) => {
+                let asker = to.callers.asker(self.keepalives.clone(), Judge::Upstream);
+                self.set_nx(to.clone(), asker, ask, Some((first, span.since)))
+            }
+        };
+        self.begin(work);
+    }
+
+    /// Polls `work` once, which sends its script; `false` where that has ended it. The session polls it from then on.
+    fn begin(&self, mut work: Work) -> bool {
+        let Poll::Ready((to, outcome)) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
+            self.calls.borrow_mut().push(work);
+            self.needs_session.set(true);
+            return true;
+        };
+        self.answer(&to, outcome, &mut Vec::new());
+        false
+    }
+
+    fn work(&self, to: Recipient, asker: Asker<LinkCaller>, brief: Brief) -> Work {
+        match brief {
+            Brief::Lock(command) => {
+                let coordinator = self.worker.coordinator().clone();
+                Box::pin(async move { (to, CallOutcome::Lock(coordinator.run_while(&asker, command, || true).await)) })
+            }
+            Brief::SetNx(ask) => self.set_nx(to, asker, ask, None),
+        }
+    }
+
+    /// A `SET NX` to its end; `batched` is the first answer and the arrival of one that began in a batch.
+    fn set_nx(
+        &self,
+        to: Recipient,
+        asker: Asker<LinkCaller>,
+        ask: SetNx,
+        batched: Option<(Eventually<SetNxAnswer>, Moment)>,
+    ) -> Work {
+        let (coordinator, links) = (self.worker.coordinator().clone(), self.worker.links());
+        Box::pin(async move {
+            let (keys, by) = (std::slice::from_ref(&to.key), &to.callers.by);
+            let asking = match &batched {
+                Some((_, since)) => coordinator.asks_since(keys, &ask.value, by, 0, *since),
+                None => coordinator.asks(keys, &ask.value, by, 0),
+            };
+            let hold = pin!(links.hold());
+            let again = || coordinator.set_nx(&asker, ask.clone(), None, || true);
+            let first = match batched {
+                Some((Eventually::Now(answer), _)) => answer,
+                Some((Eventually::Later(answer), _)) => answer.await,
+                None => again().await,
+            };
+            let pass_on = || {
+                to.callers.decided.set(Decided::ByCommand);
+                Box::pin(coordinator.pass_on(&asker, &ask, PlainForm::Set))
+            };
+            let answer = goes_on(&links, hold, first, again, pass_on).await;
+            asking.ends_plainly(&answer, ask.lease);
+            (to, CallOutcome::SetNx(ask, answer))
+        })
+    }
+
+    /// Puts the answer to a call in its place; `out` is room to write it in.
+    fn answer(&self, to: &Recipient, outcome: CallOutcome, out: &mut Vec<u8>) {
+        self.keys.borrow_mut().remove(&to.key.cached_hash());
+        if self.holds_back.get() == Some(to.place) {
+            self.holds_back.set(None);
+            self.needs_session.set(true);
+        }
+        out.clear();
+        match outcome {
+            CallOutcome::Lock(reply) => reply.encode(to.callers.resp, out),
+            CallOutcome::SetNx(ask, SetNxAnswer::Set) => {
+                if self.worker.rules().have_waits() {
+                    self.taken.borrow_mut().push(TakenKey::new(to.key.db, &ask.key, &ask.value));
+                }
+                out.extend_from_slice(b"+OK\r\n");
+            }
+            CallOutcome::SetNx(_, SetNxAnswer::NotSet | SetNxAnswer::PassOn) => frame::null(to.callers.resp, out),
+            CallOutcome::SetNx(_, SetNxAnswer::Error(line)) => frame::error(line, out),
+            CallOutcome::SetNx(_, SetNxAnswer::Unreached(line) | SetNxAnswer::Unknown(line)) => {
+                if self.worker.closes_when_away() {
+                    self.io.cut();
+                }
+                frame::error(line, out);
+            }
+        }
+        self.io.answer(to.place, out);
+    }
+
+    /// Ends the connection after what has been answered so far.
+    pub fn cut(&self) {
+        self.io.cut();
+    }
+
+    /// Writes the answers of a batch. Where more may follow in this turn the session does it, so that they leave in one write.
+    pub fn flush(&self) {
+        if self.needs_session.take() || !self.keys.borrow().is_empty() || self.worker.is_draining() {
+            self.io.wake();
+        } else {
+            self.io.flush();
+        }
     }
 }
 
 /// How the locks of a session are asked for: under its own identity, and Lockgate's.
 pub(super) struct Callers {
-    own: LinkCaller,
+    pub own: LinkCaller,
     service: LinkCaller,
-    user: Arc<[u8]>,
+    pub by: By,
+    db: Db,
+    resp: Resp,
     decided: Rc<Cell<Decided>>,
+}
+
+impl Callers {
+    pub fn asker(&self, keepalives: Keepalives, judge: Judge) -> Asker<LinkCaller> {
+        let By { session, user } = self.by.clone();
+        Asker { db: self.db, session, user, caller: self.own.clone(), service: self.service.clone(), keepalives, judge }
+    }
 }
 
 /// What has decided the `SET NX` calls of a session's user so far.
@@ -117,10 +255,9 @@ impl Decided {
 }
 
 /// A lock command that need not wait.
-enum Brief {
+pub(super) enum Brief {
     Lock(LockCommand),
-    /// And where its rule counts it.
-    SetNx(SetNx, Arc<RuleCounts>),
+    SetNx(SetNx),
 }
 
 impl Session {
@@ -131,7 +268,7 @@ impl Session {
 
     /// Nothing goes on before the newest call has come to its end.
     pub(super) fn is_held_in_line(&self) -> bool {
-        self.in_line.as_ref().is_some_and(|in_line| in_line.is_holding)
+        self.in_line.as_ref().is_some_and(|in_line| in_line.holds_back.get().is_some())
     }
 
     /// Begins the lock command `command`, before which nothing is left to be sent, if it need not wait.
@@ -146,33 +283,57 @@ impl Session {
             // Its effects are in order with others' on one master only: it waits until these are answered.
             return Queued::Alone;
         }
-        let Some((name, brief)) = self.brief(gate, command, frame) else { return Queued::Alone };
-        let key = LockKey::at(self.key.db, name);
-        if self.in_line.as_ref().is_some_and(|in_line| in_line.is_in_the_way_of(&key)) {
-            // Its end wakes the session.
+        let Some((name, brief, counts)) = self.brief(gate, command, frame) else { return Queued::Alone };
+        let (key, in_line) = (LockKey::at(self.key.db, name), self.in_line());
+        if !in_line.has_room_for(&key) {
             return Queued::Held;
         }
         let Some(link) = self.standing_link() else { return Queued::Alone };
-        let asker = self.asker();
-        let (caller, is_sent) = asker.caller.in_place(&link);
-        let asker = Asker { caller, ..asker };
-        self.card().touch(&command[frame.name.clone()]);
+        if let Some(counts) = counts {
+            RuleCounts::note(&counts.taken);
+        }
         self.card().counts(Path::Single, 1);
+        in_line.keys.borrow_mut().insert(key.cached_hash());
         let place = self.io.owe_answer();
-        let work = self.work(brief, asker, place, key.clone());
-        let in_line = self.in_line.get_or_insert_default();
-        in_line.keys.insert(key);
-        in_line.calls.push(work);
-        let before = in_line.calls.len();
-        self.poll_in_line(cx);
-        if let Some(in_line) = self.in_line.as_mut() {
-            in_line.is_holding = !is_sent.get() && in_line.calls.len() == before;
+        let to = Recipient { in_line: Rc::downgrade(&in_line), callers: self.callers().clone(), place, key };
+        match batch::join(self.worker.coordinator(), &link, brief, to) {
+            Joined::InOrder => {}
+            Joined::Delayed => in_line.hold_back_for(place),
+            Joined::No(brief, to) => {
+                let asker = self.asker();
+                let (caller, is_sent) = asker.caller.in_place(&link);
+                if !in_line.begin(in_line.work(to, Asker { caller, ..asker }, brief)) {
+                    self.io.poll_flush(cx);
+                } else if !is_sent.get() {
+                    in_line.hold_back_for(place);
+                }
+                self.poll_in_line(cx);
+            }
         }
         Queued::UnderWay
     }
 
-    /// The command as such a call, if it is one, and its key.
-    fn brief(&self, gate: &Gate, command: &[u8], frame: &RequestFrame) -> Option<(Arc<[u8]>, Brief)> {
+    fn in_line(&mut self) -> Rc<InLine> {
+        let new = || InLine {
+            worker: self.worker.clone(),
+            io: self.io.clone(),
+            keepalives: self.keepalives.clone(),
+            calls: RefCell::default(),
+            keys: RefCell::default(),
+            holds_back: Cell::new(None),
+            needs_session: Cell::new(false),
+            taken: RefCell::default(),
+        };
+        self.in_line.get_or_insert_with(|| Rc::new(new())).clone()
+    }
+
+    /// The command as such a call, if it is one: its key, the call, and where its rule counts a `SET NX`.
+    fn brief<'a>(
+        &self,
+        gate: &'a Gate,
+        command: &[u8],
+        frame: &RequestFrame,
+    ) -> Option<(Arc<[u8]>, Brief, Option<&'a RuleCounts>)> {
         // A user whom the upstream judges may not do there what is done for its locks: over another link these are steps.
         if self.must_authenticate() || self.is_mirrored() {
             return None;
@@ -185,7 +346,7 @@ impl Session {
                 LockCommand::Acquire(acquire) if acquire.wait_ms == 0 => acquire.key.clone(),
                 _ => return None,
             };
-            return Some((key, Brief::Lock(command)));
+            return Some((key, Brief::Lock(command), None));
         };
         let coordinator = self.worker.coordinator();
         let terms = coordinator.terms(rule);
@@ -200,40 +361,7 @@ impl Session {
         let PlainCall { key, value, lease, .. } = call;
         let lease = coordinator.plain_lease(rule, lease);
         let ask = SetNx { key: key.into(), value: value.into(), lease, terms };
-        Some((ask.key.clone(), Brief::SetNx(ask, rule.counts.clone())))
-    }
-
-    fn work(&self, brief: Brief, asker: Asker<LinkCaller>, place: AnswerPlace, key: LockKey) -> Work {
-        let (coordinator, resp) = (self.worker.coordinator().clone(), self.resp());
-        match brief {
-            Brief::Lock(command) => Box::pin(async move {
-                let reply = coordinator.run_while(&asker, command, || true).await;
-                let mut out = Vec::with_capacity(FENCE_REPLY);
-                reply.encode(resp, &mut out);
-                Done { place, key, outcome: CallOutcome::Answer(out, None) }
-            }),
-            Brief::SetNx(ask, counts) => {
-                RuleCounts::note(&counts.taken);
-                let links = self.worker.links();
-                let keeps_grants = self.worker.rules().have_waits();
-                let decided = self.decided();
-                Box::pin(async move {
-                    let by = asker.by();
-                    let asking = coordinator.asks(std::slice::from_ref(&key), &ask.value, &by, 0);
-                    let hold = pin!(links.hold());
-                    let first = coordinator.set_nx(&asker, ask.clone(), None, || true).await;
-                    let again = || coordinator.set_nx(&asker, ask.clone(), None, || true);
-                    let pass_on = || {
-                        decided.set(Decided::ByCommand);
-                        coordinator.pass_on(&asker, &ask, PlainForm::Set)
-                    };
-                    let answer = goes_on(&links, hold, first, again, pass_on).await;
-                    asking.ends_plainly(&answer, ask.lease);
-                    let outcome = set_nx_outcome(&ask, answer, asker.db, resp, keeps_grants);
-                    Done { place, key, outcome }
-                })
-            }
-        }
+        Some((ask.key.clone(), Brief::SetNx(ask), Some(&rule.counts)))
     }
 
     /// What has decided this session's `SET NX` calls, to be noted there.
@@ -243,90 +371,44 @@ impl Session {
 
     /// Takes in what has come of the calls under way.
     pub(super) fn poll_in_line(&mut self, cx: &mut Context<'_>) {
-        let Some(in_line) = self.in_line.as_mut() else { return };
-        if in_line.calls.is_empty() {
-            return;
+        let Some(in_line) = &self.in_line else { return };
+        let (mut calls, mut answer) = (in_line.calls.borrow_mut(), Vec::new());
+        while !calls.is_empty()
+            && let Poll::Ready(Some((to, outcome))) = Pin::new(&mut *calls).poll_next(cx)
+        {
+            in_line.answer(&to, outcome, &mut answer);
         }
-        let mut has_answered = false;
-        while let Poll::Ready(Some(done)) = Pin::new(&mut in_line.calls).poll_next(cx) {
-            let Done { place, key, outcome } = done;
-            in_line.keys.remove(&key);
-            in_line.is_holding = false;
-            has_answered = true;
-            match outcome {
-                CallOutcome::Answer(bytes, grant) => {
-                    self.io.answer(place, bytes);
-                    if let Some(grant) = grant {
-                        self.grants.add(grant);
-                    }
-                }
-                CallOutcome::Away(line) => {
-                    if self.worker.closes_when_away() {
-                        self.io.cut();
-                    }
-                    let mut out = Vec::new();
-                    frame::error(line, &mut out);
-                    self.io.answer(place, out);
-                }
-            }
-        }
-        if has_answered {
+        in_line.taken.take().into_iter().for_each(|grant| self.grants.add(grant));
+        if !answer.is_empty() {
             self.io.poll_flush(cx);
         }
     }
 
-    /// Who asks for locks, and how; what that takes is made once for each identity, database and protocol.
+    /// Who asks for locks, and how.
     pub(super) fn asker(&mut self) -> Asker<LinkCaller> {
-        let judge = self.who_judges();
-        let name: Arc<[u8]> = match &self.callers {
-            Some(callers) => callers.user.clone(),
-            None => self.user().into(),
-        };
-        let (worker, key) = (&self.worker, &self.key);
-        let callers = self.callers.get_or_insert_with(|| {
-            let router = worker.router();
-            Box::new(Callers {
+        let (keepalives, judge) = (self.keepalives.clone(), self.who_judges());
+        self.callers().asker(keepalives, judge)
+    }
+
+    /// Made once for each identity, database and protocol.
+    fn callers(&mut self) -> &Rc<Callers> {
+        let callers = self.callers.take().unwrap_or_else(|| {
+            let (router, LinkKey { identity, db, resp }) = (self.worker.router(), &self.key);
+            Rc::new(Callers {
                 // The scripts' replies are read here, so that RESP2 serves whatever the client speaks.
-                own: router
-                    .caller(LinkKey { resp: Resp::V2, identity: for_locks(&key.identity), db: key.db }, Lane::Locks),
-                service: router.service(key.db),
-                user: name,
+                own: router.caller(LinkKey { resp: Resp::V2, identity: for_locks(identity), db: *db }, Lane::Locks),
+                service: router.service(*db),
+                by: By { session: self.card().id, user: self.user().into() },
+                db: *db,
+                resp: *resp,
                 decided: Rc::default(),
             })
         });
-        Asker {
-            db: key.db,
-            session: self.member.card.id,
-            user: callers.user.clone(),
-            caller: callers.own.clone(),
-            service: callers.service.clone(),
-            keepalives: self.keepalives.clone(),
-            judge,
-        }
+        self.callers.insert(callers)
     }
 }
 
 /// As whom locks are asked for: a user of Lockgate's own was judged before.
 fn for_locks(identity: &Identity) -> Identity {
     if let Identity::Mirrored(_) = identity { Identity::Service } else { identity.clone() }
-}
-
-fn set_nx_outcome(
-    ask: &SetNx,
-    answer: SetNxAnswer,
-    db: crate::domain::Db,
-    resp: Resp,
-    keeps_grants: bool,
-) -> CallOutcome {
-    let (mut out, mut grant) = (Vec::new(), None);
-    match answer {
-        SetNxAnswer::Set => {
-            grant = keeps_grants.then(|| TakenKey::new(db, &ask.key, &ask.value));
-            frame::simple("OK", &mut out);
-        }
-        SetNxAnswer::NotSet | SetNxAnswer::PassOn => frame::null(resp, &mut out),
-        SetNxAnswer::Error(line) => frame::error(line, &mut out),
-        SetNxAnswer::Unreached(line) | SetNxAnswer::Unknown(line) => return CallOutcome::Away(line),
-    }
-    CallOutcome::Answer(out, grant)
 }

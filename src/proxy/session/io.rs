@@ -86,7 +86,8 @@ impl ClientIo {
         }
     }
 
-    fn wake(&self) {
+    /// Wakes the session's task.
+    pub fn wake(&self) {
         if let Some(task) = self.task.borrow().as_ref() {
             task.wake_by_ref();
         }
@@ -111,7 +112,7 @@ impl ClientIo {
     }
 
     /// That answer is known.
-    pub fn answer(&self, place: AnswerPlace, bytes: Vec<u8>) {
+    pub fn answer(&self, place: AnswerPlace, bytes: &[u8]) {
         self.answers.borrow_mut().answer_came(place, bytes, |bytes| self.push(bytes));
         self.owed.set(self.owed.get() - 1);
     }

@@ -9,6 +9,7 @@ mod addresses;
 mod admission;
 mod answers;
 mod away;
+mod batch;
 mod bring;
 mod client_command;
 mod conversation;
@@ -192,9 +193,9 @@ pub struct Session {
     /// What it took by `SET NX`.
     grants: Grants,
     /// Its lock commands that are under way in their places.
-    in_line: Option<Box<InLine>>,
+    in_line: Option<Rc<InLine>>,
     /// How its locks are asked for.
-    callers: Option<Box<Callers>>,
+    callers: Option<Rc<Callers>>,
     /// It wants to be told before its server goes away.
     notices: Option<Notices>,
     /// It counts as one of the connections that its user may have.
@@ -582,7 +583,7 @@ impl Session {
         let place = self.io.owe_answer();
         let mut line = Vec::new();
         frame::error(&refusal.line, &mut line);
-        self.io.answer(place, line);
+        self.io.answer(place, &line);
         self.io.poll_flush(cx);
         run.skips(len);
         None
@@ -621,6 +622,10 @@ impl Session {
         }
         match self.queue_brief(cx, gate, &run.bytes[run.at..run.at + frame.len], &frame) {
             Queued::UnderWay => {
+                // It reads the clock, so it is skipped in the middle of a pipeline.
+                if run.at == 0 || run.at + frame.len == run.bytes.len() {
+                    self.card().touch(&run.bytes[run.at..][frame.name.clone()]);
+                }
                 run.skips(frame.len);
                 self.is_held_in_line().then_some(Progress::Wait)
             }

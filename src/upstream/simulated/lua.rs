@@ -79,6 +79,8 @@ impl Engine {
                 })?;
                 redis.raw_set(name, carry_out)?;
             }
+            // The model has no ACL.
+            redis.raw_set("acl_check_cmd", scope.create_function(|_, _: MultiValue| Ok(true))?)?;
             lua.globals().raw_set("redis", redis)?;
             let returned: Value = function.call(())?;
             of_lua(&returned)

@@ -5,7 +5,7 @@ use super::{Judge, Wish};
 use crate::protocol::args::args;
 use crate::proxy::simulation::plan::PRIVATE_PREFIX;
 use crate::store::value::Fields;
-use crate::store::{BRIDGE, is_renewal, is_transfer, released_by};
+use crate::store::{BRIDGE, is_renewal, is_transfer, releases_of};
 use crate::upstream::simulated::server::{Cause, Change};
 
 impl Judge {
@@ -104,9 +104,15 @@ impl Judge {
             };
             let words: Vec<&[u8]> = args(&change.request).collect();
             let is_given_back = words.get(8) == Some(&&b"back"[..]);
+            // Of several in one batch, the first that names this hold has ended it.
+            let releases = releases_of(&words, &change.key);
+            let named = releases
+                .iter()
+                .find(|(by, under)| by.is_none_or(|by| by == owner) && (under.is_none() || *under == fence));
+            let release = named.or(releases.first()).copied();
             let fits = |wish: &Wish| {
                 wish.key == change.key
-                    && match released_by(&words) {
+                    && match release {
                         Some((None, _)) => wish.owner.is_empty(),
                         Some((Some(owner), fence)) => wish.owner == owner && wish.fence == fence,
                         // What is given back without a wish must not be told of any more.

@@ -1,0 +1,322 @@
+//! Calls that do not wait, on keys that no other call of this node is concerned with. Nothing has to be decided for them while their
+//! script is in flight, so they need no future of their own: each is admitted, sent with others in one script, and concluded by the
+//! same functions as any other call. Only a call that its reply does not settle goes on as a future.
+
+use std::pin::Pin;
+use std::slice;
+use std::sync::Arc;
+
+use super::acquire::{Stay, kept_ms};
+use super::detached::Errand;
+use super::hand_over::FaultWatch;
+use super::release::HoldToEnd;
+use super::set_nx::is_about_rights;
+use super::shards::Next;
+use super::{Asker, Coordinator, LockReply, SetNx, SetNxAnswer};
+use crate::commands::lock_args::{AcquireArgs, Bond, LockCommand};
+use crate::domain::{Fence, LockKey, Moment, OwnerId};
+use crate::events::By;
+use crate::locks::{Answer, AskedFor, Turn};
+use crate::observe::fault::{Fault, caught};
+use crate::store::{Ask, BATCH_MAX, BatchStep, ScriptReply, StoreError, Transition};
+use crate::upstream::call::{CallError, Caller};
+
+/// Calls that go to one master together, in one database and under one upstream identity. It must be sent, and each call concluded.
+pub struct Batch {
+    /// When the first call arrived. The others come in the same turn of the worker, and count as arrived then too.
+    at: Moment,
+    calls: Vec<BatchedCall>,
+}
+
+/// A call that has been admitted to a batch.
+pub struct BatchedCall {
+    key: LockKey,
+    is_rule_key: bool,
+    command: BatchedCommand,
+}
+
+enum BatchedCommand {
+    Acquire(AcquireArgs, FirstTry),
+    SetNx(SetNx, FirstTry),
+    Release(OwnerId, Option<Fence>),
+}
+
+/// The try of a call that passes its key without a line.
+struct FirstTry {
+    asked: AskedFor,
+    ask: Ask,
+    /// The number of the line that is made for the call if another one comes to its key.
+    line: u64,
+}
+
+/// A batch that the upstream has answered, or failed to.
+pub struct BatchReplies {
+    /// The calls, in order.
+    pub calls: Vec<BatchedCall>,
+    /// The reply to each.
+    pub replies: Vec<Result<ScriptReply, StoreError>>,
+    /// When they arrived, and when the replies did.
+    pub span: BatchSpan,
+    /// The upstream's ACL refused the batch, and its calls were sent again one by one.
+    pub was_refused: bool,
+    /// Shutdown waits until this is dropped.
+    pub errand: Errand,
+}
+
+/// From the arrival of a batch's calls to that of their replies.
+#[derive(Clone, Copy)]
+pub struct BatchSpan {
+    /// The former.
+    pub since: Moment,
+    /// The latter.
+    pub now: Moment,
+}
+
+/// The answer to a batched call, or how to get it.
+pub enum Eventually<T> {
+    /// The answer.
+    Now(T),
+    /// The rest of the call. It has to be polled at once; dropping it after that means that the client has left.
+    Later(Pin<Box<dyn Future<Output = T>>>),
+}
+
+/// How a batched call goes on after its reply.
+pub enum Concluded {
+    /// As [`Coordinator::run`] would answer.
+    Lock(Eventually<LockReply>),
+    /// As [`Coordinator::set_nx`] would answer.
+    SetNx(SetNx, Eventually<SetNxAnswer>),
+    /// Its client has left, and a grant is being given back.
+    Abandoned,
+}
+
+impl Batch {
+    /// Whether it has no call yet.
+    pub fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    /// Whether it takes no further call.
+    pub fn is_full(&self) -> bool {
+        self.calls.len() >= BATCH_MAX
+    }
+}
+
+impl BatchedCall {
+    fn step(&self) -> BatchStep<'_> {
+        let transition = match &self.command {
+            BatchedCommand::Acquire(_, first) | BatchedCommand::SetNx(_, first) => Transition::Acquire(&first.ask),
+            BatchedCommand::Release(owner, fence) => Transition::Release(owner.as_bytes(), *fence),
+        };
+        BatchStep { key: &self.key, is_rule_key: self.is_rule_key, transition }
+    }
+}
+
+impl Coordinator {
+    /// An empty batch.
+    pub fn new_batch(&self) -> Batch {
+        Batch { at: self.now(), calls: Vec::new() }
+    }
+
+    /// Adds the `LOCK.*` command of `user` on `key` to `batch`. A command that has to go through [`Coordinator::run`] comes back.
+    pub fn admit(&self, batch: &mut Batch, user: &[u8], key: &LockKey, command: LockCommand) -> Option<LockCommand> {
+        if self.refusal(&command).is_some() || self.is_too_urgent(user, &command).is_some() {
+            return Some(command);
+        }
+        let command = match command {
+            LockCommand::Acquire(args) if args.wait_ms == 0 && self.can_renew(key, &args) => {
+                match self.first_try(batch, user, key, self.asked_for(&args, key, user)) {
+                    Some(first) => BatchedCommand::Acquire(args, first),
+                    None => return Some(LockCommand::Acquire(args)),
+                }
+            }
+            LockCommand::Release { owner, fence, .. } if self.shards.is_quiet(key) => {
+                BatchedCommand::Release(owner, fence)
+            }
+            command => return Some(command),
+        };
+        let is_rule_key = self.settings.lock_keys.matches(&key.name);
+        batch.calls.push(BatchedCall { key: key.clone(), is_rule_key, command });
+        None
+    }
+
+    /// The same for a `SET NX`; one that has to go through [`Coordinator::set_nx`] comes back.
+    pub fn admit_set_nx(&self, batch: &mut Batch, user: &[u8], key: &LockKey, ask: SetNx) -> Option<SetNx> {
+        self.nodes.is_used();
+        if self.cannot_be_audited() || self.handed_on.has_some() {
+            return Some(ask);
+        }
+        let ask = self.within_limits(user, ask);
+        let Some(first) = self.first_try(batch, user, key, self.plain_asked_for(key, &ask)) else { return Some(ask) };
+        let command = BatchedCommand::SetNx(ask, first);
+        batch.calls.push(BatchedCall { key: key.clone(), is_rule_key: true, command });
+        None
+    }
+
+    fn can_renew(&self, key: &LockKey, args: &AcquireArgs) -> bool {
+        args.bond == Bond::None || (self.fit.misfit().is_none() && self.keepalives.has_room(key, args.owner.as_bytes()))
+    }
+
+    /// `None` where the call needs a line, the other nodes' count of its user's locks, or a script context of its own.
+    fn first_try(&self, batch: &Batch, user: &[u8], key: &LockKey, asked: AskedFor) -> Option<FirstTry> {
+        if self.settings.users.limits(user).locks_max.is_some() || self.standing_fence(key).is_some() {
+            return None;
+        }
+        let (standing, turn) = self.shards.pass(key, &asked, batch.at)?;
+        let ask = Ask { call: asked.call, form: asked.form.clone(), level: asked.level, standing };
+        Some(FirstTry { asked, ask, line: turn.line })
+    }
+
+    /// Whether calls over `caller` may share a script; `None` if the upstream could not be asked.
+    pub async fn may_batch<C: Caller>(&self, caller: &C) -> Option<bool> {
+        self.store.may_batch(caller).await
+    }
+
+    /// Sends `batch`, on the first poll if the master of `caller` is known. Must be run to its end.
+    pub async fn send_batch<C: Caller>(self: Arc<Self>, caller: C, batch: Batch) -> BatchReplies {
+        let (errand, times) = (self.errands.begin(), self.times(&turn_at(batch.at, 0)));
+        let run = async |steps: &[BatchStep<'_>]| match caught(self.store.run_batch(&caller, steps, times)).await {
+            Ok(replies) => replies,
+            Err(Fault) => Err(CallError::Lost("internal error in Lockgate".into()).into()),
+        };
+        let steps: Vec<BatchStep<'_>> = batch.calls.iter().map(BatchedCall::step).collect();
+        let (replies, was_refused) = match run(&steps).await {
+            Ok(replies) => (replies, false),
+            // The user's rights have changed since `may_batch`. Nothing has run, and each call gets its own verdict.
+            Err(StoreError::Refused(line)) if is_about_rights(&line) => {
+                let mut replies = Vec::new();
+                for step in steps.chunks(1) {
+                    replies.extend(Box::pin(run(step)).await.unwrap_or_else(|error| vec![Err(error)]));
+                }
+                (replies, true)
+            }
+            Err(error) => (steps.iter().map(|_| Err(error.clone())).collect(), false),
+        };
+        let span = BatchSpan { since: batch.at, now: self.now() };
+        BatchReplies { calls: batch.calls, replies, span, was_refused, errand }
+    }
+
+    /// Takes in the reply to a batched call of `asker`, who is `by`; `is_there` is whether its client is still connected.
+    pub fn conclude<C: Caller>(
+        self: &Arc<Self>,
+        (asker, by): (&Asker<C>, &By),
+        call: BatchedCall,
+        reply: Result<ScriptReply, StoreError>,
+        span: BatchSpan,
+        is_there: bool,
+    ) -> Concluded {
+        let BatchedCall { key, is_rule_key, command } = call;
+        let end = BatchEnd { coordinator: self, asker, by, key, is_rule_key, span, is_there };
+        match command {
+            BatchedCommand::Acquire(args, first) => end.of_acquire(args, first, reply),
+            BatchedCommand::SetNx(ask, first) => end.of_set_nx(ask, first, reply),
+            BatchedCommand::Release(owner, fence) => end.of_release(&owner, fence, reply),
+        }
+    }
+}
+
+/// A batched call at the moment of its reply.
+struct BatchEnd<'a, C> {
+    coordinator: &'a Arc<Coordinator>,
+    asker: &'a Asker<C>,
+    by: &'a By,
+    key: LockKey,
+    is_rule_key: bool,
+    span: BatchSpan,
+    is_there: bool,
+}
+
+/// What a first try has led to.
+enum AfterTry<C: Caller> {
+    Answered(Answer),
+    GoesOn(Box<(Stay<C>, Option<Next>)>),
+    Abandoned,
+}
+
+impl<C: Caller> BatchEnd<'_, C> {
+    fn after(&self, first: FirstTry, reply: Result<ScriptReply, StoreError>) -> AfterTry<C> {
+        let BatchEnd { coordinator, asker, key, .. } = self;
+        let (FirstTry { asked, ask, line }, store) = (first, &coordinator.store);
+        let _fault = FaultWatch::watch(coordinator, key, line);
+        let turn = turn_at(self.span.since, line);
+        let times = coordinator.times(&turn);
+        let acquired = reply.and_then(|reply| store.acquired(reply, key, &ask, &[], times, self.is_rule_key));
+        let stay = |asked| Stay::passing(coordinator, key, asked, &asker.service);
+        let tried = || coordinator.has_tried(key, ask.call, &turn, acquired, &asker.service).next;
+        if !self.is_there {
+            // The call leaves before its line hears of the reply, so that the line gives a grant back.
+            drop(stay(asked));
+            tried();
+            return AfterTry::Abandoned;
+        }
+        match tried() {
+            Some(Next::Answer(answer)) if coordinator.is_final(&answer) => AfterTry::Answered(answer),
+            next => AfterTry::GoesOn(Box::new((stay(asked), next))),
+        }
+    }
+
+    fn of_acquire(self, args: AcquireArgs, first: FirstTry, reply: Result<ScriptReply, StoreError>) -> Concluded {
+        let lease_ms = kept_ms(&first.asked.form);
+        let after = self.after(first, reply);
+        let BatchEnd { coordinator, asker, by, key, span, .. } = self;
+        let asking = || coordinator.asks_since(slice::from_ref(&key), args.owner.as_bytes(), by, 0, span.since);
+        let (stay, next) = match after {
+            AfterTry::GoesOn(rest) => *rest,
+            AfterTry::Abandoned => {
+                drop(asking());
+                return Concluded::Abandoned;
+            }
+            AfterTry::Answered(answer) => {
+                let reply = coordinator.acquire_reply(asker, &key, &args, lease_ms, answer);
+                asking().ends_at(&reply, lease_ms, span.now);
+                coordinator.note_refusal(asker, Some(&key), &reply);
+                return Concluded::Lock(Eventually::Now(reply));
+            }
+        };
+        let (coordinator, asker, by) = (coordinator.clone(), asker.clone(), by.clone());
+        Concluded::Lock(Eventually::Later(Box::pin(async move {
+            let asking = coordinator.asks_since(slice::from_ref(&key), args.owner.as_bytes(), &by, 0, span.since);
+            let answer = stay.answer(&asker, next, None, || true).await;
+            let reply = coordinator.acquire_ends(&asker, &key, &args, lease_ms, answer).await;
+            asking.ends(&reply, lease_ms);
+            coordinator.note_refusal(&asker, Some(&key), &reply);
+            reply
+        })))
+    }
+
+    fn of_set_nx(self, ask: SetNx, first: FirstTry, reply: Result<ScriptReply, StoreError>) -> Concluded {
+        let after = self.after(first, reply);
+        let BatchEnd { coordinator, asker, by, key, span, .. } = self;
+        let answer = match after {
+            AfterTry::Abandoned => {
+                drop(coordinator.asks_since(slice::from_ref(&key), &ask.value, by, 0, span.since));
+                return Concluded::Abandoned;
+            }
+            AfterTry::Answered(answer) => Eventually::Now(coordinator.set_nx_answer(asker, &key, &ask, Some(answer))),
+            AfterTry::GoesOn(rest) => {
+                let (coordinator, asker, ask, (stay, next)) = (coordinator.clone(), asker.clone(), ask.clone(), *rest);
+                Eventually::Later(Box::pin(async move {
+                    let answer = stay.answer(&asker, next, None, || true).await;
+                    coordinator.set_nx_answer(&asker, &key, &ask, answer)
+                }))
+            }
+        };
+        Concluded::SetNx(ask, answer)
+    }
+
+    fn of_release(self, owner: &OwnerId, fence: Option<Fence>, reply: Result<ScriptReply, StoreError>) -> Concluded {
+        let BatchEnd { coordinator, asker, by, key, span, .. } = self;
+        let turn = turn_at(span.since, 0);
+        let freed = reply.and_then(|reply| coordinator.store.freed(reply, &key, false, &[], coordinator.times(&turn)));
+        let ending = HoldToEnd { by, key: &key, owner: Some(owner), fence, turn: &turn };
+        let ended = coordinator.hold_has_ended(&ending, freed, &asker.service);
+        let reply = coordinator.release_reply(asker, &key, owner, ended);
+        coordinator.note_refusal(asker, Some(&key), &reply);
+        Concluded::Lock(Eventually::Now(reply))
+    }
+}
+
+/// What a script is sent with where this node has no waiter for the key.
+pub(super) fn turn_at(at: Moment, line: u64) -> Turn {
+    Turn { at, knows_until: at, line, ..Turn::default() }
+}

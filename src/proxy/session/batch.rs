@@ -1,0 +1,151 @@
+//! Lock commands that follow one another on a shared link, from one session or from many, leave as one script. The link holds the open
+//! batch until it writes or is given another request, so batching adds no delay and keeps the order of all requests.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use super::answers::AnswerPlace;
+use super::in_line::{Brief, Callers, InLine};
+use crate::access::Judge;
+use crate::coordinator::{Batch, BatchReplies, Coordinator};
+use crate::domain::LockKey;
+use crate::upstream::caller::LinkCaller;
+use crate::upstream::deferred::{Batching, Deferred};
+use crate::upstream::link::Link;
+
+/// Where the answer to a batched call goes.
+#[derive(Clone)]
+pub(super) struct Recipient {
+    /// Ends with the session.
+    pub in_line: Weak<InLine>,
+    pub callers: Rc<Callers>,
+    pub place: AnswerPlace,
+    pub key: LockKey,
+}
+
+/// A batch that has not been sent yet.
+struct OpenBatch {
+    coordinator: Arc<Coordinator>,
+    link: Rc<Link>,
+    caller: LinkCaller,
+    is_sent: Rc<Cell<bool>>,
+    batch: Batch,
+    recipients: Vec<Recipient>,
+}
+
+/// What became of a call that was offered to a batch.
+pub(super) enum Joined {
+    /// It goes out before anything that is given to the link later.
+    InOrder,
+    /// It goes out once the link's master is known.
+    Delayed,
+    /// It needs a future of its own.
+    No(Brief, Recipient),
+}
+
+/// Adds `brief` to the open batch of `link`, or opens one.
+pub(super) fn join(coordinator: &Arc<Coordinator>, link: &Rc<Link>, brief: Brief, recipient: Recipient) -> Joined {
+    let mut open = open_batch(coordinator, link, &recipient.callers);
+    let (user, key) = (&recipient.callers.by.user, &recipient.key);
+    let declined = match brief {
+        Brief::Lock(command) => coordinator.admit(&mut open.batch, user, key, command).map(Brief::Lock),
+        Brief::SetNx(ask) => coordinator.admit_set_nx(&mut open.batch, user, key, ask).map(Brief::SetNx),
+    };
+    if let Some(brief) = declined {
+        open.send();
+        return Joined::No(brief, recipient);
+    }
+    open.recipients.push(recipient);
+    // In a cluster the keys of a script have to share a slot, so each call goes alone.
+    if link.stream().is_none() && link.has_met_master() && !open.batch.is_full() {
+        let is_new = open.recipients.len() == 1;
+        link.defer(open, is_new);
+        return Joined::InOrder;
+    }
+    let is_sent = open.is_sent.clone();
+    open.send();
+    if is_sent.get() { Joined::InOrder } else { Joined::Delayed }
+}
+
+/// The batch of `link` that takes the next call.
+fn open_batch(coordinator: &Arc<Coordinator>, link: &Rc<Link>, callers: &Callers) -> Box<OpenBatch> {
+    if let Some(open) = link.take_deferred::<OpenBatch>() {
+        if link.batching() == Batching::Allowed {
+            return open;
+        }
+        open.send();
+        if link.batching() == Batching::Unknown {
+            ask_whether_allowed(coordinator.clone(), link.clone(), &callers.own);
+        }
+    }
+    // The batch may be sent while the router changes masters, and must not ask it then.
+    let (caller, is_sent) = callers.own.to_present_master().in_place(link);
+    let (batch, coordinator, link) = (coordinator.new_batch(), coordinator.clone(), link.clone());
+    Box::new(OpenBatch { coordinator, link, caller, is_sent, batch, recipients: Vec::new() })
+}
+
+/// Asked once for each link, when two calls first meet on it. Until the answer comes each call is a script of its own.
+fn ask_whether_allowed(coordinator: Arc<Coordinator>, link: Rc<Link>, caller: &LinkCaller) {
+    link.set_batching(Batching::Off);
+    let (caller, _) = caller.clone().in_place(&link);
+    tokio::task::spawn_local(async move {
+        link.set_batching(match coordinator.may_batch(&caller).await {
+            Some(true) => Batching::Allowed,
+            Some(false) => Batching::Off,
+            None => Batching::Unknown,
+        });
+    });
+}
+
+impl Deferred for OpenBatch {
+    fn send(self: Box<Self>) {
+        let OpenBatch { coordinator, link, caller, batch, recipients, .. } = *self;
+        if batch.is_empty() {
+            return;
+        }
+        let mut sending = Box::pin(coordinator.clone().send_batch(caller, batch));
+        // The first poll puts the request on the link; the task waits for the reply, also if every session has gone by then.
+        let polled = sending.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        tokio::task::spawn_local(async move {
+            let replies = match polled {
+                Poll::Ready(replies) => replies,
+                Poll::Pending => sending.await,
+            };
+            if replies.was_refused {
+                link.set_batching(Batching::Off);
+            }
+            answer_all(&coordinator, replies, &recipients);
+        });
+    }
+}
+
+/// Concludes every call of a batch, and answers the sessions that are still there.
+fn answer_all(coordinator: &Arc<Coordinator>, replies: BatchReplies, recipients: &[Recipient]) {
+    let BatchReplies { calls, replies, span, errand: _errand, .. } = replies;
+    let (mut calls, mut scratch) = (calls.into_iter().zip(replies), Vec::new());
+    for of_session in recipients.chunk_by(|one, next| Rc::ptr_eq(&one.callers, &next.callers)) {
+        let (in_line, callers) = (of_session[0].in_line.upgrade(), &of_session[0].callers);
+        let keepalives = in_line.as_ref().map(|in_line| in_line.keepalives.clone()).unwrap_or_default();
+        // The judge only filters listings, and these calls list nothing.
+        let asker = callers.asker(keepalives, Judge::Upstream);
+        for (recipient, (call, reply)) in of_session.iter().zip(&mut calls) {
+            let answered = catch_unwind(AssertUnwindSafe(|| {
+                let concluded = coordinator.conclude((&asker, &callers.by), call, reply, span, in_line.is_some());
+                if let Some(in_line) = &in_line {
+                    in_line.has_concluded(recipient, concluded, span, &mut scratch);
+                }
+            }));
+            if let (Err(_), Some(in_line)) = (answered, &in_line) {
+                let client = callers.by.session;
+                tracing::error!(client, "internal error; closing this connection. Please report the panic above");
+                in_line.cut();
+            }
+        }
+        if let Some(in_line) = in_line {
+            in_line.flush();
+        }
+    }
+}
