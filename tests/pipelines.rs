@@ -5,7 +5,7 @@
 
 mod common;
 
-use common::{Reply, Stage, command};
+use common::{Hold, Holder, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
 
@@ -149,5 +149,115 @@ fn locks_do_not_stop_the_pipeline() {
         assert!(client.reply().int() > 0);
         assert_eq!(client.frame(), b"+OK\r\n");
         assert_eq!(client.frame(), format!(":{}\r\n", number + 1).as_bytes());
+    }
+}
+
+/// Sends `lines` in one write, and returns their replies.
+fn pipelined(client: &mut Wire, lines: &[String]) -> Vec<Reply> {
+    client.send(&lines.iter().flat_map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect::<Vec<u8>>());
+    lines.iter().map(|_| client.reply()).collect()
+}
+
+/// `pattern` for each number below `count`, which takes the place of `#`.
+fn numbered(pattern: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| pattern.replace('#', &number.to_string())).collect()
+}
+
+fn scripts_run(direct: &mut Wire) -> u64 {
+    let stats = direct.run("INFO commandstats").text();
+    let calls = |line: &str| line.split(['=', ',']).nth(1).unwrap().parse::<u64>().unwrap();
+    stats.lines().filter(|line| line.starts_with("cmdstat_eval")).map(calls).sum()
+}
+
+/// Until the client's link has found out that it may batch.
+fn await_batching(client: &mut Wire, direct: &mut Wire) {
+    eventually("forty releases take a few scripts", || {
+        let before = scripts_run(direct);
+        pipelined(client, &numbered("LOCK.RELEASE lock:warm:# ann", 40));
+        (scripts_run(direct) - before < 10).then_some(())
+    });
+}
+
+#[test]
+fn lock_commands_that_follow_one_another_share_a_script() {
+    for kind in ServerKind::ALL {
+        let stage = Stage::on(kind);
+        let (mut client, mut direct) = (stage.client3(), stage.bypass());
+        client.run("SET lock:first x NX PX 600000");
+        await_batching(&mut client, &mut direct);
+        direct.run("SET lock:a:7 other PX 600000");
+        direct.run("HSET lock:a:8 field data");
+        let before = scripts_run(&mut direct);
+        let lines = [numbered("LOCK.ACQUIRE lock:a:# ann", 30), numbered("SET lock:b:# ann NX PX 600000", 30)].concat();
+        let mut replies = pipelined(&mut client, &lines);
+        assert!(scripts_run(&mut direct) - before < 10, "{kind:?}");
+        assert!(replies.drain(30..).all(|reply| reply.text() == "OK"));
+        assert!(matches!(replies.remove(8), Reply::Error(line) if line.starts_with("WRONGTYPE")));
+        assert_eq!(replies.remove(7), Reply::Nil);
+        assert!(replies.iter().map(Reply::int).is_sorted_by(|one, next| one < next), "{replies:?}");
+        let release = |at: usize, fence: usize| format!("LOCK.RELEASE lock:a:{at} ann FENCE {}", replies[fence].int());
+        let released = pipelined(&mut client, &[release(0, 0), release(1, 0), release(2, 2), release(99, 0)]);
+        assert_eq!(released.iter().map(Reply::int).collect::<Vec<_>>(), [1, 0, 1, -1]);
+    }
+}
+
+#[test]
+fn a_forbidden_key_fails_only_its_own_call() {
+    for kind in ServerKind::ALL {
+        let stage = Stage::on(kind);
+        let mut direct = stage.bypass();
+        for (user, is_restricted_late) in [("early", false), ("late", true)] {
+            let mut client = stage.client();
+            direct.run(&format!("ACL SETUSER {user} on >pw ~* +@all"));
+            client.run(&format!("AUTH {user} pw"));
+            if is_restricted_late {
+                await_batching(&mut client, &mut direct);
+            }
+            direct.run(&format!("ACL SETUSER {user} resetkeys ~lock:* ~lockgate:*"));
+            for round in 0..8 {
+                let key = format!("lock:{user}:{round}");
+                let lines =
+                    [format!("LOCK.ACQUIRE {key} ann"), "LOCK.ACQUIRE secret ann".into(), format!("EXISTS {key}")];
+                let replies = pipelined(&mut client, &lines);
+                assert!(replies[0].int() > 0);
+                assert!(matches!(&replies[1], Reply::Error(line) if line.starts_with("NOPERM")), "{replies:?}");
+                // The batch that meets the change of rights is sent again, behind what followed it.
+                assert!(replies[2].int() == 1 || (is_restricted_late && round == 0), "{kind:?} {user} {round}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
+    let server = RedisServer::start();
+    let holder = Holder::before(server.addr(), b"doomed");
+    let lockgate = Lockgate::serve(&["--upstream", &holder.url()], Some("[links]\nreply_timeout = \"60s\"\n"));
+    let (mut client, mut direct) = (lockgate.wire(), server.side_wire());
+    await_batching(&mut client, &mut direct);
+    let id = client.run("CLIENT ID").int();
+    holder.hold(Hold::Later);
+    let acquire = |key| command(&["LOCK.ACQUIRE", key, "doomed", "TTL", "600000"]);
+    client.send(&[acquire("a"), acquire("b"), acquire("c")].concat());
+    eventually("the batch is held", || (holder.held() == 1).then_some(()));
+    holder.hold(Hold::Nothing);
+    assert_eq!(lockgate.wire().run(&format!("CLIENT KILL ID {id}")).int(), 1);
+    assert_eq!(client.until_closed(common::PATIENCE), Ok(Vec::new()));
+    holder.let_go();
+    eventually("the batch has run", || (direct.run("EXISTS lockgate:fence").int() == 1).then_some(()));
+    eventually("its locks are free", || (direct.run("EXISTS a b c").int() == 0).then_some(()));
+}
+
+#[test]
+fn a_burst_of_grants_longer_than_the_event_buffer_loses_no_event() {
+    let stage = Stage::with("workers = 1\n");
+    let (mut client, mut listener) = (stage.client(), stage.client());
+    listener.run("SUBSCRIBE lockgate:events");
+    client.acquires("first", "ann");
+    listener.frame();
+    pipelined(&mut client, &numbered("LOCK.ACQUIRE k# ann TTL 600000", 3000));
+    for _ in 0..3000 {
+        let event = String::from_utf8(listener.frame()).unwrap();
+        assert!(event.contains("acquired"), "{event}");
     }
 }

@@ -4,6 +4,7 @@ from side_by_side.figures import median
 from side_by_side.memory import MIB
 from side_by_side.targets import Verdict
 
+from . import rates
 from .cost import DEPTHS
 
 BEGIN = "<!-- locks: begin (written by bench/locks; what stands outside these two marks is kept) -->"
@@ -15,6 +16,7 @@ JUDGED = str(DEPTHS[0])
 PLAIN_US = 3.5
 ACQUIRE_FACTOR_MAX, RELEASE_FACTOR_MAX = 3.0, 2.0
 SAME_NODE_MS_MAX, ACROSS_NODES_MS_MAX = 2.0, 5.0
+EPHEMERAL_BYTES_MAX, WAITER_BYTES_MAX = 300, 4096
 GROWTH_MIB_MAX, EXTRA_BYTES_MAX = 30.0, 64.0
 # A neighbour's latency is the same when it differs by no more than this; a line a thousand times as long may cost a turn as much more
 # as its depth grows: log2(10,000) / log2(10) is 4.
@@ -36,6 +38,8 @@ def judge(results: dict) -> list[Verdict]:
     def add(figure: str, reach: str, measured: str, met: bool) -> None:
         verdicts.append(Verdict(figure, reach, measured, met))
 
+    if found := results.get("rates"):
+        verdicts += rates.judge(found)
     if cost := results.get("cost", {}).get(JUDGED):
         for what, against, most in (("acquire", "pipelined SET NX PX", ACQUIRE_FACTOR_MAX), ("release", "compare-and-delete EVALSHA", RELEASE_FACTOR_MAX)):
             factor, trips = ratio(cost, what, "cpu_us"), of(cost, f"lock_{what}_round_trips")
@@ -43,7 +47,7 @@ def judge(results: dict) -> list[Verdict]:
             if what == "acquire":
                 taken_us = of(cost, "lock_acquire_cpu_us")
                 add("the same in µs", f"≤ 3 × {PLAIN_US} µs", f"{taken_us:.1f} µs", taken_us <= 3 * PLAIN_US)
-            add(f"upstream round trips of LOCK.{what.upper()}", "1", f"{trips:.3f}", trips < 1.005)
+            add(f"scripts per LOCK.{what.upper()}", "≤ 1", f"{trips:.3f}", trips < 1.005)
     if hand_over := results.get("hand_over"):
         for way, most in (("same node", SAME_NODE_MS_MAX), ("across nodes", ACROSS_NODES_MS_MAX)):
             p99 = hand_over[way]["p99_ms"]
@@ -55,7 +59,11 @@ def judge(results: dict) -> list[Verdict]:
         growth, extra = memory["proxy_growth"] / MIB, memory["lock_bytes"] - memory["plain_bytes"]
         add(f"memory of the proxy for {count}", f"≤ {GROWTH_MIB_MAX:.0f} MB", f"{growth:.1f} MiB", growth <= GROWTH_MIB_MAX)
         add("memory of Redis for each", f"≤ plain ({memory['plain_bytes']:.0f} B) + {EXTRA_BYTES_MAX:.0f} B", f"+ {extra:.1f} B", extra < EXTRA_BYTES_MAX + 1)
+        each = memory["ephemeral_growth"] / memory["count"]
+        add("memory of the proxy for an EPHEMERAL lock", f"≤ {EPHEMERAL_BYTES_MAX} B", f"{each:.0f} B", each <= EPHEMERAL_BYTES_MAX)
     if crowd := results.get("crowd"):
+        each = crowd["growth"] / crowd["waiters"]
+        add("memory of the proxy for a waiting connection", f"≤ {WAITER_BYTES_MAX} B", f"{each:.0f} B", each <= WAITER_BYTES_MAX)
         factor = crowd["beside_us"]["p50"] / crowd["without_us"]["p50"]
         add(f"another key's latency beside {crowd['waiters']:,} waiters", f"≤ {NEIGHBOUR_FACTOR_MAX:g} × without", f"{factor:.2f}", factor <= NEIGHBOUR_FACTOR_MAX)
         short, long = (sum(crowd["turns"][name][f"{part}_us"] for part in ("proxy", "redis")) for name in ("short", "long"))
@@ -72,6 +80,8 @@ def markdown(results: dict) -> str:
             (verdict.figure, verdict.reach, verdict.measured, "yes" if verdict.met else "**no**") for verdict in judge(results)
         ]),
     ]
+    if found := results.get("rates"):
+        parts.append(_table("Under `redis-benchmark -c 50`, random keys", rates.HEAD, rates.rows(found)))
     if depths := results.get("cost"):
         names = ("SET NX PX", "plain_acquire"), ("LOCK.ACQUIRE", "lock_acquire"), ("compare-and-delete EVALSHA", "plain_release"), ("LOCK.RELEASE", "lock_release")
         rows = []
@@ -99,7 +109,7 @@ def markdown(results: dict) -> str:
         ]))
     if crowd := results.get("crowd"):
         parts.append(_table(f"Beside and among {crowd['waiters']:,} waiters for one key, µs", ("", "p50", "p99", "CPU of the proxy", "CPU of Redis"), [
-            ("take and release another key where nobody waits", f"{crowd['without_us']['p50']:.0f}", f"{crowd['without_us']['p99']:.0f}", "", ""),
+            ("take and release another key without waiters", f"{crowd['without_us']['p50']:.0f}", f"{crowd['without_us']['p99']:.0f}", "", ""),
             ("take and release another key beside them", f"{crowd['beside_us']['p50']:.0f}", f"{crowd['beside_us']['p99']:.0f}", "", ""),
             *((f"a turn (release, hand-over, stand in line again) among {name}", f"{row['p50_us']:.0f}", f"{row['p99_us']:.0f}",
                f"{row['proxy_us']:.0f}", f"{row['redis_us']:.0f}")

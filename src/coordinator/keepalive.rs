@@ -106,7 +106,7 @@ impl Keepalives {
         let Granted { key, owner, value, lease_ms, bond, ends, service } = granted;
         let now = coordinator.now();
         let (until, due) = (now.plus_ms(lease_ms), now.plus_ms((lease_ms / 2).max(1)));
-        let lock = KeptLock { value, lease_ms, bond, until, ends: ends.unwrap_or(Moment(u64::MAX)), due: Some(due) };
+        let lock = KeptLock { value, lease_ms, bond, until, ends: ends.unwrap_or(Moment(u64::MAX)), due };
         coordinator.keepalives.begins(&key, owner.as_bytes(), self.0.bell.get_or_init(Arc::default));
         let (before, is_sooner) = self.0.kept.borrow_mut().keep(&key, lock);
         if let Some(before) = before {

@@ -443,6 +443,7 @@ impl<'a> Watch<'a> {
                 () = coordinator.watched_keys.wanted() => {}
                 () = nodes.talk.has_mail() => {}
                 () = coordinator.events.has_more.notified(), if may_publish => {}
+                () = coordinator.events.is_filling.notified(), if !may_publish => self.events_due = now,
                 () = coordinator.sleep_until(self.events_due), if !may_publish => {}
                 () = coordinator.events.has_changed.notified() => nodes.speaks_up(),
                 () = nodes.leaves.notified() => {}
@@ -563,9 +564,9 @@ impl<'a> Watch<'a> {
         if now < self.events_due {
             return;
         }
-        let events = self.coordinator.events.clone();
+        let (events, now_ms) = (self.coordinator.events.clone(), self.coordinator.unix_ms());
         while self.events_sent < EVENTS_AT_ONCE
-            && let Some(event) = events.take(self.coordinator.unix_ms())
+            && let Some(event) = events.take(now_ms)
         {
             for channel in event.channels(&events) {
                 self.link.send(&[b"PUBLISH", &channel, event.text.as_bytes()], About::Event);

@@ -95,6 +95,8 @@ pub struct Events {
     audit: OnceLock<Audited>,
     /// Rings when there is something to send.
     pub has_more: Notify,
+    /// Rings when the buffer is a quarter full: waiting for more events to send with these would risk dropping some.
+    pub is_filling: Notify,
     /// Rings when who listens here has changed.
     pub has_changed: Notify,
     /// Rings when somebody begins to listen where nobody did, here or elsewhere, and when an audit begins.
@@ -114,6 +116,7 @@ impl Events {
             dropped: AtomicU64::new(0),
             audit: OnceLock::new(),
             has_more: Notify::new(),
+            is_filling: Notify::new(),
             has_changed: Notify::new(),
             begins_to_be_heard: Notify::new(),
         })
@@ -212,7 +215,11 @@ impl Events {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         waiting.events.push_back(outgoing);
+        let count = waiting.events.len();
         drop(waiting);
+        if count >= self.waiting_max.load(Ordering::Relaxed) / 4 {
+            self.is_filling.notify_one();
+        }
         self.has_more.notify_one();
     }
 

@@ -44,7 +44,9 @@ pub(super) fn audited(happened: &Happened<'_>, node: &str, address: Option<&str>
 
 fn written(told: &EventLine<'_>) -> Option<String> {
     // Nothing in it can fail to be written.
-    serde_json::to_string(told).ok()
+    let mut text = Vec::with_capacity(256);
+    serde_json::to_writer(&mut text, told).ok()?;
+    String::from_utf8(text).ok()
 }
 
 /// Who brought it about, and from where, as far as that is known.

@@ -1,10 +1,11 @@
 //! The locks that one connection has renewed, and which of them is due next. Pure: the time comes from outside.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use hashbrown::HashTable;
+
 use crate::commands::lock_args::Bond;
-use crate::domain::{FastMap, LockKey, Moment};
+use crate::domain::{LockKey, Moment};
 
 /// One of them. Its owner is the one that its value names.
 #[derive(Debug)]
@@ -17,82 +18,111 @@ pub(super) struct KeptLock {
     pub until: Moment,
     /// It may not be held for longer.
     pub ends: Moment,
-    /// When it is renewed next, or ends; `None` while that is under way.
-    pub due: Option<Moment>,
+    /// When it is renewed next, or ends; [`IN_FLIGHT`] while that is under way.
+    pub due: Moment,
 }
 
-/// All of them. A connection may have a hundred thousand: each costs an entry in either list.
+/// Later than any renewal.
+const IN_FLIGHT: Moment = Moment(u64::MAX);
+
+/// All of them. A connection may have a hundred thousand, so each is stored once and indexed by four bytes.
 #[derive(Debug, Default)]
 pub(super) struct KeptLocks {
-    locks: FastMap<LockKey, Box<KeptLock>>,
-    /// Those that are due, the soonest first.
-    dues: BTreeSet<(Moment, LockKey)>,
+    /// A binary min-heap by `due`.
+    heap: Vec<(LockKey, KeptLock)>,
+    /// Where each key is in `heap`. The limit on renewed locks keeps their number far below 2^32.
+    places: HashTable<u32>,
 }
 
 impl KeptLocks {
     /// How many there are.
     pub fn len(&self) -> usize {
-        self.locks.len()
+        self.heap.len()
     }
 
     /// One more; what was kept of the key before, and whether this one is due before all others.
-    pub fn keep(&mut self, key: &LockKey, mut lock: KeptLock) -> (Option<Box<KeptLock>>, bool) {
-        let due = lock.due.take();
-        let before = self.locks.insert(key.clone(), Box::new(lock));
-        if let Some(due) = before.as_ref().and_then(|before| before.due) {
-            self.dues.remove(&(due, key.clone()));
+    pub fn keep(&mut self, key: &LockKey, mut lock: KeptLock) -> (Option<KeptLock>, bool) {
+        let due = std::mem::replace(&mut lock.due, IN_FLIGHT);
+        let before = self.take(key, |_| true);
+        let KeptLocks { heap, places } = self;
+        if heap.len() == heap.capacity() {
+            heap.reserve_exact(1 + heap.len() / 4);
         }
-        (before, due.is_some_and(|due| self.is_due(key, due)))
+        places.insert_unique(key.cached_hash(), heap.len() as u32, |at| heap[*at as usize].0.cached_hash());
+        heap.push((key.clone(), lock));
+        (before, self.is_due(key, due))
     }
 
     /// The lock of this key, if it `is_it`, is renewed no more.
-    pub fn take(&mut self, key: &LockKey, is_it: impl FnOnce(&KeptLock) -> bool) -> Option<Box<KeptLock>> {
-        self.locks.get(key).filter(|lock| is_it(lock))?;
-        let lock = self.locks.remove(key)?;
-        if let Some(due) = lock.due {
-            self.dues.remove(&(due, key.clone()));
-        }
-        if self.locks.is_empty() {
+    pub fn take(&mut self, key: &LockKey, is_it: impl FnOnce(&KeptLock) -> bool) -> Option<KeptLock> {
+        let at = self.place_of(key).filter(|at| is_it(&self.heap[*at].1))?;
+        let last = self.heap.len() - 1;
+        self.swap(at, last);
+        self.places.find_entry(key.cached_hash(), |place| *place as usize == last).ok()?.remove();
+        let (_, lock) = self.heap.pop()?;
+        if self.heap.is_empty() {
             *self = KeptLocks::default();
+        } else if at < last {
+            self.sift(at);
         }
         Some(lock)
     }
 
-    /// The lock of this key.
+    /// The lock of this key. Its `due` is changed by [`KeptLocks::is_due`] only.
     pub fn get_mut(&mut self, key: &LockKey) -> Option<&mut KeptLock> {
-        self.locks.get_mut(key).map(Box::as_mut)
+        self.place_of(key).map(|at| &mut self.heap[at].1)
     }
 
     /// It is to be renewed at that time, unless it ends before; `true` where that is before all others.
     pub fn is_due(&mut self, key: &LockKey, due: Moment) -> bool {
-        let Some(lock) = self.locks.get_mut(key) else { return false };
-        let due = due.min(lock.ends);
-        if let Some(before) = lock.due.replace(due) {
-            self.dues.remove(&(before, key.clone()));
-        }
-        let is_sooner = self.dues.first().is_none_or(|(first, _)| due < *first);
-        self.dues.insert((due, key.clone()));
-        is_sooner
+        let Some(at) = self.place_of(key) else { return false };
+        let lock = &mut self.heap[at].1;
+        lock.due = due.min(lock.ends);
+        self.sift(at) == 0
     }
 
     /// When the next one is due.
     pub fn next_due(&self) -> Option<Moment> {
-        self.dues.first().map(|(due, _)| *due)
+        self.heap.first().map(|(_, lock)| lock.due).filter(|due| *due != IN_FLIGHT)
     }
 
     /// One that is due by now: its renewal is under way from here on.
     pub fn take_due(&mut self, now: Moment) -> Option<LockKey> {
         self.next_due().filter(|due| *due <= now)?;
-        let (_, key) = self.dues.pop_first()?;
-        if let Some(lock) = self.locks.get_mut(&key) {
-            lock.due = None;
-        }
-        Some(key)
+        self.heap[0].1.due = IN_FLIGHT;
+        let at = self.sift(0);
+        Some(self.heap[at].0.clone())
     }
 
     /// All of them, the connection being closed.
-    pub fn into_locks(self) -> FastMap<LockKey, Box<KeptLock>> {
-        self.locks
+    pub fn into_locks(self) -> Vec<(LockKey, KeptLock)> {
+        self.heap
+    }
+
+    fn place_of(&self, key: &LockKey) -> Option<usize> {
+        self.places.find(key.cached_hash(), |at| self.heap[*at as usize].0 == *key).map(|at| *at as usize)
+    }
+
+    /// Moves the lock at `at` to where its `due` belongs, and returns that place.
+    fn sift(&mut self, mut at: usize) -> usize {
+        loop {
+            let due = |at: &usize| self.heap[*at].1.due;
+            let parent = at.checked_sub(1).map(|before| before / 2).filter(|parent| due(parent) > due(&at));
+            let child = (2 * at + 1..self.heap.len()).take(2).min_by_key(due).filter(|child| due(child) < due(&at));
+            let Some(to) = parent.or(child) else { return at };
+            self.swap(at, to);
+            at = to;
+        }
+    }
+
+    fn swap(&mut self, one: usize, other: usize) {
+        let bucket =
+            |at: usize| self.places.find_bucket_index(self.heap[at].0.cached_hash(), |place| *place as usize == at);
+        for (bucket, to) in [(bucket(one), other), (bucket(other), one)] {
+            *bucket.and_then(|bucket| self.places.get_bucket_mut(bucket)).expect("every lock has its place") =
+                to as u32;
+        }
+        self.heap.swap(one, other);
     }
 }
 
@@ -110,14 +140,7 @@ mod tests {
 
     fn lock(due_ms: u64) -> KeptLock {
         let value = b"ann"[..].into();
-        KeptLock {
-            value,
-            lease_ms: 10,
-            bond: Bond::KeepAlive,
-            until: at(due_ms + 5),
-            ends: at(1000),
-            due: Some(at(due_ms)),
-        }
+        KeptLock { value, lease_ms: 10, bond: Bond::KeepAlive, until: at(due_ms + 5), ends: at(1000), due: at(due_ms) }
     }
 
     #[test]
@@ -139,6 +162,28 @@ mod tests {
     }
 
     #[test]
+    fn the_heap_agrees_with_a_map_under_random_changes() {
+        let (mut kept, mut model) = (KeptLocks::default(), std::collections::BTreeMap::new());
+        let mut dice = fastrand::Rng::with_seed(1);
+        for _ in 0..20_000 {
+            let (key, due_ms) = (key(&dice.u8(..60).to_string()), dice.u64(..900));
+            match dice.u8(..4) {
+                0 => assert_eq!(kept.keep(&key, lock(due_ms)).0.is_some(), model.insert(key, at(due_ms)).is_some()),
+                1 => assert_eq!(kept.take(&key, |_| true).map(|lock| lock.due), model.remove(&key)),
+                2 => {
+                    kept.is_due(&key, at(due_ms));
+                    model.entry(key).and_modify(|due| *due = at(due_ms));
+                }
+                _ => {
+                    let soonest = kept.next_due().filter(|due| *due <= at(due_ms));
+                    assert_eq!(kept.take_due(at(due_ms)).and_then(|key| model.insert(key, IN_FLIGHT)), soonest);
+                }
+            }
+            assert_eq!(kept.next_due(), model.values().copied().min().filter(|due| *due != IN_FLIGHT));
+        }
+    }
+
+    #[test]
     fn what_is_taken_and_let_go_of_again_and_again_leaves_nothing() {
         let mut kept = KeptLocks::default();
         kept.keep(&key("stays"), lock(1));
@@ -146,8 +191,8 @@ mod tests {
             kept.keep(&key("k"), lock(turn));
             kept.take(&key("k"), |_| true);
         }
-        assert_eq!((kept.len(), kept.dues.len()), (1, 1));
+        assert_eq!((kept.len(), kept.places.len()), (1, 1));
         kept.take(&key("stays"), |_| true);
-        assert_eq!((kept.len(), kept.dues.len()), (0, 0));
+        assert_eq!((kept.len(), kept.places.len()), (0, 0));
     }
 }

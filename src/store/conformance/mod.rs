@@ -5,6 +5,7 @@
 //!
 //! `LOCKGATE_SEEDS=n` runs more of them, `LOCKGATE_SEED=n` one.
 
+mod batches;
 mod claims;
 mod coverage;
 mod draw;

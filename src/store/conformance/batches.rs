@@ -1,0 +1,202 @@
+//! A batch has the replies and the effects of its calls sent one by one: random calls on random states of keys, queues and the
+//! counter, both ways, on a real server.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::rc::Rc;
+
+use fastrand::Rng;
+
+use super::server::{Server, now};
+use crate::domain::{CallId, Fence, Level, LockKey, OwnerId, PlainLease, WallClock};
+use crate::locks::{Form, Standing};
+use crate::protocol::args::encode_command;
+use crate::store::reply::Reply;
+use crate::store::{Acquired, Ask, BatchStep, Store, Times, Transition};
+use crate::upstream::call::{CallError, Caller};
+
+const KEYS: usize = 14;
+const TIMES: Times = Times { sent_us: 7_000_000, knows_us: 7_000_000, left_over: None, stands: None };
+/// Leases are multiples of this, in ms, so that a slow machine does not change what is compared.
+const HOUR: u64 = 3_600_000;
+/// A fence of the year 2100.
+const AHEAD: u64 = 4_102_444_800_000_000;
+const VALUES: [&str; 7] = [
+    "ann\x1f77\x1f1\x1f5000\x1fn:1\x1f",
+    "ann\x1f77\x1f1\x1f0\x1fz:1+\x1fnote",
+    "ann\x1f78\x1f2\x1f5000\x1fz:1?\x1f",
+    "anna\x1f77\x1f1\x1f5000\x1fn:1\x1f",
+    "ann\x1f77\x1f9\x1f5000\x1fn:1\x1f",
+    "ann",
+    "data",
+];
+
+#[derive(Clone)]
+struct DirectLink(Rc<RefCell<UnixStream>>);
+
+impl Caller for DirectLink {
+    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+        let (mut socket, mut reply, mut chunk) = (self.0.borrow_mut(), Vec::new(), [0; 4096]);
+        socket.write_all(&request).unwrap();
+        while Reply::read(&reply).is_none() {
+            let count = socket.read(&mut chunk).unwrap();
+            assert!(count > 0, "the server closed the connection");
+            reply.extend_from_slice(&chunk[..count]);
+        }
+        ready(Ok(reply))
+    }
+}
+
+impl DirectLink {
+    fn run(&self, line: &str) -> Reply {
+        let mut request = Vec::new();
+        encode_command(&line.split(' ').collect::<Vec<_>>(), &mut request);
+        Reply::read(&now(self.call(request)).unwrap()).unwrap()
+    }
+}
+
+/// Fills the server; returns the fence that all new ones have to exceed.
+fn draw_state(dice: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
+    link.run("FLUSHALL");
+    let (has_queues, free) = (dice.u8(..4) == 0, dice.u8(..10));
+    for key in 0..KEYS {
+        let value = VALUES[dice.usize(..VALUES.len())];
+        match dice.u8(..10) {
+            _ if dice.u8(..9) < free => Reply::Nil,
+            0 => link.run(&format!("HSET k{key} field data")),
+            1 => link.run(&format!("SET k{key} {value}")),
+            _ => link.run(&format!("SET k{key} {value} PX {}", 9 * HOUR)),
+        };
+        if has_queues && dice.u8(..4) == 0 {
+            let (node, tier) = (["n", "z"][dice.usize(..2)], dice.u8(..4));
+            link.run(&format!(
+                "HSET lockgate:q:k{key} {node} {tier}{:041}\x1f0\x1f{HOUR}\x1fL{HOUR}\x1f1\x1f4\x1f3\x1feve",
+                1
+            ));
+        }
+    }
+    let now_us = store.upstream_us();
+    let counter = dice.u8(..8);
+    match counter {
+        0 => drop(link.run(&format!("SET lockgate:fence {AHEAD}"))),
+        1 => store.met_master(AHEAD + 1, false),
+        2 => {
+            store.met_master(AHEAD, false);
+            link.run(&format!("SET lockgate:fence {AHEAD}"));
+        }
+        3 => store.met_ahead(HOUR * 1000, 0),
+        4 => drop(link.run("SET lockgate:fence rubbish")),
+        5 => drop(link.run("HSET lockgate:fence field rubbish")),
+        _ => {}
+    }
+    if counter < 3 { AHEAD } else { now_us + store.ahead_us() - 1_000_000 }
+}
+
+fn draw_ask(dice: &mut Rng, call: CallId) -> Ask {
+    let (owner, lease_ms) = (["ann", "anna"][dice.usize(..2)].as_bytes(), dice.u64(1..4) * HOUR);
+    let form = match dice.u8(..10) {
+        0 => Form::Plain { value: owner.into(), lease: [PlainLease::Forever, PlainLease::AtMs(HOUR)][dice.usize(..2)] },
+        1..=3 => Form::Plain { value: owner.into(), lease: PlainLease::Ms(lease_ms) },
+        _ => Form::Lock { owner: OwnerId::new(owner).unwrap(), lease_ms, meta: b"a\n\x1f"[dice.usize(..4)..].into() },
+    };
+    let standing = Standing { first_call: call, arrival_us: None, promote_after_us: 0, waits: false, claim_ms: HOUR };
+    Ask { call, form, level: [Level::Low, Level::Normal, Level::Critical][dice.usize(..3)], standing }
+}
+
+/// Without the fences and the times of day, and with leases in hours.
+fn masked(reply: &Reply) -> String {
+    match reply {
+        Reply::Array(parts) => {
+            // A time of day is two elements.
+            let time = parts.iter().position(|part| matches!(part, Reply::Text(text) if text.len() == 10));
+            let parts =
+                parts.iter().enumerate().filter(|(at, _)| time.is_none_or(|time| !(time..time + 2).contains(at)));
+            parts.map(|(_, part)| masked(part) + " ").collect()
+        }
+        Reply::Integer(1_000_000_000_000_000..) => "fence".into(),
+        Reply::Integer(ms @ 1_000_000..) => format!("{}h", ms.unsigned_abs().div_ceil(HOUR)),
+        Reply::Text(text) => {
+            let text = String::from_utf8_lossy(text);
+            text.split('\x1f')
+                .map(|field| if field.len() == 16 { "fence" } else { field })
+                .collect::<Vec<_>>()
+                .join("|")
+        }
+        other => format!("{other:?}"),
+    }
+}
+
+/// Plays the calls of `seed`, so many to a script; returns the replies and then what the keys hold.
+fn play(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
+    let (dice, store) = (&mut Rng::with_seed(seed), Store::new("n".into(), WallClock::default(), HOUR));
+    let mut highest = draw_state(dice, link, &store);
+    let calls = (0..dice.u64(2..30)).map(|call| (format!("k{}", dice.usize(..KEYS)), draw_ask(dice, CallId(call))));
+    let calls: Vec<_> = calls.map(|(key, ask)| (LockKey::new(0, key.as_bytes()), ask)).collect();
+    let mut steps = Vec::new();
+    for (key, ask) in &calls {
+        let release = Transition::Release(b"ann", [None, None, Some(Fence(77)), Some(Fence(7))][dice.usize(..4)]);
+        let transition = if dice.u8(..3) == 0 { release } else { Transition::Acquire(ask) };
+        steps.push(BatchStep { key, is_rule_key: dice.bool(), transition });
+    }
+    let replies: Vec<_> =
+        steps.chunks(per_script).flat_map(|steps| now(store.run_batch(link, steps, TIMES)).unwrap()).collect();
+    let (mut seen, mut has_fenced) = (Vec::new(), false);
+    for (at, (step, reply)) in steps.iter().zip(replies).enumerate() {
+        seen.push(reply.as_ref().map_or_else(|error| error.to_string(), |reply| masked(&reply.0)));
+        let (Transition::Acquire(ask), Ok(reply)) = (step.transition, reply) else { continue };
+        let grant = match store.acquired(reply, step.key, ask, &[], TIMES, true) {
+            Ok(Acquired::Granted(grant, _)) if grant.fence.0 > 0 => grant,
+            Ok(Acquired::Repeated(grant, before)) if before.contains(&b'?') => grant,
+            _ => continue,
+        };
+        assert!(grant.fence.0 > highest, "seed {seed}: fence {} follows {highest}", grant.fence.0);
+        (highest, has_fenced) = (grant.fence.0, true);
+        if steps[at + 1..].iter().all(|later| later.key != step.key) {
+            assert_eq!(link.run(&format!("GET {}", step.key)), Reply::Text(grant.value.to_vec()), "seed {seed}");
+        }
+    }
+    let counter = link.run("GET lockgate:fence");
+    assert!(
+        !has_fenced || matches!(&counter, Reply::Text(text) if *text >= highest.to_string().into_bytes()),
+        "seed {seed}"
+    );
+    seen.push(masked(&counter));
+    for key in 0..KEYS {
+        seen.extend(["GET ", "PTTL ", "HGETALL lockgate:q:"].map(|look| masked(&link.run(&format!("{look}k{key}")))));
+    }
+    seen
+}
+
+#[test]
+fn a_batch_is_its_calls_one_by_one() {
+    let server = Server::start();
+    let link = DirectLink(Rc::new(RefCell::new(server.stream())));
+    let mut kinds = BTreeSet::new();
+    for seed in 0..400 {
+        let seen = play(seed, &link, usize::MAX);
+        assert_eq!(seen, play(seed, &link, 1), "seed {seed}");
+        kinds.extend(seen.iter().filter_map(|line| line.split(' ').next().map(str::to_owned)));
+    }
+    for kind in ["fence", "granted", "claimed", "repeat", "held", "no", "WRONGTYPE", "Integer(5000)", "Integer(0)"] {
+        assert!(kinds.contains(kind), "no reply began with {kind}");
+    }
+}
+
+#[test]
+fn a_command_that_the_upstream_refuses_fails_only_the_calls_that_need_it() {
+    let server = Server::start();
+    let link = DirectLink(Rc::new(RefCell::new(server.stream())));
+    let without_errors = |seen: Vec<String>| -> Vec<_> {
+        seen.into_iter().map(|line| (!line.starts_with("ERR")).then_some(line)).collect()
+    };
+    for command in ["time", "exists", "del"] {
+        link.run(&format!("ACL SETUSER default +@all -{command}"));
+        for seed in 0..30 {
+            let (batched, singly) = (play(seed, &link, usize::MAX), play(seed, &link, 1));
+            assert_eq!(without_errors(batched), without_errors(singly), "seed {seed} without {command}");
+        }
+    }
+}
