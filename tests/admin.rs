@@ -444,3 +444,42 @@ fn a_place_that_is_taken_ends_only_the_start_that_asked_for_it() {
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(said.contains(&format!("the admin server cannot listen on {address}")), "{said}");
 }
+
+#[test]
+fn the_default_database_is_the_one_that_clients_start_in() {
+    let server = RedisServer::start();
+    let lockgate = Lockgate::serve(&["--upstream", &format!("{}/2", server.url()), "--admin", "127.0.0.1:0"], None);
+    let admin = Admin::of(&lockgate);
+    assert!(lockgate.wire().run("LOCK.ACQUIRE .. ann TTL 600000").int() > 0);
+    assert_eq!(admin.ask_with("LOCK", "/api/terraform/%2E%2E", &[], &info("one")).status, 423);
+    assert_eq!(admin.get("/api/locks")["locks"][0]["owner"], "ann");
+    assert_eq!(admin.get("/api/locks/-?key=..")["owner"], "ann");
+    assert_eq!(admin.get("/api/locks?db=0")["locks"], json!([]));
+    assert!(admin.ask("GET", "/").body.contains("value=\"2\""));
+}
+
+#[test]
+fn a_rejected_event_stream_does_not_change_the_limit() {
+    let (server, _lockgate, admin) = stage("");
+    let open = |wanted: &str| {
+        let (mut stream, mut status) = (admin.open("GET", "/api/events", &[], ""), String::new());
+        stream.read_line(&mut status).unwrap();
+        status.contains(wanted).then_some(stream)
+    };
+    let streams: Vec<_> = (0..64).map(|_| open("200").unwrap()).collect();
+    assert!(open("429").is_some() && open("429").is_some());
+    drop(streams);
+    let mut direct = server.wire();
+    eventually("all are closed", || (!direct.run("CLIENT LIST").text().contains("lockgate-events")).then_some(()));
+    assert!(open("200").is_some());
+}
+
+#[test]
+fn a_rejected_benchmark_does_not_let_the_next_one_in() {
+    let (_server, _lockgate, admin) = stage("admin_benchmark = true\n");
+    let _running = admin.open("POST", "/api/benchmark?duration=10s", &[], "");
+    eventually("it runs", || (admin.get("/api/stats")["total_requests"] != 0).then_some(()));
+    for _ in 0..2 {
+        assert!(admin.ask("POST", "/api/benchmark").body.contains("already running"));
+    }
+}

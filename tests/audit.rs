@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::{Lockgate, RedisServer, eventually};
+use common::{Admin, Lockgate, RedisServer, eventually};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -146,7 +146,7 @@ fn who_changes_queues_settings_or_users_is_written_down() {
             "users_changed ann DELUSER [eve]",
             "acquired default lock:x 1000",
             "denied default k2",
-            "expired null lock:x",
+            "expired default lock:x",
         ]
     );
     assert!(all[..8].iter().all(|line| line["addr"] == ann.local_addr().to_string()));
@@ -335,5 +335,58 @@ fn on_a_full_disk_nobody_gets_a_lock_or_the_gap_is_told() {
         for key in ["first", "more", "last"] {
             wire.call(&["DEL", key, "lock:more"]);
         }
+    }
+}
+
+/// Waits for a line of `event` whose `field` has `value`.
+#[track_caller]
+fn line_with(file: &Path, event: &str, field: &str, value: &str) -> Value {
+    eventually(event, || lines(file).into_iter().find(|line| line["event"] == event && line[field] == value))
+}
+
+#[test]
+fn lines_that_no_redis_request_causes_name_a_user_and_an_address() {
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let file = folder.path().join("audit.jsonl");
+    let config = format!("admin_token = 's3cret'\n{}", table(&file, ""));
+    let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config));
+    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    let address = ann.local_addr().to_string();
+    ann.run("LOCK.ACQUIRE a ann EPHEMERAL");
+    bob.run("LOCK.ACQUIRE b bob TTL 600000");
+    bob.ask_line("LOCK.ACQUIRE a bob WAIT 60000 PRIORITY high");
+    assert!(ann.run("LOCK.ACQUIRE b ann WAIT 60000 PRIORITY low").is_error("DEADLOCK"));
+    ann.run("LOCK.ACQUIRE short ann TTL 200");
+    drop(ann);
+    for event in ["deadlock", "released", "expired"] {
+        let line = line_with(&file, event, "owner", "ann");
+        assert!(line["user"] == "default" && line["addr"] == address, "{line}");
+    }
+    for (token, event) in [("Bearer guess", "auth_failed"), ("Bearer s3cret", "forced")] {
+        let request = Admin::of(&lockgate).open("DELETE", "/api/locks/b", &[("authorization", token)], "");
+        assert_eq!(
+            line_with(&file, event, "user", "(admin)")["addr"],
+            request.get_ref().local_addr().unwrap().to_string()
+        );
+    }
+    let other = Lockgate::before_with(&server, "[nodes]\nid = 'other'\n");
+    let mut wire = other.wire();
+    eventually("the nodes have met", || (wire.run("LOCK.NODES").items().len() == 2).then_some(()));
+    wire.run("LOCK.CONFIG SETALL default_ttl 20s");
+    line_with(&file, "configured", "user", "(node other)");
+}
+
+#[test]
+fn a_denied_command_without_a_key_is_audited() {
+    let server = RedisServer::start();
+    server.wire().run("ACL SETUSER ann on >pw ~* +@read");
+    for users in ["", "[acl]\nusers = ['user ann on >pw ~* +@read']"] {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("audit.jsonl");
+        let lockgate = Lockgate::before_with(&server, &table(&file, users));
+        let mut ann = lockgate.wire();
+        ann.run("AUTH ann pw");
+        assert!(ann.run("LOCK.CONFIG SET mode off").is_error("NOPERM"));
+        assert_eq!(line_with(&file, "denied", "command", "LOCK.CONFIG")["user"], "ann");
     }
 }

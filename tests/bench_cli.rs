@@ -41,7 +41,7 @@ fn bench_measures_three_parts_and_leaves_nothing_behind() {
     assert_eq!(stage.bypass().run("KEYS lockgate-bench:*").items().len(), 0);
     let table = lockgate(&["bench", "--duration", "100ms", "--rate", "50", "--connect", &url]).output().unwrap();
     let table = String::from_utf8(table.stdout).unwrap();
-    assert!(table.contains("COMMANDS/LOCK") && table.contains("50 locks a second asked for"), "{table}");
+    assert!(table.contains("COMMANDS/LOCK") && table.contains("50 requests per second"), "{table}");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn learn_proposes_rules_and_knows_what_is_queued() {
     client.run("LOCK.ACQUIRE deploy ann TTL 1000");
     let output = child.wait_with_output().unwrap();
     let report = String::from_utf8(output.stdout).unwrap();
-    for part in ["[[lock_keys]]\nmatch = \"orders:*\"\nwait = \"5s\"", "1 tries found their lock taken"] {
+    for part in ["[[lock_keys]]\nmatch = \"orders:*\"\nwait = \"5s\"", "failed attempts: 1 "] {
         assert!(report.contains(part), "{part} in {report}");
     }
     for name in ["deploy", "job:lock"] {

@@ -32,7 +32,7 @@ fn a_server_is_judged_by_how_it_is_set_up() {
         let (code, bad) = report(&server.url());
         assert_eq!(code, Some(1), "{bad}");
         assert!(bad.contains("BLOCKER   memory: maxmemory 104857600 with maxmemory-policy allkeys-lru"), "{bad}");
-        assert!(bad.contains("WARNING   expiry: 1 locks have none: job:lock"), "{bad}");
+        assert!(bad.contains("WARNING   expiry: 1 without expiry: job:lock"), "{bad}");
         client.run("ACL SETUSER mean on >pw ~* &* +@all -eval -evalsha -config -subscribe -client|tracking");
         let (code, mean) = report(&server.url().replace("redis://", "redis://mean:pw@"));
         assert_eq!(code, Some(1), "{mean}");
@@ -60,7 +60,7 @@ fn the_report_is_json_for_programs_too() {
 fn where_nobody_answers_that_is_the_report() {
     let (code, told) = report("redis://127.0.0.1:1");
     assert_eq!(code, Some(1));
-    assert!(told.contains("BLOCKER   upstream: cannot be asked: 127.0.0.1:1: Connection refused"), "{told}");
+    assert!(told.contains("BLOCKER   upstream: check failed: 127.0.0.1:1: Connection refused"), "{told}");
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn each_master_of_a_quorum_is_judged_and_a_minority_may_be_away() {
     let (code, told) = report(&url(1));
     assert_eq!(code, Some(0), "{told}");
     assert_eq!(told.matches("ok        scripts: allowed").count(), 2, "{told}");
-    assert!(told.contains("WARNING   upstream: cannot be asked: 127.0.0.1:1"), "{told}");
+    assert!(told.contains("WARNING   upstream: check failed: 127.0.0.1:1"), "{told}");
     two.wire().run("CONFIG SET maxmemory 100mb");
     let (code, told) = report(&url(1));
     assert!(code == Some(1) && told.contains("BLOCKER   memory"), "{told}");
@@ -106,4 +106,18 @@ fn completions_and_man_pages_know_every_command() {
         assert!(folder.path().join(page).exists(), "{page}");
     }
     assert!(!folder.path().join("lockgate-exec-command.1").exists(), "what is hidden has no page");
+}
+
+#[test]
+fn the_check_has_one_deadline_however_many_servers_hang() {
+    let hanging = [(); 12].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = hanging.each_ref().map(|listener| listener.local_addr().unwrap().to_string()).join(",");
+    for url in [format!("redis-cluster://{addresses}"), format!("redis-sentinel://{addresses}/mymaster")] {
+        let started = std::time::Instant::now();
+        let (code, text) = report(&url);
+        println!("{:?}", started.elapsed());
+        assert!(code == Some(1) && text.contains("BLOCKER"), "{text}");
+        // The deadline is 4 s; one server after the other would take 12 s.
+        assert!(started.elapsed().as_secs() < 10);
+    }
 }

@@ -529,7 +529,7 @@ fn exit_codes_tell_a_wrong_configuration_from_a_wrong_command_line() {
     let none = HashMap::new();
     let fine = lockgate(&["config", "check"], &none);
     assert_eq!(fine.status.code(), Some(0));
-    assert_eq!(String::from_utf8_lossy(&fine.stdout), "the configuration is fine\n");
+    assert_eq!(String::from_utf8_lossy(&fine.stdout), "the configuration is valid\n");
 
     let wrong = file("max_ttl = 3");
     let path = wrong.path("lockgate.toml").display().to_string();

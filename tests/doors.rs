@@ -226,3 +226,32 @@ fn many_wrong_passwords_at_once_are_refused_and_the_others_are_served() {
     other.send(b"PROXY TCP4 192.0.2.8 10.0.0.1 40001 7379\r\n");
     assert_eq!(other.call(&["AUTH", "right"]), b"+OK\r\n");
 }
+
+#[test]
+fn connections_that_owe_their_proxy_header_count_towards_the_limit() {
+    let server = RedisServer::start();
+    let config = format!("workers = 1\n{}connections = 3\n", FROM_HERE.replace("'1s'", "'60s'"));
+    let lockgate = Lockgate::before_with(&server, &config);
+    let silent = [(); 3].map(|()| lockgate.wire());
+    assert!(lockgate.wire().frame().starts_with(b"-ERR max number of clients"));
+    for mut wire in silent {
+        wire.send(&v2([192, 0, 2, 1], 1234));
+        assert_eq!(wire.call(&["PING"]), b"+PONG\r\n", "it is counted once");
+    }
+}
+
+#[test]
+fn auth_inside_a_transaction_counts_towards_the_users_connections() {
+    let server = RedisServer::start();
+    server.wire().run("ACL SETUSER ann on >pw ~* &* +@all");
+    let lockgate = Lockgate::before_with(&server, "[acl.limits.ann]\nmax_connections = 1\n");
+    let [mut first, mut second] = [(); 2].map(|()| {
+        let mut wire = lockgate.wire();
+        wire.run("MULTI");
+        wire.run("AUTH ann pw");
+        assert_eq!(wire.call(&["EXEC"]), b"*1\r\n+OK\r\n");
+        wire
+    });
+    assert!(second.until_closed(PATIENCE).is_ok());
+    assert_eq!(first.run("ACL WHOAMI").text(), "ann");
+}

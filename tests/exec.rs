@@ -205,3 +205,21 @@ fn what_cannot_be_done_is_told() {
     assert_eq!(code, Some(1), "{wrote}");
     assert!(wrote.contains("127.0.0.1:"), "{wrote}");
 }
+
+#[test]
+fn on_a_terminal_the_position_and_the_holder_are_shown() {
+    let stage = Stage::new();
+    let mut ann = stage.client();
+    ann.run("LOCK.ACQUIRE deploy ann TTL 600000");
+    let screen = tempfile::NamedTempFile::new().unwrap();
+    let line =
+        format!("{} exec deploy --connect redis://{} -- true", env!("CARGO_BIN_EXE_lockgate"), stage.lockgate.addr());
+    let mut script = Command::new("script");
+    script.args(["-qefc", &line]).arg(screen.path());
+    let child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    eventually("the position is shown", || {
+        std::fs::read_to_string(screen.path()).ok()?.find("position 1; held by ann")
+    });
+    ann.run("LOCK.RELEASE deploy ann");
+    assert_eq!(ends(child).0, Some(0));
+}

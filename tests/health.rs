@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::{Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
+use common::{Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
@@ -213,7 +213,7 @@ fn a_webhook_behind_tls_is_told_if_somebody_vouches_for_it() {
     let config = format!("upstream = 'redis://127.0.0.1:1'\n{OFTEN}error_threshold = 1\nwebhook = '{url}'\n");
     let ca = certificates.path("ca.crt").display().to_string();
     let stranger = Lockgate::serve(&[], Some(&config));
-    eventually("it does not trust the webhook", || stranger.wrote().contains("could not be told").then_some(()));
+    eventually("it does not trust the webhook", || stranger.wrote().contains("could not deliver").then_some(()));
     assert!(told.try_recv().is_err());
     let _lockgate = Lockgate::serve_as("127.0.0.1:0", &[], Some(&config), &[("SSL_CERT_FILE", &ca)]);
     let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
@@ -256,4 +256,140 @@ fn info_has_a_section_about_lockgate() {
     assert!(line("uptime_in_seconds").parse::<u64>().unwrap() < 600, "{told}");
     assert_eq!((line("node"), line("mode"), line("active_locks"), line("queue_depth")), ("n1", "on", "1", "0"));
     assert_eq!((line("total_requests"), line("requests_granted")), ("1", "1"), "{told}");
+}
+
+/// Waits until the upstream has `status` and each listed master has its own; returns the report.
+#[track_caller]
+fn masters_become(lockgate: &Lockgate, status: &str, masters: &[RedisServer], each: [&str; 3]) -> serde_json::Value {
+    eventually(&format!("{status} with masters {each:?}"), || {
+        let report = told(lockgate);
+        let has = |(master, status): (&RedisServer, &str)| {
+            let mut listed = report["upstreams"].as_array().unwrap().iter();
+            listed.any(|one| one["upstream"] == master.addr().to_string() && one["status"] == status)
+        };
+        (report["status"] == status && masters.iter().zip(each).all(has)).then_some(report)
+    })
+}
+
+#[test]
+fn a_quorum_is_scored_by_master_and_is_ready_with_any_majority() {
+    let mut masters = [(); 3].map(|()| RedisServer::start());
+    let addresses = masters.each_ref().map(|master| master.addr().to_string());
+    let lockgate = with_admin(&format!("redis-quorum://{}", addresses.join(",")), OFTEN);
+    let (admin, mut wire) = (Admin::of(&lockgate), lockgate.wire3());
+    masters_become(&lockgate, "ok", &masters, ["ok"; 3]);
+    eventually("a lock is granted", || {
+        matches!(wire.run("LOCK.ACQUIRE k ann TTL 600000"), Reply::Int(_)).then_some(())
+    });
+    masters[2].wire().run("CONFIG SET maxmemory 1kb");
+    masters_become(&lockgate, "degraded", &masters, ["ok", "ok", "degraded"]);
+    let line = format!("lockgate_upstream_memory_max_bytes{{upstream=\"{}\"}} 1024", addresses[2]);
+    eventually("the metric names the master", || admin.ask("GET", "/metrics").body.contains(&line).then_some(()));
+    masters[2].wire().run("CONFIG SET maxmemory 0");
+    masters[0].kill();
+    masters_become(&lockgate, "degraded", &masters, ["down", "ok", "ok"]);
+    assert_eq!(admin.ask("GET", "/readyz").status, 200);
+    eventually("an operator can still force a lock", || {
+        matches!(wire.run("LOCK.FORCE k"), Reply::Int(_)).then_some(())
+    });
+    assert_eq!(comes_to(&mut wire, "degraded", &["master_down"]), 70);
+    assert_eq!(wire.run("INFO lockgate").text().matches("health=down").count(), 1);
+    masters[1].wire().run("REPLICAOF 127.0.0.1 1");
+    masters_become(&lockgate, "down", &masters, ["down", "down", "ok"]);
+    let ready = admin.ask("GET", "/readyz");
+    assert!(ready.status == 503 && ready.body.contains("only 1 of 3"), "{}", ready.body);
+    masters[0].restart();
+    eventually("it is ready again", || (admin.ask("GET", "/readyz").status == 200).then_some(()));
+}
+
+#[test]
+fn a_cluster_is_scored_by_master_and_listed_in_one_page() {
+    let mut cluster = Cluster::with(ServerKind::Redis70, 3, false, &["--cluster-require-full-coverage", "no"]);
+    let lockgate = with_admin(&cluster.url(), OFTEN);
+    let admin = Admin::of(&lockgate);
+    masters_become(&lockgate, "ok", &cluster.servers, ["ok"; 3]);
+    for master in 0..3 {
+        assert!(lockgate.wire().run(&format!("LOCK.ACQUIRE {} ann", cluster.key_on(master, "k"))).int() > 0);
+    }
+    assert_eq!(admin.get("/api/locks")["locks"].as_array().unwrap().len(), 3);
+    cluster.servers[2].kill();
+    let report = masters_become(&lockgate, "degraded", &cluster.servers, ["ok", "ok", "down"]);
+    assert!(report["reasons"].to_string().contains(&cluster.servers[2].addr().to_string()), "{report}");
+    assert_eq!(admin.ask("GET", "/readyz").status, 200);
+    // The last master still replies, but without a majority it serves no keys.
+    cluster.servers[1].kill();
+    masters_become(&lockgate, "down", &cluster.servers, ["down"; 3]);
+    assert_eq!(admin.ask("GET", "/readyz").status, 503);
+}
+
+#[test]
+fn a_changed_service_password_ends_readiness_although_old_links_stay_open() {
+    let server = RedisServer::start();
+    let mut direct = server.wire();
+    direct.run("ACL SETUSER gate on >pw ~* &* +@all");
+    let lockgate = with_admin(&format!("redis://gate:pw@{}", server.addr()), "");
+    let admin = Admin::of(&lockgate);
+    let is_ready = || (admin.ask("GET", "/readyz").status == 200 && told(&lockgate)["status"] != "down").then_some(());
+    eventually("it is ready", is_ready);
+    direct.run("ACL SETUSER gate resetpass >other");
+    assert_eq!(admin.ask("GET", "/api/locks/k?db=5").status, 503, "another database needs a new link");
+    let ready = admin.ask("GET", "/readyz");
+    assert!(ready.status == 503 && ready.body.contains("WRONGPASS"), "{}", ready.body);
+    assert_eq!(told(&lockgate)["status"], "down");
+    direct.run("ACL SETUSER gate >pw");
+    eventually("it recovers without traffic", is_ready);
+}
+
+#[test]
+fn resp3_clients_and_the_command_line_get_the_reason_for_an_outage() {
+    for kind in [ServerKind::Redis70, ServerKind::Valkey91] {
+        let mut server = RedisServer::start_with(kind, &[]);
+        let lockgate = with_admin(&server.url(), "workers = 1\n[links]\nhold = '100ms'\n");
+        let mut direct = server.wire();
+        let real = lockgate.wire().run("HELLO 3");
+        eventually("Lockgate knows the server", || {
+            asked(&mut direct).iter().find(|(name, _)| name == "command").map(drop)
+        });
+        eventually("and has read its reply", || {
+            (lockgate.wire().run("LOCK.RELEASE k ann") == Reply::Int(-1)).then_some(())
+        });
+        server.kill();
+        eventually("the breaker opens", || (told(&lockgate)["upstreams"][0]["breaker"] == "open").then_some(()));
+        let mut wire = lockgate.wire();
+        let hello = wire.run("HELLO 3");
+        for field in ["server", "version", "proto", "mode", "role"] {
+            assert_eq!(hello.field(field), real.field(field), "{field}");
+        }
+        assert_eq!(health(&mut wire).0, "down");
+        assert!(wire.run("INFO lockgate").text().contains("lockgate_health:down"));
+        assert_eq!(Admin::of(&lockgate).ask("GET", "/api/events").status, 503);
+        for arguments in [&["top"][..], &["ping", "--strict", "--timeout", "20s"]] {
+            let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_lockgate"));
+            let output =
+                command.args(arguments).args(["--connect", &format!("redis://{}", lockgate.addr())]).output().unwrap();
+            assert!(String::from_utf8_lossy(&output.stderr).contains(&server.addr().to_string()), "{output:?}");
+        }
+    }
+}
+
+#[test]
+fn the_events_webhook_gets_every_event_in_order_or_a_count_of_dropped_ones() {
+    const LOCKS: u64 = 300;
+    let (url, batches) = webhook(None);
+    let server = RedisServer::start();
+    let lockgate = Lockgate::before_with(&server, &format!("[events]\nbuffer = 4\nwebhook = '{url}'\n"));
+    let mut wire = lockgate.wire();
+    for number in 0..LOCKS {
+        wire.run(&format!("LOCK.ACQUIRE k{number} ann TTL 600000"));
+    }
+    // The webhook rejects the first request, so that batch must come again.
+    let mut next = 0;
+    while next < LOCKS {
+        for event in batches.recv_timeout(common::PATIENCE).unwrap().as_array().unwrap() {
+            assert!(event["event"] == "dropped" || event["key"] == format!("k{next}"), "{event} in place of k{next}");
+            next += event["count"].as_u64().unwrap_or(1);
+        }
+    }
+    assert_eq!(next, LOCKS);
+    assert!(!lockgate.wrote().contains(&url), "the URL may be a secret");
 }

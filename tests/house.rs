@@ -464,7 +464,7 @@ fn ping_tells_by_its_exit_code_whether_lockgate_and_the_upstream_answer() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("binds");
     let silent = ping(&silent.local_addr().expect("an address").to_string());
     assert_eq!(silent.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&silent.stderr).contains("the time is up"));
+    assert!(String::from_utf8_lossy(&silent.stderr).contains("timed out"));
 }
 
 #[test]

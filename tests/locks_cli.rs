@@ -61,7 +61,7 @@ fn what_is_exported_is_imported_with_its_fences() {
     assert_eq!(told(&exported).lines().count(), 2);
     let again = locks(&stage, &["import"], &exported.stdout);
     assert_eq!(again.status.code(), Some(1), "both stand there");
-    assert!(text(&again.stderr).contains("0 written, 2 left as they are, 0 wrong"), "{}", text(&again.stderr));
+    assert!(text(&again.stderr).contains("0 written, 2 skipped, 0 failed"), "{}", text(&again.stderr));
     stage.bypass().run("FLUSHALL");
     told(&locks(&stage, &["import"], &exported.stdout));
     let info = ann.run("LOCK.INFO orders:1");
@@ -97,7 +97,7 @@ fn force_gives_the_lock_to_the_next_waiter() {
     bob.waits_for("orders:1", "bob");
     stage.await_waiters("orders:1", 1);
     let freed = told(&locks(&stage, &["force", "orders:1", "orders:2"], b""));
-    assert_eq!(freed, "orders:1: freed; ann held it; the next waiter has it\norders:2: nobody holds it\n");
+    assert_eq!(freed, "orders:1: freed; ann held it; the next waiter has it\norders:2: not held\n");
     bob.is_granted();
     ann.run("SET data 1");
     let refused = locks(&stage, &["force", "data"], b"");

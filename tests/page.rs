@@ -23,7 +23,7 @@ fn plays(story: &str) {
     let admin = Admin::of(&lockgate).0.to_string();
     let mut child = Command::new("node")
         .arg(folder.join("page.mjs"))
-        .args([&lockgate.port().to_string(), story, &admin, "s3cret"])
+        .args([&lockgate.port().to_string(), story, &admin, "s3cret", &server.pid().to_string()])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -52,4 +52,10 @@ fn a_change_is_seen_within_half_a_second() {
 #[test]
 fn ten_thousand_locks_are_listed_and_filtered_without_a_stutter() {
     plays("many");
+}
+
+/// With `LOCKGATE_PICTURES=docs/pictures` this test and the one above write the screenshots of the docs.
+#[test]
+fn the_page_is_usable_when_empty_busy_deadlocked_dark_narrow_and_without_its_upstream() {
+    plays("states");
 }

@@ -61,7 +61,7 @@ const KINDS: [&str; 8] = [
     "MULTI",
     "BLPOP list 0.1",
     "SET lock:1 v NX PX 60000",
-    "HELLO 3",
+    "HELLO 3 AUTH default any",
     "SELECT 3",
     "EVAL return(1) 0",
 ];

@@ -27,7 +27,7 @@ const LONGEST_US: u64 = 60_000_000;
 /// The nodes as a whole.
 pub(super) async fn cluster(State(shared): State<Shared>) -> Response {
     let desk = &shared.0;
-    let nodes = match desk.ask(0, vec![b"LOCK.NODES".to_vec()]).await {
+    let nodes = match desk.ask(None, vec![b"LOCK.NODES".to_vec()]).await {
         nodes @ LockReply::Array(_) => as_json::of(&nodes),
         other => return reply(&other),
     };
@@ -73,7 +73,8 @@ static IS_RUNNING: AtomicBool = AtomicBool::new(false);
 
 impl Measuring {
     fn begins() -> Option<Measuring> {
-        (!IS_RUNNING.swap(true, Ordering::SeqCst)).then_some(Measuring)
+        // Not `then_some`: it would drop a guard that was never acquired.
+        if IS_RUNNING.swap(true, Ordering::SeqCst) { None } else { Some(Measuring) }
     }
 }
 
@@ -87,14 +88,14 @@ impl Drop for Measuring {
 pub(super) async fn benchmark(State(shared): State<Shared>, Query(asked): Query<BenchQuery>) -> Response {
     let desk = &shared.0;
     if !desk.may_benchmark {
-        return problem(StatusCode::FORBIDDEN, "the configuration does not allow it; set admin_benchmark = true");
+        return problem(StatusCode::FORBIDDEN, "benchmarks are disabled; set admin_benchmark = true");
     }
     let duration = asked.duration.as_deref().map_or(Some(Duration::from_secs(1)), parse_duration);
     let Some(duration) = duration.filter(|duration| !duration.is_zero() && *duration <= BENCHMARK_MAX) else {
-        return problem(StatusCode::BAD_REQUEST, "duration is a time to 10s, such as 2s");
+        return problem(StatusCode::BAD_REQUEST, "invalid duration; use a value up to 10s, such as 2s");
     };
     let Some(_running) = Measuring::begins() else {
-        return problem(StatusCode::CONFLICT, "a measurement is under way");
+        return problem(StatusCode::CONFLICT, "a benchmark is already running");
     };
     // Bounds and digits are constants that fit one another.
     let [mut acquire, mut release] =
@@ -107,10 +108,10 @@ pub(super) async fn benchmark(State(shared): State<Shared>, Query(asked): Query<
             (&["LOCK.RELEASE", BENCHMARK_KEY, &owner], &mut release),
         ] {
             let sent = Instant::now();
-            match desk.ask(0, words.iter().map(|word| word.as_bytes().to_vec()).collect()).await {
+            match desk.ask(None, words.iter().map(|word| word.as_bytes().to_vec()).collect()).await {
                 LockReply::Integer(number) if number > 0 => {}
                 LockReply::Error(line) => return reply(&LockReply::Error(line)),
-                _ => return problem(StatusCode::CONFLICT, "another node measures with the same lock"),
+                _ => return problem(StatusCode::CONFLICT, "another node is running a benchmark"),
             }
             times.saturating_record(u64::try_from(sent.elapsed().as_micros()).unwrap_or(LONGEST_US).max(1));
         }

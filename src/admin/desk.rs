@@ -11,6 +11,8 @@ use crate::access::Judge;
 use crate::commands::lock_args::LockCommand;
 use crate::coordinator::{Asker, Keepalives, LockReply};
 use crate::domain::Db;
+use crate::events::{By, Deed};
+use crate::health::Status;
 use crate::protocol::unavailable;
 use crate::proxy::Handle;
 use crate::upstream::call::Caller;
@@ -20,6 +22,11 @@ use crate::upstream::router::Router;
 const USER: &[u8] = b"(admin)";
 /// An upstream that does not answer within this is not ready.
 const READY_MAX: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// The client id of the connection that this task serves.
+    pub(super) static CLIENT_ID: u64;
+}
 
 pub(super) type Job = Box<dyn FnOnce(Rc<Router>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
@@ -33,8 +40,9 @@ pub(super) struct Desk {
 }
 
 impl Desk {
-    /// One `LOCK.*` command in `db`. Dropping the future ends the call, as a client that leaves does.
-    pub async fn ask(&self, db: Db, words: Vec<Vec<u8>>) -> LockReply {
+    /// One `LOCK.*` command in `db`, by default that of the upstream's URL. Dropping the future ends the call, as a client that leaves does.
+    pub async fn ask(&self, db: Option<Db>, words: Vec<Vec<u8>>) -> LockReply {
+        let (db, session) = (db.unwrap_or_else(|| self.handle.default_db()), CLIENT_ID.get());
         let coordinator = self.handle.coordinator().clone();
         let asked = self.on_thread(async move |router: Rc<Router>| {
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
@@ -43,7 +51,7 @@ impl Desk {
                     let service = router.service(db);
                     let (caller, keepalives) = (service.clone(), Keepalives::default());
                     let judge = Judge::Upstream;
-                    let asker = Asker { db, session: 0, user: USER.into(), caller, service, keepalives, judge };
+                    let asker = Asker { db, session, user: USER.into(), caller, service, keepalives, judge };
                     coordinator.run(&asker, command).await
                 }
                 Err(line) => LockReply::Error(line),
@@ -52,8 +60,29 @@ impl Desk {
         asked.await.unwrap_or_else(|| LockReply::Error(unavailable::SHUTTING_DOWN.into()))
     }
 
-    /// Whether the upstream answers.
-    pub async fn is_ready(&self) -> bool {
+    /// Writes a wrong `admin_token` to the audit log.
+    pub fn audit_wrong_token(&self) {
+        let (coordinator, by) = (self.handle.coordinator(), By { session: CLIENT_ID.get(), user: USER.into() });
+        coordinator.events().is_done(&Deed::AuthFailed, &by, coordinator.unix_ms());
+    }
+
+    /// Whether the upstream can grant locks, or why not.
+    pub async fn readiness(&self) -> Result<(), String> {
+        let coordinator = self.handle.coordinator();
+        if coordinator.has_several_masters() {
+            let report = coordinator.fresh_health_report().await;
+            let cause = report.reasons.into_iter().next().filter(|_| report.status == Status::Down);
+            return cause.map_or(Ok(()), |cause| Err(cause.says));
+        }
+        let replies = self.replies_to_ping().await;
+        match coordinator.why_unusable() {
+            Some(why) => Err(why),
+            None if replies => Ok(()),
+            None => Err("the upstream does not answer".to_owned()),
+        }
+    }
+
+    async fn replies_to_ping(&self) -> bool {
         let asked = self.on_thread(async |router: Rc<Router>| {
             let ping = router.service(router.default_db()).call(b"*1\r\n$4\r\nPING\r\n".to_vec());
             matches!(tokio::time::timeout(READY_MAX, ping).await, Ok(Ok(reply)) if reply == b"+PONG\r\n")

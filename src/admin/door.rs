@@ -32,17 +32,20 @@ impl AdminDoor {
         if let Some(token) = self.token.as_ref().filter(|_| changes || !self.is_loopback)
             && !has_token(headers, token)
         {
-            return Some((StatusCode::UNAUTHORIZED, "give the admin_token: Authorization: Bearer …"));
+            return Some((StatusCode::UNAUTHORIZED, "missing or wrong admin_token; send Authorization: Bearer …"));
         }
         // A page of another site may make a browser send what changes something here; it cannot choose these headers.
         if changes && !self.is_from_here(headers) {
-            return Some((StatusCode::FORBIDDEN, "the request's Origin or Host is another site's"));
+            return Some((StatusCode::FORBIDDEN, "cross-site request rejected: Origin or Host does not match"));
         }
         // A page of a name that leads to this machine for the moment could read what it is answered.
         let may_look =
             || self.is_for_here(headers) || self.token.as_ref().is_some_and(|token| has_token(headers, token));
         if !changes && path != METRICS && !may_look() {
-            return Some((StatusCode::FORBIDDEN, "ask for localhost or 127.0.0.1, or give the admin_token"));
+            return Some((
+                StatusCode::FORBIDDEN,
+                "unexpected Host header; use localhost or 127.0.0.1, or send the admin_token",
+            ));
         }
         None
     }

@@ -3,13 +3,13 @@
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -17,7 +17,7 @@ use super::desk::{Job, Shared};
 use super::problem;
 use crate::coordinator::Coordinator;
 use crate::events::{Ears, Notice, of_notice};
-use crate::upstream::router::Router;
+use crate::upstream::links::Links;
 use crate::upstream::watch::{Heard, WatchLink};
 
 /// Streams at a time; each has a link of its own.
@@ -26,53 +26,63 @@ const STREAMS_MAX: usize = 64;
 const WAITING_MAX: usize = 1000;
 const CHANNEL: &[u8] = b"lockgate:events";
 
-static STREAMS: AtomicUsize = AtomicUsize::new(0);
+/// Connecting and subscribing may take this long.
+const SUBSCRIBE_MAX: Duration = Duration::from_secs(5);
 
-/// One stream's place among them.
-struct StreamPlace;
+static STREAMS: Semaphore = Semaphore::const_new(STREAMS_MAX);
 
-impl StreamPlace {
-    fn take() -> Option<StreamPlace> {
-        let taken = STREAMS.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| (n < STREAMS_MAX).then_some(n + 1));
-        taken.is_ok().then_some(StreamPlace)
-    }
-}
-
-impl Drop for StreamPlace {
-    fn drop(&mut self) {
-        STREAMS.fetch_sub(1, Ordering::SeqCst);
-    }
-}
-
+/// Replies once the subscription is in place, so the reader gets every later event of this node.
 pub(super) async fn stream(State(shared): State<Shared>) -> Response {
-    let Some(place) = StreamPlace::take() else {
-        return problem(StatusCode::TOO_MANY_REQUESTS, "too many read events already; close one of them");
+    let Ok(place) = STREAMS.try_acquire() else {
+        return problem(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
     };
     let (tell, told) = mpsc::channel::<String>(WAITING_MAX);
     let mut ears = Ears::of(shared.0.handle.coordinator().events());
     ears.subscribe(CHANNEL, false);
     let coordinator = shared.0.handle.coordinator().clone();
+    let (confirm, confirmed) = oneshot::channel();
     let job: Job = Box::new(move |router| {
         Box::pin(async move {
             let _kept = (place, ears);
+            let links = router.master();
+            let link = tokio::time::timeout(SUBSCRIBE_MAX, subscribe(&links)).await;
+            let link = link.unwrap_or_else(|_| Err("timed out".to_owned()));
+            // The reader may have disconnected.
+            let _ = confirm.send(link.as_ref().err().cloned());
+            let Ok(link) = link else { return };
             tokio::select! {
                 () = tell.closed() => {}
-                () = pass_on(router, coordinator, &tell) => {}
+                // A former master gets no more events; the reader reconnects.
+                () = links.ceases() => {}
+                () = pass_on(link, coordinator, &tell) => {}
             }
         })
     });
     if shared.0.jobs.send(job).is_err() {
         return problem(StatusCode::SERVICE_UNAVAILABLE, "shutting down");
     }
+    if let Ok(Some(why)) = confirmed.await {
+        return problem(StatusCode::SERVICE_UNAVAILABLE, &format!("could not subscribe to events: {why}"));
+    }
     let events = ReceiverStream::new(told).map(|text| Ok::<_, Infallible>(Event::default().data(text)));
     Sse::new(events).keep_alive(KeepAlive::default()).into_response()
 }
 
-/// Passes on what is published, until the link is lost or the reader leaves.
-async fn pass_on(router: Rc<Router>, coordinator: Arc<Coordinator>, tell: &mpsc::Sender<String>) {
-    let Ok(dialled) = router.master().dial_watch().await else { return };
-    let mut link = WatchLink::new(dialled);
+async fn subscribe(links: &Rc<Links>) -> Result<WatchLink<()>, String> {
+    let mut link = WatchLink::new(links.dial_watch().await.map_err(|error| error.to_string())?);
+    link.send(&[b"CLIENT", b"SETNAME", b"lockgate-events"], ());
+    link.hear().await?;
     link.subscribe(&[CHANNEL], ());
+    match link.hear().await? {
+        Heard::Reply((), Some(reply)) if reply.starts_with(b"-") => {
+            Err(String::from_utf8_lossy(reply[1..].trim_ascii()).into_owned())
+        }
+        _ => Ok(link),
+    }
+}
+
+/// Passes on what is published, until the link is lost or the reader leaves.
+async fn pass_on(mut link: WatchLink<()>, coordinator: Arc<Coordinator>, tell: &mpsc::Sender<String>) {
     let mut missing = 0;
     loop {
         let heard = tokio::select! {

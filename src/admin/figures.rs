@@ -24,6 +24,7 @@ pub(super) async fn scrape(State(shared): State<Shared>, headers: HeaderMap) -> 
     const OPEN: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
     let handle = &shared.0.handle;
+    let report = handle.coordinator().health_report();
     let scrape = metrics::Scrape {
         figures: handle.coordinator().figures(),
         clients: handle.clients() as u64,
@@ -32,13 +33,13 @@ pub(super) async fn scrape(State(shared): State<Shared>, headers: HeaderMap) -> 
         commands: handle.commands(),
         wrong_passwords: handle.wrong_passwords(),
         certificate_ends_at: handle.certificate_ends_at(),
-        is_ready: shared.0.is_ready().await,
-        upstreams: handle.coordinator().health().servers(),
+        is_ready: shared.0.readiness().await.is_ok(),
+        upstreams: handle.coordinator().by_server(&report).into_iter().map(|(server, _)| server).collect(),
     };
-    match scrape.text(handle.coordinator().health_report()) {
+    match scrape.text(report) {
         Ok(text) if wants_open(&headers) => ([(header::CONTENT_TYPE, OPEN)], text).into_response(),
         Ok(text) => ([(header::CONTENT_TYPE, PLAIN)], metrics::plain(&text)).into_response(),
-        Err(_) => problem(StatusCode::INTERNAL_SERVER_ERROR, "the metrics could not be written"),
+        Err(_) => problem(StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics"),
     }
 }
 
@@ -88,7 +89,7 @@ pub(super) async fn queues(State(shared): State<Shared>, Query(asked): Query<Sho
         if number < asked.show.min(SHOWN_MAX) {
             let words = [b"LOCK.QUEUE", &*key.name, b"COUNT", NEXT_MAX].map(<[u8]>::to_vec).to_vec();
             // One that cannot be looked at now is shown without.
-            if let waiters @ LockReply::Array(_) = desk.ask(key.db, words).await {
+            if let waiters @ LockReply::Array(_) = desk.ask(Some(key.db), words).await {
                 queue.insert("next".to_owned(), as_json::of(&waiters));
             }
         }

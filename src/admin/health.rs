@@ -19,10 +19,7 @@ pub(super) async fn readyz(State(shared): State<Shared>) -> Response {
     if desk.handle.is_draining() {
         return not_ready("shutting down");
     }
-    if let Some(misfit) = desk.handle.coordinator().misfit() {
-        return not_ready(&misfit);
-    }
-    if desk.is_ready().await { "ready\n".into_response() } else { not_ready("the upstream does not answer") }
+    desk.readiness().await.map_or_else(|why| not_ready(&why), |()| "ready\n".into_response())
 }
 
 /// Score and reasons; 503 where nobody is granted a lock.
@@ -38,8 +35,8 @@ pub(super) async fn detailed(State(shared): State<Shared>) -> Response {
     let mut told = told(&shared, &report);
     let figures = coordinator.figures();
     told.insert("upstream".to_owned(), upstream(&report));
-    let servers = coordinator.health().servers();
-    told.insert("upstreams".to_owned(), servers.iter().map(server).collect());
+    let servers = coordinator.by_server(&report);
+    told.insert("upstreams".to_owned(), servers.iter().map(|(standing, report)| server(standing, report)).collect());
     told.insert("pool".to_owned(), pool_of(&shared));
     told.insert("locks".to_owned(), json!({ "active": figures.active_locks, "queue_depth": figures.queue_depth }));
     told.insert("nodes".to_owned(), json!(figures.nodes));
@@ -63,9 +60,18 @@ fn told(shared: &Shared, report: &Report) -> Map<String, Value> {
     told
 }
 
-/// A server behind Lockgate, and how its breaker stands.
-fn server(ServerStanding { server, state, failures, openings }: &ServerStanding) -> Value {
-    json!({ "upstream": server, "breaker": state.name(), "failures": failures, "openings": openings })
+/// One upstream server: its circuit breaker, score and measurements.
+fn server(server: &ServerStanding, report: &Report) -> Value {
+    json!({
+        "upstream": server.server,
+        "breaker": server.state.name(),
+        "failures": server.failures,
+        "openings": server.openings,
+        "status": report.status.name(),
+        "health_score": report.score,
+        "reasons": report.reasons.iter().map(reason).collect::<Value>(),
+        "details": upstream(report),
+    })
 }
 
 fn upstream(report: &Report) -> Value {

@@ -28,16 +28,18 @@ const TERRAFORM_TTL: Duration = Duration::from_secs(2 * 60 * 60);
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct LockQuery {
-    db: Db,
+    db: Option<Db>,
+    /// Replaces the key in the path. Browsers cannot send `.`, `..` or an empty key there.
+    key: Option<String>,
     owner: Option<String>,
     level: Option<String>,
     wait: Option<String>,
     ttl: Option<String>,
 }
 
-fn key_in(path: &str, before: &str, behind: &str) -> Option<Vec<u8>> {
+fn key_in(asked: &LockQuery, path: &str, before: &str, behind: &str) -> Option<Vec<u8>> {
     let key = path.strip_prefix(before)?.strip_suffix(behind)?;
-    (!key.is_empty()).then(|| percent_decode_str(key).collect())
+    asked.key.clone().map(String::into_bytes).or_else(|| (!key.is_empty()).then(|| percent_decode_str(key).collect()))
 }
 
 fn words(words: &[&[u8]]) -> Vec<Vec<u8>> {
@@ -53,27 +55,32 @@ pub(super) async fn one(
 ) -> Response {
     let desk = &shared.0;
     if method == Method::POST {
-        let Some(key) = key_in(uri.path(), LOCKS, "/promote") else {
+        let Some(key) = key_in(&asked, uri.path(), LOCKS, "/promote") else {
             return problem(
                 StatusCode::METHOD_NOT_ALLOWED,
-                "this path has no such method; a waiter is promoted at …/promote",
+                "method not allowed; to promote a waiter, POST to …/promote",
             );
         };
         let (Some(owner), Some(level)) = (&asked.owner, &asked.level) else {
-            return problem(StatusCode::BAD_REQUEST, "say who and where to: ?owner=…&level=low|normal|high|critical");
+            return problem(
+                StatusCode::BAD_REQUEST,
+                "missing owner or level; use ?owner=…&level=low|normal|high|critical",
+            );
         };
         let promoted = desk.ask(asked.db, words(&[b"LOCK.PROMOTE", &key, owner.as_bytes(), level.as_bytes()])).await;
         return match promoted {
             LockReply::Integer(place) => Json(json!({ "place": place })).into_response(),
-            LockReply::Nil => problem(StatusCode::NOT_FOUND, "that owner does not wait for this lock"),
+            LockReply::Nil => problem(StatusCode::NOT_FOUND, "that owner is not waiting for this lock"),
             other => reply(&other),
         };
     }
-    let Some(key) = key_in(uri.path(), LOCKS, "") else { return problem(StatusCode::NOT_FOUND, "no such path") };
+    let Some(key) = key_in(&asked, uri.path(), LOCKS, "") else {
+        return problem(StatusCode::NOT_FOUND, "no such path");
+    };
     if method == Method::DELETE {
         return match desk.ask(asked.db, words(&[b"LOCK.FORCE", &key])).await {
             LockReply::Integer(1) => Json(json!({ "forced": true })).into_response(),
-            LockReply::Integer(_) => problem(StatusCode::NOT_FOUND, "nobody holds this lock"),
+            LockReply::Integer(_) => problem(StatusCode::NOT_FOUND, "this lock is not held"),
             other => reply(&other),
         };
     }
@@ -104,26 +111,33 @@ pub(super) async fn terraform(
         Ok(body) => body,
         Err(refused) => return problem(refused.status(), &refused.body_text()),
     };
-    let Some(key) = key_in(uri.path(), TERRAFORM, "") else { return problem(StatusCode::NOT_FOUND, "no such path") };
+    let Some(key) = key_in(&asked, uri.path(), TERRAFORM, "") else {
+        return problem(StatusCode::NOT_FOUND, "no such path");
+    };
     let is_lock = match method.as_str() {
         "LOCK" | "POST" => true,
         "UNLOCK" | "DELETE" => false,
-        _ => return problem(StatusCode::METHOD_NOT_ALLOWED, "LOCK (or POST) and UNLOCK (or DELETE) are known here"),
+        _ => {
+            return problem(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "method not allowed; use LOCK (or POST) or UNLOCK (or DELETE)",
+            );
+        }
     };
     let info: Option<Value> = serde_json::from_slice(&body).ok();
     let id = info.as_ref().and_then(|info| info.get("ID")?.as_str());
     if !is_lock && id.is_none() && !body.trim_ascii().is_empty() {
-        let says = "the body is no lock info with an ID; without any body the lock is freed whoever holds it";
+        let says = "the body must be JSON lock info with an ID; send no body to force-unlock";
         return problem(StatusCode::BAD_REQUEST, says);
     }
     if is_lock { lock(&shared, &key, &asked, id, &body).await } else { unlock(&shared, &key, &asked, id).await }
 }
 
 async fn lock(shared: &Shared, key: &[u8], asked: &LockQuery, id: Option<&str>, body: &[u8]) -> Response {
-    let Some(id) = id else { return problem(StatusCode::BAD_REQUEST, "the body is no lock info with an ID") };
+    let Some(id) = id else { return problem(StatusCode::BAD_REQUEST, "the body must be JSON lock info with an ID") };
     let times = (in_ms(asked.ttl.as_deref(), TERRAFORM_TTL), in_ms(asked.wait.as_deref(), Duration::ZERO));
     let (Some(ttl), Some(wait)) = times else {
-        return problem(StatusCode::BAD_REQUEST, "wait and ttl are times such as 60s");
+        return problem(StatusCode::BAD_REQUEST, "invalid wait or ttl; use a duration such as 60s");
     };
     let desk = &shared.0;
     let acquire =

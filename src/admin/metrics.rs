@@ -67,67 +67,62 @@ impl Collector for Scrape {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
         let figures = &self.figures;
         for (name, help, value) in [
-            ("lock_requests", "Calls for a lock", figures.requests),
-            ("locks_expired", "Leases that were found to be over", figures.expired),
-            ("locks_released", "Locks that somebody let go of", figures.released),
+            ("lock_requests", "Lock requests", figures.requests),
+            ("locks_expired", "Leases detected as expired", figures.expired),
+            ("locks_released", "Locks released", figures.released),
             (
                 "fallback_events",
-                "SET NX that passed as they were, because their queue could not be kept",
+                "SET NX requests passed through because their queue was unavailable",
                 figures.fallbacks,
             ),
-            ("deadlocks_detected", "Deadlocks that were broken", figures.deadlocks),
-            ("events_dropped", "Events that came faster than they could be told", figures.events_dropped),
-            ("wrong_passwords", "Passwords of clients that the upstream refused", self.wrong_passwords),
-            ("calls_denied", "LOCK.* calls that were refused for want of rights", figures.denied),
+            ("deadlocks_detected", "Deadlocks detected and broken", figures.deadlocks),
+            ("events_dropped", "Events dropped because a buffer was full", figures.events_dropped),
+            ("wrong_passwords", "Failed client authentications", self.wrong_passwords),
+            ("calls_denied", "LOCK.* requests denied for missing permissions", figures.denied),
         ] {
             let counter = ConstCounter::new(value);
             counter.encode(to.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
         for (name, help, value) in [
-            ("lock_queue_depth", "Calls that wait now", figures.queue_depth),
-            (
-                "locks_active",
-                "Locks that this node has granted and that stand, as far as it knows",
-                figures.active_locks,
-            ),
+            ("lock_queue_depth", "Requests waiting for a lock", figures.queue_depth),
+            ("locks_active", "Locks granted by this node and not known to have ended", figures.active_locks),
             ("locks_bound", "Locks that are renewed for a connection", figures.bound_locks),
-            ("nodes", "Nodes that are there, with this one", figures.nodes),
-            ("mode", "How much is done for locks: 2 on, 1 shadow, 0 off", figures.mode.level()),
-            ("health_score", "How the upstream is, from 0 to 100", figures.health_score),
+            ("nodes", "Live Lockgate nodes, including this one", figures.nodes),
+            ("mode", "Locking mode: 2 on, 1 shadow, 0 off", figures.mode.level()),
+            ("health_score", "Upstream health, from 0 to 100", figures.health_score),
             ("clients_connected", "Client connections", self.clients),
-            ("redis_connections_active", "Upstream links that serve one client alone", self.own_links),
+            ("redis_connections_active", "Upstream connections dedicated to one client", self.own_links),
             (
                 "audit_blocked",
-                "1 while nobody gets a lock because the audit cannot be written",
+                "1 while locks are refused because the audit log cannot be written",
                 u64::from(figures.is_unaudited),
             ),
-            ("backend_health_status", "1 while the upstream answers, else 0", u64::from(self.is_ready)),
+            ("backend_health_status", "1 while the upstream can grant locks, else 0", u64::from(self.is_ready)),
         ] {
             let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
             gauge.encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
-        let (name, help) = ("lock_longest_wait_seconds", "How long the next in line has waited, where that is longest");
+        let (name, help) = ("lock_longest_wait_seconds", "Longest current wait at the head of a queue");
         let longest = ConstGauge::new(figures.longest_wait_ms as f64 / 1000.0);
         longest.encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         if let Some(at) = self.certificate_ends_at {
-            let (name, help) =
-                ("certificate_end_timestamp_seconds", "When the certificate that clients are shown ends");
+            let (name, help) = ("certificate_end_timestamp_seconds", "Expiry time of the TLS server certificate");
             ConstGauge::new(at).encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
         let ends = figures.ends.iter().map(|(end, count)| (*end, *count));
-        family(&mut to, "lock_results", "How calls for a lock ended", "result", ends)?;
+        family(&mut to, "lock_results", "Lock requests by result", "result", ends)?;
         let shadow = figures.shadow.figures().into_iter();
-        family(&mut to, "shadow", "What would have been done for SET NX that passed in the shadow", "what", shadow)?;
+        family(&mut to, "shadow", "What queueing would have done to SET NX requests in shadow mode", "what", shadow)?;
         let commands = self.commands.iter().copied();
-        family(&mut to, "commands", "Commands of clients, by the way that they went", "path", commands)?;
+        family(&mut to, "commands", "Client commands by processing path", "path", commands)?;
         let taken = self.own_links_taken.iter().copied();
-        family(&mut to, "sessions_own_link", "Why clients needed an upstream link of their own", "reason", taken)?;
+        family(&mut to, "sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken)?;
         self.upstreams(&mut to)?;
         for (name, help, buckets) in [
-            ("lock_acquisition_duration_seconds", "From a call's arrival to its grant", &figures.acquisition),
-            ("lock_wait_seconds", "How long calls waited that may wait, granted or not", &figures.wait),
-            ("lock_hold_seconds", "From a grant to its release", &figures.hold),
-            ("lock_hand_over_seconds", "From a release to the next waiter's grant", &figures.hand_over),
+            ("lock_acquisition_duration_seconds", "Time from request to grant", &figures.acquisition),
+            ("lock_wait_seconds", "Wait time of requests that may wait, granted or not", &figures.wait),
+            ("lock_hold_seconds", "Time from grant to release", &figures.hold),
+            ("lock_hand_over_seconds", "Time from release to the next waiter's grant", &figures.hand_over),
         ] {
             histogram(to.encode_descriptor(name, help, None, MetricType::Histogram)?, buckets)?;
         }
@@ -139,7 +134,7 @@ impl Scrape {
     /// By server; there are as many as the topology has had.
     fn upstreams(&self, to: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let label = |upstream: &ServerStanding| [("upstream", upstream.server.clone())];
-        let help = "The breaker of each upstream server: 0 closed, 1 half-open, 2 open";
+        let help = "Circuit breaker state: 0 closed, 1 half-open, 2 open";
         let mut family = to.encode_descriptor("upstream_breaker", help, None, MetricType::Gauge)?;
         for upstream in &self.upstreams {
             let state: i64 = match upstream.state {
@@ -149,12 +144,12 @@ impl Scrape {
             };
             ConstGauge::new(state).encode(family.encode_family(&label(upstream))?)?;
         }
-        let help = "Upstream links and attempts to connect that failed";
+        let help = "Failed upstream connections and connection attempts";
         let mut family = to.encode_descriptor("upstream_failures", help, None, MetricType::Counter)?;
         for upstream in &self.upstreams {
             ConstCounter::new(upstream.failures).encode(family.encode_family(&label(upstream))?)?;
         }
-        let help = "How often the breaker of an upstream server has opened";
+        let help = "Times the circuit breaker opened";
         let mut family = to.encode_descriptor("upstream_breaker_openings", help, None, MetricType::Counter)?;
         for upstream in &self.upstreams {
             ConstCounter::new(upstream.openings).encode(family.encode_family(&label(upstream))?)?;

@@ -8,6 +8,7 @@ mod events;
 mod figures;
 mod health;
 mod json;
+mod list;
 mod locks;
 mod metrics;
 mod page;
@@ -27,16 +28,13 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use axum::{Json, Router as Routes};
-use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 
 use self::desk::{Desk, Job, Shared};
 use self::door::AdminDoor;
-use self::query::Query;
 use crate::coordinator::LockReply;
-use crate::domain::Db;
 use crate::proxy::Handle;
 use crate::upstream::url::Address;
 
@@ -78,10 +76,10 @@ pub fn start(
 ) -> Result<Admin, AdminError> {
     let failed = |error: io::Error| AdminError { address: address.to_string(), error };
     let Address::Tcp { host, port } = address else {
-        return Err(failed(io::Error::other("it takes host:port only")));
+        return Err(failed(io::Error::other("only host:port is supported")));
     };
     let place = (host.as_str(), *port).to_socket_addrs().map_err(failed)?.next();
-    let place = place.ok_or_else(|| failed(io::Error::other("the name has no address")))?;
+    let place = place.ok_or_else(|| failed(io::Error::other("the host name does not resolve")))?;
     let listener = open.map_or_else(|| std::net::TcpListener::bind(place), Ok).map_err(failed)?;
     let socket = listener.try_clone().map_err(failed)?.into();
     listener.set_nonblocking(true).map_err(failed)?;
@@ -90,7 +88,7 @@ pub fn start(
     let (stop, stopped) = oneshot::channel();
     let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
         if let Err(error) = run(listener, door, may_benchmark, handle, stopped) {
-            tracing::error!(%error, "the admin server ended");
+            tracing::error!(%error, "the admin server stopped");
         }
     });
     Ok(Admin { address, socket: Some(socket), _stop: stop, _thread: thread.map_err(failed)? })
@@ -116,7 +114,7 @@ fn run(
             }
         });
         tokio::select! {
-            () = serve::serve(listener, routes) => {}
+            () = serve::serve(listener, routes, router_of) => {}
             _ = stopped => {}
         }
         Ok(())
@@ -131,16 +129,16 @@ fn routes(shared: Shared) -> Routes {
         .route("/api/health", get(health::health))
         .route("/api/health/detailed", get(health::detailed))
         .route("/api/latency", get(figures::latency))
-        .route("/api/stats", get(async |shared: State<Shared>| ask(&shared, 0, &[b"LOCK.STATS"]).await))
-        .route("/api/graph", get(async |shared: State<Shared>| ask(&shared, 0, &[b"LOCK.GRAPH"]).await))
-        .route("/api/deadlocks", get(async |shared: State<Shared>| ask(&shared, 0, &[b"LOCK.DEADLOCKS"]).await))
-        .route("/api/cluster/nodes", get(async |shared: State<Shared>| ask(&shared, 0, &[b"LOCK.NODES"]).await))
+        .route("/api/stats", get(async |shared: State<Shared>| ask(&shared, &[b"LOCK.STATS"]).await))
+        .route("/api/graph", get(async |shared: State<Shared>| ask(&shared, &[b"LOCK.GRAPH"]).await))
+        .route("/api/deadlocks", get(async |shared: State<Shared>| ask(&shared, &[b"LOCK.DEADLOCKS"]).await))
+        .route("/api/cluster/nodes", get(async |shared: State<Shared>| ask(&shared, &[b"LOCK.NODES"]).await))
         .route("/api/cluster/status", get(acts::cluster))
         .route("/api/cluster/leader/election", post(acts::election))
         .route("/api/connections/warmup", post(acts::warmup))
         .route("/api/benchmark", post(acts::benchmark))
-        .route("/api/cleanup", post(async |shared: State<Shared>| ask(&shared, 0, &[b"LOCK.CLEANUP"]).await))
-        .route("/api/locks", get(list))
+        .route("/api/cleanup", post(async |shared: State<Shared>| ask(&shared, &[b"LOCK.CLEANUP"]).await))
+        .route("/api/locks", get(list::list))
         .route("/api/locks/{*key}", get(locks::one).delete(locks::one).post(locks::one))
         .route("/api/queue-status", get(figures::queues))
         .route("/api/pool-stats", get(figures::pool))
@@ -148,7 +146,7 @@ fn routes(shared: Shared) -> Routes {
         .route("/api/terraform/{*key}", any(locks::terraform))
         .merge(page::routes())
         .fallback(async || problem(StatusCode::NOT_FOUND, "no such path; docs/http-api.md lists them"))
-        .method_not_allowed_fallback(async || problem(StatusCode::METHOD_NOT_ALLOWED, "this path has no such method"))
+        .method_not_allowed_fallback(async || problem(StatusCode::METHOD_NOT_ALLOWED, "method not allowed"))
         .layer(from_fn_with_state(shared.clone(), guard))
         .with_state(shared)
 }
@@ -158,6 +156,9 @@ async fn guard(State(shared): State<Shared>, request: Request, next: Next) -> Re
     let Some((status, says)) = shared.1.refuses(request.method(), path, request.headers()) else {
         return next.run(request).await;
     };
+    if status == StatusCode::UNAUTHORIZED && request.headers().contains_key(header::AUTHORIZATION) {
+        shared.0.audit_wrong_token();
+    }
     let mut refusal = problem(status, says);
     // A browser asks for the token then, as the password of any user, and brings it with all that the page asks for.
     if status == StatusCode::UNAUTHORIZED && page::is_of(path) {
@@ -182,34 +183,6 @@ fn reply(reply: &LockReply) -> Response {
     problem(status, line)
 }
 
-async fn ask(shared: &Shared, db: Db, words: &[&[u8]]) -> Response {
-    reply(&shared.0.ask(db, words.iter().map(|word| word.to_vec()).collect()).await)
-}
-
-/// What `/api/locks` may be asked for.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ListQuery {
-    db: Db,
-    cursor: Option<String>,
-    #[serde(rename = "match")]
-    glob: Option<String>,
-    owner: Option<String>,
-    count: Option<u64>,
-}
-
-async fn list(State(shared): State<Shared>, Query(asked): Query<ListQuery>) -> Response {
-    let ListQuery { db, cursor, glob, owner, count } = asked;
-    let mut words = vec![b"LOCK.LIST".to_vec(), cursor.unwrap_or_else(|| "0".to_owned()).into_bytes()];
-    let count = count.map(|count| count.to_string());
-    for (option, value) in [("MATCH", glob), ("OWNER", owner), ("COUNT", count)] {
-        words.extend(value.into_iter().flat_map(|value| [option.into(), value.into_bytes()]));
-    }
-    match shared.0.ask(db, words).await {
-        LockReply::Array(parts) => match parts.as_slice() {
-            [cursor, locks] => Json(json!({ "cursor": json::of(cursor), "locks": json::of(locks) })).into_response(),
-            _ => problem(StatusCode::INTERNAL_SERVER_ERROR, "the list makes no sense"),
-        },
-        other => reply(&other),
-    }
+async fn ask(shared: &Shared, words: &[&[u8]]) -> Response {
+    reply(&shared.0.ask(None, words.iter().map(|word| word.to_vec()).collect()).await)
 }

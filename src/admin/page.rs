@@ -1,6 +1,7 @@
 //! The page that shows it all to people: a few files, which are part of the binary. It loads nothing from elsewhere.
 
 use axum::Router as Routes;
+use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
 use axum::routing::get;
@@ -59,7 +60,7 @@ pub(super) fn routes() -> Routes<Shared> {
     FILES.into_iter().fold(Routes::new(), |routes, file| {
         routes.route(
             file.path,
-            get(async move || {
+            get(async move |State(shared): State<Shared>| {
                 let headers = [
                     (header::CONTENT_TYPE, file.kind),
                     (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -69,7 +70,11 @@ pub(super) fn routes() -> Routes<Shared> {
                     // Another version of Lockgate has other files under the same names.
                     (header::CACHE_CONTROL, "no-cache"),
                 ];
-                (headers, file.text).into_response()
+                match file.path {
+                    "/" => (headers, file.text.replace("{default_db}", &shared.0.handle.default_db().to_string()))
+                        .into_response(),
+                    _ => (headers, file.text).into_response(),
+                }
             }),
         )
     })

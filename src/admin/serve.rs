@@ -10,7 +10,9 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
+use super::desk::CLIENT_ID;
 use crate::observe::seldom::Seldom;
+use crate::proxy::Handle;
 use crate::upstream::socket::keep_alive;
 
 /// Most connections at a time; others wait until one ends.
@@ -23,12 +25,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves whoever connects, for as long as it is awaited.
-pub(super) async fn serve(listener: TcpListener, routes: Routes) {
+pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: Handle) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let Ok(place) = room.clone().acquire_owned().await else { return };
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 static TOLD: Seldom = Seldom::new();
                 if let Some(times) = TOLD.happened() {
@@ -38,10 +40,10 @@ pub(super) async fn serve(listener: TcpListener, routes: Routes) {
                 continue;
             }
         };
-        let routes = routes.clone();
+        let (routes, client) = (routes.clone(), handle.admin_client(peer.to_string()));
         tokio::task::spawn_local(async move {
-            let _place = place;
-            converse(stream, routes).await;
+            let (_place, client) = (place, client);
+            CLIENT_ID.scope(client.id, converse(stream, routes)).await;
         });
     }
 }

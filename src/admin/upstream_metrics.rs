@@ -1,4 +1,4 @@
-//! What the upstream tells of itself, for `/metrics`. Nothing is shown that is not known.
+//! Upstream measurements for `/metrics`, labelled by master if there are several. Unknown values are left out.
 
 use std::fmt;
 
@@ -7,41 +7,69 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use crate::health::Report;
+use crate::health::{Details, Report, Status};
 
-/// How the upstream is, as the health report has it.
+/// Name, help text, and how to read the value.
+type GaugeOf<T, V> = (&'static str, &'static str, fn(&T) -> V);
+
+const OF_REPORT: [GaugeOf<Report, Option<f64>>; 5] = [
+    ("upstream_up", "1 if the master can grant locks, else 0", |report| Some(f64::from(report.status != Status::Down))),
+    ("upstream_health_score", "Health of the master, from 0 to 100", |report| Some(f64::from(report.score))),
+    ("upstream_round_trip_seconds", "Latest round-trip time to the master", |report| {
+        Some(report.round_trip_ms? / 1000.0)
+    }),
+    ("upstream_slow_commands", "Slow log entries between the last two checks", |report| {
+        Some(report.slow_commands? as f64)
+    }),
+    ("upstream_replicas_most", "Highest replica count since Lockgate started", |report| {
+        report.details.as_ref().map(|_| report.replicas_most as f64)
+    }),
+];
+
+const OF_INFO: [GaugeOf<Details, u64>; 7] = [
+    ("upstream_memory_used_bytes", "Memory used by the master", |info| info.memory_used),
+    ("upstream_memory_max_bytes", "The master's maxmemory; 0 means no limit", |info| info.memory_max),
+    ("upstream_clients_connected", "Clients connected to the master", |info| info.clients),
+    ("upstream_clients_max", "The master's maxclients", |info| info.clients_max),
+    ("upstream_replicas_connected", "Replicas connected to the master", |info| info.replicas),
+    ("upstream_append_only_file_ok", "0 if the last append-only file write failed", |info| info.append_ok.into()),
+    ("upstream_snapshot_ok", "0 if the last snapshot failed", |info| info.snapshot_ok.into()),
+];
+
+/// The gauges of a health report.
 #[derive(Debug)]
 pub(super) struct UpstreamMetrics(pub Report);
 
 impl Collector for UpstreamMetrics {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
+        for (name, help, read) in OF_REPORT {
+            self.gauge(&mut to, name, help, read)?;
+        }
+        for (name, help, read) in OF_INFO {
+            self.gauge(&mut to, name, help, |report| report.details.as_ref().map(|(_, info)| read(info) as f64))?;
+        }
+        Ok(())
+    }
+}
+
+impl UpstreamMetrics {
+    fn gauge(
+        &self,
+        to: &mut DescriptorEncoder<'_>,
+        name: &str,
+        help: &str,
+        read: impl Fn(&Report) -> Option<f64>,
+    ) -> fmt::Result {
         let UpstreamMetrics(report) = self;
-        let mut gauge = |name: &str, help: &str, value: f64| {
-            let metric = to.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            ConstGauge::new(value).encode(metric)
-        };
-        if let Some(ms) = report.round_trip_ms {
-            gauge("upstream_round_trip_seconds", "The last round trip to the upstream", ms / 1000.0)?;
+        if report.masters.is_empty() {
+            let Some(value) = read(report) else { return Ok(()) };
+            return ConstGauge::new(value).encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?);
         }
-        if let Some(slow) = report.slow_commands {
-            gauge("upstream_slow_commands", "Slow commands of the upstream between the last two looks", slow as f64)?;
-        }
-        let Some((_, told)) = &report.details else { return Ok(()) };
-        for (name, help, value) in [
-            ("upstream_memory_used_bytes", "Memory that the upstream uses", told.memory_used),
-            ("upstream_memory_max_bytes", "Its maxmemory, 0 where it has none", told.memory_max),
-            ("upstream_clients_connected", "Clients that are connected to the upstream", told.clients),
-            ("upstream_clients_max", "Its maxclients", told.clients_max),
-            ("upstream_replicas_connected", "Replicas that follow the upstream", told.replicas),
-            (
-                "upstream_replicas_most",
-                "The most replicas that it has had since Lockgate started",
-                report.replicas_most,
-            ),
-            ("upstream_append_only_file_ok", "0 while it cannot write its append-only file", u64::from(told.append_ok)),
-            ("upstream_snapshot_ok", "0 when its last snapshot failed", u64::from(told.snapshot_ok)),
-        ] {
-            gauge(name, help, value as f64)?;
+        let mut family = to.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (address, report) in &report.masters {
+            if let Some(value) = read(report) {
+                ConstGauge::new(value).encode(family.encode_family(&[("upstream", address.as_str())])?)?;
+            }
         }
         Ok(())
     }

@@ -32,19 +32,19 @@ pub(super) struct SourceFlags {
     /// The admin HTTP server: host:port, or "off" [default: 127.0.0.1:7380]
     #[arg(long, global = true, value_name = "ADDR|off")]
     admin: Option<String>,
-    /// What stands behind: redis://…, unix:///path, or embedded [default: embedded]
+    /// The upstream: redis://, rediss://, redis-sentinel://, redis-cluster://, redis-quorum://, unix:///path or embedded [default: embedded]
     #[arg(long, global = true, value_name = "URL")]
     upstream: Option<String>,
 }
 
 #[derive(Subcommand)]
 pub(super) enum CliCommand {
-    /// Serve clients (what happens without a command, too)
+    /// Run the proxy (the default command)
     Serve {
-        /// Tell what to type next, also where standard output is no terminal
+        /// Print getting-started hints even if standard output is not a terminal
         #[arg(long)]
         hint: bool,
-        /// Take over from the Lockgate that serves at this address, if there is one, without refusing a connection; it ends then
+        /// Replace the Lockgate process on this address, if any, without refusing connections
         #[arg(long)]
         take_over: bool,
     },
@@ -53,23 +53,23 @@ pub(super) enum CliCommand {
         #[command(subcommand)]
         command: ConfigCommand,
     },
-    /// Run a command while a lock is held: stand in line, keep the lock, let go of it
+    /// Wait for a lock, run a command while holding it, then release it
     ///
-    /// Exits as the command does; 75 where the lock was not got in time. The command finds its fencing token in LOCKGATE_FENCE. Where the lock
-    /// is lost, it gets SIGTERM, and SIGKILL after the grace.
+    /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. If the lock
+    /// is lost, the command gets SIGTERM, then SIGKILL after the grace period.
     Exec {
         /// The lock
         key: String,
-        /// How long to stand in line
+        /// How long to wait for the lock
         #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration_or_none)]
         wait: Duration,
         /// low, normal, high or critical
         #[arg(long, value_name = "LEVEL")]
         priority: Option<String>,
-        /// After so long without a sign of life of this process the lock is free
+        /// The lease; it is renewed while this process is connected
         #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
         ttl: Duration,
-        /// From SIGTERM to SIGKILL, where the lock is lost
+        /// Time between SIGTERM and SIGKILL if the lock is lost
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration_or_none)]
         grace: Duration,
         #[command(flatten)]
@@ -78,66 +78,66 @@ pub(super) enum CliCommand {
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<std::ffi::OsString>,
     },
-    /// Test whether the upstream, set up as it is, is good for locks; say what to change, and why
+    /// Check that the upstream's settings are safe for locks and suggest changes
     Check {
-        /// Print an array of findings instead
+        /// Print the findings as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Measure how fast locks are: alone, in line for one key, and by polling SET NX for comparison
+    /// Benchmark locks: uncontended, queued on one key, and with SET NX polling for comparison
     Bench {
         /// How long each of the three parts lasts
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
         duration: Duration,
-        /// How many clients ask at once
+        /// Number of concurrent clients
         #[arg(long, value_name = "N", default_value_t = 8, value_parser = connections)]
         connections: usize,
-        /// Ask for so many locks a second in the first part, however long answers take [default: each client asks when it has its answer]
+        /// Requests per second in the first part, independent of reply times (open loop) [default: closed loop]
         #[arg(long, value_name = "N")]
         rate: Option<u32>,
-        /// Print an array of the figures instead of a table
+        /// Print the results as JSON
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Show the locks of a running Lockgate, live; a table of them, once, where there is no terminal
+    /// Show a live view of locks and queues; without a terminal, print one table
     Top {
-        /// How often to look
+        /// Refresh interval
         #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
         every: Duration,
-        /// Print an array of the locks, once
+        /// Print the locks once as JSON
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Watch a Redis, or a running Lockgate, for a while: which keys are locks, what polling costs, which rules would queue them
+    /// Watch Redis or Lockgate traffic, detect lock keys, report the cost of polling and suggest rules
     ///
-    /// Ctrl-C ends it before its time. It uses MONITOR, which costs the server some of its speed while it lasts.
+    /// Press Ctrl-C to stop early. Uses MONITOR, which slows the server while it runs.
     Learn {
         /// How long to watch
         #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
         duration: Duration,
-        /// Print an array instead of a table
+        /// Print the results as JSON
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         connect: Connect,
     },
-    /// The locks that stand upstream, asked of the upstream itself; works without a running Lockgate
+    /// Manage locks directly on the upstream; needs no running Lockgate
     Locks {
         #[command(subcommand)]
         command: LocksCommand,
     },
     /// Print completions for a shell
     Completions {
-        /// Which one
+        /// The shell
         shell: clap_complete::Shell,
     },
     /// Write the man pages
     Man {
-        /// The folder to write them to
+        /// The output directory
         folder: PathBuf,
     },
     /// Become the command; for `exec`
@@ -146,17 +146,17 @@ pub(super) enum CliCommand {
         #[arg(last = true, required = true)]
         command: Vec<std::ffi::OsString>,
     },
-    /// Look at an audit
+    /// Inspect the audit log
     Audit {
         #[command(subcommand)]
         command: AuditCommand,
     },
-    /// Ask a running Lockgate for a PONG; for health checks
+    /// Ping a running Lockgate, for health checks
     Ping {
-        /// How long the answer may take
+        /// How long to wait for the reply
         #[arg(long, value_name = "TIME", default_value = "3s", value_parser = duration)]
         timeout: Duration,
-        /// Fail also where the upstream is in trouble, or the password is missing; say what is wrong
+        /// Also fail if the upstream is unhealthy or authentication is required, and print the reason
         #[arg(long)]
         strict: bool,
         #[command(flatten)]
@@ -167,36 +167,36 @@ pub(super) enum CliCommand {
 /// Which running Lockgate is asked.
 #[derive(Args)]
 pub(super) struct Connect {
-    /// The Lockgate to ask [env: LOCKGATE_CONNECT] [default: what listen says]
+    /// The Lockgate to connect to [env: LOCKGATE_CONNECT] [default: the listen address]
     #[arg(long, value_name = "URL")]
     pub connect: Option<String>,
-    /// The authorities that vouch for it, where the URL begins with rediss:// [default: the system's]
+    /// CA certificates for a rediss:// URL [default: the system trust store]
     #[arg(long = "connect-ca", value_name = "FILE")]
     pub ca: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 pub(super) enum LocksCommand {
-    /// A table of them
+    /// List the held locks
     List {
         #[command(flatten)]
         wanted: WantedLocks,
-        /// Print a line of JSON for each instead, as export does
+        /// Print JSON lines, like export
         #[arg(long)]
         json: bool,
     },
-    /// Write them to standard output, a line of JSON each
+    /// Write the held locks to standard output as JSON lines
     Export {
         #[command(flatten)]
         wanted: WantedLocks,
     },
-    /// Write those that standard input tells, as export wrote them, where nothing stands in their keys
+    /// Create locks from JSON lines on standard input; existing keys are skipped
     ///
     /// A line needs key, owner and ttl_ms. Without a fence the lock gets a new one; with "fence": null it is written as SET NX writes it.
     Import,
-    /// Free these locks, whoever holds them; the next waiter has them at once
+    /// Force-release locks; each goes to its next waiter
     Force {
-        /// Their keys
+        /// The lock keys
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
@@ -207,7 +207,7 @@ pub(super) struct WantedLocks {
     /// Only keys that match, as in KEYS
     #[arg(long = "match", value_name = "GLOB")]
     pattern: Option<String>,
-    /// Only this owner's
+    /// Only locks held by this owner
     #[arg(long, value_name = "OWNER")]
     owner: Option<String>,
 }
@@ -226,9 +226,9 @@ impl Default for CliCommand {
 
 #[derive(Subcommand)]
 pub(super) enum AuditCommand {
-    /// Say whether nothing was changed or taken out between the first line and the last
+    /// Verify that no line between the first and the last was changed or removed
     Verify {
-        /// The files of one audit, in any order
+        /// The files of one audit log, in any order
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
@@ -236,11 +236,11 @@ pub(super) enum AuditCommand {
 
 #[derive(Subcommand)]
 pub(super) enum ConfigCommand {
-    /// Say whether the configuration is right, and name every problem
+    /// Validate the configuration and list every problem
     Check,
-    /// Print the configuration in force, passwords masked
+    /// Print the effective configuration with passwords masked
     Dump {
-        /// Print the defaults instead, each with what it is for
+        /// Print the defaults with their descriptions
         #[arg(long)]
         defaults: bool,
     },
@@ -253,14 +253,14 @@ impl From<SourceFlags> for CliFlags {
 }
 
 fn connections(text: &str) -> Result<usize, &'static str> {
-    text.parse().ok().filter(|count| (1..=1000).contains(count)).ok_or("write a number from 1 to 1000")
+    text.parse().ok().filter(|count| (1..=1000).contains(count)).ok_or("use a number from 1 to 1000")
 }
 
 fn duration_or_none(text: &str) -> Result<Duration, &'static str> {
-    units::parse_duration(text).ok_or("write a duration such as \"500ms\" or \"3s\", or \"0s\" for none")
+    units::parse_duration(text).ok_or("use a duration such as \"500ms\" or \"3s\", or \"0s\" for none")
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
     let duration = units::parse_duration(text).filter(|duration| !duration.is_zero());
-    duration.ok_or("write a duration such as \"500ms\" or \"3s\"")
+    duration.ok_or("use a duration such as \"500ms\" or \"3s\"")
 }

@@ -9,7 +9,7 @@ use crate::audit::{self, ChainVerdict};
 pub(super) fn verify(files: &[PathBuf]) -> ExitCode {
     match audit::verify(files) {
         Ok(ChainVerdict::Whole { lines, first, last }) => {
-            print(&format!("{lines} lines from number {first}, whole; the last has the hash {last}\n"))
+            print(&format!("{lines} lines verified, starting at number {first}; last hash: {last}\n"))
         }
         Ok(ChainVerdict::Empty) => print("no lines\n"),
         Ok(ChainVerdict::Broken { file, line, why }) => {

@@ -126,7 +126,7 @@ fn measured(bench: &Bench, part: BenchPart) -> io::Result<Measured> {
         let work: Vec<_> = work.collect();
         wait(bench, part, shared);
         work.into_iter()
-            .map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread ended"))))
+            .map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a benchmark thread panicked"))))
             .collect::<io::Result<Vec<Runner<'_>>>>()
     })?;
     let took = shared.began.elapsed();
@@ -255,7 +255,7 @@ impl<'a> Runner<'a> {
             Ok(Value::Integer(_)) => Ok(true),
             Ok(Value::Null) => Ok(false),
             Ok(Value::Error(line)) => Err(io::Error::other(String::from_utf8_lossy(line).into_owned())),
-            _ => Err(io::Error::other("the answer makes no sense; is this a Lockgate?")),
+            _ => Err(io::Error::other("unexpected reply; is this a Lockgate server?")),
         }
     }
 
@@ -323,12 +323,12 @@ fn report(bench: &Bench, all: &[(BenchPart, Measured)]) -> String {
         .collect();
     let head = ["", "LOCKS/S", "MEDIAN", "P95", "P99", "P99.9", "LONGEST", "GAP", "COMMANDS/LOCK"];
     let how = match bench.rate {
-        Some(rate) => format!("{} connections, {rate} locks a second asked for in the first part", bench.connections),
+        Some(rate) => format!("{} connections, {rate} requests per second in the first part", bench.connections),
         None => format!("{} connections", bench.connections),
     };
     format!(
-        "{how}; times in ms from asking to the lock; GAP: median from a release to the next holder's answer.\n\
-         alone: each its own key; in line and polling: one key, held for {} ms\n\n{}",
+        "{how}; times in ms from request to grant; GAP: median time from release to the next grant.\n\
+         alone: one key per client; in line and polling: one key, held for {} ms\n\n{}",
         HOLD.as_millis(),
         table(&head, &[1, 2, 3, 4, 5, 6, 7, 8], &rows)
     )

@@ -68,7 +68,7 @@ impl Client {
     fn connect(endpoint: &Endpoint, tls: Option<&ClientTls>, limit: Duration) -> io::Result<Client> {
         let stream = match &endpoint.address {
             Address::Tcp { host, port } => {
-                let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+                let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve");
                 let mut connected = None;
                 for place in (host.as_str(), *port).to_socket_addrs()? {
                     match TcpStream::connect_timeout(&place, limit) {
@@ -152,7 +152,7 @@ impl Client {
             let mut chunk = [0; READ];
             let read = self.stream.read_within(left, &mut chunk);
             match read {
-                Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection")),
+                Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
                 Ok(read) => self.input.extend_from_slice(&chunk[..read]),
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
                     return Err(io::ErrorKind::TimedOut.into());

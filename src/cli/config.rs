@@ -12,7 +12,7 @@ pub(super) fn check(sources: &Sources) -> ExitCode {
                 eprintln!("lockgate: note: {note}");
             }
             let read = loaded.file.map(|file| format!(" ({})", file.display())).unwrap_or_default();
-            print(&format!("the configuration is fine{read}\n"))
+            print(&format!("the configuration is valid{read}\n"))
         }
         Err(problems) => refuse(&problems),
     }

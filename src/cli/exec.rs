@@ -133,7 +133,7 @@ fn run(exec: &Exec, mut kept: ExecLock, mut child: Child, signals: &SignalFd) ->
         match stage {
             ChildStage::Running => {
                 if let Some(why) = watch.lost(exec, &mut kept) {
-                    eprintln!("lockgate: the lock '{}' is lost ({why}); ending the command", exec.key);
+                    eprintln!("lockgate: the lock '{}' is lost ({why}); stopping the command", exec.key);
                     family::tell_all(Signal::SIGTERM);
                     stage = ChildStage::Ending(Instant::now() + exec.grace);
                 }
@@ -186,7 +186,7 @@ impl LockWatch {
         }
         let now = Instant::now();
         if self.answer_by.is_some_and(|by| by <= now) {
-            return Some("nothing is heard of it".to_owned());
+            return Some("the lease could not be confirmed in time".to_owned());
         }
         if self.next_look <= now {
             self.next_look = now + self.every;
@@ -261,7 +261,7 @@ fn hear(kept: &mut ExecLock, answer_by: &mut Option<Instant>) -> ExecNews {
                     return ExecNews::Lost(parts.get(3).and_then(text).unwrap_or_else(|| "taken".to_owned()));
                 }
                 Some(b"MOVING") => {
-                    return ExecNews::Ends("Lockgate ends".to_owned(), parts.get(3).and_then(text));
+                    return ExecNews::Ends("Lockgate is shutting down".to_owned(), parts.get(3).and_then(text));
                 }
                 _ => {}
             },

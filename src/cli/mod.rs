@@ -111,7 +111,7 @@ fn running_lockgate(sources: &Sources, connect: Connect) -> Result<ServerPlace, 
             Ok(Upstream::Standalone(endpoint)) => with_tls(endpoint, connect.ca),
             Ok(_) => {
                 eprintln!(
-                    "lockgate: --connect names a Lockgate; write redis://[user:password@]host:port, rediss:// or unix:///path"
+                    "lockgate: --connect must point to one Lockgate node; use redis://[user:password@]host:port, rediss:// or unix:///path"
                 );
                 Err(ExitCode::from(USAGE))
             }

@@ -56,15 +56,16 @@ pub(super) fn ping(sources: &Sources, timeout: Duration) -> ExitCode {
 pub(super) fn ping_place(place: &ServerPlace, timeout: Duration, is_strict: bool) -> ExitCode {
     let until = Instant::now() + timeout;
     let answer = place.connect(timeout).and_then(|mut client| {
-        client.send(&[b"PING"])?;
-        let reply = client.reply(until)?;
-        if reply.first() == Some(&b'-') {
-            return Err(io::Error::other(line_of(&reply)));
-        }
+        // Health comes first: during an outage PING gets no reply that explains it.
         if is_strict {
             client.send(&[b"LOCK.HEALTH"])?;
             let health = client.reply(until)?;
             trouble_in(&health).map_or(Ok(()), |trouble| Err(io::Error::other(trouble)))?;
+        }
+        client.send(&[b"PING"])?;
+        let reply = client.reply(until)?;
+        if reply.first() == Some(&b'-') {
+            return Err(io::Error::other(line_of(&reply)));
         }
         Ok(line_of(&reply))
     });
@@ -83,16 +84,16 @@ fn line_of(reply: &[u8]) -> String {
 }
 
 /// What the reply to LOCK.HEALTH complains of; `None` where all is well.
-fn trouble_in(reply: &[u8]) -> Option<String> {
+pub(super) fn trouble_in(reply: &[u8]) -> Option<String> {
     let text = |value: &Value<'_>| value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned());
-    let Ok(health) = decode(reply) else { return Some("it says nothing of its health".to_owned()) };
+    let Ok(health) = decode(reply) else { return Some("invalid reply to LOCK.HEALTH".to_owned()) };
     let Some(status) = health.get("status").and_then(text) else { return Some(line_of(reply)) };
     if status == "ok" {
         return None;
     }
     let reasons = health.get("reasons").and_then(Value::as_array).unwrap_or_default();
     let says: Vec<String> = reasons.iter().filter_map(|reason| text(reason.get("says")?)).collect();
-    Some(format!("it is {status}: {}", says.join("; ")))
+    Some(format!("health is {status}: {}", says.join("; ")))
 }
 
 /// A server that asks for a password first has answered; whether we know one is not the question.
@@ -137,7 +138,7 @@ fn ask(address: &Address, timeout: Duration) -> io::Result<String> {
     let deadline = Instant::now() + timeout;
     match address {
         Address::Tcp { host, port } => {
-            let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+            let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve");
             for place in (host.as_str(), *port).to_socket_addrs()? {
                 match TcpStream::connect_timeout(&place, left(deadline)?) {
                     Ok(stream) => return converse(stream, deadline, TcpStream::set_read_timeout),
@@ -164,7 +165,7 @@ fn converse<S: Read + Write>(
     while !reply.contains(&b'\n') && reply.len() < REPLY_MAX {
         set_timeout(&stream, Some(left(deadline)?))?;
         match stream.read(&mut chunk) {
-            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection")),
+            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
             Ok(length) => reply.extend_from_slice(&chunk[..length]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(too_late()),
             Err(error) => return Err(error),
@@ -179,5 +180,5 @@ fn left(deadline: Instant) -> io::Result<Duration> {
 }
 
 fn too_late() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "the time is up")
+    io::Error::new(io::ErrorKind::TimedOut, "timed out")
 }

@@ -51,7 +51,7 @@ impl LockMasters {
         match LockMasters::connect(&config) {
             Ok(masters) => Ok((config, masters)),
             Err(why) => {
-                eprintln!("lockgate: the upstream cannot be asked: {why}");
+                eprintln!("lockgate: could not query the upstream: {why}");
                 Err(ExitCode::from(FAILURE))
             }
         }
@@ -59,7 +59,7 @@ impl LockMasters {
 
     fn connect(config: &Config) -> Result<LockMasters, String> {
         let to = |place: &ServerPlace| {
-            Direct::connect(place, ANSWER_MAX).map_err(|error| format!("cannot ask {place}: {error}"))
+            Direct::connect(place, ANSWER_MAX).map_err(|error| format!("could not connect to {place}: {error}"))
         };
         match &config.upstream {
             Upstream::Cluster(seeds) => {
@@ -78,7 +78,7 @@ impl LockMasters {
                 let most = members.endpoints.len() / 2 + 1;
                 if all.len() < most {
                     let why: Vec<String> = away.into_iter().filter_map(Result::err).collect();
-                    return Err(format!("too few masters of the quorum answer: {}", why.join("; ")));
+                    return Err(format!("too few quorum masters are reachable: {}", why.join("; ")));
                 }
                 Ok(LockMasters { all: all.into_iter().flatten().collect(), most, slots: None })
             }
@@ -199,14 +199,16 @@ pub(super) fn master_of(config: &Config) -> Result<ServerPlace, String> {
         Upstream::Standalone(endpoint) => endpoint.clone(),
         Upstream::Quorum(members) => members.first().clone(),
         Upstream::Embedded => {
-            let socket = embedded::running(config.data_dir.as_deref()).ok_or(
-                "no Lockgate with an embedded upstream runs on this data folder; name an upstream with --upstream",
-            )?;
+            let socket = embedded::running(config.data_dir.as_deref())
+                .ok_or("no embedded upstream is running in this data directory; set one with --upstream")?;
             Endpoint::at(Address::Unix(socket))
         }
         Upstream::Cluster(seeds) => {
             let slots = slots_of(seeds, &tls, ANSWER_MAX)?;
-            return nodes_of(seeds, &slots, &tls).into_iter().next().ok_or_else(|| "it has no master".to_owned());
+            return nodes_of(seeds, &slots, &tls)
+                .into_iter()
+                .next()
+                .ok_or_else(|| "the cluster has no master".to_owned());
         }
         Upstream::Sentinel(sentinels) => {
             let connector = Connector::with_tls(tls.clone());

@@ -253,6 +253,11 @@ pub const KEYS: &[Key<Config>] = &[
     key!("health.webhook", health.webhook, "Where alerts go: http:// or https://host[:port]/path; empty is nowhere."),
     key!("events.buffer", events.buffer, 1 => 1_000_000, "Events that wait to be sent; when there are more, the oldest are dropped and counted."),
     key!(
+        "events.webhook",
+        events.webhook,
+        "URL that receives the events of this node as JSON arrays; empty disables it."
+    ),
+    key!(
         "tls.cert",
         tls.cert,
         "The certificate that TLS clients are shown, in PEM form, with those between it and its authority."

@@ -282,6 +282,8 @@ pub struct Saying(pub ScriptSays);
 pub struct EventsConfig {
     /// Most events that wait to be sent.
     pub buffer: usize,
+    /// Where this node's events are posted.
+    pub webhook: Option<Webhook>,
 }
 
 /// A share of something, from 1 to 100.
@@ -526,7 +528,7 @@ impl Default for Config {
             client_timeout: Some(Duration::from_secs(15)),
             lock_scripts: Vec::new(),
             lock_keys: ["lock:*", "locks:*", "redlock:*", "*:lock"].map(RuleConfig::matching).into(),
-            events: EventsConfig { buffer: 1000 },
+            events: EventsConfig { buffer: 1000, webhook: None },
             health: HealthConfig::default(),
             links: LinksConfig::default(),
             nodes: NodesConfig {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Coordinator;
 use super::peers::Question;
 use crate::domain::LockKey;
+use crate::events::{By, Deed};
 
 /// How long the other nodes have to answer. A node whose upstream is silent is not reached at all.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -57,7 +58,10 @@ impl Coordinator {
         let Some(change) = self.configured.0.get() else { return Vec::new() };
         match change(pairs) {
             Ok(()) => {
+                let author = By { session: 0, user: format!("(node {by})").as_bytes().into() };
                 for (name, value) in pairs {
+                    let deed = Deed::Configured { name: name.clone(), value: value.clone() };
+                    self.events.is_done(&deed, &author, self.unix_ms());
                     tracing::info!(name, value, node = by, "LOCK.CONFIG SETALL on another node");
                 }
                 vec![DONE.to_vec()]

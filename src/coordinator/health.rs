@@ -1,15 +1,20 @@
 //! `LOCK.HEALTH`: how the upstream is, and who is told when it is not well.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures_util::future::join_all;
 
 use super::post::post;
 use super::{Coordinator, LockReply, integer};
 use crate::events::Notice;
 use crate::health::webhook::{self, Webhook};
-use crate::health::{Alerts, Health, HealthReason, Report};
+use crate::health::{Alerts, Health, HealthReason, Prober, Report, combine};
 use crate::observe::seldom::Seldom;
-use crate::upstream::servers::{BreakerChange, ServerStanding};
+use crate::upstream::links::LinkSettings;
+use crate::upstream::servers::{BreakerChange, ServerStanding, Servers};
+use crate::upstream::topology::Topology;
 
 impl Coordinator {
     /// What is seen of the upstream.
@@ -20,13 +25,48 @@ impl Coordinator {
     /// How the upstream is, by what is known now. What it tells of itself is asked for from then on, for a minute.
     pub fn health_report(&self) -> Report {
         let now = self.now();
-        self.health.is_asked_for(now);
-        self.health.report(self.misfit(), now)
+        let Some(list) = self.probed.get() else {
+            self.health.is_asked_for(now);
+            return self.health.report(self.why_unusable(), now);
+        };
+        let servers = self.health.servers();
+        let masters = list.masters.iter().map(|(address, health)| {
+            health.is_asked_for(now);
+            let server = servers.iter().find(|server| server.server == *address);
+            (address.clone(), health.report(server.and_then(|server| server.rejection.clone()), now))
+        });
+        combine(list.sharing, masters.collect(), self.misfit(), self.health.pool())
+    }
+
+    /// Why a single master cannot grant locks although it replies.
+    pub fn why_unusable(&self) -> Option<String> {
+        self.misfit().or_else(|| self.health.servers().into_iter().find_map(|server| server.rejection))
+    }
+
+    /// Whether the upstream is a cluster or a quorum.
+    pub fn has_several_masters(&self) -> bool {
+        self.probed.get().is_some()
+    }
+
+    /// Probes the masters of a cluster or a quorum until dropped.
+    pub async fn probe_masters(self: &Arc<Self>, topology: &Topology, settings: LinkSettings, servers: Servers) {
+        let (limits, clock) = (self.health.limits().clone(), self.clone());
+        let prober = Prober { limits, settings, servers, now: Box::new(move || clock.now()) };
+        Rc::new(prober).run(topology, &self.probed).await;
+    }
+
+    /// Each server's circuit breaker, with its part of `report`.
+    pub fn by_server<'a>(&self, report: &'a Report) -> Vec<(ServerStanding, &'a Report)> {
+        let servers = self.health.servers().into_iter();
+        servers.filter_map(|server| report.for_server(&server.server).map(|report| (server, report))).collect()
     }
 
     /// The same, with what the upstream tells of itself as new as `health.check_interval` asks for.
     pub async fn fresh_health_report(&self) -> Report {
-        self.health.is_fresh(self.now()).await;
+        match self.probed.get() {
+            Some(list) => drop(join_all(list.masters.iter().map(|(_, health)| health.is_fresh(self.now()))).await),
+            None => self.health.is_fresh(self.now()).await,
+        }
         self.health_report()
     }
 
@@ -34,7 +74,7 @@ impl Coordinator {
     pub fn breaker_changes(&self, change: &BreakerChange) {
         let BreakerChange { server, state, why } = change;
         let state = state.name();
-        tracing::info!(upstream = %server, state, %why, "the breaker stands otherwise");
+        tracing::info!(upstream = %server, state, %why, "the circuit breaker changed state");
         let at_ms = self.unix_us_at(self.now()) / 1000;
         self.events.tells(&Notice::Breaker { upstream: server, state, why }, at_ms);
     }
@@ -42,34 +82,12 @@ impl Coordinator {
     /// `LOCK.HEALTH`
     pub(super) async fn tell_health(&self) -> LockReply {
         let report = self.fresh_health_report().await;
-        let text = |text: &str| LockReply::Bulk(text.as_bytes().to_vec());
-        let reasons = report.reasons.iter().map(|HealthReason { code, costs, says }| {
-            LockReply::Map(vec![("code", text(code)), ("costs", integer(u64::from(*costs))), ("says", text(says))])
-        });
-        let (told_ago, details) = match &report.details {
-            Some((ago_ms, details)) => (integer(*ago_ms), Some(details)),
-            None => (LockReply::Nil, None),
-        };
-        let number = |number: Option<u64>| number.map_or(LockReply::Nil, integer);
-        let word = |word: Option<&str>| word.map_or(LockReply::Nil, text);
-        LockReply::Map(vec![
-            ("status", text(report.status.name())),
-            ("health_score", integer(u64::from(report.score))),
-            ("reasons", LockReply::Array(reasons.collect())),
-            ("mode", text(self.mode().name())),
-            ("node", text(self.store.node())),
-            ("round_trip_ms", report.round_trip_ms.map_or(LockReply::Nil, LockReply::Double)),
-            ("told_ago", told_ago),
-            ("server", word(details.map(|details| details.server.as_str()))),
-            ("role", word(details.map(|details| details.role.as_str()))),
-            ("replicas", number(details.map(|details| details.replicas))),
-            ("memory_used", number(details.map(|details| details.memory_used))),
-            ("memory_max", number(details.map(|details| details.memory_max))),
-            ("append_only_file", word(details.map(|details| details.append_only_file()))),
-            ("snapshot", word(details.map(|details| details.snapshot()))),
-            ("slow_commands", number(report.slow_commands)),
-            ("upstreams", LockReply::Array(self.health.servers().iter().map(told).collect())),
-        ])
+        let mut fields = score_fields(&report);
+        fields.extend([("mode", text(self.mode().name())), ("node", text(self.store.node()))]);
+        fields.extend(measurement_fields(&report));
+        let servers = self.by_server(&report).iter().map(|(server, report)| server_reply(server, report)).collect();
+        fields.push(("upstreams", LockReply::Array(servers)));
+        LockReply::Map(fields)
     }
 
     /// Tells `webhook` when the upstream's health changes for longer than a moment, for as long as the node is there.
@@ -82,22 +100,57 @@ impl Coordinator {
             tokio::time::sleep(every).await;
             let Some(alert) = alerts.look(&self.health_report(), self.health.limits()) else { continue };
             let at_ms = self.unix_us_at(self.now()) / 1000;
-            if let Err(why) = post(&webhook, &webhook::told(&alert, self.store.node(), at_ms)).await {
+            if let Err(why) = post(&webhook, &webhook::told(&alert, self.store.node(), at_ms).to_string()).await {
                 alerts.was_not_told(&alert);
                 if let Some(times) = UNTOLD.happened() {
-                    tracing::warn!(%why, times, "the webhook (health.webhook) could not be told of an alert; it is tried again");
+                    tracing::warn!(%why, times, "could not deliver an alert to health.webhook; retrying");
                 }
             }
         }
     }
 }
 
-/// An upstream server, and how its breaker stands.
-fn told(ServerStanding { server, state, failures, openings }: &ServerStanding) -> LockReply {
-    LockReply::Map(vec![
-        ("upstream", LockReply::Bulk(server.clone().into_bytes())),
-        ("breaker", LockReply::Bulk(state.name().into())),
-        ("failures", integer(*failures)),
-        ("openings", integer(*openings)),
-    ])
+fn server_reply(server: &ServerStanding, report: &Report) -> LockReply {
+    let mut fields = vec![
+        ("upstream", text(&server.server)),
+        ("breaker", text(server.state.name())),
+        ("failures", integer(server.failures)),
+        ("openings", integer(server.openings)),
+    ];
+    fields.extend(score_fields(report));
+    fields.extend(measurement_fields(report));
+    LockReply::Map(fields)
+}
+
+fn score_fields(report: &Report) -> Vec<(&'static str, LockReply)> {
+    let reasons = report.reasons.iter().map(|HealthReason { code, costs, says }| {
+        LockReply::Map(vec![("code", text(code)), ("costs", integer(u64::from(*costs))), ("says", text(says))])
+    });
+    vec![
+        ("status", text(report.status.name())),
+        ("health_score", integer(u64::from(report.score))),
+        ("reasons", LockReply::Array(reasons.collect())),
+    ]
+}
+
+fn measurement_fields(report: &Report) -> Vec<(&'static str, LockReply)> {
+    let details = report.details.as_ref().map(|(_, details)| details);
+    let number = |number: Option<u64>| number.map_or(LockReply::Nil, integer);
+    let word = |word: Option<&str>| word.map_or(LockReply::Nil, text);
+    vec![
+        ("round_trip_ms", report.round_trip_ms.map_or(LockReply::Nil, LockReply::Double)),
+        ("told_ago", number(report.details.as_ref().map(|(age_ms, _)| *age_ms))),
+        ("server", word(details.map(|details| details.server.as_str()))),
+        ("role", word(details.map(|details| details.role.as_str()))),
+        ("replicas", number(details.map(|details| details.replicas))),
+        ("memory_used", number(details.map(|details| details.memory_used))),
+        ("memory_max", number(details.map(|details| details.memory_max))),
+        ("append_only_file", word(details.map(|details| details.append_only_file()))),
+        ("snapshot", word(details.map(|details| details.snapshot()))),
+        ("slow_commands", number(report.slow_commands)),
+    ]
+}
+
+fn text(text: &str) -> LockReply {
+    LockReply::Bulk(text.as_bytes().to_vec())
 }

@@ -11,6 +11,7 @@ mod configure;
 mod deadlock;
 mod deeds;
 mod detached;
+mod event_webhook;
 mod fallback;
 mod fit;
 mod hand_over;
@@ -79,7 +80,7 @@ use crate::commands::lock_args::{LockCommand, NameLimits};
 use crate::config::Mode;
 use crate::domain::{CallId, Db, Fence, LockKey, Moment, OwnerId};
 use crate::events::{By, Events};
-use crate::health::Health;
+use crate::health::{Health, ProbedMasters};
 use crate::locks::victim::VictimPolicy;
 use crate::locks::{Event, Seen, Turn};
 use crate::protocol::unavailable::{self, UNAUDITED, Upshot};
@@ -149,6 +150,7 @@ pub struct Coordinator {
     origin: Instant,
     watched_keys: WatchedKeys,
     health: Health,
+    probed: ProbedMasters,
     nodes: Nodes,
     configured: Configured,
     handed_on: HandedOn,
@@ -199,6 +201,7 @@ impl Coordinator {
             origin: Instant::now(),
             watched_keys: WatchedKeys::new(),
             health: Health::new(settings.health.clone()),
+            probed: ProbedMasters::default(),
             configured: Configured::default(),
             handed_on: HandedOn::default(),
             shadow: Shadow::default(),

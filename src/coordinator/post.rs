@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::StreamOwned;
-use serde_json::Value;
 use tokio::sync::oneshot;
 
 use crate::config::UpstreamTls;
@@ -21,7 +20,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 const STATUS_LINE: usize = 12;
 
 /// Tells `webhook` that; why that failed otherwise.
-pub(super) async fn post(webhook: &Webhook, body: &Value) -> Result<(), String> {
+pub(super) async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
     let (request, webhook) = (webhook.request(body), webhook.clone());
     let (tell, told) = oneshot::channel();
     // None of the runtime's own threads, for which its end would wait.

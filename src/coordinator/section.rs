@@ -19,9 +19,13 @@ impl Coordinator {
         line("uptime_in_seconds", &(self.now().0 / 1_000_000));
         line("health", &health.status.name());
         line("health_score", &health.score);
-        for (number, server) in self.health().servers().iter().enumerate() {
+        for (number, (server, report)) in self.by_server(&health).iter().enumerate() {
             let (state, failures) = (server.state.name(), server.failures);
-            line(&format!("upstream{number}"), &format!("addr={},breaker={state},failures={failures}", server.server));
+            let score = format!("health={},health_score={}", report.status.name(), report.score);
+            line(
+                &format!("upstream{number}"),
+                &format!("addr={},breaker={state},failures={failures},{score}", server.server),
+            );
         }
         line("nodes", &figures.nodes);
         line("active_locks", &figures.active_locks);

@@ -258,7 +258,15 @@ impl Coordinator {
         let rule = keys.first().and_then(|key| self.settings.lock_keys.rule_for(&key.name, &by.user));
         let wait_ms = wait_ms.min(self.settings.max_wait_ms.get());
         if let Some(key) = keys.first() {
-            self.happens(What::Asked { rule: rule.as_deref() }, key, owner, None, since);
+            // The audit log names this client if its wait ends in a deadlock.
+            self.happens_by(
+                (wait_ms > 0).then_some(by),
+                What::Asked { rule: rule.as_deref() },
+                key,
+                owner,
+                None,
+                since,
+            );
         }
         Asking { coordinator: self, keys, owner, by, rule, wait_ms, since, is_answered: false, has_ended: false }
     }

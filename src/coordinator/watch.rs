@@ -18,6 +18,7 @@ use super::presence::Load;
 use super::{Coordinator, Masters, seen};
 use crate::domain::{Db, LockKey, Moment};
 use crate::events::Notice;
+use crate::health::newest_slow;
 use crate::locks::Event;
 use crate::observe::fault::kept_up;
 use crate::protocol::frame::{Value, decode};
@@ -309,15 +310,6 @@ fn time_us(reply: &Value<'_>) -> Option<u64> {
     let [seconds, micros] = reply.as_array()? else { return None };
     let [seconds, micros] = [seconds, micros].map(|part| u64::try_from(part.as_integer()?).ok());
     seconds?.checked_mul(1_000_000)?.checked_add(micros?)
-}
-
-/// The number of the newest entry of the slow log, -1 where there is none; `None` where it is not told.
-fn newest_slow(reply: Option<&Value<'_>>) -> Option<i64> {
-    let entries = reply?.as_array()?;
-    match entries.first() {
-        Some(newest) => newest.as_array()?.first()?.as_integer(),
-        None => Some(-1),
-    }
 }
 
 struct Watch<'a> {

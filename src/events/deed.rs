@@ -11,6 +11,13 @@ use crate::domain::{Level, LockKey};
 pub enum Deed {
     /// Gave a wrong password for the user that is named.
     AuthFailed,
+    /// Sent a command that the user may not run. Denied requests for a lock are `What::Denied`.
+    Denied {
+        /// The command's name.
+        command: String,
+        /// The error reply.
+        why: String,
+    },
     /// `LOCK.PROMOTE`: gave a waiter another level.
     Promoted {
         /// The lock that it waits for.
@@ -51,9 +58,17 @@ pub enum Deed {
 }
 
 impl Deed {
+    /// A denial. The client chooses parts of both texts, so they are truncated.
+    pub fn denied(command: &[u8], why: &[u8]) -> Deed {
+        const TEXT_MAX: usize = 512;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_MAX)]).into_owned();
+        Deed::Denied { command: text(command).to_ascii_uppercase(), why: text(why) }
+    }
+
     fn name(&self) -> &'static str {
         match self {
             Deed::AuthFailed => "auth_failed",
+            Deed::Denied { .. } => "denied",
             Deed::Promoted { .. } => "promoted",
             Deed::Cancelled { .. } => "cancelled",
             Deed::CleanedUp { .. } => "cleaned_up",
@@ -74,6 +89,10 @@ impl Deed {
                 tell("db", json!(key.db));
                 tell("key", shown(&key.name));
                 tell("owner", shown(owner));
+            }
+            Deed::Denied { command, why } => {
+                tell("command", json!(command));
+                tell("why", json!(why));
             }
             Deed::CleanedUp { removed } => tell("removed", json!(removed)),
             Deed::Configured { name, value } => {

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tokio::sync::Notify;
 
-use super::{By, Deed, Happened, Notice, text};
+use super::attribution::Attribution;
+use super::{By, Deed, Happened, Notice, WebhookOutbox, text};
 use crate::audit::Audit;
 use crate::domain::LockKey;
 
@@ -60,6 +61,7 @@ impl OutgoingEvent {
 /// What is written down, and what says where a client comes from.
 struct Audited {
     audit: Arc<Audit>,
+    attribution: Attribution,
     addresses: Box<dyn Fn(u64) -> Option<String> + Send + Sync>,
 }
 
@@ -93,6 +95,7 @@ pub struct Events {
     waiting_max: AtomicUsize,
     dropped: AtomicU64,
     audit: OnceLock<Audited>,
+    webhook: OnceLock<WebhookOutbox>,
     /// Rings when there is something to send.
     pub has_more: Notify,
     /// Rings when the buffer is a quarter full: waiting for more events to send with these would risk dropping some.
@@ -115,6 +118,7 @@ impl Events {
             waiting_max: AtomicUsize::new(waiting_max),
             dropped: AtomicU64::new(0),
             audit: OnceLock::new(),
+            webhook: OnceLock::new(),
             has_more: Notify::new(),
             is_filling: Notify::new(),
             has_changed: Notify::new(),
@@ -154,8 +158,23 @@ impl Events {
 
     /// What happens is written down from here on; `addresses` says where a client comes from.
     pub fn are_audited(&self, audit: Arc<Audit>, addresses: impl Fn(u64) -> Option<String> + Send + Sync + 'static) {
-        let _ = self.audit.set(Audited { audit, addresses: Box::new(addresses) });
+        let _ = self.audit.set(Audited { audit, attribution: Attribution::default(), addresses: Box::new(addresses) });
         self.begins_to_be_heard.notify_one();
+    }
+
+    /// The queue for `events.webhook`. Events are added to it from the first call on.
+    pub fn webhook_outbox(&self) -> &WebhookOutbox {
+        let outbox = self.webhook.get_or_init(|| WebhookOutbox::new(self.waiting_max.load(Ordering::Relaxed)));
+        self.begins_to_be_heard.notify_one();
+        outbox
+    }
+
+    fn post(&self, event: impl FnOnce() -> Option<String>) {
+        if let Some(outbox) = self.webhook.get()
+            && event().is_some_and(|event| outbox.push(event))
+        {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Where it is written down, if it is.
@@ -165,17 +184,19 @@ impl Events {
 
     /// Whether anything is to be told, or written down.
     pub fn is_wanted(&self) -> bool {
-        self.is_heard() || self.audit.get().is_some()
+        self.is_heard() || self.audit.get().is_some() || self.webhook.get().is_some()
     }
 
     /// Something has happened. Told to those who listen, and written down.
     pub fn happens(&self, happened: &Happened<'_>) {
-        if let Some(Audited { audit, addresses }) = self.audit.get() {
-            let address = happened.by.and_then(|by| addresses(by.session));
-            if let Some(text) = text::audited(happened, &self.node, address.as_deref()) {
+        if let Some(Audited { audit, attribution, addresses }) = self.audit.get() {
+            let (by, address) = attribution.of(happened, addresses).unzip();
+            let happened = Happened { by: by.as_ref(), ..*happened };
+            if let Some(text) = text::audited(&happened, &self.node, address.flatten().as_deref()) {
                 audit.note(text);
             }
         }
+        self.post(|| text::of(happened, &self.node));
         if self.is_heard()
             && let Some(text) = text::of(happened, &self.node)
         {
@@ -185,13 +206,14 @@ impl Events {
 
     /// Somebody did something that only the audit holds.
     pub fn is_done(&self, deed: &Deed, by: &By, at_ms: u64) {
-        if let Some(Audited { audit, addresses }) = self.audit.get() {
+        if let Some(Audited { audit, addresses, .. }) = self.audit.get() {
             audit.note(deed.audited(by, addresses(by.session).as_deref(), &self.node, at_ms));
         }
     }
 
     /// Something has happened, and not to a lock.
     pub fn tells(&self, notice: &Notice<'_>, at_ms: u64) {
+        self.post(|| Some(text::of_notice(notice, &self.node, at_ms)));
         let is_of_server = matches!(notice, Notice::Breaker { .. });
         if !self.is_heard() && !is_of_server {
             return;

@@ -1,12 +1,15 @@
 //! What has happened to locks and among nodes, and who is told of it. `Happened` is made in one place, where the outcome is known; all that
 //! keeps or passes on anything about it (statistics, slow log, events) takes it from there.
 
+mod attribution;
 mod deed;
 mod hub;
+mod outbox;
 mod text;
 
 pub use deed::Deed;
 pub use hub::{Ears, Events, Feed, OutgoingEvent};
+pub use outbox::{WebhookBatch, WebhookOutbox};
 pub use text::{of_notice, shown};
 
 use std::sync::Arc;

@@ -67,6 +67,7 @@ mod tests {
             details: None,
             slow_commands: None,
             replicas_most: 0,
+            masters: vec![],
         };
         let told = statuses.iter().enumerate().filter_map(|(number, status)| {
             alerts.look(&look(*status), &limits).map(|alert| (number, alert.report.status))
@@ -97,6 +98,7 @@ mod tests {
             details: None,
             slow_commands: None,
             replicas_most: 0,
+            masters: vec![],
         };
         let alert = alerts.look(&report, &limits).expect("an alert");
         assert_eq!(alerts.look(&report, &limits), None);

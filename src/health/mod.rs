@@ -1,8 +1,10 @@
-//! How the upstream is: what the watch link sees of it anyway, what it tells of itself where somebody asks, and what both come to, a score
-//! from 0 to 100 with its reasons. Without I/O; [`webhook`] alone sends something.
+//! Upstream health: round trips, failures and `INFO` figures of each master, turned into a score from 0 to 100 with reasons.
+//! Only the probe does I/O.
 
 mod alerts;
 mod details;
+mod masters;
+mod probe;
 mod score;
 pub mod webhook;
 
@@ -15,9 +17,12 @@ use tokio::sync::Notify;
 
 pub use alerts::{Alert, Alerts};
 pub use details::Details;
+pub use masters::{LockSharing, MasterList, ProbedMasters, combine};
+pub use probe::Prober;
 pub use score::{HealthReason, Report, Status, judge};
 
 use crate::domain::Moment;
+use crate::protocol::frame::Value;
 use crate::upstream::servers::{ServerStanding, Servers};
 
 /// Round trips that are kept.
@@ -68,6 +73,8 @@ impl Default for HealthLimits {
 pub struct SeenUpstream {
     /// Why it cannot be reached; `None` while the watch link stands.
     pub away: Option<String>,
+    /// Why it cannot grant locks although it replies, as found by its probe.
+    pub unusable: Option<&'static str>,
     /// Whether it was ever reached.
     pub was_met: bool,
     /// The last round trips, in µs, the newest last.
@@ -161,6 +168,10 @@ impl Health {
     pub fn is_there(&self) {
         let mut seen = self.seen();
         (seen.away, seen.was_met, seen.asked_at) = (None, true, None);
+    }
+
+    fn set_unusable(&self, why: Option<&'static str>) {
+        self.seen().unusable = why;
     }
 
     /// It was lost, or could not be made.
@@ -257,11 +268,15 @@ impl Health {
 
     /// What was seen comes to.
     pub fn report(&self, misfit: Option<String>, now: Moment) -> Report {
-        let pool = self.pool.get().map_or(PoolUse::default(), |(used, most)| PoolUse {
+        judge(&self.seen(), misfit.as_deref(), self.pool(), &self.limits, now)
+    }
+
+    /// The use of dedicated upstream connections.
+    pub fn pool(&self) -> PoolUse {
+        self.pool.get().map_or(PoolUse::default(), |(used, most)| PoolUse {
             used: used.load(Ordering::Relaxed) as u64,
             most: *most as u64,
-        });
-        judge(&self.seen(), misfit.as_deref(), pool, &self.limits, now)
+        })
     }
 
     fn seen(&self) -> MutexGuard<'_, SeenUpstream> {
@@ -270,6 +285,14 @@ impl Health {
 
     fn asked(&self) -> MutexGuard<'_, Interest> {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The newest id in a reply to `SLOWLOG GET`, -1 if the log is empty; `None` for an error.
+pub fn newest_slow(reply: Option<&Value<'_>>) -> Option<i64> {
+    match reply?.as_array()?.first() {
+        Some(newest) => newest.as_array()?.first()?.as_integer(),
+        None => Some(-1),
     }
 }
 

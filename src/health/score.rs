@@ -53,8 +53,43 @@ pub struct Report {
     pub replicas_most: u64,
     /// Slow commands between the last two looks.
     pub slow_commands: Option<u64>,
+    /// The address and report of each master of a cluster or a quorum; empty for a single master.
+    pub masters: Vec<(String, Report)>,
 }
 
+impl Report {
+    /// The score and status that `reasons` add up to, without measurements.
+    pub(super) fn of(mut reasons: Vec<HealthReason>) -> Report {
+        reasons.sort_by_key(|reason| std::cmp::Reverse(reason.costs));
+        let score = reasons.iter().fold(100u8, |score, reason| score.saturating_sub(reason.costs));
+        let status = match reasons.first() {
+            Some(reason) if reason.costs == DOWN => Status::Down,
+            _ if score < FINE => Status::Degraded,
+            _ => Status::Ok,
+        };
+        Report {
+            status,
+            score,
+            reasons,
+            round_trip_ms: None,
+            details: None,
+            replicas_most: 0,
+            slow_commands: None,
+            masters: Vec::new(),
+        }
+    }
+
+    /// The report for the server at `address`: its own if there are several masters, otherwise this one.
+    pub fn for_server(&self, address: &str) -> Option<&Report> {
+        if self.masters.is_empty() {
+            return Some(self);
+        }
+        self.masters.iter().find(|(master, _)| master == address).map(|(_, report)| report)
+    }
+}
+
+/// The cost of a problem that stops all grants.
+pub(super) const DOWN: u8 = 100;
 /// Below this somebody should look.
 const FINE: u8 = 80;
 
@@ -62,10 +97,10 @@ const FINE: u8 = 80;
 pub fn judge(seen: &SeenUpstream, misfit: Option<&str>, pool: PoolUse, limits: &HealthLimits, now: Moment) -> Report {
     let mut reasons = Vec::new();
     let mut because = |code, costs, says: String| reasons.push(HealthReason { code, costs, says });
-    match (&seen.away, misfit) {
-        (_, Some(misfit)) => because("misfit", 100, misfit.to_owned()),
-        (Some(why), None) => because("away", 100, format!("the upstream cannot be reached: {why}")),
-        (None, None) if !seen.was_met => because("away", 100, "the upstream was not reached yet".to_owned()),
+    match (&seen.away, misfit.or(seen.unusable)) {
+        (_, Some(misfit)) => because("misfit", DOWN, misfit.to_owned()),
+        (Some(why), None) => because("away", DOWN, format!("the upstream cannot be reached: {why}")),
+        (None, None) if !seen.was_met => because("away", DOWN, "not connected to the upstream yet".to_owned()),
         (None, None) => {}
     }
     if let Some((costs, says)) = of_round_trips(seen, limits, now) {
@@ -74,41 +109,30 @@ pub fn judge(seen: &SeenUpstream, misfit: Option<&str>, pool: PoolUse, limits: &
     let failures = seen.failures.iter().filter(|at| now.since_us(**at) < FAILURES_COUNT_MS * 1000).count();
     if failures > 0 {
         let costs = u8::try_from(failures * 5).unwrap_or(u8::MAX).min(30);
-        because("failures", costs, format!("the link to the upstream failed {failures} times within a minute"));
+        because("failures", costs, format!("upstream connection failures in the last minute: {failures}"));
     }
     if let Some((_, details)) = &seen.details {
         of_details(details, seen.replicas_most, limits, &mut because);
     }
     if let Some(slow) = seen.slow_commands.filter(|slow| *slow > limits.max_slow_queries) {
-        because("slow_commands", 10, format!("{slow} slow commands since the look before (SLOWLOG GET tells which)"));
+        because("slow_commands", 10, format!("{slow} slow commands since the last check; see SLOWLOG GET"));
     }
-    if pool.most > 0 && pool.used * 10 >= pool.most * 9 {
-        because(
-            "pool",
-            15,
-            format!("{} of {} links of their own are taken; raise links.own_max", pool.used, pool.most),
-        );
-    }
-    reasons.sort_by_key(|reason| std::cmp::Reverse(reason.costs));
-    let lost: u32 = reasons.iter().map(|reason| u32::from(reason.costs)).sum();
-    let score = 100 - u8::try_from(lost.min(100)).unwrap_or(100);
-    let is_down = reasons.iter().any(|reason| reason.costs == 100);
-    let status = if is_down {
-        Status::Down
-    } else if score < FINE {
-        Status::Degraded
-    } else {
-        Status::Ok
-    };
+    reasons.extend(of_pool(pool));
     Report {
-        status,
-        score,
-        reasons,
         round_trip_ms: seen.trips_us.back().map(|us| *us as f64 / 1000.0),
         details: seen.details.clone().map(|(at, details)| (now.since_us(at) / 1000, details)),
         replicas_most: seen.replicas_most,
         slow_commands: seen.slow_commands,
+        ..Report::of(reasons)
     }
+}
+
+pub(super) fn of_pool(PoolUse { used, most }: PoolUse) -> Option<HealthReason> {
+    (most > 0 && used * 10 >= most * 9).then(|| HealthReason {
+        code: "pool",
+        costs: 15,
+        says: format!("{used} of {most} dedicated upstream connections are in use; raise links.own_max"),
+    })
 }
 
 /// The middle one of the last three round trips: one hiccup is none. A question that waits for its answer counts as long as it has waited.
@@ -116,7 +140,7 @@ fn of_round_trips(seen: &SeenUpstream, limits: &HealthLimits, now: Moment) -> Op
     let waits_us = seen.asked_at.map(|at| now.since_us(at));
     let limit_us = limits.timeout_threshold_ms.saturating_mul(1000);
     if let Some(us) = waits_us.filter(|us| *us > limit_us) {
-        return Some((40, format!("the upstream owes an answer for {} ms", us / 1000)));
+        return Some((40, format!("no reply from the upstream for {} ms", us / 1000)));
     }
     let mut last: Vec<u64> = seen.trips_us.iter().rev().take(3).copied().collect();
     last.sort_unstable();
@@ -140,7 +164,7 @@ fn of_details(
     because: &mut impl FnMut(&'static str, u8, String),
 ) {
     if details.loading {
-        because("loading", 50, "the upstream is still reading its data".to_owned());
+        because("loading", 50, "the upstream is still loading its data".to_owned());
     }
     if let Some(share) = details.memory_share() {
         let percent = share * 100.0;

@@ -7,8 +7,8 @@ pub use crate::url::webhook::Webhook;
 
 impl Webhook {
     /// What is sent to tell it `body`.
-    pub fn request(&self, body: &Value) -> Vec<u8> {
-        let (Webhook { place, path, .. }, body) = (self, body.to_string());
+    pub fn request(&self, body: &str) -> Vec<u8> {
+        let Webhook { place, path, .. } = self;
         let request = format!(
             "POST {path} HTTP/1.1\r\nhost: {place}\r\ncontent-type: application/json\r\nuser-agent: lockgate/{}\r\n\
              content-length: {}\r\nconnection: close\r\n\r\n{body}",
@@ -22,7 +22,7 @@ impl Webhook {
 /// An alert as the webhook is told.
 pub fn told(alert: &Alert, node: &str, at_ms: u64) -> Value {
     let Report { status, score, reasons, .. } = &alert.report;
-    let says = reasons.first().map_or("all is well again", |reason| &reason.says);
+    let says = reasons.first().map_or("The upstream has recovered", |reason| &reason.says);
     json!({
         "alert": status.name(),
         "before": alert.before.name(),

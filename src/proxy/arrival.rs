@@ -62,6 +62,10 @@ async fn introduce(worker: Rc<Worker>, arrival: Arrival) {
     let is_proxied = worker.door().behind_proxies.as_ref().is_some_and(|trusted| names(trusted, &socket));
     let mut origin = origin_of(&socket);
     if is_proxied {
+        let _reserved = match worker.registry().reserve() {
+            Ok(reserved) => reserved,
+            Err(why) => return reject(socket, why, origin.address, !is_tls),
+        };
         match in_time(&worker, announced(&socket)).await {
             Ok(Source::Itself) => {}
             Ok(Source::Client { from, to }) => origin = ClientOrigin::tcp(from, to),
@@ -127,14 +131,18 @@ fn registered(worker: &Rc<Worker>, socket: Socket, origin: ClientOrigin, may_spe
     match worker.registry().admit(origin, socket.fd(), is_unix, profile) {
         Ok(member) => Some((socket, member)),
         Err(why) => {
-            is_turned_away(why, address);
-            if may_speak {
-                let (_, writer) = socket.split();
-                // A fresh socket takes a line this short, or its peer is gone.
-                let _ = writer.try_write(format!("-ERR {why}\r\n").as_bytes());
-            }
+            reject(socket, why, address, may_speak);
             None
         }
+    }
+}
+
+fn reject(socket: Socket, why: TurnedAway, address: Option<IpAddr>, may_speak: bool) {
+    is_turned_away(why, address);
+    if may_speak {
+        let (_, writer) = socket.split();
+        // A fresh socket takes a line this short, or its peer is gone.
+        let _ = writer.try_write(format!("-ERR {why}\r\n").as_bytes());
     }
 }
 

@@ -35,6 +35,7 @@ use self::drain::Drain;
 use self::knocks::Knocks;
 use self::listener::{Bound, Door, ListenError, bind};
 pub use self::listener::{Inherited, is_taken, place_of};
+pub use self::registry::AdminClient;
 use self::registry::Registry;
 use self::session::AllOutboxes;
 use self::warmup::Warmups;
@@ -92,6 +93,16 @@ impl Handle {
     /// The lock engine.
     pub fn coordinator(&self) -> &Arc<Coordinator> {
         &self.0.coordinator
+    }
+
+    /// The database of the upstream's URL, in which clients start.
+    pub fn default_db(&self) -> crate::domain::Db {
+        self.0.topology.endpoint().db
+    }
+
+    /// Gives a connection to the admin server a client id, by which the audit log finds its address.
+    pub fn admin_client(&self, peer: String) -> AdminClient {
+        self.0.registry.admin_client(peer)
     }
 
     /// How many clients are connected.
@@ -209,7 +220,7 @@ pub fn start(
     if let Some(auditor) = &auditor {
         let registry = shared.registry.clone();
         let audit = auditor.audit().clone();
-        shared.coordinator.events().are_audited(audit, move |id| Some(registry.find(id)?.peer.clone()));
+        shared.coordinator.events().are_audited(audit, move |id| registry.address_of(id));
     }
     let (stop, stopped) = watch::channel(Stop::No);
     let workers = doors.enumerate().map(|(number, door)| {
@@ -263,6 +274,10 @@ fn prepare(
         Some(live) => live.set(pairs),
         None => Err("this node is ending".to_owned()),
     });
+    if config.events.webhook.is_some() {
+        // Before any worker can grant a lock.
+        coordinator.events().webhook_outbox();
+    }
     let links = LinkSettings { name: name_of_links(coordinator.node()), ..links };
     Arc::new(AllWorkers {
         topology: Topology::new(authority),
@@ -292,6 +307,7 @@ fn prepare(
             behind_proxies: config.limits.proxy_protocol.then(|| config.limits.proxy_trusted.clone()),
         },
         idle_timeout: config.limits.idle_timeout.unwrap_or_default(),
+        events_webhook: config.events.webhook.clone(),
         knocks: Knocks::new(config.limits.auth_delay.unwrap_or_default()),
         open_doors: AtomicUsize::new(0),
         is_draining: AtomicBool::new(false),

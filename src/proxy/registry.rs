@@ -366,6 +366,10 @@ pub enum TurnedAway {
 /// All clients, and how many there may be.
 pub struct Registry {
     clients: DashMap<u64, Arc<Card>>,
+    /// The addresses of connections to the admin server, by client id.
+    admin_clients: DashMap<u64, String>,
+    /// Connections that have not sent their PROXY header yet.
+    unannounced: AtomicUsize,
     next_id: AtomicU64,
     count: AtomicUsize,
     most: AtomicUsize,
@@ -388,6 +392,8 @@ impl Registry {
     pub fn new(most: usize, most_of_address: usize) -> Arc<Registry> {
         Arc::new(Registry {
             clients: DashMap::new(),
+            admin_clients: DashMap::new(),
+            unannounced: AtomicUsize::new(0),
             next_id: AtomicU64::new(1),
             count: AtomicUsize::new(0),
             most: AtomicUsize::new(most),
@@ -424,7 +430,7 @@ impl Registry {
             }
             *count += 1;
         }
-        let most = self.most.load(Ordering::Relaxed);
+        let most = self.most.load(Ordering::Relaxed).saturating_sub(self.unannounced.load(Ordering::Acquire));
         let taken = self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < most).then_some(n + 1));
         if taken.is_err() {
             self.leaves(address);
@@ -469,6 +475,25 @@ impl Registry {
     }
 
     /// One less from there.
+    /// Counts a connection towards the limit while its PROXY header is awaited.
+    pub fn reserve(&self) -> Result<ReservedConnection<'_>, TurnedAway> {
+        let others = self.unannounced.fetch_add(1, Ordering::AcqRel) + self.count();
+        let reserved = ReservedConnection(self);
+        if others < self.most.load(Ordering::Relaxed) { Ok(reserved) } else { Err(TurnedAway::OfAll) }
+    }
+
+    /// Registers a connection to the admin server, which has a limit of its own.
+    pub fn admin_client(self: &Arc<Self>, peer: String) -> AdminClient {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        self.admin_clients.insert(id, peer);
+        AdminClient { registry: self.clone(), id }
+    }
+
+    /// The address of a Redis client or an admin client.
+    pub fn address_of(&self, id: u64) -> Option<String> {
+        self.find(id).map(|card| card.peer.clone()).or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
+    }
+
     fn leaves(&self, address: Option<IpAddr>) {
         if let Some(address) = address.filter(|_| self.most_of_address > 0) {
             self.of_address.alter(&address, |_, count| count - 1);
@@ -630,6 +655,28 @@ impl Drop for Member {
         drop(before);
         self.registry.leaves(self.card.address);
         self.registry.count.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Counts as one connection until dropped.
+pub struct ReservedConnection<'a>(&'a Registry);
+
+impl Drop for ReservedConnection<'_> {
+    fn drop(&mut self) {
+        self.0.unannounced.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// A connection to the admin server, registered until dropped.
+pub struct AdminClient {
+    registry: Arc<Registry>,
+    /// Its client id.
+    pub id: u64,
+}
+
+impl Drop for AdminClient {
+    fn drop(&mut self) {
+        self.registry.admin_clients.remove(&self.id);
     }
 }
 

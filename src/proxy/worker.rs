@@ -21,6 +21,7 @@ use super::warmup::{WarmupReply, Warmups};
 use crate::config::LiveConfig;
 use crate::coordinator::{Coordinator, Rules};
 use crate::domain::Resp;
+use crate::health::webhook::Webhook;
 use crate::observe::fault::kept_up;
 use crate::observe::memory;
 use crate::upstream::cluster::announced::Announced;
@@ -89,6 +90,8 @@ pub struct AllWorkers {
     pub door: DoorRules,
     /// A client that has sent nothing for so long is closed; zero is never.
     pub idle_timeout: Duration,
+    /// Where this node's events are posted.
+    pub events_webhook: Option<Webhook>,
     /// Wrong passwords.
     pub knocks: Knocks,
     /// Workers that take new clients.
@@ -346,6 +349,7 @@ pub fn run(
             }));
         }
         if keeps_watch {
+            start_monitoring(&worker.shared);
             tokio::task::spawn_local(kept_up("following the topology", async move || {
                 following.topology.keep_up(following.links.clone()).await;
             }));
@@ -367,6 +371,18 @@ pub fn run(
         }
         Ok(())
     })
+}
+
+/// Starts the tasks that probe the masters and post events.
+fn start_monitoring(shared: &Arc<AllWorkers>) {
+    let all = shared.clone();
+    tokio::task::spawn_local(kept_up("probing the masters", async move || {
+        all.coordinator.probe_masters(&all.topology, all.links.clone(), all.servers.clone()).await;
+    }));
+    if let Some(webhook) = shared.events_webhook.clone() {
+        let coordinator = shared.coordinator.clone();
+        tokio::task::spawn_local(kept_up("posting events", async move || coordinator.post_events(&webhook).await));
+    }
 }
 
 /// How far the end has come.

@@ -34,6 +34,8 @@ pub struct Facts {
     pub bulk_max: u64,
     /// Major and minor version of the Redis it is or says it is compatible with; 0.0 where unknown.
     pub version: (u32, u32),
+    /// The server name and full version, as `HELLO` reports them.
+    pub product: Option<(&'static str, String)>,
 }
 
 impl Facts {
@@ -44,7 +46,13 @@ impl Facts {
 
     /// What holds as long as the upstream has not been heard.
     pub fn before_contact() -> Facts {
-        Facts { table: CommandTable::builtin(), catalog: Catalog::builtin(), bulk_max: BULK_MAX, version: (0, 0) }
+        Facts {
+            table: CommandTable::builtin(),
+            catalog: Catalog::builtin(),
+            bulk_max: BULK_MAX,
+            version: (0, 0),
+            product: None,
+        }
     }
 
     /// Asks the upstream. What it refuses to tell keeps its default; `None` where a script keeps it busy, or it lets
@@ -68,7 +76,7 @@ impl Facts {
         });
         let catalog = Catalog::learn(&commands).unwrap_or_else(|_| Catalog::builtin());
         let (bulk_max, version) = (setting(&limit).unwrap_or(BULK_MAX), version(&server).unwrap_or((0, 0)));
-        Ok(Some(Facts { table, catalog, bulk_max, version }))
+        Ok(Some(Facts { table, catalog, bulk_max, version, product: product(&server) }))
     }
 
     /// The same as `settings` want it.
@@ -88,6 +96,14 @@ fn setting(reply: &[u8]) -> Option<u64> {
         Some(Value::Bulk(number)) => std::str::from_utf8(number).ok()?.parse().ok(),
         _ => None,
     }
+}
+
+fn product(info: &[u8]) -> Option<(&'static str, String)> {
+    let text = String::from_utf8_lossy(info);
+    ["valkey", "redis"].into_iter().find_map(|name| {
+        let version = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix("_version:"))?;
+        Some((name, version.to_owned()))
+    })
 }
 
 fn version(info: &[u8]) -> Option<(u32, u32)> {

@@ -523,6 +523,7 @@ impl Links {
         limit: Duration,
     ) -> Result<Dialled, DialError> {
         let mut outcome = self.dial_and(greet, key, limit).await;
+        self.note_login(key, outcome.as_ref().err());
         if let Ok(dialled) = &outcome
             && matches!(key.identity, Identity::Anonymous | Identity::Stranger)
         {

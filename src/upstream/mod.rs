@@ -29,6 +29,7 @@ mod replicas;
 pub mod router;
 pub mod sentinel;
 pub mod servers;
+mod service_login;
 #[cfg(test)]
 pub mod simulated;
 pub mod socket;

@@ -36,6 +36,8 @@ pub struct ServerStanding {
     pub failures: u64,
     /// How often its breaker has opened.
     pub openings: u64,
+    /// Why it rejects Lockgate's own new connections, if it does.
+    pub rejection: Option<String>,
 }
 
 type TellChange = Box<dyn Fn(&BreakerChange) + Send + Sync>;
@@ -102,6 +104,7 @@ pub struct Server {
     state: AtomicU8,
     pace: Mutex<Pace>,
     why: Mutex<Arc<str>>,
+    rejection: Mutex<Option<String>>,
     failures: AtomicU64,
     openings: AtomicU64,
     /// How often somebody has reached it.
@@ -129,6 +132,7 @@ impl Server {
             state: AtomicU8::new(BreakerState::Closed as u8),
             pace: Mutex::default(),
             why: Mutex::new("".into()),
+            rejection: Mutex::default(),
             failures: AtomicU64::new(0),
             openings: AtomicU64::new(0),
             reached: AtomicU64::new(0),
@@ -182,6 +186,17 @@ impl Server {
     /// Resolves when somebody reaches it after this call.
     pub fn comes_into_reach(&self) -> impl Future<Output = ()> + '_ {
         self.is_reached.notified()
+    }
+
+    /// Why it rejects Lockgate's own new connections, if it does.
+    pub(super) fn rejection(&self) -> Option<String> {
+        self.rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Sets or clears that; returns whether the server has just started to reject them.
+    pub(super) fn set_rejection(&self, why: Option<String>) -> bool {
+        let mut rejection = self.rejection.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *rejection, why).is_none() && rejection.is_some()
     }
 
     /// What its last failure was.
@@ -258,6 +273,7 @@ impl Server {
             state: self.state(),
             failures: self.failures.load(Ordering::Relaxed),
             openings: self.openings(),
+            rejection: self.rejection(),
         }
     }
 

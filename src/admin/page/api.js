@@ -47,7 +47,11 @@ export async function change(method, path) {
   return read(response);
 }
 
-export const lockPath = (key, db, more = '') => `/api/locks/${encoded(key)}${more}${more.includes('?') ? '&' : '?'}db=${db}`;
+export function lockPath(key, db, more = '') {
+  // Browsers resolve these as path segments, even when they are percent-encoded.
+  const inQuery = ['', '.', '..'].includes(key);
+  return `/api/locks/${inQuery ? '-' : encoded(key)}${more}${more.includes('?') ? '&' : '?'}db=${db}${inQuery ? `&key=${key}` : ''}`;
+}
 
 /** All locks of a database, page by page. */
 export async function* locks(db) {

@@ -3,10 +3,10 @@
 import { $, h, plural, say, time } from './dom.js';
 
 const KINDS = [
-  ['acquisition', 'Acquire', 'from a call to its grant'],
-  ['wait', 'Wait', 'of calls that may wait'],
-  ['hold', 'Hold', 'from a grant to its release'],
-  ['hand_over', 'Hand-over', 'from a release to the next grant'],
+  ['acquisition', 'Acquire', 'request to grant'],
+  ['wait', 'Wait', 'time in the queue'],
+  ['hold', 'Hold', 'grant to release'],
+  ['hand_over', 'Hand-over', 'release to next grant'],
 ];
 const HEIGHT = 150;
 const SECONDS = 120;
@@ -19,7 +19,7 @@ export class Charts {
     this.history = { at: [], grants: [], waiting: [] };
     this.charts = new Map();
     this.figures = KINDS.map(([kind, title, says]) => this.place(kind, title, says));
-    const live = this.place('live', 'Last two minutes', 'grants a second, and waiting calls');
+    const live = this.place('live', 'Last 2 min', 'grants/s and waiters');
     $('charts').append(live, ...this.figures);
     new ResizeObserver(() => this.fit()).observe($('charts'));
   }
@@ -53,8 +53,8 @@ export class Charts {
       const spread = spreads[kind];
       const line = $(`chart-${kind}`).querySelector('.quantiles');
       if (!told[kind]?.count) say(line, 'none yet');
-      else if (spread) say(line, `p50 ${time(spread.p50)} · p95 ${time(spread.p95)} · p99 ${time(spread.p99)} · longest ${time(spread.max)} · ${plural(spread.count, 'time')}`);
-      else say(line, `${plural(told[kind].count, 'time')} · average ${time((1000 * told[kind].sum_seconds) / told[kind].count)}`);
+      else if (spread) say(line, `p50 ${time(spread.p50)} · p95 ${time(spread.p95)} · p99 ${time(spread.p99)} · max ${time(spread.max)} · ${plural(spread.count, 'sample')}`);
+      else say(line, `${plural(told[kind].count, 'sample')} · average ${time((1000 * told[kind].sum_seconds) / told[kind].count)}`);
     }
   }
 
@@ -94,7 +94,7 @@ export class Charts {
     const data = [at, grants, waiting];
     const known = this.charts.get('live');
     const line = $('chart-live').querySelector('.quantiles');
-    say(line, `${compact(grants.at(-1))} grants a second · ${plural(waiting.at(-1), 'call')} waiting now`);
+    say(line, `${compact(grants.at(-1))} grants/s · ${plural(waiting.at(-1), 'waiter')}`);
     if (known) return void known.setData(data);
     const axis = { stroke: css('--faint'), ticks: { show: false }, font: '11px system-ui', gap: 2 };
     const options = {

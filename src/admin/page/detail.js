@@ -22,7 +22,7 @@ export class Detail {
     this.parts = {
       facts: h('dl.facts'),
       queue: h('div'),
-      force: h('button.danger', { type: 'button', click: () => this.force() }, 'Take the lock away …'),
+      force: h('button.danger', { type: 'button', click: () => this.force() }, 'Force release …'),
     };
     this.dialog.replaceChildren(
       h('div.head', {}, h('h2', { id: 'detail-title' }, h('bdi', {}, shown(key))),
@@ -61,12 +61,12 @@ export class Detail {
     this.told = told;
     const facts = told.held
       ? [['Holder', h('bdi', {}, shown(told.owner))],
-        ['Held for', told.acquired_at ? ticking(Date.now() - told.acquired_at) : 'unknown: it was taken by SET NX or around Lockgate'],
-        ['Lease left', told.ttl < 0 ? h('b.bad', {}, 'no expiry: if its holder dies, it stays') : ticking(told.ttl)],
+        ['Held for', told.acquired_at ? ticking(Date.now() - told.acquired_at) : 'unknown (acquired with SET NX or directly on the upstream)'],
+        ['Lease left', told.ttl < 0 ? h('b.bad', {}, 'no expiry: stays locked if the holder crashes') : ticking(told.ttl)],
         ['Fence', told.fence ?? 'none'], ['Priority', told.priority ? level(told.priority) : '–'],
         ['Granted by', told.node ? shown(told.node) : '–'],
-        ['Note', told.meta ? h('bdi', {}, shown(told.meta)) : '–']]
-      : [['Holder', 'nobody holds it']];
+        ['Meta', told.meta ? h('bdi', {}, shown(told.meta)) : '–']]
+      : [['Holder', 'none']];
     this.parts.facts.replaceChildren(...facts.map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));
     this.parts.force.disabled = !told.held;
     this.showQueue(told.queue);
@@ -78,10 +78,10 @@ export class Detail {
     const silent = queue.filter((waiter) => waiter.owner === null);
     // Whoever is choosing a level is not disturbed.
     if (place.contains(document.activeElement) && document.activeElement.tagName === 'SELECT') return;
-    if (!waiters.length && !silent.length) return void place.replaceChildren(h('p.empty', {}, 'Nobody waits.'));
+    if (!waiters.length && !silent.length) return void place.replaceChildren(h('p.empty', {}, 'No waiters.'));
     place.replaceChildren(
       h('table.queue', {},
-        h('thead', {}, h('tr', {}, ['#', 'Owner', 'Waited', 'Gives up in', 'Priority'].map((title) => h('th', { scope: 'col' }, title)))),
+        h('thead', {}, h('tr', {}, ['#', 'Owner', 'Waited', 'Times out in', 'Priority'].map((title) => h('th', { scope: 'col' }, title)))),
         h('tbody', {}, waiters.slice(0, 200).map((waiter, index) => h('tr', {},
           h('td.number', {}, String(index + 1)), h('th', { scope: 'row' }, h('bdi', {}, shown(waiter.owner))),
           h('td', {}, ticking(waiter.waited)), h('td', {}, waiter.deadline === null ? '–' : ticking(waiter.deadline)),
@@ -101,7 +101,7 @@ export class Detail {
   async promote(owner, wanted) {
     try {
       const { place } = await api.change('POST', api.lockPath(this.key, this.db, `/promote?owner=${encodeURIComponent(owner)}&level=${wanted}`));
-      toast(`${shown(owner)} now waits at ${wanted}, place ${place}.`);
+      toast(`${shown(owner)} now has priority ${wanted}, position ${place}.`);
     } catch (error) {
       toast(error.message, 'bad');
     }
@@ -113,14 +113,16 @@ export class Detail {
     const { key, db, told } = this;
     const waiting = told.queue.filter((waiter) => waiter.owner !== null).length;
     const sure = await asked({
-      title: 'Take the lock away?',
-      says: [h('p', {}, h('b', {}, h('bdi', {}, shown(key))), ' is taken from ', h('b', {}, h('bdi', {}, shown(told.owner))), '. ',
-        waiting ? `The next of ${plural(waiting, 'waiter')} gets it at once.` : 'Nobody waits for it.'),
+      title: 'Force-release this lock?',
+      says: [h('p', {}, h('b', {}, h('bdi', {}, shown(key))), ' will be taken from ', h('b', {}, h('bdi', {}, shown(told.owner))), '. ',
+        waiting ? `The next of ${plural(waiting, 'waiter')} gets it at once.` : 'It has no waiters.'),
       h('p.faint', {}, 'Its holder may still believe that it has the lock. Only fences protect what it writes.')],
-      yes: 'Take it away', danger: true,
+      yes: 'Force release', danger: true,
     });
     if (sure === null) return;
     try {
+      const current = await api.get(api.lockPath(key, db));
+      if (current.fence !== told.fence || idOf(current.owner) !== idOf(told.owner)) throw new Error('The holder has changed; nothing was released.');
       await api.change('DELETE', api.lockPath(key, db));
       toast(`${shown(key)} was taken from ${shown(told.owner)}.`);
     } catch (error) {
@@ -151,7 +153,7 @@ export function asked({ title, says, yes, danger, secret }) {
 export async function askToken(trouble) {
   const given = await asked({
     title: 'Admin token',
-    says: [h('p', {}, 'What changes a lock needs the admin_token of the configuration. It is kept in this tab only.'), trouble ? h('p.bad', { role: 'alert' }, trouble) : null],
+    says: [h('p', {}, 'Changing a lock requires the configured admin_token. It is stored in this tab only.'), trouble ? h('p.bad', { role: 'alert' }, trouble) : null],
     yes: 'Use it', secret: 'Admin token',
   });
   say($('token'), given ? 'Token set' : 'Admin token');

@@ -87,7 +87,7 @@ function rows(nodes) {
 }
 
 export function draw(place, edges) {
-  if (!edges.length) return void place.replaceChildren(h('p.empty', {}, 'Nobody waits.'));
+  if (!edges.length) return void place.replaceChildren(h('p.empty', {}, 'No waiters.'));
   const { nodes, links, columns: across, rows: down } = layout(edges.slice(0, DRAWN_MAX));
   const width = across * BOX.width + (across - 1) * BOX.gapX + 60;
   const height = down * (BOX.height + BOX.gapY) + 16;

@@ -17,7 +17,7 @@ const LOOK_EVERY = 2000;
 const LOOK_SOON = 150;
 const OVERDUE_MAX = 20;
 
-const state = { db: 0, locks: new Locks(), view: { search: '', owner: '', which: 'all', sort: 'key', down: false }, nodes: null };
+const state = { db: Number($('db').value), locks: new Locks(), view: { search: '', owner: '', which: 'all', sort: 'key', down: false }, nodes: null };
 const charts = new Charts();
 const detail = new Detail(() => looksSoon());
 const table = new Table({
@@ -42,7 +42,10 @@ function show() {
     const all = locks.byId.size;
     say($('locks-count'), found.length === all ? plural(all, 'lock') : `${found.length.toLocaleString('en')} of ${plural(all, 'lock')}`);
     $('empty').hidden = found.length > 0;
-    if (!found.length) say($('empty'), state.isListed ? (all ? 'No lock fits.' : 'Nobody holds a lock. To see one:  lockgate exec demo -- sleep 60') : 'Looking …');
+    const none = all ? 'No matching locks.' : 'No locks are held. Try: lockgate exec demo -- sleep 60';
+    if (!found.length) say($('empty'), state.isListed ? none : state.listError ? '' : 'Loading …');
+    $('stale').hidden = !state.listError;
+    say($('stale'), state.listError ? `This list may be incomplete or out of date: ${state.listError}` : '');
     say($('endless-count'), locks.endless() ? `· ${locks.endless().toLocaleString('en')}` : '');
     tiles();
   });
@@ -59,6 +62,7 @@ async function list() {
   }
   locks.ends(listing, Date.now());
   state.isListed = true;
+  state.listError = null;
   show();
   return Date.now() - began;
 }
@@ -74,8 +78,11 @@ async function* pagesOf(db) {
 async function listAgainAndAgain() {
   for (;;) {
     let took = 0;
-    if (!document.hidden) took = (await list().catch(() => 0)) ?? 0;
-    await Promise.race([pause(Math.max(RELIST_MIN, 30 * took)), new Promise((again) => { state.listNow = again; })]);
+    // Set first, so that a request made during the listing is not lost.
+    const requested = new Promise((again) => { state.listNow = again; });
+    if (!document.hidden) took = (await list().catch((error) => { state.listError = error.message; show(); })) ?? 0;
+    await pause(took);
+    await Promise.race([pause(state.listError ? LOOK_EVERY : Math.max(RELIST_MIN, 30 * took)), requested]);
   }
 }
 
@@ -160,7 +167,7 @@ function passes() {
 
 // ---- Events.
 
-const BREAKER = { open: 'is away', half_open: 'answers again', closed: 'is back' };
+const BREAKER = { open: 'is unreachable', half_open: 'is recovering', closed: 'has recovered' };
 
 /** Nodes that come and go, servers that are away, and events that nobody can tell any more. */
 function happensBesideLocks(event) {
@@ -169,7 +176,7 @@ function happensBesideLocks(event) {
     toast(`The upstream ${shown(event.upstream)} ${BREAKER[event.state]}.`, event.state === 'open' ? 'bad' : undefined);
     return void looksAtHealth();
   }
-  toast(`Node ${shown(event.peer)} ${event.event === 'node_up' ? 'has come' : 'has gone'}.`);
+  toast(`Node ${shown(event.peer)} ${event.event === 'node_up' ? 'joined' : 'left'}.`);
   looksAtRest().catch(() => {});
 }
 
@@ -197,7 +204,10 @@ function isLive(how) {
   if (how === 'live') {
     state.listNow?.();
     looksSoon();
-  } else if (how === 'lost') looksAtHealth();
+  } else if (how !== 'again') {
+    state.listNow?.();
+    looksAtHealth();
+  }
 }
 
 // ---- What people do.

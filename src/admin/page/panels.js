@@ -24,9 +24,9 @@ export function tiles({ stats, held, endless, rate, nodes, queues }) {
   say($('t-waiting'), depth.toLocaleString('en'));
   say($('t-waiting-more'), queues ? `for ${plural(queues.queues.length, 'key')}` : '\u00a0');
   say($('t-rate'), compact(rate));
-  say($('t-rate-more'), `${compact(stats.successful_acquires)} in all · ${compact(stats.refused)} refused`);
+  say($('t-rate-more'), `${compact(stats.successful_acquires)} total · ${compact(stats.refused)} refused`);
   say($('t-wait'), stats.wait_ms.count ? time(stats.wait_ms.p95) : '–');
-  say($('t-wait-more'), stats.wait_ms.count ? `p50 ${time(stats.wait_ms.p50)} · ${compact(stats.timeouts)} timed out` : 'nobody has waited');
+  say($('t-wait-more'), stats.wait_ms.count ? `p50 ${time(stats.wait_ms.p50)} · ${compact(stats.timeouts)} timed out` : 'no completed waits');
   say($('t-deadlocks'), stats.deadlocks.toLocaleString('en'));
   $('t-deadlocks').parentElement.classList.toggle('warm', stats.deadlocks > 0);
   say($('node'), stats.node);
@@ -38,7 +38,7 @@ export function tiles({ stats, held, endless, rate, nodes, queues }) {
 /** What is not all at work says so; what passed in the shadow is counted for those who decide. */
 function mode({ mode, shadow }) {
   $('mode').hidden = mode === 'on';
-  say($('mode'), mode === 'off' ? 'off: no queues' : 'in the shadow');
+  say($('mode'), mode === 'off' ? 'off: no queues' : 'shadow mode');
   $('t-shadow').parentElement.hidden = mode !== 'shadow' && !shadow.calls;
   say($('t-shadow'), shadow.would_wait.toLocaleString('en'));
   say($('t-shadow-more'), `${compact(shadow.polls_saved)} polls saved · ${compact(shadow.overtaken)} overtaken · ${compact(shadow.deadlocks)} deadlocks`);
@@ -47,13 +47,13 @@ function mode({ mode, shadow }) {
 /** `holderOf` tells the lock that a queue waits for, where it is known. */
 export function queues(told, onOpen, holderOf) {
   const shownQueues = told.queues.filter((queue) => queue.next?.length);
-  say($('queues-count'), told.queues.length ? `${plural(told.queue_depth, 'call')} for ${plural(told.queues.length, 'key')}` : '');
+  say($('queues-count'), told.queues.length ? `${plural(told.queue_depth, 'waiter')} for ${plural(told.queues.length, 'key')}` : '');
   put($('queue-list'), shownQueues.map(({ key, db, waiters, next }) => [key, db, waiters, next.map((w) => [w.owner, w.priority, Math.floor(w.waited / 1000)]), holderOf({ key, db })?.ownerText]), () => {
-    if (!shownQueues.length) return h('p.empty', {}, 'No queues: every lock is free or has one taker.');
+    if (!shownQueues.length) return h('p.empty', {}, 'No lock has waiters.');
     return h('ul.queues', {}, shownQueues.map((queue) => h('li', {},
       h('button.link', { type: 'button', 'data-at': `q${queue.db}${shown(queue.key)}`, click: () => onOpen(queue) },
         h('bdi', {}, shown(queue.key)), queue.db ? h('span.faint', {}, ` db ${queue.db}`) : null),
-      h('span.count', { title: 'waiting calls' }, waitersOf(queue).toLocaleString('en')),
+      h('span.count', { title: 'waiters' }, waitersOf(queue).toLocaleString('en')),
       heldBy(holderOf(queue)),
       h('ol.line', {}, queue.next.filter((waiter) => waiter.owner !== null).map(waiterShown),
         waitersOf(queue) > queue.next.length ? h('li.more', {}, `and ${(queue.waiters - queue.next.length).toLocaleString('en')} more`) : null))));
@@ -86,23 +86,23 @@ export function deadlocks(found) {
     if (!found.length) return h('p.empty', {}, 'None so far.');
     return h('ul.plain.deadlocks', {}, found.slice(0, 20).map((one) => h('li', {},
       h('p.when', {}, h('time', { datetime: new Date(one.when).toISOString() }, new Date(one.when).toLocaleString()),
-        h('span.faint', {}, ' · ended: '), h('b', {}, h('bdi', {}, shown(one.victim))), h('span.faint', {}, ` (${String(one.policy).replace(/_/g, ' ')})`)),
+        h('span.faint', {}, ' · victim: '), h('b', {}, h('bdi', {}, shown(one.victim))), h('span.faint', {}, ` (${String(one.policy).replace(/_/g, ' ')})`)),
       cycleShown(shown(one.cycle), shown(one.victim)))));
   });
 }
 
 export function nodes(told) {
   put($('node-list'), told.map((node) => ({ ...node, last_seen: node.last_seen > 2000 })), () => h('div.wide', {}, h('table', {},
-    h('thead', {}, h('tr', {}, ['Node', 'Address', 'Version', 'Waiting', 'Renewed locks', 'Up for'].map((title) => h('th', { scope: 'col' }, title)))),
+    h('thead', {}, h('tr', {}, ['Node', 'Address', 'Version', 'Waiting', 'Renewed locks', 'Uptime'].map((title) => h('th', { scope: 'col' }, title)))),
     h('tbody', {}, told.map((node) => h('tr', {},
-      h('th', { scope: 'row' }, h('bdi', {}, shown(node.id)), node.is_leader ? h('span.badge', { title: 'cleans up behind dead nodes' }, 'leader') : null,
-        node.is_self ? h('span.badge.plain', {}, 'this one') : null,
+      h('th', { scope: 'row' }, h('bdi', {}, shown(node.id)), node.is_leader ? h('span.badge', { title: 'cleans up after failed nodes' }, 'leader') : null,
+        node.is_self ? h('span.badge.plain', {}, 'this node') : null,
         node.last_seen > 2000 ? h('span.badge.bad', {}, `silent for ${ticking(node.last_seen)}`) : null),
       h('td', {}, shown(node.address)), h('td', {}, shown(node.version)), h('td.number', {}, node.waiters.toLocaleString('en')),
       h('td.number', {}, node.locks.toLocaleString('en')), h('td', { title: new Date(node.started_at).toLocaleString() }, ticking(Date.now() - node.started_at))))))));
 }
 
-const STATES = { ok: 'good', degraded: 'degraded', down: 'down' };
+const STATES = { ok: 'healthy', degraded: 'degraded', down: 'down' };
 
 const sentence = (text) => text[0].toUpperCase() + text.slice(1);
 
@@ -110,35 +110,50 @@ const sentence = (text) => text[0].toUpperCase() + text.slice(1);
 export function health(told) {
   const state = told ? STATES[told.status] ?? told.status : 'unknown';
   say($('t-health'), told ? String(told.health_score) : '–');
-  say($('t-health-more'), told?.reasons?.[0]?.says ?? (told ? 'nothing to complain of' : 'Lockgate does not answer'));
+  say($('t-health-more'), told?.reasons?.[0]?.says ?? (told ? 'no problems' : 'Lockgate is unreachable'));
   $('t-health').parentElement.dataset.state = told?.status ?? 'down';
   say($('health-state'), state);
   const banner = $('banner');
-  banner.hidden = Boolean(told && told.status !== 'down');
-  if (!banner.hidden) say(banner, told ? `${sentence(told.reasons?.[0]?.says ?? 'the upstream does not answer')}. Waiting calls wait on; nobody is granted anything.` : 'Lockgate does not answer. What is shown is what was known last.');
+  banner.hidden = told?.status === 'ok';
+  banner.dataset.state = told?.status ?? 'down';
+  if (!banner.hidden) say(banner, bannerText(told));
   if (!told) return;
   const figures = healthFigures(told);
-  put($('health-list'), [told.status, told.health_score, told.reasons, figures], () => [
+  put($('health-list'), [told.status, told.health_score, told.reasons, figures, told.upstreams.map(masterCells)], () => [
     h('div.score', {}, h('meter', { min: 0, max: 100, low: 50, high: 80, optimum: 100, value: told.health_score, 'aria-label': 'health score' }),
       h('b', {}, `${told.health_score} of 100`)),
-    told.reasons?.length ? h('ul.reasons', {}, told.reasons.map((reason) => h('li', {}, h('span.badge.bad', {}, `−${reason.costs}`), reason.says))) : h('p.faint', {}, 'Nothing to complain of.'),
+    told.reasons?.length ? h('ul.reasons', {}, told.reasons.map((reason) => h('li', {}, h('span.badge.bad', {}, reason.costs ? `−${reason.costs}` : 'also'), reason.says))) : h('p.faint', {}, 'No problems.'),
+    masters(told.upstreams),
     h('dl', {}, figures.map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value)))),
   ]);
 }
 
-/** A server behind Lockgate: what its breaker says, and how often it has failed. */
-const server = ({ breaker, failures }) => `${{ closed: 'answers', open: 'away', half_open: 'back, on trial' }[breaker]}${failures ? `, ${plural(failures, 'failure')}` : ''}`;
+function bannerText(health) {
+  if (!health) return 'Lockgate is unreachable. Showing the last known state.';
+  const cause = sentence(health.reasons[0].says);
+  return health.status === 'down' ? `${cause}. No locks can be granted.` : `The upstream is degraded. ${cause}.`;
+}
 
-function healthFigures({ upstream = {}, upstreams = [], pool = {} }) {
-  const { round_trip_ms: trip, memory, replication, persistence } = upstream;
+const memoryText = ({ used, max, share }) => `${bytes(used)}${max ? ` (${Math.round(share * 100)} %)` : ''}`;
+
+/** Address, status and measurements; the last measurements of a master that is down would mislead. */
+function masterCells({ upstream, status, health_score: score, breaker, details }) {
+  const { round_trip_ms: trip, memory, replication } = status === 'down' ? {} : details;
+  return [shown(upstream), status, String(score), time(trip), memory ? memoryText(memory) : '–', String(replication?.replicas ?? '–'), breaker.replace('_', '-')];
+}
+
+const masters = (upstreams) => h('div.wide.masters', {}, h('table', {},
+  h('thead', {}, h('tr', {}, ['Master', 'Status', 'Score', 'Round trip', 'Memory', 'Replicas', 'Breaker'].map((title) => h('th', { scope: 'col' }, title)))),
+  h('tbody', {}, upstreams.map(masterCells).map(([address, status, ...cells]) => h('tr', {},
+    h('th', { scope: 'row' }, address), h('td', {}, h(`span.badge.${status}`, {}, STATES[status])), cells.map((cell) => h('td', {}, cell)))))));
+
+function healthFigures({ upstreams, pool }) {
+  const distinct = (read) => [...new Set(upstreams.map(({ details }) => read(details)).filter(Boolean))].join('; ');
+  const slow = upstreams.map(({ details }) => details.slow_commands).filter((count) => count !== null);
   return [
-    ['Round trip', trip !== undefined && trip !== null ? time(trip) : null],
-    ['Memory', memory ? `${bytes(memory.used)}${memory.max ? ` of ${bytes(memory.max)} (${Math.round(memory.share * 100)} %)` : ', no limit'}` : null],
-    ['Replication', replication ? `${replication.role}, ${plural(replication.replicas, 'replica')}` : null],
-    ['Persistence', persistence ? `append-only file ${persistence.append_only_file}, snapshot ${persistence.snapshot}` : null],
-    ['Slow commands', upstream.slow_commands !== undefined && upstream.slow_commands !== null ? `${upstream.slow_commands} since the look before` : null],
-    ['Server', upstream.server ?? null],
-    ...upstreams.map((one) => [shown(one.upstream), server(one)]),
-    ['Clients', pool.clients !== undefined ? `${pool.clients.toLocaleString('en')}, ${plural(pool.own_links, 'link')} of their own` : null],
-  ].filter(([, value]) => value !== null && value !== undefined);
+    ['Server', distinct(({ server }) => server)],
+    ['Persistence', distinct(({ persistence }) => persistence && `append-only file ${persistence.append_only_file}, snapshot ${persistence.snapshot}`)],
+    ['Slow commands', slow.length ? `${slow.reduce((sum, count) => sum + count)} since the last check` : ''],
+    ['Clients', `${pool.clients.toLocaleString('en')}, ${plural(pool.own_links, 'dedicated connection')}`],
+  ].filter(([, value]) => value);
 }

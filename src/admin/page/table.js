@@ -105,7 +105,7 @@ export class Table {
     say(cells.since, lock.since ? ticking(now - lock.since) : '–');
     const left = lock.until - now;
     const endless = lock.until === Infinity;
-    say(cells.left, endless ? 'no expiry' : left < 0 ? 'ending' : ticking(left));
+    say(cells.left, endless ? 'no expiry' : left < 0 ? 'expiring' : ticking(left));
     cells.until.classList.toggle('endless', endless);
     const whole = lock.since ? lock.until - lock.since : 0;
     cells.bar.style.width = endless || !whole ? '0' : `${Math.max(0, Math.min(100, (100 * left) / whole)).toFixed(1)}%`;

@@ -4,8 +4,8 @@ mod facts;
 mod verdict;
 
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
@@ -16,12 +16,15 @@ use crate::config::{self, Config, Sources};
 use crate::coordinator::Rules;
 use crate::protocol::frame::{Value, decode};
 use crate::tls::ClientTls;
+use crate::upstream::cluster::Seeds;
 use crate::upstream::cluster::map::SlotMap;
 use crate::upstream::url::{Endpoint, Sentinels, Upstream};
 use verdict::{Finding, Weight, findings};
 
 /// A Sentinel, and the server itself, may take so long to connect.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
+/// The deadline for the whole check; servers that have not finished by then are reported as timed out.
+const CHECK_MAX: Duration = Duration::from_secs(4);
 
 /// Asks, and prints a report, or with `as_json` an array of findings. Exits with 1 where there is a blocker.
 pub(super) fn check(sources: &Sources, as_json: bool) -> ExitCode {
@@ -29,7 +32,7 @@ pub(super) fn check(sources: &Sources, as_json: bool) -> ExitCode {
         Ok(loaded) => loaded.config,
         Err(problems) => return refuse(&problems),
     };
-    let by_server = all_found(&config, &Rules::of(&config.lock_keys));
+    let by_server = all_found(&config, Instant::now() + CHECK_MAX);
     let report = if as_json {
         let told = by_server.iter().flat_map(|(server, all)| {
             all.iter().map(move |Finding { weight, about, says, advice }| {
@@ -54,19 +57,20 @@ pub(super) fn check(sources: &Sources, as_json: bool) -> ExitCode {
 type OfServer = (Option<String>, Vec<Finding>);
 
 /// Asks all servers that have locks.
-fn all_found(config: &Config, rules: &Rules) -> Vec<OfServer> {
+fn all_found(config: &Config, until: Instant) -> Vec<OfServer> {
+    let rules = &Rules::of(&config.lock_keys);
     let tls = tls_of(config).ok().flatten();
     match &config.upstream {
         Upstream::Quorum(members) => {
             let places =
                 members.endpoints.iter().map(|endpoint| ServerPlace { endpoint: endpoint.clone(), tls: tls.clone() });
-            let mut all = of_each(places.collect(), rules);
+            let mut all = of_each(places.collect(), rules, until);
             minority_may_be_away(&mut all);
             all
         }
-        Upstream::Cluster(seeds) => match slots_of(seeds, &tls, CONNECT_MAX) {
+        Upstream::Cluster(seeds) => match slots_from_any(seeds, &tls, until) {
             Ok(slots) => {
-                let mut all = of_each(nodes_of(seeds, &slots, &tls), rules);
+                let mut all = of_each(nodes_of(seeds, &slots, &tls), rules, until);
                 // Of a cluster is what it is to be.
                 all.iter_mut().for_each(|(_, found)| found.retain(|finding| finding.about != "role"));
                 all.insert(0, (None, vec![slots_served(&slots)]));
@@ -75,11 +79,12 @@ fn all_found(config: &Config, rules: &Rules) -> Vec<OfServer> {
             Err(why) => vec![(None, vec![away(&why)])],
         },
         Upstream::Sentinel(sentinels) => {
-            let mut all = vec![sentinels_found(sentinels, &tls)];
-            all.extend(judged(master_of(config), rules));
+            let master = of_master(config, rules, until);
+            let mut all = vec![sentinels_found(sentinels, &tls, until)];
+            all.extend(master());
             vec![(None, all)]
         }
-        _ => vec![(None, judged(master_of(config), rules))],
+        _ => vec![(None, of_master(config, rules, until)())],
     }
 }
 
@@ -91,8 +96,8 @@ fn slots_served(slots: &SlotMap) -> Finding {
         false => Finding {
             weight: Weight::Blocker,
             about: "cluster",
-            says: format!("{says}, and some slots are served by none"),
-            advice: "start the missing master, or run redis-cli --cluster fix: there are no locks on the keys of these slots",
+            says: format!("{says}, but some slots have no master"),
+            advice: "start the missing master, or run redis-cli --cluster fix: keys in these slots cannot be locked",
         },
     }
 }
@@ -114,18 +119,55 @@ fn away(why: &str) -> Finding {
     Finding {
         weight: Weight::Blocker,
         about: "upstream",
-        says: format!("cannot be asked: {why}"),
-        advice: "see that it runs, and that 'upstream' names it and its password",
+        says: format!("check failed: {why}"),
+        advice: "make sure it is running and that 'upstream' has the right address and password",
     }
 }
 
-/// Asks several servers at the same time.
-fn of_each(places: Vec<ServerPlace>, rules: &Rules) -> Vec<OfServer> {
-    std::thread::scope(|scope| {
-        let asked = places.into_iter().map(|place| (place.to_string(), scope.spawn(move || judged(Ok(place), rules))));
-        let asked: Vec<_> = asked.collect();
-        asked.into_iter().map(|(server, thread)| (Some(server), thread.join().unwrap_or_default())).collect()
-    })
+/// Starts `work` on a thread; the returned function waits for its result until the deadline. A stuck thread ends with the process.
+fn in_background<T: Send + 'static>(
+    until: Instant,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl FnOnce() -> Result<T, String> {
+    let (send, result) = mpsc::channel();
+    std::thread::spawn(move || drop(send.send(work())));
+    move || result.recv_timeout(until.saturating_duration_since(Instant::now())).map_err(|_| "timed out".to_owned())
+}
+
+/// Starts to check the only master.
+fn of_master(config: &Config, rules: &Rules, until: Instant) -> impl FnOnce() -> Vec<Finding> {
+    let (config, rules) = (config.clone(), rules.clone());
+    let result = in_background(until, move || judged(master_of(&config), &rules));
+    || result().unwrap_or_else(|why| vec![away(&why)])
+}
+
+/// Checks several servers in parallel.
+fn of_each(places: Vec<ServerPlace>, rules: &Rules, until: Instant) -> Vec<OfServer> {
+    let start = |place: ServerPlace| {
+        let rules = rules.clone();
+        (place.to_string(), in_background(until, move || judged(Ok(place), &rules)))
+    };
+    let started: Vec<_> = places.into_iter().map(start).collect();
+    started
+        .into_iter()
+        .map(|(server, result)| (Some(server), result().unwrap_or_else(|why| vec![away(&why)])))
+        .collect()
+}
+
+/// Asks all seed nodes for the slot map in parallel.
+fn slots_from_any(seeds: &Seeds, tls: &Option<Arc<ClientTls>>, until: Instant) -> Result<SlotMap, String> {
+    let started = seeds.addresses.iter().map(|address| {
+        let (seed, tls) = (Seeds { addresses: vec![address.clone()], ..seeds.clone() }, tls.clone());
+        in_background(until, move || slots_of(&seed, &tls, CONNECT_MAX))
+    });
+    let mut errors = Vec::new();
+    for result in started.collect::<Vec<_>>() {
+        match result() {
+            Ok(Ok(slots)) => return Ok(slots),
+            Ok(Err(why)) | Err(why) => errors.push(why),
+        }
+    }
+    Err(errors.join("; "))
 }
 
 /// A master of a quorum that does not answer is no blocker while most of them do.
@@ -146,7 +188,7 @@ fn line(finding: &Finding) -> String {
 }
 
 /// Whether enough of them answer and know the master.
-fn sentinels_found(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>) -> Finding {
+fn sentinels_found(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>, until: Instant) -> Finding {
     let knows = |address| {
         let endpoint = Endpoint {
             user: sentinels.user.clone(),
@@ -154,22 +196,26 @@ fn sentinels_found(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>) -> Findi
             is_tls: sentinels.is_tls,
             ..Endpoint::at(address)
         };
-        let mut client = ServerPlace { endpoint, tls: tls.clone() }.connect(CONNECT_MAX).ok()?;
-        client.send(&[b"SENTINEL", b"MASTER", sentinels.name.as_bytes()]).ok()?;
-        let reply = client.reply(std::time::Instant::now() + CONNECT_MAX).ok()?;
-        matches!(decode(&reply), Ok(Value::Map(_) | Value::Array(_))).then_some(())
+        let (place, name) = (ServerPlace { endpoint, tls: tls.clone() }, sentinels.name.clone());
+        in_background(until, move || {
+            let mut client = place.connect(CONNECT_MAX).ok()?;
+            client.send(&[b"SENTINEL", b"MASTER", name.as_bytes()]).ok()?;
+            let reply = client.reply(Instant::now() + CONNECT_MAX).ok()?;
+            matches!(decode(&reply), Ok(Value::Map(_) | Value::Array(_))).then_some(())
+        })
     };
     let count = sentinels.addresses.len();
-    let answering = sentinels.addresses.iter().filter(|address| knows((*address).clone()).is_some()).count();
+    let asked: Vec<_> = sentinels.addresses.iter().cloned().map(knows).collect();
+    let answering = asked.into_iter().filter_map(|result| result().ok().flatten()).count();
     let says = format!("{answering} of {count} know the master '{}'", sentinels.name);
     let (weight, advice) = match (answering, count) {
-        (0, _) => (Weight::Blocker, "see that they run, and that 'upstream' names them and the master as they do"),
+        (0, _) => {
+            (Weight::Blocker, "make sure they are running and that 'upstream' has the right addresses and master name")
+        }
         (answering, count) if answering < count => {
             (Weight::Warning, "start the others: a failover needs a majority of them")
         }
-        (_, ..3) => {
-            (Weight::Note, "name at least three, on different machines: fewer cannot outvote one that is wrong")
-        }
+        (_, ..3) => (Weight::Note, "use at least three, on different machines: fewer cannot outvote one that is wrong"),
         _ => (Weight::Fine, ""),
     };
     Finding { weight, about: "sentinels", says, advice }

@@ -93,7 +93,7 @@ pub(super) fn findings(facts: &ServerFacts) -> Vec<Finding> {
             Weight::Note,
             "settings",
             "CONFIG GET is refused".into(),
-            "what it would have told was not looked at",
+            "appendfsync, save, min-replicas-to-write and timeout were not checked",
         ));
     }
     all
@@ -110,14 +110,14 @@ fn version(facts: &ServerFacts) -> Finding {
         None => finding(
             Weight::Note,
             "version",
-            "the server tells none".into(),
+            "not reported by the server".into(),
             "Redis 6.2 and Valkey 7.2, and later, are supported",
         ),
         Some(version) if version < least => finding(
             Weight::Blocker,
             "version",
             format!("{name} {}.{}", version.0, version.1),
-            "use Redis 6.2 or Valkey 7.2, or later: the scripts need commands that this server has not",
+            "use Redis 6.2 or Valkey 7.2, or later: the scripts need commands that this server lacks",
         ),
         Some((major, minor)) => finding(Weight::Fine, "version", format!("{name} {major}.{minor}"), ""),
     }
@@ -125,10 +125,10 @@ fn version(facts: &ServerFacts) -> Finding {
 
 fn role(facts: &ServerFacts) -> Option<Finding> {
     if facts.is_replica {
-        let advice = "name its master, or Sentinels (redis-sentinel://): a replica takes no locks";
+        let advice = "use its master or Sentinels (redis-sentinel://): a replica accepts no writes";
         return Some(finding(Weight::Blocker, "role", "a replica".into(), advice));
     }
-    let advice = "write redis-cluster:// in the place of redis://: keys of other nodes would be out of reach";
+    let advice = "use redis-cluster:// instead of redis://, or keys on other nodes are unreachable";
     facts.is_cluster.then(|| finding(Weight::Blocker, "role", "a node of a cluster".into(), advice))
 }
 
@@ -138,8 +138,8 @@ fn memory(facts: &ServerFacts) -> Finding {
         return finding(
             Weight::Note,
             ABOUT,
-            "the server does not tell its maxmemory-policy".into(),
-            "see to it that it is noeviction: an evicted lock has two holders",
+            "the server does not report its maxmemory-policy".into(),
+            "make sure it is noeviction: an evicted lock can be granted twice",
         );
     };
     let evicts = policy != "noeviction";
@@ -149,7 +149,7 @@ fn memory(facts: &ServerFacts) -> Finding {
             Weight::Blocker,
             ABOUT,
             says,
-            "set maxmemory-policy noeviction, or give locks a server of their own: an evicted lock has two holders",
+            "set maxmemory-policy noeviction, or give locks a server of their own: an evicted lock can be granted twice",
         );
     }
     if evicts {
@@ -158,7 +158,7 @@ fn memory(facts: &ServerFacts) -> Finding {
             Weight::Note,
             ABOUT,
             says,
-            "should a maxmemory be set, set noeviction first: an evicted lock has two holders",
+            "set noeviction before setting maxmemory: an evicted lock can be granted twice",
         );
     }
     match facts.used_memory {
@@ -179,37 +179,37 @@ fn persistence(facts: &ServerFacts) -> Finding {
             Weight::Warning,
             ABOUT,
             "appendonly yes, appendfsync no".into(),
-            "set appendfsync everysec: a power failure may take half a minute of locks back",
+            "set appendfsync everysec: a power failure can lose the locks of the last 30 seconds",
         ),
         (Some(true), _, _) => finding(Weight::Fine, ABOUT, "appendonly yes".into(), ""),
         (Some(false), Some(true), _) => finding(
             Weight::Warning,
             ABOUT,
             "snapshots only".into(),
-            "set appendonly yes: a restart takes all locks since the last snapshot back, so that two may hold one",
+            "set appendonly yes: a restart loses the locks granted since the last snapshot, so they can be granted twice",
         ),
         (Some(false), Some(false), _) => finding(
             Weight::Warning,
             ABOUT,
             "none".into(),
-            "set appendonly yes: a restart frees every lock while its holders go on",
+            "set appendonly yes: a restart frees every lock while the holders keep working",
         ),
-        _ => finding(Weight::Note, ABOUT, "the server does not tell".into(), "see to it that appendonly is yes"),
+        _ => finding(Weight::Note, ABOUT, "not reported by the server".into(), "make sure appendonly is yes"),
     }
 }
 
 fn replicas(facts: &ServerFacts) -> Finding {
     const ABOUT: &str = "replicas";
     match (facts.replicas, facts.min_replicas) {
-        (Some(0), _) => finding(Weight::Note, ABOUT, "none".into(), "no other server can take over should this one go"),
+        (Some(0), _) => finding(Weight::Note, ABOUT, "none".into(), "no other server can take over if this one fails"),
         (Some(count), Some(0)) => finding(
             Weight::Warning,
             ABOUT,
             format!("{count}, with min-replicas-to-write 0"),
-            "set min-replicas-to-write 1 and min-replicas-max-lag 10: a master that is cut off goes on granting locks that its successor does not know",
+            "set min-replicas-to-write 1 and min-replicas-max-lag 10: a partitioned master keeps granting locks that are lost in the failover",
         ),
         (Some(count), _) => finding(Weight::Fine, ABOUT, count.to_string(), ""),
-        (None, _) => finding(Weight::Note, ABOUT, "the server does not tell".into(), ""),
+        (None, _) => finding(Weight::Note, ABOUT, "not reported by the server".into(), ""),
     }
 }
 
@@ -219,7 +219,7 @@ fn scripts(facts: &ServerFacts) -> Finding {
             Weight::Blocker,
             "scripts",
             line.clone(),
-            "give the URL's user what docs/operations.md, 'What nodes share', lists: every lock is a script",
+            "grant the URL's user the permissions listed in docs/operations.md: all lock operations are scripts",
         ),
         None => finding(Weight::Fine, "scripts", "allowed".into(), ""),
     }
@@ -232,7 +232,7 @@ fn hints(facts: &ServerFacts) -> Vec<Finding> {
             Weight::Warning,
             "tracking",
             line.clone(),
-            "allow CLIENT TRACKING: without it a lock that is freed around Lockgate is seen up to 500 ms later",
+            "allow CLIENT TRACKING: without it a lock that is released directly on the upstream is detected up to 500 ms later",
         ));
     }
     if let Some(line) = &facts.subscribe_refused {
@@ -240,7 +240,7 @@ fn hints(facts: &ServerFacts) -> Vec<Finding> {
             Weight::Warning,
             "pub/sub",
             line.clone(),
-            "allow SUBSCRIBE and PUBLISH on lockgate:*: without them nodes do not hear of one another",
+            "allow SUBSCRIBE and PUBLISH on lockgate:*: without them nodes cannot communicate",
         ));
     }
     if all.is_empty() {
@@ -256,13 +256,13 @@ fn connections(facts: &ServerFacts) -> Option<Finding> {
             Weight::Warning,
             "connections",
             says,
-            "set timeout 0: the server closes idle links of Lockgate, which have to be dialled anew",
+            "set timeout 0: the server closes idle connections, which forces Lockgate to reconnect",
         ));
     }
     let (most, now) = (facts.max_clients?, facts.clients?);
     let says = format!("{now} of maxclients {most}");
     Some(if most.saturating_sub(now) < LINKS {
-        finding(Weight::Warning, "connections", says, "raise maxclients: Lockgate needs some dozen links")
+        finding(Weight::Warning, "connections", says, "raise maxclients: Lockgate needs a few dozen connections")
     } else {
         finding(Weight::Fine, "connections", says, "")
     })
@@ -270,12 +270,12 @@ fn connections(facts: &ServerFacts) -> Option<Finding> {
 
 fn clock(facts: &ServerFacts) -> Finding {
     match facts.clock_ahead_ms {
-        None => finding(Weight::Note, "clock", "the server does not tell the time".into(), ""),
+        None => finding(Weight::Note, "clock", "not reported by the server".into(), ""),
         Some(ahead) if ahead.abs() > 1000 => finding(
             Weight::Warning,
             "clock",
             format!("{} s {} this machine's", ahead.abs() / 1000, if ahead > 0 { "ahead of" } else { "behind" }),
-            "run a time service on both: PXAT, EXAT and the times in logs go by different clocks (leases in TTL do not mind)",
+            "run NTP on both: the skew affects PXAT, EXAT and log times (but not TTL leases)",
         ),
         Some(ahead) => {
             finding(Weight::Fine, "clock", format!("within {} ms of this machine's", ahead.abs().max(1)), "")
@@ -291,7 +291,7 @@ fn latency(facts: &ServerFacts) -> Option<Finding> {
             Weight::Warning,
             "latency",
             says,
-            "bring Lockgate nearer to its upstream: each lock takes a round trip at least",
+            "move Lockgate closer to its upstream: each lock takes at least one round trip",
         )
     } else {
         finding(Weight::Fine, "latency", says, "")
@@ -304,17 +304,17 @@ fn ms(time: Duration) -> f64 {
 
 fn endless(facts: &ServerFacts) -> Option<Finding> {
     let (names, count) = &facts.endless;
-    let cut = if facts.is_scan_cut { ", in the part of the keys that there was time for" } else { "" };
+    let cut = if facts.is_scan_cut { " (partial scan)" } else { "" };
     if *count == 0 {
         return (!cut.is_empty())
             .then(|| finding(Weight::Note, "expiry", format!("no lock without an expiry{cut}"), ""));
     }
-    let says = format!("{count} locks have none{cut}: {}", names.join(", "));
+    let says = format!("{count} without expiry{cut}: {}", names.join(", "));
     Some(finding(
         Weight::Warning,
         "expiry",
         says,
-        "a crashed holder keeps such a lock for ever: set default_ttl in their rule, and free them with 'lockgate locks force'",
+        "a crashed holder keeps such a lock forever: set default_ttl in its rule, and release it with 'lockgate locks force'",
     ))
 }
 

@@ -129,7 +129,7 @@ fn ask(exec: &Exec, mut client: Client, owner: &str, wait: Duration, answer_max:
             Err(NoLock::Cut(String::from_utf8_lossy(line).into_owned()))
         }
         Ok(Value::Error(line)) => Err(NoLock::Refused(String::from_utf8_lossy(line).into_owned())),
-        _ => Err(NoLock::Refused("the answer makes no sense; is this a Lockgate?".to_owned())),
+        _ => Err(NoLock::Refused("unexpected reply; is this a Lockgate server?".to_owned())),
     }
 }
 
@@ -185,7 +185,7 @@ impl PlaceTeller {
                 if let Ok(Value::Integer(place @ 1..)) = decode(&reply) {
                     let Ok(info) = ask(&[b"LOCK.INFO", key.as_bytes()]) else { break };
                     let holder = holder_in(&info, WallClock::default().unix_us() / 1000).unwrap_or_default();
-                    eprint!("\r\x1b[Klockgate: waiting for '{key}', place {place}{holder}");
+                    eprint!("\r\x1b[Klockgate: waiting for '{key}', position {place}{holder}");
                     let _ = io::stderr().flush();
                     told = true;
                 }
@@ -205,7 +205,7 @@ fn holder_in(info: &[u8], now_ms: u64) -> Option<String> {
     let owner = text(info.get("owner")?.as_bytes()?, HOLDER_SHOWN);
     let since_ms = info.get("acquired_at").and_then(Value::as_integer).and_then(|at| u64::try_from(at).ok());
     let held = since_ms.map(|at| format!(" for {}", time(now_ms.saturating_sub(at))));
-    Some(format!("; {owner} has had it{}", held.unwrap_or_default()))
+    Some(format!("; held by {owner}{}", held.unwrap_or_default()))
 }
 
 impl Drop for PlaceTeller {
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn who_waits_is_told_who_has_the_lock() {
         let info = b"%2\r\n$5\r\nowner\r\n$4\r\na\x1b[J\r\n$11\r\nacquired_at\r\n:1000\r\n";
-        assert_eq!(holder_in(info, 62_000).as_deref(), Some("; a\\x1b[J has had it for 1m01s"));
+        assert_eq!(holder_in(info, 62_000).as_deref(), Some("; held by a\\x1b[J for 1m01s"));
         assert_eq!(holder_in(b"%1\r\n$5\r\nowner\r\n_\r\n", 0), None, "it is free by now");
     }
 }

@@ -18,7 +18,8 @@ impl SentLine {
         let space = memchr::memchr(b' ', text)?;
         let at_us = time(&text[..space])?;
         let rest = text.get(space + 1..)?.strip_prefix(b"[")?;
-        let end = memchr::memchr(b']', rest)?;
+        // An IPv6 address has brackets of its own.
+        let end = memchr::memmem::find(rest, b"] \"")?;
         let mut head = std::str::from_utf8(&rest[..end]).ok()?.splitn(2, ' ');
         let (db, from) = (head.next()?.parse().ok()?, head.next()?);
         let mut words = quoted(&rest[end + 1..])?;
@@ -87,6 +88,7 @@ mod tests {
         assert_eq!(line, Some(SentLine { at_us: 1_700_000_000_120_000, db: 3, by_script: false, words }));
         let script = SentLine::parse(br#"1.000001 [0 lua] "GET" "k""#).expect("a line");
         assert!(script.by_script && script.at_us == 1_000_001);
+        assert!(SentLine::parse(br#"1.5 [0 [::1]:5000] "GET" "k""#).is_some(), "an IPv6 client");
         for odd in ["OK", "1.5 [0 lua]", "1.5 [x y] \"GET\"", "1.5 [0 a] \"GET", "1.5 [0 a] GET"] {
             assert_eq!(SentLine::parse(odd.as_bytes()), None, "{odd}");
         }

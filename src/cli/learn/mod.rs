@@ -48,7 +48,7 @@ fn watched(place: &ServerPlace, length: Duration) -> io::Result<Study> {
     }
     if io::stderr().is_terminal() {
         eprintln!(
-            "watching {place} for {}; Ctrl-C ends it and tells what was seen",
+            "watching {place} for {}; press Ctrl-C to stop early and print the report",
             time(u64::try_from(length.as_millis()).unwrap_or(u64::MAX))
         );
     }
@@ -92,7 +92,7 @@ fn report(study: &Study, rules: &Rules) -> String {
     let locks = study.locks();
     let mut out = format!("{} commands in {seconds:.1} s\n", study.lines);
     if locks.is_empty() {
-        out.push_str("no locks were seen: keys that are set with NX and let go of again\n");
+        out.push_str("no locks detected (keys that are set with NX and then released)\n");
         return out;
     }
     let rows: Vec<Vec<String>> = locks
@@ -116,7 +116,7 @@ fn report(study: &Study, rules: &Rules) -> String {
     out.push_str(&table(&["LOCKS", "KEYS", "TAKEN", "REFUSED", "HELD", ""], &[1, 2, 3, 4], &rows));
     let refused: u64 = locks.iter().map(|family| family.refused).sum();
     out.push_str(&format!(
-        "\n{refused} tries found their lock taken ({:.1} % of all commands): a queue would spare them\n",
+        "\nfailed attempts: {refused} ({:.1} % of all commands); a queue would avoid them\n",
         refused as f64 * 100.0 / study.lines.max(1) as f64
     ));
     let proposed: String = locks
@@ -125,7 +125,7 @@ fn report(study: &Study, rules: &Rules) -> String {
         .map(|family| format!("\n[[lock_keys]]\nmatch = {}\nwait = \"{WAIT}\"\n", json!(family.pattern)))
         .collect();
     if !proposed.is_empty() {
-        out.push_str("\nThese rules would queue them (mode = \"shadow\" only counts, to begin with):\n");
+        out.push_str("\nThese rules would queue them (add mode = \"shadow\" to only count at first):\n");
         out.push_str(&proposed);
     }
     out

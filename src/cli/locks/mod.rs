@@ -89,7 +89,7 @@ pub(super) fn import(sources: &Sources) -> ExitCode {
             Ok(line) => String::from_utf8(line),
             Err(error) => return failed(&error),
         };
-        let line = line.map_err(|_| "is no UTF-8; write other bytes as {\"base64\": …}".to_owned());
+        let line = line.map_err(|_| "is not UTF-8; write other bytes as {\"base64\": …}".to_owned());
         let outcome = line.and_then(|line| Record::of_json(&line)).and_then(|record| {
             let done = written_by(&store, masters.of(&record.key), &record)?;
             Ok((record, done))
@@ -98,11 +98,7 @@ pub(super) fn import(sources: &Sources) -> ExitCode {
             Ok((_, Imported::Written(_))) => written += 1,
             Ok((record, Imported::Taken)) => {
                 skipped += 1;
-                eprintln!(
-                    "lockgate: line {}: something stands in '{}' already; left as it is",
-                    at + 1,
-                    text(&record.key, CELL)
-                );
+                eprintln!("lockgate: line {}: '{}' already exists; skipped", at + 1, text(&record.key, CELL));
             }
             Err(why) => {
                 wrong += 1;
@@ -110,20 +106,19 @@ pub(super) fn import(sources: &Sources) -> ExitCode {
             }
         }
     }
-    eprintln!("{written} written, {skipped} left as they are, {wrong} wrong");
+    eprintln!("{written} written, {skipped} skipped, {wrong} failed");
     if skipped + wrong == 0 { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) }
 }
 
 fn written_by(store: &Store, direct: &Direct, record: &Record) -> Result<Imported, String> {
     if companion::is_own(&record.key) {
-        return Err("has a key under lockgate:, where locks cannot be".into());
+        return Err("has a key with the reserved prefix lockgate:".into());
     }
     let owner = &record.owner;
     let import = match &record.kind {
         LockKind::Plain => Import::Plain { value: owner, lease_ms: record.ttl_ms },
         LockKind::Long { fence, level, acquired_at_ms, meta } => {
-            OwnerId::new(owner)
-                .ok_or("has an owner that LOCK.ACQUIRE does not take: it is too long, or has a byte 0x1F in it")?;
+            OwnerId::new(owner).ok_or("has an invalid owner: too long, or contains the byte 0x1F")?;
             let acquired_at_ms = acquired_at_ms.unwrap_or_else(|| WallClock::default().unix_us() / 1000);
             let lease_ms = record.ttl_ms.unwrap_or_default();
             Import::Long { owner, fence: *fence, level: *level, acquired_at_ms, meta, lease_ms }
@@ -154,11 +149,11 @@ pub(super) fn force(sources: &Sources, keys: &[String]) -> ExitCode {
         match freed {
             Ok(freed) if freed.outcome == Outcome::Released => {
                 let owner = freed.taken.and_then(|value| Some(Record::of_value(name.as_bytes(), &value, None)?.owner));
-                let owner = owner.map_or_else(|| "nobody yet".to_owned(), |owner| text(&owner, CELL));
+                let owner = owner.map_or_else(|| "a pending grant".to_owned(), |owner| text(&owner, CELL));
                 let next = if freed.handed.is_some() { "; the next waiter has it" } else { "" };
                 print(&format!("{name}: freed; {owner} held it{next}\n"));
             }
-            Ok(_) => drop(print(&format!("{name}: nobody holds it\n"))),
+            Ok(_) => drop(print(&format!("{name}: not held\n"))),
             Err(why) => {
                 is_fine = false;
                 eprintln!("lockgate: {name}: {why}");
@@ -172,9 +167,7 @@ pub(super) fn force(sources: &Sources, keys: &[String]) -> ExitCode {
 fn writable(sources: &Sources) -> Result<(Config, LockMasters), ExitCode> {
     let (config, masters) = LockMasters::open(sources)?;
     if matches!(config.upstream, Upstream::Quorum(_)) {
-        eprintln!(
-            "lockgate: most masters of a quorum decide about locks; ask a running Lockgate: LOCK.FORCE, LOCK.ACQUIRE"
-        );
+        eprintln!("lockgate: not supported on a quorum; send LOCK.FORCE or LOCK.ACQUIRE to a running Lockgate");
         return Err(ExitCode::from(FAILURE));
     }
     Ok((config, masters))
@@ -263,10 +256,10 @@ fn page_from(direct: &Direct, cursor: &[u8], pattern: Option<&str>) -> io::Resul
                 let keys = keys.iter().filter_map(Value::as_bytes).filter(|key| !companion::is_own(key));
                 (next.as_bytes().unwrap_or(b"0").to_vec(), keys.map(<[u8]>::to_vec).collect::<Vec<_>>())
             }
-            _ => return Err(io::Error::other("SCAN is answered by something that it does not answer")),
+            _ => return Err(io::Error::other("unexpected reply to SCAN")),
         },
         Value::Error(line) => return Err(io::Error::other(String::from_utf8_lossy(line).into_owned())),
-        _ => return Err(io::Error::other("SCAN is answered by something that it does not answer")),
+        _ => return Err(io::Error::other("unexpected reply to SCAN")),
     };
     let asked: Vec<Vec<&[u8]>> =
         keys.iter().flat_map(|key| [vec![&b"GETRANGE"[..], key, b"0", VALUE_END], vec![&b"PTTL"[..], key]]).collect();

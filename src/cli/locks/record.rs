@@ -60,8 +60,8 @@ impl Record {
     pub(super) fn of_json(line: &str) -> Result<Record, String> {
         let object = match serde_json::from_str(line) {
             Ok(Value::Object(object)) => object,
-            Ok(_) => return Err("is no JSON object".into()),
-            Err(error) => return Err(format!("is no JSON: {error}")),
+            Ok(_) => return Err("is not a JSON object".into()),
+            Err(error) => return Err(format!("is not valid JSON: {error}")),
         };
         const KNOWN: [&str; 7] = ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at"];
         if let Some(unknown) = object.keys().find(|name| !KNOWN.contains(&name.as_str())) {
@@ -82,10 +82,10 @@ impl Record {
                 None | Some(Value::Null) => Level::default(),
                 Some(Value::String(name)) => Level::parse(name.as_bytes())
                     .ok_or_else(|| format!("has an unknown priority '{name}'; use low, normal, high or critical"))?,
-                Some(_) => return Err("has a priority that is no text".into()),
+                Some(_) => return Err("has a priority that is not a string".into()),
             };
             if ttl_ms.is_none() {
-                return Err("has no ttl_ms, which only locks of SET NX (\"fence\": null) do without".into());
+                return Err("has no ttl_ms, which is optional only for SET NX locks (\"fence\": null)".into());
             }
             let fence = number(&object, "fence")?;
             if fence.is_some_and(|fence| !(1..=crate::store::value::FENCE_MAX).contains(&fence)) {
@@ -105,11 +105,11 @@ fn bytes(object: &Map<String, Value>, name: &str) -> Result<Option<Vec<u8>>, Str
         Some(Value::Object(wrapped)) => match wrapped.get("base64").and_then(Value::as_str) {
             Some(encoded) if wrapped.len() == 1 => {
                 let decoded = base64::engine::general_purpose::STANDARD.decode(encoded);
-                decoded.map(Some).map_err(|error| format!("has a {name} that is no base64: {error}"))
+                decoded.map(Some).map_err(|error| format!("has a {name} that is not valid base64: {error}"))
             }
-            _ => Err(format!("has a {name} that is no text and no {{\"base64\": …}}")),
+            _ => Err(format!("has a {name} that is neither a string nor {{\"base64\": …}}")),
         },
-        Some(_) => Err(format!("has a {name} that is no text")),
+        Some(_) => Err(format!("has a {name} that is not a string")),
     }
 }
 
@@ -117,7 +117,7 @@ fn number(object: &Map<String, Value>, name: &str) -> Result<Option<u64>, String
     match object.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(value) => {
-            value.as_u64().map(Some).ok_or_else(|| format!("has a {name} that is no whole number from 0 up"))
+            value.as_u64().map(Some).ok_or_else(|| format!("has a {name} that is not a non-negative integer"))
         }
     }
 }
@@ -146,16 +146,22 @@ mod tests {
     #[test]
     fn a_wrong_line_says_what_is_wrong() {
         for (line, why) in [
-            ("[]", "is no JSON object"),
+            ("[]", "is not a JSON object"),
             (r#"{"owner": "a"}"#, "has no key"),
             (r#"{"key": "a", "owner": ""}"#, "has no owner"),
-            (r#"{"key": "a", "owner": "b", "ttl_ms": -1}"#, "has a ttl_ms that is no whole number from 0 up"),
-            (r#"{"key": {"base64": "?"}, "owner": "b"}"#, "has a key that is no base64: Invalid symbol 63, offset 0."),
+            (r#"{"key": "a", "owner": "b", "ttl_ms": -1}"#, "has a ttl_ms that is not a non-negative integer"),
+            (
+                r#"{"key": {"base64": "?"}, "owner": "b"}"#,
+                "has a key that is not valid base64: Invalid symbol 63, offset 0.",
+            ),
             (
                 r#"{"key": "a", "owner": "b", "ttl": 5}"#,
                 "has an unknown field 'ttl'; the fields are key, owner, ttl_ms, fence, priority, meta, acquired_at",
             ),
-            (r#"{"key": "a", "owner": "b"}"#, "has no ttl_ms, which only locks of SET NX (\"fence\": null) do without"),
+            (
+                r#"{"key": "a", "owner": "b"}"#,
+                "has no ttl_ms, which is optional only for SET NX locks (\"fence\": null)",
+            ),
         ] {
             assert_eq!(Record::of_json(line), Err(why.to_owned()), "{line}");
         }

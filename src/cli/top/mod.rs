@@ -43,6 +43,12 @@ fn now_ms() -> u64 {
 fn once(place: &ServerPlace, as_json: bool) -> io::Result<ExitCode> {
     let mut view = TopView::new(place.to_string());
     view.snapshot = look(&mut place.connect(CONNECT_MAX)?, None, now_ms())?;
+    if let Some(error) = view.snapshot.list_error.take() {
+        return Err(io::Error::other(error));
+    }
+    if view.snapshot.is_cut {
+        eprintln!("lockgate: the list is truncated; 'lockgate locks list' prints all locks");
+    }
     if as_json {
         let locks = view.locks().into_iter().map(|lock| {
             let LockRow { key, owner, fence, priority, waiters, ttl_ms, held_ms, meta } = lock;
@@ -66,7 +72,7 @@ fn live(place: &ServerPlace, every: Duration) -> io::Result<()> {
         let mut next = Instant::now();
         loop {
             if next <= Instant::now() {
-                refresh(place, &mut client, &mut view, every);
+                refresh(place, &mut client, &mut view);
                 next = Instant::now() + every;
             }
             terminal.draw(|frame| view.draw(frame))?;
@@ -102,8 +108,8 @@ fn live(place: &ServerPlace, every: Duration) -> io::Result<()> {
 }
 
 /// Looks again; a Lockgate that has gone is tried anew at the next look.
-fn refresh(place: &ServerPlace, client: &mut Option<Client>, view: &mut TopView, every: Duration) {
-    let looked = client.take().map_or_else(|| place.connect(CONNECT_MAX.min(every)), Ok).and_then(|mut open| {
+fn refresh(place: &ServerPlace, client: &mut Option<Client>, view: &mut TopView) {
+    let looked = client.take().map_or_else(|| place.connect(CONNECT_MAX), Ok).and_then(|mut open| {
         let snapshot = look(&mut open, view.selected().as_deref(), now_ms())?;
         *client = Some(open);
         Ok(snapshot)

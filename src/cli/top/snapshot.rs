@@ -1,15 +1,19 @@
 //! What a running Lockgate tells of its locks in one look.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
 use crate::cli::client::Client;
+use crate::cli::ping::trouble_in;
 use crate::protocol::frame::{Value, decode};
 
 /// An answer may take so long.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// So many locks are shown.
 pub(super) const LOCKS_MAX: usize = 1000;
+/// Up to this many more are shown if they have waiters.
+const CONTENDED_MAX: usize = 100;
 
 /// One lock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,6 +55,10 @@ pub(super) struct Snapshot {
     pub locks: Vec<LockRow>,
     /// There are more locks than are shown.
     pub is_cut: bool,
+    /// The error that ended the listing early.
+    pub list_error: Option<String>,
+    /// What is wrong with the upstream, if anything.
+    pub health: Option<String>,
     pub edges: Vec<WaitRow>,
     /// The queue of the lock that was asked for.
     pub queue: Vec<WaiterRow>,
@@ -69,9 +77,32 @@ pub(super) struct Snapshot {
 pub(super) fn look(client: &mut Client, selected: Option<&[u8]>, now_ms: u64) -> io::Result<Snapshot> {
     let mut snapshot = Snapshot::default();
     stats(&mut snapshot, &ask(client, &[b"LOCK.STATS"])?)?;
+    snapshot.health = trouble_in(&ask(client, &[b"LOCK.HEALTH"])?);
+    list(client, &mut snapshot, now_ms)?;
+    // Who may not see these sees the rest.
+    if let Ok(Value::Array(edges)) = decode(&ask(client, &[b"LOCK.GRAPH"])?) {
+        snapshot.edges = edges.iter().map(edge_of).collect();
+    }
+    if snapshot.is_cut {
+        add_contended(client, &mut snapshot, now_ms)?;
+    }
+    if let Some(key) = selected
+        && let Ok(Value::Array(waiters)) = decode(&ask(client, &[b"LOCK.QUEUE", key, b"COUNT", b"100"])?)
+    {
+        snapshot.queue = waiters.iter().filter_map(waiter_of).collect();
+    }
+    Ok(snapshot)
+}
+
+fn list(client: &mut Client, snapshot: &mut Snapshot, now_ms: u64) -> io::Result<()> {
     let mut cursor = b"0".to_vec();
     loop {
         let reply = ask(client, &[b"LOCK.LIST", &cursor, b"COUNT", b"1000"])?;
+        if reply.starts_with(b"-") {
+            snapshot.is_cut = true;
+            snapshot.list_error = Some(refused(&reply).to_string());
+            break;
+        }
         let Value::Array(parts) = decode(&reply).map_err(io::Error::other)? else { return Err(refused(&reply)) };
         let (Some(next), Some(Value::Array(locks))) = (parts.first().and_then(Value::as_bytes), parts.get(1)) else {
             return Err(refused(&reply));
@@ -87,16 +118,21 @@ pub(super) fn look(client: &mut Client, selected: Option<&[u8]>, now_ms: u64) ->
         }
         cursor = next.to_vec();
     }
-    // Who may not see these sees the rest.
-    if let Ok(Value::Array(edges)) = decode(&ask(client, &[b"LOCK.GRAPH"])?) {
-        snapshot.edges = edges.iter().map(edge_of).collect();
+    Ok(())
+}
+
+/// Adds the locks with waiters that an incomplete list left out: they matter most.
+fn add_contended(client: &mut Client, snapshot: &mut Snapshot, now_ms: u64) -> io::Result<()> {
+    let mut missing: BTreeSet<&[u8]> = snapshot.edges.iter().map(|edge| &edge.resource[..]).collect();
+    for lock in &snapshot.locks {
+        missing.remove(&lock.key[..]);
     }
-    if let Some(key) = selected
-        && let Ok(Value::Array(waiters)) = decode(&ask(client, &[b"LOCK.QUEUE", key, b"COUNT", b"100"])?)
-    {
-        snapshot.queue = waiters.iter().filter_map(waiter_of).collect();
+    for key in missing.into_iter().take(CONTENDED_MAX) {
+        let reply = ask(client, &[b"LOCK.INFO", key])?;
+        let info = decode(&reply).ok().filter(|info| number(info, "held") == Some(1));
+        snapshot.locks.extend(info.and_then(|info| lock_of(&info, now_ms)));
     }
-    Ok(snapshot)
+    Ok(())
 }
 
 fn ask(client: &mut Client, words: &[&[u8]]) -> io::Result<Vec<u8>> {
@@ -107,7 +143,7 @@ fn ask(client: &mut Client, words: &[&[u8]]) -> io::Result<Vec<u8>> {
 fn refused(reply: &[u8]) -> io::Error {
     match decode(reply) {
         Ok(Value::Error(line)) => io::Error::other(String::from_utf8_lossy(line).into_owned()),
-        _ => io::Error::other("the answer makes no sense; is this a Lockgate?"),
+        _ => io::Error::other("unexpected reply; is this a Lockgate server?"),
     }
 }
 

@@ -129,7 +129,7 @@ impl TopView {
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
         let [head, body, queue, foot] = Layout::vertical([
-            Constraint::Length(2),
+            Constraint::Length(3),
             Constraint::Min(5),
             Constraint::Length(if self.shows_graph { 0 } else { 9 }),
             Constraint::Length(1),
@@ -144,7 +144,7 @@ impl TopView {
         }
         let keys = match (self.is_typing, self.filter.is_empty()) {
             (true, _) => format!("filter: {}_   Enter keeps it, Esc clears it", self.filter),
-            (false, true) => "q quit   / filter   s sort   b who blocks whom   ↑↓ choose".to_owned(),
+            (false, true) => "q quit   / filter   s sort   b who blocks whom   ↑↓ select".to_owned(),
             (false, false) => format!("filter: {}   Esc clears it   s sort   b who blocks whom   q quit", self.filter),
         };
         frame.render_widget(Paragraph::new(keys).style(Style::new().add_modifier(Modifier::DIM)), foot);
@@ -163,7 +163,12 @@ impl TopView {
             self.snapshot.locks.len(),
             if self.snapshot.is_cut { "+" } else { "" },
         );
-        vec![Line::from(first).style(Style::new().add_modifier(Modifier::BOLD)), Line::from(second)]
+        let health = match self.snapshot.health.as_ref().or(self.snapshot.list_error.as_ref()) {
+            Some(problem) => Line::from(problem.clone()).style(Style::new().add_modifier(Modifier::REVERSED)),
+            None if self.trouble.is_some() => Line::default(),
+            None => Line::from("the upstream is healthy"),
+        };
+        vec![Line::from(first).style(Style::new().add_modifier(Modifier::BOLD)), Line::from(second), health]
     }
 
     fn draw_locks(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -207,7 +212,7 @@ impl TopView {
             Constraint::Fill(1),
         ];
         let of = self.selected().map_or(String::new(), |key| format!(" for {}", text(&key, 60)));
-        let head = Row::new(["", "WAITER", "PRIORITY", "WAITED", "GIVES UP", "NODE"]);
+        let head = Row::new(["", "WAITER", "PRIORITY", "WAITED", "TIMEOUT", "NODE"]);
         let table = Table::new(rows, widths)
             .header(head.style(Style::new().add_modifier(Modifier::BOLD)))
             .block(Block::bordered().title(format!("queue{of}")));
@@ -216,7 +221,7 @@ impl TopView {
 
     fn draw_graph(&self, frame: &mut Frame<'_>, area: Rect) {
         let lines: Vec<Line<'static>> = match self.snapshot.edges.is_empty() {
-            true => vec![Line::from("nobody waits")],
+            true => vec![Line::from("no waiters")],
             false => chains(&self.snapshot.edges).into_iter().map(Line::from).collect(),
         };
         frame.render_widget(Paragraph::new(lines).block(Block::bordered().title("who blocks whom")), area);
@@ -255,7 +260,7 @@ pub(super) fn chains(edges: &[WaitRow]) -> Vec<String> {
     // What is left over waits in circles.
     for edge in edges {
         if !shown.contains(&&edge.waiter[..]) {
-            lines.push(format!("{} (in a circle)", text(&edge.holder, 60)));
+            lines.push(format!("{} (in a cycle)", text(&edge.holder, 60)));
             below(edges, &edge.holder, 1, &mut shown, &mut lines);
         }
     }
@@ -266,7 +271,7 @@ fn below<'a>(edges: &'a [WaitRow], name: &[u8], depth: usize, shown: &mut Vec<&'
     for edge in edges.iter().filter(|edge| edge.holder == name) {
         let WaitRow { waiter, resource, waited_ms, .. } = edge;
         let step = "  ".repeat(depth);
-        lines.push(format!("{step}└ {}: {} waits since {}", text(resource, 60), text(waiter, 60), time(*waited_ms)));
+        lines.push(format!("{step}└ {}: {} has waited {}", text(resource, 60), text(waiter, 60), time(*waited_ms)));
         // Nobody is shown twice with all that is below, however many paths lead there.
         if !shown.contains(&&waiter[..]) {
             shown.push(waiter);
@@ -370,7 +375,7 @@ mod tests {
         view.pressed(Press::Letter('b'));
         let told = screen(&view);
         for part in
-            ["who blocks whom", "bob holds", "  └ deploy: dan waits since 2.0s", "    └ orders:2: eve waits since 2.0s"]
+            ["who blocks whom", "bob holds", "  └ deploy: dan has waited 2.0s", "    └ orders:2: eve has waited 2.0s"]
         {
             assert!(told.contains(part), "{part} in\n{told}");
         }
@@ -378,10 +383,10 @@ mod tests {
         assert_eq!(
             chains(&circle),
             [
-                "b (in a circle)",
-                "  └ x: a waits since 2.0s",
-                "    └ y: b waits since 2.0s",
-                "      └ x: a waits since 2.0s"
+                "b (in a cycle)",
+                "  └ x: a has waited 2.0s",
+                "    └ y: b has waited 2.0s",
+                "      └ x: a has waited 2.0s"
             ]
         );
     }

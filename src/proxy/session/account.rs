@@ -152,11 +152,13 @@ impl Account {
             return;
         }
         let words: Vec<&[u8]> = args(command).collect();
+        let by = By { session: card.id, user: name.into() };
         if let Ok(request) = LockRequest::parse(&words)
             && let Some(key) = request.keys().first()
         {
-            let by = By { session: card.id, user: name.into() };
             coordinator.was_denied(&by, db, key, &String::from_utf8_lossy(&refusal.line));
+        } else if let Some(command) = words.first() {
+            coordinator.events().is_done(&Deed::denied(command, &refusal.line), &by, coordinator.unix_ms());
         }
     }
 }

@@ -10,6 +10,7 @@ use super::transaction::{Change, Entry, SessionChange};
 use super::{Gone, Session};
 use crate::commands::Why;
 use crate::commands::client::kept_name;
+use crate::coordinator::LockReply;
 use crate::domain::{Db, Resp};
 use crate::events::{By, Deed};
 use crate::protocol::args::encode_command;
@@ -151,7 +152,12 @@ impl Session {
             key.identity = Identity::Named(Rc::new(credentials.clone()));
         }
         key.resp = hello.resp.unwrap_or(key.resp);
-        let Some(reply) = self.try_out(hello.request(command), &key).await? else { return Ok(()) };
+        let local = if hello.auth().is_none() { self.hello_during_outage(key.resp).await? } else { None };
+        let reply = match local {
+            Some(reply) => Some(reply),
+            None => self.try_out(hello.request(command), &key).await?,
+        };
+        let Some(reply) = reply else { return Ok(()) };
         if !is_error(&reply) {
             self.set_key(key);
             self.takes_seat(false).await?;
@@ -165,6 +171,32 @@ impl Session {
         let reply = with_client_id(reply, self.card().id);
         self.answer(&reply);
         Ok(())
+    }
+
+    /// The reply to `HELLO` if the upstream stays unreachable for `links.hold`, so that RESP3 clients can still run `LOCK.HEALTH`.
+    /// Passwords are never accepted this way: only the upstream can check them.
+    async fn hello_during_outage(&mut self, resp: Resp) -> Result<Option<Vec<u8>>, Gone> {
+        let links = self.worker.router().speaker();
+        if links.is_there() || self.must_authenticate() {
+            return Ok(None);
+        }
+        let Some((server, version)) = links.facts().product.clone() else { return Ok(None) };
+        if self.guard(links.is_back(links.hold())).await? {
+            return Ok(None);
+        }
+        let text = |text: &str| LockReply::Bulk(text.into());
+        let fields = vec![
+            ("server", text(server)),
+            ("version", text(&version)),
+            ("proto", LockReply::Integer(if resp == Resp::V3 { 3 } else { 2 })),
+            ("id", LockReply::Integer(0)),
+            ("mode", text(if links.cluster().is_some() { "cluster" } else { "standalone" })),
+            ("role", text("master")),
+            ("modules", LockReply::Array(Vec::new())),
+        ];
+        let mut reply = Vec::new();
+        LockReply::Map(fields).encode(resp, &mut reply);
+        Ok(Some(reply))
     }
 
     /// A refusal of this `HELLO` does not tell what it has done: it runs on a link of the client's own, which is asked afterwards.

@@ -1,11 +1,22 @@
 //! `INFO lockgate`: a section of Lockgate's own behind those of the upstream that were asked for as well.
 
 use super::{Gone, Session};
+use crate::protocol::args::args;
+use crate::protocol::frame;
 
 impl Session {
     /// `INFO` with the section `lockgate` among others, or alone. The upstream knows no such section and leaves it out; whom it refuses
     /// `INFO` sees no section of ours either.
     pub(super) async fn info(&mut self, command: &[u8]) -> Result<(), Gone> {
+        // During an outage the section alone is available to every client that may run LOCK.HEALTH.
+        if let Some((_, could_run_info)) = self.worker.router().speaker().cannot_judge(&self.key.identity)
+            && (could_run_info || self.account.is_some())
+            && !self.must_authenticate()
+            && args(command).count() == 2
+        {
+            self.answer(&frame::text(&self.worker.coordinator().info_section(), self.resp()));
+            return Ok(());
+        }
         match self.ask(command.to_vec()).await? {
             Ok(reply) => {
                 let section = self.worker.coordinator().info_section();

@@ -239,6 +239,7 @@ impl Session {
                 own.rekey(key.clone());
             }
             self.set_key(key);
+            self.enforce_user_connections();
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::{Gone, Session};
 use crate::commands::lock_rights::Needed;
+use crate::events::Deed;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame;
 use crate::upstream::call::CallError;
@@ -9,7 +10,7 @@ use crate::upstream::call::CallError;
 impl Session {
     /// Asks the upstream for what the command `name` needs; `false` where it may not be carried out, and the client has been told.
     pub(super) async fn is_entitled(&mut self, name: &[u8], needed: Needed) -> Result<bool, Gone> {
-        if let Some((why, may_look)) = self.master.cannot_judge(&self.key.identity) {
+        if let Some((why, may_look)) = self.worker.router().speaker().cannot_judge(&self.key.identity) {
             // How things are is asked most when the upstream is away.
             if !(may_look && needed.is_for_a_look()) {
                 self.answer_line(&format!("-UNAVAILABLE {}; try again", CallError::Unavailable(why.to_string())));
@@ -31,6 +32,9 @@ impl Session {
             }
         };
         let Some(refusal) = refusal else { return Ok(true) };
+        if refusal.starts_with(b"NOPERM") {
+            self.has_done(&Deed::denied(name, &refusal), self.user());
+        }
         let mut out = Vec::new();
         frame::error(refusal, &mut out);
         self.answer(&out);
@@ -40,7 +44,7 @@ impl Session {
     /// What the upstream says when it queues a command that is then discarded: rights are judged, and nothing runs. Who may not open a
     /// transaction is refused.
     async fn judge_queued(&mut self, question: &[u8]) -> Result<Result<Vec<u8>, CallError>, Gone> {
-        let links = self.worker.links();
+        let links = self.worker.router().speaker();
         let key = self.key.clone();
         let mut link = match self.guard(links.take_own_now(&key)).await? {
             Ok(link) => link,

@@ -1,10 +1,10 @@
-// The page of the admin server, driven as a person would: node page.mjs PORT WHAT ADMIN [TOKEN]. Ends with "seen" when all was as it should be.
+// The page of the admin server, driven as a person would: node page.mjs PORT WHAT ADMIN TOKEN UPSTREAM_PID. Ends with "seen" when all was as it should be.
 
 import assert from 'node:assert/strict';
 import Redis from 'ioredis6';
 import { Browser } from './browser.mjs';
 
-const [port, what, admin, token] = process.argv.slice(2);
+const [port, what, admin, token, upstreamPid] = process.argv.slice(2);
 const redis = new Redis({ port: Number(port), host: '127.0.0.1' });
 const browser = new Browser();
 
@@ -26,7 +26,80 @@ async function isSafe(page) {
   assert.deepEqual(page.requests.filter((url) => !url.startsWith(`http://${admin}/`)), []);
 }
 
+const shows = (id, text) => `document.getElementById('${id}').innerText.includes(${JSON.stringify(text)})`;
+const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+const pictures = process.env.LOCKGATE_PICTURES;
+
+/** Checks that the page fits its window and that every control has a name for screen readers; saves a screenshot if requested. */
+async function inspect(page, name, { width = 1440, height } = {}) {
+  const resize = (height) => page.send('Emulation.setDeviceMetricsOverride', { width, height, deviceScaleFactor: 1, mobile: false });
+  await resize(height ?? 960);
+  await page.until(`${name}: no horizontal scrolling`, `document.documentElement.scrollWidth <= ${width}`);
+  const { nodes } = await page.send('Accessibility.getFullAXTree');
+  const controls = nodes.filter(({ ignored, role }) => !ignored && /^(button|link|searchbox|spinbutton|combobox|grid|meter|image)$/.test(role.value));
+  assert.ok(controls.length > 15);
+  assert.deepEqual(controls.filter((control) => !control.name?.value), []);
+  if (!pictures) return;
+  await pause(2500);
+  await resize(height ?? await page.run('document.body.scrollHeight'));
+  await pause(500);
+  await page.picture(`${pictures}/${name}.webp`, 'webp', 80);
+}
+
+/** Holds locks, queues waiters and keeps one lock changing hands until the process exits. */
+async function makeBusy() {
+  const levels = ['normal', 'high', 'normal', 'low', 'critical'];
+  const connect = () => redis.duplicate().on('error', () => {});
+  const wait = (key, owner, level) => connect().call('LOCK.ACQUIRE', key, owner, 'WAIT', 300_000, 'PRIORITY', level).catch(() => {});
+  const keys = ['deploy:production', 'invoices:2041', 'orders:1007', 'orders:1012', 'reports:daily', 'stock:berlin', 'stock:lisbon'];
+  for (const [at, key] of keys.entries()) await redis.call('LOCK.ACQUIRE', key, `worker-${at + 1}`, 'TTL', 200_000 + at * 70_000, 'PRIORITY', levels[at % 5]);
+  await redis.set('lock:legacy-import', 'cron-7', 'NX');
+  levels.forEach((level, at) => wait('orders:1007', `checkout-${at + 1}`, level));
+  wait('deploy:production', 'ci-418', 'normal');
+  wait('invoices:2041', 'worker-3', 'high');
+  for (const owner of ['mailer-1', 'mailer-2']) {
+    const client = connect();
+    (async () => {
+      for (;;) {
+        await client.call('LOCK.ACQUIRE', 'mail:outbox', owner, 'WAIT', 60_000);
+        await pause(400 * Math.random() ** 2);
+        await client.call('LOCK.RELEASE', 'mail:outbox', owner);
+      }
+    })().catch(() => {});
+  }
+  return wait;
+}
+
 const stories = {
+  /** The states that the docs show. */
+  async states() {
+    const page = await open();
+    await page.until('the list is empty', shows('empty', 'No locks are held'));
+    await page.until('the master is listed', shows('health-list', 'healthy'));
+    await inspect(page, 'empty');
+    const wait = await makeBusy();
+    await page.until('queues are shown', shows('queue-list', 'ci-418'));
+    await page.until('the lock without expiry is counted', shows('t-held-more', '1 without expiry'));
+    await page.until('hand-overs are charted', shows('chart-hand_over', 'p50'));
+    if (pictures) await pause(25_000);
+    await inspect(page, 'busy');
+    if (pictures) await inspect(page, '../page', { height: 900 });
+    await inspect(page, 'phone', { width: 390, height: 1300 });
+    await page.dark(true);
+    await page.until('the page is dark', 'getComputedStyle(document.body).backgroundColor === "rgb(13, 15, 22)"');
+    await inspect(page, 'dark');
+    await page.dark(false);
+    await Promise.race([wait('stock:berlin', 'worker-7', 'low'), wait('stock:lisbon', 'worker-6', 'normal')]);
+    await page.until('the deadlock is listed', shows('deadlock-list', 'victim: worker-7'));
+    await inspect(page, 'deadlock');
+    process.kill(Number(upstreamPid), 'SIGKILL');
+    await page.until('the outage is announced', shows('banner', 'No locks can be granted'));
+    await page.until('the list is marked as stale', shows('stale', 'out of date'));
+    await page.until('it no longer claims to be live', shows('live', 'no events'));
+    await inspect(page, 'down');
+    await isSafe(page);
+  },
+
   /** Keys and owners that would like to be markup are text; searching, filtering, and taking a lock away with the token. */
   async hostile() {
     const hostile = [
@@ -122,6 +195,7 @@ const stories = {
     })()`);
     const at = (share) => Math.round(frames[Math.floor((frames.length - 1) * share)]);
     console.log(`frames: half within ${at(0.5)} ms, 95 of 100 within ${at(0.95)} ms, the longest ${at(1)} ms`);
+    await inspect(page, 'many', { height: 900 });
     await page.type('#search', 'stock:09999');
     await page.until('the one is found', `${count} === 1`);
     await page.type('#search', '');

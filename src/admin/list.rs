@@ -1,0 +1,63 @@
+//! `/api/locks`: one page of locks.
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::desk::Shared;
+use super::query::Query;
+use super::{json as as_json, reply};
+use crate::coordinator::LockReply;
+use crate::domain::Db;
+
+/// The page size if `count` is not given, and its upper bound.
+const COUNT: usize = 100;
+const COUNT_MAX: usize = 1000;
+/// `LOCK.LIST` steps per request. One step covers part of one master and often finds nothing.
+const STEPS_MAX: usize = 16;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ListQuery {
+    db: Option<Db>,
+    cursor: Option<String>,
+    #[serde(rename = "match")]
+    glob: Option<String>,
+    owner: Option<String>,
+    count: Option<usize>,
+}
+
+/// Scans until the page is full, the scan ends or the steps are used up.
+pub(super) async fn list(State(shared): State<Shared>, Query(query): Query<ListQuery>) -> Response {
+    let count = query.count.unwrap_or(COUNT).min(COUNT_MAX);
+    let mut options: Vec<Vec<u8>> = Vec::new();
+    for (option, value) in [("MATCH", query.glob), ("OWNER", query.owner), ("COUNT", Some(count.to_string()))] {
+        options.extend(value.into_iter().flat_map(|value| [option.into(), value.into_bytes()]));
+    }
+    let (mut cursor, mut locks) = (query.cursor.unwrap_or_else(|| "0".to_owned()), Vec::new());
+    for _ in 0..STEPS_MAX {
+        let command = [&[b"LOCK.LIST".to_vec(), cursor.clone().into_bytes()], options.as_slice()].concat();
+        let step = shared.0.ask(query.db, command).await;
+        match page_in(&step) {
+            Some((next, found)) => {
+                cursor = String::from_utf8_lossy(next).into_owned();
+                locks.extend(found.iter().map(as_json::of));
+            }
+            None if locks.is_empty() => return reply(&step),
+            // The request for the next page reports the error.
+            None => break,
+        }
+        if cursor == "0" || locks.len() >= count {
+            break;
+        }
+    }
+    Json(json!({ "cursor": cursor, "locks": locks })).into_response()
+}
+
+fn page_in(reply: &LockReply) -> Option<(&[u8], &[LockReply])> {
+    let LockReply::Array(parts) = reply else { return None };
+    let [LockReply::Bulk(cursor), LockReply::Array(locks)] = parts.as_slice() else { return None };
+    Some((cursor, locks))
+}

@@ -1,0 +1,54 @@
+//! Events of this node that wait for delivery to `events.webhook`.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+
+/// A bounded queue that drops its oldest events and counts them.
+#[derive(Debug)]
+pub struct WebhookOutbox {
+    pending: Mutex<WebhookBatch>,
+    events_max: usize,
+    arrived: Notify,
+}
+
+/// The events for one request.
+#[derive(Debug, Default)]
+pub struct WebhookBatch {
+    /// How many were dropped before the first one.
+    pub dropped: u64,
+    /// JSON objects, oldest first.
+    pub events: VecDeque<String>,
+}
+
+impl WebhookOutbox {
+    pub(super) fn new(events_max: usize) -> Self {
+        WebhookOutbox { pending: Mutex::default(), events_max, arrived: Notify::new() }
+    }
+
+    /// Adds an event; returns whether another one was dropped to make room.
+    pub(super) fn push(&self, event: String) -> bool {
+        let mut pending = self.pending();
+        let is_full = pending.events.len() >= self.events_max;
+        if is_full {
+            pending.events.pop_front();
+            pending.dropped += 1;
+        }
+        pending.events.push_back(event);
+        self.arrived.notify_one();
+        is_full
+    }
+
+    /// Waits for an event, then takes all of them.
+    pub async fn take(&self) -> WebhookBatch {
+        while self.pending().events.is_empty() {
+            self.arrived.notified().await;
+        }
+        std::mem::take(&mut self.pending())
+    }
+
+    fn pending(&self) -> MutexGuard<'_, WebhookBatch> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
