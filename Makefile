@@ -1,7 +1,7 @@
 # Two commands are enough: `make run` serves on 127.0.0.1:7379, `make test` runs every test.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help run build install uninstall deb static test test-long lint bench docker clean
+.PHONY: help run build install uninstall deb static test test-long lint audit bench docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet.
 export PATH := $(PATH):$(HOME)/.cargo/bin
@@ -72,6 +72,9 @@ lint: ## rustfmt and clippy, warnings as errors
 	@scripts/setup-rust.sh
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --all-targets -- -D warnings
+
+audit: ## Check dependencies with cargo-deny: advisories, banned crates, sources
+	@scripts/check-dependencies.sh
 
 bench: ## Measure side by side with direct Redis, HAProxy and twemproxy, and what locks cost; writes docs/benchmarks.md
 	@scripts/setup-bench.sh
