@@ -59,6 +59,8 @@ test-long: ## The long form: Redis' own suite and redis-py's tests through Lockg
 	tests/suites/compare.sh target/suites/shared target/release/lockgate
 	DIRECT=target/suites/shared/direct EXPECTED=/dev/null LOCKGATE_LINKS__SHARED=0 \
 		tests/suites/compare.sh target/suites/relay target/release/lockgate
+	UNITS=redis-py-cluster EXPECTED=tests/suites/expected-cluster.txt \
+		tests/suites/compare.sh target/suites/cluster target/release/lockgate
 	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test differential random
 	LOCKGATE_SEEDS=$(LIVES) $(CARGO) test --release --locked --lib locks::simulation
 	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked --lib proxy::simulation

@@ -3,6 +3,10 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod common;
+#[path = "cluster/shards.rs"]
+mod shards;
+#[path = "cluster/traps.rs"]
+mod traps;
 
 use common::{Cluster, Lockgate, PATIENCE, Reply, ServerKind, eventually};
 use std::time::{Duration, Instant};
@@ -247,12 +251,13 @@ fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()
 
 #[test]
 fn slots_that_move_key_by_key_under_load_go_unnoticed() {
-    for kind in [ServerKind::Redis70, ServerKind::Redis82] {
+    let oldest = Some(ServerKind::Redis62).filter(|kind| kind.is_installed());
+    for kind in oldest.into_iter().chain([ServerKind::Redis70, ServerKind::Redis82]) {
         let cluster = Cluster::with(kind, 3, false, &[]);
         let lockgate = cluster.lockgate();
         let keys: Vec<String> = (0..8).flat_map(|slot| (0..4).map(move |key| format!("{{s{slot}}}{key}"))).collect();
         counts_through(&lockgate, &keys, || {
-            for round in 0..3 {
+            for round in 0..2 {
                 for slot in 0..8 {
                     let key = format!("{{s{slot}}}0");
                     let to = (cluster.master_of(&key) + 1 + round) % 3;

@@ -29,6 +29,13 @@ fn stay_with(lockgate: &Lockgate) {
     }
     let said = run(Command::new("redis-cli").args(["-c", "-p", &port, "SET", "k", "v"]));
     assert_eq!(said.trim(), "OK");
+    let client = redis::cluster::ClusterClient::new([format!("redis://{}", lockgate.addr())]).unwrap();
+    let mut connection = client.get_connection().unwrap();
+    for key in ["rs:a", "rs:b", "rs:c"] {
+        // Only Lockgate knows this command.
+        assert!(redis::cmd("LOCK.ACQUIRE").arg(key).arg("ann").query::<u64>(&mut connection).unwrap() > 0);
+    }
+    assert_eq!(redis::cmd("EXISTS").arg(&["rs:a", "rs:b", "rs:c"]).query::<u64>(&mut connection).unwrap(), 3);
 }
 
 #[test]
@@ -39,15 +46,17 @@ fn cluster_clients_stay_with_lockgate_before_a_cluster_and_before_one_server() {
 }
 
 #[test]
-fn redis_benchmark_finds_two_nodes_and_uses_both() {
+fn redis_benchmark_uses_two_nodes_and_a_lost_node_is_left_out() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
-    let (a, b) = (cluster.lockgate(), cluster.lockgate());
+    let (a, mut b) = (cluster.lockgate(), cluster.lockgate());
     eventually("both are told", || (a.wire().run("CLUSTER SLOTS").items().len() == 2).then_some(()));
     let port = a.port().to_string();
     let words = ["--cluster", "-p", &port, "-t", "set,get,mset", "-n", "300", "-c", "4", "-P", "4", "-q"];
     let said = run(Command::new("redis-benchmark").args(words));
     assert!(said.contains("Cluster has 2 master nodes") && said.contains("MSET (10 keys)"), "{said}");
     assert!(said.contains(&b.port().to_string()), "{said}");
+    b.kill();
+    eventually("one node has all slots", || (a.wire().run("CLUSTER SLOTS").items().len() == 1).then_some(()));
 }
 
 #[test]

@@ -4,8 +4,8 @@
 
 mod common;
 
-use common::sentinels::{NAME, Passwords};
-use common::{Lockgate, PATIENCE, Reply, ServerKind, Watched, Wire, eventually};
+use common::sentinels::{NAME, Passwords, Sentinel};
+use common::{Certificates, RedisServer, Lockgate, PATIENCE, Reply, ServerKind, Watched, Wire, eventually};
 use std::process::Command;
 use std::time::Instant;
 
@@ -90,11 +90,10 @@ fn a_planned_failover_goes_unnoticed() {
     client.run("WAIT 2 5000");
     let mut count = 0;
     let next = eventually("another server is the master", || {
-        // One after the other; an answer in between is the upstream's, and a client whose command was lost with the old master comes again.
+        // A client whose command was lost with the old master reconnects.
         client.ask_line("INCR n");
         match client.try_frame(PATIENCE).map(|frame| Reply::parse(&frame)) {
             Ok(Reply::Int(_)) => count += 1,
-            Ok(Reply::Error(line)) => assert!(line.starts_with("READONLY"), "{line}"),
             Ok(other) => panic!("{other:?}"),
             Err(_) => client = lockgate.wire(),
         }
@@ -177,6 +176,7 @@ fn without_a_master_it_starts_says_so_and_begins_when_there_is_one() {
         line.starts_with("UNAVAILABLE the upstream cannot be reached: no Sentinel names the master 'main'"),
         "{line}"
     );
+    assert!(!line.contains("127.0.0.1"), "{line}");
     let ping = |arguments: &[&str]| {
         Command::new(env!("CARGO_BIN_EXE_lockgate"))
             .args(["ping", "--listen", &lockgate.addr().to_string(), "--upstream", &url])
@@ -194,4 +194,78 @@ fn without_a_master_it_starts_says_so_and_begins_when_there_is_one() {
     });
     let pinged = ping(&["--timeout", "5s"]);
     assert!(pinged.status.success(), "{pinged:?}");
+}
+
+/// Two independent servers, a Sentinel that names the first, and a Lockgate that holds commands for as long as a test takes.
+fn switched_by_hand() -> ([RedisServer; 2], Sentinel, Lockgate) {
+    let servers = [RedisServer::start(), RedisServer::start()];
+    let sentinel = Sentinel::alone(servers[0].port(), "");
+    let url = format!("redis-sentinel://127.0.0.1:{}/{NAME}", sentinel.port());
+    let lockgate = Lockgate::serve(&["--upstream", &url], Some("workers = 1\n[links]\nhold = '60s'\nreply_timeout = '60s'"));
+    (servers, sentinel, lockgate)
+}
+
+fn demote(server: &RedisServer) {
+    assert_eq!(server.side_wire().run("REPLICAOF 127.0.0.1 1"), OK());
+}
+
+#[test]
+fn readonly_from_a_demoted_master_reaches_no_client() {
+    let ([old, new], sentinel, lockgate) = switched_by_hand();
+    let (mut shared, mut own) = (lockgate.wire(), lockgate.wire());
+    assert_eq!((shared.run("SET k 1"), own.run("WATCH k")), (OK(), OK()));
+    // Unlike Sentinel, this closes no connection.
+    demote(&old);
+    for wire in [&mut shared, &mut own] {
+        wire.send(&[common::command(&["GET", "k"]), common::command(&["INCR", "k"])].concat());
+        assert_eq!(wire.until_closed(PATIENCE), Ok(b"$1\r\n1\r\n".to_vec()));
+    }
+    let mut again = lockgate.wire();
+    again.ask_line("SET k 2");
+    sentinel.names(&new);
+    assert_eq!((again.reply(), new.side_wire().run("GET k")), (OK(), Reply::bulk("2")));
+}
+
+#[test]
+fn a_server_that_is_named_before_its_promotion_gets_no_write() {
+    let ([_old, new], sentinel, lockgate) = switched_by_hand();
+    let mut ann = lockgate.wire();
+    assert_eq!(ann.run("SET k 1"), OK());
+    demote(&new);
+    sentinel.names(&new);
+    eventually("Lockgate has asked for its role", || lockgate.wrote().contains("is a replica").then_some(()));
+    ann.ask_line("SET k 2");
+    ann.still_waits();
+    assert_eq!(new.side_wire().run("REPLICAOF NO ONE"), OK());
+    assert_eq!((ann.reply(), new.side_wire().run("GET k")), (OK(), Reply::bulk("2")));
+}
+
+#[test]
+fn a_link_that_is_connecting_during_a_failover_goes_to_the_new_master() {
+    let ([old, new], sentinel, lockgate) = switched_by_hand();
+    let mut ann = lockgate.wire();
+    assert_eq!(ann.run("SET k 1"), OK());
+    old.freeze();
+    // This needs a new link, whose handshake hangs.
+    ann.ask_line("WATCH k");
+    ann.still_waits();
+    sentinel.names(&new);
+    assert_eq!(ann.reply(), OK());
+    old.thaw();
+    assert_eq!((ann.run("SET k 2"), new.side_wire().run("GET k")), (OK(), Reply::bulk("2")));
+}
+
+#[test]
+fn sentinel_and_master_are_reached_over_tls() {
+    let certificates = Certificates::make(&["gate"]);
+    let folder = certificates.folder().display();
+    let [of_master, of_sentinel] = [(); 2].map(|()| common::server::free_port());
+    let files = format!("tls-ca-cert-file {folder}/ca.crt\ntls-cert-file {folder}/server.crt\ntls-key-file {folder}/server.key");
+    let arguments = format!("--tls-port {of_master} --{}", files.replace('\n', " --"));
+    let master = RedisServer::start_with(ServerKind::Redis70, &arguments.split(' ').collect::<Vec<_>>());
+    let _sentinel = Sentinel::alone(of_master, &format!("tls-port {of_sentinel}\ntls-replication yes\n{files}\n"));
+    let config = format!("[upstream_tls]\nca = '{folder}/ca.crt'\ncert = '{folder}/gate.crt'\nkey = '{folder}/gate.key'");
+    let lockgate = Lockgate::serve(&["--upstream", &format!("rediss-sentinel://localhost:{of_sentinel}/{NAME}")], Some(&config));
+    eventually("a lock is granted", || matches!(tried(&lockgate, "LOCK.ACQUIRE k ann"), Some(Reply::Int(_))).then_some(()));
+    assert_eq!(master.side_wire().run("EXISTS k"), Reply::Int(1));
 }

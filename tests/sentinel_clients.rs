@@ -65,6 +65,13 @@ fn no_address_of_the_upstream_is_told() {
             let role = wire.run("ROLE");
             let port = replica.port().to_string();
             assert!(!told.contains(&port) && !format!("{role:?}").contains(&port), "{kind:?}: {role:?}");
+            wire.send(&[&["MULTI"][..], &["ROLE"], &["INFO"], &["INFO", "all", "lockgate"], &["EXEC"]].map(common::command).concat());
+            wire.frames(4);
+            let queued = wire.reply();
+            assert_eq!(queued.items()[0].items()[2].items()[0].items()[1].text(), "7000", "{kind:?}");
+            for info in [queued.items()[1].text(), queued.items()[2].text(), wire.run("INFO all lockgate").text()] {
+                assert!(info.contains("tcp_port:7000") && !info.contains("=127.0.0.1"), "{kind:?}: {info}");
+            }
             let told = wire.run("SENTINEL get-master-addr-by-name mymaster");
             assert_eq!(told.items(), [Reply::bulk("locks.example"), Reply::bulk("7000")]);
         }

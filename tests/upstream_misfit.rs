@@ -105,6 +105,7 @@ fn a_replica_is_named_until_it_is_promoted() {
     assert_eq!(replica.wire().run(&become_replica), Reply::Simple("OK".into()));
     let lockgate = Lockgate::before(&replica);
     is_named(&lockgate, &replica.url(), None, "the upstream is a replica");
+    assert!(lockgate.wrote().contains("redis-sentinel://"));
     assert_eq!(replica.wire().run("REPLICAOF NO ONE"), Reply::Simple("OK".into()));
     is_mended(&lockgate, &replica.url(), None);
 }
@@ -115,6 +116,7 @@ fn a_node_of_a_cluster_is_named() {
         let server = RedisServer::start_with(kind, &["--cluster-enabled", "yes"]);
         let lockgate = Lockgate::before(&server);
         is_named(&lockgate, &server.url(), None, "a node of a cluster");
+        assert!(lockgate.wrote().contains("redis-cluster://"));
     }
 }
 

@@ -31,6 +31,8 @@ pub struct CommandMerge {
 
 #[derive(Debug)]
 enum MergeKind {
+    /// `INFO` or `ROLE`, with this address in place of those of the servers.
+    Addresses(super::sentinel::SentinelPlace),
     /// An integer, plus our number of commands.
     Count,
     /// Our entries behind the upstream's.
@@ -153,6 +155,11 @@ fn counted_keys<'a, 'b>(args: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
 }
 
 impl CommandMerge {
+    /// For `INFO` and `ROLE` in a transaction: `own` replaces the addresses of the servers.
+    pub fn hiding_addresses(own: super::sentinel::SentinelPlace, resp: Resp) -> CommandMerge {
+        CommandMerge { resp, kind: MergeKind::Addresses(own) }
+    }
+
     /// The client's reply, made from the upstream's raw one, which is one whole frame. An error, and whatever is not understood, passes
     /// through as it is.
     pub fn apply(self, upstream: Vec<u8>) -> Vec<u8> {
@@ -163,6 +170,7 @@ impl CommandMerge {
             return upstream;
         }
         let merged = match self.kind {
+            MergeKind::Addresses(own) => return super::sentinel::hides_addresses(upstream, &own),
             MergeKind::Count => counted(&upstream),
             MergeKind::InfoOfAll => info_of_all(&upstream, self.resp),
             MergeKind::DocsOfAll => docs_of_all(&upstream, self.resp),

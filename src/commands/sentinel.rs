@@ -196,7 +196,7 @@ fn role_of(role: &[Value<'_>], own: &SentinelPlace) -> Option<Vec<u8>> {
 
 /// `None` where nobody is named.
 fn info_of(text: &[u8], own: &SentinelPlace) -> Option<Vec<u8>> {
-    const BEGINNINGS: [&[u8]; 3] = [b"slave", b"master_host:", b"master_port:"];
+    const BEGINNINGS: [&[u8]; 5] = [b"slave", b"master_host:", b"master_port:", b"tcp_port:", b"listener"];
     let mut has_hidden = false;
     let mut out = Vec::with_capacity(text.len());
     for line in text.split_inclusive(|byte| *byte == b'\n') {
@@ -215,21 +215,21 @@ fn info_of(text: &[u8], own: &SentinelPlace) -> Option<Vec<u8>> {
     has_hidden.then_some(out)
 }
 
-/// `slave0:ip=…,port=…,state=online,…`, `master_host:…`, `master_port:…`
+/// `slave0:ip=…,port=…,state=online,…`, `master_host:…`, `master_port:…`, `tcp_port:…`, `listener0:name=tcp,bind=…,port=…`
 fn hidden_line(line: &[u8], own: &SentinelPlace) -> Option<String> {
     let line = std::str::from_utf8(line).ok()?.trim_end();
     let (name, value) = line.split_once(':')?;
     match name {
         "master_host" => return Some(format!("master_host:{}", own.host)),
-        "master_port" => return Some(format!("master_port:{}", own.port)),
+        "master_port" | "tcp_port" => return Some(format!("{name}:{}", own.port)),
         _ => {}
     }
-    let number = name.strip_prefix("slave")?;
+    let number = name.strip_prefix("slave").or(name.strip_prefix("listener"))?;
     if number.is_empty() || !number.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
     let fields = value.split(',').map(|field| match field.split_once('=') {
-        Some(("ip", _)) => format!("ip={}", own.host),
+        Some((name @ ("ip" | "bind"), _)) => format!("{name}={}", own.host),
         Some(("port", _)) => format!("port={}", own.port),
         _ => field.to_owned(),
     });

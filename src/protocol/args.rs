@@ -12,6 +12,19 @@ pub fn args(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
     Args { left, rest }
 }
 
+/// The name, the first argument and the length of the multibulk command at the front of `input`; `None` if it is not whole, has no
+/// argument or is written in an unusual way.
+#[inline]
+pub fn outline(input: &[u8]) -> Option<(&[u8], &[u8], usize)> {
+    let (left, line) = number::plain_line(input).filter(|_| input[0] == b'*')?;
+    let mut words = Args { left, rest: &input[line..] };
+    let (name, first) = (words.next()?, words.next()?);
+    while words.left > 0 {
+        words.next()?;
+    }
+    Some((name, first, input.len() - words.rest.len()))
+}
+
 struct Args<'a> {
     left: u64,
     rest: &'a [u8],
@@ -20,6 +33,7 @@ struct Args<'a> {
 impl<'a> Iterator for Args<'a> {
     type Item = &'a [u8];
 
+    #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
         if self.left == 0 || *self.rest.first()? != b'$' {
             return None;

@@ -128,6 +128,18 @@ impl ReplyScanner {
         Ok(Scan { consumed, frames })
     }
 
+    /// Scans at most one frame: how many bytes were consumed, and whether it ended.
+    ///
+    /// # Errors
+    /// The bytes are no reply.
+    #[inline]
+    pub fn scan_one(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
+        match (self.is_at_boundary() && !input.is_empty()).then(|| whole_scalar(input)).flatten() {
+            Some(len) => Ok((len, true)),
+            None => self.read_frame(input),
+        }
+    }
+
     /// Scans at most one frame and tells about it: how many bytes were consumed, and the frame's head when it ended within
     /// the input.
     ///

@@ -102,6 +102,8 @@ pub struct Dialled {
     pub is_busy: bool,
     /// The server is a node of a cluster; `false` where it was not asked.
     pub is_cluster: bool,
+    /// Sentinels name the master, so a `READONLY` error means a failover and is not passed to clients.
+    pub is_master_only: bool,
     /// How it is ended upstream, should it be lost with something unanswered on it.
     pub trail: Option<Rc<Trail>>,
 }
@@ -118,6 +120,7 @@ impl Dialled {
             needs_auth: false,
             is_busy: false,
             is_cluster: false,
+            is_master_only: false,
             trail: None,
         }
     }
@@ -238,24 +241,26 @@ pub async fn dial(
     terms: DialTerms,
     keepalive: Duration,
 ) -> Result<Dialled, DialError> {
+    // These reasons reach clients, so they name no address. The log adds it.
     let too_late = |limit: Duration| {
-        DialError::Unreachable(format!("no answer from {} within {limit:?}", endpoint.address).into())
+        DialError::Unreachable(format!("no answer from the server within {limit:?}").into())
     };
     let dialling = async {
         if let Address::Nowhere(why) = &endpoint.address {
-            return Err(DialError::Unreachable(why.as_ref().into()));
+            let without_details = why.split(" (").next().unwrap_or_default();
+            return Err(DialError::Unreachable(without_details.into()));
         }
         let connecting = tokio::time::timeout(terms.connect, connector.connect(&endpoint.address));
         let connected = connecting.await.map_err(|_| too_late(terms.connect))?;
         let socket = connected.map_err(|error| {
-            DialError::Unreachable(format!("cannot connect to {}: {error}", endpoint.address).into())
+            DialError::Unreachable(format!("cannot connect to the server: {error}").into())
         })?;
         // A socket option that cannot be set costs speed or a late notice of a dead peer, not correctness.
         let _ = socket.tune(keepalive);
         let socket = match endpoint.is_tls {
             false => socket,
             true => connector.secure(socket, &endpoint.address).await.map_err(|why| {
-                DialError::Unreachable(format!("cannot speak TLS with {}: {why}", endpoint.address).into())
+                DialError::Unreachable(format!("cannot speak TLS with the server: {why}").into())
             })?,
         };
         let mut dialled = match greet {
@@ -266,6 +271,7 @@ pub async fn dial(
         };
         if terms.masters_only {
             is_master(&mut dialled).await?;
+            dialled.is_master_only = true;
         }
         Ok(dialled)
     };
@@ -429,7 +435,7 @@ async fn greet_fully(
     };
     let Greeting { reader, writer, .. } = greeting;
     let ToldOfConnection { upstream_id, is_busy, run_id, time_us, is_cluster } = told;
-    Ok(Dialled { reader, writer, upstream_id, run_id, time_us, needs_auth, is_busy, is_cluster, trail: None })
+    Ok(Dialled { upstream_id, run_id, time_us, needs_auth, is_busy, is_cluster, ..Dialled::unasked(reader, writer) })
 }
 
 /// What the reply of `HELLO` says that the connection is called.

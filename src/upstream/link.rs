@@ -12,11 +12,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::cluster::stream::Stream;
+use super::cluster::stream::{LentStream, Stream};
 use super::deferred::{Batching, Deferred};
 use super::dial::{DialError, Dialled};
 use super::lost::Trail;
-use super::replaced::READ_ONLY;
+use super::replaced::{DEMOTED, READ_ONLY, may_refuse_writes};
 use super::socket::{Reader, Writer};
 use super::stuck::{Alarm, Silence};
 use super::turn::gives_way;
@@ -131,7 +131,7 @@ pub struct Link {
     /// Sessions that wait until the backlog is written.
     waiting_for_room: RefCell<Vec<Waker>>,
     /// It leads to the nodes of a cluster, and is no connection itself.
-    stream: Option<Rc<Stream>>,
+    stream: Option<LentStream>,
     hears: Option<Rc<dyn Hears>>,
     is_left: Cell<bool>,
     /// What the upstream calls it.
@@ -150,11 +150,11 @@ impl Link {
     }
 
     /// A way to all nodes of a cluster.
-    pub fn over(alarm: &Rc<Alarm>, stream: Rc<Stream>) -> Rc<Link> {
+    pub fn over(alarm: &Rc<Alarm>, stream: LentStream) -> Rc<Link> {
         Rc::new(Link::new(alarm, LinkStage::Open, Some(stream), None))
     }
 
-    fn new(alarm: &Rc<Alarm>, stage: LinkStage, stream: Option<Rc<Stream>>, hears: Option<Rc<dyn Hears>>) -> Link {
+    fn new(alarm: &Rc<Alarm>, stage: LinkStage, stream: Option<LentStream>, hears: Option<Rc<dyn Hears>>) -> Link {
         Link {
             stage: Cell::new(stage),
             retired: Cell::new(false),
@@ -190,7 +190,7 @@ impl Link {
 
     /// Where it leads to the nodes of a cluster.
     pub fn stream(&self) -> Option<&Rc<Stream>> {
-        self.stream.as_ref()
+        self.stream.as_deref()
     }
 
     /// Who hears what is told unasked.
@@ -474,7 +474,7 @@ impl Link {
         self.is_stopgap.set(dialled.is_busy);
         self.upstream_id.set(dialled.upstream_id);
         self.trail.replace(dialled.trail);
-        let mut wire = Wire::new(dialled.reader, dialled.writer);
+        let mut wire = Wire { is_master_only: dialled.is_master_only, ..Wire::new(dialled.reader, dialled.writer) };
         let ended = caught(std::future::poll_fn(|cx| self.poll(cx, &mut wire, &scratch))).await;
         if let Some(trail) = self.trail.borrow().as_ref().filter(|_| self.owed_replies.get() > 0) {
             trail.is_lost();
@@ -606,6 +606,7 @@ impl Link {
 
     fn distribute(&self, wire: &mut Wire, mut bytes: &[u8]) -> Result<(), Rc<str>> {
         let mut owed = self.owed.borrow_mut();
+        let may_be_demoted = wire.is_master_only && may_refuse_writes(bytes);
         while !bytes.is_empty() {
             if wire.scanner.is_at_boundary() && bytes[0] == b'>' {
                 wire.is_in_push = true;
@@ -627,7 +628,8 @@ impl Link {
                 return Err("the upstream sent a reply that nobody asked for".into());
             };
             // A push may stand between two replies.
-            let most = if self.hears.is_some() { 1 } else { front.replies };
+            let is_refused = may_be_demoted && wire.scanner.is_at_boundary() && bytes.starts_with(READ_ONLY);
+            let most = if self.hears.is_some() || may_be_demoted { 1 } else { front.replies };
             let scan = wire
                 .scanner
                 .scan(bytes, most)
@@ -638,7 +640,13 @@ impl Link {
             if reply.starts_with(READ_ONLY) {
                 self.was_read_only.set(true);
             }
-            front.sink.deliver(reply, scan.frames);
+            if is_refused && scan.frames == 1 {
+                // The next link asks the server for its role, and requests are held until there is a master.
+                front.sink.lost(1, false, &Loss::NotSent(DEMOTED.into()));
+                self.retired.set(true);
+            } else {
+                front.sink.deliver(reply, scan.frames);
+            }
             front.replies -= scan.frames;
             self.owed_replies.set(self.owed_replies.get() - u64::from(scan.frames));
             bytes = rest;
@@ -647,6 +655,9 @@ impl Link {
             } else {
                 wire.touched.push(front.sink.clone());
             }
+        }
+        if may_be_demoted {
+            owed.iter().for_each(|owed| owed.sink.is_kept_waiting());
         }
         Ok(())
     }
@@ -683,6 +694,8 @@ struct Wire {
     /// A push is coming, which is dropped unless somebody hears it.
     is_in_push: bool,
     push: Vec<u8>,
+    /// See [`Dialled::is_master_only`].
+    is_master_only: bool,
 }
 
 impl Wire {
@@ -695,6 +708,7 @@ impl Wire {
             touched: Vec::new(),
             is_in_push: false,
             push: Vec::new(),
+            is_master_only: false,
         }
     }
 }

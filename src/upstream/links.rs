@@ -920,6 +920,10 @@ async fn sweep(links: std::rc::Weak<Links>) {
         #[cfg(test)]
         crate::observe::fault::failpoint::pass("closing idle links");
         let Some(links) = links.upgrade() else { return };
+        if let Some(cluster) = links.cluster() {
+            // A worker with only blocked or subscribed clients must leave a former master, too.
+            cluster.follow();
+        }
         links.leave_replaced();
         links.heed_refused_writes();
         links.give_up_stalled();

@@ -32,7 +32,7 @@ pub enum Misfit {
     NoCluster,
     /// It is a replica.
     #[error(
-        "the upstream is a replica and takes no writes; set 'upstream' to its master, or promote it (REPLICAOF NO ONE)"
+        "the upstream is a replica and takes no writes; set 'upstream' to its master or to redis-sentinel://sentinel:26379/name, or promote it (REPLICAOF NO ONE)"
     )]
     Replica,
     /// No Sentinel names a master, for these reasons.

@@ -9,7 +9,7 @@ use super::idle::OwnPermit;
 use super::links::Links;
 use super::lost::Trail;
 use super::outgoing::Outgoing;
-use super::replaced::READ_ONLY;
+use super::replaced::{READ_ONLY, may_refuse_writes};
 use super::socket::{Reader, Writer};
 use crate::protocol::reply::ReplyScanner;
 
@@ -61,6 +61,19 @@ impl OwnLink {
     /// Whether it leads to the server of `links`.
     pub(super) fn is_of(&self, links: &Rc<Links>) -> bool {
         std::ptr::eq(self.home.as_ptr(), Rc::as_ptr(links))
+    }
+
+    /// Whether `replies` may show that Sentinel's master has become a replica.
+    pub fn may_be_demoted(&self, replies: &[u8]) -> bool {
+        self.home.upgrade().is_some_and(|home| home.settings().is_followed) && may_refuse_writes(replies)
+    }
+
+    /// Whether `reply` is a replica's refusal of a write. If so, no link to that server is used again.
+    pub fn heeds_demotion(&self, reply: &[u8]) -> bool {
+        let Some(home) = self.home.upgrade().filter(|_| reply.starts_with(READ_ONLY)) else { return false };
+        home.was_read_only.set(true);
+        home.heed_refused_writes();
+        true
     }
 
     /// Identity, database and protocol that it is in.

@@ -4,7 +4,7 @@ use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::cluster::stream::Patience;
+use super::cluster::stream::{Patience, SpareStreams};
 use super::dial::LinkKey;
 use super::link::{BACKLOG_MAX, Link};
 use super::links::{Links, Unavailable};
@@ -43,6 +43,8 @@ pub struct Pool {
     key: LinkKey,
     lane: Lane,
     pub(super) links: RefCell<Vec<Rc<Link>>>,
+    /// Used in place of links where the upstream is a cluster.
+    pub(super) streams: SpareStreams,
     scripts: OnceCell<Rc<Pool>>,
     locks: OnceCell<Rc<Pool>>,
     replicas: OnceCell<Rc<Pool>>,
@@ -59,6 +61,7 @@ impl Pool {
             key,
             lane,
             links: RefCell::default(),
+            streams: SpareStreams::default(),
             scripts: OnceCell::new(),
             locks: OnceCell::new(),
             replicas: OnceCell::new(),
@@ -97,6 +100,7 @@ impl Pool {
 
     /// Closes what nobody has used for `limit`; `false` where nobody needs the pool any more.
     pub(super) fn close_idle(self: &Rc<Self>, limit: Duration) -> bool {
+        self.streams.clear();
         self.links.borrow_mut().retain(|link| {
             let is_idle = link.owed_replies() == 0 && link.last_used().elapsed() > limit;
             if is_idle {

@@ -2,18 +2,28 @@
 //! replica now. Where the upstream says on a standing link that it is one, a new connection shows whether another server is there.
 
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use memchr::memmem::Finder;
 use tokio::time::Instant;
 
 use super::links::{Leads, Links};
 
 /// What a replica answers to writes begins so.
 pub(super) const READ_ONLY: &[u8] = b"-READONLY ";
+/// Why a write was not run.
+pub(super) const DEMOTED: &str = "the master has become a replica";
 /// Between two such connections to what stays a replica.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// So long what is under way on a link to the old server has to be answered.
 const GRACE: Duration = Duration::from_millis(500);
+
+/// Whether `replies` may contain a replica's refusal of a write.
+pub(super) fn may_refuse_writes(replies: &[u8]) -> bool {
+    static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(READ_ONLY));
+    FINDER.find(replies).is_some()
+}
 
 impl Links {
     /// The server of the life `run_id` says that it is a replica: all links that lead there are closed, on every worker, if new ones lead
@@ -41,6 +51,9 @@ impl Links {
         self.each_link(|link| was_any |= link.take_read_only());
         if was_any {
             self.is_in_doubt();
+            if self.settings().is_followed {
+                self.retire_all();
+            }
         }
     }
 

@@ -14,6 +14,14 @@ pub struct Cluster {
     pub masters: usize,
 }
 
+fn start_node(kind: ServerKind, extra: &[&str]) -> RedisServer {
+    let bus = free_port().to_string();
+    let own = ["--cluster-enabled", "yes", "--cluster-node-timeout", "1000", "--cluster-port", &bus];
+    // The bus of Redis 6.2 is always 10000 above its port.
+    let own = if kind == ServerKind::Redis62 { &own[..4] } else { &own };
+    RedisServer::start_with(kind, &[own, extra].concat())
+}
+
 impl Cluster {
     /// Three masters, and as many replicas.
     pub fn start(kind: ServerKind) -> Self {
@@ -23,14 +31,7 @@ impl Cluster {
     /// So many masters, with further arguments for each server.
     pub fn with(kind: ServerKind, masters: usize, has_replicas: bool, extra: &[&str]) -> Self {
         let count = if has_replicas { masters * 2 } else { masters };
-        let servers: Vec<RedisServer> = (0..count)
-            .map(|_| {
-                let bus = free_port().to_string();
-                let own = ["--cluster-enabled", "yes", "--cluster-node-timeout", "1000", "--cluster-port", &bus];
-                let args: Vec<&str> = own.iter().chain(extra).copied().collect();
-                RedisServer::start_with(kind, &args)
-            })
-            .collect();
+        let servers = (0..count).map(|_| start_node(kind, extra)).collect();
         let cluster = Cluster { servers, masters };
         cluster.join();
         cluster
@@ -42,14 +43,11 @@ impl Cluster {
             assert_eq!(wire.run(&format!("CLUSTER SET-CONFIG-EPOCH {}", at + 1)).text(), "OK");
             if at < self.masters {
                 let (first, last) = (SLOTS * at / self.masters, SLOTS * (at + 1) / self.masters - 1);
-                assert_eq!(wire.run(&format!("CLUSTER ADDSLOTSRANGE {first} {last}")).text(), "OK");
+                let slots: Vec<String> = (first..=last).map(|slot| slot.to_string()).collect();
+                assert_eq!(wire.run(&format!("CLUSTER ADDSLOTS {}", slots.join(" "))).text(), "OK");
             }
         }
-        let mut first = self.servers[0].side_wire();
-        for server in &self.servers[1..] {
-            let bus = server.argument("--cluster-port");
-            assert_eq!(first.run(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", server.port())).text(), "OK");
-        }
+        (1..self.servers.len()).for_each(|at| self.introduce(at));
         eventually("all nodes know one another", || {
             self.servers
                 .iter()
@@ -73,6 +71,36 @@ impl Cluster {
             };
             self.servers[self.masters..].iter().all(is_up).then_some(())
         });
+    }
+
+    /// All earlier servers meet this one.
+    fn introduce(&self, at: usize) {
+        let new = &self.servers[at];
+        let bus = if new.kind() == ServerKind::Redis62 { "" } else { new.argument("--cluster-port") };
+        for server in &self.servers[..at] {
+            assert_eq!(server.side_wire().run(format!("CLUSTER MEET 127.0.0.1 {} {bus}", new.port()).trim_end()).text(), "OK");
+        }
+    }
+
+    /// Adds a master without slots, and returns its place.
+    pub fn add_master(&mut self) -> usize {
+        let at = self.servers.len();
+        self.servers.push(start_node(self.servers[0].kind(), &[]));
+        self.introduce(at);
+        let id = self.id(at);
+        eventually("it is part of the cluster", || {
+            let knows = |server: &RedisServer| server.side_wire().run("CLUSTER NODES").text().contains(&id);
+            self.servers.iter().all(|server| knows(server) && self.info(server, "cluster_state:ok")).then_some(at)
+        })
+    }
+
+    /// The sum over all servers of the number behind `field` in `INFO`.
+    pub fn count(&self, field: &str) -> u64 {
+        let count = |server: &RedisServer| {
+            let info = server.side_wire().run("INFO everything").text();
+            info.split_once(field)?.1.split([',', '\r']).next()?.parse::<u64>().ok()
+        };
+        self.servers.iter().filter_map(count).sum()
     }
 
     fn info(&self, server: &RedisServer, line: &str) -> bool {
@@ -171,7 +199,7 @@ impl Cluster {
 pub struct Move<'a> {
     cluster: &'a Cluster,
     key: String,
-    slot: u16,
+    pub slot: u16,
     from: usize,
     to: usize,
     to_id: String,
@@ -180,7 +208,6 @@ pub struct Move<'a> {
 impl Move<'_> {
     /// Moves what is there.
     pub fn keys(&self) {
-        let port = self.cluster.servers[self.to].port().to_string();
         let mut source = self.cluster.servers[self.from].side_wire();
         loop {
             let Reply::Array(keys) = source.run(&format!("CLUSTER GETKEYSINSLOT {} 100", self.slot)) else { panic!() };
@@ -189,11 +216,17 @@ impl Move<'_> {
             }
             for key in keys {
                 let Reply::Bulk(key) = key else { panic!("{key:?}") };
-                let words: [&[u8]; 6] = [b"MIGRATE", b"127.0.0.1", port.as_bytes(), &key, b"0", b"5000"];
-                let reply = source.call(&words);
-                assert!(reply.starts_with(b"+"), "{}", reply.escape_ascii());
+                self.key(&key);
             }
         }
+    }
+
+    /// Moves one key.
+    pub fn key(&self, key: &[u8]) {
+        let port = self.cluster.servers[self.to].port().to_string();
+        let words: [&[u8]; 6] = [b"MIGRATE", b"127.0.0.1", port.as_bytes(), key, b"0", b"5000"];
+        let reply = self.cluster.servers[self.from].side_wire().call(&words);
+        assert!(reply.starts_with(b"+"), "{}", reply.escape_ascii());
     }
 
     /// The target has the slot from here on.

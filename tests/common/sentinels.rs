@@ -22,14 +22,26 @@ pub struct Sentinel {
 }
 
 impl Sentinel {
-    fn start(kind: ServerKind, master: u16, passwords: &Passwords) -> Self {
+    /// One that never starts a failover, since it has no quorum. `more` is added to its configuration.
+    pub fn alone(master: u16, more: &str) -> Self {
+        Self::start(ServerKind::Redis70, master, &Passwords::default(), more)
+    }
+
+    /// From now on it names this server, whatever its role.
+    pub fn names(&self, master: &RedisServer) {
+        let mut wire = self.wire();
+        wire.send(format!("SENTINEL REMOVE {NAME}\r\nSENTINEL MONITOR {NAME} 127.0.0.1 {} 2\r\n", master.port()).as_bytes());
+        assert_eq!(wire.frames(2), b"+OK\r\n+OK\r\n");
+    }
+
+    fn start(kind: ServerKind, master: u16, passwords: &Passwords, more: &str) -> Self {
         let folder = tempfile::Builder::new().prefix("lockgate-test-").tempdir().unwrap();
         for _ in 0..20 {
             let port = free_port();
             let mut config = format!(
                 "port {port}\nbind 127.0.0.1\ndir {}\nsentinel monitor {NAME} 127.0.0.1 {master} 2\n\
                  sentinel down-after-milliseconds {NAME} {DOWN_AFTER_MS}\nsentinel failover-timeout {NAME} 3000\n\
-                 sentinel parallel-syncs {NAME} 2\n",
+                 sentinel parallel-syncs {NAME} 2\n{more}",
                 folder.path().display()
             );
             if let Some(password) = &passwords.servers {
@@ -149,7 +161,7 @@ impl Watched {
             });
         }
         let port = servers[0].port();
-        let sentinels: Vec<Sentinel> = (0..3).map(|_| Sentinel::start(kind, port, &passwords)).collect();
+        let sentinels: Vec<Sentinel> = (0..3).map(|_| Sentinel::start(kind, port, &passwords, "")).collect();
         for sentinel in &sentinels {
             // A Sentinel whose clock jumps, or that stood still for two seconds, does nothing for 30 s, unless it is told otherwise.
             for (option, ms) in [("info-period", "200"), ("publish-period", "200"), ("tilt-period", "1000")] {

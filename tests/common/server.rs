@@ -12,6 +12,8 @@ use std::time::Duration;
 /// Which server to run: the system's own, or one of those that `tests/setup/fetch-servers.sh` brought.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerKind {
+    /// Not in [`ServerKind::ALL`]; installed only where micromamba is.
+    Redis62,
     Redis70,
     Redis82,
     Valkey91,
@@ -23,10 +25,15 @@ impl ServerKind {
     /// How conversations name it (`only on: …`).
     pub fn name(self) -> &'static str {
         match self {
+            Self::Redis62 => "redis-6.2",
             Self::Redis70 => "redis-7.0",
             Self::Redis82 => "redis-8.2",
             Self::Valkey91 => "valkey-9.1",
         }
+    }
+
+    pub fn is_installed(self) -> bool {
+        self == Self::Redis70 || super::tools::target_dir().join("test-servers").join(self.name()).exists()
     }
 
     pub fn program(self) -> OsString {
@@ -185,7 +192,8 @@ fn launch(kind: ServerKind, folder: &Path, port: u16, extra: &[String]) -> Optio
     let log = File::create(folder.join("log")).unwrap();
     let mut child = Command::new(kind.program())
         .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
-        .args(["--enable-debug-command", "yes", "--unixsocket"])
+        .args(if kind == ServerKind::Redis62 { &[][..] } else { &["--enable-debug-command", "yes"] })
+        .arg("--unixsocket")
         .arg(folder.join("s"))
         .arg("--dir")
         .arg(folder)

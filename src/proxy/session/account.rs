@@ -566,6 +566,7 @@ impl Session {
                         own.queue_acl(command);
                     }
                 }
+                Ok(frame) if self.queue_hiding_addresses(&command[frame.name.clone()], command) => {}
                 Ok(frame) => {
                     self.forward_own(command, &frame).await?;
                 }

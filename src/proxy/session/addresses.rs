@@ -1,7 +1,10 @@
 //! What tells where servers are: a client that asks hears of Lockgate, and of no server behind it.
 
 use super::own::OwnMode;
+use super::queued::refused;
+use super::transaction::{Entry, NOTED_MAX};
 use super::{Gone, Session};
+use crate::commands::CommandMerge;
 use crate::commands::sentinel::{Other, SentinelPlace, SentinelTold, hides_addresses};
 use crate::protocol::args::args;
 use crate::upstream::cluster::announced::{Announced, before_one_server, is_told_before_one_server};
@@ -28,26 +31,24 @@ fn place(address: &str) -> Option<SentinelPlace> {
 }
 
 impl Session {
-    /// Answers a command that tells addresses; `false` where only the connection's own link can run it (in a transaction, say).
+    /// Answers a command that tells addresses; `false` where only the connection's own link can run it (a subscriber's, say).
     pub(super) async fn tell_addresses(&mut self, name: &[u8], command: &[u8]) -> Result<bool, Gone> {
         let is_own = |word: &[u8]| word.eq_ignore_ascii_case(b"lockgate");
         if !tells_addresses(name)
-            || (name.len() == 4 && args(command).skip(1).any(is_own))
             || (name.len() == 7 && !args(command).nth(1).is_some_and(is_told_before_one_server))
             || self.own.as_ref().is_some_and(|own| own.is_relay)
         {
             return Ok(false);
         }
         self.drain().await?;
+        if self.queue_hiding_addresses(name, command) {
+            return Ok(true);
+        }
         let runs_itself = |own: &OwnMode| !own.may_intercept() || !own.talk.is_certain() || own.talk.is_pubsub_only();
-        if self.own.as_deref().is_some_and(runs_itself) {
+        if self.own.as_deref().is_some_and(runs_itself) || (name.len() == 4 && args(command).skip(1).any(is_own)) {
             return Ok(false);
         }
-        // Whoever connected by a socket file hears where others connect.
-        let listens = self.worker.coordinator().address().to_owned();
-        let own =
-            self.worker.announce().and_then(place).or_else(|| place(&self.card().local)).or_else(|| place(&listens));
-        let own = own.unwrap_or_else(|| SentinelPlace { host: "127.0.0.1".into(), port: 0 });
+        let own = self.own_place();
         if name.len() != 8 {
             match self.ask(command.to_vec()).await? {
                 Ok(reply) if reply.starts_with(NO_CLUSTER) => {
@@ -73,6 +74,29 @@ impl Session {
         let reply = told.answer(&words, self.resp());
         self.answer(&reply);
         Ok(true)
+    }
+
+    /// The address that this client gets in place of a server's. A client on a Unix socket gets the TCP address.
+    pub(super) fn own_place(&self) -> SentinelPlace {
+        let own = self.worker.announce().and_then(place).or_else(|| place(&self.card().local));
+        own.or_else(|| place(self.worker.coordinator().address())).unwrap_or_else(|| SentinelPlace { host: "127.0.0.1".into(), port: 0 })
+    }
+
+    /// Queues `INFO` or `ROLE` so that its element in the reply to `EXEC` is rewritten; `false` for other commands and outside a transaction.
+    pub(super) fn queue_hiding_addresses(&mut self, name: &[u8], command: &[u8]) -> bool {
+        if name.len() != 4 || !tells_addresses(name) {
+            return false;
+        }
+        let merge = CommandMerge::hiding_addresses(self.own_place(), self.resp());
+        let Some(own) = self.own.as_mut().filter(|own| own.talk.is_multi() && !own.is_relay) else { return false };
+        match own.talk.noted() < NOTED_MAX {
+            true => own.forward_entry(command, Entry::Merge(merge)),
+            false => own.forward_entry(&refused(), Entry::Plain),
+        }
+        if let Some(kept) = &mut own.kept {
+            kept.queues(command);
+        }
+        true
     }
 
     /// The nodes as those of a cluster, for clients that know how to use one.

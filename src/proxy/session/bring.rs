@@ -207,6 +207,7 @@ impl OwnMode {
     fn bring(&mut self, bytes: &[u8], io: &ClientIo, big_replies: &mut u32) -> Result<(), Gone> {
         // What lies between goes to the client in one piece.
         let (mut from, mut at) = (0, 0);
+        let may_be_demoted = self.link.may_be_demoted(bytes);
         while at < bytes.len() && self.talk.due().is_none() {
             if self.talk.is_opaque() {
                 at = bytes.len();
@@ -217,7 +218,13 @@ impl OwnMode {
                 if self.talk.hears_raw(rest[0]) {
                     continue;
                 }
-                let plain = self.take_plain(rest, big_replies)?;
+                if may_be_demoted && self.link.heeds_demotion(rest) {
+                    // As in any failover, the client reconnects and reaches the new master.
+                    io.push(&bytes[from..at]);
+                    io.flush_now();
+                    return Err(Gone);
+                }
+                let plain = if may_be_demoted { 0 } else { self.take_plain(rest, big_replies)? };
                 if plain > 0 {
                     at += plain;
                     continue;

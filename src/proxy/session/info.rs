@@ -3,6 +3,7 @@
 use super::{Gone, Session};
 use crate::protocol::args::args;
 use crate::protocol::frame;
+use crate::commands::sentinel::hides_addresses;
 
 impl Session {
     /// `INFO` with the section `lockgate` among others, or alone. The upstream knows no such section and leaves it out; whom it refuses
@@ -20,7 +21,7 @@ impl Session {
         match self.ask(command.to_vec()).await? {
             Ok(reply) => {
                 let section = self.worker.coordinator().info_section();
-                self.answer(&with_section(&reply, &section));
+                self.answer(&with_section(&hides_addresses(reply, &self.own_place()), &section));
             }
             Err(error) => self.has_no_answer(&error).await?,
         }

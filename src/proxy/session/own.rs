@@ -448,9 +448,9 @@ impl OwnMode {
             GateVerdict::Shadow if is_unclear => return true,
             _ => {}
         }
-        may_be_ours
-            && !self.is_relay
-            && (tells_addresses(name) || terms.gate.locks_written(terms.table, command).is_some())
+        !self.is_relay
+            && (((may_be_ours || self.talk.is_multi()) && tells_addresses(name))
+                || (may_be_ours && terms.gate.locks_written(terms.table, command).is_some()))
     }
 
     /// The session has to look at a command of that name: it is about who the client is, or ends a transaction that is to be judged again.

@@ -34,9 +34,13 @@ pub async fn follow(seeds: &Seeds, settings: &LinkSettings, state: &ClusterState
     loop {
         let doubts = doubted.is_some_and(|since| since.elapsed() < DOUBT_LASTS);
         let known = state.map().borrow().clone();
-        let views = asker.ask_around(&known, doubts || !known.is_whole()).await;
+        let refreshes = state.take_refreshes();
+        let views = asker.ask_around(&known, doubts || !known.is_whole() || !refreshes.is_empty()).await;
         if !views.is_empty() {
             state.has_map(SlotMap::of(&views));
+        }
+        for refresh in refreshes {
+            let _ = refresh.send(views.iter().any(|view| view.is_resharding));
         }
         let is_settled = !doubts && state.map().borrow().is_whole();
         let pause = if is_settled { LOOK_EVERY } else { LOOK_SOON };
@@ -48,6 +52,7 @@ pub async fn follow(seeds: &Seeds, settings: &LinkSettings, state: &ClusterState
                 // Those who are in doubt together are served together.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
+            () = state.wants_refresh.notified() => tokio::time::sleep(Duration::from_millis(5)).await,
             () = next => {}
         }
     }

@@ -25,14 +25,17 @@ pub struct SlotMap {
     pub others: Vec<Address>,
     /// For each slot the place of its master among `masters`, or [`NOBODY`].
     by_slot: Box<[u16]>,
+    fingerprint: u8,
 }
 
+/// The largest prime that fits a fingerprint.
+const PRIME: u64 = 251;
 /// No master.
 const NOBODY: u16 = u16::MAX;
 
 impl Default for SlotMap {
     fn default() -> Self {
-        SlotMap { masters: Vec::new(), others: Vec::new(), by_slot: vec![NOBODY; SLOTS].into() }
+        SlotMap { masters: Vec::new(), others: Vec::new(), by_slot: vec![NOBODY; SLOTS].into(), fingerprint: 0 }
     }
 }
 
@@ -72,11 +75,19 @@ impl SlotMap {
             let place = masters.iter().position(|master| master.id == told.id)?;
             u16::try_from(place).ok()
         };
-        let by_slot = claims.iter().map(|claim| claim.and_then(|(_, told)| place(told)).unwrap_or(NOBODY)).collect();
+        let by_slot: Box<[u16]> = claims.iter().map(|claim| claim.and_then(|(_, told)| place(told)).unwrap_or(NOBODY)).collect();
         let is_other = |told: &&&ToldNode| !masters.iter().any(|master| master.id == told.id);
         let mut others: Vec<Address> = known.values().filter(is_other).map(|told| told.address.clone()).collect();
         others.sort_by_key(Address::to_string);
-        SlotMap { masters, others, by_slot }
+        let ids = masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
+        let weighted = by_slot.iter().copied().chain(ids).zip((1..PRIME).cycle()).map(|(part, weight)| u64::from(part) * weight);
+        let fingerprint = (weighted.sum::<u64>() % PRIME) as u8;
+        SlotMap { masters, others, by_slot, fingerprint }
+    }
+
+    /// Changes when one slot moves, and with 250 of 251 other changes.
+    pub fn fingerprint(&self) -> u8 {
+        self.fingerprint
     }
 
     /// The place of the master of `slot` among [`SlotMap::masters`].
@@ -115,12 +126,14 @@ struct ToldNode {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
     nodes: Vec<ToldNode>,
+    /// The node is moving a slot key by key.
+    pub is_resharding: bool,
 }
 
 impl View {
     /// Reads the answer to `CLUSTER NODES` of the node at `asked`, who may not know its own address.
     pub fn read(text: &str, asked: &Address, prefers_names: bool) -> View {
-        View { nodes: text.lines().filter_map(|line| read_line(line, asked, prefers_names)).collect() }
+        View { nodes: text.lines().filter_map(|line| read_line(line, asked, prefers_names)).collect(), is_resharding: text.contains("->-") }
     }
 
     /// Whether anything was told.

@@ -173,16 +173,7 @@ fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) 
     let Some((first, others)) = texts.split_first() else {
         return parts.first().map(|(_, reply)| reply.clone()).unwrap_or_default();
     };
-    let mut text = info_text(first, others);
-    if let Some(own) = state.announced().iter().find(|node| node.is_self) {
-        let lines = text.lines().filter(|line| !line.starts_with("listener"));
-        let lines = lines.map(|line| match line.starts_with("tcp_port:") {
-            true => format!("tcp_port:{}\r\n", own.port),
-            false => format!("{line}\r\n"),
-        });
-        text = lines.collect();
-    }
-    frame::text(&text, resp)
+    frame::text(&info_text(first, others), resp)
 }
 
 fn info_text(first: &str, others: &[String]) -> String {

@@ -5,6 +5,7 @@ pub mod announced;
 mod bell;
 pub mod connection;
 pub mod follow;
+mod liveness;
 pub mod map;
 mod merge;
 mod redirect;
@@ -26,7 +27,7 @@ use tokio::time::Instant;
 use self::map::SlotMap;
 use self::slot::Slot;
 use self::state::ClusterState;
-use self::stream::{Patience, Stream};
+use self::stream::{DeferredFlushes, LentStream, Patience};
 use super::dial::{DialError, Dialled, Greet, LinkKey};
 use super::facts::Facts;
 use super::links::{Leads, Links};
@@ -38,10 +39,8 @@ pub use crate::url::Seeds;
 /// Nodes that were masters once and are kept in mind: their connections may still have to be ended.
 const FORMER_MAX: usize = 8;
 
-/// A master that has not answered a newcomer for so long is left alone, where there are others …
-const SILENT_AFTER: Duration = Duration::from_millis(700);
-/// … for this time.
-const SILENT_FOR: Duration = Duration::from_secs(5);
+/// For this long after an `ASK` has named it, a master without slots gets the commands that go to all masters.
+const IMPORTS_FOR: Duration = Duration::from_secs(10);
 
 /// The links of one worker to a node.
 pub struct Node {
@@ -50,6 +49,11 @@ pub struct Node {
     address: Address,
     /// How often it had been dialled when it was last asked who it is as a master; 0 before.
     met_after: Cell<u64>,
+    /// When an `ASK` last named it.
+    asked_at: Cell<Option<Instant>>,
+    /// It did not answer the last probe, see [`liveness`].
+    is_silent: Cell<bool>,
+    is_probed: Cell<bool>,
 }
 
 /// The nodes of a cluster, as one worker reaches them.
@@ -59,8 +63,9 @@ pub struct Cluster {
     map: RefCell<watch::Receiver<Arc<SlotMap>>>,
     nodes: RefCell<ClusterNodes>,
     facts: RefCell<Rc<Facts>>,
-    /// Masters that have not answered newcomers in time, and until when others are asked.
-    silent: RefCell<Vec<(Rc<Node>, Instant)>>,
+    /// Grows whenever a slot is routed to another node.
+    routes_version: Cell<u64>,
+    deferred: DeferredFlushes,
 }
 
 #[derive(Default)]
@@ -79,8 +84,8 @@ impl Cluster {
         let mut map = state.map();
         map.mark_changed();
         let facts = RefCell::new(Rc::new(Facts::before_contact()));
-        let (nodes, silent) = (RefCell::default(), RefCell::default());
-        Rc::new(Cluster { common, state, map: RefCell::new(map), nodes, facts, silent })
+        let (nodes, routes_version, deferred) = Default::default();
+        Rc::new(Cluster { common, state, map: RefCell::new(map), nodes, facts, routes_version, deferred })
     }
 
     /// What the cluster's servers have said of their commands.
@@ -98,7 +103,7 @@ impl Cluster {
     }
 
     /// Takes over a newer map, if there is one.
-    fn follow(&self) {
+    pub(super) fn follow(&self) {
         if !self.map.borrow().has_changed().unwrap_or(false) {
             return;
         }
@@ -131,17 +136,24 @@ impl Cluster {
             }
         }
         nodes.map = map;
+        self.routes_version.update(|version| version + 1);
     }
 
     fn node(&self, address: &Address) -> Rc<Node> {
         let endpoint = Endpoint { address: address.clone(), ..self.common.endpoint.clone() };
         let links = followed(&self.common, endpoint, Leads::ToNode);
-        Rc::new(Node { links, address: address.clone(), met_after: Cell::new(0) })
+        let (met_after, asked_at, is_silent, is_probed) = Default::default();
+        Rc::new(Node { links, address: address.clone(), met_after, asked_at, is_silent, is_probed })
     }
 
     /// The master of `slot`, as far as is known.
     pub(super) fn master_of(&self, slot: Slot) -> Option<Rc<Node>> {
         self.follow();
+        self.known_master_of(slot)
+    }
+
+    /// The same without a look for a newer map.
+    fn known_master_of(&self, slot: Slot) -> Option<Rc<Node>> {
         let nodes = self.nodes.borrow();
         if !nodes.moved.is_empty()
             && let Some(node) = nodes.moved.get(&slot)
@@ -155,16 +167,37 @@ impl Cluster {
     pub(super) fn home(&self) -> Option<Rc<Node>> {
         self.follow();
         let nodes = self.nodes.borrow();
-        let mut silent = self.silent.borrow_mut();
-        silent.retain(|(_, until)| *until > Instant::now());
-        let is_there = |node: &&Rc<Node>| node.links.is_there();
-        let speaks = |node: &&Rc<Node>| is_there(node) && !silent.iter().any(|(other, _)| Rc::ptr_eq(other, node));
-        nodes.masters.iter().find(speaks).or(nodes.masters.iter().find(is_there)).or(nodes.masters.first()).cloned()
+        let find = |is_fit: fn(&Node) -> bool| nodes.masters.iter().find(|node| is_fit(node));
+        find(Node::is_responsive).or_else(|| find(|node| node.links.is_there())).or(nodes.masters.first()).cloned()
     }
 
-    /// Others are asked in the place of this one for a while.
-    fn is_silent(&self, node: Rc<Node>) {
-        self.silent.borrow_mut().push((node, Instant::now() + SILENT_FOR));
+    fn routes_version(&self) -> u64 {
+        self.follow();
+        self.routes_version.get()
+    }
+
+    /// The map, unless a redirect contradicts it.
+    fn undisputed_map(&self) -> Option<Arc<SlotMap>> {
+        let nodes = self.nodes.borrow();
+        nodes.moved.is_empty().then(|| nodes.map.clone())
+    }
+
+    /// The node that an `ASK` has named.
+    fn importer(&self, address: &Address) -> Rc<Node> {
+        let node = self.at(address);
+        node.asked_at.set(Some(Instant::now()));
+        node
+    }
+
+    /// Masters that have keys but no slot yet.
+    fn importers(&self) -> Vec<Address> {
+        let nodes = self.nodes.borrow();
+        let imports = |node: &&Rc<Node>| {
+            node.asked_at.get().is_some_and(|at| at.elapsed() < IMPORTS_FOR)
+                && node.links.is_there()
+                && !nodes.moved.values().any(|owner| Rc::ptr_eq(owner, node))
+        };
+        nodes.former.iter().filter(imports).map(|node| node.address.clone()).collect()
     }
 
     /// A slot of each master, in the order of their ids; of one that no map knows yet those come last.
@@ -213,6 +246,7 @@ impl Cluster {
         });
         if node.links.is_former() {
             node.links.is_master_now();
+            self.routes_version.update(|version| version + 1);
         }
         node
     }
@@ -220,7 +254,10 @@ impl Cluster {
     /// A node has said that `slot` is at `address`.
     fn has_moved(&self, slot: Slot, address: &Address) {
         let node = self.at(address);
-        self.nodes.borrow_mut().moved.insert(slot, node);
+        if self.known_master_of(slot).is_none_or(|known| !Rc::ptr_eq(&known, &node)) {
+            self.nodes.borrow_mut().moved.insert(slot, node);
+            self.routes_version.update(|version| version + 1);
+        }
         self.state.is_in_doubt();
     }
 
@@ -241,8 +278,8 @@ impl Cluster {
     }
 
     /// A way for the commands of one connection: over links that others use, too.
-    pub(super) fn stream(self: &Rc<Self>, pool: &Pool, patience: Patience) -> Rc<Stream> {
-        Stream::over_shared(self.clone(), pool.key().clone(), pool.in_lane(), patience)
+    pub(super) fn stream(self: &Rc<Self>, pool: &Rc<Pool>, patience: Patience) -> LentStream {
+        LentStream::take(self, pool, patience)
     }
 
     /// Where the next command on `key` goes: the links to that node, and the pool that is as `pool` is.
@@ -293,13 +330,14 @@ impl Cluster {
         let mut others = self.nodes.borrow().masters.len().saturating_sub(1);
         loop {
             let home = self.home().ok_or_else(nobody)?;
-            let limit = if others > 0 { limit.min(SILENT_AFTER) } else { limit };
-            match self.dial_by(&home, greet, key, patience, limit).await {
-                Err(DialError::Unreachable(_)) if others > 0 => {
+            match self.unless_silent(&home, self.dial_by(&home, greet, key, patience, limit)).await {
+                Some(Err(DialError::Unreachable(_))) if others > 0 => {
                     others -= 1;
-                    self.is_silent(home);
+                    home.is_silent.set(true);
+                    self.probe(&home);
                 }
-                dialled => return dialled,
+                Some(dialled) => return dialled,
+                None => {}
             }
         }
     }

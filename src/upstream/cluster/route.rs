@@ -8,7 +8,7 @@ use super::slot::Slot;
 use crate::access::{Catalog, Found};
 use crate::commands::{CommandTable, Flags};
 use crate::protocol::args::{args, encode_command};
-use crate::protocol::request::RequestFrame;
+use crate::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
 /// What each slot gets of a command.
 pub(super) type SlotParts = Vec<(Slot, Vec<u8>)>;
@@ -40,6 +40,24 @@ pub(super) struct KnownCommands<'a> {
     pub catalog: &'a Catalog,
 }
 
+/// The command at the front of `input`. Its session has checked its size.
+pub(super) fn frame_of(input: &[u8]) -> Option<RequestFrame> {
+    const LIMITS: RequestLimits = RequestLimits { args_max: i32::MAX as u64, bulk_max: u64::MAX >> 1, unauthenticated: false };
+    RequestScanner::new().advance(input, &LIMITS).ok()?
+}
+
+/// Whether the first argument is the only key of this command.
+pub(super) fn has_one_leading_key(table: &CommandTable, name: &[u8]) -> bool {
+    table.find(name).is_some_and(|entry| (entry.first_key, entry.last_key) == (1, 1) && !entry.flags.has(Flags::MOVABLE_KEYS))
+}
+
+/// Whether a command for the home node may be repeated on another one.
+pub(super) fn is_for_any_node(name: &[u8]) -> bool {
+    ["ping", "echo", "time", "hello", "select", "client", "command", "cluster", "config", "role"]
+        .iter()
+        .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+}
+
 /// Where the whole command `command` goes.
 pub(super) fn route(known: &KnownCommands<'_>, command: &[u8], frame: &RequestFrame) -> Route {
     let entry = known.table.find(&command[frame.name.clone()]);
@@ -51,8 +69,11 @@ pub(super) fn route(known: &KnownCommands<'_>, command: &[u8], frame: &RequestFr
     {
         return args(command).nth(first).map_or(Route::Home, |key| Route::Slot(Slot::of(key)));
     }
-    let words: Vec<&[u8]> = args(command).collect();
     let name = entry.map(|entry| &*entry.name).unwrap_or_default();
+    if let Some(key) = deciding_key(name, command, frame.args) {
+        return Route::Slot(Slot::of(key));
+    }
+    let words: Vec<&[u8]> = args(command).collect();
     match name {
         "mget" => return split(&words, 1, Merge::Places),
         "del" | "unlink" | "exists" | "touch" => return split(&words, 1, |_| Merge::Sum),
@@ -65,6 +86,16 @@ pub(super) fn route(known: &KnownCommands<'_>, command: &[u8], frame: &RequestFr
     match entry.and_then(|entry| words.get(place(entry.first_key)?)) {
         Some(key) => Route::Slot(Slot::of(key)),
         None => without_keys(name, &words),
+    }
+}
+
+/// The first key of a script, or the only key of a command that may have several. Every lock operation is routed by this.
+fn deciding_key<'a>(name: &str, command: &'a [u8], count: u32) -> Option<&'a [u8]> {
+    let mut words = args(command);
+    match name {
+        "evalsha" | "eval" | "fcall" => words.nth(2).filter(|keys| *keys != b"0").and(words.next()),
+        "mget" | "del" | "unlink" | "exists" | "touch" if count == 2 => words.nth(1),
+        _ => None,
     }
 }
 
@@ -104,16 +135,12 @@ fn split(words: &[&[u8]], step: usize, merge: impl FnOnce(Vec<Vec<usize>>) -> Me
 }
 
 /// The same command with one key in each part: for a slot whose keys are on their way.
-pub(super) fn one_by_one(
-    known: &KnownCommands<'_>,
-    command: &[u8],
-    frame: &RequestFrame,
-) -> Option<(SlotParts, Merge)> {
+pub(super) fn one_by_one(command: &[u8]) -> Option<(SlotParts, Merge)> {
     let words: Vec<&[u8]> = args(command).collect();
-    let entry = known.table.find(&command[frame.name.clone()])?;
     let (name, rest) = words.split_first()?;
-    let step = if &*entry.name == "mset" { 2 } else { 1 };
-    let merge = match &*entry.name {
+    let lower = String::from_utf8_lossy(name).to_ascii_lowercase();
+    let step = if lower == "mset" { 2 } else { 1 };
+    let merge = match &*lower {
         "mget" => Merge::Places((0..rest.len()).map(|place| vec![place]).collect()),
         "del" | "unlink" | "exists" | "touch" => Merge::Sum,
         "mset" if rest.len() % 2 == 0 => Merge::Same,
@@ -165,7 +192,6 @@ fn without_keys(name: &str, words: &[&[u8]]) -> Route {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::request::{RequestLimits, RequestScanner};
 
     fn routed(line: &str) -> Route {
         let (table, catalog) = (CommandTable::builtin(), Catalog::builtin());

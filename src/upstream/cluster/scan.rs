@@ -9,7 +9,7 @@ use crate::protocol::frame;
 /// Bits for the place of a master among all, from 1 on.
 const PLACE_BITS: u32 = 10;
 /// Bits that tell one distribution of slots from another.
-const ROSTER_BITS: u32 = 5;
+const ROSTER_BITS: u32 = u8::BITS;
 /// Where the master's own cursor begins, behind a bit that says that this is the second time.
 const OWN_FROM: u32 = PLACE_BITS + ROSTER_BITS + 1;
 
@@ -18,8 +18,9 @@ const OWN_FROM: u32 = PLACE_BITS + ROSTER_BITS + 1;
 pub(super) struct Position {
     /// From 1 on.
     place: u64,
-    roster: u64,
-    /// Slots have changed hands since the scan began, so that it has begun once more: keys may have come to where it had been.
+    /// The fingerprint of the map when the scan began.
+    roster: u8,
+    /// This is the second pass. Slots moved during the first, so keys may have reached a master that was already scanned.
     is_second: bool,
     masters: u64,
 }
@@ -28,22 +29,15 @@ pub(super) struct Position {
 pub(super) fn step(words: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u8>, Merge)> {
     let cursor: u64 = std::str::from_utf8(words.get(1)?).ok()?.parse().ok()?;
     let masters = map.masters.len() as u64;
-    let roster = roster(map);
-    let begun = Position { place: 1, roster, is_second: false, masters };
-    let (position, own) = match cursor {
-        0 => (begun, 0),
-        cursor => {
-            let place = cursor & ((1 << PLACE_BITS) - 1);
-            let known = (cursor >> PLACE_BITS) & ((1 << ROSTER_BITS) - 1);
-            let is_second = (cursor >> (OWN_FROM - 1)) & 1 == 1;
-            match known == roster || is_second {
-                true => (Position { place, is_second, ..begun }, cursor >> OWN_FROM),
-                false => (Position { is_second: true, ..begun }, 0),
-            }
-        }
+    let (place, roster) = match cursor {
+        0 => (1, map.fingerprint()),
+        _ => (cursor & ((1 << PLACE_BITS) - 1), (cursor >> PLACE_BITS) as u8),
     };
-    let place = usize::try_from(position.place).ok()?.checked_sub(1)?;
-    let master = map.masters.get(place)?;
+    let is_second = (cursor >> (OWN_FROM - 1)) & 1 == 1;
+    // Masters may have left since the cursor was made.
+    let position = Position { place: place.min(masters), roster, is_second, masters };
+    let master = map.masters.get(usize::try_from(position.place).ok()?.checked_sub(1)?)?;
+    let own = cursor >> OWN_FROM;
     let own = own.to_string();
     let mut words = words.to_vec();
     words[1] = own.as_bytes();
@@ -52,17 +46,21 @@ pub(super) fn step(words: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u8>, Mer
     Some((master.first, request, Merge::Scan(position)))
 }
 
-/// What tells this distribution of slots from others, most of the time.
-fn roster(map: &SlotMap) -> u64 {
-    let slots =
-        (0..16_384_u16).filter_map(Slot::numbered).map(|slot| map.place(slot).map_or(0, |place| place as u64 + 1));
-    let ids = map.masters.iter().flat_map(|master| master.id.bytes().map(u64::from));
-    let mixed =
-        slots.chain(ids).fold(17_u64, |mixed, part| (mixed ^ part).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(7));
-    mixed >> (64 - ROSTER_BITS)
-}
+/// How a master's last reply begins.
+const LAST: &[u8] = b"*2\r\n$1\r\n0\r\n";
 
 impl Position {
+    /// Whether `reply` is the last one of the first pass.
+    pub(super) fn ends_first_pass(self, reply: &[u8]) -> bool {
+        !self.is_second && self.place == self.masters && reply.starts_with(LAST)
+    }
+
+    /// That reply for the client. It ends the scan unless `map`, which is up to date, shows that keys have moved meanwhile.
+    pub(super) fn end_first_pass(self, reply: Vec<u8>, map: &SlotMap, is_resharding: bool) -> Vec<u8> {
+        let has_changed = is_resharding || map.fingerprint() != self.roster;
+        if has_changed { Position { place: 0, is_second: true, ..self }.answer(reply) } else { reply }
+    }
+
     /// A master's reply with the cursor of the whole scan in it.
     pub(super) fn answer(self, reply: Vec<u8>) -> Vec<u8> {
         const HEAD: &[u8] = b"*2\r\n$";
@@ -80,7 +78,7 @@ impl Position {
             true => 0,
             false => {
                 let second = u64::from(self.is_second) << (OWN_FROM - 1);
-                place | self.roster << PLACE_BITS | second | own << OWN_FROM
+                place | u64::from(self.roster) << PLACE_BITS | second | own << OWN_FROM
             }
         };
         let mut out = b"*2\r\n".to_vec();
@@ -139,13 +137,20 @@ mod tests {
     }
 
     #[test]
-    fn it_begins_once_more_where_slots_have_changed_hands() {
+    fn a_second_pass_follows_if_slots_have_moved() {
         let before = map("a h:1@1 master - 0 0 1 up 0-9\nb h:2@1 master - 0 0 2 up 10-16383\n");
-        let after = map("a h:1@1 master - 0 0 1 up 0-99\nb h:2@1 master - 0 0 2 up 100-16383\n");
-        let (_, _, next) = asked(&before, "0", "0");
-        let (slot, sent, next) = asked(&after, &next, "0");
+        let after = map("a h:1@1 master - 0 0 1 up 0-10\nb h:2@1 master - 0 0 2 up 11-16383\n");
+        let position = |cursor: &str| match step(&[b"SCAN", cursor.as_bytes()], &after) {
+            Some((_, _, Merge::Scan(position))) => position,
+            other => panic!("{other:?}"),
+        };
+        let (last, end) = (position(&asked(&before, "0", "0").2), reply("0", "k"));
+        assert!(last.ends_first_pass(&end));
+        assert_eq!(last.end_first_pass(end.clone(), &before, false), end);
+        assert_ne!(last.end_first_pass(end.clone(), &before, true), end);
+        let again = last.end_first_pass(end.clone(), &after, false);
+        let (slot, sent, next) = asked(&after, decode(&again).unwrap().as_array().unwrap()[0].as_str().unwrap(), "0");
         assert_eq!((slot, &*sent), (0, "0"));
-        let (slot, _, next) = asked(&before, &next, "0");
-        assert_eq!((slot, &*next), (10, "0"), "and no third time");
+        assert!(!position(&next).ends_first_pass(&end), "there is no third pass");
     }
 }

@@ -49,24 +49,32 @@ fn hashed_part(key: &[u8]) -> &[u8] {
 /// CRC-16 with the polynomial of XMODEM.
 const POLYNOMIAL: u16 = 0x1021;
 
-const TABLE: [u16; 256] = {
-    let mut table = [0; 256];
+/// `TABLES[n][byte]` is the checksum of `byte` followed by `n` zero bytes, so that eight bytes are taken in one step.
+static TABLES: [[u16; 256]; 8] = {
+    let mut tables = [[0; 256]; 8];
     let mut byte = 0;
     while byte < 256 {
         let mut crc = (byte as u16) << 8;
         let mut bit = 0;
-        while bit < 8 {
+        while bit < 64 {
             crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ POLYNOMIAL };
+            tables[bit / 8][byte] = crc;
             bit += 1;
         }
-        table[byte] = crc;
         byte += 1;
     }
-    table
+    tables
 };
 
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, byte| (crc << 8) ^ TABLE[usize::from((crc >> 8) as u8 ^ byte)])
+    let (words, rest) = bytes.as_chunks::<8>();
+    let crc = words.iter().fold(0_u16, |crc, word| {
+        let mut word = *word;
+        word[0] ^= (crc >> 8) as u8;
+        word[1] ^= crc as u8;
+        (0..8).fold(0, |crc, at| crc ^ TABLES[7 - at][usize::from(word[at])])
+    });
+    rest.iter().fold(crc, |crc, byte| (crc << 8) ^ TABLES[0][usize::from((crc >> 8) as u8 ^ byte)])
 }
 
 static TAGS: LazyLock<Vec<Box<str>>> = LazyLock::new(|| {

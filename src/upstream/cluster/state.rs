@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::announced::Announced;
 use super::map::SlotMap;
@@ -14,6 +15,9 @@ use crate::upstream::url::Address;
 pub struct ClusterState {
     map: watch::Sender<Arc<SlotMap>>,
     doubt: Notify,
+    /// Callers of [`ClusterState::refreshed`]; each learns whether a slot is being moved.
+    refreshes: Mutex<Vec<oneshot::Sender<bool>>>,
+    pub(super) wants_refresh: Notify,
     histories: Mutex<Histories>,
     announced: Mutex<Vec<Announced>>,
     /// The last number that a connection to the cluster as a whole was given.
@@ -23,6 +27,9 @@ pub struct ClusterState {
 
 /// Connections to the cluster as a whole are numbered from here on; no server gives such numbers.
 pub(super) const CONNECTIONS_FROM: u64 = 1 << 52;
+
+/// The longest wait for an up-to-date map.
+const REFRESH_MAX: Duration = Duration::from_secs(1);
 
 /// The replication ids of the masters that were met.
 #[derive(Default)]
@@ -37,6 +44,8 @@ impl Default for ClusterState {
         ClusterState {
             map: watch::channel(Arc::default()).0,
             doubt: Notify::new(),
+            refreshes: Mutex::default(),
+            wants_refresh: Notify::new(),
             histories: Mutex::default(),
             announced: Mutex::default(),
             last_connection: AtomicU64::new(CONNECTIONS_FROM),
@@ -59,6 +68,19 @@ impl ClusterState {
     /// Resolves when that was said.
     pub(super) async fn has_doubts(&self) {
         self.doubt.notified().await;
+    }
+
+    /// Asks the nodes now: the map, and whether a slot may be moving.
+    pub(super) async fn refreshed(&self) -> (Arc<SlotMap>, bool) {
+        let (done, is_done) = oneshot::channel();
+        self.refreshes.lock().unwrap_or_else(PoisonError::into_inner).push(done);
+        self.wants_refresh.notify_one();
+        let is_calm = matches!(tokio::time::timeout(REFRESH_MAX, is_done).await, Ok(Ok(false)));
+        (self.map.borrow().clone(), !is_calm)
+    }
+
+    pub(super) fn take_refreshes(&self) -> Vec<oneshot::Sender<bool>> {
+        std::mem::take(&mut self.refreshes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The nodes have told of these masters.

@@ -179,11 +179,7 @@ impl Council {
     fn why_nobody(&self, seats: &[KnownSentinel]) -> String {
         let each = seats.iter().filter_map(|known| {
             let why = known.said.as_ref()?.as_ref().err()?;
-            Some(if why.contains(&known.seat.address.to_string()) {
-                why.clone()
-            } else {
-                format!("{}: {why}", known.seat.address)
-            })
+            Some(format!("{}: {why}", known.seat.address))
         });
         format!("no Sentinel names the master '{}' ({})", self.sentinels.name, each.collect::<Vec<_>>().join("; "))
     }

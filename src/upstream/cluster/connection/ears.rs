@@ -17,6 +17,8 @@ use crate::upstream::cluster::redirect::Redirect;
 use crate::upstream::cluster::slot::Slot;
 use crate::upstream::cluster::{Cluster, Node};
 use crate::upstream::dial::LinkKey;
+use crate::upstream::cluster::stream::Patience;
+use crate::upstream::link::Sink;
 use crate::upstream::own::OwnLink;
 
 /// What may be sent under RESP2 while something is subscribed to.
@@ -27,6 +29,10 @@ pub(super) fn may_run(name: &str) -> bool {
 /// Tries to subscribe to a sharded channel whose slot has just moved.
 const TRIES_MAX: u32 = 100;
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
+/// How often the subscriptions are compared with the list of masters.
+const MAINTAIN_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
+/// How the channels of keyspace notifications begin.
+const KEYSPACE: &[u8] = b"__key";
 
 /// What a link is there for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +41,8 @@ enum Purpose {
     Plain,
     /// Sharded channels.
     Shard,
+    /// Keyspace notifications of a master other than that of `Plain`.
+    Keyspace,
     Monitor,
 }
 
@@ -46,6 +54,8 @@ struct Ear {
     waker: RefCell<Option<Waker>>,
     /// Acknowledgements that are to come.
     expected: Cell<usize>,
+    /// They are not for the client.
+    is_quiet: Cell<bool>,
     refused: RefCell<Option<Vec<u8>>>,
     has_news: Notify,
     is_over: Cell<bool>,
@@ -64,15 +74,16 @@ struct All {
     names: RefCell<[BTreeSet<Vec<u8>>; 3]>,
     /// `MONITOR` was accepted.
     is_monitor: Cell<bool>,
-    /// Held while a sharded channel is sought: what a node refuses is about that one.
+    /// Held while subscriptions change, so that an acknowledgement or error belongs to one request.
     following: Mutex<()>,
+    patience: Patience,
 }
 
 impl ClusterEars {
-    pub(super) fn new(cluster: Rc<Cluster>, out: Rc<Out>) -> ClusterEars {
+    pub(super) fn new(cluster: Rc<Cluster>, out: Rc<Out>, patience: Patience) -> ClusterEars {
         let (key, ears, names) = (RefCell::default(), RefCell::default(), RefCell::default());
         let (is_monitor, following) = (Cell::default(), Mutex::default());
-        ClusterEars(Rc::new(All { cluster, out, key, ears, names, is_monitor, following }))
+        ClusterEars(Rc::new(All { cluster, out, key, ears, names, is_monitor, following, patience }))
     }
 
     /// Something is subscribed to.
@@ -95,7 +106,8 @@ impl ClusterEars {
         (kind, names): (Channel, Vec<Vec<u8>>),
     ) -> Result<(), Vec<u8>> {
         self.0.key.replace(Some(key.clone()));
-        self.0.clone().asks(kind, &names, names.len()).await
+        let _one = self.0.following.lock().await;
+        self.0.asks(kind, &names, false).await
     }
 
     pub(super) async fn unsubscribe(
@@ -103,6 +115,8 @@ impl ClusterEars {
         key: &LinkKey,
         (kind, names): (Channel, Vec<Vec<u8>>),
     ) -> Result<(), Vec<u8>> {
+        let all = self.0.clone();
+        let _one = all.following.lock().await;
         let known = self.0.names.borrow()[kind as usize].clone();
         let is_all = names.is_empty();
         let meant: Vec<Vec<u8>> = if is_all { known.iter().cloned().collect() } else { names };
@@ -163,6 +177,7 @@ impl All {
             out: RefCell::default(),
             waker: RefCell::default(),
             expected: Cell::new(0),
+            is_quiet: Cell::new(false),
             refused: RefCell::default(),
             has_news: Notify::new(),
             is_over: Cell::new(false),
@@ -173,47 +188,104 @@ impl All {
         Ok(ear)
     }
 
-    /// Subscribes to `names`, which bring so many acknowledgements.
-    async fn asks(self: Rc<Self>, kind: Channel, names: &[Vec<u8>], count: usize) -> Result<(), Vec<u8>> {
+    /// Subscribes to `names` on the node that is responsible. With `is_quiet` the client gets no acknowledgements.
+    async fn asks(self: &Rc<Self>, kind: Channel, names: &[Vec<u8>], is_quiet: bool) -> Result<(), Vec<u8>> {
+        for _ in 0..TRIES_MAX {
+            let plain = self.ears.borrow().iter().find(|ear| ear.purpose == Purpose::Plain).map(|ear| ear.node.clone());
+            let (purpose, is_anywhere) = match kind {
+                Channel::Shard => (Purpose::Shard, false),
+                Channel::Plain | Channel::Pattern => (Purpose::Plain, plain.is_none()),
+            };
+            let node = match kind {
+                Channel::Shard => names.first().and_then(|name| self.cluster.master_of(Slot::of(name))),
+                Channel::Plain | Channel::Pattern => plain.or_else(|| self.cluster.home()),
+            };
+            let Some(node) = node else {
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            };
+            if purpose == Purpose::Plain {
+                self.hear_keyspace(&node, kind, names).await;
+            }
+            let asked = self.subscribe_on(purpose, &node, kind, names, is_quiet);
+            let outcome = if is_anywhere { self.cluster.unless_silent(&node, asked).await } else { Some(asked.await) };
+            match outcome {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(refused)) => match Redirect::read(&refused, &node.address) {
+                    Some(Redirect::Moved(slot, address)) => self.cluster.has_moved(slot, &address),
+                    Some(_) => tokio::time::sleep(PAUSE).await,
+                    None => return Err(refused),
+                },
+                None => self.end_ears(|ear| matches!(ear.purpose, Purpose::Plain | Purpose::Keyspace)),
+            }
+        }
+        Err(b"-CLUSTERDOWN no node serves the slot of this channel; try again\r\n".to_vec())
+    }
+
+    /// Subscribes on `node` and waits for its acknowledgements. The error is the node's, or empty if the link broke.
+    async fn subscribe_on(
+        self: &Rc<Self>,
+        purpose: Purpose,
+        node: &Rc<Node>,
+        kind: Channel,
+        names: &[Vec<u8>],
+        is_quiet: bool,
+    ) -> Result<(), Vec<u8>> {
         let command: &[u8] = match kind {
             Channel::Plain => b"SUBSCRIBE",
             Channel::Pattern => b"PSUBSCRIBE",
             Channel::Shard => b"SSUBSCRIBE",
         };
-        let words: Vec<&[u8]> = std::iter::once(command).chain(names.iter().map(Vec::as_slice)).collect();
-        for _ in 0..TRIES_MAX {
-            let node = match kind {
-                Channel::Shard => names.first().and_then(|name| self.cluster.master_of(Slot::of(name))),
-                Channel::Plain | Channel::Pattern => self.cluster.home(),
-            };
-            let purpose = if kind == Channel::Shard { Purpose::Shard } else { Purpose::Plain };
-            let Some(node) = node else {
-                tokio::time::sleep(PAUSE).await;
-                continue;
-            };
-            let ear = self.clone().ear(purpose, node).await?;
-            ear.expected.set(ear.expected.get() + count);
-            ear.sends(&words);
-            let refused = loop {
-                if ear.expected.get() == 0 {
-                    return Ok(());
+        let ear = self.clone().ear(purpose, node.clone()).await?;
+        ear.refused.take();
+        ear.expected.set(names.len());
+        ear.is_quiet.set(is_quiet);
+        ear.sends(&std::iter::once(command).chain(names.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+        while ear.expected.get() > 0 {
+            if let Some(line) = ear.refused.take().or_else(|| ear.is_over.get().then(Vec::new)) {
+                ear.expected.set(0);
+                return Err(line);
+            }
+            ear.has_news.notified().await;
+        }
+        Ok(())
+    }
+
+    fn end_ears(&self, is_meant: impl Fn(&Ear) -> bool) {
+        self.ears.borrow_mut().extract_if(.., |ear| is_meant(ear)).for_each(|ear| ear.ends());
+    }
+
+    /// Keyspace notifications stay on the node of their key, so every master besides `plain` is subscribed to them as well. `new` names
+    /// are added everywhere; a master without a link yet gets the earlier ones, too.
+    async fn hear_keyspace(self: &Rc<Self>, plain: &Rc<Node>, new_kind: Channel, new: &[Vec<u8>]) {
+        let is_keyspace = |name: &&Vec<u8>| name.starts_with(KEYSPACE);
+        let known = [Channel::Plain, Channel::Pattern].map(|kind| {
+            let names = &self.names.borrow()[kind as usize];
+            (kind, names.range(KEYSPACE.to_vec()..).take_while(is_keyspace).cloned().collect::<Vec<_>>())
+        });
+        let new = (new_kind, new.iter().filter(is_keyspace).cloned().collect::<Vec<_>>());
+        let masters = self.cluster.nodes.borrow().masters.clone();
+        for node in masters.iter().filter(|node| !Rc::ptr_eq(node, plain)) {
+            let is_its = |ear: &Ear| ear.purpose == Purpose::Keyspace && Rc::ptr_eq(&ear.node, node);
+            let missing = if self.ears.borrow().iter().any(|ear| is_its(ear)) { &[][..] } else { &known[..] };
+            for (kind, names) in missing.iter().chain([&new]).filter(|(_, names)| !names.is_empty()) {
+                let asked = self.cluster.unless_silent(node, self.subscribe_on(Purpose::Keyspace, node, *kind, names, true));
+                if !node.is_responsive() || asked.await.is_none() {
+                    self.end_ears(is_its);
+                    break;
                 }
-                if let Some(line) = ear.refused.take() {
-                    ear.expected.set(0);
-                    break line;
-                }
-                if ear.is_over.get() {
-                    break Vec::new();
-                }
-                ear.has_news.notified().await;
-            };
-            match Redirect::read(&refused, &ear.node.address) {
-                Some(Redirect::Moved(slot, address)) => self.cluster.has_moved(slot, &address),
-                Some(_) => tokio::time::sleep(PAUSE).await,
-                None => return Err(refused),
             }
         }
-        Err(b"-CLUSTERDOWN nobody serves the slot of this channel; try again\r\n".to_vec())
+    }
+
+    /// Runs beside the link for channels and patterns; returns when that link should be given up.
+    async fn maintain(self: &Rc<Self>, plain: &Rc<Node>) {
+        // Lockgate's nodes must keep hearing each other. A client would lose messages over a mere slow script.
+        while !(matches!(self.patience, Patience::Within(_)) && self.cluster.avoids(plain)) {
+            tokio::time::sleep(MAINTAIN_EVERY).await;
+            let _one = self.following.lock().await;
+            self.hear_keyspace(plain, Channel::Plain, &[]).await;
+        }
     }
 
     /// The node is not to tell of `name` any more.
@@ -264,11 +336,14 @@ impl All {
         let mut frame = Vec::new();
         let mut chunk = vec![0; 16 << 10];
         let ended = std::future::poll_fn(|cx| self.poll_listen(cx, ear, &mut link, &mut chunk, &mut frame));
-        ended.await;
+        tokio::select! {
+            () = ended => {}
+            () = self.maintain(&ear.node), if ear.purpose == Purpose::Plain => {}
+        }
         let was_wanted = !ear.is_over.replace(true);
         self.ears.borrow_mut().retain(|other| !Rc::ptr_eq(other, ear));
         ear.has_news.notify_one();
-        if !was_wanted {
+        if !was_wanted || ear.purpose == Purpose::Keyspace {
             return;
         }
         if ear.purpose != Purpose::Shard {
@@ -298,6 +373,11 @@ impl All {
                 link.push(&out);
             }
             link.poll_flush(cx);
+            // The node keeps the messages for a slow subscriber, up to its own limit.
+            if self.out.is_full() {
+                self.out.wake_when_room(cx.waker());
+                return Poll::Pending;
+            }
             let n = match link.poll_read(cx, chunk) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(n)) if n > 0 => n,
@@ -346,6 +426,8 @@ impl All {
                         return;
                     }
                     b"unsubscribe" | b"punsubscribe" | b"sunsubscribe" => return,
+                    // No message comes before the acknowledgement of its subscription, or after that of its end.
+                    b"message" | b"pmessage" | b"smessage" if !self.names.borrow().iter().any(|names| names.contains(name)) => return,
                     _ => {
                         if resp == Resp::V2 {
                             frame[0] = b'*';
@@ -353,11 +435,12 @@ impl All {
                         return self.out.tell(frame);
                     }
                 };
-                // Without anybody who expects it, it was subscribed to anew.
                 if let Some(left) = ear.expected.get().checked_sub(1) {
                     ear.expected.set(left);
-                    self.names.borrow_mut()[kind as usize].insert(name.to_vec());
-                    self.acknowledge(kind, true, Some(name), resp);
+                    if !ear.is_quiet.get() {
+                        self.names.borrow_mut()[kind as usize].insert(name.to_vec());
+                        self.acknowledge(kind, true, Some(name), resp);
+                    }
                     ear.has_news.notify_one();
                 }
             }
@@ -367,25 +450,16 @@ impl All {
 
     /// A sharded channel is heard where its slot is now.
     async fn follows(self: Rc<Self>, channel: Vec<u8>) {
-        let _one = self.following.lock().await;
         for _ in 0..TRIES_MAX {
             self.cluster.state().is_in_doubt();
-            tokio::time::sleep(PAUSE).await;
-            if !self.names.borrow()[Channel::Shard as usize].contains(&channel) {
-                return;
+            let one = self.following.lock().await;
+            let is_wanted = self.names.borrow()[Channel::Shard as usize].contains(&channel);
+            if !is_wanted || self.asks(Channel::Shard, std::slice::from_ref(&channel), true).await.is_ok() {
+                // The client may have left meanwhile.
+                return self.end_ears(|ear| ear.purpose == Purpose::Shard && self.names.borrow()[Channel::Shard as usize].is_empty());
             }
-            let Some(node) = self.cluster.master_of(Slot::of(&channel)) else { continue };
-            let Ok(ear) = self.clone().ear(Purpose::Shard, node).await else { continue };
-            ear.refused.take();
-            ear.sends(&[&b"SSUBSCRIBE"[..], &channel]);
-            // The node says so where it is not its own.
+            drop(one);
             tokio::time::sleep(PAUSE).await;
-            match ear.refused.take().map(|line| Redirect::read(&line, &ear.node.address)) {
-                Some(Some(Redirect::Moved(slot, address))) => self.cluster.has_moved(slot, &address),
-                Some(_) => {}
-                None if ear.is_over.get() => {}
-                None => return,
-            }
         }
         self.out.breaks();
     }

@@ -12,7 +12,6 @@ mod transaction;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
@@ -22,7 +21,7 @@ use self::ears::ClusterEars;
 use self::out::{NodeHearer, Out};
 use self::transaction::Transaction;
 use super::bell::{Bell, ConnectionWish};
-use super::route::{KnownCommands, Route, route};
+use super::route::{KnownCommands, Route, frame_of, route};
 use super::state::ClusterState;
 use super::stream::{Patience, Stream};
 use super::{Cluster, Node};
@@ -43,8 +42,8 @@ use crate::upstream::socket::Socket;
 const OWED_MAX: usize = 1024;
 /// Commands that go to one node as they come are taken in whole up to so many bytes.
 const HELD_MAX: usize = 512 << 20;
-/// How often is looked whether a node is silent, where that matters.
-const SILENCE_LOOK: Duration = Duration::from_millis(100);
+/// Most databases besides the present one in which keys stay tracked.
+const PARKED_MAX: usize = 16;
 
 /// The connection is over.
 struct Ended;
@@ -58,7 +57,7 @@ pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, patience: Patience) -> D
     let out = Out::new(theirs.outgoing.clone());
     let shared = Stream::over_shared(cluster.clone(), key.clone(), crate::upstream::pools::Lane::Data, patience);
     let connection = Connection {
-        ears: ClusterEars::new(cluster.clone(), out.clone()),
+        ears: ClusterEars::new(cluster.clone(), out.clone(), patience),
         cluster: cluster.clone(),
         key,
         patience,
@@ -69,6 +68,7 @@ pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, patience: Patience) -> D
         scanner: RequestScanner::new(),
         shared,
         own: None,
+        parked: Vec::new(),
         preamble: None,
         transaction: None,
         bell,
@@ -115,6 +115,8 @@ struct Connection {
     shared: Rc<Stream>,
     /// For everything else.
     own: Option<Rc<Stream>>,
+    /// The streams from before a `SELECT` or `AUTH`. Nodes send the invalidations for what was read then on their links.
+    parked: Vec<(LinkKey, Rc<Stream>)>,
     /// `CLIENT TRACKING …`, which begins each link of its own: then all commands go there.
     preamble: Option<Vec<u8>>,
     transaction: Option<Transaction>,
@@ -187,7 +189,6 @@ impl Connection {
 
     /// Waits for more to come, and does meanwhile what others want of this connection.
     async fn take_in(&mut self) -> Result<(), Ended> {
-        let is_patient = !matches!(self.patience, Patience::Within(_));
         tokio::select! {
             biased;
             wish = self.bell.rung() => self.fulfil(wish).await,
@@ -196,24 +197,12 @@ impl Connection {
                 self.input.extend_from_slice(&came.ok_or(Ended)?);
                 Ok(())
             }
-            () = tokio::time::sleep(SILENCE_LOOK), if !is_patient => {
-                self.gives_up_silent();
-                Ok(())
-            }
-        }
-    }
-
-    fn gives_up_silent(&self) {
-        self.shared.gives_up_silent();
-        if let Some(own) = &self.own {
-            own.gives_up_silent();
         }
     }
 
     /// Waits until all that was asked is answered.
     async fn settled(&mut self) -> Result<(), Ended> {
         while self.owed() > 0 {
-            let is_patient = !matches!(self.patience, Patience::Within(_));
             let incoming = self.incoming.clone();
             let closed = pin!(incoming.closed());
             tokio::select! {
@@ -222,7 +211,6 @@ impl Connection {
                 () = self.out.is_lost() => return Err(Ended),
                 wish = self.bell.rung() => self.fulfil(wish).await?,
                 () = closed => return Err(Ended),
-                () = tokio::time::sleep(SILENCE_LOOK), if !is_patient => self.gives_up_silent(),
             }
         }
         Ok(())
@@ -393,7 +381,7 @@ impl Connection {
         }
         let own = self.own.get_or_insert_with(|| {
             let preamble = self.preamble.clone().map_or((Vec::new(), 0), |command| (command, 1));
-            let hears = Rc::new(NodeHearer { out: self.out.clone(), is_tracking: self.preamble.is_some() });
+            let hears = Rc::new(NodeHearer { out: self.out.clone(), is_tracking: self.preamble.is_some() && self.key.resp == Resp::V3 });
             Stream::over_own(self.cluster.clone(), self.key.clone(), self.patience, preamble, hears)
         });
         own.send(command, &self.sink, false);
@@ -405,7 +393,7 @@ impl Connection {
         self.settled().await?;
         self.transaction = None;
         self.ears.close();
-        (self.own, self.preamble) = (None, None);
+        (self.own, self.preamble, self.parked) = (None, None, Vec::new());
         self.acts_as(LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 });
         self.answer(b"+RESET\r\n");
         Ok(())
@@ -414,15 +402,22 @@ impl Connection {
     fn acts_as(&mut self, key: LinkKey) {
         self.shared =
             Stream::over_shared(self.cluster.clone(), key.clone(), crate::upstream::pools::Lane::Data, self.patience);
-        self.own = None;
+        if let Some(own) = self.own.take().filter(|_| self.preamble.is_some()) {
+            self.parked.push((self.key.clone(), own));
+        }
+        self.parked.retain(|(parked, _)| (parked.resp, key.resp) == (Resp::V3, Resp::V3));
+        self.own = self.parked.iter().position(|(parked, _)| *parked == key).map(|at| self.parked.swap_remove(at).1);
+        if self.parked.len() > PARKED_MAX {
+            self.parked.clear();
+            self.out.invalidates_all();
+        }
         self.key = key;
     }
 
     /// `AUTH`, `HELLO` or `SELECT`: a node judges it on a link of its own.
     async fn becomes(&mut self, command: &[u8]) -> Result<(), Ended> {
         self.settled().await?;
-        let Some((node, mut link)) = self.leg(None).await? else { return Ok(()) };
-        let Ok(reply) = link.ask(command).await else { return Err(Ended) };
+        let Some((node, mut link, reply)) = self.ask_home(command).await? else { return Ok(()) };
         if !matches!(reply.first(), None | Some(b'-' | b'!')) {
             let words: Vec<&[u8]> = args(command).collect();
             let key = key_after(&self.key, &words);
@@ -434,19 +429,25 @@ impl Connection {
         Ok(())
     }
 
-    /// A link of a node's for this connection alone: of the master of `slot`, or of any. `None` where there is none, which was said.
-    async fn leg(&mut self, slot: Option<super::slot::Slot>) -> Result<Option<(Rc<Node>, OwnLink)>, Ended> {
-        let node = match slot {
-            Some(slot) => self.cluster.master_of(slot),
-            None => self.cluster.home(),
-        };
-        let Some(node) = node else {
-            self.refuse("CLUSTERDOWN nobody serves this key's slot; try again");
-            return Ok(None);
-        };
-        let taken = node.links.take_leg(&self.key).await;
-        match taken {
-            Ok(link) => Ok(Some((node, link))),
+    /// Asks any responsive master on a link that is not shared. `None` if the link was refused; the client has got that error.
+    async fn ask_home(&self, command: &[u8]) -> Result<Option<(Rc<Node>, OwnLink, Vec<u8>)>, Ended> {
+        loop {
+            let home = self.cluster.home().ok_or(Ended)?;
+            let asked = async {
+                let Some(mut link) = self.leg(&home).await? else { return Ok(None) };
+                let reply = link.ask(command).await.map_err(|_| Ended)?;
+                Ok(Some((home.clone(), link, reply)))
+            };
+            if let Some(outcome) = self.cluster.unless_silent(&home, asked).await {
+                return outcome;
+            }
+        }
+    }
+
+    /// A link to `node` for this connection alone. `None` if it was refused; the client has got that error.
+    async fn leg(&self, node: &Node) -> Result<Option<OwnLink>, Ended> {
+        match node.links.take_leg(&self.key).await {
+            Ok(link) => Ok(Some(link)),
             Err(crate::upstream::links::OwnError::Refused(line)) => {
                 self.refuse(String::from_utf8_lossy(&line));
                 Ok(None)
@@ -469,8 +470,7 @@ impl Connection {
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
                 // It is judged, and forgotten: no link to a node is this connection's for long.
                 self.settled().await?;
-                let Some((_, mut link)) = self.leg(None).await? else { return Ok(()) };
-                let Ok(reply) = link.ask(command).await else { return Err(Ended) };
+                let Some((_, _, reply)) = self.ask_home(command).await? else { return Ok(()) };
                 self.answer(&reply);
                 Ok(())
             }
@@ -495,21 +495,20 @@ impl Connection {
             );
             return Ok(());
         }
-        let Some((_, mut link)) = self.leg(None).await? else { return Ok(()) };
-        let Ok(reply) = link.ask(command).await else { return Err(Ended) };
-        drop(link);
+        let Some((_, _, reply)) = self.ask_home(command).await? else { return Ok(()) };
         if reply == b"+OK\r\n" {
             self.preamble = words.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
-            self.own = None;
+            (self.own, self.parked) = (None, Vec::new());
             if has("bcast") {
                 // They tell of keys that nobody has read through this connection.
                 let mut ping = Vec::new();
                 encode_command(&[&b"DBSIZE"[..]], &mut ping);
-                let ignored: Rc<dyn Sink> = Rc::new(out::Nobody);
+                let ignored: Rc<dyn Sink> = Rc::new(out::Nobody(self.out.clone()));
                 let sink = std::mem::replace(&mut self.sink, ignored);
                 let sent = self.over_own(&ping).await;
                 self.sink = sink;
                 sent?;
+                self.settled().await?;
             }
         }
         self.answer(&reply);
@@ -522,7 +521,8 @@ impl Connection {
         let mut least: Option<Vec<i64>> = None;
         let mut asked = Vec::new();
         for slot in self.cluster.shards() {
-            let Some((node, link)) = self.leg(Some(slot)).await? else { return Ok(()) };
+            let node = self.cluster.master_of(slot).ok_or(Ended)?;
+            let Some(link) = self.leg(&node).await? else { return Ok(()) };
             asked.push(wait_on(node, link, slot, command));
         }
         let all = join_all(asked);
@@ -600,10 +600,7 @@ fn key_after(key: &LinkKey, words: &[&[u8]]) -> LinkKey {
 
 /// Where a whole command belongs.
 fn route_of(cluster: &Cluster, command: &[u8]) -> Option<Route> {
-    const LIMITS: RequestLimits =
-        RequestLimits { args_max: i32::MAX as u64, bulk_max: HELD_MAX as u64, unauthenticated: false };
-    let facts = cluster.facts();
-    let frame = RequestScanner::new().advance(command, &LIMITS).ok()??;
+    let (facts, frame) = (cluster.facts(), frame_of(command)?);
     Some(route(&KnownCommands { table: &facts.table, catalog: &facts.catalog }, command, &frame))
 }
 

@@ -112,6 +112,11 @@ impl Out {
         });
     }
 
+    /// Tells a tracking client that any key may have changed.
+    pub(super) fn invalidates_all(&self) {
+        self.tell(b">2\r\n$10\r\ninvalidate\r\n_\r\n".to_vec());
+    }
+
     /// Something to be told between two replies.
     pub(super) fn tell(&self, frame: Vec<u8>) {
         if self.is_within.get() {
@@ -139,7 +144,10 @@ impl Sink for Out {
     }
 
     fn wake_when_room(&self, waker: &Waker) {
-        self.stalled.borrow_mut().push(waker.clone());
+        let mut stalled = self.stalled.borrow_mut();
+        if !stalled.iter().any(|known| known.will_wake(waker)) {
+            stalled.push(waker.clone());
+        }
     }
 
     fn lost(&self, replies: u32, _cut: bool, why: &Loss) {
@@ -170,16 +178,18 @@ impl Hears for NodeHearer {
     fn ended(&self) {
         if self.is_tracking {
             // What was read there is not watched any more.
-            self.out.tell(b">2\r\n$10\r\ninvalidate\r\n_\r\n".to_vec());
+            self.out.invalidates_all();
         }
     }
 }
 
 /// Discards replies.
-pub(super) struct Nobody;
+pub(super) struct Nobody(pub Rc<Out>);
 
 impl Sink for Nobody {
     fn deliver(&self, _bytes: &[u8], _ended: u32) {}
-    fn flush(&self) {}
+    fn flush(&self) {
+        self.0.came.notify_one();
+    }
     fn lost(&self, _replies: u32, _cut: bool, _why: &Loss) {}
 }

@@ -20,11 +20,15 @@ use crate::upstream::link::Sink;
 use crate::upstream::own::OwnLink;
 
 /// Pause before a node is asked once more.
-const PAUSE: Duration = Duration::from_millis(5);
+const PAUSE: Duration = Duration::from_millis(20);
 /// What is said of a key that belongs to another node than the rest.
 const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+/// The error when no node has taken the transaction within `links.hold`.
+const MOVING: &str = "TRYAGAIN the keys of this transaction are moving to another node; try again";
 /// A server refuses this, and with it the transaction.
 const SPOILS: &[u8] = b"*1\r\n$3\r\nGET\r\n";
+const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
+const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 const DISCARD: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
 /// So much of a reply tells what it is.
 const FIRST_MAX: usize = 32;
@@ -35,6 +39,8 @@ pub(super) struct Transaction {
     /// That of the first key.
     slot: Option<Slot>,
     leg: Option<(Rc<Node>, OwnLink)>,
+    /// The node that an `ASK` has named.
+    importer: Option<Rc<Node>>,
     /// `MULTI` was accepted.
     is_open: bool,
     /// What was queued since.
@@ -84,7 +90,7 @@ impl Connection {
         let closed = pin!(incoming.closed());
         let goes_on = tokio::select! {
             biased;
-            ran = self.run(&mut transaction, &steps) => ran?,
+            ran = self.run(&mut transaction, &mut steps) => ran?,
             () = closed => return Err(Ended),
         };
         match goes_on {
@@ -147,73 +153,99 @@ impl Connection {
         name == b"client" || !(effect == Effect::None || of_transaction.contains(&effect))
     }
 
-    /// `false` where nothing is open or watched any more.
-    async fn run(&mut self, transaction: &mut Transaction, steps: &[BatchStep]) -> Result<bool, Ended> {
+    /// Answers each of `steps`; `false` if nothing is open or watched afterwards.
+    async fn run(&self, transaction: &mut Transaction, mut steps: &mut [BatchStep]) -> Result<bool, Ended> {
         let until = Instant::now() + self.cluster.hold();
-        let mut done = 0;
-        while done < steps.len() {
-            if !self.has_leg(transaction, until).await? {
-                return Ok(false);
-            }
-            let Some((node, mut leg)) = transaction.leg.take() else { return Err(Ended) };
-            let comes_to_nothing = |step: &BatchStep| step.name == b"exec" && transaction.is_void;
-            for step in &steps[done..] {
-                leg.push(match step {
-                    step if step.refusal.is_some() => SPOILS,
-                    step if comes_to_nothing(step) => DISCARD,
-                    step => &step.command,
-                });
-            }
-            let mut redirect = None;
-            for step in &steps[done..] {
-                let is_void = step.name == b"exec" && transaction.is_void;
-                let (out, mut first) = (self.out.clone(), None);
-                let relayed = leg.relay(|piece, is_whole| {
-                    first.get_or_insert_with(|| piece[..piece.len().min(FIRST_MAX)].to_vec());
-                    if !is_void {
-                        out.deliver(piece, u32::from(is_whole));
-                    }
-                });
-                let error = relayed.await.map_err(|_| Ended)?;
-                if let Some(line) = &error {
-                    redirect = Redirect::read(line, &node.address);
-                    if redirect.is_some() {
-                        break;
-                    }
-                    match &step.refusal {
-                        Some(refusal) => self.refuse(refusal),
-                        None => self.answer(line),
-                    }
-                } else if is_void {
-                    self.answer(self.nothing());
-                }
-                done += 1;
-                transaction.took(step, error.as_deref().or(first.as_deref()).unwrap_or_default());
-            }
-            if redirect.is_none() {
-                transaction.leg = Some((node, leg));
-            }
-            let Some(redirect) = redirect else { break };
-            // Nothing of it has run: a server that refuses a command refuses the whole. The link closes with what it has queued.
-            if transaction.is_watching && transaction.is_open {
-                transaction.is_void = true;
-            }
+        while !steps.is_empty() {
+            let node = self.node_for(transaction).ok_or(Ended)?;
+            let (mut done, is_keyless) = (0, transaction.slot.is_none() && !steps.iter().any(|step| step.name == b"exec"));
+            let tried = self.run_on(&node, transaction, steps, &mut done);
+            let outcome = if is_keyless { self.cluster.unless_silent(&node, tried).await } else { Some(tried.await) };
+            steps = &mut steps[done..];
+            let Some(redirect) = outcome.transpose()?.flatten() else { continue };
+            // Nothing has run: the link was closed with all that it had queued.
+            transaction.importer = None;
             match redirect {
+                _ if Instant::now() > until => steps = self.give_up(transaction, steps),
                 Redirect::Moved(slot, address) => self.cluster.has_moved(slot, &address),
-                _ if Instant::now() > until => {
-                    self.refuse("TRYAGAIN the keys of this transaction are on their way to another node; try again");
-                    return Ok(false);
+                Redirect::Ask(address) => transaction.importer = Some(self.cluster.importer(&address)),
+                Redirect::TryAgain => tokio::time::sleep(PAUSE).await,
+                Redirect::Down | Redirect::NoMaster => {
+                    self.cluster.state().is_in_doubt();
+                    tokio::time::sleep(PAUSE).await;
                 }
-                _ => tokio::time::sleep(PAUSE).await,
-            }
-            if transaction.is_void && steps[done..].iter().any(|step| step.name == b"exec") {
-                for step in &steps[done..] {
-                    self.answer(if step.name == b"exec" { self.nothing() } else { b"+QUEUED\r\n" });
-                }
-                return Ok(false);
             }
         }
         Ok(transaction.is_open || transaction.is_watching)
+    }
+
+    fn node_for(&self, transaction: &Transaction) -> Option<Rc<Node>> {
+        let master = transaction.importer.clone().or_else(|| self.cluster.master_of(transaction.slot?));
+        master.or_else(|| Some(transaction.leg.as_ref()?.0.clone())).or_else(|| self.cluster.home())
+    }
+
+    /// Refuses the first of `steps`, which aborts the transaction, and returns the others.
+    fn give_up<'a>(&self, transaction: &mut Transaction, steps: &'a mut [BatchStep]) -> &'a mut [BatchStep] {
+        let Some((first, rest)) = steps.split_first_mut() else { return &mut [] };
+        self.refuse(MOVING);
+        transaction.queued.clear();
+        match &*first.name {
+            b"exec" | b"discard" => transaction.is_over(),
+            _ => transaction.is_spoilt = transaction.is_open,
+        }
+        for step in rest.iter_mut().filter(|step| !matches!(&*step.name, b"exec" | b"discard")) {
+            step.refusal = Some(MOVING.to_owned());
+        }
+        rest
+    }
+
+    /// Sends `steps` to `node` and answers them up to the first redirect. `done` counts the answers.
+    async fn run_on(
+        &self,
+        node: &Rc<Node>,
+        transaction: &mut Transaction,
+        steps: &[BatchStep],
+        done: &mut usize,
+    ) -> Result<Option<Redirect>, Ended> {
+        let mut leg = match self.leg_on(node, transaction).await? {
+            Ok(leg) => leg,
+            Err(redirect) => return Ok(Some(redirect)),
+        };
+        if transaction.importer.is_some() && !transaction.is_open {
+            leg.ask(ASKING).await.map_err(|_| Ended)?;
+        }
+        let is_void = transaction.is_void && (transaction.is_open || steps.len() > 1);
+        let comes_to_nothing = |step: &BatchStep| is_void && step.name == b"exec";
+        for step in steps {
+            leg.push(match step {
+                step if step.refusal.is_some() => SPOILS,
+                step if comes_to_nothing(step) => DISCARD,
+                step => &step.command,
+            });
+        }
+        for step in steps {
+            let mut first = None;
+            let relayed = leg.relay(|piece, is_whole| {
+                first.get_or_insert_with(|| piece[..piece.len().min(FIRST_MAX)].to_vec());
+                if !comes_to_nothing(step) {
+                    self.out.deliver(piece, u32::from(is_whole));
+                }
+            });
+            let error = relayed.await.map_err(|_| Ended)?;
+            if let Some(redirect) = error.as_ref().and_then(|line| Redirect::read(line, &node.address)) {
+                return Ok(Some(redirect));
+            }
+            match (&error, &step.refusal) {
+                (Some(_), Some(refusal)) => self.refuse(refusal),
+                (Some(line), None) => self.answer(line),
+                (None, _) if comes_to_nothing(step) => self.answer(self.nothing()),
+                (None, _) => {}
+            }
+            *done += 1;
+            transaction.took(step, error.as_deref().or(first.as_deref()).unwrap_or_default());
+        }
+        transaction.leg = Some((node.clone(), leg));
+        Ok(None)
     }
 
     /// What `EXEC` says where a watched key has changed.
@@ -221,43 +253,42 @@ impl Connection {
         if self.key.resp == Resp::V3 { b"_\r\n" } else { b"*-1\r\n" }
     }
 
-    /// Sees to it that the transaction is on the node of its keys, with all that was queued before.
-    async fn has_leg(&mut self, transaction: &mut Transaction, until: Instant) -> Result<bool, Ended> {
-        loop {
-            let master = transaction.slot.and_then(|slot| self.cluster.master_of(slot));
-            let is_there = match (&transaction.leg, &master) {
-                (Some((node, _)), Some(master)) => Rc::ptr_eq(node, master),
-                (leg, None) => leg.is_some(),
-                (None, Some(_)) => false,
-            };
-            if is_there {
-                return Ok(true);
-            }
-            if transaction.leg.take().is_some() && transaction.is_watching {
-                transaction.is_void = true;
-            }
-            let Some((node, mut leg)) = self.leg(transaction.slot).await? else { return Ok(false) };
-            let mut is_queued = true;
-            if transaction.is_open {
-                leg.push(b"*1\r\n$5\r\nMULTI\r\n");
-                transaction.queued.iter().for_each(|command| leg.push(command));
-                for _ in 0..=transaction.queued.len() {
-                    is_queued &= leg.relay(|_, _| ()).await.map_err(|_| Ended)?.is_none();
-                }
-                if transaction.is_spoilt {
-                    leg.ask(SPOILS).await.map_err(|_| Ended)?;
-                }
-            }
-            if is_queued {
-                transaction.leg = Some((node, leg));
-                return Ok(true);
-            }
-            if Instant::now() > until {
-                self.refuse("TRYAGAIN the keys of this transaction are on their way to another node; try again");
-                return Ok(false);
-            }
-            tokio::time::sleep(PAUSE).await;
+    /// The link to `node` that has all that was queued so far.
+    async fn leg_on(&self, node: &Rc<Node>, transaction: &mut Transaction) -> Result<Result<OwnLink, Redirect>, Ended> {
+        match transaction.leg.take() {
+            Some((old, leg)) if Rc::ptr_eq(&old, node) => return Ok(Ok(leg)),
+            Some((old, leg)) if !transaction.leaves_traces => old.links.wash(leg),
+            _ => {}
         }
+        // The watches have ended with the old link.
+        transaction.is_void |= transaction.is_watching;
+        let mut leg = match node.links.take_leg(&self.key).await {
+            Ok(leg) => leg,
+            Err(_) if node.links.is_former() => return Ok(Err(Redirect::NoMaster)),
+            // Commands that are pipelined behind must not run outside their transaction.
+            Err(_) => return Err(Ended),
+        };
+        if !transaction.is_open {
+            return Ok(Ok(leg));
+        }
+        // `ASKING` before `MULTI` holds for the whole transaction.
+        if transaction.importer.is_some() {
+            leg.ask(ASKING).await.map_err(|_| Ended)?;
+        }
+        if leg.ask(MULTI).await.map_err(|_| Ended)?.starts_with(b"-") {
+            return Err(Ended);
+        }
+        transaction.queued.iter().for_each(|command| leg.push(command));
+        for _ in 0..transaction.queued.len() {
+            let error = leg.relay(|_, _| ()).await.map_err(|_| Ended)?;
+            if let Some(redirect) = error.and_then(|line| Redirect::read(&line, &node.address)) {
+                return Ok(Err(redirect));
+            }
+        }
+        if transaction.is_spoilt {
+            leg.ask(SPOILS).await.map_err(|_| Ended)?;
+        }
+        Ok(Ok(leg))
     }
 }
 

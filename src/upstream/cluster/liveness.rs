@@ -1,0 +1,73 @@
+//! Finds masters that hang, so that commands without keys go to another one. A node is probed only after it has kept a request waiting.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::{Cluster, Node};
+use crate::upstream::dial::{DialError, Greet};
+
+/// A request that has waited this long starts a probe, and checks its outcome at this interval.
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// A node that does not greet a new connection in this time is silent.
+const SILENT_AFTER: Duration = Duration::from_millis(700);
+/// The pause between two probes of a node.
+const PROBE_PAUSE: Duration = Duration::from_millis(500);
+
+impl Cluster {
+    /// Probes `node` until it answers or is no longer a master.
+    pub(super) fn probe(self: &Rc<Self>, node: &Rc<Node>) {
+        if node.is_probed.replace(true) {
+            return;
+        }
+        let (cluster, node) = (self.clone(), node.clone());
+        tokio::task::spawn_local(async move {
+            let key = node.links.service_pool(0).key().clone();
+            while !node.links.is_former() {
+                // A node that is known to be down is dialled under its breaker, and not here.
+                let is_silent = !node.links.is_there() || {
+                    let greeted = tokio::time::timeout(SILENT_AFTER, node.links.dial_and(Greet::ForAuth, &key, SILENT_AFTER));
+                    matches!(greeted.await, Err(_) | Ok(Err(DialError::Unreachable(_))))
+                };
+                node.is_silent.set(is_silent);
+                tokio::time::sleep(PROBE_PAUSE).await;
+                if !is_silent {
+                    break;
+                }
+                cluster.state.is_in_doubt();
+                cluster.follow();
+            }
+            node.is_silent.set(false);
+            node.is_probed.set(false);
+        });
+    }
+
+    /// Whether `node` is silent while another master is not.
+    pub(super) fn avoids(&self, node: &Node) -> bool {
+        node.is_silent.get() && self.nodes.borrow().masters.iter().any(|master| master.is_responsive())
+    }
+
+    /// The outcome of `work`, or `None` once another master should do it in place of `node`.
+    pub(super) async fn unless_silent<T>(self: &Rc<Self>, node: &Rc<Node>, work: impl Future<Output = T>) -> Option<T> {
+        let is_avoided = async {
+            loop {
+                tokio::time::sleep(CHECK_EVERY).await;
+                self.probe(node);
+                if self.avoids(node) {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            outcome = work => Some(outcome),
+            () = is_avoided => None,
+        }
+    }
+}
+
+impl Node {
+    /// Neither down nor silent, as far as is known.
+    pub(super) fn is_responsive(&self) -> bool {
+        !self.is_silent.get() && self.links.is_there()
+    }
+}
