@@ -1,14 +1,15 @@
 -- One master's part in a step on a lock that several independent masters decide about: ends a hold if it is the one that is meant, and
 -- writes the next one where the lock is free then; in the place of a whole value only where that stood.
--- KEYS: lock, fence counter, life
+-- KEYS: lock, fence counter, life, low fence
 -- ARGV: what ends ('' nothing | 'owner' | 'anybody' | 'value'), whose hold or which whole value, under which fence ('' for any), '1' where a rule
 --   takes the key for a lock; the next value, its lease (L or P and ms, A and Unix ms, N for none; '' where nothing is written), its fence
 --   (0 where it has none); the life of this server as the node knows it, for how many ms its word does not count after it has begun
---   anew; for the hold of an owner or of anybody the node that asks, and the highest fence that it knew then
+--   anew; for the hold of an owner or of anybody the node that asks, and the highest fence that it knew then; '1' where a
+--   majority has shown the next fence to be high enough
 -- Returns: 1 ended, 0 another hold stands, -1 there was none, -2 it is data; the value that stood there and its pttl (-2 for none);
 --   1 where the next value stands now; the highest fence before; in how many ms this server's word counts; its life where it has
 --   never counted, '' otherwise, or where nothing was to be written
-local lock, counter, life = KEYS[1], KEYS[2], KEYS[3]
+local lock, counter, life, low = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local ends, whom, fence, is_rule_key = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local next_value, lease, next_fence = ARGV[5], ARGV[6], tonumber(ARGV[7])
 local value = redis.pcall('GET', lock)
@@ -19,6 +20,9 @@ if value then
   local is_long = value:find('^[^\31]*\31%d+\31[0-3]\31%d+\31[^\31]*\31')
   if ends == 'value' then
     if value == whom then ended = 1 end
+    -- A fence that was too low here must not become a grant through a repeat.
+    local kept = ended == 1 and next_fence == 0 and next_value:match('^[^\31]*\31(%d+)\31')
+    if kept and redis.pcall('GET', low) == kept then ended = 0 end
   elseif ends == 'anybody' then
     ended = (is_long or is_rule_key == '1') and 1 or -2
   elseif ends == 'owner' then
@@ -26,15 +30,16 @@ if value then
     ended = holds(lock, value, whom, fence, is_rule_key)
     if ended == 'no lock' then ended = -2 end
   end
-  -- This may have come late: what its node has granted since then is not meant.
-  if ended == 1 and ARGV[10] ~= '' then
+  -- This may have come late: what was granted since then is not meant. Another node's grant ends only by its fence.
+  if ended == 1 and is_long and ARGV[10] ~= '' then
     local given, node = value:match('^[^\31]*\31(%d+)\31[0-3]\31%d+\31([^\31]*):')
-    if node == ARGV[10] and tonumber(given) > tonumber(ARGV[11]) then ended = 0 end
+    local is_known = fence == '' and node == ARGV[10] and tonumber(given) <= tonumber(ARGV[11])
+    if given and given ~= fence and not is_known then ended = 0 end
   end
 end
 if lease == '' then
   if ended == 1 then
-    local deleted = redis.pcall('DEL', lock)
+    local deleted = redis.pcall('DEL', lock, low)
     if type(deleted) == 'table' then return deleted end
   end
   return {ended, value or '', left, 0, 0, 0, ''}
@@ -61,12 +66,11 @@ if ended == 0 or ended == -2 or (ends == 'value' and ended ~= 1) then
   return {ended, value or '', left, 0, 0, counts_in_ms, newborn}
 end
 local kind, ms = lease:sub(1, 1), lease:sub(2)
-local written
-if kind == 'N' then
-  written = redis.pcall('SET', lock, next_value)
-else
-  written = redis.pcall('SET', lock, next_value, kind == 'A' and 'PXAT' or 'PX', ms)
+local function set_leased(key, text)
+  if kind == 'N' then return redis.pcall('SET', key, text) end
+  return redis.pcall('SET', key, text, kind == 'A' and 'PXAT' or 'PX', ms)
 end
+local written = set_leased(lock, next_value)
 if written.err then
   if ended ~= 1 then return written end
   -- Out of memory, say: the holder can let go all the same.
@@ -84,6 +88,12 @@ if next_fence > 0 then
   if has_forgotten then last = now_us + 4294967296 end
   if has_forgotten or next_fence > last then
     redis.pcall('SET', counter, string.format('%.0f', math.max(next_fence, last)))
+  end
+  -- The node raises a low fence in a second round, but it may die before that.
+  if next_fence <= last and ARGV[12] ~= '1' then
+    set_leased(low, ARGV[7])
+  elseif ended == 1 then
+    redis.pcall('DEL', low)
   end
 end
 return {ended, value or '', left, 1, last, counts_in_ms, newborn}

@@ -3,6 +3,10 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod common;
+#[path = "redlock/objections.rs"]
+mod objections;
+#[path = "redlock/traps.rs"]
+mod traps;
 
 use common::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, tools};
 use std::process::Command;
@@ -266,4 +270,99 @@ fn locks_are_listed_once_each() {
     keys.sort();
     keys.dedup_by(|a, b| a == b && panic!("{a} is told twice"));
     assert_eq!(keys.len(), 30);
+}
+
+/// A quorum that has given its first lock, so that all masters count.
+fn founded() -> Quorum {
+    let quorum = Quorum::start();
+    holds_everywhere(&quorum, "first", "first");
+    quorum
+}
+
+/// Takes a lock and waits until every master has it under its final fence.
+fn holds_everywhere(quorum: &Quorum, key: &str, owner: &str) -> i64 {
+    let fence = quorum.lockgate.wire().acquires(key, owner);
+    let has_it = |master: &RedisServer| {
+        format!("{:?}", master.side_wire().run(&format!("GET {key}"))).contains(&fence.to_string())
+    };
+    eventually("all have it", || quorum.masters.iter().all(has_it).then_some(()));
+    fence
+}
+
+#[track_caller]
+fn await_holder(quorum: &Quorum, key: &str, owner: Option<&str>) {
+    eventually("the masters agree", || {
+        quorum.holders(key).iter().all(|holder| holder.as_deref() == owner).then_some(())
+    });
+}
+
+/// The commands that clients send to `server` about the key `job` while `acts`, without those that scripts run.
+fn requests_about_job(server: &RedisServer, acts: impl FnOnce()) -> usize {
+    let mut monitor = server.side_wire();
+    monitor.run("MONITOR");
+    acts();
+    server.side_wire().run("ECHO counted");
+    let lines = std::iter::repeat_with(|| monitor.reply().text()).take_while(|line| !line.ends_with("\"counted\""));
+    lines.filter(|line| line.contains("\"job\"") && !line.contains(" lua] ")).count()
+}
+
+#[test]
+fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
+    let costs = |server: &RedisServer, wire: &mut Wire| {
+        [
+            requests_about_job(server, || _ = wire.acquires("job", "ann")),
+            requests_about_job(server, || wire.releases("job", "ann")),
+        ]
+    };
+    let server = RedisServer::start();
+    assert_eq!(costs(&server, &mut common::Lockgate::before(&server).wire()), [1, 1]);
+    let mut quorum = founded();
+    // Now every round needs the second master, so its requests are the rounds. That the masters are asked at the same time is shown by
+    // `one_that_stands_still_holds_up_nobody`.
+    quorum.masters[2].kill();
+    let (master, mut ann) = (&quorum.masters[1], quorum.lockgate.wire());
+    assert_eq!(costs(master, &mut ann), [2, 1], "a counter that is ahead of the node costs a second round");
+    for _ in 0..10 {
+        assert_eq!(costs(master, &mut ann), [1, 1]);
+    }
+}
+
+#[test]
+fn every_kind_of_write_to_a_lock_key_reaches_all_masters() {
+    let quorum = Quorum::with(ServerKind::Valkey91, "", "");
+    let mut ann = quorum.lockgate.wire();
+    let library = "#!lua name=l\nredis.register_function('free', function(keys) return redis.call('del', keys[1]) end)";
+    ann.call(&["FUNCTION", "LOAD", library]);
+    let digest = Reply::parse(&ann.call(&["SCRIPT", "LOAD", "return redis.call('del', KEYS[1])"])).text();
+    let by_digest = format!("EVALSHA {digest} 1 K");
+    let deletes =
+        ["DEL K", "UNLINK K", "GETDEL K", "DELIFEQ K ann", "EXPIRE K 0", "PEXPIREAT K 1", "FCALL free 1 K", &by_digest];
+    let changes = ["SET K bob XX", "SET K bob keepttl", "SET K bob IFEQ ann"];
+    let all = deletes.map(|line| (line, None)).into_iter().chain(changes.map(|line| (line, Some("bob"))));
+    for (number, (line, holder)) in all.enumerate() {
+        let key = format!("lock:{number}");
+        assert_eq!(ann.run(&format!("SET {key} ann NX PX 60000")), OK());
+        await_holder(&quorum, &key, Some("ann"));
+        let reply = ann.run(&line.replace(" K", &format!(" {key}")));
+        assert!(!reply.is_error(""), "{line}: {reply:?}");
+        await_holder(&quorum, &key, holder);
+    }
+    // No server of the tests has DELEX; each master counts its refusal.
+    quorum.masters.iter().for_each(|master| drop(master.side_wire().run("CONFIG RESETSTAT")));
+    ann.run("DELEX lock:0 IFEQ ann");
+    let was_asked = |master: &RedisServer| master.side_wire().run("INFO errorstats").text().contains("errorstat_ERR");
+    eventually("all were sent DELEX", || quorum.masters.iter().all(was_asked).then_some(()));
+}
+
+#[test]
+fn five_masters_bear_the_loss_of_two_and_persistent_ones_count_at_once() {
+    let start = |_| RedisServer::start_with(ServerKind::Redis70, &["--appendonly", "yes"]);
+    let mut quorum = Quorum::of((0..5).map(start).collect(), "persistent=1", "");
+    let first = holds_everywhere(&quorum, "job", "ann");
+    quorum.masters[3..].iter_mut().for_each(RedisServer::kill);
+    // Through another node than the one that gave it.
+    quorum.another("").wire().releases("job", "ann");
+    quorum.masters[2].shut_down();
+    quorum.masters[2].restart();
+    assert!(quorum.lockgate.wire().run("LOCK.ACQUIRE job bob WAIT 15000").int() > first);
 }

@@ -85,6 +85,11 @@ const SHARED_COUNTERS: [&[u8]; 16] = [
     b"lockgate:fence:15",
 ];
 
+/// Where a master of a quorum notes that the fence in `key` was not above its counter. It ends with the lock.
+pub fn low_fence(key: &LockKey) -> Vec<u8> {
+    [b"lockgate:low:", &key.name[..]].concat()
+}
+
 /// The counter from which the fences of `key` come on the masters of a quorum: the same one on every node, of every version.
 pub fn shared_counter(key: &LockKey) -> &'static [u8] {
     let hash = key.name.iter().fold(0x811C_9DC5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));

@@ -6,14 +6,15 @@ use super::servers::{Keeps, Servers, Side};
 use crate::common::{Lockgate, Reply, tools};
 use fastrand::Rng;
 use nix::sys::signal::Signal;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// What can be broken of a run.
 pub struct Parts {
     pub recorder: Arc<Recorder>,
     pub nodes: Vec<NodeParts>,
+    /// Between each node and the single server. A fleet has its own relays.
+    pub upstreams: Vec<Gate>,
     pub servers: Arc<Servers>,
     /// Straight to the server.
     pub side: Mutex<Side>,
@@ -30,8 +31,6 @@ pub struct NodeParts {
     pub name: String,
     /// In front of it.
     pub door: Gate,
-    /// Between it and the server.
-    pub upstream: Gate,
     /// What the nodes before this one have written.
     pub wrote: Mutex<String>,
 }
@@ -74,10 +73,10 @@ enum Broken {
 }
 
 impl Parts {
-    /// Breaks things until `is_over`, and leaves everything whole.
-    pub fn break_things(&self, mut rng: Rng, is_over: &AtomicBool) {
+    /// Breaks things until that moment, and leaves everything whole.
+    pub fn break_things(&self, mut rng: Rng, until: Instant) {
         let mut renamed = 0;
-        while !is_over.load(Ordering::SeqCst) {
+        while Instant::now() < until {
             std::thread::sleep(Duration::from_millis(rng.u64(100..900)));
             let node = rng.usize(..self.nodes.len());
             let broken = self.draws(&mut rng);
@@ -99,6 +98,14 @@ impl Parts {
                 self.servers.follows_again();
             }
         }
+    }
+
+    /// `kill -9` of a node, which starts again after that time.
+    pub fn kill_a_node(&self, lasts: Duration, rng: &mut Rng) {
+        let (killed, node) = (Broken::Killed { same_name: rng.bool() }, rng.usize(..self.nodes.len()));
+        self.begins(killed, node, lasts);
+        std::thread::sleep(lasts);
+        self.ends(killed, node, 1);
     }
 
     fn draws(&self, rng: &mut Rng) -> Broken {
@@ -155,16 +162,16 @@ impl Parts {
             Broken::ServerFlushed => drop(self.side.lock().unwrap().call(&["FLUSHALL"])),
             Broken::FailedOver(unheard) => {
                 return self.servers.fails_over(unheard, |master| {
-                    for parts in &self.nodes {
-                        parts.upstream.lead_to(master.addr());
-                        parts.upstream.drop_links();
+                    for upstream in &self.upstreams {
+                        upstream.lead_to(master.addr());
+                        upstream.drop_links();
                     }
                 });
             }
-            Broken::UpstreamCut => parts.upstream.cut(),
-            Broken::UpstreamHeld(way) => parts.upstream.set(way, Flow::Held),
-            Broken::UpstreamLost(way) => parts.upstream.set(way, Flow::Lost),
-            Broken::UpstreamDropped => parts.upstream.drop_links(),
+            Broken::UpstreamCut => self.upstreams[node].cut(),
+            Broken::UpstreamHeld(way) => self.upstreams[node].set(way, Flow::Held),
+            Broken::UpstreamLost(way) => self.upstreams[node].set(way, Flow::Lost),
+            Broken::UpstreamDropped => self.upstreams[node].drop_links(),
             Broken::DoorCut => parts.door.cut(),
             Broken::DoorHeld(way) => parts.door.set(way, Flow::Held),
             Broken::DoorLost(way) => parts.door.set(way, Flow::Lost),
@@ -186,12 +193,12 @@ impl Parts {
             }
             Broken::Stopped => self.signal(node, Signal::SIGCONT),
             Broken::ServerStopped => tools::signal(self.servers.pid(), Signal::SIGCONT),
-            Broken::UpstreamCut | Broken::UpstreamHeld(_) => parts.upstream.heal(),
+            Broken::UpstreamCut | Broken::UpstreamHeld(_) => self.upstreams[node].heal(),
             Broken::DoorCut | Broken::DoorHeld(_) => parts.door.heal(),
             // A stream from which something is missing is no link any more.
             Broken::UpstreamLost(_) => {
-                parts.upstream.cut();
-                parts.upstream.heal();
+                self.upstreams[node].cut();
+                self.upstreams[node].heal();
             }
             Broken::DoorLost(_) => {
                 parts.door.cut();

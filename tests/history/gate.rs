@@ -1,5 +1,6 @@
 //! A faulty relay: links through it can be cut, held back, or lose what they carry, in both directions or in one.
 
+use super::tap::Tap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
@@ -9,6 +10,8 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     Passes,
+    /// They pass after this delay.
+    Slow(Duration),
     /// They wait, and go on later.
     Held,
     /// They are gone; only a cut makes that look like a network.
@@ -29,12 +32,15 @@ struct State {
     back: Flow,
     is_cut: bool,
     is_over: bool,
+    /// One end of a link does not learn that the other has closed.
+    hides_ends: bool,
     links: Vec<[TcpStream; 2]>,
 }
 
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
+    tap: Option<Arc<Tap>>,
 }
 
 /// Stands in front of one listener.
@@ -48,11 +54,29 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Gate {
     pub fn before(target: SocketAddr) -> Self {
+        Self::start(target, None)
+    }
+
+    /// Replies go through `tap`.
+    pub fn tapped(target: SocketAddr, tap: &Arc<Tap>) -> Self {
+        let gate = Self::start(target, Some(Arc::clone(tap)));
+        tap.replace(target.port(), gate.addr.port());
+        gate
+    }
+
+    fn start(target: SocketAddr, tap: Option<Arc<Tap>>) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let addr = listener.local_addr().unwrap();
-        let state =
-            State { target, there: Flow::Passes, back: Flow::Passes, is_cut: false, is_over: false, links: Vec::new() };
-        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() });
+        let state = State {
+            target,
+            there: Flow::Passes,
+            back: Flow::Passes,
+            is_cut: false,
+            is_over: false,
+            hides_ends: false,
+            links: Vec::new(),
+        };
+        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new(), tap });
         std::thread::spawn({
             let shared = Arc::clone(&shared);
             move || {
@@ -91,6 +115,21 @@ impl Gate {
         self.shared.changed.notify_all();
     }
 
+    /// Loses all bytes and every FIN, until the gate is cut.
+    pub fn black_hole(&self) {
+        self.shared.state.lock().unwrap().hides_ends = true;
+        self.set(Way::Both, Flow::Lost);
+    }
+
+    /// Sends a FIN this way on every link. The other direction stays open until the gate is cut.
+    pub fn half_close(&self, way: Way) {
+        let mut state = self.shared.state.lock().unwrap();
+        state.hides_ends = true;
+        for [from, to] in &state.links {
+            let _ = if way == Way::There { to } else { from }.shutdown(Shutdown::Write);
+        }
+    }
+
     /// Ends all links; new ones end at once while it stays cut.
     pub fn cut(&self) {
         self.shared.cut(true);
@@ -122,7 +161,7 @@ impl Drop for Gate {
 impl Shared {
     fn cut(&self, stays: bool) {
         let mut state = self.state.lock().unwrap();
-        state.is_cut = stays;
+        (state.is_cut, state.hides_ends) = (stays, false);
         for side in state.links.drain(..).flatten() {
             let _ = side.shutdown(Shutdown::Both);
         }
@@ -152,10 +191,18 @@ impl Shared {
     fn pass(&self, mut from: TcpStream, mut to: TcpStream, way: Way) {
         let mut buffer = [0u8; 16 * 1024];
         while let Ok(read @ 1..) = from.read(&mut buffer) {
-            if self.flow(way) == Flow::Passes && to.write_all(&buffer[..read]).is_err() {
+            let flow = self.flow(way);
+            if let Flow::Slow(delay) = flow {
+                std::thread::sleep(delay);
+            }
+            if let (Some(tap), Way::Back) = (&self.tap, way) {
+                tap.pass(&mut buffer[..read]);
+            }
+            if flow != Flow::Lost && to.write_all(&buffer[..read]).is_err() {
                 break;
             }
         }
+        drop(self.changed.wait_while(self.state.lock().unwrap(), |state| state.hides_ends));
         let _ = (to.shutdown(Shutdown::Both), from.shutdown(Shutdown::Both));
         let mut state = self.state.lock().unwrap();
         state.links.retain(|[side, _]| side.peer_addr().is_ok());

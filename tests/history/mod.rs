@@ -3,6 +3,7 @@
 pub mod check;
 mod client;
 mod faults;
+pub mod fleet;
 pub mod foreign;
 mod gate;
 mod libraries;
@@ -11,4 +12,5 @@ mod people;
 pub mod record;
 pub mod run;
 mod servers;
+mod tap;
 mod watchers;

@@ -1,10 +1,11 @@
 //! What clients do all day, drawn from the seed: sessions at a lock, from the first word to the last.
 
 use super::client::Client;
-use super::record::{Bond, Call, Op, Outcome, Record, Recorder, Write};
+use super::record::{Bond, Call, Op, Outcome, Record, Recorder, Topology, Write};
 use super::servers::Side;
 use crate::common::{Reply, Wire};
 use fastrand::Rng;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -24,13 +25,23 @@ pub enum Manner {
     Quiet,
     /// Most of those who wait hang up before they are answered.
     Leaving,
+    /// As busy, at a fraction of the pace: long runs with many servers stay cheap.
+    Paced,
+}
+
+impl Manner {
+    /// Pauses are so many times as long.
+    pub fn slowness(self) -> u32 {
+        if self == Self::Paced { 6 } else { 1 }
+    }
 }
 
 /// What the clients of a run have in common.
 pub struct World {
     pub recorder: Arc<Recorder>,
     pub keys: Vec<String>,
-    pub over_at: Instant,
+    pub is_over: AtomicBool,
+    pub topology: Topology,
     /// Who waits just now: key and owner.
     pub board: Mutex<Vec<(String, String)>>,
     pub manner: Manner,
@@ -55,7 +66,7 @@ pub struct Person {
 
 impl Person {
     pub fn lives(mut self) {
-        while Instant::now() < self.world.over_at {
+        while !self.world.is_over.load(Ordering::SeqCst) {
             self.sessions += 1;
             if self.rng.u32(..100) < 15 {
                 let node = self.rng.usize(..2);
@@ -73,7 +84,7 @@ impl Person {
                 72..87 => self.sets(&key),
                 87..91 => self.cancels(),
                 91..94 => self.promotes(),
-                94..97 if self.world.is_rough => self.goes_around(&key),
+                94..97 if self.world.is_rough && self.world.topology == Topology::Single => self.goes_around(&key),
                 97..100 if self.world.is_rough && self.world.has_family => {
                     self.client.call(&key, "", Op::Force);
                 }
@@ -84,7 +95,7 @@ impl Person {
     }
 
     fn pauses(&mut self, most_ms: u64) {
-        std::thread::sleep(Duration::from_micros(self.rng.u64(..most_ms * 1000)));
+        std::thread::sleep(Duration::from_micros(self.rng.u64(..most_ms * 1000)) * self.world.manner.slowness());
     }
 
     fn is_quiet(&self) -> bool {
@@ -115,7 +126,7 @@ impl Person {
 
     /// Leases mostly last; the short ones are for clients that outstay them.
     fn draws_ttl(&mut self) -> u64 {
-        if self.world.manner != Manner::Busy {
+        if matches!(self.world.manner, Manner::Quiet | Manner::Leaving) {
             // Who would be woken by the end of a lease must be woken before.
             return self.rng.u64(6000..8000);
         }
@@ -271,7 +282,7 @@ impl Person {
                     self.client.call(TICKET_KEY, &value, Op::CompareAndDelete);
                     return;
                 }
-                Outcome::Nil => self.pauses(120),
+                Outcome::Nil => self.pauses(120 / u64::from(self.world.manner.slowness())),
                 // Whatever it is now, it ends with its lease.
                 _ => return,
             }
@@ -360,8 +371,8 @@ impl Person {
 
     /// Raises another number, that looks at no fence itself: `LOCK.GUARD` alone keeps holders of the past from it.
     fn writes_guarded(&mut self, key: &str, owner: &str, fence: i64) {
-        // What is still on its way under this fence could overtake what comes now.
-        if self.unsure_of == Some(fence) {
+        // What is still on its way under this fence could overtake what comes now. A quorum refuses GUARD.
+        if self.unsure_of == Some(fence) || self.world.topology == Topology::Quorum {
             return;
         }
         let data = guarded_key(key);
@@ -436,7 +447,7 @@ pub fn data_key(key: &str) -> String {
 
 /// Where the number is that `LOCK.GUARD` alone protects.
 pub fn guarded_key(key: &str) -> String {
-    format!("data:guarded:{key}")
+    format!("data:guarded:{{{key}}}")
 }
 
 impl Wire {

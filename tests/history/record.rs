@@ -32,6 +32,30 @@ pub struct Setup {
     pub node_timeout_ms: u64,
     /// For how long a client's place is kept that left.
     pub place_kept_ms: u64,
+    #[serde(default)]
+    pub topology: Topology,
+}
+
+/// What is behind the nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Topology {
+    #[default]
+    Single,
+    Sentinel,
+    Cluster,
+    Quorum,
+}
+
+impl Topology {
+    /// The fences of two keys can be compared if this is the same for both.
+    pub fn counter_of(self, key: &str) -> &str {
+        match self {
+            Self::Single | Self::Sentinel => "",
+            Self::Cluster => key.split(['{', '}']).nth(1).unwrap_or(key),
+            Self::Quorum => key,
+        }
+    }
 }
 
 /// One command of one client.
@@ -155,6 +179,8 @@ pub enum Loss {
     Everything,
     /// What was written while the fault lasted; all that was executed before it began has stayed.
     Newest,
+    /// The same, except for grants that clients received: `wait_replicas` keeps those.
+    Unconfirmed,
 }
 
 /// What a key held, as looks at the server itself saw it: the same at each look from the first to the last of these.

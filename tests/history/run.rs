@@ -3,12 +3,13 @@
 use super::check;
 use super::client::Client;
 use super::faults::{Mishaps, NodeParts, Parts};
+use super::fleet::{Fleet, Looker};
 use super::foreign;
 use super::gate::Gate;
 use super::libraries;
 use super::namespace;
 use super::people::{Manner, Person, SET_NX_WAIT_MS, TICKET_KEY, TICKET_MS, World, data_key, guarded_key};
-use super::record::{self, End, Record, Recorder, Setup};
+use super::record::{self, End, Record, Recorder, Setup, Topology};
 use super::servers::{Keeps, Servers, Side};
 use super::watchers;
 use crate::common::{Lockgate, Reply, ServerKind, Wire, within};
@@ -35,6 +36,7 @@ pub struct Variant {
     /// In a network namespace, where packets can be lost.
     pub in_namespace: bool,
     pub mishaps: Mishaps,
+    pub topology: Topology,
 }
 
 const CALM: Variant = Variant {
@@ -46,6 +48,7 @@ const CALM: Variant = Variant {
     has_libraries: false,
     in_namespace: false,
     mishaps: Mishaps::Stops,
+    topology: Topology::Single,
 };
 
 impl Variant {
@@ -64,7 +67,23 @@ impl Variant {
         Self { name: "failover", has_faults: true, mishaps: Mishaps::Failovers, ..CALM },
     ];
 
-    pub fn of_seed(seed: u64) -> Self {
+    pub fn of_seed(seed: u64, topology: Topology) -> Self {
+        let name = match topology {
+            Topology::Single => return Self::of_one_server(seed),
+            Topology::Sentinel => "sentinel",
+            Topology::Cluster => "cluster",
+            Topology::Quorum => "quorum",
+        };
+        let server = ServerKind::ALL[usize::try_from(seed % 3).unwrap()];
+        Self { name, topology, server, manner: Manner::Paced, has_faults: true, is_rough: seed % 5 == 4, ..CALM }
+    }
+
+    /// What the files of a run are called.
+    fn file_stem(self, seed: u64) -> String {
+        if self.topology == Topology::Single { seed.to_string() } else { format!("{}-{seed}", self.name) }
+    }
+
+    fn of_one_server(seed: u64) -> Self {
         let all = Self::ALL.len() as u64;
         let variant = Self::ALL[usize::try_from(seed % all).unwrap()];
         if variant.mishaps != Mishaps::Stops && seed / all % 2 == 1 {
@@ -84,7 +103,7 @@ const MENDED_FOR: Duration = Duration::from_secs(40);
 /// Leases, places and registrations are over by then.
 const ALL_GONE: Duration = Duration::from_secs(60);
 
-/// Runs it for about `lasts`; returns what was written down.
+/// Runs it for about `lasts`, plus the time of its faults on a fleet; returns what was written down.
 pub fn run(seed: u64, variant: Variant, lasts: Duration) -> Vec<Record> {
     if !variant.in_namespace {
         return Run::new(seed, variant, lasts).goes();
@@ -106,7 +125,9 @@ struct Run {
     seed: u64,
     variant: Variant,
     lasts: Duration,
+    /// The upstream; beside a fleet, only the storage that checks fences.
     servers: Arc<Servers>,
+    fleet: Option<Fleet>,
     recorder: Arc<Recorder>,
     parts: Parts,
 }
@@ -122,23 +143,31 @@ impl Run {
         let has_replica = variant.mishaps == Mishaps::Failovers;
         let extra: &[&str] = if variant.in_namespace { &bind } else { &[] };
         let servers = Arc::new(Servers::start(variant.server, keeps, has_replica, extra));
+        let fleet = (variant.topology != Topology::Single)
+            .then(|| Fleet::start(variant.topology, variant.server, seed % 2 == 1));
         let recorder = Arc::new(Recorder::new(Setup {
             seed,
             variant: variant.name.into(),
             server: variant.server.name().into(),
             node_timeout_ms: NODE_TIMEOUT_MS,
             place_kept_ms: PLACE_KEPT_MS,
+            topology: variant.topology,
         }));
-        let nodes = (0..2).map(|number| node(number, variant, servers.port())).collect();
+        let upstreams: Vec<Gate> = (0..2).map(|number| upstream(number, variant, servers.port())).collect();
+        let nodes = (0..2).map(|number| match &fleet {
+            Some(fleet) => node(number, fleet.url(number), fleet.config()),
+            None => node(number, format!("redis://{}", upstreams[number].addr()), String::new()),
+        });
         let parts = Parts {
             recorder: Arc::clone(&recorder),
-            nodes,
+            nodes: nodes.collect(),
+            upstreams,
             servers: Arc::clone(&servers),
             side: Mutex::new(Side::to(&servers)),
             mishaps: variant.mishaps,
             in_namespace: variant.in_namespace,
         };
-        Self { seed, variant, lasts, servers, recorder, parts }
+        Self { seed, variant, lasts, servers, fleet, recorder, parts }
     }
 
     fn rng(&self, of: u64) -> Rng {
@@ -153,14 +182,15 @@ impl Run {
         let doors: Vec<SocketAddr> = self.parts.nodes.iter().map(|node| node.door.addr()).collect();
         let over_at = Instant::now() + self.lasts;
         let gives_up = over_at + MENDED_FOR;
-        let (storm_over, all_over) = (AtomicBool::new(false), AtomicBool::new(false));
+        let all_over = AtomicBool::new(false);
         let keys: Vec<String> = (0..3).map(|number| format!("h:{number}")).collect();
         let all_keys: Vec<String> = keys.iter().cloned().chain([TICKET_KEY.to_owned()]).collect();
         let mut look = Wire::connect(doors[0]);
         let world = Arc::new(World {
             recorder: Arc::clone(&self.recorder),
             keys: keys.clone(),
-            over_at,
+            is_over: AtomicBool::new(false),
+            topology: self.variant.topology,
             board: Mutex::default(),
             manner: self.variant.manner,
             is_rough: self.variant.is_rough,
@@ -168,19 +198,19 @@ impl Run {
         });
         std::thread::scope(|scope| {
             let client = |node| Client::new(&self.recorder, &doors, node, gives_up);
-            scope.spawn(|| watchers::looks(&self.recorder, &all_keys, Side::to(&self.servers), &all_over));
+            scope.spawn(|| self.looks(&world, &all_keys, &all_over));
             for node in 0..2 {
                 let client = client(node);
-                let all_over = &all_over;
-                scope.spawn(move || watchers::ticks(client, node, all_over));
+                let (world, all_over) = (&world, &all_over);
+                scope.spawn(move || watchers::ticks(world, client, node, all_over));
                 let (client, rng) = (Client::new(&self.recorder, &doors, node, gives_up), self.rng(50 + node as u64));
-                let world = &world;
                 // Whoever asks for a place makes a node look at the key, and wakes who was forgotten there.
                 if self.variant.manner != Manner::Quiet {
                     scope.spawn(move || watchers::asks_places(world, client, rng, all_over));
                 }
             }
-            let people = if self.variant.manner == Manner::Quiet { QUIET_PEOPLE } else { PEOPLE };
+            let people =
+                if matches!(self.variant.manner, Manner::Quiet | Manner::Paced) { QUIET_PEOPLE } else { PEOPLE };
             let people = (0..people).map(|number| {
                 let person = Person {
                     world: Arc::clone(&world),
@@ -198,20 +228,13 @@ impl Run {
                 .variant
                 .has_libraries
                 .then(|| scope.spawn(|| libraries::take_part(&self.recorder, self.seed, &doors, &keys, self.lasts)));
-            let storm = self.variant.has_faults.then(|| {
-                let rng = self.rng(1);
-                let storm_over = &storm_over;
-                let parts = &self.parts;
-                scope.spawn(move || parts.break_things(rng, storm_over))
-            });
-            // The last part is calm, so that promptness after a storm can be judged.
-            std::thread::sleep((self.lasts * 2 / 3).min(over_at.saturating_duration_since(Instant::now())));
-            storm_over.store(true, Ordering::SeqCst);
-            let mut panics: Vec<_> = storm.into_iter().filter_map(|storm| storm.join().err()).collect();
+            let mut panics: Vec<_> = scope.spawn(|| self.storms(&keys, over_at)).join().err().into_iter().collect();
+            world.is_over.store(true, Ordering::SeqCst);
             panics.extend(people.into_iter().chain(libraries).filter_map(|person| person.join().err()));
             all_over.store(true, Ordering::SeqCst);
             if let Some(panic) = panics.pop() {
-                record::save(&self.recorder.all(), &recording(self.seed));
+                record::save(&self.recorder.all(), &recording(self.seed, self.variant));
+                self.keep_logs();
                 std::panic::resume_unwind(panic);
             }
         });
@@ -219,20 +242,51 @@ impl Run {
         self.recorder.all()
     }
 
+    /// Breaks things, and returns when the clients are to stop. The last part is calm, so that promptness after a storm can be judged.
+    fn storms(&self, keys: &[String], over_at: Instant) {
+        if let Some(fleet) = &self.fleet {
+            std::thread::sleep(self.lasts / 4);
+            fleet.break_everything(&self.parts, keys, self.rng(1));
+            return std::thread::sleep(self.lasts * 3 / 4);
+        }
+        if self.variant.has_faults {
+            self.parts.break_things(self.rng(1), over_at - self.lasts / 3);
+        }
+        std::thread::sleep(over_at.saturating_duration_since(Instant::now()));
+    }
+
+    fn looks(&self, world: &World, keys: &[String], is_over: &AtomicBool) {
+        let (mut side, mut looker) = (Side::to(&self.servers), self.fleet.as_ref().map(Looker::at));
+        let mget: Vec<&str> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
+        let reads = || match &mut looker {
+            Some(looker) => looker.values(keys),
+            None => Some(side.call(&mget)?.items().to_vec()),
+        };
+        watchers::looks(world, keys, reads, is_over);
+    }
+
+    fn leftovers(&self, side: &mut Side) -> Vec<String> {
+        match &self.fleet {
+            Some(fleet) => fleet.on_masters(leftovers),
+            None => leftovers(&mut |words| side.asks(words)),
+        }
+    }
+
     /// Waits until everything is gone that has to go, and writes down what is not.
     fn looks_back(&self, keys: &[String]) {
         let mut side = Side::to(&self.servers);
         let mut end = End::default();
         let mut is_clean = || {
-            end.left = leftovers(&mut side);
+            end.left = self.leftovers(&mut side);
             let told = self.waited_for(keys);
             end.waited_for = told.clone().unwrap_or_default();
             end.left.is_empty() && told.is_some_and(|waited_for| waited_for.is_empty())
         };
         let went = within(ALL_GONE, || is_clean().then_some(()));
-        if went.is_none() && self.variant.mishaps == Mishaps::Failovers {
+        let has_replicas = matches!(self.variant.topology, Topology::Sentinel | Topology::Cluster);
+        if went.is_none() && (has_replicas || self.variant.mishaps == Mishaps::Failovers) {
             // A registration that was removed in what the new master never had is there once more, when he who waited has long gone.
-            let before = leftovers(&mut Side::to(&self.servers));
+            let before = self.leftovers(&mut Side::to(&self.servers));
             let cleaned = self.parts.nodes.iter().map(|node| Wire::connect(node.door.addr()).run("LOCK.CLEANUP"));
             let cleaned: Vec<Reply> = cleaned.collect();
             if is_clean() {
@@ -240,13 +294,17 @@ impl Run {
             }
         }
         end.at_us = self.recorder.now_us();
-        let mut read = |words: &[&str]| match side.asks(words) {
+        let read = |reply| match reply {
             Reply::Bulk(number) => Some(String::from_utf8_lossy(&number).parse().unwrap()),
             _ => None,
         };
         for key in keys {
-            end.data.extend(read(&["HGET", &data_key(key), "number"]).map(|number| (key.clone(), number)));
-            end.guarded.extend(read(&["GET", &guarded_key(key)]).map(|number| (key.clone(), number)));
+            end.data.extend(read(side.asks(&["HGET", &data_key(key), "number"])).map(|number| (key.clone(), number)));
+            let guarded = match &self.fleet {
+                Some(fleet) => fleet.get(&guarded_key(key)),
+                None => side.asks(&["GET", &guarded_key(key)]),
+            };
+            end.guarded.extend(read(guarded).map(|number| (key.clone(), number)));
         }
         self.recorder.note(Record::End(end));
         self.keep_logs();
@@ -274,7 +332,7 @@ impl Run {
             if let Some(lockgate) = node.lockgate.lock().unwrap().as_ref() {
                 wrote += &lockgate.wrote();
             }
-            let name = format!("{}.{}.log", self.seed, node.name);
+            let name = format!("{}.{}.log", self.variant.file_stem(self.seed), node.name);
             std::fs::write(record::folder().join(name), wrote).unwrap();
         }
     }
@@ -282,23 +340,27 @@ impl Run {
 
 /// Keys that have no business on the server when all locks are free and nobody waits, with what is in them. Several nodes keep a
 /// leader.
-fn leftovers(side: &mut Side) -> Vec<String> {
-    let keys = side.asks(&["KEYS", "*"]);
+fn leftovers(asks: &mut dyn FnMut(&[&str]) -> Reply) -> Vec<String> {
+    let keys = asks(&["KEYS", "*"]);
     let mut names: Vec<String> = keys.items().iter().map(Reply::text).collect();
-    names.retain(|name| name != "lockgate:fence" && name != "lockgate:leader" && !name.starts_with("data:"));
+    names.retain(|name| {
+        !["lockgate:fence", "lockgate:leader", "lockgate:life", "data:"].iter().any(|stays| name.starts_with(stays))
+    });
     names.sort();
     let tells = |name: String| {
         let read = if name.starts_with("lockgate:q:") { "HGETALL" } else { "GET" };
-        format!("{name} = {:?}", side.asks(&[read, &name]))
+        format!("{name} = {:?}", asks(&[read, &name]))
     };
     names.into_iter().map(tells).collect()
 }
 
-fn node(number: usize, variant: Variant, server_port: u16) -> NodeParts {
+fn upstream(number: usize, variant: Variant, server_port: u16) -> Gate {
     let host = if variant.in_namespace { namespace::server_address(number) } else { "127.0.0.1".into() };
-    let upstream = Gate::before(format!("{host}:{server_port}").parse().unwrap());
-    let url = format!("redis://{}", upstream.addr());
-    let starts = move |name: &str| Lockgate::serve(&["--upstream", &url], Some(&config(name)));
+    Gate::before(format!("{host}:{server_port}").parse().unwrap())
+}
+
+fn node(number: usize, url: String, settings: String) -> NodeParts {
+    let starts = move |name: &str| Lockgate::serve(&["--upstream", &url], Some(&format!("{settings}{}", config(name))));
     let name = ["a", "b"][number].to_owned();
     let lockgate = starts(&name);
     NodeParts {
@@ -306,7 +368,6 @@ fn node(number: usize, variant: Variant, server_port: u16) -> NodeParts {
         lockgate: Mutex::new(Some(lockgate)),
         starts: Box::new(starts),
         name,
-        upstream,
         wrote: Mutex::default(),
     }
 }
@@ -321,19 +382,23 @@ fn config(name: &str) -> String {
     )
 }
 
-fn recording(seed: u64) -> PathBuf {
-    record::folder().join(format!("{seed}.jsonl"))
+fn recording(seed: u64, variant: Variant) -> PathBuf {
+    record::folder().join(format!("{}.jsonl", variant.file_stem(seed)))
 }
 
-/// Runs and checks one history; a failure names the seed, and its recording stays. Returns what it amounted to.
-pub fn judge(seed: u64, variant: Variant, lasts: Duration) -> Result<check::Count, String> {
-    let again = format!("the same draws again: LOCKGATE_HISTORY_SEED={seed} cargo test --test histories seeds");
+/// Runs and checks one history; a failure names the seed, and its recording stays. Returns what it amounted to, and the kind of each fault.
+pub fn judge(seed: u64, variant: Variant, lasts: Duration) -> Result<(check::Count, Vec<String>), String> {
+    let test = match variant.topology {
+        Topology::Single => "cargo test --test histories seeds".into(),
+        _ => format!("LOCKGATE_HISTORY_TOPOLOGY={} cargo test --test histories all_topologies", variant.name),
+    };
+    let again = format!("the same draws again: LOCKGATE_HISTORY_SEED={seed} {test}");
     let history = catch_unwind(|| run(seed, variant, lasts)).map_err(|panic| {
         let said = panic.downcast_ref::<String>().cloned();
         let said = said.or_else(|| panic.downcast_ref::<&str>().map(|said| said.to_string())).unwrap_or_default();
         format!("seed {seed} ({}) did not come to its end: {said}\n{again}", variant.name)
     })?;
-    let path = recording(seed);
+    let path = recording(seed, variant);
     record::save(&history, &path);
     let (mut found, mut count) = check::check(&history);
     let (foreign, judged) = foreign::judge(&history);
@@ -341,7 +406,11 @@ pub fn judge(seed: u64, variant: Variant, lasts: Duration) -> Result<check::Coun
     count.linearized += judged.operations;
     count.undecided += judged.undecided;
     if found.is_empty() {
-        return Ok(count);
+        let kind = |record: &Record| match record {
+            Record::Fault(fault) => fault.what.split([' ', '(']).next().map(str::to_owned),
+            _ => None,
+        };
+        return Ok((count, history.iter().filter_map(kind).collect()));
     }
     let shown: Vec<String> = found.iter().take(5).map(|violation| format!("- {violation}")).collect();
     Err(format!(
@@ -355,9 +424,9 @@ pub fn judge(seed: u64, variant: Variant, lasts: Duration) -> Result<check::Coun
 }
 
 /// A good history need not be kept where there are many.
-pub fn forget(seed: u64) {
+pub fn forget(seed: u64, variant: Variant) {
     let Ok(folder) = std::fs::read_dir(record::folder()) else { return };
-    let begins = format!("{seed}.");
+    let begins = format!("{}.", variant.file_stem(seed));
     for file in folder.flatten().filter(|file| file.file_name().to_string_lossy().starts_with(&begins)) {
         let _ = std::fs::remove_file(file.path());
     }

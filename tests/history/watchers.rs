@@ -4,8 +4,7 @@
 use super::check::TICK;
 use super::client::Client;
 use super::people::World;
-use super::record::{Bond, Held, Op, Outcome, Record, Recorder};
-use super::servers::Side;
+use super::record::{Bond, Held, Op, Outcome, Record};
 use crate::common::Reply;
 use fastrand::Rng;
 use std::collections::HashMap;
@@ -17,20 +16,17 @@ const LOOK_EVERY: Duration = Duration::from_millis(8);
 const TICK_EVERY: Duration = Duration::from_millis(12);
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
-/// Looks at all keys until `is_over`.
-pub fn looks(recorder: &Recorder, keys: &[String], mut side: Side, is_over: &AtomicBool) {
+/// Looks at all keys until `is_over`; `reads` returns `None` when it cannot tell their values.
+pub fn looks(world: &World, keys: &[String], mut reads: impl FnMut() -> Option<Vec<Reply>>, is_over: &AtomicBool) {
+    let recorder = &world.recorder;
     let mut seen: HashMap<&str, Held> = HashMap::new();
     let mut last_from = recorder.now_us();
-    let mget: Vec<&str> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
     while !is_over.load(Ordering::SeqCst) {
-        let (reply, from) = loop {
-            let from = recorder.now_us();
-            if let Some(reply) = side.call(&mget) {
-                break (reply, from);
-            }
-        };
+        std::thread::sleep(LOOK_EVERY * world.manner.slowness());
+        let from = recorder.now_us();
+        let Some(values) = reads() else { continue };
         let until = recorder.now_us();
-        for (key, value) in keys.iter().zip(reply.items()) {
+        for (key, value) in keys.iter().zip(&values) {
             let value = match value {
                 Reply::Bulk(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
                 _ => None,
@@ -51,7 +47,6 @@ pub fn looks(recorder: &Recorder, keys: &[String], mut side: Side, is_over: &Ato
             }
         }
         last_from = from;
-        std::thread::sleep(LOOK_EVERY);
     }
     for held in seen.into_values() {
         recorder.note(Record::Held(held));
@@ -59,8 +54,9 @@ pub fn looks(recorder: &Recorder, keys: &[String], mut side: Side, is_over: &Ato
 }
 
 /// Takes and lets go of a lock that nobody else wants, each time under another name.
-pub fn ticks(mut client: Client, node: usize, is_over: &AtomicBool) {
-    let key = format!("{TICK}{node}");
+pub fn ticks(world: &World, mut client: Client, node: usize, is_over: &AtomicBool) {
+    // In a cluster it shares the slot, and so the fence counter, of one of the keys.
+    let key = format!("{TICK}{{{}}}", world.keys[node]);
     let mut number = 0;
     while !is_over.load(Ordering::SeqCst) {
         number += 1;
@@ -70,7 +66,7 @@ pub fn ticks(mut client: Client, node: usize, is_over: &AtomicBool) {
         if let Outcome::Int(fence) = client.call(&key, &owner, asks) {
             client.call(&key, &owner, Op::Release { fence: Some(fence) });
         }
-        std::thread::sleep(TICK_EVERY);
+        std::thread::sleep(TICK_EVERY * world.manner.slowness());
     }
 }
 
@@ -84,6 +80,6 @@ pub fn asks_places(world: &Arc<World>, mut client: Client, mut rng: Rng, is_over
         if let Some((key, owner)) = waiting {
             client.call(&key, &owner, Op::Position);
         }
-        std::thread::sleep(ASK_EVERY);
+        std::thread::sleep(ASK_EVERY * world.manner.slowness());
     }
 }

@@ -51,6 +51,8 @@ impl World {
             }),
             28 => self.something_goes_wrong(node),
             29 => self.loses_its_watch(node),
+            30 | 31 if self.kind == LifeKind::Moves => self.slot_moves(),
+            30 if self.kind == LifeKind::Failovers && self.is_calm() => self.fails_over(),
             _ => self.with_somebody_who_waits(node, World::leaves),
         }
     }

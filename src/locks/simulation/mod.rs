@@ -1,12 +1,13 @@
 //! Many short lives of one lock on several nodes, seeded: a model of the upstream with delays, lost replies, expiry, hints that are
-//! late, doubled or lost, keys changed around us, nodes that crash and come back, and clients that come, wait, leave, ask again,
-//! release or vanish. After each life nothing may have been promised twice, nobody may sleep before a free key, nobody may have been
+//! late, doubled or lost, keys changed around us, nodes that crash and come back, masters that fail over, slots that move, and clients
+//! that come, wait, leave, ask again, release or vanish. After each life nothing may have been promised twice, nobody may sleep before a free key, nobody may have been
 //! overtaken, and nothing may be held or registered that nobody was told of.
 //!
 //! A failure names its seed; `LOCKGATE_SEED=n cargo test --lib simulation` replays it with its story, `LOCKGATE_SEEDS=n` runs more.
 
 mod clients;
 mod disasters;
+mod moves;
 pub(crate) mod upstream;
 
 use std::cmp::Reverse;
@@ -33,6 +34,14 @@ const DISASTERS_APART_MS: u64 = 3000;
 /// After so long behind one every node has had a heartbeat of each other.
 const HEARD_AFTER_MS: u64 = 2000;
 const NODE_TIMEOUT_US: u64 = 3_000_000;
+
+/// What is certain to happen in a life, on top of what its seed draws.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LifeKind {
+    Any,
+    Failovers,
+    Moves,
+}
 
 #[derive(Debug)]
 enum Due {
@@ -100,6 +109,8 @@ enum Due {
         at_us: u64,
     },
     Flushes,
+    /// The last key of the slot is on its new master.
+    SlotHasMoved,
     /// A node that was asked to end does.
     Dies {
         node: usize,
@@ -225,6 +236,12 @@ struct World {
     faults: bool,
     crashes: bool,
     failovers: bool,
+    kind: LifeKind,
+    /// How often the slot has moved.
+    moves: u64,
+    move_bug: Option<moves::MoveBug>,
+    /// The slot is on its way until then.
+    moves_until: Moment,
     /// When the last disaster was.
     disaster: Moment,
     /// Which master rules, and what its replica had a moment ago.
@@ -249,7 +266,7 @@ pub(crate) fn owner_number(owner: &OwnerId) -> u64 {
 }
 
 impl World {
-    fn new(seed: u64, is_told: bool) -> Self {
+    fn new(seed: u64, kind: LifeKind, is_told: bool) -> Self {
         let mut dice = fastrand::Rng::with_seed(seed);
         let rules = LineRules {
             promote_after_us: if dice.bool() { 0 } else { 50_000 },
@@ -264,7 +281,7 @@ impl World {
         let faults = dice.u8(..3) == 0;
         let is_orderly = dice.u8(..2) == 0;
         let crashes = dice.u8(..3) == 0;
-        let failovers = dice.u8(..4) == 0;
+        let failovers = dice.u8(..4) == 0 || kind == LifeKind::Failovers;
         let acts_until = if dice.u8(..16) == 0 { ACT_LONG_UNTIL } else { ACT_UNTIL };
         let nodes = (0..dice.usize(1..4)).map(|_| Node::new(rules, 0, BEGINS, dice.u64(..SKEW_MAX_US))).collect();
         World {
@@ -288,6 +305,10 @@ impl World {
             faults,
             crashes,
             failovers,
+            kind,
+            moves: 0,
+            move_bug: None,
+            moves_until: Moment(0),
             disaster: Moment(0),
             master: 0,
             replica: None,
@@ -321,7 +342,7 @@ impl World {
             assert!(at.0 < 600_000_000, "seed {}: it never comes to rest", self.seed);
             self.now = at;
             self.expire();
-            if let Some(due) = self.todo.remove(&number) {
+            if let Some(due) = self.todo.remove(&number).and_then(|due| self.unless_held(due)) {
                 self.happens(due);
             }
             self.nobody_sleeps_before_a_free_key();
@@ -412,6 +433,7 @@ impl World {
                 self.step(node, Event::ReleasedElsewhere { owner: owner_id(owner), at_us });
             }
             Due::Flushes => self.is_flushed(),
+            Due::SlotHasMoved => self.slot_has_moved(),
             Due::Dies { node, life } if self.is_of(node, life) => self.crash(node),
             Due::Deletes { hold } => {
                 if let Some(key) = self.upstream.key.take_if(|key| key.hold == hold) {
@@ -457,7 +479,8 @@ impl World {
         let has_wandered = matches!(key.holder, Holder::Lock { is_repeat: true, .. }) && self.nodes.len() > 1;
         let is_lock = matches!(key.holder, Holder::Lock { .. }) && !has_wandered;
         let is_ghost = is_lock && !self.told.contains_key(&key.hold) && !key.is_claim();
-        let is_excused = self.faults || self.crashes || self.failovers;
+        // While its slot moves it cannot be given back.
+        let is_excused = self.faults || self.crashes || self.failovers || self.is_move_felt();
         assert!(!is_ghost || is_excused, "seed {}: {key:?} was left to its lease, and nobody had it", self.seed);
         self.told_of_changes();
     }
@@ -694,8 +717,9 @@ impl World {
         if !self.is_orderly || self.faults || self.crashes || self.failovers {
             return;
         }
+        let settles_us = self.settles_us();
         for (other, waits) in &self.waiting {
-            let (rank, is_known) = (waits.rank(&self.rules), waits.known.is_some_and(|at| at.0 + SETTLES_US < sent.0));
+            let (rank, is_known) = (waits.rank(&self.rules), waits.known.is_some_and(|at| at.0 + settles_us < sent.0));
             let is_living = self.calls[other].told == Told::Waiting && is_known;
             assert!(!is_living || rank >= given.rank, "seed {}: {given:?} overtakes call {other} {waits:?}", self.seed);
         }
@@ -715,7 +739,7 @@ impl World {
     fn nobody_sleeps_before_a_free_key(&mut self) {
         let waits: Vec<usize> =
             (0..self.nodes.len()).filter(|n| self.nodes[*n].is_up && self.nodes[*n].line.waiting() > 0).collect();
-        let is_idle = self.upstream.key.is_none() && !waits.is_empty();
+        let is_idle = self.upstream.key.is_none() && !waits.is_empty() && self.now >= self.moves_until;
         let since = match (is_idle, self.idle_since) {
             (false, _) => None,
             (true, since) => Some(since.unwrap_or(self.now)),
@@ -768,30 +792,52 @@ const SEEDS: u64 = 1500;
 
 #[test]
 fn no_life_of_a_lock_breaks_a_promise() {
+    play(LifeKind::Any, SEEDS);
+}
+
+#[test]
+fn no_life_with_failovers_breaks_a_promise() {
+    play(LifeKind::Failovers, SEEDS / 10);
+}
+
+#[test]
+fn no_life_with_moving_slots_breaks_a_promise() {
+    play(LifeKind::Moves, SEEDS / 5);
+}
+
+/// Plays seeds until enough lives were of that kind: one without a failover or a move is checked, but does not count.
+fn play(kind: LifeKind, usual: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     if let Some(seed) = number("LOCKGATE_SEED") {
-        return World::new(seed, true).run();
+        return World::new(seed, kind, true).run();
     }
     let first = number("LOCKGATE_FIRST_SEED").unwrap_or(0);
-    let end = first + number("LOCKGATE_SEEDS").unwrap_or(SEEDS);
+    let (wanted, played) = (number("LOCKGATE_SEEDS").unwrap_or(usual), AtomicU64::new(0));
     let (next, failed) = (AtomicU64::new(first), AtomicU64::new(u64::MAX));
     let workers = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
-                while failed.load(Ordering::Relaxed) == u64::MAX {
+                while failed.load(Ordering::Relaxed) == u64::MAX && played.load(Ordering::Relaxed) < wanted {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= end {
-                        break;
-                    }
-                    let life = std::panic::AssertUnwindSafe(|| World::new(seed, false).run());
-                    if std::panic::catch_unwind(life).is_err() {
-                        failed.fetch_min(seed, Ordering::Relaxed);
-                    }
+                    let life = || {
+                        let mut world = World::new(seed, kind, false);
+                        world.run();
+                        match kind {
+                            LifeKind::Any => true,
+                            LifeKind::Failovers => world.master > 0,
+                            LifeKind::Moves => world.moves > 0,
+                        }
+                    };
+                    match std::panic::catch_unwind(life) {
+                        Ok(counts) => played.fetch_add(u64::from(counts), Ordering::Relaxed),
+                        Err(_) => failed.fetch_min(seed, Ordering::Relaxed),
+                    };
                 }
             });
         }
     });
+    println!("{kind:?}: {} lives of {} seeds", played.into_inner(), next.into_inner() - first);
     let failed = failed.into_inner();
     assert!(
         failed == u64::MAX,

@@ -39,38 +39,25 @@ fn read(key: &LockKey, said: Result<Vec<u8>, CallError>) -> Word {
 }
 
 impl Quorum {
-    /// Writes a lock on the masters `whom`, where it is free there: its value, or that of most masters; its lease, or what is left of it.
-    async fn heals<C: Caller>(
-        self: &Arc<Self>,
-        mut place: StepPlace,
-        masters: &[C],
-        whom: &[usize],
-        value: Option<Arc<[u8]>>,
-        lease: Option<String>,
-    ) {
-        let key = place.key.clone();
-        let (value, lease) = match (value, lease) {
-            (Some(value), Some(lease)) => (value, lease),
-            (_, lease) => {
-                let mut asked = self.ask_all((masters, ALL), &script::LOOK, &[&key.name], &[], None);
-                let mut votes = Votes::of(masters.len(), ALL);
-                gather(&mut asked, &mut votes, |said| read(&key, said), Votes::are_lost).await;
-                match votes.holder() {
-                    Some((Held { value, left_ms }, count)) if count >= votes.most() => {
-                        let left = || left_ms.map_or_else(|| "N".to_owned(), |ms| format!("L{}", ms.max(1)));
-                        (value, lease.unwrap_or_else(left))
-                    }
-                    _ => return,
-                }
-            }
-        };
-        let next = Some((&*value, &*lease, 0));
-        let step = Step { ends: Ends::Nothing, is_rule_key: true, next, replaces: false };
+    /// Copies the lock that most masters have, with the rest of its lease, to the others where it is free. These are a minority, so a lock
+    /// that is released meanwhile does not come back.
+    async fn heals<C: Caller>(self: &Arc<Self>, masters: &[C], key: &LockKey) {
+        let Ok(mut place) = self.enter(key).await else { return };
+        let mut asked = self.ask_all((masters, ALL), &script::LOOK, &[&key.name], &[], None);
+        let mut votes = Votes::of(masters.len(), ALL);
+        let is_free = |votes: &Votes| votes.count(|vote| vote.ended == EndedHold::Nobody) >= votes.most();
+        gather(&mut asked, &mut votes, |said| read(key, said), |votes| votes.are_lost() || is_free(votes)).await;
+        let Some((Held { value, left_ms }, _)) = votes.holder().filter(|_| votes.are_lost()) else { return };
+        let has_it = |at: &usize| matches!(&votes.0[*at], Some(Word::Vote(Vote { held: Some(held), .. })) if held.value == value);
+        let missing: Vec<usize> = (0..masters.len()).filter(|at| !has_it(at)).collect();
+        let lease = left_ms.map_or_else(|| "N".to_owned(), |ms| format!("L{}", ms.max(1)));
+        let step = Step { next: Some((&value, &lease, 0)), ..Step::ending(Ends::Nothing, true) };
         place.spot().stands = Some(value.clone());
-        drop(self.ballot((masters, whom), &key, step).await);
+        // The next step on the lock does not wait for a slow master.
+        self.hear_late(&mut place, masters, self.ask_step((masters, &missing), key, step), &value);
     }
 
-    /// A client has written to its lock itself, and most masters said `answer`. Where one says something else (which one `has_done` already) it
+    /// A lock was renewed or written to, and most masters said `answer`. Where one says something else (which one `has_done` already) it
     /// may have begun anew: it gets the lock that the others have.
     pub(super) fn looks_for_missing<C: Caller>(
         self: &Arc<Self>,
@@ -84,8 +71,8 @@ impl Quorum {
             while let Some((_, said)) = asked.next().await {
                 differs |= said.is_ok_and(|said| said != answer);
             }
-            if differs && let Ok(place) = quorum.enter(&key).await {
-                quorum.heals(place, &masters, ALL, None, None).await;
+            if differs {
+                quorum.heals(&masters, &key).await;
             }
         });
     }
@@ -114,8 +101,14 @@ impl Store {
             },
         )
         .await;
-        if let Some(place) = place {
-            self.quorum.hear_late(place, masters, asked, b"");
+        match place {
+            // A master that lacks a renewed lock gets it, also if it is the last to answer.
+            Some(_) if most_say(&votes, EndedHold::Yes) => {
+                let is_missing = votes.count(|vote| vote.ended != EndedHold::Yes) > 0;
+                self.quorum.looks_for_missing(masters, key.clone(), asked, (b":1\r\n".to_vec(), is_missing));
+            }
+            Some(place) => self.quorum.hear_late(place, masters, asked, b""),
+            None => {}
         }
         votes
     }
@@ -141,13 +134,7 @@ impl Store {
     }
 
     /// What became of a hold that was renewed; an error where nobody can tell whether most masters have renewed it.
-    async fn renewed<C: Caller>(
-        &self,
-        place: StepPlace,
-        masters: &[C],
-        votes: Votes,
-        (value, lease_ms, begun): (Option<&[u8]>, u64, Instant),
-    ) -> Result<Outcome, StoreError> {
+    fn renewed(place: &StepPlace, votes: Votes, lease_ms: u64, begun: Instant) -> Result<Outcome, StoreError> {
         let count = |how| votes.count(|vote| vote.ended == how);
         let (ended, another) = (count(EndedHold::Yes), count(EndedHold::Another));
         if ended < votes.most() {
@@ -159,13 +146,6 @@ impl Store {
         let lease = format!("L{lease_ms}");
         if !is_valid(&lease, begun.elapsed(), 0) {
             return Err(VoteCount { votes, stands: None, was_too_slow: true }.error(&place.key));
-        }
-        let missing: Vec<usize> = (0..votes.0.len())
-            .filter(|at| matches!(&votes.0[*at], Some(Word::Vote(vote)) if vote.ended != EndedHold::Yes))
-            .collect();
-        if !missing.is_empty() {
-            let (quorum, masters, value) = (self.quorum.clone(), masters.to_vec(), value.map(Arc::from));
-            tokio::task::spawn_local(async move { quorum.heals(place, &masters, &missing, value, Some(lease)).await });
         }
         Ok(Outcome::Released)
     }
@@ -194,7 +174,7 @@ impl Store {
         if votes.count(|vote| vote.ended == EndedHold::Data) >= votes.most() {
             return Err(StoreError::NotALock(key.clone()));
         }
-        self.renewed(place, masters, votes, (None, lease_ms, begun)).await
+        Self::renewed(&place, votes, lease_ms, begun)
     }
 
     /// As [`Store::renew`].
@@ -210,7 +190,7 @@ impl Store {
         let votes = self
             .ask_most((masters, Some(&mut place)), &script::RENEW, (key, &[&key.name]), &[value, lease.as_bytes()])
             .await;
-        let outcome = self.renewed(place, masters, votes, (Some(value), lease_ms, begun)).await?;
+        let outcome = Self::renewed(&place, votes, lease_ms, begun)?;
         Ok(outcome == Outcome::Released)
     }
 

@@ -123,7 +123,7 @@ impl Store {
             fence = self.next_fence();
             let higher = draft.value(fence);
             let next = Some((&higher[..], &*draft.lease, fence));
-            let raise = Step { ends: Ends::Value(&value), is_rule_key, next, replaces: true };
+            let raise = Step { ends: Ends::LowFence(&value), is_rule_key, next, replaces: true };
             let (raised, others) = quorum.ballot((masters, ALL), &key, raise).await;
             has_won = raised.have_replaced();
             late.push((others, higher.clone()));

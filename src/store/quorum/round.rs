@@ -91,6 +91,8 @@ pub enum Ends<'a> {
     Hold(Release<'a>),
     /// This whole value.
     Value(&'a [u8]),
+    /// This whole value, whose fence was too low. The next fence is above all that a majority knew.
+    LowFence(&'a [u8]),
 }
 
 /// Whose hold is to end.
@@ -226,24 +228,19 @@ impl Quorum {
         asked.collect()
     }
 
-    /// One step on one lock, on every master. What is still asked when it is decided comes back as well.
-    pub async fn ballot<C: Caller>(
-        &self,
-        (masters, whom): (&[C], Whom<'_>),
-        key: &LockKey,
-        step: Step<'_>,
-    ) -> (Votes, Outstanding) {
+    /// One step on one lock, as a request to each of these masters.
+    pub fn ask_step<C: Caller>(&self, (masters, whom): (&[C], Whom<'_>), key: &LockKey, step: Step<'_>) -> Outstanding {
         let (what, whose, fence, (node, known)) = match step.ends {
             Ends::Nothing => ("", &b""[..], None, ("", 0)),
             Ends::Hold(Release { owner: Some(owner), fence, known }) => ("owner", owner, fence, known),
-            Ends::Hold(Release { owner: None, known, .. }) => ("anybody", &b""[..], None, known),
-            Ends::Value(value) => ("value", value, None, ("", 0)),
+            Ends::Hold(Release { owner: None, fence, known }) => ("anybody", &b""[..], fence, known),
+            Ends::Value(value) | Ends::LowFence(value) => ("value", value, None, ("", 0)),
         };
         let known = known.to_string();
         let (fence, guard) = (fence_arg(fence), self.guard_ms.load(Ordering::Relaxed).to_string());
         let (value, lease, next_fence) = step.next.unwrap_or_default();
         let next_fence = next_fence.to_string();
-        let args: [&[u8]; 11] = [
+        let args: [&[u8]; 12] = [
             what.as_bytes(),
             whose,
             fence.as_bytes(),
@@ -255,9 +252,20 @@ impl Quorum {
             guard.as_bytes(),
             node.as_bytes(),
             known.as_bytes(),
+            flag(matches!(step.ends, Ends::LowFence(_))),
         ];
-        let keys: [&[u8]; 3] = [&key.name, companion::shared_counter(key), companion::LIFE];
-        let mut asked = self.ask_all((masters, whom), &BALLOT, &keys, &args, Some(LIFE_AT));
+        let keys: [&[u8]; 4] = [&key.name, companion::shared_counter(key), companion::LIFE, &companion::low_fence(key)];
+        self.ask_all((masters, whom), &BALLOT, &keys, &args, Some(LIFE_AT))
+    }
+
+    /// One step on one lock, on every master. What is still asked when it is decided comes back as well.
+    pub async fn ballot<C: Caller>(
+        &self,
+        (masters, whom): (&[C], Whom<'_>),
+        key: &LockKey,
+        step: Step<'_>,
+    ) -> (Votes, Outstanding) {
+        let mut asked = self.ask_step((masters, whom), key, step);
         let mut votes = Votes::of(masters.len(), whom);
         let most_say = |votes: &Votes, how| votes.count(|vote| vote.ended == how) >= votes.most();
         gather(&mut asked, &mut votes, vote, |votes| {

@@ -17,17 +17,54 @@ use tokio::time::Instant;
 use super::round::{Outstanding, Quorum, SaidByMaster};
 use crate::domain::{CallId, Fence, Level, LockKey, OwnerId, WallClock};
 use crate::locks::{Form, Grant, Standing};
-use crate::protocol::args::encode_command;
+use crate::protocol::args::{args, encode_command};
 use crate::store::{Acquired, Ask, Outcome, Store, Times, Transfer};
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::simulated::server::{Server, Snapshot};
 
 /// Unix time at the beginning, in µs.
 const BEGIN_US: u64 = 1_763_740_000_000_000;
-/// How long one life lasts.
-const LIFE: Duration = Duration::from_secs(40);
 /// The longest lease, in ms.
 const LEASE_MAX_MS: u64 = 2000;
+
+/// What kind of lives are played.
+#[derive(Clone, Copy)]
+struct Plot {
+    lasts: Duration,
+    owners: usize,
+    /// The longest pause of an owner that was refused, in ms.
+    retry_max_ms: u64,
+    /// The longest time between two faults of masters, in ms.
+    faults_apart_ms: u64,
+    /// The longest time that a master is away or stopped, in ms.
+    fault_max_ms: u64,
+    /// Of a thousand requests, so many lose their connection.
+    lost_per_mille: u64,
+    steps_clocks: bool,
+    /// How long a restarted master does not count, in ms.
+    guard_ms: u64,
+}
+
+const LONG: Plot = Plot {
+    lasts: Duration::from_secs(40),
+    owners: 6,
+    retry_max_ms: 200,
+    faults_apart_ms: 3000,
+    fault_max_ms: 4000,
+    lost_per_mille: 20,
+    steps_clocks: false,
+    guard_ms: LEASE_MAX_MS,
+};
+/// Most requests of a long life are refusals that change nothing. A short one has far more faults for each request.
+const SHORT: Plot = Plot {
+    lasts: Duration::from_secs(5),
+    owners: 3,
+    retry_max_ms: 900,
+    faults_apart_ms: 1500,
+    fault_max_ms: 600,
+    lost_per_mille: 80,
+    ..LONG
+};
 
 struct Master {
     server: RefCell<Server>,
@@ -40,6 +77,9 @@ struct Master {
 }
 
 struct World {
+    plot: Plot,
+    /// Every request is printed.
+    is_told: bool,
     masters: Vec<Master>,
     rng: RefCell<Rng>,
     begun: Instant,
@@ -92,7 +132,14 @@ impl Way {
             }
         };
         server.hears(client, request);
-        server.take_output(client)
+        server.take_changes();
+        let reply = server.take_output(client);
+        if self.world.is_told && !reply.starts_with(b"-NOSCRIPT") {
+            let words: Vec<_> = args(request).skip(3).filter(|word| !word.starts_with(b"lockgate:")).collect();
+            let (at, words) = (self.world.begun.elapsed(), words.join(&b' '));
+            eprintln!("{at:?} master {}: {} => {}", self.at, words.escape_ascii(), reply.escape_ascii());
+        }
+        reply
     }
 }
 
@@ -114,7 +161,8 @@ impl Caller for Way {
         let (way, world) = (self.clone(), self.world.clone());
         let slow = if world.chance(30) { 4_000_000 } else { 3000 };
         let (there_us, back_us) = (world.between(50, slow), world.between(50, slow));
-        let (is_lost, runs_first, is_doubled) = (world.chance(20), world.chance(500), world.chance(10));
+        let (is_lost, runs_first, is_doubled) =
+            (world.chance(world.plot.lost_per_mille), world.chance(500), world.chance(10));
         let life = world.masters[self.at].life.get();
         async move {
             let master = &world.masters[way.at];
@@ -213,10 +261,12 @@ fn asks(call: CallId, owner: &str, lease_ms: u64) -> Ask {
     Ask { call, form: Form::Lock { owner, lease_ms, meta: Arc::default() }, level: Level::Normal, standing }
 }
 
-/// One owner, who takes the lock, keeps it for a while, and lets go of it.
-async fn lives(world: Rc<World>, store: Rc<Store>, judge: Rc<Judge>, owner: String) {
+/// One owner, who takes the lock, keeps it for a while, and lets go of it. It asks and releases through any of these nodes.
+async fn lives(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judge>, owner: String) {
     let (way, key, mut call) = (Way::to_all(&world), LockKey::new(0, b"job"), BEGIN_US + world.between(0, 1 << 30));
+    let any_node = || nodes[world.rng.borrow_mut().usize(..nodes.len())].clone();
     while !world.is_calm.get() {
+        let store = any_node();
         call += 1;
         let lease_ms = world.between(50, LEASE_MAX_MS);
         let ask = asks(CallId(call), &owner, lease_ms);
@@ -224,7 +274,7 @@ async fn lives(world: Rc<World>, store: Rc<Store>, judge: Rc<Judge>, owner: Stri
         let grant = match store.acquire(&way, &key, &ask, &[], times(&world), false).await {
             Ok(Acquired::Granted(grant, _) | Acquired::Repeated(grant, _)) => grant,
             _ => {
-                tokio::time::sleep(Duration::from_millis(world.between(1, 200))).await;
+                tokio::time::sleep(Duration::from_millis(world.between(1, world.plot.retry_max_ms))).await;
                 continue;
             }
         };
@@ -236,7 +286,8 @@ async fn lives(world: Rc<World>, store: Rc<Store>, judge: Rc<Judge>, owner: Stri
             // It has died.
             continue;
         }
-        for owner in [&owner, &heir] {
+        let store = any_node();
+        for owner in std::iter::once(&owner).chain((heir != owner).then_some(&heir)) {
             while let Err(_) | Ok(crate::store::Freed { outcome: Outcome::Released, .. }) =
                 store.release(&way, &key, Some(owner.as_bytes()), None, &[], times(&world), false).await
             {
@@ -294,13 +345,16 @@ async fn holds(
 }
 
 /// What befalls the masters.
-async fn misfortunes(world: Rc<World>, steps_clocks: bool) {
+async fn misfortunes(world: Rc<World>) {
+    let Plot { faults_apart_ms, fault_max_ms, steps_clocks, .. } = world.plot;
+    // Every life has a master that comes back empty, and one that answers late.
+    let mut certain = if world.chance(500) { vec![1, 2] } else { vec![2, 1] };
     while !world.is_calm.get() {
-        tokio::time::sleep(Duration::from_millis(world.between(100, 3000))).await;
+        tokio::time::sleep(Duration::from_millis(world.between(100, faults_apart_ms))).await;
         let count = world.masters.len() as u64;
         let master = &world.masters[usize::try_from(world.between(0, count)).expect("a few")];
-        let until = Instant::now() + Duration::from_millis(world.between(10, 4000));
-        match world.between(0, if steps_clocks { 5 } else { 4 }) {
+        let until = Instant::now() + Duration::from_millis(world.between(10, fault_max_ms));
+        match certain.pop().unwrap_or_else(|| world.between(0, if steps_clocks { 5 } else { 4 })) {
             0 => master.away_until.set(until),
             1 => master.stands_until.set(until),
             kind @ (2 | 3) => {
@@ -320,6 +374,10 @@ async fn misfortunes(world: Rc<World>, steps_clocks: bool) {
 
 /// A world with new masters, in which nothing goes wrong yet.
 fn begins(seed: u64) -> Rc<World> {
+    begins_with(seed, LONG)
+}
+
+fn begins_with(seed: u64, plot: Plot) -> Rc<World> {
     fastrand::seed(seed);
     let (mut rng, begun) = (Rng::with_seed(seed), Instant::now());
     let count = if rng.bool() { 3 } else { 5 };
@@ -330,21 +388,28 @@ fn begins(seed: u64) -> Rc<World> {
         stands_until: Cell::new(begun),
     };
     let masters = (0..count).map(master).collect();
-    Rc::new(World { masters, rng: RefCell::new(rng), begun, is_calm: Cell::new(true) })
+    Rc::new(World {
+        plot,
+        is_told: std::env::var_os("LOCKGATE_SEED").is_some(),
+        masters,
+        rng: RefCell::new(rng),
+        begun,
+        is_calm: Cell::new(true),
+    })
 }
 
 fn runs<T>(life: impl Future<Output = T>) -> T {
     let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().expect("a runtime");
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
     LocalSet::new().block_on(&runtime, life)
 }
 
-fn plays(seed: u64, steps_clocks: bool) -> u64 {
+fn plays(seed: u64, plot: Plot) -> u64 {
     runs(async move {
-        let world = begins(seed);
+        let world = begins_with(seed, plot);
         let begun = world.begun;
-        let judge = Rc::new(Judge { excuses_holders: steps_clocks, ..Judge::default() });
-        let mut people = Vec::new();
+        let judge = Rc::new(Judge { excuses_holders: plot.steps_clocks, ..Judge::default() });
+        let mut nodes = Vec::new();
         for node in 0..3 {
             // Their clocks differ, and make steps.
             let skew = Arc::new(AtomicI64::new(
@@ -358,11 +423,8 @@ fn plays(seed: u64, steps_clocks: bool) -> u64 {
                 }
             });
             let store = Rc::new(Store::new(format!("n{node}").as_str().into(), clock, 1000));
-            store.guards_for(LEASE_MAX_MS);
-            for owner in 0..2 {
-                let life = lives(world.clone(), store.clone(), judge.clone(), format!("w{node}{owner}"));
-                people.push(life);
-            }
+            store.guards_for(plot.guard_ms);
+            nodes.push(store);
             let world = world.clone();
             tokio::task::spawn_local(async move {
                 loop {
@@ -375,9 +437,13 @@ fn plays(seed: u64, steps_clocks: bool) -> u64 {
             });
         }
         world.is_calm.set(false);
-        let people: Vec<_> = people.into_iter().map(tokio::task::spawn_local).collect();
-        tokio::task::spawn_local(misfortunes(world.clone(), steps_clocks));
-        tokio::time::sleep(LIFE).await;
+        let people = (0..plot.owners).map(|owner| {
+            let own = if world.chance(500) { nodes.clone() } else { vec![nodes[owner % nodes.len()].clone()] };
+            lives(world.clone(), own, judge.clone(), format!("w{owner}"))
+        });
+        let people: Vec<_> = people.map(tokio::task::spawn_local).collect();
+        tokio::task::spawn_local(misfortunes(world.clone()));
+        tokio::time::sleep(plot.lasts).await;
         world.is_calm.set(true);
         for one in people {
             one.await.expect("nobody fails");
@@ -397,20 +463,22 @@ fn plays(seed: u64, steps_clocks: bool) -> u64 {
 
 fn each_seed(usual: u64, play: impl Fn(u64) -> u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let first = number("LOCKGATE_FIRST_SEED").unwrap_or(0);
     let seeds = match number("LOCKGATE_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("LOCKGATE_SEEDS").unwrap_or(usual),
+        None => first..first + number("LOCKGATE_SEEDS").unwrap_or(usual),
     };
-    let mut grants = 0;
+    let (mut grants, mut failed) = (0, Vec::new());
     for seed in seeds.clone() {
         match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| play(seed))) {
             Ok(count) => grants += count,
-            Err(panic) => {
-                eprintln!("seed {seed} failed; replay it with LOCKGATE_SEED={seed}");
-                std::panic::resume_unwind(panic);
-            }
+            Err(_) => failed.push(seed),
+        }
+        if failed.len() == 5 {
+            break;
         }
     }
+    assert!(failed.is_empty(), "seed {0} failed (all: {failed:?}); replay it with LOCKGATE_SEED={0}", failed[0]);
     println!("{grants} grants in {} lives", seeds.end - seeds.start);
     assert!(grants > 0, "nobody ever had it");
 }
@@ -430,7 +498,7 @@ fn nodes_begin_together(seed: u64) -> u64 {
             store.guards_for(7_200_000);
             store
         };
-        let people = (0..3).map(|node| lives(world.clone(), store(node), judge.clone(), format!("w{node}")));
+        let people = (0..3).map(|node| lives(world.clone(), vec![store(node)], judge.clone(), format!("w{node}")));
         let people: Vec<_> = people.map(tokio::task::spawn_local).collect();
         tokio::time::sleep(Duration::from_secs(20)).await;
         world.is_calm.set(true);
@@ -525,10 +593,22 @@ fn what_a_client_writes_to_a_lock_key_reaches_every_master_and_is_answered_as_by
 
 #[test]
 fn nobody_holds_a_lock_of_a_quorum_beside_another_and_fences_grow() {
-    each_seed(40, |seed| plays(seed, false));
+    each_seed(40, |seed| plays(seed, LONG));
+}
+
+#[test]
+fn no_short_life_with_masters_that_come_back_empty_or_late_breaks_a_promise() {
+    each_seed(200, |seed| plays(seed, SHORT));
+}
+
+#[test]
+fn short_lives_catch_a_missing_restart_guard() {
+    let caught =
+        (0..2000).find(|seed| std::panic::catch_unwind(|| plays(*seed, Plot { guard_ms: 0, ..SHORT })).is_err());
+    println!("caught by seed {}", caught.expect("a master that forgot a lock gives it out again"));
 }
 
 #[test]
 fn where_clocks_of_masters_jump_two_may_hold_it_and_fences_still_grow() {
-    each_seed(20, |seed| plays(seed, true));
+    each_seed(20, |seed| plays(seed, Plot { steps_clocks: true, ..LONG }));
 }

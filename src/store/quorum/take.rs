@@ -1,6 +1,5 @@
 //! Locks of a quorum that are taken, released and handed on.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::VoteCount;
@@ -45,6 +44,20 @@ async fn pause(tries: u32) {
 
 fn soon(held: Held) -> Held {
     Held { left_ms: Some(held.left_ms.map_or(SPLIT_LOOK_MS, |left| left.min(SPLIT_LOOK_MS))), ..held }
+}
+
+/// The fence of a hold that a release was meant for and left in place. Masters end a grant that the releasing node does not know only by its
+/// fence, because they cannot tell whether the release is older than the grant.
+fn spared(counted: &VoteCount, owner: Option<&[u8]>) -> Option<Fence> {
+    let votes = &counted.votes;
+    if counted.stands.is_some() || votes.count(|vote| vote.ended == EndedHold::Yes) >= votes.most() {
+        return None;
+    }
+    let left = votes.votes().filter(|vote| vote.ended == EndedHold::Another);
+    let holds = left.filter_map(|vote| Fields::read(&vote.held.as_ref()?.value));
+    let fences: Vec<Fence> =
+        holds.filter(|hold| owner.is_none_or(|owner| owner == hold.owner)).map(|hold| hold.fence).collect();
+    fences.iter().copied().max_by_key(|fence| (fences.iter().filter(|other| *other == fence).count(), fence.0))
 }
 
 impl Store {
@@ -198,10 +211,10 @@ impl Store {
         let mut waiting = waiting(offers, place.spot().registered.as_ref(), times);
         let next = waiting.first().map(|best| Draft::given(best, self.node(), times.sent_us / 1000));
         let mut counted = self.ends_hold(&mut place, masters, (owner, fence, is_rule_key), next.as_ref()).await;
-        if let Some(unseen) = counted.votes.holder().and_then(|(held, _)| self.unseen(&held)) {
-            // This node does not remember what it has given.
-            self.fence_max.fetch_max(unseen, Ordering::Relaxed);
-            counted = self.ends_hold(&mut place, masters, (owner, fence, is_rule_key), next.as_ref()).await;
+        if fence.is_none()
+            && let Some(spared) = spared(&counted, owner)
+        {
+            counted = self.ends_hold(&mut place, masters, (owner, Some(spared), is_rule_key), next.as_ref()).await;
         }
         let votes = &counted.votes;
         let [ended, another, data] =
@@ -247,13 +260,6 @@ impl Store {
     ) -> VoteCount {
         let ends = Ends::Hold(Release { owner, fence, known: (self.node(), self.fence_max()) });
         self.step(place, masters, (ends, is_rule_key), next, false).await
-    }
-
-    /// The fence of a hold that this node has given, as it says, and does not know of.
-    fn unseen(&self, held: &Held) -> Option<u64> {
-        let fields = Fields::read(&held.value)?;
-        fields.call_of(self.node())?;
-        Some(fields.fence.0).filter(|fence| *fence > self.fence_max())
     }
 
     /// As [`Store::hand_over`].

@@ -41,9 +41,10 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// It shows that the next value may stand: the key was free there, or held by whom the step was about.
+    /// It shows that the next value may stand: the key was free there, or had the hold that the step ended. A restarted master shows
+    /// neither: what it holds may be left from a lost round, in the place of a lock that it forgot.
     fn is_for(&self) -> bool {
-        self.is_written && (self.ended == EndedHold::Yes || self.counts_in_ms == 0)
+        self.is_written && self.counts_in_ms == 0
     }
 }
 
@@ -139,9 +140,13 @@ impl Votes {
         self.count(Vote::is_for) >= self.most()
     }
 
-    /// Most masters held what the step was to replace, and hold what it wrote.
+    /// Most masters held what the step was to replace, and hold what it wrote; and a majority that has forgotten nothing knows no other
+    /// holder.
     pub fn have_replaced(&self) -> bool {
+        let knows_no_other =
+            |vote: &Vote| vote.counts_in_ms == 0 && matches!(vote.ended, EndedHold::Yes | EndedHold::Nobody);
         self.count(|vote| vote.is_written && vote.ended == EndedHold::Yes) >= self.most()
+            && self.count(knows_no_other) >= self.most()
     }
 
     /// The highest fence that the masters knew, unless most of them knew only lower ones than `fence`: any fence that was given before is
@@ -276,9 +281,12 @@ mod tests {
         let Verdict::Held(_) = votes(&[Some(FREE), Some(anew.clone()), Some(held("w2", 70))]).verdict() else {
             panic!("w2 may have had both")
         };
-        // It remembers whom it holds.
+        // What it holds may be left from a lost round, while the silent master has the holder that it forgot.
         let replaced = Vote { ended: EndedHold::Yes, ..anew };
-        assert_eq!(votes(&[Some(FREE), Some(replaced), None]).verdict(), Verdict::Won);
+        assert_eq!(votes(&[Some(FREE), Some(replaced.clone()), None]).verdict(), Verdict::Unknown);
+        let with = |third| votes(&[Some(Vote { ended: EndedHold::Yes, ..FREE }), Some(replaced.clone()), third]);
+        assert!(!with(None).have_replaced() && !with(Some(held("w2", 70))).have_replaced());
+        assert!(with(Some(Vote { is_written: false, ..FREE })).have_replaced());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::{Tale, Violation, fence_of, told};
 use crate::history::record::{Call, Op, Outcome};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// The key and the holder that a call was told a fence for.
 fn whose(call: &Call) -> (&str, &str) {
@@ -13,13 +13,16 @@ fn whose(call: &Call) -> (&str, &str) {
 }
 
 pub fn check(tale: &Tale, found: &mut Vec<Violation>) {
-    let mut grants: Vec<(&Call, i64)> = tale
-        .calls
-        .values()
-        .flatten()
-        .chain(&tale.ticks)
-        .filter_map(|call| fence_of(call).map(|fence| (*call, fence)))
-        .collect();
+    let mut by_counter: BTreeMap<&str, Vec<(&Call, i64)>> = BTreeMap::new();
+    for call in tale.calls.values().flatten().chain(&tale.ticks) {
+        let grants = by_counter.entry(tale.setup.topology.counter_of(&call.key)).or_default();
+        grants.extend(fence_of(call).map(|fence| (*call, fence)));
+    }
+    by_counter.into_values().for_each(|grants| of_one_counter(tale, grants, found));
+    used_again(tale, found);
+}
+
+fn of_one_counter(tale: &Tale, mut grants: Vec<(&Call, i64)>, found: &mut Vec<Violation>) {
     let mut owners: HashMap<i64, &Call> = HashMap::new();
     for (call, fence) in &grants {
         if *fence <= 0 {
@@ -40,7 +43,7 @@ pub fn check(tale: &Tale, found: &mut Vec<Violation>) {
         while let Some(before) = told_before.next_if(|(before, _)| before.until_us < call.from_us) {
             highest = highest.filter(|(_, fence)| *fence >= before.1).or(Some(before));
         }
-        // All locks of a database share one counter; a repeat of the highest is the holder's own.
+        // A repeat of the highest is the holder's own.
         if let Some((before, higher)) = highest
             && higher > *fence
             && !is_repeat(tale, call, *fence)
@@ -49,7 +52,6 @@ pub fn check(tale: &Tale, found: &mut Vec<Violation>) {
             found.push(Violation { rule: "a fence did not grow", story });
         }
     }
-    used_again(tale, found);
 }
 
 /// The owner had it already, or may have had: an earlier call of his was told the same, or left without an answer.

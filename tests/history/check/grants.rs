@@ -36,8 +36,7 @@ const IN_THE_WAY_MS: u64 = 2000;
 
 /// All grants, by key, in the order in which they were told.
 pub fn all<'a>(tale: &Tale<'a>) -> BTreeMap<&'a str, Vec<Grant<'a>>> {
-    let clock = Clock::of(tale);
-    tale.calls.iter().map(|(key, calls)| (*key, of_key(tale, &clock, key, calls))).collect()
+    tale.calls.iter().map(|(key, calls)| (*key, of_key(tale, &Clock::of(tale, key), key, calls))).collect()
 }
 
 /// What the clock's fences say about time.
@@ -47,9 +46,12 @@ struct Clock {
 }
 
 impl Clock {
-    fn of(tale: &Tale) -> Self {
+    /// Only ticks from the counter of `key` say anything about its fences.
+    fn of(tale: &Tale, key: &str) -> Self {
+        let topology = tale.setup.topology;
+        let shares_counter = |call: &&&Call| topology.counter_of(&call.key) == topology.counter_of(key);
         let tick = |call: &&Call| fence_of(call).map(|fence| (fence, call.from_us, call.until_us));
-        let mut ticks: Vec<_> = tale.ticks.iter().filter_map(tick).collect();
+        let mut ticks: Vec<_> = tale.ticks.iter().filter(shares_counter).filter_map(tick).collect();
         ticks.sort_unstable();
         Clock { ticks }
     }
@@ -95,7 +97,7 @@ fn plain<'a>(tale: &Tale<'a>, calls: &[&'a Call], call: &'a Call) -> Grant<'a> {
     let Op::SetNx { ttl_ms, .. } = call.op else { unreachable!("a SET NX") };
     let since_us = (call.from_us, call.until_us);
     let lease_us = since_us.0 + ttl_ms * 1000 - margin_us(ttl_ms).min(ttl_ms * 1000);
-    let lease_us = lease_us.min(tale.losses.stands_until(since_us));
+    let lease_us = lease_us.min(tale.losses.grant_stands_until(since_us));
     let mut grant = Grant { owner: &call.owner, fence: None, calls: vec![call], since_us, lease_us, ends_us: 0 };
     grant.ends_us = first_end(tale, calls, &grant, None).min(lease_us);
     grant
@@ -115,7 +117,7 @@ fn with_fence<'a>(tale: &Tale<'a>, clock: &Clock, calls: &[&'a Call], fence: i64
     let since_us = (asked.max(after), first_told.min(before));
     let mut grant = Grant { owner, fence: Some(fence), calls: told, since_us, lease_us: 0, ends_us: 0 };
     // Until he was told, it may have been a claim, or the bridge of a set.
-    let lost_us = tale.losses.stands_until((since_us.0, first_told));
+    let lost_us = tale.losses.grant_stands_until((since_us.0, first_told));
     grant.lease_us = lease_ends(tale, calls, &grant).min(lost_us);
     grant.ends_us = first_end(tale, calls, &grant, None).min(grant.lease_us);
     grant

@@ -3,7 +3,7 @@
 
 use super::waiters::{self, Waiter};
 use super::{Calm, Grant, Tale, Violation, told};
-use crate::history::record::{Op, Outcome};
+use crate::history::record::{Op, Outcome, Topology};
 use std::collections::BTreeMap;
 
 /// After a fault a line may take so long to be in order again.
@@ -24,6 +24,10 @@ pub fn check<'a>(tale: &Tale<'a>, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>,
         for first in waiters.iter().filter(|waiter| waiter.seen_us.is_some()) {
             // In order of arrival at the recorder: whoever came much later has nothing to do with this one.
             for second in waiters.iter().filter(|second| second.call.from_us < first.until_us.max(first.told_us)) {
+                // A quorum promises order within one node only.
+                if tale.setup.topology == Topology::Quorum && first.call.node != second.call.node {
+                    continue;
+                }
                 let Some(passed) = was_passed(first, second) else { continue };
                 let (from, until) =
                     (first.call.from_us.min(second.call.from_us), second.told_us.max(first.seen_us.unwrap_or(0)));

@@ -106,7 +106,7 @@ impl<'a> Scene<'a> {
             let until_us = match fault.loses {
                 None => return false,
                 Some(Loss::Everything) => fault.until_us,
-                Some(Loss::Newest) => fault.until_us + RETURNS_WITHIN_US,
+                Some(Loss::Newest | Loss::Unconfirmed) => fault.until_us + RETURNS_WITHIN_US,
             };
             timed.from_us <= until_us && timed.until_us >= fault.from_us
         })

@@ -3,6 +3,7 @@
 mod losses;
 mod order;
 mod sets;
+mod topologies;
 
 use super::check;
 use crate::history::record::{Bond, Call, Closed, End, Fault, Held, Loss, Op, Outcome, Record, Setup, Stray, Write};

@@ -1,0 +1,61 @@
+//! Slots that move while clients use them, in a cluster whose masters may have changed.
+
+use super::{Fleet, until};
+use fastrand::Rng;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+impl Fleet {
+    /// Moves the slot of `key` to another master, with a pause after each key.
+    pub(super) fn reshard(&self, key: &str, from: usize, rng: &mut Rng) {
+        let mut others = self.masters();
+        others.retain(|master| *master != from);
+        let to = others.swap_remove(rng.usize(..others.len()));
+        let slot = self.must(from, &format!("CLUSTER KEYSLOT {key}")).int();
+        let [from_id, to_id] = [from, to].map(|server| self.must(server, "CLUSTER MYID").text());
+        let port = self.with_server(to, |server| server.port());
+        self.must(to, &format!("CLUSTER SETSLOT {slot} IMPORTING {from_id}"));
+        self.must(from, &format!("CLUSTER SETSLOT {slot} MIGRATING {to_id}"));
+        loop {
+            std::thread::sleep(Duration::from_millis(rng.u64(20..400)));
+            let keys = self.must(from, &format!("CLUSTER GETKEYSINSLOT {slot} 100"));
+            let Some(key) = rng.choice(keys.items()) else { break };
+            self.must(from, &format!("MIGRATE 127.0.0.1 {port} {} 0 20000", key.text()));
+        }
+        for master in [to, from].into_iter().chain(others) {
+            self.must(master, &format!("CLUSTER SETSLOT {slot} NODE {to_id}"));
+        }
+        until("the cluster agrees on the moved slot", || self.cluster_agrees().then_some(()));
+    }
+
+    /// No server suspects another, and all know the same masters, with the same epochs and slots.
+    pub(super) fn cluster_agrees(&self) -> bool {
+        let view = |server| {
+            let nodes = self.must(server, "CLUSTER NODES").text();
+            let masters = nodes.lines().filter(|line| line.contains("master")).map(|line| {
+                let fields: Vec<&str> = line.split(' ').collect();
+                [&[fields[0], fields[6]], &fields[8..]].concat().join(" ")
+            });
+            let is_well = !nodes.contains("fail") && self.says(server, "CLUSTER INFO", "cluster_state:ok");
+            is_well.then(|| masters.collect::<BTreeSet<String>>())
+        };
+        let first = view(0);
+        first.is_some() && self.all().skip(1).all(|server| view(server) == first)
+    }
+
+    /// The replica of `master` takes over, as planned.
+    pub(super) fn swap_with_replica(&self, master: usize) {
+        let follows = format!("master_port:{}\r", self.with_server(master, |server| server.port()));
+        let replica =
+            until("it has a replica", || self.all().find(|server| self.says(*server, "INFO replication", &follows)));
+        let mut polls = 0;
+        until("the replica takes over", || {
+            // The cluster gives up on it after five seconds.
+            if polls % 100 == 0 {
+                self.run(replica, &["CLUSTER FAILOVER"]);
+            }
+            polls += 1;
+            self.says(replica, "INFO replication", "role:master").then_some(())
+        });
+    }
+}
