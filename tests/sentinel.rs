@@ -5,7 +5,7 @@
 mod common;
 
 use common::sentinels::{NAME, Passwords, Sentinel};
-use common::{Certificates, RedisServer, Lockgate, PATIENCE, Reply, ServerKind, Watched, Wire, eventually};
+use common::{Certificates, Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Watched, Wire, eventually};
 use std::process::Command;
 use std::time::Instant;
 
@@ -201,7 +201,8 @@ fn switched_by_hand() -> ([RedisServer; 2], Sentinel, Lockgate) {
     let servers = [RedisServer::start(), RedisServer::start()];
     let sentinel = Sentinel::alone(servers[0].port(), "");
     let url = format!("redis-sentinel://127.0.0.1:{}/{NAME}", sentinel.port());
-    let lockgate = Lockgate::serve(&["--upstream", &url], Some("workers = 1\n[links]\nhold = '60s'\nreply_timeout = '60s'"));
+    let lockgate =
+        Lockgate::serve(&["--upstream", &url], Some("workers = 1\n[links]\nhold = '60s'\nreply_timeout = '60s'"));
     (servers, sentinel, lockgate)
 }
 
@@ -260,12 +261,18 @@ fn sentinel_and_master_are_reached_over_tls() {
     let certificates = Certificates::make(&["gate"]);
     let folder = certificates.folder().display();
     let [of_master, of_sentinel] = [(); 2].map(|()| common::server::free_port());
-    let files = format!("tls-ca-cert-file {folder}/ca.crt\ntls-cert-file {folder}/server.crt\ntls-key-file {folder}/server.key");
+    let files = format!(
+        "tls-ca-cert-file {folder}/ca.crt\ntls-cert-file {folder}/server.crt\ntls-key-file {folder}/server.key"
+    );
     let arguments = format!("--tls-port {of_master} --{}", files.replace('\n', " --"));
     let master = RedisServer::start_with(ServerKind::Redis70, &arguments.split(' ').collect::<Vec<_>>());
     let _sentinel = Sentinel::alone(of_master, &format!("tls-port {of_sentinel}\ntls-replication yes\n{files}\n"));
-    let config = format!("[upstream_tls]\nca = '{folder}/ca.crt'\ncert = '{folder}/gate.crt'\nkey = '{folder}/gate.key'");
-    let lockgate = Lockgate::serve(&["--upstream", &format!("rediss-sentinel://localhost:{of_sentinel}/{NAME}")], Some(&config));
-    eventually("a lock is granted", || matches!(tried(&lockgate, "LOCK.ACQUIRE k ann"), Some(Reply::Int(_))).then_some(()));
+    let config =
+        format!("[upstream_tls]\nca = '{folder}/ca.crt'\ncert = '{folder}/gate.crt'\nkey = '{folder}/gate.key'");
+    let lockgate =
+        Lockgate::serve(&["--upstream", &format!("rediss-sentinel://localhost:{of_sentinel}/{NAME}")], Some(&config));
+    eventually("a lock is granted", || {
+        matches!(tried(&lockgate, "LOCK.ACQUIRE k ann"), Some(Reply::Int(_))).then_some(())
+    });
     assert_eq!(master.side_wire().run("EXISTS k"), Reply::Int(1));
 }

@@ -65,7 +65,11 @@ fn no_address_of_the_upstream_is_told() {
             let role = wire.run("ROLE");
             let port = replica.port().to_string();
             assert!(!told.contains(&port) && !format!("{role:?}").contains(&port), "{kind:?}: {role:?}");
-            wire.send(&[&["MULTI"][..], &["ROLE"], &["INFO"], &["INFO", "all", "lockgate"], &["EXEC"]].map(common::command).concat());
+            wire.send(
+                &[&["MULTI"][..], &["ROLE"], &["INFO"], &["INFO", "all", "lockgate"], &["EXEC"]]
+                    .map(common::command)
+                    .concat(),
+            );
             wire.frames(4);
             let queued = wire.reply();
             assert_eq!(queued.items()[0].items()[2].items()[0].items()[1].text(), "7000", "{kind:?}");

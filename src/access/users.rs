@@ -134,7 +134,7 @@ impl Users {
         let text: Vec<u8> = self.list().into_iter().flat_map(|line| [line.as_slice(), b"\n"].concat()).collect();
         match Users::load(&text, "line", self.catalog.clone(), self.dialect) {
             Ok(again) if again.list() == self.list() => Ok(text),
-            Ok(_) => Err("the rules of some user would mean something else".into()),
+            Ok(_) => Err("a user's rules would change meaning".into()),
             Err(why) => Err(why.escape_ascii().to_string()),
         }
     }

@@ -45,10 +45,10 @@ pub enum ServeError {
     #[error(transparent)]
     Admin(#[from] AdminError),
     /// The Lockgate that runs does not let itself be succeeded.
-    #[error("cannot take over from the Lockgate that runs: {0}; stop it, and start this one without --take-over")]
+    #[error("cannot take over from the running Lockgate: {0}; stop it, and start this one without --take-over")]
     TakeOver(std::io::Error),
     /// No thread for the signals.
-    #[error("cannot start the thread that waits for signals: {0}")]
+    #[error("cannot start the signal thread: {0}")]
     Signals(std::io::Error),
 }
 
@@ -69,7 +69,7 @@ pub fn serve(serve: &Serve) -> Result<(), ServeError> {
     let signals = Signals::watch().map_err(ServeError::Signals)?;
     let log = Arc::new(log::start(&loaded.config.log));
     if let Some(file) = &loaded.file {
-        tracing::info!(file = %file.display(), "read the configuration");
+        tracing::info!(file = %file.display(), "loaded the configuration");
     }
     loaded.notes.iter().for_each(|note| tracing::warn!("{note}"));
     files::raise_limit(&loaded.config);
@@ -85,9 +85,7 @@ pub fn serve(serve: &Serve) -> Result<(), ServeError> {
     let is_wished = loaded_origins.contains_key("admin");
     let mut admin = start_admin(&config, is_wished, running.handle(), &mut before)?;
     for place in before.inherited.left() {
-        tracing::warn!(
-            "a socket that was open already listens on {place}, which is none of listen, listen_tls and admin: nobody serves it"
-        );
+        tracing::warn!("ignoring the inherited socket on {place}: it does not match listen, listen_tls or admin");
     }
     running.knows_its_master();
     announce(&running.address(), &describe_upstream(&config, embedded.as_ref()), serve.hint);
@@ -135,10 +133,10 @@ fn comes_after(takes_over: bool, config: &mut Config) -> Result<(Option<TakenOve
         return Ok((None, before));
     };
     if config.upstream == Upstream::Embedded {
-        let why = "the embedded server ends with it; give both an upstream of their own";
+        let why = "the embedded server stops with it; give both processes an external upstream";
         return Err(ServeError::TakeOver(std::io::Error::other(why)));
     }
-    tracing::info!(node = taken_over.node, sockets = sockets.len(), "takes over from the Lockgate on {place}");
+    tracing::info!(node = taken_over.node, sockets = sockets.len(), "taking over from the Lockgate on {place}");
     before.inherited.extend(sockets);
     before.has_predecessor = true;
     // Both are there for a while, and nodes are told from one another by their names.
@@ -262,13 +260,14 @@ fn wait_for_end(signals: &Signals, sources: &Sources, live: &LiveConfig, handle:
             OperatorEvent::Reload => reload(sources, live),
             OperatorEvent::End(name) => {
                 tracing::info!(
-                    "{name}: no new connections; running commands have {} to end (a second signal stops at once)",
+                    "{name}: no new connections; running commands have {} to finish (a second signal stops \
+                     immediately)",
                     config::units::show_duration(live.read(|config| config.drain_timeout))
                 );
                 return false;
             }
             OperatorEvent::Succeeded(node) => {
-                tracing::info!(node, "another Lockgate has taken over, and this one ends");
+                tracing::info!(node, "another Lockgate has taken over; shutting down");
                 meets(handle, &node);
                 return true;
             }

@@ -41,7 +41,7 @@ impl Signals {
     /// The next event; waits for it.
     pub fn next(&self) -> OperatorEvent {
         // There is always a sender: this has one itself.
-        self.events.recv().unwrap_or(OperatorEvent::End("nobody sends events"))
+        self.events.recv().unwrap_or(OperatorEvent::End("the signal channel is closed"))
     }
 }
 
@@ -53,7 +53,7 @@ fn forward(watched: SigSet, events: &Sender<OperatorEvent>) {
             Signal::SIGHUP => OperatorEvent::Reload,
             _ if is_ending => {
                 // Not through the log, which would not be written out any more.
-                eprintln!("lockgate: {signal} again: stopping at once");
+                eprintln!("lockgate: {signal} again: stopping immediately");
                 // The embedded server is told by the kernel, and writes out what it has.
                 std::process::exit(128 + signal as i32);
             }

@@ -61,7 +61,7 @@ pub(super) fn await_successor(address: &str, offer: SocketOffer, is_succeeded: i
             Err(error) => tracing::debug!(%error, "no other Lockgate can take over from this one"),
         });
     if let Err(error) = waiting {
-        tracing::warn!(%error, "no thread waits for a Lockgate that takes over from this one");
+        tracing::warn!(%error, "could not start the take-over thread");
     }
 }
 
@@ -81,7 +81,7 @@ fn succeeded(address: &str, offer: &SocketOffer) -> io::Result<String> {
         match give(&successor, offer) {
             Ok(name) => return Ok(name),
             Err(error) => {
-                tracing::warn!(%error, "a Lockgate that was to take over did not come to serve; this one goes on")
+                tracing::warn!(%error, "the new Lockgate failed to take over; this one keeps serving")
             }
         }
     }
@@ -94,7 +94,7 @@ fn give(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> {
     {
         let offered = offer.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((node, sockets)) = offered.as_ref() else {
-            return Err(io::Error::other("this Lockgate ends already"));
+            return Err(io::Error::other("this Lockgate is already shutting down"));
         };
         send(successor, format!("node {node}").as_bytes(), SendFlags::NOSIGNAL)?;
         for socket in sockets {
@@ -107,7 +107,7 @@ fn give(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> {
         send(successor, b"end", SendFlags::NOSIGNAL)?;
     }
     let (word, _) = receive(successor)?;
-    let name = word.strip_prefix(b"serving ").ok_or_else(|| io::Error::other("it ended before it served"))?;
+    let name = word.strip_prefix(b"serving ").ok_or_else(|| io::Error::other("it exited before it started serving"))?;
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 
@@ -153,7 +153,7 @@ impl TakenOver {
     /// This process serves under that name: the one before may end.
     pub fn ends(self, name: &str) {
         if let Err(error) = send(&self.predecessor, format!("serving {name}").as_bytes(), SendFlags::NOSIGNAL) {
-            tracing::warn!(%error, "the Lockgate before this one has not heard that it may end");
+            tracing::warn!(%error, "could not ask the previous Lockgate to shut down");
         }
     }
 }

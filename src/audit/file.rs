@@ -39,7 +39,7 @@ impl AuditFile {
         let rest = tail.split_off(tail.len() - torn);
         length -= torn as u64;
         let foreign =
-            || io::Error::new(io::ErrorKind::InvalidData, "its last line is none of an audit; move the file away");
+            || io::Error::new(io::ErrorKind::InvalidData, "its last line is not an audit record; move the file away");
         let last = match last_line(&tail) {
             Some(line) => ChainLink::read(line).map(|(link, _)| link).ok_or_else(foreign)?,
             // All that it holds is the beginning of a line: was that to be one of ours?

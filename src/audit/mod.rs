@@ -28,7 +28,7 @@ const TAKES_OVER_WITHIN: Duration = Duration::from_millis(2);
 
 /// Why there is no audit.
 #[derive(Debug, thiserror::Error)]
-#[error("the audit cannot be written to {path}: {why}; correct audit.file, or take it out", path = .path.display())]
+#[error("the audit log cannot be written to {path}: {why}; correct or remove audit.file", path = .path.display())]
 pub struct AuditError {
     path: PathBuf,
     why: io::Error,
@@ -147,7 +147,7 @@ impl Audit {
                 let queue = self.queue();
                 let missing = queue.lines.len() as u64 + queue.left_out;
                 if !is_done && missing > 0 {
-                    tracing::error!(missing, "the audit ends without its last lines: the disk did not take them");
+                    tracing::error!(missing, "the last audit records could not be written before shutdown");
                 }
                 if !is_done || missing == 0 {
                     return;
@@ -171,7 +171,7 @@ impl Audit {
         static TOLD: Seldom = Seldom::new();
         if let Some(times) = TOLD.happened() {
             let path = file.path().display().to_string();
-            tracing::error!(%error, times, path, on_failure = self.on_failure.name(), "the audit cannot be written");
+            tracing::error!(%error, times, path, on_failure = self.on_failure.name(), "the audit log cannot be written");
         }
         let mut queue = self.queue();
         if left_out > 0 {

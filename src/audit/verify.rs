@@ -68,12 +68,12 @@ fn first_number(path: &Path) -> io::Result<Option<u64>> {
 }
 
 fn follows(line: &[u8], before: Option<&ChainLink>) -> Result<ChainLink, &'static str> {
-    let line = line.strip_suffix(b"\n").ok_or("the line is not whole")?;
-    let (link, prev) = ChainLink::read(line).ok_or("this is no line of an audit")?;
+    let line = line.strip_suffix(b"\n").ok_or("the line is incomplete")?;
+    let (link, prev) = ChainLink::read(line).ok_or("the line is not an audit record")?;
     match before {
         Some(before) if link.seq != before.seq + 1 => Err("lines are missing before it"),
         Some(before) if prev != before.hash => Err("the line before it was changed"),
-        None if (link.seq == 1) != (prev == NOTHING) => Err("it is not the first line, and says that it is"),
+        None if (link.seq == 1) != (prev == NOTHING) => Err("it is marked as the first record, but is not"),
         _ => Ok(link),
     }
 }

@@ -38,8 +38,8 @@ pub struct SentinelTold<'a> {
 }
 
 /// What is said to a client that wants to change what the Sentinels do.
-const ONLY_TOLD: &str = "ERR Lockgate answers as a Sentinel what tells where the master is, and that is Lockgate itself; ask the Sentinels for \
-                         everything else";
+const ONLY_TOLD: &str = "ERR Lockgate supports only the SENTINEL subcommands for master discovery; send others to \
+                         the Sentinels directly";
 
 type SentinelFields<'a> = Vec<(&'a str, String)>;
 

@@ -137,7 +137,7 @@ pub enum LearnError {
     #[error("the upstream refused COMMAND: {0}")]
     Refused(String),
     /// The reply is not what `COMMAND` answers.
-    #[error("the upstream's answer to COMMAND makes no sense: {0}")]
+    #[error("invalid COMMAND reply from the upstream: {0}")]
     Malformed(#[from] Malformed),
 }
 

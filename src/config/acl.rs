@@ -117,10 +117,10 @@ pub struct UserLimitsConfig {
 
 /// The keys of `[acl.limits.NAME]`.
 pub const USER_LIMIT_KEYS: &[Key<UserLimitsConfig>] = &[
-    key!("max_priority", max_priority, "The highest level that its calls may ask for; empty is any."),
-    key!("max_ttl", max_ttl, "Longer leases are cut to this; 0s is the general max_ttl."),
-    key!("max_hold", max_hold, "How long it may hold a lock, however often the lease is renewed; 0s is any time."),
-    key!("max_locks", max_locks, "Locks that it may hold at a time, over all nodes; 0 is any number."),
-    key!("max_waiting", max_waiting, "Calls of it that may wait at a time on one node; 0 is any number."),
-    key!("max_connections", max_connections, "Connections that it may have at a time to one node; 0 is any number."),
+    key!("max_priority", max_priority, "Highest priority that the user may request; empty allows any."),
+    key!("max_ttl", max_ttl, "Maximum lease; 0s uses the global max_ttl."),
+    key!("max_hold", max_hold, "Maximum hold time, including renewals; 0s means no limit."),
+    key!("max_locks", max_locks, "Maximum locks held across all nodes; 0 means no limit."),
+    key!("max_waiting", max_waiting, "Maximum waiting calls per node; 0 means no limit."),
+    key!("max_connections", max_connections, "Maximum connections per node; 0 means no limit."),
 ];

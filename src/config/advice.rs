@@ -19,42 +19,42 @@ const IDLE: &[Idle] = &[
     Idle {
         key: "admin_token",
         is_idle: |config| config.admin.is_none(),
-        says: "is without effect, since admin is \"off\"; give admin an address, or take it out",
+        says: "has no effect because admin is \"off\"; give admin an address, or remove this key",
     },
     Idle {
         key: "admin_benchmark",
         is_idle: |config| config.admin.is_none(),
-        says: "is without effect, since admin is \"off\"; give admin an address, or take it out",
+        says: "has no effect because admin is \"off\"; give admin an address, or remove this key",
     },
     Idle {
         key: "data_dir",
         is_idle: |config| config.upstream != Upstream::Embedded,
-        says: "is without effect, since there is an upstream; it is the embedded server's folder",
+        says: "has no effect because upstream is set; only the embedded server uses it",
     },
     Idle {
         key: "deadlock.victim",
         is_idle: |config| config.deadlock.mode != DeadlockConfig::Detect,
-        says: "is without effect, since deadlock.mode is not \"detect\"; set that, or take it out",
+        says: "has no effect because deadlock.mode is not \"detect\"; change the mode, or remove this key",
     },
     Idle {
         key: "limits.proxy_trusted",
         is_idle: |config| !config.limits.proxy_protocol && !config.limits.proxy_trusted.is_empty(),
-        says: "is without effect, since limits.proxy_protocol is false; set that to true, or take it out",
+        says: "has no effect because limits.proxy_protocol is false; enable it, or remove this key",
     },
     Idle {
         key: "audit.max_size",
         is_idle: |config| config.audit.file.is_none(),
-        says: "is without effect, since audit.file is not set; set that, or take it out",
+        says: "has no effect because audit.file is not set; set it, or remove this key",
     },
     Idle {
         key: "audit.keep",
         is_idle: |config| config.audit.file.is_none(),
-        says: "is without effect, since audit.file is not set; set that, or take it out",
+        says: "has no effect because audit.file is not set; set it, or remove this key",
     },
     Idle {
         key: "audit.on_failure",
         is_idle: |config| config.audit.file.is_none(),
-        says: "is without effect, since audit.file is not set; set that, or take it out",
+        says: "has no effect because audit.file is not set; set it, or remove this key",
     },
 ];
 
@@ -81,7 +81,7 @@ pub(super) fn advice(config: &Config, origins: &HashMap<&'static str, Origin>, r
         }
         if let Some(wait) = rule.wait.filter(|wait| *wait > config.max_wait) {
             let (wait, most) = (units::show_duration(wait), units::show_duration(config.max_wait));
-            say("wait", format!("is {wait}, and cut at max_wait ({most}); lower it, or raise max_wait"));
+            say("wait", format!("is {wait}, but is capped at max_wait ({most}); lower it, or raise max_wait"));
         }
         if let Some((key, says)) = idle_in_rule(rule) {
             say(key, says.to_owned());
@@ -95,19 +95,19 @@ fn idle_in_rule(rule: &RuleConfig) -> Option<(&'static str, &'static str)> {
     let waits = rule.wait.is_some();
     if rule.barge && (waits || rule.poll_ticket.is_some()) {
         let key = if waits { "wait" } else { "poll_ticket" };
-        return Some((key, "is without effect, since barge lets a SET NX pass as the plain command; keep one of them"));
+        return Some((key, "has no effect because barge forwards SET NX as a plain command; keep one of them"));
     }
     if rule.mode == Mode::Off && waits {
-        return Some(("wait", "is without effect, since the rule's mode is \"off\""));
+        return Some(("wait", "has no effect because the rule's mode is \"off\""));
     }
     if rule.percent == 0 && waits {
-        return Some(("wait", "is without effect, since percent is 0: the rule acts for no key"));
+        return Some(("wait", "has no effect because percent is 0, so the rule applies to no key"));
     }
     if !waits && rule.wait_while_holding {
-        return Some(("wait_while_holding", "is without effect without a wait; set one, or take it out"));
+        return Some(("wait_while_holding", "has no effect without a wait; set one, or remove this key"));
     }
     if !waits && !rule.yields {
-        return Some(("yield", "is without effect without a wait; set one, or take it out"));
+        return Some(("yield", "has no effect without a wait; set one, or remove this key"));
     }
     None
 }
@@ -118,13 +118,10 @@ fn never_counts(rule: &RuleConfig, earlier: &RuleConfig, number: usize, origin: 
         _ => format!("rule {}", number + 1),
     };
     if rule.pattern == earlier.pattern {
-        return format!(
-            "'{}' never counts: {place} is for the same keys, and the first counts; keep one of them",
-            rule.pattern
-        );
+        return format!("'{}' is unreachable: {place} matches the same keys first; keep one of them", rule.pattern);
     }
     format!(
-        "'{}' never counts: {place} ('{}') matches all its keys, and the first counts; put this one before it",
+        "'{}' is unreachable: {place} ('{}') matches all its keys first; put this one before it",
         rule.pattern, earlier.pattern
     )
 }

@@ -83,96 +83,96 @@ const DAY: Duration = Duration::from_secs(86_400);
 
 /// Every key but `lock_keys`, whose rules have [`RULE_KEYS`].
 pub const KEYS: &[Key<Config>] = &[
-    key!("listen", listen, "Where clients connect: host:port, or unix:///path."),
+    key!("listen", listen, "Client address: host:port or unix:///path."),
     key!(
         "listen_mode",
         listen_mode,
-        "The permissions of listen's unix socket, as chmod takes them: \"0660\"; empty leaves them to the umask."
+        "Octal permissions of the unix socket in listen, such as \"0660\"; empty uses the umask."
     ),
-    key!(
-        "listen_tls",
-        listen_tls,
-        "Where clients connect that speak TLS, beside listen: host:port; \"off\" is nowhere."
-    ),
-    key!("admin", admin, "Where the admin HTTP server listens: host:port; \"off\" is nowhere."),
+    key!("listen_tls", listen_tls, "Additional address for TLS clients: host:port or \"off\"."),
+    key!("admin", admin, "Address of the admin HTTP server: host:port or \"off\"."),
     key!(
         "admin_token",
         admin_token,
-        "What requests to it have to bring that change something, and off the loopback all of them."
+        "Token for admin requests that change state; off the loopback, reads need it too."
     ),
-    key!("admin_benchmark", admin_benchmark, "Lets POST /api/benchmark measure with a lock of its own."),
+    key!("admin_benchmark", admin_benchmark, "Enables POST /api/benchmark."),
+    key!("upstream", upstream, "The upstream: redis://[user:password@]host:port[/db], unix:///path or embedded."),
+    key!("upstream_password_file", upstream_password_file, "File that contains only the upstream's password."),
     key!(
-        "upstream",
-        upstream,
-        "What stands behind: redis://[user:password@]host:port[/db], unix:///path, or embedded."
+        "data_dir",
+        data_dir,
+        "Data directory of the embedded server; empty uses lockgate in the user's state directory."
     ),
-    key!("upstream_password_file", upstream_password_file, "A file that holds nothing but the upstream's password."),
-    key!("data_dir", data_dir, "The embedded server's folder; empty is lockgate in the user's state folder."),
-    key!("workers", workers, 0 => 1024, "Threads; 0 is one per core."),
+    key!("workers", workers, 0 => 1024, "Worker threads; 0 means one per core."),
     key!(
         at run time "mode",
         mode,
-        "Locks are queued (on), watched and counted (shadow), or left to the upstream (off)."
+        "Queue locks (on), only observe SET NX (shadow), or do not queue (off)."
     ),
-    key!(at run time "default_ttl", default_ttl, MS => LONGEST, "The lease of a lock whose call names none."),
-    key!(at run time "max_ttl", max_ttl, MS => LONGEST, "Longer leases are cut to this."),
-    key!(at run time "max_wait", max_wait, Duration::ZERO => LONGEST, "Longer waits are cut to this."),
-    key!(at run time "max_queue", max_queue, 1 => 10_000_000, "Waiters per key and node; one more is refused with QUEUEFULL."),
+    key!(at run time "default_ttl", default_ttl, MS => LONGEST, "Lease for calls without a TTL."),
+    key!(at run time "max_ttl", max_ttl, MS => LONGEST, "Longer leases are capped at this."),
+    key!(at run time "max_wait", max_wait, Duration::ZERO => LONGEST, "Longer waits are capped at this."),
+    key!(at run time "max_queue", max_queue, 1 => 10_000_000, "Maximum waiters per key and node; further calls get QUEUEFULL."),
     key!(
         at run time "promote_after",
         promote_after,
-        "A waiter beats one of the next level that came more than this later; 0s is never."
+        "A waiter outranks one of the next higher level that arrived more than this much later; 0s disables it."
     ),
     key!(
         "wait_replicas",
         wait_replicas,
-        "A grant is answered only after so many replicas have it: a number, or \"majority\"; 0 does not wait."
+        "Replicas that must have a grant before it is returned: a number or \"majority\"; 0 does not wait."
     ),
     key!(
         at run time "fallback",
         fallback,
-        "Where the queue cannot be kept, a SET NX passes as the plain command (true) or is refused (false)."
+        "If a SET NX cannot be queued, forward it as a plain command (true) or return an error (false)."
     ),
     key!(
         at run time "when_away",
         when_away,
-        "What clients see once the upstream has been away for links.hold: the end of their connection (close) or UNAVAILABLE (error)."
+        "After the upstream has been down for links.hold, close the connection (close) or return UNAVAILABLE (error)."
     ),
     key!(at run time "drain_timeout", drain_timeout, Duration::ZERO => DAY, "How long a shutdown waits for running commands."),
-    key!("trust_clients", trust_clients, "Clients act with the upstream URL's credentials without giving any."),
+    key!("trust_clients", trust_clients, "Gives unauthenticated clients the upstream URL's credentials."),
     key!(
         "client_timeout",
         client_timeout,
-        "When a connection with bound locks that has gone silent is given up; 0s is never."
+        "Closes a connection, and ends its bound locks, if its host is unreachable for this long; 0s disables it."
     ),
-    key!("links.shared", links.shared, 0 => 64, "Shared links to the upstream per worker, of each kind; 0 gives every client a link of its own."),
-    key!("links.own_max", links.own_max, 1 => 1_000_000, "Most links at a time that serve one connection alone."),
-    key!("links.connect_timeout", links.connect_timeout, MS => DAY, "Longest time to connect to the upstream; see reply_timeout."),
-    key!("links.reply_timeout", links.reply_timeout, MS => DAY, "After so long without an answer Lockgate looks, for connect_timeout, whether the upstream answers anybody."),
-    key!("links.idle_timeout", links.idle_timeout, "When a link nobody uses is closed; 0s is never."),
-    key!("links.keepalive", links.keepalive, "TCP keepalive on links; 0s is none."),
+    key!("links.shared", links.shared, 0 => 64, "Shared upstream links per worker and kind; 0 gives every client a dedicated link."),
+    key!("links.own_max", links.own_max, 1 => 1_000_000, "Maximum dedicated upstream links."),
+    key!("links.connect_timeout", links.connect_timeout, MS => DAY, "Timeout for connecting to the upstream; see reply_timeout."),
+    key!("links.reply_timeout", links.reply_timeout, MS => DAY, "After this long without a reply, Lockgate probes the upstream for up to connect_timeout."),
+    key!("links.idle_timeout", links.idle_timeout, "Closes links that are unused for this long; 0s disables it."),
+    key!("links.keepalive", links.keepalive, "TCP keepalive on links; 0s disables it."),
     key!(
         "links.hold",
         links.hold,
         Duration::ZERO => DAY,
-        "How long what was not sent yet is held while the upstream is away."
+        "How long unsent commands are held while the upstream is down."
     ),
-    key!(later "links.retries", links.retries, 0 => 100, "How often a command of Lockgate's own is tried again."),
-    key!("links.retry_base", links.retry_base, MS => DAY, "First pause between tries; each next one is twice as long."),
-    key!("links.retry_max", links.retry_max, MS => DAY, "Longest pause between tries."),
-    key!("nodes.id", nodes.id, "This node's name; empty is the host name and a random part."),
-    key!("nodes.heartbeat", nodes.heartbeat, MS => DAY, "How often this node shows that it lives."),
-    key!("nodes.timeout", nodes.timeout, MS => DAY, "After which silence the others take it for dead."),
+    key!(later "links.retries", links.retries, 0 => 100, "Retries of Lockgate's own commands."),
+    key!("links.retry_base", links.retry_base, MS => DAY, "First retry delay; it doubles each time."),
+    key!("links.retry_max", links.retry_max, MS => DAY, "Maximum retry delay."),
+    key!("nodes.id", nodes.id, "This node's ID; empty uses the host name plus a random suffix."),
+    key!("nodes.heartbeat", nodes.heartbeat, MS => DAY, "Heartbeat interval."),
+    key!("nodes.timeout", nodes.timeout, MS => DAY, "Silence after which other nodes consider this one dead."),
     key!(
         "nodes.secret",
         nodes.secret,
-        "What nodes sign their messages with, the same on all of them; empty is made from the upstream's password."
+        "Secret that signs node messages, the same on all nodes; empty derives it from the upstream's password."
     ),
-    key!("nodes.announce", nodes.announce, "The address that clients are told; empty is the one they connected to."),
+    key!(
+        "nodes.announce",
+        nodes.announce,
+        "Address advertised to clients; empty uses the address that they connected to."
+    ),
     key!(
         "nodes.master_name",
         nodes.master_name,
-        "What the master is called to clients that take Lockgate for a Sentinel; empty is what the upstream's URL says, or mymaster."
+        "Master name reported to Sentinel clients; empty uses the name in the upstream URL, or mymaster."
     ),
     key!(
         at run time "deadlock.mode",
@@ -182,179 +182,167 @@ pub const KEYS: &[Key<Config>] = &[
     key!(
         at run time "deadlock.victim",
         deadlock.victim,
-        "Whose call ends: lowest_priority, youngest, fewest_locks or requester; the same on all nodes."
+        "Which call is aborted: lowest_priority, youngest, fewest_locks or requester; the same on all nodes."
     ),
-    key!(at run time "limits.connections", limits.connections, 1 => 10_000_000, "Client connections at a time."),
+    key!(at run time "limits.connections", limits.connections, 1 => 10_000_000, "Maximum client connections."),
     key!(
         "limits.connections_per_address",
         limits.connections_per_address,
-        "Client connections from one address; 0 is no limit."
+        "Maximum client connections per address; 0 means no limit."
     ),
-    key!(later "limits.waiting_per_connection", limits.waiting_per_connection, 1 => 10_000_000, "Calls of one connection that wait at a time."),
+    key!(later "limits.waiting_per_connection", limits.waiting_per_connection, 1 => 10_000_000, "Maximum waiting calls per connection."),
     key!(
         at run time "limits.waiting_bytes",
         limits.waiting_bytes,
         ByteSize(64 << 10) => ByteSize(1 << 40),
-        "Keys, owners and meta that all waiting calls keep; a wait beyond it is refused with QUEUEFULL."
+        "Memory for the keys, owners and META of waiting calls; further waits get QUEUEFULL."
     ),
-    key!(at run time "limits.owner", limits.owner, ByteSize(1) => ByteSize(1 << 20), "The longest owner."),
-    key!(at run time "limits.meta", limits.meta, ByteSize(0) => ByteSize(1 << 20), "The longest META."),
-    key!("limits.output_buffer", limits.output_buffer, ByteSize(1 << 20) => ByteSize(1 << 40), "Replies kept for one client that does not read; beyond it the client is closed."),
+    key!(at run time "limits.owner", limits.owner, ByteSize(1) => ByteSize(1 << 20), "Maximum length of an owner."),
+    key!(at run time "limits.meta", limits.meta, ByteSize(0) => ByteSize(1 << 20), "Maximum length of META."),
+    key!("limits.output_buffer", limits.output_buffer, ByteSize(1 << 20) => ByteSize(1 << 40), "Maximum unread replies per client; beyond that it is disconnected."),
     key!(
         "limits.handshake_timeout",
         limits.handshake_timeout,
-        "How long a TLS handshake and a PROXY header may take; 0s is no limit."
+        "Timeout for the TLS handshake and PROXY header; 0s disables it."
     ),
-    key!("limits.idle_timeout", limits.idle_timeout, "When a client that sends nothing is disconnected; 0s is never."),
+    key!(
+        "limits.idle_timeout",
+        limits.idle_timeout,
+        "Disconnects clients that are idle for this long; 0s disables it."
+    ),
     key!(
         "limits.auth_delay",
         limits.auth_delay,
-        "Up to which wrong passwords of an address slow down its next tries; 0s is not at all."
+        "Maximum delay after wrong passwords from one address; 0s disables it."
     ),
     key!(
         "limits.proxy_protocol",
         limits.proxy_protocol,
-        "Connections from limits.proxy_trusted begin with a PROXY header (version 1 or 2), which says whose they are."
+        "Requires a PROXY header (version 1 or 2) on connections from limits.proxy_trusted."
     ),
     key!(
         "limits.proxy_trusted",
         limits.proxy_trusted,
-        "The load balancers that send one: addresses and networks such as \"10.0.0.0/8\", and \"unix\"."
+        "Load balancers that send the header: addresses, networks such as \"10.0.0.0/8\", or \"unix\"."
     ),
     key!(
         "health.check_interval",
         health.check_interval,
         Duration::from_millis(100) => DAY,
-        "How often the upstream is asked what it tells of itself, while somebody wants to know."
+        "Interval between upstream health checks, while health is being monitored."
     ),
-    key!("health.timeout_threshold", health.timeout_threshold, MS => DAY, "Round trips that are longer cost points of the score."),
+    key!("health.timeout_threshold", health.timeout_threshold, MS => DAY, "Longer round trips lower the health score."),
     key!(
         "health.error_threshold",
         health.error_threshold,
         1 => 1000,
-        "So many failures in a row open the breaker of an upstream server, and so many worse looks in a row send an alert to health.webhook."
+        "Consecutive failures that open a server's circuit breaker, and consecutive worse checks that trigger an alert."
     ),
     key!(
         "health.recovery_threshold",
         health.recovery_threshold,
         1 => 1000,
-        "So many signs of life in a row close it again, and so many better looks send the all-clear."
+        "Consecutive successes that close the breaker, and consecutive better checks that trigger a recovery alert."
     ),
     key!(
         "health.memory_threshold",
         health.memory_threshold,
-        "From how much of the upstream's maxmemory on the score falls."
+        "Share of the upstream's maxmemory at which the health score drops."
     ),
     key!(
         "health.max_slow_queries",
         health.max_slow_queries,
-        "More slow commands from one look to the next cost points of the score."
+        "More slow commands than this between two checks lower the health score."
     ),
-    key!("health.webhook", health.webhook, "Where alerts go: http:// or https://host[:port]/path; empty is nowhere."),
-    key!("events.buffer", events.buffer, 1 => 1_000_000, "Events that wait to be sent; when there are more, the oldest are dropped and counted."),
+    key!("health.webhook", health.webhook, "URL for alerts: http:// or https://host[:port]/path; empty disables them."),
+    key!("events.buffer", events.buffer, 1 => 1_000_000, "Maximum unsent events; beyond that, the oldest are dropped and counted."),
     key!(
         "events.webhook",
         events.webhook,
         "URL that receives the events of this node as JSON arrays; empty disables it."
     ),
-    key!(
-        "tls.cert",
-        tls.cert,
-        "The certificate that TLS clients are shown, in PEM form, with those between it and its authority."
-    ),
-    key!("tls.key", tls.key, "Its private key, in PEM form."),
-    key!(
-        "tls.more_certs",
-        tls.more_certs,
-        "Further certificates, each file with its key in it: a client is shown the one for the server that it names (SNI)."
-    ),
+    key!("tls.cert", tls.cert, "Server certificate, followed by its intermediates (PEM)."),
+    key!("tls.key", tls.key, "Its private key (PEM)."),
+    key!("tls.more_certs", tls.more_certs, "Additional certificates, selected by SNI; each PEM file includes its key."),
     key!(
         "tls.client_ca",
         tls.client_ca,
-        "The authorities that vouch for clients, in PEM form; empty asks clients for no certificate."
+        "CA certificates for verifying clients (PEM); empty does not request client certificates."
     ),
-    key!(
-        "tls.client_crl",
-        tls.client_crl,
-        "Lists of certificates that these authorities have revoked, in PEM form: their holders are turned away."
-    ),
-    key!(
-        "tls.client_auth",
-        tls.client_auth,
-        "With client_ca: clients without a certificate are turned away (required) or served (optional)."
-    ),
+    key!("tls.client_crl", tls.client_crl, "Revocation lists of these CAs (PEM); revoked certificates are rejected."),
+    key!("tls.client_auth", tls.client_auth, "With client_ca, whether a client certificate is required or optional."),
     key!(
         "tls.client_user",
         tls.client_user,
-        "What of a client's certificate is the user it acts as: none, its common name (cn) or its first alternative name (san)."
+        "Certificate field that names the user: none, the common name (cn) or the first alternative name (san)."
     ),
     key!(
         "upstream_tls.ca",
         upstream_tls.ca,
-        "The authorities that vouch for the upstream, in PEM form; empty is those of the system."
+        "CA certificates for verifying the upstream (PEM); empty uses the system's."
     ),
-    key!("upstream_tls.cert", upstream_tls.cert, "The certificate that is shown to the upstream, in PEM form."),
-    key!("upstream_tls.key", upstream_tls.key, "Its private key, in PEM form."),
+    key!("upstream_tls.cert", upstream_tls.cert, "Client certificate for the upstream (PEM)."),
+    key!("upstream_tls.key", upstream_tls.key, "Its private key (PEM)."),
     key!(
         "upstream_tls.server_name",
         upstream_tls.server_name,
-        "What the upstream is called in its certificate; empty is the host of its URL."
+        "Name expected in the upstream's certificate; empty uses the URL's host."
     ),
     key!(
         "acl.file",
         acl.file,
-        "Users of Lockgate's own: a file with a line `user NAME rule…` for each, as Redis has them; empty is none."
+        "Redis-style ACL file with Lockgate's users, one `user NAME rule…` per line; empty means none."
     ),
-    key!(with reload "acl.users", acl.users, "The same lines, written here; a file and lines exclude each other."),
+    key!(with reload "acl.users", acl.users, "The same lines inline, instead of a file."),
     key!(
         "acl.upstream_auth",
         acl.upstream_auth,
-        "As whom these users act upstream: all as Lockgate itself (service), or each as itself (passthrough)."
+        "Upstream identity of these users: Lockgate's account (service) or their own (passthrough)."
     ),
-    key!("acl.log_max", acl.log_max, 0 => 100_000, "So many refusals are kept for ACL LOG."),
-    key!("audit.file", audit.file, "Where it is written down who did what to which lock; empty is nowhere."),
+    key!("acl.log_max", acl.log_max, 0 => 100_000, "Maximum entries in ACL LOG."),
+    key!("audit.file", audit.file, "Path of the audit log; empty disables it."),
     key!(
         "audit.max_size",
         audit.max_size,
         ByteSize(4 << 10) => ByteSize(1 << 40),
-        "A file that would grow beyond it gets a number, and another one begins."
+        "Size at which the file is rotated."
     ),
-    key!("audit.keep", audit.keep, 0 => 10_000, "So many files with a number are kept."),
+    key!("audit.keep", audit.keep, 0 => 10_000, "Number of rotated files to keep."),
     key!(
         "audit.on_failure",
         audit.on_failure,
-        "While it cannot be written: nobody gets a lock (refuse), or all goes on and it says what it lacks (drop)."
+        "While the log is unwritable, refuse grants (refuse) or continue and record the gap (drop)."
     ),
-    key!(at run time "log.level", log.level, "The least important line written: error, warn, info, debug, trace, or off."),
-    key!("log.format", log.format, "Log lines for people (text) or for machines (json)."),
+    key!(at run time "log.level", log.level, "Minimum level: error, warn, info, debug, trace or off."),
+    key!("log.format", log.format, "Log format: text or json."),
 ];
 
 /// The keys of a `[[lock_keys]]` rule.
 pub const RULE_KEYS: &[Key<RuleConfig>] = &[
-    key!("match", pattern, "Which keys: a glob as in KEYS."),
-    key!("wait", wait, "How long a refused SET NX queues before it answers nil; 0s is not at all."),
-    key!("priority", priority, "The level that its calls wait at: low, normal, high or critical."),
-    key!("mode", mode, "Whether the rule acts (on), only counts (shadow) or rests (off)."),
-    key!("percent", percent, 0 => 100, "The share of matching keys, by hash, for which it acts."),
-    key!("poll_ticket", poll_ticket, "How long a refused poller's place is kept; 0s is not at all."),
+    key!("match", pattern, "Key pattern, a glob as in KEYS."),
+    key!("wait", wait, "How long a SET NX on a held lock queues before returning nil; 0s does not wait."),
+    key!("priority", priority, "Default priority: low, normal, high or critical."),
+    key!("mode", mode, "Whether the rule is active (on), only observes (shadow) or is disabled (off)."),
+    key!("percent", percent, 0 => 100, "Share of matching keys that the rule applies to, chosen by hash."),
+    key!("poll_ticket", poll_ticket, "How long a failed poller keeps its position; 0s disables it."),
     key!("wait_while_holding", wait_while_holding, "Lets a connection that holds a lock wait for another."),
-    key!("barge", barge, "Lets a SET NX pass waiters."),
-    key!("yield", yields, "Ends a waiting SET NX with nil when anything else arrives behind it on its connection."),
-    key!("users", users, "Whose calls it is for; empty is everybody's."),
-    key!("max_ttl", max_ttl, "Longer leases are cut to this; 0s is the general max_ttl."),
-    key!("default_ttl", default_ttl, "The lease of a SET NX without expiry; 0s is none."),
-    key!("max_queue", max_queue, "Waiters per key and node; 0 is the general max_queue."),
-    key!("max_hold", max_hold, "How long a lock may be held, however often its lease is renewed; 0s is any time."),
+    key!("barge", barge, "Lets a SET NX overtake waiters."),
+    key!("yield", yields, "A waiting SET NX returns nil when another command arrives on its connection."),
+    key!("users", users, "Users that the rule applies to; empty means all."),
+    key!("max_ttl", max_ttl, "Maximum lease; 0s uses the global max_ttl."),
+    key!("default_ttl", default_ttl, "Lease for a SET NX without expiry; 0s means none."),
+    key!("max_queue", max_queue, "Maximum waiters per key and node; 0 uses the global max_queue."),
+    key!("max_hold", max_hold, "Maximum hold time, including renewals; 0s means no limit."),
 ];
 
 /// The keys of a `[[lock_scripts]]` entry.
 pub const SCRIPT_KEYS: &[Key<ScriptConfig>] = &[
     key!("sha1", sha1, "The SHA1 of the script's text."),
-    key!("arguments", arguments, 2 => 16, "How many arguments follow the key."),
-    key!("value", value, 1 => 16, "Which argument is written, from 1."),
-    key!("ttl", ttl, 1 => 16, "Which argument is the lease in ms, from 1."),
-    key!("granted", granted, "What the script answers where it took the lock: OK, nil or a number."),
-    key!("refused", refused, "What it answers where another holds it."),
+    key!("arguments", arguments, 2 => 16, "Number of arguments after the key."),
+    key!("value", value, 1 => 16, "ARGV index of the value, from 1."),
+    key!("ttl", ttl, 1 => 16, "ARGV index of the lease in ms, from 1."),
+    key!("granted", granted, "The script's reply on success: OK, nil or a number."),
+    key!("refused", refused, "The script's reply if the lock is held."),
 ];
 
 /// The variable that sets `key`: LOCKGATE_LINKS__SHARED for links.shared.

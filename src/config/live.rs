@@ -119,15 +119,15 @@ fn settable(name: &str) -> Result<&'static Key<Config>, String> {
             return Err(at_start(name));
         }
         return Err(match suggest::nearest(name, KEYS.iter().map(|key| key.name).chain(LISTS)) {
-            Some(meant) => format!("'{name}' is no key of Lockgate; did you mean {meant}?"),
-            None => format!("'{name}' is no key of Lockgate; LOCK.CONFIG GET * tells them all"),
+            Some(meant) => format!("unknown key '{name}'; did you mean {meant}?"),
+            None => format!("unknown key '{name}'; LOCK.CONFIG GET * lists all keys"),
         });
     };
     match key.applies {
         Applies::AtRunTime => Ok(key),
         Applies::WithReload => Err(format!("{name} cannot be set here; change the configuration file and send SIGHUP")),
         Applies::AtStart => Err(at_start(name)),
-        Applies::Later => Err(format!("{name} is without effect in this version")),
+        Applies::Later => Err(format!("{name} has no effect in this version")),
     }
 }
 

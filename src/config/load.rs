@@ -157,13 +157,13 @@ impl ConfigReader {
                 (self.config.mode, self.config.passes_lock_commands) = (Mode::Off, true);
                 self.origins.insert("mode", origin);
                 self.notes.push(format!(
-                    "{PASS_ALL_VARIABLE} is set: Lockgate is a plain proxy, and LOCK.* reaches the upstream as it is; unset it and \
-                     restart to have locks queued"
+                    "{PASS_ALL_VARIABLE} is set: Lockgate is a plain proxy and forwards LOCK.* unchanged; unset it \
+                     and restart to enable queuing"
                 ));
             }
             "false" | "0" | "no" | "off" => {}
             _ => {
-                let says = format!("is '{value}'; write true or false");
+                let says = format!("invalid value '{value}'; use true or false");
                 self.problems.push(Problem { origin, key: None, says });
             }
         }
@@ -189,11 +189,11 @@ impl ConfigReader {
             let node = TreeNode { value: TreeValue::Text(value.to_owned()), origin: origin.clone() };
             self.apply_entry(&TreeEntry { name: key.clone(), origin, node }, &key);
         } else if let Some(meant) = suggest::nearest(&key, known_keys()) {
-            let says = format!("is no variable of Lockgate; did you mean {}?", variable_of(meant));
+            let says = format!("unknown variable; did you mean {}?", variable_of(meant));
             self.problems.push(Problem { origin, key: None, says });
         } else if !is_from_kubernetes(name) {
             // Others may use the prefix for things of their own, so a stranger is no reason not to start.
-            self.notes.push(format!("the environment variable {name} is none of Lockgate's and was ignored"));
+            self.notes.push(format!("ignoring the unknown environment variable {name}"));
         }
     }
 
@@ -268,11 +268,13 @@ impl ConfigReader {
                 continue;
             };
             if script.sha1 == Digest([0; 20]) && self.problems.len() == problems_before {
-                let says = "is missing; it is the SHA1 of the script's text, in 40 hexadecimal digits".to_owned();
+                let says = "is missing; use the SHA1 of the script's text, as 40 hexadecimal digits".to_owned();
                 self.problem(&item.origin, "lock_scripts.sha1", says);
             }
             if script.value.max(script.ttl) > script.arguments || script.value == script.ttl {
-                let says = "value and ttl are two of the arguments; raise arguments, or correct them".to_owned();
+                let says =
+                    "value and ttl must refer to two of the script's arguments; raise arguments, or correct them"
+                        .to_owned();
                 self.problem(&item.origin, "lock_scripts.arguments", says);
             }
             scripts.push(script);
@@ -309,7 +311,7 @@ impl ConfigReader {
         mut item: T,
     ) -> Option<T> {
         let TreeValue::Table(entries) = &node.value else {
-            let says = format!("holds {}; each entry is a table such as {{ {example} }}", node.value.kind());
+            let says = format!("contains {}; each entry must be a table such as {{ {example} }}", node.value.kind());
             self.problem(&node.origin, list, says);
             return None;
         };
@@ -343,7 +345,7 @@ impl ConfigReader {
         }
         // A match that was misspelt or wrong has been named already.
         if rule.pattern.is_empty() && self.problems.len() == problems_before {
-            let says = "is missing or empty; say which keys the rule is for, as in match = \"orders:*\"".to_owned();
+            let says = "is missing or empty; give a key pattern, such as match = \"orders:*\"".to_owned();
             self.problem(&node.origin, "lock_keys.match", says);
         }
         Some(rule)
@@ -361,14 +363,13 @@ impl ConfigReader {
             let is_plain =
                 id.len() <= NODE_ID_MAX && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
             if !is_plain {
-                let says =
-                    format!("'{id}' does not fit; write at most {NODE_ID_MAX} letters, digits, '.', '_' and '-'");
+                let says = format!("invalid value '{id}'; use at most {NODE_ID_MAX} letters, digits, '.', '_' and '-'");
                 self.problem(&self.origin("nodes.id"), "nodes.id", says);
             }
         }
         match &self.config.upstream {
             Upstream::Embedded if self.config.wait_replicas != Replicas::NotAsked => {
-                let says = "asks for replicas, and the embedded upstream has none; set upstream, or write 0".to_owned();
+                let says = "needs replicas, but the embedded upstream has none; set upstream, or use 0".to_owned();
                 self.problem(&self.origin("wait_replicas"), "wait_replicas", says);
             }
             Upstream::Embedded => {}
@@ -385,14 +386,14 @@ impl ConfigReader {
                 let first = members.first().clone();
                 self.check_upstream(&places, &first);
                 if self.config.wait_replicas != Replicas::NotAsked {
-                    let says = "asks for replicas, and the masters of a quorum take their place: a lock is on most of them; write 0, or set \
-                                upstream to one master with replicas"
+                    let says = "is not supported on a quorum, where a majority of masters already has each lock; use \
+                                0, or set upstream to one master with replicas"
                         .to_owned();
                     self.problem(&self.origin("wait_replicas"), "wait_replicas", says);
                 }
                 if self.config.links.shared == 0 {
                     let says =
-                        "is 0 (relay mode), and on a quorum writes on lock keys go to every master; write 1 or more"
+                        "is 0 (relay mode), but a quorum must send writes on lock keys to every master; use 1 or more"
                             .to_owned();
                     self.problem(&self.origin("links.shared"), "links.shared", says);
                 }
@@ -407,8 +408,7 @@ impl ConfigReader {
             && self.config.admin_token.is_none()
         {
             let says =
-                "is open to the network, and admin_token is not set; set it, or write an address of this machine only"
-                    .to_owned();
+                "is open to the network, but admin_token is not set; set it, or use a loopback address".to_owned();
             self.problem(&self.origin("admin"), "admin", says);
         }
         self.check_tls();
@@ -421,9 +421,7 @@ impl ConfigReader {
         let Config { listen_tls, tls, upstream_tls, upstream, .. } = &self.config;
         let mut wrong: Vec<(&str, &str)> = Vec::new();
         match listen_tls {
-            Some(Address::Unix(_)) => {
-                wrong.push(("listen_tls", "is a unix socket, which needs no TLS; write host:port"))
-            }
+            Some(Address::Unix(_)) => wrong.push(("listen_tls", "is a unix socket, which needs no TLS; use host:port")),
             Some(_) if tls.cert.is_none() || tls.key.is_none() => {
                 wrong.push(("listen_tls", "needs a certificate; set tls.cert and tls.key, or \"off\""));
             }
@@ -434,24 +432,21 @@ impl ConfigReader {
                     .find(|name| name.starts_with("tls.") && self.origins.contains_key(name));
                 wrong.push((
                     set.unwrap_or("tls.cert"),
-                    "is set, and nobody listens for TLS; set listen_tls to the address where TLS clients are to connect",
+                    "is set, but there is no TLS listener; set listen_tls to the address for TLS clients",
                 ));
             }
             _ => {}
         }
         if tls.client_user != ClientUser::None && tls.client_ca.is_none() {
-            wrong.push(("tls.client_user", "needs certificates that can be trusted; set tls.client_ca"));
+            wrong.push(("tls.client_user", "needs a CA to verify client certificates; set tls.client_ca"));
         }
         if *upstream_tls != UpstreamTls::default() && !upstream.speaks_tls() {
-            wrong.push((
-                "upstream",
-                "is reached in the clear, and [upstream_tls] is set; write rediss://, or take the table out",
-            ));
+            wrong.push(("upstream", "does not use TLS, but [upstream_tls] is set; use rediss://, or remove the table"));
         }
         if self.config.limits.proxy_protocol && self.config.limits.proxy_trusted.is_empty() {
             wrong.push((
                 "limits.proxy_protocol",
-                "is true, and nobody is trusted to say whose a connection is; name the load balancers in limits.proxy_trusted",
+                "is true, but no proxy is trusted; list the load balancers in limits.proxy_trusted",
             ));
         }
         for (key, says) in wrong {
@@ -464,7 +459,7 @@ impl ConfigReader {
         let acl = &self.config.acl;
         let (key, name, text) = match &acl.file {
             Some(_) if !acl.users.0.is_empty() => {
-                let says = "is set, and acl.users too; keep the users in one of them".to_owned();
+                let says = "conflicts with acl.users; define the users in only one of them".to_owned();
                 return self.problem(&self.origin("acl.file"), "acl.file", says);
             }
             Some(path) => match read_bounded(path) {
@@ -479,12 +474,12 @@ impl ConfigReader {
         let catalog = std::sync::Arc::new(Catalog::builtin());
         match Users::load(text.as_bytes(), &name, catalog, Dialect::NEWEST) {
             Err(errors) => {
-                let says = format!("is not understood: {}", String::from_utf8_lossy(&errors));
+                let says = format!("is invalid: {}", String::from_utf8_lossy(&errors));
                 self.problem(&self.origin(key), key, says);
             }
             Ok(users) if users.are_open() => self.notes.push(format!(
-                "the user 'default' of {key} needs no password and may do everything, and whoever connects is that user; add \
-                 a line `user default off`, or give it a password"
+                "the user 'default' of {key} needs no password and has full access, and every new connection is that \
+                 user; add a line `user default off`, or give it a password"
             )),
             Ok(_) => {}
         }
@@ -494,11 +489,10 @@ impl ConfigReader {
     fn check_upstream(&mut self, places: &[Address], endpoint: &Endpoint) {
         let is_own = |place: &&Address| **place == self.config.listen && !matches!(place, Address::Tcp { port: 0, .. });
         if let Some(own) = places.iter().find(is_own) {
-            let says = format!("is {own}, where Lockgate itself listens; write the address of the Redis behind it");
+            let says = format!("is {own}, where Lockgate itself listens; use the address of the Redis behind it");
             self.problem(&self.origin("upstream"), "upstream", says);
         } else if endpoint.user.is_some() && endpoint.password.is_none() {
-            let says = "names a user without a password; write redis://user:password@host, or set \
-                        upstream_password_file"
+            let says = "has a user without a password; use redis://user:password@host, or set upstream_password_file"
                 .to_owned();
             self.problem(&self.origin("upstream"), "upstream", says);
         }
@@ -509,7 +503,7 @@ impl ConfigReader {
         let Some(path) = self.config.upstream_password_file.clone() else { return };
         let wrong = match &mut self.config.upstream {
             Upstream::Embedded => {
-                Some("is set, but the embedded upstream has no password; take it out, or set upstream".to_owned())
+                Some("is set, but the embedded upstream has no password; remove it, or set upstream".to_owned())
             }
             Upstream::Standalone(endpoint)
             | Upstream::Sentinel(Sentinels { master: endpoint, .. })
@@ -543,23 +537,23 @@ impl ConfigReader {
         let listen = &self.config.listen;
         if is_open && self.config.upstream == Upstream::Embedded {
             self.notes.push(format!(
-                "listen is {listen} and the embedded upstream has no password: whoever reaches this port can read and \
-                 change everything; keep it behind a firewall, or use an upstream that asks for passwords"
+                "listen is {listen} and the embedded upstream has no password: any client that can reach this port \
+                 has full access; use a firewall, or an upstream that requires passwords"
             ));
         }
         if is_open && self.config.trust_clients {
             self.notes.push(format!(
-                "listen is {listen} and trust_clients is true: whoever reaches this port acts with the upstream URL's \
-                 credentials"
+                "listen is {listen} and trust_clients is true: any client that can reach this port gets the upstream \
+                 URL's credentials"
             ));
         }
         if is_open {
             let says = match self.config.listen_tls {
-                None => "set listen_tls and [tls], and keep listen on this machine",
-                Some(_) => "keep listen on this machine, since listen_tls serves the others",
+                None => "set listen_tls and [tls], and keep listen on the loopback",
+                Some(_) => "keep listen on the loopback, since listen_tls serves remote clients",
             };
             self.notes.push(format!(
-                "listen is {listen}, in the clear: whoever sees the network reads passwords and data; {says}"
+                "listen is {listen}, without TLS: passwords and data are readable on the network; {says}"
             ));
         }
         let advice = advice(&self.config, &self.origins, &self.rules);
@@ -570,7 +564,7 @@ impl ConfigReader {
             .map(|key| key.name)
             .collect();
         if !early.is_empty() {
-            self.notes.push(format!("set, but without effect in this version: {}", early.join(", ")));
+            self.notes.push(format!("these keys have no effect in this version: {}", early.join(", ")));
         }
     }
 
@@ -614,8 +608,8 @@ fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Stri
     let last = name.rsplit('.').next().unwrap_or(name);
     let elsewhere = known.clone().find(|candidate| candidate.rsplit('.').next() == Some(last));
     match suggest::nearest(name, known).or(elsewhere) {
-        Some(meant) => format!("is no key of Lockgate; did you mean {meant}?"),
-        None => "is no key of Lockgate; `lockgate config dump --defaults` lists them all".to_owned(),
+        Some(meant) => format!("unknown key; did you mean {meant}?"),
+        None => "unknown key; `lockgate config dump --defaults` lists all keys".to_owned(),
     }
 }
 
@@ -654,13 +648,13 @@ fn read_bounded(path: &Path) -> Result<String, String> {
         .map_err(|error| format!("cannot read {shown} ({error}); check that it is a file"))?;
     if bytes.len() as u64 > FILE_SIZE_MAX {
         return Err(format!(
-            "{shown} is over {}, which is no configuration; check the path",
+            "{shown} is over {}, too large for a configuration file; check the path",
             units::show_size(FILE_SIZE_MAX)
         ));
     }
     String::from_utf8(bytes).map_err(|error| {
         let line =
             error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("{shown} is no UTF-8 text (line {line}); save it as UTF-8")
+        format!("{shown} is not valid UTF-8 (line {line}); save it as UTF-8")
     })
 }

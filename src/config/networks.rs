@@ -26,7 +26,7 @@ impl Networks {
             let bits = bits.map_or(Some(most), |bits| bits.parse().ok().filter(|bits| *bits <= most));
             let (Some(address), Some(bits)) = (address, bits) else {
                 return Err(format!(
-                    "'{word}' is no address; write \"10.0.0.7\", \"10.0.0.0/8\", \"fd00::/8\" or \"unix\""
+                    "invalid address '{word}'; use \"10.0.0.7\", \"10.0.0.0/8\", \"fd00::/8\" or \"unix\""
                 ));
             };
             networks.all.push((address, bits));

@@ -24,10 +24,10 @@ pub(super) trait Setting: Sized + PartialEq {
 
 fn not_a(value: &TreeValue, write: &str) -> String {
     match value {
-        TreeValue::Text(text) if text.is_empty() => format!("is empty; write {write}"),
-        TreeValue::Text(text) => format!("'{text}' does not fit; write {write}"),
-        TreeValue::Integer(number) => format!("{number} does not fit; write {write}"),
-        other => format!("is {}; write {write}", other.kind()),
+        TreeValue::Text(text) if text.is_empty() => format!("is empty; use {write}"),
+        TreeValue::Text(text) => format!("invalid value '{text}'; use {write}"),
+        TreeValue::Integer(number) => format!("invalid value {number}; use {write}"),
+        other => format!("is {}; use {write}", other.kind()),
     }
 }
 
@@ -136,7 +136,7 @@ impl Setting for Option<Secret> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
             TreeValue::Text(text) => Ok(Some(Secret(text.clone())).filter(|secret| !secret.0.is_empty())),
-            other => Err(format!("is {}; write a text", other.kind())),
+            other => Err(format!("is {}; use a string", other.kind())),
         }
     }
     fn show(&self) -> String {
@@ -165,7 +165,7 @@ impl Setting for Percent {
             _ => None,
         };
         let percent = number.filter(|number| (1..=100).contains(number)).map(Percent);
-        percent.ok_or_else(|| not_a(value, "a share from \"1%\" to \"100%\""))
+        percent.ok_or_else(|| not_a(value, "a percentage from \"1%\" to \"100%\""))
     }
     fn show(&self) -> String {
         quoted(&format!("{}%", self.0))
@@ -179,9 +179,9 @@ impl Setting for Option<Webhook> {
             TreeValue::Text(text) if text.is_empty() => Ok(None),
             TreeValue::Text(text) => {
                 let read = Webhook::parse(text).map(Some);
-                read.map_err(|write| format!("is no address that alerts can go to; write {write}"))
+                read.map_err(|write| format!("invalid webhook URL; use {write}"))
             }
-            _ => Err(not_a(value, "an address such as \"http://127.0.0.1:9000/alerts\"")),
+            _ => Err(not_a(value, "a URL such as \"http://127.0.0.1:9000/alerts\"")),
         }
     }
     fn show(&self) -> String {
@@ -197,7 +197,7 @@ impl Setting for usize {
             TreeValue::Text(text) => text.trim().parse().ok(),
             _ => None,
         };
-        number.ok_or_else(|| not_a(value, "a whole number from 0"))
+        number.ok_or_else(|| not_a(value, "a non-negative integer"))
     }
     fn show(&self) -> String {
         self.to_string()
@@ -237,7 +237,7 @@ impl Setting for Duration {
         match value {
             TreeValue::Text(text) => parse_duration(text)
                 .ok_or_else(|| not_a(value, "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"")),
-            TreeValue::Integer(number) => Err(format!("{number} has no unit; write \"{number}s\" or \"{number}ms\"")),
+            TreeValue::Integer(number) => Err(format!("{number} has no unit; use \"{number}s\" or \"{number}ms\"")),
             _ => Err(not_a(value, "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"")),
         }
     }
@@ -277,7 +277,7 @@ impl Setting for String {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
             TreeValue::Text(text) => Ok(text.clone()),
-            _ => Err(not_a(value, "a text in double quotes")),
+            _ => Err(not_a(value, "a string in double quotes")),
         }
     }
     fn show(&self) -> String {
@@ -315,7 +315,9 @@ impl Setting for Option<FileMode> {
 impl Setting for Option<PathBuf> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
-            TreeValue::Text(text) if text.contains('\0') => Err("holds a zero byte, which no path can".to_owned()),
+            TreeValue::Text(text) if text.contains('\0') => {
+                Err("contains a zero byte, which is not allowed in a path".to_owned())
+            }
             TreeValue::Text(text) => Ok(Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty())),
             _ => Err(not_a(value, "a path in double quotes")),
         }
@@ -327,7 +329,7 @@ impl Setting for Option<PathBuf> {
 
 impl Setting for Vec<String> {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let write = "a list of texts such as [\"a\", \"b\"]";
+        let write = "a list of strings such as [\"a\", \"b\"]";
         match value {
             // From the environment.
             TreeValue::Text(text) if text.trim_start().starts_with('[') => match parse_variable("", text) {
@@ -339,7 +341,7 @@ impl Setting for Vec<String> {
                 .iter()
                 .map(|item| match &item.value {
                     TreeValue::Text(text) => Ok(text.clone()),
-                    other => Err(format!("holds {}; write {write}", other.kind())),
+                    other => Err(format!("contains {}; use {write}", other.kind())),
                 })
                 .collect(),
             _ => Err(not_a(value, write)),
@@ -355,7 +357,7 @@ impl Setting for Vec<String> {
 impl Setting for AclLines {
     fn read(value: &TreeValue) -> Result<Self, String> {
         AclLines::of(value).ok_or_else(|| {
-            "does not fit; write a list of lines such as [\"user app on >${APP_PASSWORD} ~app:* +@read\"]".to_owned()
+            "invalid value; use a list of lines such as [\"user app on >${APP_PASSWORD} ~app:* +@read\"]".to_owned()
         })
     }
     fn show(&self) -> String {
@@ -403,7 +405,7 @@ pub(super) fn within<T: Setting + PartialOrd>(value: &TreeValue, least: T, most:
     let read = T::read(value)?;
     if read < least || read > most {
         let (read, least, most) = (read.show(), least.show(), most.show());
-        return Err(format!("{read} is out of range; write {least} to {most}"));
+        return Err(format!("{read} is out of range; use {least} to {most}"));
     }
     Ok(read)
 }

@@ -163,7 +163,7 @@ pub fn parse_variable(name: &str, text: &str) -> Result<TreeNode, Problem> {
     let origin = Origin::Environment(name.to_owned());
     let wrong = |says: String| Problem { origin: origin.clone(), key: None, says };
     let value = DeValue::parse(text).map_err(|error| {
-        wrong(format!("is no TOML value ({}); write it as in the file, on one line", first_line(error.message())))
+        wrong(format!("is not a TOML value ({}); write it as in the file, on one line", first_line(error.message())))
     })?;
     let places = TextPlaces { path: PathBuf::new().into(), text };
     let mut problems = Vec::new();
@@ -256,12 +256,12 @@ fn substitute(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<S
         } else if let Some(after) = after.strip_prefix('{') {
             let (name, after) = after
                 .split_once('}')
-                .ok_or("has '${' without its '}'; write ${NAME}, or $$ for a dollar sign itself")?;
+                .ok_or("has '${' without its '}'; use ${NAME}, or $$ for a literal dollar sign")?;
             let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
             if !is_name {
-                return Err("has a ${…} with no plain variable name in it; write ${NAME}, or $$ for a dollar sign \
-                            itself"
-                    .to_owned());
+                return Err(
+                    "has an invalid variable name in ${…}; use ${NAME}, or $$ for a literal dollar sign".to_owned()
+                );
             }
             let value = variable(name).ok_or_else(|| {
                 format!("the environment variable {name} is not set; set it, or write the value here")
@@ -297,17 +297,17 @@ fn explain_syntax(message: &str, line: &str) -> String {
     let message = first_line(message);
     let value = line.split_once('=').map(|(_, value)| value.trim()).unwrap_or("");
     let hint = if message.contains("duplicate") {
-        "this key or table was set before; keep one of them"
+        "duplicate key or table; keep one of them"
     } else if !line.contains('=') && !line.trim_start().starts_with('[') {
         "a line is `key = value`, `[table]` or `# comment`"
     } else if line.contains('=') && value.is_empty() {
         "the value is missing"
     } else if !value.is_empty() && !value.starts_with(['"', '\'', '[', '{']) {
-        "texts, addresses and durations stand in double quotes, as in listen = \"127.0.0.1:7379\" or max_ttl = \"2h\""
+        "strings, addresses and durations need double quotes, as in listen = \"127.0.0.1:7379\" or max_ttl = \"2h\""
     } else if value.starts_with('"') && value.matches('"').count() % 2 == 1 {
         "a closing double quote is missing"
     } else {
-        "see docs/configuration.md for how this file is written"
+        "see docs/configuration.md for the syntax"
     };
     format!("is not valid TOML ({message}); {hint}")
 }

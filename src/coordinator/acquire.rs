@@ -23,12 +23,12 @@ use crate::store::{Acquired, Ask, StoreError, Times};
 use crate::upstream::call::{CallError, Caller};
 
 /// What a call is told that may not wait, because too much is kept for those who do.
-const CROWDED_OUT: &str = "QUEUEFULL the calls that wait keep as many bytes of keys, owners and meta as limits.waiting_bytes \
-                           allows; raise it, shorten them, or lower the load";
+const CROWDED_OUT: &str = "QUEUEFULL the keys, owners and META of waiting calls have reached limits.waiting_bytes; \
+                           raise it, shorten them, or lower the load";
 
 /// What a call is told whose lock cannot be renewed, because too many are.
-const TOO_MANY_RENEWED: &str = "LIMIT the locks that are renewed (KEEPALIVE, EPHEMERAL) keep sixteen times limits.waiting_bytes, \
-                                which is all they may; raise it, or take the lock without";
+const TOO_MANY_RENEWED: &str = "LIMIT renewed locks (KEEPALIVE, EPHEMERAL) have reached their memory limit of 16 \
+                                times limits.waiting_bytes; raise it, or acquire the lock without renewal";
 
 /// What a try came to.
 pub(super) struct Came {
@@ -272,7 +272,7 @@ impl Coordinator {
         if left_ms < lease_ms {
             let extended = self.store.extend(&asker.service, key, owner.as_bytes(), fence, left_ms.max(1), true).await;
             if let Err(error) = extended {
-                tracing::warn!(%key, %error, "a lock may be held for longer than max_hold says, until its lease ends");
+                tracing::warn!(%key, %error, "a lock may exceed max_hold until its lease expires");
             }
         }
     }

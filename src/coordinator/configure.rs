@@ -49,7 +49,7 @@ impl Coordinator {
             Some(why) => Some((node, String::from_utf8_lossy(why).into_owned())),
             None => Some((node, "it has no configuration to change".to_owned())),
         });
-        let silent = answers.silent.into_iter().chain(not_asked).map(|node| (node, "it does not answer".to_owned()));
+        let silent = answers.silent.into_iter().chain(not_asked).map(|node| (node, "no reply".to_owned()));
         refused.chain(silent).collect()
     }
 

@@ -316,7 +316,7 @@ impl Coordinator {
         let at_ms = self.unix_us_at(self.now()) / 1000;
         tracing::warn!(
             cycle = line, victim = %victim.shown.escape_ascii(), policy, parties = cycle.steps().len(),
-            "a deadlock was broken: one of its calls was ended"
+            "deadlock detected; aborted one of its calls"
         );
         let what = What::Deadlock { cycle: line, policy };
         self.happens(what, &victim.key, &victim.shown, None, self.now());

@@ -35,8 +35,8 @@ impl Fallback {
                 %key,
                 db = key.db,
                 calls,
-                "SET NX passes as the plain command, because its queue cannot be kept: nobody waits, and no order holds; \
-                 set fallback = false to have such calls refused instead"
+                "could not queue SET NX; forwarding it as a plain command, without waiting or ordering; set fallback \
+                 = false to reject such calls instead"
             );
         }
     }

@@ -60,7 +60,7 @@ impl Fit {
             let has_changed = before.as_ref() != after;
             match after {
                 Some(misfit) if has_changed => tracing::error!("{misfit}"),
-                None if has_changed => tracing::info!("the upstream is of use to Lockgate again"),
+                None if has_changed => tracing::info!("the upstream is usable again"),
                 _ => {}
             }
             has_changed

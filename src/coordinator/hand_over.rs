@@ -28,7 +28,7 @@ impl Coordinator {
         }
         if let Some(bell) = fed.start_timer {
             let (coordinator, key, service) = (self.clone(), key.clone(), service.clone());
-            tokio::task::spawn_local(kept_up("the timer of a queue", async move || {
+            tokio::task::spawn_local(kept_up("queue timer", async move || {
                 watch(&coordinator, &key, &bell, &service).await;
             }));
         }
@@ -69,7 +69,7 @@ impl Drop for FaultWatch<'_> {
 async fn watch<C: Caller>(coordinator: &Arc<Coordinator>, key: &LockKey, bell: &Arc<Notify>, service: &C) {
     while let Some(at) = coordinator.shards.timer_at(key, bell) {
         #[cfg(test)]
-        crate::observe::fault::failpoint::pass("the timer of a queue");
+        crate::observe::fault::failpoint::pass("queue timer");
         match at {
             Some(at) => tokio::select! {
                 biased;

@@ -147,7 +147,7 @@ impl KeepaliveConnection {
         }
         #[cfg(test)]
         if self.kept.borrow_mut().next_due().is_some_and(|due| due <= now) {
-            crate::observe::fault::failpoint::pass("the renewal of a lock");
+            crate::observe::fault::failpoint::pass("lock renewal");
         }
         loop {
             let Some(key) = self.kept.borrow_mut().take_due(now) else { break };
@@ -182,7 +182,7 @@ impl KeepaliveConnection {
             return;
         }
         let (coordinator, connection, bell) = (coordinator.clone(), Rc::downgrade(self), bell.clone());
-        tokio::task::spawn_local(kept_up("the renewal of a lock", async move || {
+        tokio::task::spawn_local(kept_up("lock renewal", async move || {
             minds_time(&coordinator, &connection, &bell).await;
         }));
     }

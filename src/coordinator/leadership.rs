@@ -38,7 +38,7 @@ impl Coordinator {
                 () = self.sleep_until(wake_at) => {}
             }
             #[cfg(test)]
-            crate::observe::fault::failpoint::pass("housekeeping among the nodes");
+            crate::observe::fault::failpoint::pass("node housekeeping");
             if nodes.take_election() {
                 self.lays_down_lead(&router).await;
                 abstains_until = self.now().plus_ms(nodes.me.timeout_ms);
@@ -57,17 +57,17 @@ impl Coordinator {
                 let (coordinator, router) = (self.clone(), router.clone());
                 tokio::task::spawn_local(async move {
                     let removed = caught(coordinator.clean_up(&router)).await.unwrap_or_else(|Fault| {
-                        Err(StoreError::Call(CallError::Lost("a fault of Lockgate ended the clean-up".to_owned())))
+                        Err(StoreError::Call(CallError::Lost("internal error during cleanup".to_owned())))
                     });
                     match &removed {
                         Ok(0) => {}
-                        Ok(removed) => tracing::info!(removed, "removed what nodes that are gone had left in queues"),
+                        Ok(removed) => tracing::info!(removed, "removed queue entries left by dead nodes"),
                         Err(error) => {
                             static TOLD: Seldom = Seldom::new();
                             if coordinator.fit.is_good()
                                 && let Some(times) = TOLD.happened()
                             {
-                                tracing::warn!(%error, times, "could not remove what nodes that are gone have left in queues");
+                                tracing::warn!(%error, times, "could not remove queue entries left by dead nodes");
                             }
                             coordinator.nodes.must_clean_again();
                         }
@@ -92,7 +92,7 @@ impl Coordinator {
                 // Counted from before the question, so that this node never leads for longer than the upstream says.
                 Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
                 Err(error) => {
-                    tracing::debug!(%error, "whether this node leads is not known");
+                    tracing::debug!(%error, "could not determine whether this node is the leader");
                     return;
                 }
             };
@@ -132,7 +132,7 @@ impl Coordinator {
             self.nodes.leads_until(None, self.now());
             let service = router.service(router.default_db());
             if let Err(error) = self.store.lead(&service, &self.leader_value(), 0).await {
-                tracing::debug!(%error, "the lead was not laid down; its lease ends it");
+                tracing::debug!(%error, "could not step down as leader; the leader lease will expire");
             }
         }
     }
@@ -186,14 +186,14 @@ impl Coordinator {
         self.sleep_till(self.nodes.knows_all_at()).await;
         if !self.nodes.knows_all(self.now()) {
             return LockReply::Error(unavailable::because(
-                "this node does not hear the others, so it cannot tell who is gone; see its log",
+                "this node is not receiving node messages, so it cannot detect dead nodes; see its log",
                 Upshot::TryAgain,
             ));
         }
         match self.nodes.asks_to_clean().await {
             Ok(Ok(removed)) => integer(removed),
             Ok(Err(error)) => {
-                LockReply::Error(unavailable::because(format_args!("{error}; not all was removed"), Upshot::TryAgain))
+                LockReply::Error(unavailable::because(format_args!("{error}; cleanup is incomplete"), Upshot::TryAgain))
             }
             Err(_) => LockReply::Error(unavailable::SHUTTING_DOWN.into()),
         }

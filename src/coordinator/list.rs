@@ -194,7 +194,7 @@ async fn scan<C: Caller>(caller: &C, args: &ListArgs) -> Result<(Vec<u8>, Vec<Ve
         _ => Vec::new(),
     };
     let [next, names] = page.as_slice() else {
-        return Err(Trouble::Refused("ERR the upstream's answer to SCAN makes no sense".into()));
+        return Err(Trouble::Refused("ERR invalid SCAN reply from the upstream".into()));
     };
     let names = names.as_array().unwrap_or_default().iter().filter_map(Value::as_bytes);
     let names = names.filter(|name| !companion::is_own(name)).map(<[u8]>::to_vec).collect();

@@ -391,7 +391,7 @@ impl Coordinator {
         let replicated = grants.map(|(key, taken)| async move {
             let why = self.replicas_have(key, &taken.grant.value, service).await;
             why.map_err(|why| {
-                format!("NOREPLICAS '{key}' is not granted: {why}; what was taken is given back, look into INFO replication and wait_replicas")
+                format!("NOREPLICAS '{key}' is not granted: {why}; the new grants were undone, check INFO replication and wait_replicas")
             })
         });
         join_all(replicated).await.into_iter().collect()

@@ -160,7 +160,7 @@ pub struct Coordinator {
 }
 
 /// What is said of a key that cannot be a lock.
-pub const OWN_KEYS: &str = "ERR keys that begin with 'lockgate:' are Lockgate's own and cannot be locks";
+pub const OWN_KEYS: &str = "ERR keys that begin with 'lockgate:' are reserved and cannot be locks";
 
 /// Locks that are renewed may keep so many times what calls that wait may.
 const RENEWED_PER_WAITING: u64 = 16;

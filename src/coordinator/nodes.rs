@@ -298,7 +298,7 @@ impl Nodes {
         if self.namesake.swap(letter.instance, Ordering::Relaxed) != letter.instance {
             tracing::error!(
                 id = %self.me.id, address = %said.address(),
-                "another node goes by this node's name; give each its own nodes.id, or leave it out"
+                "another node has the same ID; make nodes.id unique, or remove it"
             );
         }
         if said.knows() { News::None } else { circle.introduces(letter, true, now, &self.me) }
@@ -314,13 +314,13 @@ impl Nodes {
         match why {
             _ if !is_to_be_said => {}
             Unsealed::Forged => tracing::error!(
-                "a message on lockgate:nodes or this node's channel was not made with this node's nodes.secret: it is not heeded. \
-                 Give all nodes of an upstream the same nodes.secret (by default it comes from the upstream's password), and \
-                 no client the right to publish there"
+                "ignoring a node message that is not signed with this node's nodes.secret; use the same nodes.secret \
+                 on all nodes (the default is derived from the upstream's password), and do not let clients publish \
+                 on lockgate:*"
             ),
             Unsealed::Newer(form) => tracing::error!(
                 form,
-                "a node of a later version speaks in a form that this one does not read; bring both to successive versions"
+                "a newer node uses an unsupported message format; run only consecutive Lockgate versions together"
             ),
         }
     }
@@ -369,7 +369,7 @@ impl Nodes {
             .map(|(id, _)| id.clone())
             .collect();
         for id in &dead {
-            tracing::warn!(node = %id, timeout_ms, "a node has been silent for too long and counts as dead");
+            tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
             circle.forgets(id);
         }
         if !dead.is_empty() {
@@ -594,12 +594,11 @@ impl Circle {
 fn complain_or_tell(node: &str, peer: &Peer) {
     let Peer { address, version, format, .. } = peer;
     if peer.is_understood {
-        tracing::info!(%node, %address, %version, "another node is there");
+        tracing::info!(%node, %address, %version, "discovered another node");
     } else {
         tracing::error!(
             %node, %address, %version, format,
-            "another node shares data on this upstream in a form that one of us does not understand; bring both to successive \
-             versions of Lockgate"
+            "another node uses an incompatible data format; run only consecutive Lockgate versions together"
         );
     }
 }

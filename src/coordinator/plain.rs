@@ -18,8 +18,8 @@ const MAY_SETNX: &[u8] =
     b"if redis.acl_check_cmd and not redis.acl_check_cmd('SETNX', KEYS[1], '') then return 0 end return 1";
 
 /// What is said to a client whose lock would be on one master of a quorum only.
-const NOT_ON_ONE: &str = "NOPERM locks on a quorum of masters are taken by scripts, which this user may not run on all of them; give it \
-                          what docs/operations.md, 'What nodes share', lists";
+const NOT_ON_ONE: &str = "NOPERM quorum locks need scripts, which this user may not run on every master; see \
+                          'Upstream permissions' in docs/operations.md";
 
 impl Rule {
     /// The lease of a `SET NX` that asks for `asked`: `default_ttl` where it asks for none, cut at `max_ttl`. The general settings
@@ -77,8 +77,8 @@ impl Coordinator {
         let key = LockKey::at(asker.db, ask.key.clone());
         if !self.fallback.is_allowed() {
             return SetNxAnswer::Error(unavailable::line(format_args!(
-                "the queue for '{key}' cannot be kept, and fallback = false forbids the plain SET NX; try again, look \
-                 into Lockgate's log for the reason, or set fallback = true"
+                "could not queue for '{key}', and fallback = false forbids the plain SET NX; try again, check \
+                 Lockgate's log, or set fallback = true"
             )));
         }
         self.fallback.note(&key);
@@ -137,7 +137,7 @@ impl Coordinator {
                 return;
             }
         }
-        tracing::warn!(key = %key.escape_ascii(), ms, "a SETNX that passed got no lease: PEXPIRE was refused; the lock stays until it is released");
+        tracing::warn!(key = %key.escape_ascii(), ms, "could not set a lease on a forwarded SETNX: PEXPIRE was refused; the lock stays until it is released");
     }
 
     async fn as_written<C: Caller>(&self, asker: &Asker<C>, ask: &SetNx, form: PlainForm) -> SetNxAnswer {
@@ -146,7 +146,7 @@ impl Coordinator {
                 Ok(Value::Simple(_) | Value::Integer(1)) => SetNxAnswer::Set,
                 Ok(Value::Null | Value::Integer(0)) => SetNxAnswer::NotSet,
                 Ok(Value::Error(line)) => SetNxAnswer::Error(String::from_utf8_lossy(line).into_owned()),
-                _ => SetNxAnswer::Error("ERR the upstream's answer to SET NX makes no sense; is it a Redis?".into()),
+                _ => SetNxAnswer::Error("ERR invalid SET NX reply from the upstream; is it a Redis?".into()),
             },
             Err(error @ CallError::Unavailable(_)) => {
                 SetNxAnswer::Unreached(unavailable::because(error, Upshot::NotSet))

@@ -47,7 +47,7 @@ fn answer(webhook: &Webhook, request: &[u8]) -> io::Result<u16> {
 }
 
 fn connect(webhook: &Webhook) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "its host name does not resolve");
     for address in (webhook.host.as_str(), webhook.port).to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, STEP_MAX) {
             Ok(stream) => {
@@ -67,5 +67,5 @@ fn status(mut stream: impl Read + Write, request: &[u8]) -> io::Result<u16> {
     let mut line = [0; STATUS_LINE];
     stream.read_exact(&mut line)?;
     let status = std::str::from_utf8(&line).ok().filter(|line| line.starts_with("HTTP/1."));
-    status.and_then(|line| line[9..].parse().ok()).ok_or_else(|| io::Error::other("its answer is no HTTP"))
+    status.and_then(|line| line[9..].parse().ok()).ok_or_else(|| io::Error::other("its response is not HTTP"))
 }

@@ -285,7 +285,7 @@ impl Coordinator {
 
 fn unknown(node: &str, what: &str) -> LockReply {
     LockReply::Error(unavailable::line(format_args!(
-        "node '{node}' did not answer in time; whether {what} there is unknown, ask LOCK.QUEUE"
+        "node '{node}' did not answer in time; it is unknown whether {what} there, check LOCK.QUEUE"
     )))
 }
 

@@ -104,9 +104,9 @@ impl Coordinator {
                 Ok(())
             }
             Err(why) => {
-                let end = if is_untold { "it was taken back" } else { "the hold of before stands as it was" };
+                let end = if is_untold { "the grant was undone" } else { "the existing hold is unchanged" };
                 Err(format!(
-                    "NOREPLICAS '{key}' is not granted: {why}; {end}, look into INFO replication and wait_replicas"
+                    "NOREPLICAS '{key}' is not granted: {why}; {end}, check INFO replication and wait_replicas"
                 ))
             }
         }
@@ -156,8 +156,8 @@ impl Coordinator {
         match decode(&replicated.value) {
             Ok(Value::Bulk(now)) if is_same_hold(now, value) => Ok(()),
             // Freed meanwhile, or lost by a master that has begun anew or given way to another one.
-            Ok(_) => Err("it is not in the key any more".into()),
-            Err(_) => Err("the upstream's reply makes no sense".into()),
+            Ok(_) => Err("the key no longer has this grant".into()),
+            Err(_) => Err("invalid reply from the upstream".into()),
         }
     }
 

@@ -321,8 +321,8 @@ impl Shards {
         let Some(seat) = shard.seats.remove(key) else { return };
         tracing::error!(
             %key, db = key.db, calls = seat.doors.len(),
-            "a fault of Lockgate ended the queue of this key: its calls are answered with an error, and the key goes on with a \
-             new queue; please report it with the panic above"
+            "internal error in this key's queue: its calls failed and the queue was reset; please report this with \
+             the panic above"
         );
         self.totals.change(counted, (0, 0));
         for (call, door) in seat.doors.into_iter().filter(|(call, _)| Some(*call) != caller) {
@@ -542,8 +542,8 @@ impl Shards {
 /// What a call is told whose line has failed.
 fn failed(key: &LockKey) -> Answer {
     let line = format!(
-        "ERR a fault of Lockgate ended the queue of '{key}'; whether this call got the lock before is unknown, look at LOCK.INFO \
-         and ask again"
+        "ERR internal error in the queue of '{key}'; this call may or may not have got the lock, check LOCK.INFO and \
+         try again"
     );
     Answer::Failed(line.into())
 }
@@ -595,7 +595,7 @@ impl LineSeat {
                 Action::GoOn(call) => self.say(call, CallWord::GoOn),
                 Action::Release(turn) => fed.release_to = Some(turn),
                 Action::HandOver { task, turn } => {
-                    assert!(can_send, "a hand-over was decided where nobody can send it");
+                    assert!(can_send, "a hand-over was decided without a link to send it on");
                     fed.hand_over = Some(HandOver { task, turn });
                 }
             }

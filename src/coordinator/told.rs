@@ -38,11 +38,11 @@ pub(super) fn log(by: Option<&By>, what: &What<'_>, key: &LockKey, owner: &[u8],
             tracing::debug!(%key, db = key.db, %owner, %to, fence, client, held_ms = ms(held_us), "a lock was transferred");
         }
         What::Queued { level } => {
-            tracing::debug!(%key, db = key.db, %owner, priority = level.name(), "a call waits for a lock");
+            tracing::debug!(%key, db = key.db, %owner, priority = level.name(), "a call is waiting for a lock");
         }
         What::Ended { how, took_us, may_wait: true, .. } if *how != End::Granted => {
-            let why = if *how == End::TimedOut { "its time was over" } else { "it was ended" };
-            tracing::debug!(%key, db = key.db, %owner, waited_ms = took_us / 1000, why, "a call has waited in vain");
+            let why = if *how == End::TimedOut { "timed out" } else { "cancelled" };
+            tracing::debug!(%key, db = key.db, %owner, waited_ms = took_us / 1000, why, "a wait ended without the lock");
         }
         _ => {}
     }
@@ -53,6 +53,6 @@ fn waited_long(what: &What<'_>, key: &LockKey, owner: &[u8], waited_ms: u64) {
     let is_granted = matches!(what, What::Acquired { .. });
     if let Some(times) = LONG.happened() {
         let owner = owner.escape_ascii();
-        tracing::info!(%key, db = key.db, %owner, waited_ms, is_granted, times, "a call has waited long for a lock; LOCK.SLOWLOG has more");
+        tracing::info!(%key, db = key.db, %owner, waited_ms, is_granted, times, "long wait for a lock; see LOCK.SLOWLOG");
     }
 }

@@ -49,7 +49,7 @@ impl Coordinator {
                     // Its holder asked for renewals over another connection, and has to hear of it from somebody.
                     let (from, to) = (from.as_bytes().escape_ascii(), to.as_bytes().escape_ascii());
                     let (fence, by, user) = (grant.fence.0, asker.session, asker.user.escape_ascii());
-                    tracing::info!(%key, %from, %to, fence, by, %user, "a kept lock was transferred over another connection");
+                    tracing::info!(%key, %from, %to, fence, by, %user, "a renewed lock was transferred over another connection");
                 }
                 self.keepalives.lets_go(&key, from.as_bytes());
                 let held_us = self.hold_ends(&key, HoldEnd::Upstream { since_ms });
@@ -65,8 +65,8 @@ impl Coordinator {
             Ok(None) => LockReply::Nil,
             // Never sent again blindly: the new holder may have given it back by then.
             Err(StoreError::Call(CallError::Lost(why))) => LockReply::Error(unavailable::line(format_args!(
-                "the link to the upstream was lost before the reply: {why}; whether the lock was transferred is \
-                 unknown, ask LOCK.INFO"
+                "the link to the upstream was lost before the reply: {why}; the lock may or may not have been \
+                 transferred, check LOCK.INFO"
             ))),
             Err(error) => LockReply::Error(error.into_line()),
         }
@@ -79,7 +79,7 @@ impl Coordinator {
             return Ok(());
         }
         self.replicas_have(key, &grant.value, service).await.map_err(|why| {
-            format!("NOREPLICAS '{key}' was transferred, but {why}: a failover would undo it; ask LOCK.INFO, and look into INFO replication and wait_replicas")
+            format!("NOREPLICAS '{key}' was transferred, but {why}: a failover would undo it; check LOCK.INFO, INFO replication and wait_replicas")
         })
     }
 

@@ -195,7 +195,7 @@ impl UserLimits {
             return Ok(Some(Counted { taken, locks: Vec::new(), waits: true }));
         }
         Err(format!(
-            "LIMIT user '{user}' has {most} calls that wait, and no more may (acl.limits.{user}.max_waiting)",
+            "LIMIT user '{user}' has reached the limit of {most} waiting calls (acl.limits.{user}.max_waiting)",
             user = user.escape_ascii()
         ))
     }
@@ -213,7 +213,7 @@ impl UserLimits {
             return Ok(Some(UserSeat { taken, user: user.into() }));
         }
         Err(format!(
-            "LIMIT user '{user}' has {most} connections, and may have no more (acl.limits.{user}.max_connections)",
+            "LIMIT user '{user}' has reached the limit of {most} connections (acl.limits.{user}.max_connections)",
             user = user.escape_ascii()
         ))
     }
@@ -270,8 +270,8 @@ impl Coordinator {
         let elsewhere = elsewhere.len() - over(&self.store, asker, elsewhere).await.len();
         taken.asks_for((index, user), keys, elsewhere, most).map(Some).ok_or_else(|| {
             format!(
-                "LIMIT user '{user}' holds, or asks for, {most} locks, and may hold no more (acl.limits.{user}.max_locks); release one \
-                 first",
+                "LIMIT user '{user}' has reached the limit of {most} held or requested locks \
+                 (acl.limits.{user}.max_locks); release one first",
                 user = asker.user.escape_ascii()
             )
         })

@@ -143,25 +143,25 @@ impl Coordinator {
         // Dropped, it ends them.
         let mut beside = JoinSet::new();
         let (coordinator, with) = (self.clone(), router.clone());
-        beside.spawn_local(kept_up("housekeeping among the nodes", async move || {
+        beside.spawn_local(kept_up("node housekeeping", async move || {
             coordinator.clone().keep_leadership(with.clone()).await;
         }));
         let (coordinator, with) = (self.clone(), router.clone());
-        beside.spawn_local(kept_up("the search for deadlocks", async move || {
+        beside.spawn_local(kept_up("deadlock detection", async move || {
             coordinator.clone().search_for_deadlocks(with.clone()).await;
         }));
         let (coordinator, with) = (self.clone(), router.clone());
-        beside.spawn_local(kept_up("telling of leases that end", async move || {
+        beside.spawn_local(kept_up("expiry events", async move || {
             coordinator.clone().tell_of_expiry(with.clone()).await;
         }));
         if let Some(webhook) = self.settings.webhook.clone() {
             let coordinator = self.clone();
-            beside.spawn_local(kept_up("telling of the upstream's health", async move || {
+            beside.spawn_local(kept_up("health alerts", async move || {
                 coordinator.clone().tell_of_health(webhook.clone()).await;
             }));
         }
         let mut memory = Memory::default();
-        kept_up("the watch over the upstream", async || self.watch_upstream(&router, &mut memory).await).await;
+        kept_up("upstream watch", async || self.watch_upstream(&router, &mut memory).await).await;
         drop(beside);
         // Nobody is left to do it.
         drop(self.nodes.take_clean_ups());
@@ -210,7 +210,7 @@ impl Coordinator {
                         Some(misfit) => self.fit.found(FitPart::Handshake, Some(misfit)),
                         None if std::mem::replace(&mut memory.complaints.away, true) => {}
                         None => {
-                            tracing::warn!(%why, "nobody tells of changes to lock keys: waiting ones are looked at twice a second");
+                            tracing::warn!(%why, "no change notifications from the upstream ({why}); polling waited-for locks every 500 ms");
                         }
                     }
                 }
@@ -396,7 +396,7 @@ impl<'a> Watch<'a> {
             }
             self.send_looks();
             #[cfg(test)]
-            crate::observe::fault::failpoint::pass("the watch over the upstream");
+            crate::observe::fault::failpoint::pass("upstream watch");
             self.send_mail();
             let now = coordinator.now();
             self.send_events(now);
@@ -701,12 +701,13 @@ impl<'a> Watch<'a> {
     /// Why a look brought nothing; `true` where that will pass.
     fn complain_of_look(&mut self, reply: Option<&Value<'_>>) -> bool {
         const PASSING: [&[u8]; 5] = [b"LOADING", b"MASTERDOWN", b"BUSY", b"CLUSTERDOWN", b"TRYAGAIN"];
-        let line = reply.and_then(Value::as_error).unwrap_or(b"a reply that makes no sense");
+        let line = reply.and_then(Value::as_error).unwrap_or(b"invalid reply");
         let passes = PASSING.iter().any(|code| line.starts_with(code));
         if !passes && !std::mem::replace(&mut self.memory.complaints.looking, true) {
             tracing::warn!(
                 upstream = %line.escape_ascii(),
-                "a waited-for lock cannot be watched, so it is looked at twice a second; see 'What nodes share' in docs/operations.md"
+                "a waited-for lock cannot be watched; polling it every 500 ms; see 'Upstream permissions' in \
+                 docs/operations.md"
             );
         }
         passes
@@ -842,7 +843,8 @@ impl<'a> Watch<'a> {
         if let (Some(line), false) = (refusal, complained) {
             tracing::warn!(
                 upstream = %line.escape_ascii(),
-                "the upstream does not tell of changes (CLIENT TRACKING): waited-for locks are looked at twice a second"
+                "no change notifications from the upstream (CLIENT TRACKING was refused); polling waited-for locks \
+                 every 500 ms"
             );
         }
         self.refused_until_later(refusal.is_some(), now);
@@ -861,7 +863,8 @@ impl<'a> Watch<'a> {
         if !std::mem::replace(&mut self.memory.complaints.talking, true) {
             tracing::warn!(
                 upstream = %line.escape_ascii(),
-                "nodes cannot talk over this upstream (PUBLISH and SUBSCRIBE on lockgate:*): this one does not know of others"
+                "node messages are unavailable (PUBLISH and SUBSCRIBE on lockgate:*); this node cannot discover \
+                 other nodes"
             );
         }
     }
@@ -886,7 +889,7 @@ impl<'a> Watch<'a> {
             let line = reply.and_then(Value::as_error).unwrap_or_default();
             tracing::warn!(
                 upstream = %line.escape_ascii(),
-                "INFO replication is refused: a failover is noticed only when the link to the old master breaks"
+                "INFO replication was refused; a failover is detected only when the link to the old master breaks"
             );
         }
         // A replica may be promoted behind a standing link; who refuses to tell will not tell later.

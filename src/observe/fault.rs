@@ -41,7 +41,7 @@ pub async fn kept_up(what: &'static str, mut work: impl AsyncFnMut()) {
         tracing::error!(
             what,
             again_in_ms = pause.as_millis() as u64,
-            "a fault of Lockgate ended what it does all the time, and it begins anew; please report it with the panic above"
+            "internal error in a background task; restarting it; please report this with the panic above"
         );
         // On the heap: many wait for something else, and few for this.
         Box::pin(tokio::time::sleep(pause)).await;

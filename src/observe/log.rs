@@ -87,7 +87,7 @@ fn write_out(message: LogMessage, left_out: &AtomicU64) {
     let count = left_out.swap(0, Ordering::Relaxed);
     if count > 0 {
         let _ =
-            writeln!(stderr, "lockgate: {count} log lines were left out, because standard error was not read in time");
+            writeln!(stderr, "lockgate: {count} log lines were dropped because standard error was not read in time");
     }
 }
 

@@ -71,7 +71,7 @@ impl ProtocolError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ReplyError {
     /// A frame began with this byte.
-    #[error("a reply begins with the byte '{}', which no kind of frame has", .0.escape_ascii())]
+    #[error("a reply begins with the unknown type byte '{}'", .0.escape_ascii())]
     UnknownKind(u8),
     /// Lengths that are told later (`$?`, `*?`); no released server sends them.
     #[error("a streamed frame of kind '{}', which is not supported", .0.escape_ascii())]
@@ -83,7 +83,7 @@ pub enum ReplyError {
     #[error("a reply's '{}' frame does not end with CR LF", .0.escape_ascii())]
     BadEnd(u8),
     /// More elements announced than can be counted.
-    #[error("a reply announces more elements than can be counted")]
+    #[error("a reply's element count is too large")]
     TooMany,
     /// Decoding only: deeper than Lockgate's own replies ever are.
     #[error("a reply is nested deeper than {max} levels")]

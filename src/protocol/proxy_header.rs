@@ -38,7 +38,7 @@ pub enum Header {
 
 /// What came is no header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("what came is no PROXY header")]
+#[error("invalid PROXY header")]
 pub struct NoHeader;
 
 /// Reads what has come of a header. As long as no more is read than it wants, nothing that belongs to the client is.

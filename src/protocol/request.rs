@@ -95,7 +95,7 @@ impl RequestScanner {
     /// # Errors
     /// What Redis answers before it closes the connection.
     pub fn advance(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
-        debug_assert!(self.at <= input.len(), "bytes that were looked at are gone from the input");
+        debug_assert!(self.at <= input.len(), "scanned bytes are missing from the input");
         let is_whole = match self.stage {
             ScanStage::Start => match input.first() {
                 None => false,
@@ -117,7 +117,7 @@ impl RequestScanner {
     /// The first `n` bytes of the unfinished command, which `advance` has seen, were passed on and are gone from the front of
     /// the input (streaming of big commands). After this a returned frame's `len` counts from the new front.
     pub fn passed_on(&mut self, n: usize) {
-        debug_assert!(n <= self.at, "bytes were passed on that nobody looked at");
+        debug_assert!(n <= self.at, "unscanned bytes were forwarded");
         let n = n.min(self.at);
         self.at -= n;
         self.name = self.name.take().filter(|name| name.start >= n).map(|name| name.start - n..name.end - n);

@@ -8,7 +8,7 @@ pub const SHUTTING_DOWN: &str = "UNAVAILABLE shutting down";
 
 /// What is said while nothing is to be done that the audit cannot hold.
 pub const UNAUDITED: &str =
-    "UNAVAILABLE the audit cannot be written, and audit.on_failure is refuse; see Lockgate's log";
+    "UNAVAILABLE the audit log cannot be written, and audit.on_failure is refuse; see Lockgate's log";
 
 /// What is known of a command that was not served, and what to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,10 +35,10 @@ impl Upshot {
             Upshot::TryAgain => "try again",
             Upshot::NotGranted => "not granted, try again",
             Upshot::NotSet => "the key was not set, try again",
-            Upshot::PerhapsSet => "whether the key was set is unknown, look at its value",
+            Upshot::PerhapsSet => "the key may or may not have been set, check its value",
             Upshot::NotRun => "the command has not run, try again",
             Upshot::PerhapsRun => "this command may or may not have run",
-            Upshot::AskLater => "Lockgate keeps trying, ask again later",
+            Upshot::AskLater => "Lockgate is reconnecting, try again later",
         }
     }
 }

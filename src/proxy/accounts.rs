@@ -85,7 +85,7 @@ impl Accounts {
         let (users, text) = match loaded {
             Ok((users, text)) => (users, Some(text)),
             Err(why) => {
-                tracing::error!("the users cannot be read, and nobody is let in: {why}");
+                tracing::error!("could not load the users; rejecting all clients: {why}");
                 let closed = Users::load(b"user default off", "", catalog.clone(), dialect);
                 (closed.unwrap_or_else(|_| Users::nobody(catalog, dialect)), None)
             }
@@ -162,7 +162,7 @@ impl Accounts {
                 self.has_changed(state, &before);
             }
             Err(error) => {
-                tracing::warn!(%error, "rules of users hold for the commands that Lockgate knows by itself");
+                tracing::warn!(%error, "applying ACL rules to the built-in command table");
                 drop(state);
             }
         }
@@ -220,7 +220,7 @@ impl Accounts {
             UserSource::File(_) => self.load_file(None),
             UserSource::Lines if is_as_before => return,
             UserSource::Lines if !acl.has_users() => {
-                tracing::warn!("acl.users is gone from the configuration; the users stay as they are until a restart");
+                tracing::warn!("acl.users was removed from the configuration; the users are unchanged until a restart");
                 return;
             }
             UserSource::Lines => {
@@ -229,14 +229,14 @@ impl Accounts {
             }
         };
         match outcome {
-            Ok(gone) => tracing::info!(gone = gone.len(), "read the users again"),
-            Err(why) => tracing::error!("the users stay as they are: {why}"),
+            Ok(gone) => tracing::info!(gone = gone.len(), "reloaded the users"),
+            Err(why) => tracing::error!("the users were not reloaded: {why}"),
         }
     }
 
     fn load_file(&self, id: Option<u64>) -> Result<Vec<Box<[u8]>>, String> {
         let UserSource::File(path) = &self.source else {
-            return Err("the users are not kept in a file; set acl.file, or change acl.users and send SIGHUP".into());
+            return Err("no ACL file is configured; set acl.file, or change acl.users and send SIGHUP".into());
         };
         let text = std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         self.load(text, id)
@@ -257,9 +257,9 @@ impl Accounts {
 
     fn save(&self) -> Result<(), String> {
         let UserSource::File(path) = &self.source else {
-            return Err("the users are not kept in a file; set acl.file".into());
+            return Err("no ACL file is configured; set acl.file".into());
         };
-        let unread = |why| format!("nothing was written, for it could not be read again: {why}");
+        let unread = |why| format!("nothing was written because the file could not be loaded again: {why}");
         let text = self.users().save().map_err(unread)?;
         write_whole(path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
@@ -324,7 +324,7 @@ impl AccountsState {
             other => {
                 if let Some(Err(errors)) = other {
                     tracing::error!(
-                        "the upstream does not know what these rules name, and they rest: {}",
+                        "these ACL rules are inactive because the upstream does not know their commands: {}",
                         lossy(errors)
                     );
                 }
@@ -367,7 +367,7 @@ fn lossy(text: Vec<u8>) -> String {
 fn secret_bytes(count: usize) -> Vec<u8> {
     let mut bytes = vec![0; count];
     if rustls::crypto::ring::default_provider().secure_random.fill(&mut bytes).is_err() {
-        tracing::error!("the system gives no random numbers");
+        tracing::error!("could not get random numbers from the system");
         std::process::abort();
     }
     bytes

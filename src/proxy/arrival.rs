@@ -98,7 +98,7 @@ async fn in_time<T>(worker: &Worker, doing: impl Future<Output = io::Result<T>>)
     let too_late = async { if limit.is_zero() { pending().await } else { tokio::time::sleep(limit).await } };
     tokio::select! {
         outcome = doing => outcome.map_err(|error| error.to_string()),
-        () = too_late => Err(format!("it was not through within {limit:?}")),
+        () = too_late => Err(format!("timed out after {limit:?}")),
     }
 }
 
@@ -122,7 +122,7 @@ async fn announced(socket: &Socket) -> io::Result<Source> {
 /// A card for the client; without one it is turned away, with a word where `may_speak`.
 fn registered(worker: &Rc<Worker>, socket: Socket, origin: ClientOrigin, may_speak: bool) -> Option<(Socket, Member)> {
     if let Err(error) = socket.tune(worker.client_timeout()) {
-        tracing::debug!(%error, "a client left at once");
+        tracing::debug!(%error, "a client disconnected immediately");
         return None;
     }
     let profile = Profile { user: b"default".to_vec(), db: worker.router().default_db(), ..Profile::default() };
@@ -152,12 +152,12 @@ fn is_turned_away(why: TurnedAway, address: Option<IpAddr>) {
     match (why, address) {
         (TurnedAway::OfAddress, Some(address)) => {
             if let Some(clients) = ONE.happened() {
-                tracing::warn!(clients, last = %address, "clients were turned away; raise limits.connections_per_address");
+                tracing::warn!(clients, last = %address, "clients were rejected; raise limits.connections_per_address");
             }
         }
         _ => {
             if let Some(clients) = FULL.happened() {
-                tracing::warn!(clients, "clients were turned away; raise limits.connections");
+                tracing::warn!(clients, "clients were rejected; raise limits.connections");
             }
         }
     }
@@ -193,7 +193,7 @@ async fn shakes_hands(tls: &ServerTls, stream: TcpStream) -> io::Result<(Socket,
 fn failed(what: &str, peer: &str, why: &str) {
     static TOLD: Seldom = Seldom::new();
     if let Some(times) = TOLD.happened() {
-        tracing::warn!(peer, why, times, "{what} failed at the door");
+        tracing::warn!(peer, why, times, "{what} failed on a new connection");
     }
 }
 

@@ -24,7 +24,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     /// The address is no address.
-    #[error("the host of listen = \"{0}\" is not known; write an address of this machine")]
+    #[error("cannot resolve the host in listen = \"{0}\"; use an address of this machine")]
     UnknownHost(String),
     /// The address is taken.
     #[error("{0} is in use by another program; stop it, or choose another address with --listen")]
@@ -149,7 +149,7 @@ impl Inherited {
             let path = || bound.as_pathname().map(|path| format!("unix://{}", path.display()));
             bound.as_socket().map(|bound| bound.to_string()).or_else(path)
         };
-        self.0.iter().map(|socket| place(socket).unwrap_or_else(|| "an unknown place".to_owned())).collect()
+        self.0.iter().map(|socket| place(socket).unwrap_or_else(|| "an unknown address".to_owned())).collect()
     }
 }
 
@@ -318,7 +318,8 @@ impl Listening {
                         tracing::warn!(
                             %error,
                             times,
-                            "a client could not be accepted; where files have run out raise `ulimit -n`, or lower limits.connections"
+                            "could not accept a client; if file descriptors have run out, raise `ulimit -n` or lower \
+                             limits.connections"
                         );
                     }
                     tokio::time::sleep(ACCEPT_PAUSE).await;

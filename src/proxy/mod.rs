@@ -208,7 +208,7 @@ pub fn start(
     handles.extend(encrypted.as_ref().map(Bound::handles).transpose()?.into_iter().flatten());
     let Bound { address, listeners, path } = bound;
     if let (Some(tls), Some(bound)) = (&tls, &encrypted) {
-        tracing::info!("clients that speak TLS connect to {}", bound.address);
+        tracing::info!("listening for TLS clients on {}", bound.address);
         let heeding = tls.clone();
         live.on_change(move |_| heeding.look_again());
         tls::follow(tls)?;
@@ -233,7 +233,7 @@ pub fn start(
                 Err(_) => {
                     // Its clients wait for nobody, and a door may be left at which nobody opens.
                     eprintln!(
-                        "lockgate: a worker thread ended by a fault of Lockgate; the process ends, to be started again"
+                        "lockgate: internal error in a worker thread; exiting so that the process can be restarted"
                     );
                     std::process::abort();
                 }
@@ -272,7 +272,7 @@ fn prepare(
     let configured = Arc::downgrade(&live);
     coordinator.is_configured_by(move |pairs| match configured.upgrade() {
         Some(live) => live.set(pairs),
-        None => Err("this node is ending".to_owned()),
+        None => Err("this node is shutting down".to_owned()),
     });
     if config.events.webhook.is_some() {
         // Before any worker can grant a lock.
@@ -392,14 +392,14 @@ impl Running {
         }
         let left = self.shared.registry.count();
         if left > 0 {
-            tracing::warn!(left, "drain_timeout is over; closing the clients that are still busy");
+            tracing::warn!(left, "drain_timeout expired; closing the clients that are still busy");
         }
         self.stop.send_replace(Stop::Now);
         for worker in self.workers {
             let _ = worker.join();
         }
         for (why, count) in self.shared.registry.own_links_taken().filter(|(_, count)| *count > 0) {
-            tracing::debug!(why = why.name(), count, "own links taken");
+            tracing::debug!(why = why.name(), count, "dedicated links used");
         }
         if let Some(path) = self.path.filter(|_| !is_succeeded) {
             let _ = std::fs::remove_file(path);

@@ -110,7 +110,7 @@ impl AllWorkers {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         match runtime {
             Ok(runtime) => runtime.block_on(self.coordinator.hands_on_places()),
-            Err(error) => tracing::warn!(%error, "those who wait here lose their places in line"),
+            Err(error) => tracing::warn!(%error, "waiters on this node will lose their queue positions"),
         }
     }
 }
@@ -285,7 +285,7 @@ impl Worker {
 /// Takes clients until `stop` says that no more are to come.
 async fn take_clients(worker: &Rc<Worker>, door: OpenDoor, stop: &mut watch::Receiver<Stop>) {
     worker.shared.open_doors.fetch_add(1, Ordering::AcqRel);
-    kept_up("taking new clients", async || {
+    kept_up("accepting clients", async || {
         loop {
             tokio::select! {
                 arrival = door.accept() => welcome(worker, arrival),
@@ -311,14 +311,14 @@ pub fn run(
     let tasks = LocalSet::new();
     tasks.block_on(&runtime, async move {
         let worker = Worker::new(shared);
-        tokio::task::spawn_local(kept_up("giving back memory", async || {
+        tokio::task::spawn_local(kept_up("releasing memory", async || {
             loop {
                 tokio::time::sleep(GIVE_BACK_EVERY).await;
                 memory::give_back();
             }
         }));
         let warming = worker.clone();
-        tokio::task::spawn_local(kept_up("dialling links before they are needed", async move || {
+        tokio::task::spawn_local(kept_up("warming up links", async move || {
             while let Some(asked) = warmups.recv().await {
                 let links = warming.links();
                 // Whoever asked may have left.
@@ -339,7 +339,7 @@ pub fn run(
         let following = worker.shared.clone();
         if keeps_watch && let Some(cluster) = following.topology.cluster().cloned() {
             let coordinator = worker.coordinator().clone();
-            tokio::task::spawn_local(kept_up("telling clients of the nodes", async move || {
+            tokio::task::spawn_local(kept_up("announcing nodes to clients", async move || {
                 loop {
                     let places = coordinator.places();
                     let nodes = places.iter().filter_map(|(name, at, is_self)| Announced::of(name, at, *is_self));

@@ -68,7 +68,7 @@ impl Store {
         match self.run(&script::IMPORT, caller, &[&key.name, &self.layout.fence_counter(key)], &args).await? {
             Reply::Integer(-1) => Ok(Imported::Taken),
             Reply::Integer(-2) => Err(StoreError::Refused(
-                "ERR the fence is further ahead of the upstream's clock than any that was given out; leave it out for a new one".into(),
+                "ERR the fence is too far ahead of the upstream's clock; omit it to get a new one".into(),
             )),
             Reply::Integer(fence) => Ok(Imported::Written(Fence(u64::try_from(fence).map_err(|_| odd_reply())?))),
             _ => Err(odd_reply()),

@@ -894,7 +894,7 @@ fn data_or_odd(key: &LockKey, parts: &[Reply]) -> StoreError {
 }
 
 fn odd_reply() -> StoreError {
-    StoreError::Refused("ERR the upstream answered a lock script with something else; is it a Redis or Valkey?".into())
+    StoreError::Refused("ERR unexpected reply to a lock script; is the upstream a Redis or Valkey?".into())
 }
 
 fn time(secs: &[u8], micros: &[u8]) -> Result<ArrivalUs, StoreError> {

@@ -140,12 +140,12 @@ script!("Gives a lock to another owner.", TRANSFER, "transfer.lua");
 script!("Takes several locks, all or none.", ACQUIRE_ALL, "acquire_all.lua");
 script!("Takes back what a SET NX has just written.", UNDO, "undo.lua");
 script!("Who holds a lock, and for how long.", LOOK, "look.lua");
-script!("The same, for somebody who may change who waits.", MAY_CHANGE, "may_change.lua");
+script!("The same, for a user that may change the queue.", MAY_CHANGE, "may_change.lua");
 script!("Takes, keeps or lays down the lead among nodes.", LEAD, "lead.lua");
 script!("Writes a lock as it stood elsewhere.", IMPORT, "import.lua");
-script!("Removes registrations that nobody is behind.", CLEAN, "clean.lua");
+script!("Removes registrations that have no waiter.", CLEAN, "clean.lua");
 script!("One master's part in a step on a lock that several decide about.", BALLOT, "ballot.lua");
-script!("What a master that never counted is told of the others.", FOUND, "found.lua");
+script!("Records the other masters' run IDs on a new master.", FOUND, "found.lua");
 
 /// The owner (`None` for `LOCK.FORCE`) and fence of each release of `key` among the calls that `words` stand for.
 #[cfg(test)]

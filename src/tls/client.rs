@@ -68,12 +68,10 @@ impl ClientTls {
             match read(&self.wanted) {
                 Ok(config) => {
                     in_force.config = config;
-                    tracing::info!("the certificates for the upstream have changed; new links use the new ones");
+                    tracing::info!("reloaded the upstream certificates; new links use them");
                 }
                 Err(error) => {
-                    tracing::error!(
-                        "the certificates for the upstream have changed and the old ones stay in force: {error}"
-                    );
+                    tracing::error!("could not reload the upstream certificates; keeping the old ones: {error}");
                 }
             }
         }

@@ -26,7 +26,7 @@ pub enum TlsError {
         source: std::io::Error,
     },
     /// A file without what it should hold.
-    #[error("{path} holds no {what} in PEM form; configs/make-certs.sh makes a set that works", path = .path.display())]
+    #[error("{path} contains no {what} in PEM format; configs/make-certs.sh creates a working set", path = .path.display())]
     Empty {
         /// Which.
         path: PathBuf,
@@ -34,7 +34,7 @@ pub enum TlsError {
         what: &'static str,
     },
     /// A file with something in it that makes no sense.
-    #[error("{path} is no good: {why}", path = .path.display())]
+    #[error("{path} is invalid: {why}", path = .path.display())]
     Broken {
         /// Which.
         path: PathBuf,
@@ -52,7 +52,7 @@ pub enum TlsError {
         source: rustls::Error,
     },
     /// One of two files that go together.
-    #[error("{given} is set, and {missing} is not; set both, or none")]
+    #[error("{given} is set, but {missing} is not; set both or neither")]
     Half {
         /// The key that is set.
         given: &'static str,
@@ -60,10 +60,10 @@ pub enum TlsError {
         missing: &'static str,
     },
     /// No authority that could vouch for anybody.
-    #[error("this system has no certificate authorities that could vouch for the upstream; set upstream_tls.ca")]
+    #[error("this system has no CA certificates to verify the upstream; set upstream_tls.ca")]
     NoAuthorities,
     /// What is set as the name of the upstream is no name.
-    #[error("'{0}' is no host name and no address; correct upstream_tls.server_name")]
+    #[error("'{0}' is not a host name or address; correct upstream_tls.server_name")]
     ServerName(String),
     /// Anything else.
     #[error(transparent)]

@@ -78,10 +78,10 @@ impl ServerTls {
         match read(&self.wanted) {
             Ok((config, ends_at)) => {
                 (in_force.config, in_force.ends_at) = (config, ends_at);
-                tracing::info!("the certificates for clients have changed; new connections get the new ones");
+                tracing::info!("reloaded the server certificates; new connections use them");
             }
             Err(error) => {
-                tracing::error!("the certificates for clients have changed and the old ones stay in force: {error}");
+                tracing::error!("could not reload the server certificates; keeping the old ones: {error}");
             }
         }
     }

@@ -184,9 +184,9 @@ impl Connector {
     /// Makes an encrypted connection of one in the clear.
     async fn secure(&self, socket: Socket, address: &Address) -> Result<Socket, String> {
         let (Socket::Tcp(stream), Address::Tcp { host, .. }) = (socket, address) else {
-            return Err("TLS is spoken over TCP only".to_owned());
+            return Err("TLS requires TCP".to_owned());
         };
-        let tls = self.tls.as_ref().ok_or("TLS to the upstream is not set up")?;
+        let tls = self.tls.as_ref().ok_or("upstream TLS is not configured")?;
         let handshake = tls.begin(stream, host).map_err(|error| error.to_string())?;
         let (stream, secured) = handshake.done().await.map_err(|error| error.to_string())?;
         Ok(Socket::Tls(stream, Box::new(secured)))
@@ -242,9 +242,8 @@ pub async fn dial(
     keepalive: Duration,
 ) -> Result<Dialled, DialError> {
     // These reasons reach clients, so they name no address. The log adds it.
-    let too_late = |limit: Duration| {
-        DialError::Unreachable(format!("no answer from the server within {limit:?}").into())
-    };
+    let too_late =
+        |limit: Duration| DialError::Unreachable(format!("no answer from the server within {limit:?}").into());
     let dialling = async {
         if let Address::Nowhere(why) = &endpoint.address {
             let without_details = why.split(" (").next().unwrap_or_default();
@@ -252,16 +251,16 @@ pub async fn dial(
         }
         let connecting = tokio::time::timeout(terms.connect, connector.connect(&endpoint.address));
         let connected = connecting.await.map_err(|_| too_late(terms.connect))?;
-        let socket = connected.map_err(|error| {
-            DialError::Unreachable(format!("cannot connect to the server: {error}").into())
-        })?;
+        let socket = connected
+            .map_err(|error| DialError::Unreachable(format!("cannot connect to the server: {error}").into()))?;
         // A socket option that cannot be set costs speed or a late notice of a dead peer, not correctness.
         let _ = socket.tune(keepalive);
         let socket = match endpoint.is_tls {
             false => socket,
-            true => connector.secure(socket, &endpoint.address).await.map_err(|why| {
-                DialError::Unreachable(format!("cannot speak TLS with the server: {why}").into())
-            })?,
+            true => connector
+                .secure(socket, &endpoint.address)
+                .await
+                .map_err(|why| DialError::Unreachable(format!("TLS handshake failed: {why}").into()))?,
         };
         let mut dialled = match greet {
             Greet::Fully => greet_fully(endpoint, key, socket, None).await?,
@@ -329,7 +328,7 @@ async fn is_master(dialled: &mut Dialled) -> Result<(), DialError> {
         None | Some(b"master") => Ok(()),
         Some(role) => {
             let role = role.escape_ascii();
-            Err(DialError::Unreachable(format!("the server that was the master is a {role} now").into()))
+            Err(DialError::Unreachable(format!("the former master is now a {role}").into()))
         }
     }
 }
@@ -566,7 +565,7 @@ async fn exchange(
     requests: &[u8],
     replies: usize,
 ) -> Result<Vec<Vec<u8>>, DialError> {
-    let broken = |error: io::Error| DialError::Unreachable(format!("the handshake broke off: {error}").into());
+    let broken = |error: io::Error| DialError::Unreachable(format!("the handshake failed: {error}").into());
     let (mut written, mut taken) = (0, Ok(()));
     while written < requests.len() && taken.is_ok() {
         match writer.try_write(&requests[written..]) {
@@ -588,9 +587,9 @@ async fn exchange(
         }
         let mut rest = &chunk[..n];
         while !rest.is_empty() && frames.len() < replies {
-            let scan = scanner.scan(rest, 1).map_err(|error| {
-                DialError::Unreachable(format!("the handshake's reply makes no sense: {error}").into())
-            })?;
+            let scan = scanner
+                .scan(rest, 1)
+                .map_err(|error| DialError::Unreachable(format!("invalid handshake reply: {error}").into()))?;
             frame.extend_from_slice(&rest[..scan.consumed]);
             rest = &rest[scan.consumed..];
             if scan.frames == 1 {
@@ -601,7 +600,7 @@ async fn exchange(
             }
         }
         if frame.len() > HANDSHAKE_MAX {
-            return Err(DialError::Unreachable("the handshake's reply does not end".into()));
+            return Err(DialError::Unreachable("the handshake reply is too long".into()));
         }
     }
     Ok(frames)

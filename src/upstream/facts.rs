@@ -71,7 +71,7 @@ impl Facts {
             tell(&RawFacts { commands: &commands, server: &server, databases });
         }
         let table = CommandTable::learn(&commands).unwrap_or_else(|error| {
-            tracing::warn!(%error, "the upstream's COMMAND reply is of no use; the built-in table serves");
+            tracing::warn!(%error, "could not parse the upstream's COMMAND reply; using the built-in command table");
             CommandTable::builtin()
         });
         let catalog = Catalog::learn(&commands).unwrap_or_else(|_| Catalog::builtin());

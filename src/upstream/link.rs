@@ -30,7 +30,7 @@ const BUFFER_KEPT: usize = 64 << 10;
 /// Bytes of one reply from which it is big: the link that carries it takes no new requests.
 const BIG_REPLY: u64 = 1 << 20;
 /// What those are told who were owed something on a link that panicked.
-const FAULT: &str = "a fault of Lockgate ended the link to the upstream";
+const FAULT: &str = "an internal error closed the link to the upstream";
 /// Reads of one link in one turn, so that a flood on one does not hold up the others.
 const READS_PER_TURN: usize = 4;
 
@@ -484,7 +484,8 @@ impl Link {
             Ok(why) => self.close_cut(&Loss::Unknown(why), !wire.scanner.is_at_boundary()),
             Err(Fault) => {
                 tracing::error!(
-                    "a fault of Lockgate ended a shared link to the upstream, and no other; please report it with the panic above"
+                    "internal error closed a shared upstream link; other links are unaffected; please report this \
+                     with the panic above"
                 );
                 // How much of the reply at the front was handed on is not known.
                 self.close_cut(&Loss::Unknown(FAULT.into()), true);
@@ -503,7 +504,7 @@ impl Link {
             return Poll::Ready(why.into());
         }
         if let Err(error) = self.write(cx, wire) {
-            return Poll::Ready(format!("the upstream took no more requests: {error}").into());
+            return Poll::Ready(format!("could not write to the upstream: {error}").into());
         }
         if self.retired.get() && self.owed.borrow().is_empty() {
             return Poll::Ready("retired".into());
@@ -625,7 +626,7 @@ impl Link {
                 continue;
             }
             let Some(front) = owed.front_mut() else {
-                return Err("the upstream sent a reply that nobody asked for".into());
+                return Err("the upstream sent an unexpected reply".into());
             };
             // A push may stand between two replies.
             let is_refused = may_be_demoted && wire.scanner.is_at_boundary() && bytes.starts_with(READ_ONLY);
@@ -633,7 +634,7 @@ impl Link {
             let scan = wire
                 .scanner
                 .scan(bytes, most)
-                .map_err(|error| Rc::from(format!("the upstream's reply makes no sense: {error}")))?;
+                .map_err(|error| Rc::from(format!("invalid reply from the upstream: {error}")))?;
             let (reply, rest) = bytes.split_at(scan.consumed);
             #[cfg(test)]
             crate::observe::fault::failpoint::pass("a shared link");

@@ -123,7 +123,8 @@ pub struct Unavailable(pub Rc<str>);
 
 fn exhausted(most: &usize) -> String {
     unavailable::line(format_args!(
-        "all {most} upstream links of their own are in use by subscribed, blocked or otherwise stateful connections; raise links.own_max"
+        "all {most} dedicated upstream links are in use by subscribed, blocked or otherwise stateful connections; \
+         raise links.own_max"
     ))
 }
 
@@ -256,10 +257,10 @@ impl Links {
         let (weak, alarm, lost) = (Rc::downgrade(&links), links.alarm.clone(), links.lost.clone());
         let (sweeping, ending) = (weak.clone(), weak.clone());
         tokio::task::spawn_local(kept_up("closing idle links", async move || sweep(sweeping.clone()).await));
-        tokio::task::spawn_local(kept_up("looking for stuck links", async move || {
+        tokio::task::spawn_local(kept_up("detecting stuck links", async move || {
             watch_silence(weak.clone(), alarm.clone()).await;
         }));
-        tokio::task::spawn_local(kept_up("ending lost links", async move || {
+        tokio::task::spawn_local(kept_up("killing lost links", async move || {
             end_lost(ending.clone(), lost.clone()).await;
         }));
         links
@@ -434,7 +435,7 @@ impl Links {
             // A link from before the server went away says nothing of how it is now; one to a cluster says nothing of any server.
             let is_telling = !links.is_former.get() && links.cluster().is_none() && server.openings() == openings;
             if is_telling && matches!(ended, Ok(LinkEnded::Owing)) {
-                server.fails("it ended a link with something unanswered on it");
+                server.fails("a link closed with unanswered requests");
             }
             if let (Identity::Named(_), Ok(_)) = (&named.identity, ended) {
                 links.see_whether_revoked(&named).await;
@@ -674,11 +675,11 @@ impl Links {
             && !self.is_nowhere()
             && let Some(times) = self.server.goes_away()
         {
-            tracing::warn!(upstream = %self.endpoint.address, why = %why, times, "the upstream is away");
+            tracing::warn!(upstream = %self.endpoint.address, why = %why, times, "the upstream is down");
         }
         if !self.is_probing.replace(true) {
             let links = self.clone();
-            tokio::task::spawn_local(kept_up("reaching for the upstream", async move || links.probe().await));
+            tokio::task::spawn_local(kept_up("reconnecting to the upstream", async move || links.probe().await));
         }
     }
 
@@ -698,7 +699,7 @@ impl Links {
                 () = tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)) => {}
             }
             #[cfg(test)]
-            crate::observe::fault::failpoint::pass("reaching for the upstream");
+            crate::observe::fault::failpoint::pass("reconnecting to the upstream");
             if self.server.may_try(pause) {
                 let key = self.service_pool(self.endpoint.db).key().clone();
                 let _ = self.dial(&key).await;
@@ -709,9 +710,7 @@ impl Links {
     }
 
     fn learns_facts(self: Rc<Self>) {
-        tokio::task::spawn_local(kept_up("asking the upstream for its commands", async move || {
-            self.learn_facts().await
-        }));
+        tokio::task::spawn_local(kept_up("reading COMMAND from the upstream", async move || self.learn_facts().await));
     }
 
     async fn learn_facts(self: &Rc<Self>) {
@@ -740,7 +739,7 @@ impl Links {
             Err(why) => {
                 static TOLD: Seldom = Seldom::new();
                 if let Some(times) = TOLD.happened() {
-                    tracing::warn!(%why, times, "the upstream does not tell its commands; the built-in table serves");
+                    tracing::warn!(%why, times, "could not read COMMAND from the upstream; using the built-in command table");
                 }
             }
         }

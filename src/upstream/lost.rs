@@ -131,11 +131,11 @@ impl LostLinks {
                     are_ended = false;
                     self.complain(&String::from_utf8_lossy(line));
                 }
-                reply => tracing::debug!(?reply, "a connection that was lost with something unanswered was ended"),
+                reply => tracing::debug!(?reply, "killed a lost link that had unanswered requests"),
             }
         }
         if dialled.run_id.is_none() {
-            self.complain("INFO server tells no run_id");
+            self.complain("INFO server has no run_id");
         }
         let is_held = |trail: &Rc<Trail>| held.contains(&trail.upstream_id);
         all.iter().filter(|trail| !is_held(trail)).for_each(|trail| trail.is_over.set(true));
@@ -160,8 +160,8 @@ impl LostLinks {
         if !self.has_complained.replace(true) {
             tracing::warn!(
                 upstream = why,
-                "a lost link cannot be ended upstream (CLIENT KILL, INFO): what was sent on it may still run; see 'What nodes share' \
-                 in docs/operations.md"
+                "could not kill a lost link upstream (CLIENT KILL, INFO): its requests may still run; see 'Upstream \
+                 permissions' in docs/operations.md"
             );
         }
     }

@@ -19,20 +19,22 @@ pub enum Misfit {
     Credentials(String),
     /// It has no password and is in protected mode: it lets in nobody who comes from another machine.
     #[error(
-        "the upstream is in protected mode and lets in nobody from another machine; give it a password (requirepass) and write that in 'upstream', or set protected-mode no there"
+        "the upstream is in protected mode and rejects remote clients; give it a password (requirepass) and add that \
+         to 'upstream', or set protected-mode no there"
     )]
     Protected,
     /// It is a node of a cluster.
     #[error(
-        "the upstream is a node of a cluster, and a redis:// URL names a single server; write redis-cluster:// and the same places in 'upstream'"
+        "the upstream is a node of a cluster, but redis:// is for a single server; use redis-cluster:// with the \
+         same addresses in 'upstream'"
     )]
     Cluster,
     /// A cluster is asked for, and it is none.
-    #[error("the upstream is no cluster, and a redis-cluster:// URL names one; write redis:// in 'upstream'")]
+    #[error("the upstream is not a cluster, but its URL is redis-cluster://; use redis:// in 'upstream'")]
     NoCluster,
     /// It is a replica.
     #[error(
-        "the upstream is a replica and takes no writes; set 'upstream' to its master or to redis-sentinel://sentinel:26379/name, or promote it (REPLICAOF NO ONE)"
+        "the upstream is a replica and rejects writes; set 'upstream' to its master or to redis-sentinel://sentinel:26379/name, or promote it (REPLICAOF NO ONE)"
     )]
     Replica,
     /// No Sentinel names a master, for these reasons.
@@ -40,7 +42,7 @@ pub enum Misfit {
     Nobody(String),
     /// The URL's user may not run scripts, with the upstream's line.
     #[error(
-        "the upstream does not let the URL's user run scripts ({0}); give the user what docs/operations.md, 'What nodes share', lists"
+        "the upstream does not let the URL's user run scripts ({0}); see 'Upstream permissions' in docs/operations.md"
     )]
     Scripts(String),
 }

@@ -221,7 +221,7 @@ impl OwnLink {
                 return Ok(frame);
             }
             if frame.len() > FRAME_MAX {
-                return Err(io::Error::other("a reply is longer than anything that is asked here"));
+                return Err(io::Error::other("a reply is unexpectedly long"));
             }
             self.read_into(&mut chunk).await?;
         }

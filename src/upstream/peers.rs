@@ -53,7 +53,7 @@ impl Peers {
         let peers = Rc::new(Peers { writers: RefCell::default(), silence_max });
         if !silence_max.is_zero() {
             let (weak, pause) = (Rc::downgrade(&peers), (silence_max / LOOKS).max(LOOK_EVERY_MIN));
-            tokio::task::spawn_local(kept_up("looking for peers that have vanished", async move || {
+            tokio::task::spawn_local(kept_up("detecting dead peers", async move || {
                 look_after(weak.clone(), pause).await;
             }));
         }
@@ -91,7 +91,7 @@ impl Peers {
         writers.retain(|writer| {
             let Some(writer) = writer.upgrade() else { return false };
             if has_vanished(&writer, now, limit) {
-                tracing::info!(?limit, "a peer acknowledges nothing of what it is sent; its connection is closed");
+                tracing::info!(?limit, "a peer has stopped acknowledging data; closing its connection");
                 writer.shut_down();
                 return false;
             }

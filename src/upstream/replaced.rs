@@ -39,7 +39,7 @@ impl Links {
         tokio::task::spawn_local(async move {
             let is_another = links.dial_watch().await.is_ok_and(|new| new.run_id.is_some() && new.run_id != run_id);
             if is_another {
-                tracing::warn!(upstream = %links.endpoint().address, "another server is behind this address: old links are closed");
+                tracing::warn!(upstream = %links.endpoint().address, "this address now points to another server; closing the old links");
                 links.server().is_replaced();
             }
         });

@@ -65,7 +65,9 @@ impl Links {
                 links.serve_waits(db).await;
             });
         }
-        async move { answered.await.unwrap_or_else(|_| Err(CallError::Lost("waiting for replicas came to no end".into()))) }
+        async move {
+            answered.await.unwrap_or_else(|_| Err(CallError::Lost("the wait for replicas did not complete".into())))
+        }
     }
 
     /// One batch after the other, until nobody asks.
@@ -164,7 +166,7 @@ impl From<CallError> for Unwaited {
 impl From<Unwaited> for CallError {
     fn from(why: Unwaited) -> CallError {
         match why {
-            Unwaited::CounterIsNone(counter) => CallError::Unavailable(format!("'{counter}' is no string")),
+            Unwaited::CounterIsNone(counter) => CallError::Unavailable(format!("'{counter}' is not a string")),
             Unwaited::Failed(error) => error,
         }
     }
@@ -189,7 +191,7 @@ fn number(reply: &[u8]) -> Result<u64, CallError> {
             "it refuses to wait for replicas: {}; Lockgate's user needs +append and +wait",
             String::from_utf8_lossy(line)
         ))),
-        _ => Err(CallError::Lost("the reply to WAIT makes no sense".into())),
+        _ => Err(CallError::Lost("invalid WAIT reply".into())),
     }
 }
 

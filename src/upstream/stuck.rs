@@ -53,7 +53,7 @@ pub async fn watch_silence(links: Weak<Links>, alarm: Rc<Alarm>) {
         while !is_quiet {
             tokio::time::sleep(LOOK_EVERY).await;
             #[cfg(test)]
-            crate::observe::fault::failpoint::pass("looking for stuck links");
+            crate::observe::fault::failpoint::pass("detecting stuck links");
             let Some(links) = links.upgrade() else { return };
             is_quiet = true;
             for pool in links.all_pools() {

@@ -115,7 +115,7 @@ impl<T> WatchLink<T> {
 
     fn poll_hear(&mut self, cx: &mut Context<'_>) -> Poll<Result<Heard<T>, String>> {
         if let Err(error) = self.out.poll_flush(&self.writer, cx) {
-            return Poll::Ready(Err(format!("the upstream took no more requests: {error}")));
+            return Poll::Ready(Err(format!("could not write to the upstream: {error}")));
         }
         loop {
             if let Some(heard) = self.heard_already()? {
@@ -134,7 +134,7 @@ impl<T> WatchLink<T> {
         while !self.unread.is_empty() {
             let bytes = &self.input[self.unread.clone()];
             let (used, head) =
-                self.scanner.next(bytes).map_err(|error| format!("what the upstream sent makes no sense: {error}"))?;
+                self.scanner.next(bytes).map_err(|error| format!("invalid data from the upstream: {error}"))?;
             self.is_too_long |= self.frame.len() + used > FRAME_MAX;
             if self.is_too_long {
                 self.frame = Vec::new();
@@ -156,18 +156,18 @@ impl<T> WatchLink<T> {
         let frame = std::mem::take(&mut self.frame);
         if head.kind == b'>' {
             if is_too_long {
-                return Err(format!("the upstream told something longer than {FRAME_MAX} bytes"));
+                return Err(format!("the upstream sent a frame longer than {FRAME_MAX} bytes"));
             }
             return self.understand_push(frame);
         }
         match self.expected.pop_front() {
             Some(expected) => Ok(Some(Heard::Reply(expected.tag, (!is_too_long).then_some(frame)))),
-            None => Err("the upstream sent a reply that nobody asked for".into()),
+            None => Err("the upstream sent an unexpected reply".into()),
         }
     }
 
     fn understand_push(&mut self, frame: Vec<u8>) -> Result<Option<Heard<T>>, String> {
-        let push = decode(&frame).map_err(|error| format!("what the upstream told makes no sense: {error}"))?;
+        let push = decode(&frame).map_err(|error| format!("invalid frame from the upstream: {error}"))?;
         let parts = push.as_array().unwrap_or_default();
         let word = parts.first().and_then(Value::as_bytes).unwrap_or_default();
         Ok(match (word, &parts[1.min(parts.len())..]) {
@@ -184,7 +184,7 @@ impl<T> WatchLink<T> {
             },
             (b"subscribe", _) => {
                 let Some(expected) = self.expected.front_mut().filter(|expected| expected.acks > 0) else {
-                    return Err("the upstream acknowledged a subscription that nobody asked for".into());
+                    return Err("the upstream acknowledged an unexpected subscription".into());
                 };
                 expected.acks -= 1;
                 match expected.acks {

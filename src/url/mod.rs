@@ -72,13 +72,13 @@ impl fmt::Display for Address {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum AddressError {
     /// A bare port, or `:port`.
-    #[error("names no host; write \"127.0.0.1:{port}\" for this machine only, \"0.0.0.0:{port}\" for every network")]
+    #[error("has no host; use \"127.0.0.1:{port}\" for this machine only, or \"0.0.0.0:{port}\" for all interfaces")]
     NoHost {
         /// The port that was given.
         port: u16,
     },
     /// A bare host.
-    #[error("names no port; write it as host:port, for example \"127.0.0.1:7379\"")]
+    #[error("has no port; use host:port, for example \"127.0.0.1:7379\"")]
     NoPort,
     /// What stands where the port should.
     #[error("has '{0}' where the port should be; use a number from 0 to 65535")]
@@ -90,13 +90,13 @@ pub enum AddressError {
     #[error("looks like an IPv6 address; put it in brackets: \"[::1]:7379\"")]
     NeedsBrackets,
     /// Another URL, or a bare path.
-    #[error("is no address; write host:port, for example \"127.0.0.1:7379\", or unix:///path/to.sock")]
+    #[error("is not an address; use host:port, for example \"127.0.0.1:7379\", or unix:///path/to.sock")]
     Shape,
     /// `unix://` without an absolute path.
     #[error("needs an absolute path after unix://, for example unix:///run/lockgate.sock")]
     SocketPath,
     /// More than the kernel takes.
-    #[error("has a socket path of {length} bytes; the system takes at most {SOCKET_PATH_MAX}")]
+    #[error("has a socket path of {length} bytes; the system allows at most {SOCKET_PATH_MAX}")]
     SocketPathLength {
         /// Bytes of the path that was given.
         length: usize,
@@ -391,18 +391,19 @@ impl fmt::Debug for Endpoint {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum UrlError {
     /// No `scheme://` at its front.
-    #[error("is no upstream URL; write redis://host:port, unix:///path/to.sock, or embedded")]
+    #[error("is not an upstream URL; use redis://host:port, unix:///path/to.sock, or embedded")]
     NoScheme,
     /// A scheme that no version knows.
     #[error(
-        "has the unknown scheme '{0}://'; write redis://host:port, rediss://host:port, unix:///path/to.sock, or embedded"
+        "has the unknown scheme '{0}://'; use redis://host:port, rediss://host:port, unix:///path/to.sock, or \
+         embedded"
     )]
     Scheme(String),
     /// `redis://` and no host.
-    #[error("names no host; write redis://host:port")]
+    #[error("has no host; use redis://host:port")]
     NoHost,
     /// `%` without two hexadecimal digits, or bytes that are no UTF-8.
-    #[error("has a {what} with a wrong %-escape; write % itself as %25, @ as %40, : as %3A, / as %2F, ? as %3F")]
+    #[error("has a {what} with an invalid %-escape; write % itself as %25, @ as %40, : as %3A, / as %2F, ? as %3F")]
     Encoding {
         /// Which part of the URL.
         what: &'static str,
@@ -411,10 +412,10 @@ pub enum UrlError {
     #[error("has '{0}' where the database number should be; use a number such as /0")]
     Database(String),
     /// `redis-sentinel://` and no host, or an empty one between commas.
-    #[error("names no Sentinel in one of its places; write redis-sentinel://host:port,host:port/master-name")]
+    #[error("has an empty Sentinel address; use redis-sentinel://host:port,host:port/master-name")]
     NoSentinel,
     /// `redis-sentinel://` without what the master is called.
-    #[error("does not say what the Sentinels call the master; write redis-sentinel://host:port,host:port/master-name")]
+    #[error("has no master name; use redis-sentinel://host:port,host:port/master-name")]
     NoName,
     /// Anything that a Sentinel's URL does not know after the `?`.
     #[error(
@@ -422,19 +423,19 @@ pub enum UrlError {
     )]
     SentinelQuery,
     /// `redis-quorum://` and no host, or an empty one between commas.
-    #[error("names no host in one of its places; write redis-quorum://host:port,host:port,host:port")]
+    #[error("has an empty master address; use redis-quorum://host:port,host:port,host:port")]
     NoMember,
     /// The same master in two places.
-    #[error("names {0} twice; the masters of a quorum have to be independent of one another")]
+    #[error("lists {0} twice; the masters of a quorum must be independent")]
     MemberTwice(String),
     /// Neither three nor five masters.
-    #[error("names {0} masters; a quorum has 3 of them (one may be away) or 5 (two may be)")]
+    #[error("lists {0} masters; a quorum needs 3 (tolerates one failure) or 5 (tolerates two)")]
     MemberCount(usize),
     /// Anything that the URL of a quorum does not know after the `?`.
     #[error("has an unknown option after '?'; only db=NUMBER and persistent=1 are known")]
     QuorumQuery,
     /// `redis-cluster://` and no host, or an empty one between commas.
-    #[error("names no node in one of its places; write redis-cluster://host:port,host:port")]
+    #[error("has an empty node address; use redis-cluster://host:port,host:port")]
     NoNode,
     /// Anything but `db=` after the `?`.
     #[error("has an unknown option after '?'; only db=NUMBER is known")]

@@ -1,7 +1,7 @@
 //! Where alerts go, as the configuration writes it.
 
 /// What an address has to be.
-const FORM: &str = "http:// or https://host[:port]/path, without user, spaces or letters beyond ASCII";
+const FORM: &str = "http:// or https://host[:port]/path, without a user, spaces or non-ASCII characters";
 
 /// Where alerts go: `http://host[:port]/path`, or `https://…`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -78,7 +78,10 @@ impl Cluster {
         let new = &self.servers[at];
         let bus = if new.kind() == ServerKind::Redis62 { "" } else { new.argument("--cluster-port") };
         for server in &self.servers[..at] {
-            assert_eq!(server.side_wire().run(format!("CLUSTER MEET 127.0.0.1 {} {bus}", new.port()).trim_end()).text(), "OK");
+            assert_eq!(
+                server.side_wire().run(format!("CLUSTER MEET 127.0.0.1 {} {bus}", new.port()).trim_end()).text(),
+                "OK"
+            );
         }
     }
 

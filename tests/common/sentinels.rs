@@ -30,7 +30,9 @@ impl Sentinel {
     /// From now on it names this server, whatever its role.
     pub fn names(&self, master: &RedisServer) {
         let mut wire = self.wire();
-        wire.send(format!("SENTINEL REMOVE {NAME}\r\nSENTINEL MONITOR {NAME} 127.0.0.1 {} 2\r\n", master.port()).as_bytes());
+        wire.send(
+            format!("SENTINEL REMOVE {NAME}\r\nSENTINEL MONITOR {NAME} 127.0.0.1 {} 2\r\n", master.port()).as_bytes(),
+        );
         assert_eq!(wire.frames(2), b"+OK\r\n+OK\r\n");
     }
 

@@ -87,7 +87,8 @@ impl ConfigArgs {
                 Ok(ConfigArgs::Get(globs.iter().map(|glob| glob.to_ascii_lowercase()).collect()))
             }
             (word @ (b"set" | b"setall"), pairs) if !pairs.is_empty() && pairs.len() % 2 == 0 => {
-                let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "ERR that is no UTF-8 text");
+                let text =
+                    |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "ERR the argument is not valid UTF-8");
                 let pair = |pair: &[&[u8]]| Ok((text(pair[0])?.to_ascii_lowercase(), text(pair[1])?));
                 let pairs = pairs.chunks_exact(2).map(pair).collect::<Result<_, String>>()?;
                 Ok(if word == b"set" { ConfigArgs::Set(pairs) } else { ConfigArgs::SetAll(pairs) })

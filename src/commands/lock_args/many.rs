@@ -65,7 +65,7 @@ fn keys_and_owner<'a, 'b>(args: &'b [&'a [u8]]) -> Result<KeysAndOwner<'a, 'b>, 
         return Err("ERR Number of keys can't be greater than number of args".into());
     }
     if count > KEYS_MAX {
-        return Err(format!("ERR numkeys can be {KEYS_MAX} at most; lock fewer keys at a time"));
+        return Err(format!("ERR numkeys must be at most {KEYS_MAX}; lock fewer keys at a time"));
     }
     let (keys, rest) = rest.split_at(count);
     let mut seen = HashSet::with_capacity(keys.len());

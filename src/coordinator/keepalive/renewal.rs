@@ -113,7 +113,7 @@ impl<C: Caller> Service<C> {
             // The key is none that a lock can be.
             Err(error) if error.is_wrong_type() => self.look_what_became(key, &value, connection).await,
             Err(error) => {
-                tracing::debug!(%key, %error, "a lease could not be renewed; trying again");
+                tracing::debug!(%key, %error, "could not renew a lease; retrying");
                 Some(retry_pause_ms(lease_ms))
             }
         }

@@ -176,7 +176,7 @@ fn first_rights(accounts: &Accounts, users: Arc<Users>, certified: Option<&[u8]>
 fn not_settled(accounts: &Accounts, users: Arc<Users>, user: Arc<User>, is_authenticated: bool) -> Rights {
     let scripts = match needs_mirror(&user, users.catalog()) && !accounts.is_passthrough() {
         true => Scripts::Refused(
-            "the rights of this user have changed; end what the connection is in, and try again".into(),
+            "this user's permissions have changed; end the transaction or other connection state, and try again".into(),
         ),
         false => Scripts::Judged,
     };
@@ -426,9 +426,9 @@ impl Session {
 
     fn cannot_judge(&self, reply: &[u8]) -> Arc<str> {
         let (user, why) = (self.user().escape_ascii(), reply.trim_ascii_end().escape_ascii());
-        tracing::warn!(%user, %why, "the upstream does not let Lockgate make users: scripts of this user are refused");
-        "this user's scripts are refused: what they do only the upstream can judge, and it does not let Lockgate make a user of the same \
-         rights there; allow 'acl|setuser' to Lockgate's own account, or set acl.upstream_auth = \"passthrough\""
+        tracing::warn!(%user, %why, "the upstream does not let Lockgate create users; this user's scripts are refused");
+        "this user's scripts are refused because Lockgate may not create an upstream user to enforce its \
+         permissions; grant 'acl|setuser' to Lockgate's account, or set acl.upstream_auth = \"passthrough\""
             .into()
     }
 
@@ -516,11 +516,11 @@ impl Session {
         let queued = own.kept.as_mut().and_then(|kept| kept.take_queued());
         let judge = self.who_judges();
         let Some(queued) = queued else {
-            return self.discards("what was queued is too long to be judged again after rights have changed");
+            return self.discards("permissions have changed and the transaction is too large to recheck");
         };
         // The upstream would still judge it by the rights of before.
         if self.is_mirrored() && queued.iter().any(|command| judge.leaves_to_upstream(command)) {
-            return self.discards("rights have changed since a script was queued");
+            return self.discards("permissions have changed since a script was queued");
         }
         let (mut db, databases) = (self.key.db, self.account.as_ref().map_or(0, |account| account.rights.databases()));
         let mut judged = |command: &[u8]| {

@@ -79,7 +79,8 @@ impl Session {
     /// The address that this client gets in place of a server's. A client on a Unix socket gets the TCP address.
     pub(super) fn own_place(&self) -> SentinelPlace {
         let own = self.worker.announce().and_then(place).or_else(|| place(&self.card().local));
-        own.or_else(|| place(self.worker.coordinator().address())).unwrap_or_else(|| SentinelPlace { host: "127.0.0.1".into(), port: 0 })
+        own.or_else(|| place(self.worker.coordinator().address()))
+            .unwrap_or_else(|| SentinelPlace { host: "127.0.0.1".into(), port: 0 })
     }
 
     /// Queues `INFO` or `ROLE` so that its element in the reply to `EXEC` is rewritten; `false` for other commands and outside a transaction.

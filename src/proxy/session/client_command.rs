@@ -350,7 +350,7 @@ impl Session {
             return Err(format!(
                 "-{}",
                 unavailable::line(
-                    "the client you want to redirect to has no upstream connection of its own; try again, or raise links.own_max"
+                    "the redirect target has no dedicated upstream link; try again, or raise links.own_max"
                 )
             ));
         }
@@ -451,7 +451,7 @@ impl Session {
         match self.guard(unblocked).await? {
             Ok(Ok(reply)) => out = reply,
             Ok(Err(error)) => frame::error(unavailable::line(&error), &mut out),
-            Err(_) => frame::error(unavailable::line("Lockgate is closing"), &mut out),
+            Err(_) => frame::error(unavailable::line("Lockgate is shutting down"), &mut out),
         }
         Ok(out)
     }

@@ -74,7 +74,7 @@ impl Session {
             true => LinkKey { identity: Identity::Service, ..self.key.clone() },
             false => self.key.clone(),
         };
-        let mut trouble = "the lock changed with every try";
+        let mut trouble = "the lock changed during every attempt";
         for _ in 0..TRIES_MAX {
             let links = self.worker.links();
             let link = match self.guard(links.take_own_now(&key)).await? {
@@ -93,7 +93,7 @@ impl Session {
             }
             match outcome {
                 Ok(GuardOutcome::Answered) => return Ok(()),
-                Ok(GuardOutcome::Changed) => trouble = "the lock changed with every try",
+                Ok(GuardOutcome::Changed) => trouble = "the lock changed during every attempt",
                 Err(Broken::Gone(gone)) => return Err(gone),
                 Err(Broken::Link(error)) if was_sent => {
                     self.answer_line(&format!(
@@ -170,19 +170,19 @@ impl Session {
         let GuardArgs { key, fence: Fence(wanted), .. } = guard;
         let key = LockKey::at(self.key.db, key.clone());
         let (Ok(Value::Bulk(value)), Ok(Value::Integer(left))) = (frame::decode(value), frame::decode(left)) else {
-            return Some("ERR the upstream's answer to GETRANGE makes no sense".into());
+            return Some("ERR invalid GETRANGE reply from the upstream".into());
         };
         if left == -2 {
-            return Some(format!("FENCED nobody holds '{key}'; the lock of fence {wanted} is over"));
+            return Some(format!("FENCED stale token {wanted}: '{key}' is not held"));
         }
         match Fields::read(value) {
             // A claim that nobody has confirmed is nobody's hold yet.
             Some(fields) if fields.fence.0 == *wanted && !fields.is_claim => None,
-            Some(_) => Some(format!("FENCED '{key}' is held under another fence; the lock of fence {wanted} is over")),
+            Some(_) => Some(format!("FENCED invalid token {wanted}: '{key}' is not held under it")),
             None if left == -1 && !self.worker.coordinator().is_lock_key(&key) => {
                 Some(StoreError::NotALock(key).to_string())
             }
-            None => Some(format!("FENCED '{key}' is held without a fence; the lock of fence {wanted} is over")),
+            None => Some(format!("FENCED stale token {wanted}: '{key}' is held without a fence")),
         }
     }
 
@@ -289,7 +289,7 @@ fn refusal(table: &CommandTable, command: &[Vec<u8>]) -> Option<String> {
     let is_fit = leaves_nothing && !ABOUT_THE_CONNECTION.contains(&&*entry.name);
     (!is_fit).then(|| {
         format!(
-            "ERR Command '{}' not allowed under LOCK.GUARD; only what works on data at once can be guarded",
+            "ERR Command '{}' not allowed under LOCK.GUARD; only non-blocking data commands can be guarded",
             entry.name
         )
     })

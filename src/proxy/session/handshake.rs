@@ -271,9 +271,7 @@ impl Session {
             Ok(wait) => self.guard(tokio::time::sleep(wait)).await.map(|()| None),
             Err(TooMany { wait }) => {
                 let seconds = wait.as_secs();
-                Ok(Some(format!(
-                    "-ERR too many wrong passwords came from your address; try again in {seconds} seconds"
-                )))
+                Ok(Some(format!("-ERR too many wrong passwords from your address; try again in {seconds} seconds")))
             }
         }
     }
@@ -383,7 +381,7 @@ impl Session {
                 Ok(Some(reply))
             }
             Err(error) => {
-                self.is_away(&unavailable::line(format_args!("the upstream went away: {error}"))).await?;
+                self.is_away(&unavailable::line(format_args!("lost the connection to the upstream: {error}"))).await?;
                 Ok(None)
             }
         }
@@ -420,7 +418,10 @@ impl Session {
                     }
                     self.answer(&reply);
                 }
-                Err(error) => self.is_away(&unavailable::line(format_args!("the upstream went away: {error}"))).await?,
+                Err(error) => {
+                    self.is_away(&unavailable::line(format_args!("lost the connection to the upstream: {error}")))
+                        .await?
+                }
             },
         }
         Ok(())

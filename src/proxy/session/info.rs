@@ -1,9 +1,9 @@
 //! `INFO lockgate`: a section of Lockgate's own behind those of the upstream that were asked for as well.
 
 use super::{Gone, Session};
+use crate::commands::sentinel::hides_addresses;
 use crate::protocol::args::args;
 use crate::protocol::frame;
-use crate::commands::sentinel::hides_addresses;
 
 impl Session {
     /// `INFO` with the section `lockgate` among others, or alone. The upstream knows no such section and leaves it out; whom it refuses

@@ -225,8 +225,8 @@ impl ClientIo {
         if let Some(clients) = TOLD.happened() {
             tracing::warn!(
                 clients,
-                "a client that does not read is closed: what waits for it reaches limits.output_buffer, or, with what waits for \
-                 others, four times that"
+                "closing a client that does not read: its unread replies reached limits.output_buffer, or all \
+                 clients' reached four times that"
             );
         }
         self.breaks();

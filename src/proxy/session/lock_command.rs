@@ -21,12 +21,12 @@ use crate::proxy::registry::Wish;
 use crate::upstream::link::Sink;
 
 /// What is said to a client whose rights nobody here knows.
-const USER_UNKNOWN: &str = "-NOPERM a refused HELLO may have made this connection another user, and the upstream tells nobody which \
-                            (ACL WHOAMI, CLIENT LIST); authenticate again";
+const USER_UNKNOWN: &str = "-NOPERM a failed HELLO may have changed this connection's user, and the upstream refuses \
+                            ACL WHOAMI and CLIENT LIST; authenticate again";
 
 /// What is said to a GUARD where no one master knows the lock and the data.
-const NO_GUARD: &str = "-ERR LOCK.GUARD needs the lock and the data in one step on one master, and this upstream is a quorum of several; pass \
-                        the fence along, and let the resource refuse a lower one than it has seen";
+const NO_GUARD: &str = "-ERR LOCK.GUARD needs the lock and the data on one master, but this upstream is a quorum; \
+                        pass the fence to the resource and reject stale fences there";
 
 /// How a call ended.
 pub(super) enum Ending<T> {
@@ -81,7 +81,7 @@ impl Session {
                     if !missing.is_empty() {
                         let missing: Vec<String> =
                             missing.iter().map(|(node, why)| format!("{node} ({why})")).collect();
-                        reply = LockReply::Error(format!("ERR set here, but not on {}; repeat it", missing.join(", ")));
+                        reply = LockReply::Error(format!("ERR set here, but not on {}; try again", missing.join(", ")));
                     }
                 }
                 self.answer_lock(&reply);

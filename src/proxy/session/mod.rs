@@ -214,7 +214,8 @@ impl Drop for HangsUp {
         if std::thread::panicking() {
             tracing::error!(
                 client = self.client,
-                "a fault of Lockgate ended this client's connection, and no other; please report it with the panic above"
+                "internal error closed this client's connection; other clients are unaffected; please report this \
+                 with the panic above"
             );
         }
     }

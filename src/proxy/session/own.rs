@@ -79,7 +79,7 @@ impl Session {
         match self.guard(router.take_own(&key)).await? {
             Ok(link) => {
                 self.worker.registry().took_own_link(why);
-                tracing::debug!(client = self.card().id, why = why.name(), "takes an own link");
+                tracing::debug!(client = self.card().id, why = why.name(), "taking a dedicated link");
                 self.card().takes_link(link.upstream_id());
                 self.own = Some(OwnMode::new(link, Conversation::new(key.resp), false, self));
                 Ok(Ok(()))
@@ -110,7 +110,7 @@ impl Session {
         // Somebody else may want the link of a client that has said nothing yet.
         self.is_admitted().await?;
         if let Err(error) = self.take_own(why).await? {
-            tracing::debug!(client = self.card().id, %error, why = why.name(), "no own link; waits for the client");
+            tracing::debug!(client = self.card().id, %error, why = why.name(), "no dedicated link; waiting for the client");
             self.big_replies = 0;
             self.card().has_no_link();
             self.flushed().await?;

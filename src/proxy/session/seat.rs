@@ -40,7 +40,7 @@ impl Session {
             Err(line) => {
                 static FULL: Seldom = Seldom::new();
                 if let Some(times) = FULL.happened() {
-                    tracing::warn!(times, user = %user.escape_ascii(), addr = self.card().peer, "a client was turned away: {line}");
+                    tracing::warn!(times, user = %user.escape_ascii(), addr = self.card().peer, "a client was rejected: {line}");
                 }
                 Err(line)
             }

@@ -25,7 +25,7 @@ use crate::upstream::pools::Lane;
 
 /// What is said to whoever publishes where only Lockgate does.
 pub(super) const OWN_CHANNEL: &str =
-    "NOPERM channels that begin with 'lockgate:' carry Lockgate's own messages; publish on another one";
+    "NOPERM channels that begin with 'lockgate:' are reserved for Lockgate; publish on another one";
 
 /// Whether it has more words, or longer ones, than an array may have before its client has authenticated; none that such a client may run.
 fn exceeds_arrays_of_strangers(words: &[Vec<u8>]) -> bool {
@@ -317,8 +317,8 @@ impl Session {
     pub(super) async fn refuse_length(&mut self) -> Result<(), Gone> {
         self.drain().await?;
         self.answer_line(&format!(
-            "-ERR this command is longer than {HELD_REQUEST_MAX} bytes, the most that Lockgate holds of one; shorten \
-             its arguments"
+            "-ERR this command is longer than {HELD_REQUEST_MAX} bytes, the most that Lockgate buffers; shorten its \
+             arguments"
         ));
         self.flushed().await?;
         Err(Gone)

@@ -63,9 +63,9 @@ impl Store {
             let (all, silent) = (masters.len(), masters.len() - replies.len());
             StoreError::NoMajority(match replies.len() < most {
                 true => format!(
-                    "{silent} of {all} masters of the quorum do not answer; what the others were sent may have run"
+                    "{silent} of {all} masters of the quorum do not answer; the command may have run on the others"
                 ),
-                false => "the masters of the quorum answer differently; look at the key, and try again".to_owned(),
+                false => "the masters of the quorum disagree; check the key and try again".to_owned(),
             })
         })
     }

@@ -34,7 +34,7 @@ fn read(key: &LockKey, said: Result<Vec<u8>, CallError>) -> Word {
             Ok(held) => told(EndedHold::Another, held),
             Err(_) => told(EndedHold::Data, None),
         },
-        _ => Word::Refused("ERR a master answered a lock script with something else; is it a Redis or Valkey?".into()),
+        _ => Word::Refused("ERR unexpected reply to a lock script; is every master a Redis or Valkey?".into()),
     }
 }
 

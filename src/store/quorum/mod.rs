@@ -48,7 +48,7 @@ impl VoteCount {
         match self.votes.verdict() {
             Verdict::Refused(line) => StoreError::Refused(line),
             _ if self.was_too_slow => StoreError::NoMajority(format!(
-                "the masters of the quorum took so long to answer that the lease of '{key}' would be over; ask for a longer one"
+                "the lease of '{key}' ran out before a majority of masters replied; use a longer TTL"
             )),
             _ => StoreError::NoMajority(self.votes.told(key)),
         }

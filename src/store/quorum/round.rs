@@ -154,7 +154,7 @@ impl Quorum {
             Err(_) => {
                 self.forget_idle(key);
                 Err(StoreError::NoMajority(format!(
-                    "most masters of the quorum have not answered what they were asked about '{key}' before"
+                    "most masters of the quorum have not answered the previous request for '{key}'"
                 )))
             }
         }
@@ -201,7 +201,7 @@ impl Quorum {
                 match life_at {
                     // It was told a life that was over by then.
                     Some(_) if master.life().is_some_and(|now| now != life) => {
-                        Err(CallError::Lost("the master has begun anew".into()))
+                        Err(CallError::Lost("the master has restarted".into()))
                     }
                     _ => Ok(reply),
                 }
@@ -217,7 +217,7 @@ impl Quorum {
         let members = masters.iter().enumerate().filter(|(at, _)| whom.contains(at));
         let asked = members.map(|(at, master)| -> Pin<Box<dyn Future<Output = SaidByMaster>>> {
             let Some(one) = self.under_way.get(at).and_then(OneMore::of) else {
-                return Box::pin(async move { (at, Err(CallError::Unavailable("it does not answer".into()))) });
+                return Box::pin(async move { (at, Err(CallError::Unavailable("no reply".into()))) });
             };
             let asked = ask(master.clone());
             Box::pin(async move {
@@ -422,9 +422,7 @@ fn vote(said: Result<Vec<u8>, CallError>) -> Word {
         Some(Reply::Error(line)) => return refused(line),
         Some(Reply::Array(parts)) => parts,
         _ => {
-            return Word::Refused(
-                "ERR a master answered a lock script with something else; is it a Redis or Valkey?".into(),
-            );
+            return Word::Refused("ERR unexpected reply to a lock script; is every master a Redis or Valkey?".into());
         }
     };
     let [
@@ -437,9 +435,7 @@ fn vote(said: Result<Vec<u8>, CallError>) -> Word {
         Reply::Text(newborn),
     ] = parts.as_slice()
     else {
-        return Word::Refused(
-            "ERR a master answered a lock script with something else; is it a Redis or Valkey?".into(),
-        );
+        return Word::Refused("ERR unexpected reply to a lock script; is every master a Redis or Valkey?".into());
     };
     let number = |number: i64| u64::try_from(number).unwrap_or(0);
     Word::Vote(Vote {

@@ -230,7 +230,7 @@ impl Votes {
             let (count, secs) = (self.count(|vote| vote.counts_in_ms > 0), ms.div_ceil(1000));
             let new = self.count(|vote| vote.newborn.is_some());
             add(match new {
-                0 => format!("{count} of {all} restarted and counted again in {secs} s at the latest"),
+                0 => format!("{count} of {all} restarted and excluded for up to {secs} s"),
                 _ => format!(
                     "{count} of {all} new or restarted: the first lock needs every master, or {secs} s from now"
                 ),

@@ -153,7 +153,7 @@ async fn connect(place: &Address, like: &Endpoint, settings: &LinkSettings) -> O
 fn read(reply: &[u8], place: &Address, like: &Endpoint) -> Option<View> {
     let value = decode(reply).ok()?;
     let Some(text) = value.as_str() else {
-        tracing::debug!(node = %place, reply = %reply.escape_ascii(), "a node does not tell of the cluster");
+        tracing::debug!(node = %place, reply = %reply.escape_ascii(), "a node did not report the cluster topology");
         return None;
     };
     Some(View::read(text, place, like.is_tls)).filter(|view| !view.is_empty())

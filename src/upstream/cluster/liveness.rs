@@ -25,7 +25,8 @@ impl Cluster {
             while !node.links.is_former() {
                 // A node that is known to be down is dialled under its breaker, and not here.
                 let is_silent = !node.links.is_there() || {
-                    let greeted = tokio::time::timeout(SILENT_AFTER, node.links.dial_and(Greet::ForAuth, &key, SILENT_AFTER));
+                    let greeted =
+                        tokio::time::timeout(SILENT_AFTER, node.links.dial_and(Greet::ForAuth, &key, SILENT_AFTER));
                     matches!(greeted.await, Err(_) | Ok(Err(DialError::Unreachable(_))))
                 };
                 node.is_silent.set(is_silent);

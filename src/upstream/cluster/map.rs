@@ -75,12 +75,14 @@ impl SlotMap {
             let place = masters.iter().position(|master| master.id == told.id)?;
             u16::try_from(place).ok()
         };
-        let by_slot: Box<[u16]> = claims.iter().map(|claim| claim.and_then(|(_, told)| place(told)).unwrap_or(NOBODY)).collect();
+        let by_slot: Box<[u16]> =
+            claims.iter().map(|claim| claim.and_then(|(_, told)| place(told)).unwrap_or(NOBODY)).collect();
         let is_other = |told: &&&ToldNode| !masters.iter().any(|master| master.id == told.id);
         let mut others: Vec<Address> = known.values().filter(is_other).map(|told| told.address.clone()).collect();
         others.sort_by_key(Address::to_string);
         let ids = masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
-        let weighted = by_slot.iter().copied().chain(ids).zip((1..PRIME).cycle()).map(|(part, weight)| u64::from(part) * weight);
+        let weighted =
+            by_slot.iter().copied().chain(ids).zip((1..PRIME).cycle()).map(|(part, weight)| u64::from(part) * weight);
         let fingerprint = (weighted.sum::<u64>() % PRIME) as u8;
         SlotMap { masters, others, by_slot, fingerprint }
     }
@@ -133,7 +135,10 @@ pub struct View {
 impl View {
     /// Reads the answer to `CLUSTER NODES` of the node at `asked`, who may not know its own address.
     pub fn read(text: &str, asked: &Address, prefers_names: bool) -> View {
-        View { nodes: text.lines().filter_map(|line| read_line(line, asked, prefers_names)).collect(), is_resharding: text.contains("->-") }
+        View {
+            nodes: text.lines().filter_map(|line| read_line(line, asked, prefers_names)).collect(),
+            is_resharding: text.contains("->-"),
+        }
     }
 
     /// Whether anything was told.

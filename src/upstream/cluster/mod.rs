@@ -375,4 +375,4 @@ impl Node {
 }
 
 /// Why nothing can be sent.
-pub(super) const NOBODY: &str = "no node of the cluster tells who serves its slots";
+pub(super) const NOBODY: &str = "no cluster node reported a slot map";

@@ -42,13 +42,16 @@ pub(super) struct KnownCommands<'a> {
 
 /// The command at the front of `input`. Its session has checked its size.
 pub(super) fn frame_of(input: &[u8]) -> Option<RequestFrame> {
-    const LIMITS: RequestLimits = RequestLimits { args_max: i32::MAX as u64, bulk_max: u64::MAX >> 1, unauthenticated: false };
+    const LIMITS: RequestLimits =
+        RequestLimits { args_max: i32::MAX as u64, bulk_max: u64::MAX >> 1, unauthenticated: false };
     RequestScanner::new().advance(input, &LIMITS).ok()?
 }
 
 /// Whether the first argument is the only key of this command.
 pub(super) fn has_one_leading_key(table: &CommandTable, name: &[u8]) -> bool {
-    table.find(name).is_some_and(|entry| (entry.first_key, entry.last_key) == (1, 1) && !entry.flags.has(Flags::MOVABLE_KEYS))
+    table
+        .find(name)
+        .is_some_and(|entry| (entry.first_key, entry.last_key) == (1, 1) && !entry.flags.has(Flags::MOVABLE_KEYS))
 }
 
 /// Whether a command for the home node may be repeated on another one.

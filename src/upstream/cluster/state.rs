@@ -96,7 +96,7 @@ impl ClusterState {
         self.map.send_if_modified(|known| {
             let has_changed = **known != map;
             if has_changed {
-                tracing::info!(masters = ?map, "the cluster's masters and how many slots each has");
+                tracing::info!(masters = ?map, "cluster masters and their slot counts");
                 *known = Arc::new(map);
             }
             has_changed

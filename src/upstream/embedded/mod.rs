@@ -44,12 +44,12 @@ pub struct Embedded {
 pub enum EmbeddedError {
     /// Neither redis-server nor valkey-server is there.
     #[error(
-        "the embedded upstream needs redis-server (or valkey-server) on the PATH; install it with \
-         `apt-get install redis-server`, or set upstream to a Redis that runs already"
+        "the embedded upstream needs redis-server (or valkey-server) on the PATH; install it with `apt-get install \
+         redis-server`, or set upstream to a running Redis"
     )]
     NoProgram,
     /// It could not even tell its version.
-    #[error("{program} --version failed: {error}; reinstall it, or set upstream to a Redis that runs already")]
+    #[error("{program} --version failed: {error}; reinstall it, or set upstream to a running Redis")]
     BrokenProgram {
         /// The program's path.
         program: PathBuf,
@@ -65,7 +65,7 @@ pub enum EmbeddedError {
         version: String,
     },
     /// No home, no XDG_STATE_HOME.
-    #[error("there is no home folder to keep the embedded upstream's data in; set data_dir")]
+    #[error("there is no home directory for the embedded upstream's data; set data_dir")]
     NoHome,
     /// Somebody else has the folder.
     #[error(
@@ -89,15 +89,15 @@ pub enum EmbeddedError {
     },
     /// A folder for the socket is there, and it is somebody else's.
     #[error(
-        "{path} belongs to another user or is open to others, so the embedded upstream's socket cannot be in it; \
-             remove it, or set a data_dir with a shorter path"
+        "cannot put the embedded upstream's socket in {path}: other users own it or can access it; remove it, or set \
+         a data_dir with a shorter path"
     )]
     SocketFolder {
         /// The folder.
         path: PathBuf,
     },
     /// No thread to mind it.
-    #[error("cannot start the thread that minds the embedded upstream: {0}")]
+    #[error("cannot start the supervisor thread for the embedded upstream: {0}")]
     Thread(std::io::Error),
 }
 
@@ -109,7 +109,7 @@ pub fn start(options: &EmbeddedOptions) -> Result<Embedded, EmbeddedError> {
     let server = program.server(&folder, options.connections_max);
     let supervisor = Supervisor::start(server).map_err(EmbeddedError::Thread)?;
     if !supervisor.wait_for_answer(FIRST_ANSWER_MAX) {
-        tracing::warn!(folder = %folder.path().display(), "the embedded upstream has not answered yet; going on without");
+        tracing::warn!(folder = %folder.path().display(), "the embedded upstream has not answered yet; starting without it");
     }
     Ok(Embedded { supervisor, folder })
 }

@@ -63,7 +63,7 @@ impl Program {
             }
             (Some(_), Some(_)) => Ok(self),
             _ => {
-                tracing::warn!(program = %self.path.display(), said = said.trim(), "cannot tell the version of the server");
+                tracing::warn!(program = %self.path.display(), said = said.trim(), "cannot determine the server's version");
                 Ok(self)
             }
         }

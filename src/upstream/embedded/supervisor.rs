@@ -98,7 +98,7 @@ impl Supervisor {
         while !state.ended {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                tracing::warn!("the embedded upstream did not exit in time and is killed");
+                tracing::warn!("the embedded upstream did not exit in time; killing it");
                 signal(state.running, Signal::SIGKILL);
                 break;
             }
@@ -128,7 +128,7 @@ impl Supervised {
                 Some(orphan) => self.mind_adopted(orphan),
                 None => self.mind_child(),
             }));
-            let why = minded.unwrap_or_else(|_| "is out of sight after a fault of Lockgate".to_owned());
+            let why = minded.unwrap_or_else(|_| "is unsupervised after an internal error".to_owned());
             if self.lock().stopping {
                 break;
             }
@@ -136,7 +136,7 @@ impl Supervised {
                 pause = PAUSE_MIN;
             }
             self.lock().failed = true;
-            tracing::error!(retry_ms = pause.as_millis() as u64, "the embedded upstream {why}; it is started again");
+            tracing::error!(retry_ms = pause.as_millis() as u64, "the embedded upstream {why}; restarting it");
             self.rest(pause);
             pause = (pause * 2).min(PAUSE_MAX);
         }
@@ -162,7 +162,7 @@ impl Supervised {
             if Instant::now() >= deadline + ORPHAN_END_MAX {
                 servers.iter().for_each(|pid| signal(Some(*pid), Signal::SIGKILL));
             } else if Instant::now() >= deadline && !told_to_end {
-                tracing::warn!(?servers, "a server left over in the data folder does not answer and is ended");
+                tracing::warn!(?servers, "a leftover server in the data folder does not answer; terminating it");
                 servers.iter().for_each(|pid| signal(Some(*pid), Signal::SIGTERM));
                 told_to_end = true;
             }
@@ -180,7 +180,7 @@ impl Supervised {
             self.rest(pause);
         }
         self.lock().running = None;
-        "that was adopted has ended".to_owned()
+        "that was adopted has exited".to_owned()
     }
 
     fn mind_child(&self) -> String {
@@ -209,7 +209,7 @@ impl Supervised {
             }
         }
         match status {
-            Ok(status) => format!("ended ({}); its last words: {}", describe(status), last_words.joined()),
+            Ok(status) => format!("exited ({}); last output: {}", describe(status), last_words.joined()),
             Err(error) => format!("cannot be waited for ({error})"),
         }
     }
@@ -247,7 +247,7 @@ fn signal(pid: Option<Pid>, signal: Signal) {
     if let Some(pid) = pid
         && let Err(error) = kill(pid, signal)
     {
-        tracing::debug!(pid = pid.as_raw(), %signal, %error, "the embedded upstream had gone already");
+        tracing::debug!(pid = pid.as_raw(), %signal, %error, "the embedded upstream had already exited");
     }
 }
 

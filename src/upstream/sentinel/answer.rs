@@ -19,11 +19,11 @@ pub fn read(address: &[u8], state: &[u8], others: &[u8], name: &str) -> Result<S
     let master = match whole(address)? {
         Value::Null => return Err(unknown()),
         value => match value.as_array() {
-            Some([host, port]) => place(host, port).ok_or("the master's address makes no sense")?,
-            _ => return Err("the master's address makes no sense".to_owned()),
+            Some([host, port]) => place(host, port).ok_or("invalid master address")?,
+            _ => return Err("invalid master address".to_owned()),
         },
     };
-    let epoch = number(&whole(state)?, "config-epoch").ok_or("it tells no config-epoch")?;
+    let epoch = number(&whole(state)?, "config-epoch").ok_or("its reply has no config-epoch")?;
     let others = match whole(others) {
         Ok(list) => list.as_array().unwrap_or_default().iter().filter_map(seat).collect(),
         Err(_) => Vec::new(),
@@ -35,7 +35,7 @@ fn whole(reply: &[u8]) -> Result<Value<'_>, String> {
     match decode(reply) {
         Ok(Value::Error(line)) => Err(line.escape_ascii().to_string()),
         Ok(value) => Ok(value),
-        Err(error) => Err(format!("its reply makes no sense: {error}")),
+        Err(error) => Err(format!("invalid reply: {error}")),
     }
 }
 

@@ -145,9 +145,9 @@ impl Council {
         if believed.is_some() && self.is_deserted.replace(is_deserted) != is_deserted {
             match is_deserted {
                 true => {
-                    tracing::error!(name = %self.sentinels.name, "no Sentinel answers any more: a failover would go unnoticed")
+                    tracing::error!(name = %self.sentinels.name, "no Sentinel is reachable; a failover would not be detected")
                 }
-                false => tracing::info!(name = %self.sentinels.name, "a Sentinel answers again"),
+                false => tracing::info!(name = %self.sentinels.name, "a Sentinel is reachable again"),
             }
         }
         let now = match master_of(&all, seats.len(), believed.as_ref()) {
@@ -167,7 +167,7 @@ impl Council {
             match &now {
                 _ if !has_changed => {}
                 Master::At(address) => {
-                    tracing::info!(name = %self.sentinels.name, master = %address, "the Sentinels name the master");
+                    tracing::info!(name = %self.sentinels.name, master = %address, "the Sentinels report a master");
                 }
                 Master::Unknown(why) => tracing::warn!("{why}"),
             }
@@ -181,7 +181,7 @@ impl Council {
             let why = known.said.as_ref()?.as_ref().err()?;
             Some(format!("{}: {why}", known.seat.address))
         });
-        format!("no Sentinel names the master '{}' ({})", self.sentinels.name, each.collect::<Vec<_>>().join("; "))
+        format!("no Sentinel reports the master '{}' ({})", self.sentinels.name, each.collect::<Vec<_>>().join("; "))
     }
 }
 

@@ -179,6 +179,6 @@ fn is_about(payload: &[u8], name: &str) -> bool {
 impl Sentinels {
     /// What is known before any of them has answered.
     pub fn nobody_yet(&self) -> Master {
-        Master::Unknown(format!("no Sentinel has named the master '{}' yet", self.name).into())
+        Master::Unknown(format!("no Sentinel has reported the master '{}' yet", self.name).into())
     }
 }

@@ -15,9 +15,9 @@ use crate::protocol::args::encode_command;
 use crate::protocol::frame::{self, Value, decode};
 use crate::upstream::cluster::redirect::Redirect;
 use crate::upstream::cluster::slot::Slot;
+use crate::upstream::cluster::stream::Patience;
 use crate::upstream::cluster::{Cluster, Node};
 use crate::upstream::dial::LinkKey;
-use crate::upstream::cluster::stream::Patience;
 use crate::upstream::link::Sink;
 use crate::upstream::own::OwnLink;
 
@@ -269,7 +269,8 @@ impl All {
             let is_its = |ear: &Ear| ear.purpose == Purpose::Keyspace && Rc::ptr_eq(&ear.node, node);
             let missing = if self.ears.borrow().iter().any(|ear| is_its(ear)) { &[][..] } else { &known[..] };
             for (kind, names) in missing.iter().chain([&new]).filter(|(_, names)| !names.is_empty()) {
-                let asked = self.cluster.unless_silent(node, self.subscribe_on(Purpose::Keyspace, node, *kind, names, true));
+                let asked =
+                    self.cluster.unless_silent(node, self.subscribe_on(Purpose::Keyspace, node, *kind, names, true));
                 if !node.is_responsive() || asked.await.is_none() {
                     self.end_ears(is_its);
                     break;
@@ -427,7 +428,11 @@ impl All {
                     }
                     b"unsubscribe" | b"punsubscribe" | b"sunsubscribe" => return,
                     // No message comes before the acknowledgement of its subscription, or after that of its end.
-                    b"message" | b"pmessage" | b"smessage" if !self.names.borrow().iter().any(|names| names.contains(name)) => return,
+                    b"message" | b"pmessage" | b"smessage"
+                        if !self.names.borrow().iter().any(|names| names.contains(name)) =>
+                    {
+                        return;
+                    }
                     _ => {
                         if resp == Resp::V2 {
                             frame[0] = b'*';
@@ -456,7 +461,9 @@ impl All {
             let is_wanted = self.names.borrow()[Channel::Shard as usize].contains(&channel);
             if !is_wanted || self.asks(Channel::Shard, std::slice::from_ref(&channel), true).await.is_ok() {
                 // The client may have left meanwhile.
-                return self.end_ears(|ear| ear.purpose == Purpose::Shard && self.names.borrow()[Channel::Shard as usize].is_empty());
+                return self.end_ears(|ear| {
+                    ear.purpose == Purpose::Shard && self.names.borrow()[Channel::Shard as usize].is_empty()
+                });
             }
             drop(one);
             tokio::time::sleep(PAUSE).await;

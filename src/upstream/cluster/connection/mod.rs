@@ -136,15 +136,15 @@ impl Drop for Connection {
 
 /// Commands that make no sense for several servers at once, and what to do instead.
 const REFUSED: [(&str, &str); 9] = [
-    ("sync", "a cluster has no single stream of replication"),
-    ("psync", "a cluster has no single stream of replication"),
-    ("replconf", "a cluster has no single stream of replication"),
-    ("failover", "connect to the node that is meant"),
-    ("replicaof", "connect to the node that is meant"),
-    ("slaveof", "connect to the node that is meant"),
-    ("shutdown", "connect to the node that is to end"),
+    ("sync", "a cluster has no single replication stream"),
+    ("psync", "a cluster has no single replication stream"),
+    ("replconf", "a cluster has no single replication stream"),
+    ("failover", "connect to the node directly"),
+    ("replicaof", "connect to the node directly"),
+    ("slaveof", "connect to the node directly"),
+    ("shutdown", "connect to the node that you want to stop"),
     ("migrate", "use redis-cli --cluster reshard"),
-    ("module", "load modules on every node by its configuration"),
+    ("module", "load modules in each node's configuration"),
 ];
 
 impl Connection {
@@ -312,9 +312,7 @@ impl Connection {
             }
             ("cluster", _) if matches!(treatment, Treatment::Own(_)) => {
                 self.settled().await?;
-                self.refuse(
-                    "ERR the nodes of a cluster are managed by redis-cli --cluster, or over a connection to them",
-                );
+                self.refuse("ERR manage cluster nodes with redis-cli --cluster, or connect to them directly");
                 Ok(())
             }
             ("readonly" | "asking", _) if treatment == Treatment::Own(Why::ClientFlags) => self.plain(&command).await,
@@ -381,7 +379,10 @@ impl Connection {
         }
         let own = self.own.get_or_insert_with(|| {
             let preamble = self.preamble.clone().map_or((Vec::new(), 0), |command| (command, 1));
-            let hears = Rc::new(NodeHearer { out: self.out.clone(), is_tracking: self.preamble.is_some() && self.key.resp == Resp::V3 });
+            let hears = Rc::new(NodeHearer {
+                out: self.out.clone(),
+                is_tracking: self.preamble.is_some() && self.key.resp == Resp::V3,
+            });
             Stream::over_own(self.cluster.clone(), self.key.clone(), self.patience, preamble, hears)
         });
         own.send(command, &self.sink, false);

@@ -115,7 +115,7 @@ impl Connection {
             _ if is_apart => Some(CROSS_SLOT.to_owned()),
             Some(Several::Slots) => Some(CROSS_SLOT.to_owned()),
             Some(Several::Nodes) => Some(format!(
-                "ERR '{}' is about more than one node, and a transaction is on one; send it outside of MULTI",
+                "ERR '{}' involves several nodes, but a transaction runs on one; send it outside of MULTI",
                 name.escape_ascii()
             )),
             None => None,
@@ -158,7 +158,8 @@ impl Connection {
         let until = Instant::now() + self.cluster.hold();
         while !steps.is_empty() {
             let node = self.node_for(transaction).ok_or(Ended)?;
-            let (mut done, is_keyless) = (0, transaction.slot.is_none() && !steps.iter().any(|step| step.name == b"exec"));
+            let (mut done, is_keyless) =
+                (0, transaction.slot.is_none() && !steps.iter().any(|step| step.name == b"exec"));
             let tried = self.run_on(&node, transaction, steps, &mut done);
             let outcome = if is_keyless { self.cluster.unless_silent(&node, tried).await } else { Some(tried.await) };
             steps = &mut steps[done..];

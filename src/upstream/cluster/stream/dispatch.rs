@@ -76,7 +76,9 @@ impl Stream {
             }
             let job = PartId { command, part: 0 };
             let strand = slot.filter(|_| !has_deadline).and_then(|slot| self.strand_of(state, slot));
-            if strand.is_none_or(|strand| state.strands[strand].stage(Some(job), &rest[..length], self.own.as_ref()).is_err()) {
+            if strand.is_none_or(|strand| {
+                state.strands[strand].stage(Some(job), &rest[..length], self.own.as_ref()).is_err()
+            }) {
                 self.send_command(state, command);
                 self.update_routes(state);
             }
@@ -138,7 +140,13 @@ impl Stream {
         }
     }
 
-    fn stage(self: &Rc<Self>, state: &mut StreamState, node: Rc<Node>, job: PartId, is_asking: bool) -> Result<(), Rc<str>> {
+    fn stage(
+        self: &Rc<Self>,
+        state: &mut StreamState,
+        node: Rc<Node>,
+        job: PartId,
+        is_asking: bool,
+    ) -> Result<(), Rc<str>> {
         let at = self.strand_to(state, node);
         let Some((_, request)) = state.queue.request(job) else { return Ok(()) };
         if is_asking {
@@ -154,7 +162,8 @@ impl Stream {
             return;
         }
         let map = self.cluster.undisputed_map();
-        state.routes = RouteCache { version, strands: vec![None; map.as_ref().map_or(0, |map| map.masters.len())], map };
+        state.routes =
+            RouteCache { version, strands: vec![None; map.as_ref().map_or(0, |map| map.masters.len())], map };
         state.strands.retain(|strand| !strand.awaited.is_empty() || !strand.node.links.is_former());
         state.strands.iter_mut().for_each(Strand::renew_pool);
         let is_misrouted = |strand: &Strand| {

@@ -181,10 +181,23 @@ impl ReplyQueue {
     }
 
     /// Starts a batch. Its commands are pushed, then [`ReplyQueue::end_batch`] is called.
-    pub(super) fn begin_batch(&mut self, bytes: &[u8], sink: &Rc<dyn Sink>, is_hurried: bool, deadline: Option<Instant>) {
+    pub(super) fn begin_batch(
+        &mut self,
+        bytes: &[u8],
+        sink: &Rc<dyn Sink>,
+        is_hurried: bool,
+        deadline: Option<Instant>,
+    ) {
         let (mut requests, replies) = std::mem::take(&mut self.spare);
         requests.extend_from_slice(bytes);
-        self.batches.push_back(RequestBatch { sink: sink.clone(), is_hurried, deadline, end: u64::MAX, requests, replies });
+        self.batches.push_back(RequestBatch {
+            sink: sink.clone(),
+            is_hurried,
+            deadline,
+            end: u64::MAX,
+            requests,
+            replies,
+        });
     }
 
     #[inline]
@@ -293,7 +306,9 @@ impl ReplyQueue {
     pub(super) fn store_short(&mut self, command: u64, reply: &[u8]) -> bool {
         let (entry, batch) = (self.place(command), self.batch_place(command));
         match (self.entries.get_mut(entry), self.batches.get_mut(batch)) {
-            (Some(StreamEntry { answer: answer @ AnswerState::Awaited, .. }), Some(batch)) if reply.len() <= SHORT_MAX => {
+            (Some(StreamEntry { answer: answer @ AnswerState::Awaited, .. }), Some(batch))
+                if reply.len() <= SHORT_MAX =>
+            {
                 *answer = AnswerState::Short(batch.replies.len()..batch.replies.len() + reply.len());
                 batch.replies.extend_from_slice(reply);
                 true
@@ -341,7 +356,11 @@ impl ReplyQueue {
                 return split.left == 0;
             }
             (Some(AnswerState::Begun), loss) => AnswerState::Lost(loss.into(), true),
-            (None | Some(AnswerState::Short(_) | AnswerState::Whole(_) | AnswerState::Computed | AnswerState::Lost(..)), _) => {
+            (
+                None
+                | Some(AnswerState::Short(_) | AnswerState::Whole(_) | AnswerState::Computed | AnswerState::Lost(..)),
+                _,
+            ) => {
                 return false;
             }
             _ if must_answer => AnswerState::Whole(SILENT.to_vec()),
@@ -374,7 +393,9 @@ impl ReplyQueue {
                     match self.set(self.first, AnswerState::Begun) {
                         Some(AnswerState::Whole(reply)) => self.deliver_front(true, |sink| sink.deliver(&reply, 1)),
                         Some(AnswerState::Early(piece)) => self.deliver_front(false, |sink| sink.deliver(&piece, 0)),
-                        Some(AnswerState::Lost(loss, is_cut)) => self.deliver_front(true, |sink| sink.lost(1, is_cut, &loss)),
+                        Some(AnswerState::Lost(loss, is_cut)) => {
+                            self.deliver_front(true, |sink| sink.lost(1, is_cut, &loss))
+                        }
                         _ => {}
                     }
                 }

@@ -104,7 +104,14 @@ impl StreamState {
 
 impl Stream {
     /// The node `by` has answered `job` with the error `line`.
-    pub(super) fn refused(self: &Rc<Self>, queue: &mut ReplyQueue, retries: &mut Retries, job: PartId, line: &[u8], by: &Address) {
+    pub(super) fn refused(
+        self: &Rc<Self>,
+        queue: &mut ReplyQueue,
+        retries: &mut Retries,
+        job: PartId,
+        line: &[u8],
+        by: &Address,
+    ) {
         let Some((to, request)) = queue.request(job) else { return };
         let redirect = match (args(request).next().is_some_and(is_script), to) {
             (true, Destination::Slot(slot)) => Redirect::read_of_script(line, by, Some(slot)),
@@ -137,7 +144,9 @@ impl Stream {
         let is_keyless = to == Destination::Home && is_for_any_node(name);
         let may_repeat = match loss {
             Loss::NotSent(_) => true,
-            Loss::Unknown(_) => is_keyless || self.cluster.facts().table.find(name).is_some_and(|entry| entry.is_readonly()),
+            Loss::Unknown(_) => {
+                is_keyless || self.cluster.facts().table.find(name).is_some_and(|entry| entry.is_readonly())
+            }
             Loss::Refused(_) => false,
         };
         let has_other_node = is_keyless && self.cluster.home().is_some_and(|home| home.links.is_there());
@@ -204,7 +213,10 @@ impl Stream {
                 && has_waited
                 && let Some((pieces, merge)) = state.queue.request(job).and_then(|(_, request)| one_by_one(request))
             {
-                state.queue.split(job, pieces, merge).for_each(|part| self.send_job(state, PartId { part, ..job }, None));
+                state
+                    .queue
+                    .split(job, pieces, merge)
+                    .for_each(|part| self.send_job(state, PartId { part, ..job }, None));
             } else if let Again::Asking(address) = &how {
                 self.send_job(state, job, Some(address));
             } else {

@@ -31,7 +31,8 @@ pub struct LentStream {
 impl LentStream {
     pub(in crate::upstream::cluster) fn take(cluster: &Rc<Cluster>, pool: &Rc<Pool>, patience: Patience) -> LentStream {
         let spare = pool.streams.0.borrow_mut().pop();
-        let stream = spare.unwrap_or_else(|| Stream::over_shared(cluster.clone(), pool.key().clone(), pool.in_lane(), patience));
+        let stream =
+            spare.unwrap_or_else(|| Stream::over_shared(cluster.clone(), pool.key().clone(), pool.in_lane(), patience));
         stream.patience.set(patience);
         LentStream { stream, pool: pool.clone() }
     }
@@ -48,7 +49,9 @@ impl Deref for LentStream {
 impl Drop for LentStream {
     fn drop(&mut self) {
         let is_idle = self.stream.state.try_borrow().is_ok_and(|state| {
-            state.queue.len() == 0 && !state.retries.is_holding() && state.strands.iter().all(|strand| strand.awaited.is_empty())
+            state.queue.len() == 0
+                && !state.retries.is_holding()
+                && state.strands.iter().all(|strand| strand.awaited.is_empty())
         });
         let mut spare = self.pool.streams.0.borrow_mut();
         if is_idle && spare.len() < SPARE_MAX && !std::thread::panicking() {

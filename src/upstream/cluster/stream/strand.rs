@@ -81,7 +81,8 @@ impl Strand {
             _ if is_owing => return Err("the link to the node is being replaced".into()),
             (_, None) => self.node.links.pick(&self.pool).map_err(|away| away.0)?,
             (_, Some(Own { preamble: (preamble, replies), hears })) => {
-                let link = self.node.links.open_for_one(self.pool.key().clone(), hears.clone()).map_err(|away| away.0)?;
+                let link =
+                    self.node.links.open_for_one(self.pool.key().clone(), hears.clone()).map_err(|away| away.0)?;
                 if *replies > 0 {
                     self.awaited.extend((0..*replies).map(|_| None));
                     link.send(preamble, &self.sink, *replies);
