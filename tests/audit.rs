@@ -176,7 +176,7 @@ fn what_was_changed_or_taken_out_is_found() {
     write(&[&kept[..5], &[forged.as_str()], &kept[6..]].concat());
     is_broken(std::slice::from_ref(&file), "audit.jsonl:7: the line before it was changed");
     write(&[&kept[..5], &["nonsense"], &kept[6..]].concat());
-    is_broken(std::slice::from_ref(&file), "audit.jsonl:6: this is no line of an audit");
+    is_broken(std::slice::from_ref(&file), "audit.jsonl:6: the line is not an audit record");
 
     // The next start goes on where a crash has left it, and says what was torn.
     std::fs::write(&file, kept.join("\n") + "\n{\"event\":\"acq").unwrap();
@@ -255,7 +255,7 @@ fn a_file_that_is_no_audit_stays_as_it_is() {
             .env("LOCKGATE_AUDIT__FILE", &file)
             .output()
             .unwrap();
-        assert!(String::from_utf8_lossy(&output.stderr).contains("none of an audit"), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("not an audit record"), "{output:?}");
         assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
     }
 }
@@ -304,13 +304,13 @@ fn on_a_full_disk_nobody_gets_a_lock_or_the_gap_is_told() {
         eventually("the log says that it cannot be written", || {
             number += 1;
             wire.call(&["LOCK.ACQUIRE", &format!("{on_failure}{number}"), "ann", "TTL", "60000"]);
-            lockgate.wrote().contains("the audit cannot be written").then_some(())
+            lockgate.wrote().contains("the audit log cannot be written").then_some(())
         });
         let answer = wire.call(&["LOCK.ACQUIRE", "more", on_failure]);
         let plain = wire.call(&["SET", "lock:more", on_failure, "NX"]);
         if on_failure == "refuse" {
-            assert!(answer.starts_with(b"-UNAVAILABLE the audit cannot be written"), "{}", answer.escape_ascii());
-            assert!(plain.starts_with(b"-UNAVAILABLE the audit cannot be written"), "{}", plain.escape_ascii());
+            assert!(answer.starts_with(b"-UNAVAILABLE the audit log cannot be written"), "{}", answer.escape_ascii());
+            assert!(plain.starts_with(b"-UNAVAILABLE the audit log cannot be written"), "{}", plain.escape_ascii());
             assert_eq!(wire.call(&["LOCK.RELEASE", "first", on_failure]), b":1\r\n", "who holds one can let go of it");
         } else {
             assert!(answer.starts_with(b":") && plain == b"+OK\r\n", "{}", answer.escape_ascii());

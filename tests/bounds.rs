@@ -44,7 +44,7 @@ fn an_empty_owner_is_an_error_wherever_an_owner_is_named() {
         &["LOCK.RELEASEALL", "1", KEY, ""],
     ] {
         let reply = String::from_utf8(wire.call(words)).unwrap();
-        assert!(reply.starts_with("-ERR the owner is empty, as an unset variable is"), "{words:?}: {reply}");
+        assert!(reply.starts_with("-ERR the owner is empty, perhaps from an unset variable"), "{words:?}: {reply}");
     }
     assert_eq!(server.wire().run(&format!("EXISTS {KEY}")), Reply::Int(0));
 }

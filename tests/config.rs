@@ -237,43 +237,43 @@ fn variables_are_put_into_the_texts_of_the_file() {
 #[test]
 fn an_error_names_file_line_column_key_and_the_fix() {
     for (text, says) in [
-        ("\nlisen = '127.0.0.1:1'", "lockgate.toml:2:1: lisen: is no key of Lockgate; did you mean listen?"),
-        ("shared = 3", "lockgate.toml:1:1: shared: is no key of Lockgate; did you mean links.shared?"),
-        ("[links]\nshard = 3", "lockgate.toml:2:1: links.shard: is no key of Lockgate; did you mean links.shared?"),
-        ("colour = 'red'", "`lockgate config dump --defaults` lists them all"),
+        ("\nlisen = '127.0.0.1:1'", "lockgate.toml:2:1: lisen: unknown key; did you mean listen?"),
+        ("shared = 3", "lockgate.toml:1:1: shared: unknown key; did you mean links.shared?"),
+        ("[links]\nshard = 3", "lockgate.toml:2:1: links.shard: unknown key; did you mean links.shared?"),
+        ("colour = 'red'", "`lockgate config dump --defaults` lists all keys"),
         ("links = 3", "lockgate.toml:1:9: links: is a table, not a number; write [links] on a line"),
-        ("max_ttl = 30", "lockgate.toml:1:11: max_ttl: 30 has no unit; write \"30s\" or \"30ms\""),
-        ("max_ttl = '5 minutes'", "max_ttl: '5 minutes' does not fit; write a duration such as \"250ms\""),
+        ("max_ttl = 30", "lockgate.toml:1:11: max_ttl: 30 has no unit; use \"30s\" or \"30ms\""),
+        ("max_ttl = '5 minutes'", "max_ttl: invalid value '5 minutes'; use a duration such as \"250ms\""),
         ("max_ttl = 1.5", "max_ttl: is a number with a fraction; write a duration"),
-        ("workers = 'many'", "workers: 'many' does not fit; write a whole number"),
-        ("workers = 99999", "workers: 99999 is out of range; write 0 to 1024"),
-        ("workers = 99999999999999999999", "workers: is a number that is too large; write a whole number"),
-        ("[links]\nshared = 65", "lockgate.toml:2:10: links.shared: 65 is out of range; write 0 to 64"),
-        ("max_wait = '90000d'", "max_wait: '90000d' does not fit"),
-        ("trust_clients = 'yes'", "trust_clients: 'yes' does not fit; write true or false"),
-        ("listen = '7379'", "listen: '7379' names no host; write \"127.0.0.1:7379\" for this machine only"),
+        ("workers = 'many'", "workers: invalid value 'many'; use a non-negative integer"),
+        ("workers = 99999", "workers: 99999 is out of range; use 0 to 1024"),
+        ("workers = 99999999999999999999", "workers: is a number that is too large; write a non-negative integer"),
+        ("[links]\nshared = 65", "lockgate.toml:2:10: links.shared: 65 is out of range; use 0 to 64"),
+        ("max_wait = '90000d'", "max_wait: invalid value '90000d'"),
+        ("trust_clients = 'yes'", "trust_clients: invalid value 'yes'; use true or false"),
+        ("listen = '7379'", "listen: '7379' has no host; use \"127.0.0.1:7379\" for this machine only"),
         ("listen = ''", "listen: is empty; write host:port or unix:///path"),
-        ("upstream = '127.0.0.1:6379'", "upstream: the URL is no upstream URL; write redis://host:port"),
+        ("upstream = '127.0.0.1:6379'", "upstream: the URL is not an upstream URL; use redis://host:port"),
         ("upstream = 'redis://h:6379/x'", "upstream: the URL has 'x' where the database number should be"),
         ("upstream = 'redis://127.0.0.1:7379'", "upstream: is 127.0.0.1:7379, where Lockgate itself listens"),
-        ("upstream = 'redis://bob@h'", "upstream: names a user without a password"),
+        ("upstream = 'redis://bob@h'", "upstream: has a user without a password"),
         ("default_ttl = '3h'", "default_ttl (3h) is longer than max_ttl (2h); lower default_ttl or raise max_ttl"),
         ("max_ttl = '1s'", "max_ttl: default_ttl (30s) is longer than max_ttl (1s)"),
-        ("[limits]\noutput_buffer = 'big'", "limits.output_buffer: 'big' does not fit; write a size such as \"64kb\""),
-        ("[nodes]\nid = 'a:b?'", "nodes.id: 'a:b?' does not fit; write at most 64 letters"),
-        ("[log]\nlevel = 'loud'", "log.level: 'loud' does not fit; write \"error\""),
+        ("[limits]\noutput_buffer = 'big'", "limits.output_buffer: invalid value 'big'; use a size such as \"64kb\""),
+        ("[nodes]\nid = 'a:b?'", "nodes.id: invalid value 'a:b?'; use at most 64 letters"),
+        ("[log]\nlevel = 'loud'", "log.level: invalid value 'loud'; use \"error\""),
         ("lock_keys = 'orders:*'", "lock_keys: is a string; write [[lock_keys]] on a line"),
         ("[[lock_keys]]\nwait = '1s'", "lockgate.toml:1:1: lock_keys.match: is missing or empty"),
         (
             "[[lock_keys]]\nmacth = 'x'",
-            "lockgate.toml:2:1: lock_keys.macth: is no key of Lockgate; did you mean match?",
+            "lockgate.toml:2:1: lock_keys.macth: unknown key; did you mean match?",
         ),
         (
             "[[lock_keys]]\nmatch = 'x'\nmax_ttl = '1m'\ndefault_ttl = '2m'",
             "lock_keys.default_ttl: default_ttl (2m) is longer than max_ttl (1m); lower default_ttl or raise max_ttl",
         ),
-        ("[[lock_keys]]\nmatch = 'x'\npercent = 101", "lock_keys.percent: 101 is out of range; write 0 to 100"),
-        ("[[lock_keys]]\nmatch = 'x'\npriority = 'top'", "lock_keys.priority: 'top' does not fit; write \"low\""),
+        ("[[lock_keys]]\nmatch = 'x'\npercent = 101", "lock_keys.percent: 101 is out of range; use 0 to 100"),
+        ("[[lock_keys]]\nmatch = 'x'\npriority = 'top'", "lock_keys.priority: invalid value 'top'; use \"low\""),
         ("upstream_password_file = '/x'", "upstream_password_file: is set, but the embedded upstream has no password"),
         ("upstream = 'redis://h'\nupstream_password_file = '/no/such'", "cannot read /no/such (No such file"),
     ] {
@@ -286,9 +286,9 @@ fn an_error_names_file_line_column_key_and_the_fix() {
 fn what_is_no_toml_is_explained_with_its_place() {
     for (text, says) in [
         ("listen = 127.0.0.1:7379", "lockgate.toml:1:"),
-        ("listen = 127.0.0.1:7379", "stand in double quotes"),
+        ("listen = 127.0.0.1:7379", "need double quotes"),
         ("\nmax_ttl = 2h", "lockgate.toml:2:"),
-        ("max_ttl = 2h", "stand in double quotes"),
+        ("max_ttl = 2h", "need double quotes"),
         ("listen", "a line is `key = value`"),
         ("listen =", "the value is missing"),
         ("workers = 1\nworkers = 2", "lockgate.toml:2:1: is not valid TOML"),
@@ -312,12 +312,12 @@ fn all_problems_are_named_at_once() {
 #[test]
 fn an_error_of_the_environment_names_the_variable_and_of_a_flag_the_flag() {
     let said = Said::nothing();
-    said.in_variable("LOCKGATE_MAX_TTL", "soon").is_refused("LOCKGATE_MAX_TTL: max_ttl: 'soon' does not fit");
+    said.in_variable("LOCKGATE_MAX_TTL", "soon").is_refused("LOCKGATE_MAX_TTL: max_ttl: invalid value 'soon'");
     let said = Said::nothing();
     said.in_variable("LOCKGATE_LINKS_SHARED", "2")
-        .is_refused("LOCKGATE_LINKS_SHARED: is no variable of Lockgate; did you mean LOCKGATE_LINKS__SHARED?");
+        .is_refused("LOCKGATE_LINKS_SHARED: unknown variable; did you mean LOCKGATE_LINKS__SHARED?");
     let said = Said::nothing();
-    said.in_variable("LOCKGATE_LOCK_KEYS", "orders:*").is_refused("LOCKGATE_LOCK_KEYS: is no TOML value");
+    said.in_variable("LOCKGATE_LOCK_KEYS", "orders:*").is_refused("LOCKGATE_LOCK_KEYS: is not a TOML value");
     let said = Said::nothing();
     said.in_flags(|flags| flags.listen = Some("nowhere".into()))
         .is_refused("--listen: listen: 'nowhere' names no port");
@@ -352,8 +352,8 @@ fn users_that_are_not_understood_are_refused_and_their_passwords_not_repeated() 
         ("[acl]\nusers = ['user a +nosuch']", "acl.users:1: Error in applying operation '+nosuch'"),
         ("[acl]\nusers = ['app on']", "should start with user keyword"),
         ("[acl]\nupstream_auth = 'both'", "write \"service\" or \"passthrough\""),
-        ("[acl.limits.bob]\nmax_lock = 1", "acl.limits.bob.max_lock: is no key of Lockgate; did you mean max_locks?"),
-        ("[acl.limits]\nbob = 3", "each entry is a table such as { max_locks = 10 }"),
+        ("[acl.limits.bob]\nmax_lock = 1", "acl.limits.bob.max_lock: unknown key; did you mean max_locks?"),
+        ("[acl.limits]\nbob = 3", "each entry must be a table such as { max_locks = 10 }"),
     ] {
         file(text).is_refused(says);
     }
@@ -373,12 +373,12 @@ fn users_that_are_not_understood_are_refused_and_their_passwords_not_repeated() 
 fn half_of_tls_is_refused_and_not_believed_in() {
     for (text, says) in [
         ("listen_tls = '0.0.0.0:7390'", "listen_tls: needs a certificate; set tls.cert and tls.key"),
-        ("[tls]\ncert = 'a'\nkey = 'b'", "tls.cert: is set, and nobody listens for TLS; set listen_tls"),
+        ("[tls]\ncert = 'a'\nkey = 'b'", "tls.cert: is set, but there is no TLS listener; set listen_tls"),
         ("listen_tls = 'unix:///run/x'\n[tls]\ncert = 'a'\nkey = 'b'", "listen_tls: is a unix socket"),
         ("listen_tls = 'h:1'\n[tls]\ncert = 'a'\nkey = 'b'\nclient_user = 'cn'", "tls.client_user: needs certificates"),
-        ("[limits]\nproxy_protocol = true", "name the load balancers in limits.proxy_trusted"),
-        ("[limits]\nproxy_trusted = ['10.0.0']", "'10.0.0' is no address"),
-        ("upstream = 'redis://h'\n[upstream_tls]\nca = 'a'", "upstream: is reached in the clear"),
+        ("[limits]\nproxy_protocol = true", "list the load balancers in limits.proxy_trusted"),
+        ("[limits]\nproxy_trusted = ['10.0.0']", "invalid address '10.0.0'"),
+        ("upstream = 'redis://h'\n[upstream_tls]\nca = 'a'", "upstream: does not use TLS"),
     ] {
         file(text).is_refused(says);
     }
@@ -394,7 +394,7 @@ fn a_share_and_the_address_of_a_webhook_are_checked() {
         (90, "http://relay:9000/a")
     );
     for share in ["'80'", "80", "'0%'", "'101%'", "'-1%'", "''"] {
-        file(&format!("[health]\nmemory_threshold = {share}")).is_refused("write a share from \"1%\" to \"100%\"");
+        file(&format!("[health]\nmemory_threshold = {share}")).is_refused("use a percentage from \"1%\" to \"100%\"");
     }
     let refused = file("[health]\nwebhook = 'ftp://chat.example/s3cret'").problems();
     assert!(
@@ -474,12 +474,12 @@ fn a_reload_tells_what_changes_at_once_from_what_needs_a_restart() {
 #[test]
 fn an_open_door_is_noted() {
     let notes = |text: &str| file(text).loads().notes.join("\n");
-    assert!(notes("listen = '0.0.0.0:7379'").contains("whoever reaches this port can read and change everything"));
+    assert!(notes("listen = '0.0.0.0:7379'").contains("any client that can reach this port has full access"));
     assert!(notes("listen = '[::]:1'\nupstream = 'redis://h'\ntrust_clients = true").contains("trust_clients is true"));
-    assert!(notes("listen = '0.0.0.0:7379'\nupstream = 'redis://h'").contains("in the clear"));
+    assert!(notes("listen = '0.0.0.0:7379'\nupstream = 'redis://h'").contains("without TLS"));
     assert_eq!(notes("listen = '[::1]:7379'"), "");
     assert_eq!(notes("listen = 'localhost:7379'"), "");
-    assert!(notes("[links]\nretries = 1").contains("without effect in this version: links.retries"));
+    assert!(notes("[links]\nretries = 1").contains("no effect in this version: links.retries"));
 }
 
 #[test]
@@ -487,11 +487,11 @@ fn a_path_that_is_no_configuration_is_refused() {
     let said = Said::nothing();
     let folder = said.folder.path().to_owned();
     said.in_flags(|flags| flags.config = Some(folder)).is_refused("check that it is a file");
-    Said::nothing().in_flags(|flags| flags.config = Some("/dev/zero".into())).is_refused("is no configuration");
+    Said::nothing().in_flags(|flags| flags.config = Some("/dev/zero".into())).is_refused("too large for a configuration file");
     let said = Said::nothing();
     std::fs::write(said.path("latin"), b"\n\nid = '\xe9'").expect("writes");
     let path = said.path("latin");
-    said.in_flags(|flags| flags.config = Some(path)).is_refused("is no UTF-8 text (line 3)");
+    said.in_flags(|flags| flags.config = Some(path)).is_refused("is not valid UTF-8 (line 3)");
 }
 
 #[test]
@@ -564,7 +564,7 @@ fn one_variable_makes_it_a_plain_proxy() {
     }
     Said::nothing()
         .in_variable("DISABLE_ENHANCED_LOCKING", "maybe")
-        .is_refused("DISABLE_ENHANCED_LOCKING: is 'maybe'; write true or false");
+        .is_refused("DISABLE_ENHANCED_LOCKING: invalid value 'maybe'; use true or false");
 }
 
 #[test]
@@ -581,24 +581,24 @@ fn what_can_hardly_be_meant_is_noted_with_its_line() {
     assert_eq!(
         notes(rules),
         [
-            "3:1: lock_keys.wait: is 5m, and cut at max_wait (1m); lower it, or raise max_wait",
-            "7:1: lock_keys.match: 'lock:orders:*' never counts: the rule in line 3 ('lock:*') matches all its keys, and the first counts; \
+            "3:1: lock_keys.wait: is 5m, but is capped at max_wait (1m); lower it, or raise max_wait",
+            "7:1: lock_keys.match: 'lock:orders:*' is unreachable: the rule in line 3 ('lock:*') matches all its keys, and the first counts; \
              put this one before it",
         ]
     );
     for (text, says) in [
         (
             "[[lock_keys]]\nmatch = 'a'\n[[lock_keys]]\nmatch = 'a'",
-            "'a' never counts: the rule in line 1 is for the same keys",
+            "'a' is unreachable: the rule in line 1 matches the same keys",
         ),
-        ("[[lock_keys]]\nmatch = 'a'\nbarge = true\nwait = '1s'", "lock_keys.wait: is without effect, since barge"),
-        ("[[lock_keys]]\nmatch = 'a'\nyield = false", "lock_keys.yield: is without effect without a wait"),
+        ("[[lock_keys]]\nmatch = 'a'\nbarge = true\nwait = '1s'", "lock_keys.wait: has no effect because barge"),
+        ("[[lock_keys]]\nmatch = 'a'\nyield = false", "lock_keys.yield: has no effect without a wait"),
         (
             "[[lock_keys]]\nmatch = 'a'\nmode = 'off'\nwait = '1s'",
-            "lock_keys.wait: is without effect, since the rule's mode",
+            "lock_keys.wait: has no effect because the rule's mode",
         ),
-        ("[audit]\nkeep = 3", "audit.keep: is without effect, since audit.file is not set"),
-        ("admin = 'off'\nadmin_token = 'x'", "admin_token: is without effect, since admin is"),
+        ("[audit]\nkeep = 3", "audit.keep: has no effect because audit.file is not set"),
+        ("admin = 'off'\nadmin_token = 'x'", "admin_token: has no effect because admin is"),
     ] {
         let notes = notes(text);
         assert!(notes.len() == 1 && notes[0].contains(says), "{text}: {notes:#?}");
@@ -606,5 +606,5 @@ fn what_can_hardly_be_meant_is_noted_with_its_line() {
     // Others come to the second rule; and a file with every default says nothing by them.
     assert!(notes("[[lock_keys]]\nmatch = '*'\nusers = ['bob']\n[[lock_keys]]\nmatch = 'lock:*'").is_empty());
     let defaults = notes(&config::dump_defaults());
-    assert!(defaults.iter().all(|note| note.starts_with("set, but without effect in this version")), "{defaults:#?}");
+    assert!(defaults.iter().all(|note| note.starts_with("these keys have no effect in this version")), "{defaults:#?}");
 }

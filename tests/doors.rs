@@ -220,7 +220,7 @@ fn many_wrong_passwords_at_once_are_refused_and_the_others_are_served() {
             let _ = stream.read_to_end(&mut answers);
         }
         let told = String::from_utf8_lossy(&answers);
-        told.contains("-ERR too many wrong passwords came from your address; try again in").then_some(())
+        told.contains("-ERR too many wrong passwords from your address; try again in").then_some(())
     });
     let mut other = lockgate.wire();
     other.send(b"PROXY TCP4 192.0.2.8 10.0.0.1 40001 7379\r\n");

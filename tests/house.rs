@@ -425,7 +425,7 @@ fn sighup_changes_the_log_level_and_keeps_the_old_configuration_when_the_new_is_
     write("max_queue = 'many'");
     lockgate.send(Signal::SIGHUP);
     lockgate.logs("the configuration was not reloaded: ");
-    lockgate.logs("lockgate.toml:1:13: max_queue: 'many' does not fit");
+    lockgate.logs("lockgate.toml:1:13: max_queue: invalid value 'many'");
     assert_eq!(lockgate.ask("PING"), "+PONG");
 }
 

@@ -57,7 +57,7 @@ fn a_killed_node_with_the_best_waiters_of_many_keys_holds_up_nobody_for_long() {
         for (number, key) in keys.iter().enumerate() {
             if number == keys.len() / 2 {
                 eventually("it counts as dead", || {
-                    circle.nodes[..2].iter().all(|node| node.wrote().contains("counts as dead")).then_some(())
+                    circle.nodes[..2].iter().all(|node| node.wrote().contains("considered dead")).then_some(())
                 });
                 assert!(killed.elapsed() < NODE_TIMEOUT + SLACK, "{:?} until then", killed.elapsed());
             }
@@ -245,7 +245,7 @@ fn a_node_that_stood_still_goes_on_with_its_waiters() {
     circle.client(0).releases(KEY, "ann");
     assert_granted_soon(&mut cat, stopped);
     eventually("it stands still for 5 s, and counts as dead", || {
-        let is_dead = circle.nodes[0].wrote().contains("counts as dead");
+        let is_dead = circle.nodes[0].wrote().contains("considered dead");
         (is_dead && stopped.elapsed() > Duration::from_secs(5)).then_some(())
     });
     eventually("what it had registered is gone", || {

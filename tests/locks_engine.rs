@@ -1228,7 +1228,7 @@ fn a_transfer_whose_reply_was_lost_is_told_when_it_can_be_seen() {
         node.fence("LOCK.ACQUIRE k ann TTL 60000").await;
         node.caller.becomes(Weather::LosesReplies);
         let told = error(node.run("LOCK.TRANSFER k ann bob").await);
-        assert!(told.contains("whether the lock was transferred is unknown"), "{told}");
+        assert!(told.contains("may or may not have been transferred"), "{told}");
         assert_eq!(owner_of(server, "k"), "bob");
         node.caller.becomes(Weather::Fine);
         assert_eq!(node.run("LOCK.RELEASE k bob").await, ONE);

@@ -27,7 +27,7 @@ fn a_guarded_command_runs_while_its_fence_holds_and_not_a_moment_longer() {
     assert!(Reply::parse(&ann.call(&guarded(fence + 1, "SET balance 0"))).is_error(FENCED));
     ann.releases("orders:1", "ann");
     let told = Reply::parse(&ann.call(&guarded(fence, "SET balance 0")));
-    assert_eq!(told, Reply::Error(format!("FENCED nobody holds 'orders:1'; the lock of fence {fence} is over")));
+    assert_eq!(told, Reply::Error(format!("FENCED stale token {fence}: 'orders:1' is not held")));
     bob.acquires("orders:1", "bob");
     assert!(Reply::parse(&ann.call(&guarded(fence, "SET balance 0"))).is_error(FENCED));
     assert_eq!(bob.run("GET balance"), Reply::bulk("15"));
@@ -634,7 +634,7 @@ fn wrong_lists_of_keys_are_refused() {
             ("9007199254740991 a ann", "ERR Number of keys can't be greater than number of args"),
             ("3 a b a ann", "ERR 'a' is named twice; name each key once"),
             ("1 a ann BOGUS", "ERR syntax error at 'BOGUS'"),
-            ("2 a lockgate:x ann", "ERR keys that begin with 'lockgate:' are Lockgate's own and cannot be locks"),
+            ("2 a lockgate:x ann", "ERR keys that begin with 'lockgate:' are reserved and cannot be locks"),
         ] {
             assert_eq!(client.run(&format!("{name} {rest}")), Reply::Error(error.into()), "{name} {rest}");
         }
@@ -647,7 +647,7 @@ fn wrong_lists_of_keys_are_refused() {
     assert!(client.run("LOCK.ACQUIREALL 2 a list ann").is_error("WRONGTYPE"));
     assert_eq!(client.run("EXISTS a"), Reply::Int(0));
     let keys: Vec<String> = (0..1025).map(|number| format!("k{number}")).collect();
-    assert!(client.run(&format!("LOCK.ACQUIREALL 1025 {} ann", keys.join(" "))).is_error("ERR numkeys can be 1024"));
+    assert!(client.run(&format!("LOCK.ACQUIREALL 1025 {} ann", keys.join(" "))).is_error("ERR numkeys must be at most 1024"));
     let most = client.run(&format!("LOCK.ACQUIREALL 1024 {} ann", keys[..1024].join(" ")));
     assert_eq!(fences(&most).len(), 1024);
     assert_eq!(client.run(&format!("LOCK.RELEASEALL 1024 {} ann", keys[..1024].join(" "))), Reply::Int(1024));
@@ -808,7 +808,7 @@ fn what_can_change_while_lockgate_runs_changes_at_once() {
             "LOCK.CONFIG SET listen 127.0.0.1:1",
             "ERR listen cannot change while Lockgate runs; change the configuration file and restart",
         ),
-        ("LOCK.CONFIG SET defualt_ttl 5s", "ERR 'defualt_ttl' is no key of Lockgate; did you mean default_ttl?"),
+        ("LOCK.CONFIG SET defualt_ttl 5s", "ERR unknown key 'defualt_ttl'; did you mean default_ttl?"),
         (
             "LOCK.CONFIG SET max_ttl 1s",
             "ERR default_ttl (7s) is longer than max_ttl (1s); lower default_ttl or raise max_ttl",

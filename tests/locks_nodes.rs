@@ -304,7 +304,7 @@ fn two_nodes_of_one_name_are_complained_about() {
     let server = RedisServer::start();
     let (first, second) = (lockgate(&server, "same"), lockgate(&server, "same"));
     for lockgate in [&first, &second] {
-        eventually("it says so", || lockgate.wrote().contains("goes by this node's name").then_some(()));
+        eventually("it says so", || lockgate.wrote().contains("has the same ID").then_some(()));
     }
 }
 
@@ -322,7 +322,7 @@ fn a_node_of_another_form_is_complained_about_and_not_asked() {
     assert!(queue(&a, "k").contains(&("nil".into(), "new".into())));
     eventually("and the log tells", || {
         new.speaks();
-        b.wrote().contains("does not understand").then_some(())
+        b.wrote().contains("incompatible data format").then_some(())
     });
     await_names(&a, &["a", "b"]);
 }
@@ -359,7 +359,7 @@ fn nonsense_on_the_nodes_channels_changes_nothing() {
     await_queue(&a, "k", &[("bob", "b")]);
     await_names(&a, &["a", "b"]);
     bob.still_waits();
-    let complaint = "not made with this node's nodes.secret";
+    let complaint = "not signed with this node's nodes.secret";
     eventually("the log tells, once", || b.wrote().contains(complaint).then_some(()));
     assert_eq!(b.wrote().matches(complaint).count(), 1);
 }
@@ -555,13 +555,13 @@ fn where_pub_sub_is_refused_a_node_is_on_its_own_and_says_so() {
     hold(&server, "k");
     let mut bob = b.wire();
     bob.waits_for("k", "bob");
-    eventually("it says so once", || b.wrote().contains("nodes cannot talk").then_some(()));
+    eventually("it says so once", || b.wrote().contains("node messages are unavailable").then_some(()));
     assert_eq!(names(&a), ["a"]);
     assert_eq!(leaders(&a), Vec::<String>::new(), "whether others are there is not known");
     assert!(matches!(a.cleanup(), LockReply::Error(line) if line.starts_with("UNAVAILABLE")));
     server.wire().run("DEL k");
     bob.is_granted();
-    assert_eq!(b.wrote().matches("nodes cannot talk").count(), 1);
+    assert_eq!(b.wrote().matches("node messages are unavailable").count(), 1);
 }
 
 /// The line in docs/operations.md.

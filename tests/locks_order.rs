@@ -328,7 +328,7 @@ fn a_node_of_another_form_is_reported_and_order_goes_on() {
             }
         });
         for node in &circle.nodes {
-            eventually("the log tells", || node.wrote().contains("does not understand").then_some(()));
+            eventually("the log tells", || node.wrote().contains("incompatible data format").then_some(()));
         }
         circle.client(0).acquires(KEY, "ann");
         let asks = [(1, "bob"), (0, "cat"), (1, "dan")];

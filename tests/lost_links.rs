@@ -188,7 +188,7 @@ fn links_of_clients_are_ended_by_lockgate_itself() {
     is_granted_and_releases(&mut ann);
     scene.lets_go();
     assert_eq!(scene.value(), Reply::Nil);
-    assert!(!scene.lockgate.wrote().contains("cannot be ended"), "{}", scene.lockgate.wrote());
+    assert!(!scene.lockgate.wrote().contains("could not kill a lost link"), "{}", scene.lockgate.wrote());
 }
 
 #[test]
@@ -201,8 +201,8 @@ fn where_lockgate_may_end_no_links_it_says_so_once_and_goes_on() {
         scene.holder.cut();
         eventually("it goes on", || is_fence(&ann.run("LOCK.ACQUIRE warm ann")).then_some(()));
     }
-    eventually("it says so", || scene.lockgate.wrote().contains("cannot be ended upstream").then_some(()));
-    assert_eq!(scene.lockgate.wrote().matches("cannot be ended upstream").count(), 1);
+    eventually("it says so", || scene.lockgate.wrote().contains("could not kill a lost link").then_some(()));
+    assert_eq!(scene.lockgate.wrote().matches("could not kill a lost link").count(), 1);
 }
 
 #[test]

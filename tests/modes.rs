@@ -79,14 +79,14 @@ fn one_word_switches_all_nodes_and_names_those_that_do_not_answer() {
         assert_eq!(circle.client(node).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"), "{node}");
     }
     assert!(circle.nodes[2].wrote().contains("LOCK.CONFIG SETALL on another node"));
-    assert!(ann.run("LOCK.CONFIG SETALL mode maybe").is_error("ERR mode: 'maybe' does not fit"));
+    assert!(ann.run("LOCK.CONFIG SETALL mode maybe").is_error("ERR mode: invalid value 'maybe'"));
     assert!(ann.run("LOCK.CONFIG SETALL mode").is_error("ERR wrong number of arguments for 'lock.config|setall'"));
     assert_eq!(ann.run("LOCK.CONFIG SETALL mode on max_wait 5m"), ok());
     assert_eq!(circle.client(1).run("LOCK.CONFIG GET max_wait").field("max_wait"), Reply::bulk("5m"));
     tools::signal(circle.nodes[1].pid(), Signal::SIGSTOP);
     let told = ann.run("LOCK.CONFIG SETALL mode off");
     tools::signal(circle.nodes[1].pid(), Signal::SIGCONT);
-    assert!(told.is_error("ERR set here, but not on n1 (it does not answer)"), "{told:?}");
+    assert!(told.is_error("ERR set here, but not on n1 (no reply)"), "{told:?}");
     assert_eq!(circle.client(2).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"));
 }
 

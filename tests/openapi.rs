@@ -187,7 +187,7 @@ fn the_server_answers_as_the_file_says() {
     ask("POST", "/api/benchmark", "?duration=50ms", "", 200);
     ask("POST", "/api/benchmark", "?duration=1h", "", 400);
     server.kill();
-    eventually("the upstream is away", || (admin.ask("GET", "/readyz").status == 503).then_some(()));
+    eventually("the upstream is down", || (admin.ask("GET", "/readyz").status == 503).then_some(()));
     eventually("and that is known", || (admin.ask("GET", "/api/health").status == 503).then_some(()));
     for path in ["/readyz", "/api/health", "/api/health/detailed", "/api/locks/{key}", "/api/locks"] {
         ask("GET", path, "", "", 503);

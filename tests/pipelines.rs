@@ -5,7 +5,8 @@
 
 mod common;
 
-use common::{Hold, Holder, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use common::holder::{Hold, Holder};
+use common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
 

@@ -173,7 +173,7 @@ fn without_a_master_it_starts_says_so_and_begins_when_there_is_one() {
         other => panic!("{other:?}"),
     };
     assert!(
-        line.starts_with("UNAVAILABLE the upstream cannot be reached: no Sentinel names the master 'main'"),
+        line.starts_with("UNAVAILABLE the upstream cannot be reached: no Sentinel reports the master 'main'"),
         "{line}"
     );
     assert!(!line.contains("127.0.0.1"), "{line}");
@@ -187,7 +187,7 @@ fn without_a_master_it_starts_says_so_and_begins_when_there_is_one() {
     let pinged = ping(&["--timeout", "2s"]);
     assert_eq!(pinged.status.code(), Some(1), "{pinged:?}");
     let said = String::from_utf8_lossy(&pinged.stderr).into_owned();
-    assert!(said.contains("no Sentinel names the master 'main'"), "{said}");
+    assert!(said.contains("no Sentinel reports the master 'main'"), "{said}");
     watched.sentinels.iter_mut().for_each(common::sentinels::Sentinel::restart);
     eventually("it has found the master", || {
         matches!(tried(&lockgate, "LOCK.ACQUIRE lock:1 ann"), Some(Reply::Int(_))).then_some(())

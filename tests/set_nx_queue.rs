@@ -634,9 +634,9 @@ fn where_no_queue_can_be_kept_the_plain_command_decides() {
     assert_eq!(bob.run("SET lock:1 bob NX"), Reply::Nil);
     assert_eq!(bob.run("SETNX lock:2 bob"), Reply::Int(1));
     eventually("the log says so", || {
-        stage.lockgate.wrote().contains("SET NX passes as the plain command").then_some(())
+        stage.lockgate.wrote().contains("could not queue SET NX").then_some(())
     });
-    assert_eq!(stage.lockgate.wrote().matches("passes as the plain command").count(), 1, "said once for all of them");
+    assert_eq!(stage.lockgate.wrote().matches("could not queue SET NX").count(), 1, "said once for all of them");
     let calls = stage.client().run("LOCK.STATS").field("fallbacks");
     assert_eq!(calls, Reply::Int(3), "and each is counted");
 }
@@ -645,7 +645,7 @@ fn where_no_queue_can_be_kept_the_plain_command_decides() {
 fn without_fallback_it_is_refused() {
     let stage = Stage::with(&format!("fallback = false\n{QUEUED}"));
     let mut bob = without_scripts(&stage);
-    assert!(bob.run("SET lock:1 bob NX").is_error("UNAVAILABLE the queue for 'lock:1' cannot be kept"));
+    assert!(bob.run("SET lock:1 bob NX").is_error("UNAVAILABLE could not queue for 'lock:1'"));
     assert_eq!(stage.bypass().run("EXISTS lock:1"), Reply::Int(0));
 }
 

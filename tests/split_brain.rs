@@ -117,7 +117,7 @@ fn two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences() {
         let old = ann.run("LOCK.ACQUIRE orders:1 ann TTL 3000 KEEPALIVE").int();
         step.send(Step::Waits).unwrap();
         at.recv().unwrap();
-        eventually("the nodes know one another", || north.wrote().contains("another node is there").then_some(()));
+        eventually("the nodes know one another", || north.wrote().contains("discovered another node").then_some(()));
 
         pull_out();
         step.send(Step::Promoted).unwrap();

@@ -285,6 +285,6 @@ fn the_embedded_server_is_not_taken_over() {
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("the embedded server ends with it"), "{said}");
+    assert!(!refused.status.success() && said.contains("the embedded server stops with it"), "{said}");
     assert_eq!(old.wire().run("PING"), Reply::Simple("PONG".into()), "it goes on");
 }

@@ -245,7 +245,7 @@ fn changed_certificates_are_taken_over_and_bad_ones_are_not() {
     tools::signal(lockgate.pid(), Signal::SIGHUP);
     eventually("the log says why", || {
         let said = lockgate.wrote();
-        (said.contains("the old ones stay in force") && said.contains("server.crt holds no certificate")).then_some(())
+        (said.contains("keeping the old ones") && said.contains("server.crt contains no certificate")).then_some(())
     });
     assert_eq!(shown(), first);
 

@@ -58,7 +58,7 @@ fn is_mended(lockgate: &Lockgate, url: &str, login: Option<&str>) {
     eventually("calls that wait are served", || {
         matches!(ann.run("LOCK.ACQUIRE orders:1 ann WAIT 10000 KEEPALIVE"), Reply::Int(1..)).then_some(())
     });
-    eventually("the log says so", || lockgate.wrote().contains("of use to Lockgate again").then_some(()));
+    eventually("the log says so", || lockgate.wrote().contains("usable again").then_some(()));
     assert_eq!(ping(lockgate, url).status.code(), Some(0));
 }
 
@@ -157,7 +157,7 @@ fn who_comes_while_the_upstream_is_full_hears_so_and_the_others_go_on() {
         assert_eq!(neighbour.run("SET lock:1 ann NX PX 60000"), Reply::Simple("OK".into()));
         assert_eq!(side.run("CONFIG SET maxclients 1000"), Reply::Simple("OK".into()));
         assert_eq!(lockgate.wire().run("GET greeting"), Reply::bulk("hello"));
-        assert!(!lockgate.wrote().contains("the upstream is away"), "{}", lockgate.wrote());
+        assert!(!lockgate.wrote().contains("the upstream is down"), "{}", lockgate.wrote());
     }
 }
 

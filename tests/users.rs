@@ -652,7 +652,7 @@ fn a_user_holds_so_many_locks_over_all_nodes_and_no_more() {
     assert_eq!(a.run("SET lock:two me NX PX 60000"), Reply::Simple("OK".into()));
     assert!(matches!(b.run("LOCK.ACQUIRE three me"), Reply::Int(_)));
     for wire in [&mut a, &mut b] {
-        assert!(wire.run("LOCK.ACQUIRE four me").is_error("LIMIT user 'default' holds, or asks for, 3 locks"));
+        assert!(wire.run("LOCK.ACQUIRE four me").is_error("LIMIT user 'default' has reached the limit of 3 held"));
         assert!(wire.run("SET lock:four me NX PX 60000").is_error("LIMIT"));
     }
     assert!(matches!(a.run("LOCK.ACQUIRE one me"), Reply::Int(_)), "it is no other lock");

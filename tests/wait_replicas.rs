@@ -100,7 +100,7 @@ fn what_too_few_replicas_have_is_taken_back() {
         group.await_free("lock:4");
         group.await_free("lock:5");
         let Reply::Error(line) = ann.run("LOCK.ACQUIRE lock:held ann TTL 60000") else { panic!("a repeat is told") };
-        assert!(line.contains("the hold of before stands"), "{line}");
+        assert!(line.contains("the existing hold is unchanged"), "{line}");
         assert_eq!(ann.run(&format!("LOCK.RELEASE lock:held ann FENCE {held}")), Reply::Int(1), "{kind:?}");
         group.replicas[0].thaw();
         eventually("locks are granted again", || {

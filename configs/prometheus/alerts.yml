@@ -104,7 +104,7 @@ groups:
         expr: lockgate_audit_blocked == 1
         labels: { severity: critical }
         annotations:
-          summary: "The audit of {{ $labels.instance }} cannot be written, so nobody gets a lock there"
+          summary: "The audit of {{ $labels.instance }} cannot be written, so it grants no locks"
           runbook: docs/runbooks/security-incident.md
 
   - name: lockgate-upstream

@@ -223,10 +223,10 @@ mod tests {
             (
                 "lock_keys",
                 "[{ wait = \"5s\" }]",
-                "lock_keys.match: is missing or empty; say which keys the rule is for, as in match = \"orders:*\"",
+                "lock_keys.match: is missing or empty; give a key pattern, such as match = \"orders:*\"",
             ),
-            ("lock_key", "[]", "'lock_key' is no key of Lockgate; did you mean lock_keys?"),
-            ("defualt_ttl", "1s", "'defualt_ttl' is no key of Lockgate; did you mean default_ttl?"),
+            ("lock_key", "[]", "unknown key 'lock_key'; did you mean lock_keys?"),
+            ("defualt_ttl", "1s", "unknown key 'defualt_ttl'; did you mean default_ttl?"),
             ("default_ttl", "3h", "default_ttl (3h) is longer than max_ttl (2h); lower default_ttl or raise max_ttl"),
         ] {
             assert_eq!(live.set(&[(name, wanted)]).unwrap_err(), says);
@@ -234,7 +234,7 @@ mod tests {
         assert!(
             live.set(&[("max_wait", "soon")])
                 .unwrap_err()
-                .starts_with("max_wait: 'soon' does not fit; write a duration")
+                .starts_with("max_wait: invalid value 'soon'; use a duration")
         );
         assert_eq!(
             live.set(&[("max_wait", "1s"), ("max_wait", "2s")]).unwrap_err(),

@@ -326,6 +326,6 @@ mod tests {
         assert_eq!(with("$$5 and $ and a$"), Ok("$5 and $ and a$".to_owned()));
         assert!(with("${NONE}").expect_err("unset").contains("NONE is not set"));
         assert!(with("${PW").expect_err("open").contains("without its '}'"));
-        assert!(with("${}").expect_err("empty").contains("no plain variable name"));
+        assert!(with("${}").expect_err("empty").contains("invalid variable name"));
     }
 }

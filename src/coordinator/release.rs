@@ -139,8 +139,8 @@ impl Coordinator {
         freed.map(|freed| (freed.outcome, freed.taken)).map_err(|error| match error {
             // Never sent again blindly: between the two somebody else may have become the holder under this name.
             StoreError::Call(CallError::Lost(why)) => unavailable::line(format_args!(
-                "the link to the upstream was lost before the reply: {why}; whether the lock was released is unknown, \
-                 ask LOCK.INFO"
+                "the link to the upstream was lost before the reply: {why}; the lock may or may not have been released, \
+                 check LOCK.INFO"
             )),
             error => error.into_line(),
         })

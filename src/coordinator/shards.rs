@@ -734,7 +734,7 @@ mod tests {
     }
 
     fn is_failure(answer: &Answer) -> bool {
-        matches!(answer, Answer::Failed(line) if line.starts_with("ERR a fault of Lockgate ended the queue of 'orders:1'"))
+        matches!(answer, Answer::Failed(line) if line.starts_with("ERR internal error in the queue of 'orders:1'"))
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use crate::domain::LockKey;
 use crate::upstream::cluster::slot::Slot;
 
-/// Keys under this prefix are Lockgate's own and cannot be locks.
+/// Keys under this prefix are reserved and cannot be locks.
 pub const PREFIX: &[u8] = b"lockgate:";
 
 /// The fence counter of an upstream without slots.

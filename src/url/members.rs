@@ -88,7 +88,7 @@ mod tests {
         for (url, says) in [
             ("redis-quorum://a,b", "names 2 masters"),
             ("redis-quorum://a,b,c,d", "names 4 masters"),
-            ("redis-quorum://a,,c", "no host in one of its places"),
+            ("redis-quorum://a,,c", "empty master address"),
             ("redis-quorum://a,b,a:6379", "a:6379 twice"),
             ("redis-quorum://a,b,c?persistent=maybe", "persistent=1"),
             ("redis-quorum://a,b,c/x", "database number"),

@@ -562,9 +562,9 @@ mod tests {
         assert_eq!(full.to_string(), "redis-sentinel://app:***@s1:26379/main/4?sentinel_user=w&sentinel_password=***");
         assert!(!format!("{full:?}").contains("s3cret"));
         for (url, says) in [
-            ("redis-sentinel://s1", "what the Sentinels call the master"),
-            ("redis-sentinel://s1,/m", "no Sentinel in one of its places"),
-            ("redis-sentinel:///m", "no Sentinel in one of its places"),
+            ("redis-sentinel://s1", "no master name"),
+            ("redis-sentinel://s1,/m", "empty Sentinel address"),
+            ("redis-sentinel:///m", "empty Sentinel address"),
             ("redis-sentinel://s1/m?x=1", "sentinel_password"),
             ("redis-sentinel://s1/m/x", "database number"),
             ("redis-sentinel://s1:x/m", "'x' where the port"),
@@ -606,7 +606,7 @@ mod tests {
         for (url, says) in [
             ("127.0.0.1:6379", "redis://host:port"),
             ("http://h", "unknown scheme 'http://'"),
-            ("redis://", "names no host"),
+            ("redis://", "has no host"),
             ("redis://h:port", "'port' where the port should be"),
             ("redis://h:70000", "'70000'"),
             ("redis://h/x", "database number"),
@@ -617,7 +617,7 @@ mod tests {
             ("redis://[::1", "brackets"),
             ("unix://relative", "absolute path"),
             ("unix://", "absolute path"),
-            ("s3cret@h://x", "no upstream URL"),
+            ("s3cret@h://x", "not an upstream URL"),
         ] {
             let error = Upstream::parse(url).expect_err(url).to_string();
             assert!(error.contains(says), "{url}: {error}");

@@ -69,8 +69,8 @@ mod tests {
             }
         }
         for (url, says) in [
-            ("redis-cluster://", "names no node"),
-            ("redis-cluster://a,,b", "names no node"),
+            ("redis-cluster://", "empty node address"),
+            ("redis-cluster://a,,b", "empty node address"),
             ("redis-cluster://a:x", "'x' where the port"),
             ("redis-cluster://a?persistent=1", "only db=NUMBER"),
         ] {

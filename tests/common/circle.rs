@@ -45,7 +45,7 @@ impl Circle {
         let others = self.nodes.len() - 1;
         for node in &self.nodes {
             eventually("the nodes know one another", || {
-                (node.wrote().matches("another node is there").count() >= others).then_some(())
+                (node.wrote().matches("discovered another node").count() >= others).then_some(())
             });
         }
     }

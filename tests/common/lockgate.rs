@@ -104,7 +104,7 @@ impl Lockgate {
     pub fn tls_addr(&self) -> SocketAddr {
         eventually("lockgate says where TLS clients connect", || {
             let said = self.wrote();
-            let after = said[..said.rfind('\n')?].split("that speak TLS connect to ").nth(1)?.to_owned();
+            let after = said[..said.rfind('\n')?].split("listening for TLS clients on ").nth(1)?.to_owned();
             after.split_whitespace().next()?.parse().ok()
         })
     }

@@ -457,7 +457,7 @@ mod tests {
         assert_eq!(&*command.keys()[0], b"\x00{\xff");
         assert_eq!(
             LockCommand::parse(&[b"LOCK.RELEASE", b"", b"a\x1fb"]),
-            Err("ERR an owner may hold any bytes but 0x1F".into())
+            Err("ERR the owner must not contain the byte 0x1F".into())
         );
     }
 

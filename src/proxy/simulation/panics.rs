@@ -25,7 +25,7 @@ async fn left_over(world: &World) -> Vec<String> {
 }
 
 fn is_fault(said: &Option<Said>) -> bool {
-    matches!(said, Some(Said::Error(line)) if line.starts_with("ERR a fault of Lockgate"))
+    matches!(said, Some(Said::Error(line)) if line.starts_with("ERR internal error"))
 }
 
 #[test]
@@ -111,11 +111,11 @@ fn a_fault_in_a_shared_link_ends_the_connections_that_it_owes_replies_and_no_oth
 /// What the process does all the time, and at what point a test ends it.
 const ALL_THE_TIME: [&str; 6] = [
     "closing idle links",
-    "looking for stuck links",
-    "the watch over the upstream",
-    "housekeeping among the nodes",
-    "the timer of a queue",
-    "the renewal of a lock",
+    "detecting stuck links",
+    "upstream watch",
+    "node housekeeping",
+    "queue timer",
+    "lock renewal",
 ];
 
 #[test]
@@ -151,7 +151,7 @@ fn an_upstream_that_comes_back_is_found_although_the_search_for_it_had_a_fault()
         begins(&world);
         let mut ann = connects(&world);
         assert!(ann.ask(&["GET", "k"]).await.is_some());
-        failpoint::arm("reaching for the upstream");
+        failpoint::arm("reconnecting to the upstream");
         world.net.closes(true);
         world.net.cuts(None, 100);
         tokio::time::sleep(Duration::from_secs(5)).await;

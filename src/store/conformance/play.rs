@@ -158,7 +158,7 @@ impl<'a> Play<'a> {
             Ok(real) => format!("{real:?}"),
             Err(StoreError::NotALock(_)) => format!("{:?}", Refusal::NotALock),
             Err(StoreError::Refused(line)) if line.starts_with("WRONGTYPE") => format!("{:?}", Refusal::WrongType),
-            Err(StoreError::Refused(line)) if line.contains("than any that was given out") => {
+            Err(StoreError::Refused(line)) if line.contains("too far ahead") => {
                 format!("{:?}", Refusal::NeverGiven)
             }
             Err(error) => format!("{error:?}"),

@@ -273,7 +273,7 @@ fn says(stage: &Stage, command: &str) -> Result<&'static str, StoreError> {
 
 /// Whether the server says so: no error in a script itself, and no reply that makes no sense.
 fn is_the_servers(line: &str) -> bool {
-    !line.starts_with("ERR user_script") && !line.contains("answered a lock script with something else")
+    !line.starts_with("ERR user_script") && !line.contains("unexpected reply to a lock script")
 }
 
 /// What comes of each call in each state: `refused` leaves the locks as they were, a `*` says that they have changed.

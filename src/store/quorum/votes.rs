@@ -304,6 +304,6 @@ mod tests {
         assert_eq!(told, "too few masters of the quorum agree on 'lock:1': held by w2 on 1 of 3, 2 of 3 not answering");
         let anew = Some(Vote { counts_in_ms: 1500, ..FREE });
         let told = votes(&[anew.clone(), anew, Some(FREE)]).told(&key);
-        assert!(told.ends_with(": 2 of 3 restarted and counted again in 2 s at the latest"), "{told}");
+        assert!(told.ends_with(": 2 of 3 restarted and excluded for up to 2 s"), "{told}");
     }
 }

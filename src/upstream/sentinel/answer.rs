@@ -79,8 +79,8 @@ mod tests {
             (&b"*-1\r\n"[..], &map[..], "no master named 'm'"),
             (b"_\r\n", map, "no master named 'm'"),
             (b"-NOAUTH Authentication required.\r\n", map, "NOAUTH"),
-            (b"*1\r\n$1\r\nx\r\n", map, "makes no sense"),
-            (b"*2\r\n$1\r\nx\r\n$1\r\n0\r\n", map, "makes no sense"),
+            (b"*1\r\n$1\r\nx\r\n", map, "invalid"),
+            (b"*2\r\n$1\r\nx\r\n$1\r\n0\r\n", map, "invalid"),
             (ADDRESS, b"-ERR No such master with that name\r\n", "No such master"),
             (ADDRESS, b"*0\r\n", "config-epoch"),
         ] {

@@ -27,7 +27,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// The longest one.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The reply if the redirects do not end.
-const ASTRAY: &[u8] = b"-CLUSTERDOWN the nodes of the cluster do not agree on who serves this key; try again\r\n";
+const ASTRAY: &[u8] = b"-CLUSTERDOWN the cluster nodes disagree on which one serves this key; try again\r\n";
 
 /// See the module.
 #[derive(Default)]
