@@ -45,6 +45,7 @@ test: ## Install what the tests need, run all of them
 # How much `make test-long` plays.
 DAYS ?= 20000
 LIVES ?= 1000000
+TOPOLOGY_LIVES ?= 100000
 MINUTES ?= 30
 CONVERSATIONS ?= 100000
 # So many changes of the scripts, and as many of the Rust code, that the proofs must notice; another seed draws others.
@@ -62,7 +63,8 @@ test-long: ## The long form: Redis' own suite and redis-py's tests through Lockg
 	UNITS=redis-py-cluster EXPECTED=tests/suites/expected-cluster.txt \
 		tests/suites/compare.sh target/suites/cluster target/release/lockgate
 	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test differential random
-	LOCKGATE_SEEDS=$(LIVES) $(CARGO) test --release --locked --lib locks::simulation
+	LOCKGATE_SEEDS=$(LIVES) $(CARGO) test --release --locked --lib no_life_of_a_lock
+	LOCKGATE_SEEDS=$(TOPOLOGY_LIVES) $(CARGO) test --release --locked --lib -- no_life_with no_short_life
 	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked --lib proxy::simulation
 	LOCKGATE_PAIRS=2000000 $(CARGO) test --release --locked --test locks_residue
 	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test tls handshakes_leave
@@ -83,6 +85,7 @@ bench: ## Measure side by side with direct Redis, HAProxy and twemproxy, and wha
 	$(CARGO) build --release --locked
 	@bench/run
 	@bench/locks --docs
+	@bench/topologies --docs
 
 docker: ## Build the container image
 	docker build -t lockgate --build-arg LOCKGATE_COMMIT=$$(git rev-parse --short=12 HEAD) .

@@ -37,6 +37,7 @@ fn dialect(kind: ServerKind) -> Dialect {
     match kind {
         ServerKind::Redis70 => Dialect::of(Product::Redis, 7, 0),
         ServerKind::Redis82 => Dialect::of(Product::Redis, 8, 2),
+        ServerKind::Redis88 => Dialect::of(Product::Redis, 8, 8),
         ServerKind::Redis62 => Dialect::of(Product::Redis, 6, 2),
         ServerKind::Valkey91 => Dialect::of(Product::Valkey, 9, 1),
     }

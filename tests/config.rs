@@ -244,15 +244,15 @@ fn an_error_names_file_line_column_key_and_the_fix() {
         ("links = 3", "lockgate.toml:1:9: links: is a table, not a number; write [links] on a line"),
         ("max_ttl = 30", "lockgate.toml:1:11: max_ttl: 30 has no unit; use \"30s\" or \"30ms\""),
         ("max_ttl = '5 minutes'", "max_ttl: invalid value '5 minutes'; use a duration such as \"250ms\""),
-        ("max_ttl = 1.5", "max_ttl: is a number with a fraction; write a duration"),
+        ("max_ttl = 1.5", "max_ttl: is a number with a fraction; use a duration"),
         ("workers = 'many'", "workers: invalid value 'many'; use a non-negative integer"),
         ("workers = 99999", "workers: 99999 is out of range; use 0 to 1024"),
-        ("workers = 99999999999999999999", "workers: is a number that is too large; write a non-negative integer"),
+        ("workers = 99999999999999999999", "workers: is a number that is too large; use a non-negative integer"),
         ("[links]\nshared = 65", "lockgate.toml:2:10: links.shared: 65 is out of range; use 0 to 64"),
         ("max_wait = '90000d'", "max_wait: invalid value '90000d'"),
         ("trust_clients = 'yes'", "trust_clients: invalid value 'yes'; use true or false"),
         ("listen = '7379'", "listen: '7379' has no host; use \"127.0.0.1:7379\" for this machine only"),
-        ("listen = ''", "listen: is empty; write host:port or unix:///path"),
+        ("listen = ''", "listen: is empty; use host:port or unix:///path"),
         ("upstream = '127.0.0.1:6379'", "upstream: the URL is not an upstream URL; use redis://host:port"),
         ("upstream = 'redis://h:6379/x'", "upstream: the URL has 'x' where the database number should be"),
         ("upstream = 'redis://127.0.0.1:7379'", "upstream: is 127.0.0.1:7379, where Lockgate itself listens"),
@@ -264,10 +264,7 @@ fn an_error_names_file_line_column_key_and_the_fix() {
         ("[log]\nlevel = 'loud'", "log.level: invalid value 'loud'; use \"error\""),
         ("lock_keys = 'orders:*'", "lock_keys: is a string; write [[lock_keys]] on a line"),
         ("[[lock_keys]]\nwait = '1s'", "lockgate.toml:1:1: lock_keys.match: is missing or empty"),
-        (
-            "[[lock_keys]]\nmacth = 'x'",
-            "lockgate.toml:2:1: lock_keys.macth: unknown key; did you mean match?",
-        ),
+        ("[[lock_keys]]\nmacth = 'x'", "lockgate.toml:2:1: lock_keys.macth: unknown key; did you mean match?"),
         (
             "[[lock_keys]]\nmatch = 'x'\nmax_ttl = '1m'\ndefault_ttl = '2m'",
             "lock_keys.default_ttl: default_ttl (2m) is longer than max_ttl (1m); lower default_ttl or raise max_ttl",
@@ -319,8 +316,7 @@ fn an_error_of_the_environment_names_the_variable_and_of_a_flag_the_flag() {
     let said = Said::nothing();
     said.in_variable("LOCKGATE_LOCK_KEYS", "orders:*").is_refused("LOCKGATE_LOCK_KEYS: is not a TOML value");
     let said = Said::nothing();
-    said.in_flags(|flags| flags.listen = Some("nowhere".into()))
-        .is_refused("--listen: listen: 'nowhere' names no port");
+    said.in_flags(|flags| flags.listen = Some("nowhere".into())).is_refused("--listen: listen: 'nowhere' has no port");
     let said = Said::nothing();
     said.in_flags(|flags| flags.config = Some("/no/such.toml".into()))
         .is_refused("--config: cannot read /no/such.toml");
@@ -351,7 +347,7 @@ fn users_that_are_not_understood_are_refused_and_their_passwords_not_repeated() 
         ("[acl]\nfile = '/no/such.acl'", "acl.file: cannot read /no/such.acl"),
         ("[acl]\nusers = ['user a +nosuch']", "acl.users:1: Error in applying operation '+nosuch'"),
         ("[acl]\nusers = ['app on']", "should start with user keyword"),
-        ("[acl]\nupstream_auth = 'both'", "write \"service\" or \"passthrough\""),
+        ("[acl]\nupstream_auth = 'both'", "use \"service\" or \"passthrough\""),
         ("[acl.limits.bob]\nmax_lock = 1", "acl.limits.bob.max_lock: unknown key; did you mean max_locks?"),
         ("[acl.limits]\nbob = 3", "each entry must be a table such as { max_locks = 10 }"),
     ] {
@@ -375,7 +371,7 @@ fn half_of_tls_is_refused_and_not_believed_in() {
         ("listen_tls = '0.0.0.0:7390'", "listen_tls: needs a certificate; set tls.cert and tls.key"),
         ("[tls]\ncert = 'a'\nkey = 'b'", "tls.cert: is set, but there is no TLS listener; set listen_tls"),
         ("listen_tls = 'unix:///run/x'\n[tls]\ncert = 'a'\nkey = 'b'", "listen_tls: is a unix socket"),
-        ("listen_tls = 'h:1'\n[tls]\ncert = 'a'\nkey = 'b'\nclient_user = 'cn'", "tls.client_user: needs certificates"),
+        ("listen_tls = 'h:1'\n[tls]\ncert = 'a'\nkey = 'b'\nclient_user = 'cn'", "tls.client_user: needs a CA"),
         ("[limits]\nproxy_protocol = true", "list the load balancers in limits.proxy_trusted"),
         ("[limits]\nproxy_trusted = ['10.0.0']", "invalid address '10.0.0'"),
         ("upstream = 'redis://h'\n[upstream_tls]\nca = 'a'", "upstream: does not use TLS"),
@@ -398,7 +394,7 @@ fn a_share_and_the_address_of_a_webhook_are_checked() {
     }
     let refused = file("[health]\nwebhook = 'ftp://chat.example/s3cret'").problems();
     assert!(
-        refused[0].contains("write http:// or https://host[:port]/path") && !refused[0].contains("s3cret"),
+        refused[0].contains("use http:// or https://host[:port]/path") && !refused[0].contains("s3cret"),
         "{refused:?}"
     );
 }
@@ -487,7 +483,9 @@ fn a_path_that_is_no_configuration_is_refused() {
     let said = Said::nothing();
     let folder = said.folder.path().to_owned();
     said.in_flags(|flags| flags.config = Some(folder)).is_refused("check that it is a file");
-    Said::nothing().in_flags(|flags| flags.config = Some("/dev/zero".into())).is_refused("too large for a configuration file");
+    Said::nothing()
+        .in_flags(|flags| flags.config = Some("/dev/zero".into()))
+        .is_refused("too large for a configuration file");
     let said = Said::nothing();
     std::fs::write(said.path("latin"), b"\n\nid = '\xe9'").expect("writes");
     let path = said.path("latin");
@@ -582,7 +580,7 @@ fn what_can_hardly_be_meant_is_noted_with_its_line() {
         notes(rules),
         [
             "3:1: lock_keys.wait: is 5m, but is capped at max_wait (1m); lower it, or raise max_wait",
-            "7:1: lock_keys.match: 'lock:orders:*' is unreachable: the rule in line 3 ('lock:*') matches all its keys, and the first counts; \
+            "7:1: lock_keys.match: 'lock:orders:*' is unreachable: the rule in line 3 ('lock:*') matches all its keys first; \
              put this one before it",
         ]
     );

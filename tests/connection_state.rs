@@ -291,7 +291,7 @@ fn links_that_nobody_uses_are_in_nobodys_way() {
         late.send(&pipeline(&[first, "SET behind x", "EXEC"]));
         let told = late.until_closed(PATIENCE).expect("its connection ends");
         let told = String::from_utf8_lossy(&told).into_owned();
-        assert!(told.starts_with("-UNAVAILABLE all 4 upstream links") && told.lines().count() == 1, "{first}: {told}");
+        assert!(told.starts_with("-UNAVAILABLE all 4 dedicated") && told.lines().count() == 1, "{first}: {told}");
     }
     let mut side = server.side_wire();
     assert_eq!(side.run("EXISTS behind"), Reply::Int(0));

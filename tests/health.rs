@@ -367,7 +367,7 @@ fn resp3_clients_and_the_command_line_get_the_reason_for_an_outage() {
             let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_lockgate"));
             let output =
                 command.args(arguments).args(["--connect", &format!("redis://{}", lockgate.addr())]).output().unwrap();
-            assert!(String::from_utf8_lossy(&output.stderr).contains(&server.addr().to_string()), "{output:?}");
+            assert!(String::from_utf8_lossy(&output.stderr).contains("Connection refused"), "{output:?}");
         }
     }
 }

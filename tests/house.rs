@@ -205,7 +205,7 @@ fn a_killed_embedded_server_is_started_again_with_its_data() {
         goes(server);
         assert_eq!(lockgate.ask("GET round"), round.to_string());
     }
-    lockgate.logs("the embedded upstream ended (by SIGKILL)");
+    lockgate.logs("the embedded upstream exited (by SIGKILL)");
 }
 
 #[test]
@@ -545,7 +545,7 @@ fn a_server_that_cannot_start_is_tried_again_and_its_last_words_are_logged() {
     let data: PathBuf = folder.path().join("data");
     let data = data.display().to_string();
     let mut lockgate = Running::with(&["--listen", "127.0.0.1:0"], &[("PATH", &path), ("LOCKGATE_DATA_DIR", &data)]);
-    lockgate.logs("ended (exit code 3); its last words: the disk is on fire");
+    lockgate.logs("exited (exit code 3); last output: the disk is on fire");
     lockgate.send(Signal::SIGTERM);
     assert_eq!(lockgate.ends().code(), Some(0), "{}", lockgate.log());
 }
@@ -576,6 +576,9 @@ fn every_bite_still_finds_what_it_changes() {
         let file = std::fs::read_to_string(root.join(word("file"))).unwrap();
         assert_eq!(file.matches(word("old")).count(), 1, "'{}' of tests/bite/bites.toml", word("name"));
         assert_ne!(word("old"), word("new"));
+    }
+    for trap in 1..=30 {
+        assert!(bites.iter().any(|bite| bite["trap"].as_integer() == Some(trap)), "class {trap} has no injected bug");
     }
     for checker in CHECKERS {
         assert!(

@@ -880,7 +880,7 @@ fn a_release_whose_reply_was_lost_is_never_sent_again() {
         node.caller.becomes(Weather::LosesReplies);
         let before = node.caller.calls.get();
         let line = error(node.run("LOCK.RELEASE k holder").await);
-        assert!(line.starts_with("UNAVAILABLE") && line.contains("is unknown"), "{line}");
+        assert!(line.starts_with("UNAVAILABLE") && line.contains("may or may not"), "{line}");
         assert_eq!(node.caller.calls.get(), before + 1);
         fence(ann.await.unwrap());
         node.caller.becomes(Weather::Fine);

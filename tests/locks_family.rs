@@ -647,7 +647,11 @@ fn wrong_lists_of_keys_are_refused() {
     assert!(client.run("LOCK.ACQUIREALL 2 a list ann").is_error("WRONGTYPE"));
     assert_eq!(client.run("EXISTS a"), Reply::Int(0));
     let keys: Vec<String> = (0..1025).map(|number| format!("k{number}")).collect();
-    assert!(client.run(&format!("LOCK.ACQUIREALL 1025 {} ann", keys.join(" "))).is_error("ERR numkeys must be at most 1024"));
+    assert!(
+        client
+            .run(&format!("LOCK.ACQUIREALL 1025 {} ann", keys.join(" ")))
+            .is_error("ERR numkeys must be at most 1024")
+    );
     let most = client.run(&format!("LOCK.ACQUIREALL 1024 {} ann", keys[..1024].join(" ")));
     assert_eq!(fences(&most).len(), 1024);
     assert_eq!(client.run(&format!("LOCK.RELEASEALL 1024 {} ann", keys[..1024].join(" "))), Reply::Int(1024));

@@ -5,7 +5,6 @@
 
 mod common;
 
-use common::holder::{Hold, Holder};
 use common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
@@ -232,19 +231,18 @@ fn a_forbidden_key_fails_only_its_own_call() {
 #[test]
 fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
     let server = RedisServer::start();
-    let holder = Holder::before(server.addr(), b"doomed");
-    let lockgate = Lockgate::serve(&["--upstream", &holder.url()], Some("[links]\nreply_timeout = \"60s\"\n"));
+    let lockgate = Lockgate::before(&server);
     let (mut client, mut direct) = (lockgate.wire(), server.side_wire());
     await_batching(&mut client, &mut direct);
     let id = client.run("CLIENT ID").int();
-    holder.hold(Hold::Later);
+    direct.run("CLIENT PAUSE 600000 WRITE");
     let acquire = |key| command(&["LOCK.ACQUIRE", key, "doomed", "TTL", "600000"]);
     client.send(&[acquire("a"), acquire("b"), acquire("c")].concat());
-    eventually("the batch is held", || (holder.held() == 1).then_some(()));
-    holder.hold(Hold::Nothing);
-    assert_eq!(lockgate.wire().run(&format!("CLIENT KILL ID {id}")).int(), 1);
+    server.await_blocked(1);
+    // RESP3 has links of its own, which the paused script does not block.
+    assert_eq!(lockgate.wire3().run(&format!("CLIENT KILL ID {id}")).int(), 1);
     assert_eq!(client.until_closed(common::PATIENCE), Ok(Vec::new()));
-    holder.let_go();
+    direct.run("CLIENT UNPAUSE");
     eventually("the batch has run", || (direct.run("EXISTS lockgate:fence").int() == 1).then_some(()));
     eventually("its locks are free", || (direct.run("EXISTS a b c").int() == 0).then_some(()));
 }

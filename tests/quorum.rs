@@ -315,7 +315,11 @@ fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
         ]
     };
     let server = RedisServer::start();
-    assert_eq!(costs(&server, &mut common::Lockgate::before(&server).wire()), [1, 1]);
+    let single = common::Lockgate::before(&server);
+    let mut wire = single.wire();
+    // The first call also loads its script.
+    costs(&server, &mut wire);
+    assert_eq!(costs(&server, &mut wire), [1, 1]);
     let mut quorum = founded();
     // Now every round needs the second master, so its requests are the rounds. That the masters are asked at the same time is shown by
     // `one_that_stands_still_holds_up_nobody`.
@@ -329,14 +333,21 @@ fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
 
 #[test]
 fn every_kind_of_write_to_a_lock_key_reaches_all_masters() {
-    let quorum = Quorum::with(ServerKind::Valkey91, "", "");
+    writes_reach_all_masters(ServerKind::Valkey91, "DELIFEQ K ann");
+    if ServerKind::Redis88.is_installed() {
+        writes_reach_all_masters(ServerKind::Redis88, "DELEX K IFEQ ann");
+    }
+}
+
+fn writes_reach_all_masters(kind: ServerKind, delete_if_equal: &str) {
+    let quorum = Quorum::with(kind, "", "");
     let mut ann = quorum.lockgate.wire();
     let library = "#!lua name=l\nredis.register_function('free', function(keys) return redis.call('del', keys[1]) end)";
     ann.call(&["FUNCTION", "LOAD", library]);
     let digest = Reply::parse(&ann.call(&["SCRIPT", "LOAD", "return redis.call('del', KEYS[1])"])).text();
     let by_digest = format!("EVALSHA {digest} 1 K");
     let deletes =
-        ["DEL K", "UNLINK K", "GETDEL K", "DELIFEQ K ann", "EXPIRE K 0", "PEXPIREAT K 1", "FCALL free 1 K", &by_digest];
+        ["DEL K", "UNLINK K", "GETDEL K", delete_if_equal, "EXPIRE K 0", "PEXPIREAT K 1", "FCALL free 1 K", &by_digest];
     let changes = ["SET K bob XX", "SET K bob keepttl", "SET K bob IFEQ ann"];
     let all = deletes.map(|line| (line, None)).into_iter().chain(changes.map(|line| (line, Some("bob"))));
     for (number, (line, holder)) in all.enumerate() {
@@ -347,11 +358,6 @@ fn every_kind_of_write_to_a_lock_key_reaches_all_masters() {
         assert!(!reply.is_error(""), "{line}: {reply:?}");
         await_holder(&quorum, &key, holder);
     }
-    // No server of the tests has DELEX; each master counts its refusal.
-    quorum.masters.iter().for_each(|master| drop(master.side_wire().run("CONFIG RESETSTAT")));
-    ann.run("DELEX lock:0 IFEQ ann");
-    let was_asked = |master: &RedisServer| master.side_wire().run("INFO errorstats").text().contains("errorstat_ERR");
-    eventually("all were sent DELEX", || quorum.masters.iter().all(was_asked).then_some(()));
 }
 
 #[test]

@@ -633,9 +633,7 @@ fn where_no_queue_can_be_kept_the_plain_command_decides() {
     bob.takes("lock:1", "bob");
     assert_eq!(bob.run("SET lock:1 bob NX"), Reply::Nil);
     assert_eq!(bob.run("SETNX lock:2 bob"), Reply::Int(1));
-    eventually("the log says so", || {
-        stage.lockgate.wrote().contains("could not queue SET NX").then_some(())
-    });
+    eventually("the log says so", || stage.lockgate.wrote().contains("could not queue SET NX").then_some(()));
     assert_eq!(stage.lockgate.wrote().matches("could not queue SET NX").count(), 1, "said once for all of them");
     let calls = stage.client().run("LOCK.STATS").field("fallbacks");
     assert_eq!(calls, Reply::Int(3), "and each is counted");

@@ -687,7 +687,11 @@ fn so_many_calls_of_a_user_wait_and_no_more() {
     let (mut first, mut second) = (lockgate.wire(), lockgate.wire());
     first.ask_line("LOCK.ACQUIRE k first WAIT 60000");
     eventually("one waits", || (admin.run("LOCK.QUEUE k").items().len() == 1).then_some(()));
-    assert!(second.run("LOCK.ACQUIRE k second WAIT 60000").is_error("LIMIT user 'default' has 1 calls that wait"));
+    assert!(
+        second
+            .run("LOCK.ACQUIRE k second WAIT 60000")
+            .is_error("LIMIT user 'default' has reached the limit of 1 waiting")
+    );
     assert!(matches!(second.run("LOCK.ACQUIRE free second WAIT 60000"), Reply::Int(_)), "what is free needs no wait");
     assert_eq!(admin.run("LOCK.RELEASE k holder"), Reply::Int(1));
     assert!(matches!(first.reply(), Reply::Int(_)));
@@ -708,7 +712,11 @@ fn a_user_has_so_many_connections_and_no_more() {
         let (first, second) = (comes(), comes());
         assert_eq!((&first.0[..], &second.0[..]), (&b"+OK\r\n"[..], &b"+OK\r\n"[..]));
         let (answer, mut third) = comes();
-        assert!(answer.starts_with(b"-LIMIT user 'ann' has 2 connections"), "{}", answer.escape_ascii());
+        assert!(
+            answer.starts_with(b"-LIMIT user 'ann' has reached the limit of 2 connections"),
+            "{}",
+            answer.escape_ascii()
+        );
         assert!(third.until_closed(PATIENCE).is_ok());
         // It is no other one that it is already, and a link of its own is no way around.
         let mut again = second.1;

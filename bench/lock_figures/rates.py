@@ -38,7 +38,7 @@ def measure(field: servers.Field, rounds: int) -> dict:
     for number in range(rounds):
         for depth in REQUESTS:
             lockgate = field.start(servers.LOCKGATE)
-            _run(lockgate, COMMANDS[ACQUIRE], depth, 3_000, 10**9)
+            requests_per_second(lockgate, COMMANDS[ACQUIRE], depth, 3_000, 10**9)
             names = random.sample(list(COMMANDS), len(COMMANDS))
             found[str(depth)].append({name: _sample(field, lockgate, side, name, depth) for name in names})
             field.stop(lockgate)
@@ -59,7 +59,7 @@ def _sample(field: servers.Field, lockgate: servers.Target, side: wire.Client, n
         side.call(b"EVAL", HOLD, b"0", b"%d" % keys, wire.OWNER)
     subscriber = _subscriber(lockgate) if name == HEARD else None
     before = machine.cpu_seconds(lockgate.pid), machine.cpu_seconds(field.redis.pid)
-    rate = _run(field.redis if name == DIRECT else lockgate, COMMANDS[name], depth, count, keys)
+    rate = requests_per_second(field.redis if name == DIRECT else lockgate, COMMANDS[name], depth, count, keys)
     proxy_s, redis_s = machine.cpu_seconds(lockgate.pid) - before[0], machine.cpu_seconds(field.redis.pid) - before[1]
     if subscriber:
         subscriber.kill()
@@ -77,7 +77,7 @@ def _subscriber(lockgate: servers.Target) -> subprocess.Popen:
     return reader
 
 
-def _run(target: servers.Target, command: str, depth: int, count: int, keys: int) -> float:
+def requests_per_second(target: servers.Target, command: str, depth: int, count: int, keys: int) -> float:
     options = f"-p {target.port} --csv -c 50 -P {depth} -n {count} -r {keys} {command}".split()
     output = subprocess.run(["redis-benchmark", *options], capture_output=True, text=True, timeout=120, check=True).stdout
     return float(next(csv.DictReader(io.StringIO(output[output.find('"test"'):])))["rps"])

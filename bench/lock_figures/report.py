@@ -76,12 +76,12 @@ def markdown(results: dict) -> str:
     parts = [
         f"{about['date']}, {about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}; "
         + "; ".join(about["versions"]) + f". {about['rounds']} rounds, medians.",
-        _table("Figures to reach", ("figure", "to reach", "measured", "reached"), [
+        table("Figures to reach", ("figure", "to reach", "measured", "reached"), [
             (verdict.figure, verdict.reach, verdict.measured, "yes" if verdict.met else "**no**") for verdict in judge(results)
         ]),
     ]
     if found := results.get("rates"):
-        parts.append(_table("Under `redis-benchmark -c 50`, random keys", rates.HEAD, rates.rows(found)))
+        parts.append(table("Under `redis-benchmark -c 50`, random keys", rates.HEAD, rates.rows(found)))
     if depths := results.get("cost"):
         names = ("SET NX PX", "plain_acquire"), ("LOCK.ACQUIRE", "lock_acquire"), ("compare-and-delete EVALSHA", "plain_release"), ("LOCK.RELEASE", "lock_release")
         rows = []
@@ -90,25 +90,25 @@ def markdown(results: dict) -> str:
                 times = f"{ratio(cost, name.partition('_')[2], 'cpu_us'):.2f}" if name.startswith("lock") else ""
                 proxy = f"{of(cost, f'{name}_proxy_us'):.2f}" if times else ""
                 rows.append((f"{label}, {depth} under way", f"{of(cost, f'{name}_cpu_us'):.2f}", times, f"{of(cost, f'{name}_command_us'):.2f}", proxy))
-        parts.append(_table("CPU of one uncontended operation, µs", ("", "Redis' process", "times the plain one", "time within the command", "the proxy"), rows))
+        parts.append(table("CPU of one uncontended operation, µs", ("", "Redis' process", "times the plain one", "time within the command", "the proxy"), rows))
         samples = [sample for cost in depths.values() for sample in cost]
         loud = sum(max(value for name, value in sample.items() if name.endswith("_others_s")) > 0.3 for sample in samples)
         if loud:
             parts.append(f"In {loud} of {len(samples)} rounds other processes were at work as well.")
     if hand_over := results.get("hand_over"):
         labels = {"same node": "Lockgate, same node", "across nodes": "Lockgate, across two nodes", "direct": "LPUSH to BLPOP on Redis, no lock", "polling": "redis-py's Lock on Redis, polling"}
-        parts.append(_table("From a release to the next one's answer, ms", ("", "p50", "p99", "longest", "upstream commands"), [
+        parts.append(table("From a release to the next one's answer, ms", ("", "p50", "p99", "longest", "upstream commands"), [
             (labels[way], f"{row['p50_ms']:.2f}", f"{row['p99_ms']:.2f}", f"{row['longest_ms']:.2f}",
              ", ".join(f"{calls:.0f} {name}" for name, calls in sorted(row.get("commands", {}).items())))
             for way, row in hand_over.items()
         ]))
     if memory := results.get("memory"):
-        parts.append(_table(f"{memory['count']:,} held locks", ("", "plain SET NX PX", "LOCK.ACQUIRE", "EPHEMERAL"), [
+        parts.append(table(f"{memory['count']:,} held locks", ("", "plain SET NX PX", "LOCK.ACQUIRE", "EPHEMERAL"), [
             ("Redis, bytes each", f"{memory['plain_bytes']:.0f}", f"{memory['lock_bytes']:.0f}", ""),
             ("the proxy's growth, MiB", "", f"{memory['proxy_growth'] / MIB:.1f}", f"{memory['ephemeral_growth'] / MIB:.1f}"),
         ]))
     if crowd := results.get("crowd"):
-        parts.append(_table(f"Beside and among {crowd['waiters']:,} waiters for one key, µs", ("", "p50", "p99", "CPU of the proxy", "CPU of Redis"), [
+        parts.append(table(f"Beside and among {crowd['waiters']:,} waiters for one key, µs", ("", "p50", "p99", "CPU of the proxy", "CPU of Redis"), [
             ("take and release another key without waiters", f"{crowd['without_us']['p50']:.0f}", f"{crowd['without_us']['p99']:.0f}", "", ""),
             ("take and release another key beside them", f"{crowd['beside_us']['p50']:.0f}", f"{crowd['beside_us']['p99']:.0f}", "", ""),
             *((f"a turn (release, hand-over, stand in line again) among {name}", f"{row['p50_us']:.0f}", f"{row['p99_us']:.0f}",
@@ -119,6 +119,6 @@ def markdown(results: dict) -> str:
     return "\n\n".join(parts)
 
 
-def _table(title: str, head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
+def table(title: str, head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
     lines = [f"### {title}", "", "| " + " | ".join(head) + " |", "|---|" + "---:|" * (len(head) - 1)]
     return "\n".join(lines + ["| " + " | ".join(row) + " |" for row in rows])

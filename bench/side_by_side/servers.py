@@ -77,7 +77,7 @@ class Field:
 
     def __enter__(self) -> "Field":
         try:
-            self.redis = self._start_redis()
+            self.redis = self.start_redis()
         except BaseException:
             self.__exit__()
             raise
@@ -100,7 +100,7 @@ class Field:
             return self._start_haproxy(under)
         if kind is TWEMPROXY:
             return self._start_twemproxy(under)
-        return self._start_lockgate(kind, under)
+        return self.start_lockgate(f"redis://127.0.0.1:{self.redis.port}", kind, under)
 
     def stop(self, target: Target) -> None:
         """Asks the process to end, insists after a while, and waits until it is gone."""
@@ -117,15 +117,21 @@ class Field:
     def log_of(self, target: Target) -> str:
         return self._log(target.kind, target.port).read_text(errors="replace")
 
-    def _start_redis(self) -> Target:
+    def start_redis(self, *options: str) -> Target:
         port = free_port()
         return self._spawn(DIRECT, port, [
             "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no",
             "--dir", str(self.folder), "--maxclients", str(CONNECTIONS_MAX), "--tcp-backlog", "4096",
-            "--io-threads", "1", "--daemonize", "no", "--protected-mode", "no",
+            "--io-threads", "1", "--daemonize", "no", "--protected-mode", "no", *options,
         ])
 
-    def _start_lockgate(self, kind: Kind, under: tuple[str, ...]) -> Target:
+    def start_sentinel(self, settings: str) -> Target:
+        port = free_port()
+        config = self.folder / f"sentinel-{port}.conf"
+        config.write_text(f"port {port}\nbind 127.0.0.1\n{settings}")
+        return self._spawn(DIRECT, port, ["redis-server", str(config), "--sentinel"])
+
+    def start_lockgate(self, upstream: str, kind: Kind = LOCKGATE, under: tuple[str, ...] = ()) -> Target:
         port = free_port()
         environment = {
             "LOCKGATE_WORKERS": str(kind.workers),
@@ -133,7 +139,7 @@ class Field:
         }
         return self._spawn(kind, port, [
             *under, str(self.binaries[kind]), "serve", "--listen", f"127.0.0.1:{port}",
-            "--upstream", f"redis://127.0.0.1:{self.redis.port}",
+            "--upstream", upstream,
         ], environment)
 
     def _start_haproxy(self, under: tuple[str, ...]) -> Target:
@@ -188,8 +194,8 @@ class Field:
         while time.monotonic() < give_up and target.process.poll() is None:
             try:
                 with target.connect(timeout_s=1.0) as connection:
-                    connection.sendall(request(b"GET", b"bench:ready"))
-                    if connection.recv(64).startswith(b"$"):
+                    connection.sendall(request(b"GET", b"bench:ready") if target.is_proxy else request(b"PING"))
+                    if connection.recv(64).startswith((b"$", b"+")):
                         return
             except OSError:
                 pass

@@ -29,7 +29,11 @@ trap 'lockgate LOCK.RELEASE "$held" "$owner" >/dev/null' EXIT
 # The replicas have it.
 lockgate WAIT 1 5000 >/dev/null
 
-said=$(sentinel failover "$master")
+# Shortly after another failover, the Sentinel is still busy with it or has not heard from the replicas yet.
+for _ in $(seq 150); do
+    said=$(sentinel failover "$master")
+    case "$said" in INPROG* | NOGOODSLAVE*) sleep 0.2 ;; *) break ;; esac
+done
 [ "$said" = OK ] || die "the Sentinel does not begin: $said"
 began=$(now_ms) longest=0 last=$began after=$before
 while [ $(($(now_ms) - began)) -lt 60000 ]; do

@@ -97,8 +97,10 @@ impl Coordinator {
                 }
             };
             if self.nodes.leads_until(until, self.now()) {
-                let has_begun = until.is_some();
-                tracing::info!(has_begun, "this node begins or ceases to lead the nodes of its upstream");
+                match until {
+                    Some(_) => tracing::info!("this node is now the leader"),
+                    None => tracing::info!("this node is no longer the leader"),
+                }
                 self.nodes.speaks_up();
             }
         } else if duty.leads && !duty.has_peers {

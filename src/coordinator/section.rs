@@ -22,10 +22,7 @@ impl Coordinator {
         for (number, (server, report)) in self.by_server(&health).iter().enumerate() {
             let (state, failures) = (server.state.name(), server.failures);
             let score = format!("health={},health_score={}", report.status.name(), report.score);
-            line(
-                &format!("upstream{number}"),
-                &format!("addr={},breaker={state},failures={failures},{score}", server.server),
-            );
+            line(&format!("upstream{number}"), &format!("breaker={state},failures={failures},{score}"));
         }
         line("nodes", &figures.nodes);
         line("active_locks", &figures.active_locks);

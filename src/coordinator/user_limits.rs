@@ -322,7 +322,11 @@ mod tests {
     fn calls_that_wait_are_counted_until_they_end() {
         let users = limits(|one| one.max_waiting = 1);
         let first = users.waits(b"app").expect("there is room");
-        assert!(users.waits(b"app").is_err_and(|line| line.starts_with("LIMIT user 'app' has 1 calls that wait")));
+        assert!(
+            users
+                .waits(b"app")
+                .is_err_and(|line| line.starts_with("LIMIT user 'app' has reached the limit of 1 waiting"))
+        );
         assert!(users.waits(b"other").is_ok_and(|counted| counted.is_none()));
         users.replace(&BTreeMap::from([(
             "app".to_owned(),

@@ -76,7 +76,7 @@ async fn introduce(worker: Rc<Worker>, arrival: Arrival) {
     if !is_tls {
         return Session::serve(worker, socket, member, None).await;
     }
-    if let Some((socket, user)) = secured(&worker, socket, &member).await {
+    if let Some((socket, user)) = Box::pin(secured(&worker, socket, &member)).await {
         Session::serve(worker, socket, member, user).await;
     }
 }

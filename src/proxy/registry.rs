@@ -474,7 +474,6 @@ impl Registry {
         Ok(Member { registry: self.clone(), card })
     }
 
-    /// One less from there.
     /// Counts a connection towards the limit while its PROXY header is awaited.
     pub fn reserve(&self) -> Result<ReservedConnection<'_>, TurnedAway> {
         let others = self.unannounced.fetch_add(1, Ordering::AcqRel) + self.count();
@@ -494,6 +493,7 @@ impl Registry {
         self.find(id).map(|card| card.peer.clone()).or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
     }
 
+    /// One less from there.
     fn leaves(&self, address: Option<IpAddr>) {
         if let Some(address) = address.filter(|_| self.most_of_address > 0) {
             self.of_address.alter(&address, |_, count| count - 1);

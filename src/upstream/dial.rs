@@ -328,7 +328,7 @@ async fn is_master(dialled: &mut Dialled) -> Result<(), DialError> {
         None | Some(b"master") => Ok(()),
         Some(role) => {
             let role = role.escape_ascii();
-            Err(DialError::Unreachable(format!("the former master is now a {role}").into()))
+            Err(DialError::Unreachable(format!("the server is a {role}, not a master").into()))
         }
     }
 }

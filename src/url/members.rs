@@ -86,8 +86,8 @@ mod tests {
             "rediss-quorum://u:***@a:6379,b:6379,c:6379,d:6379,e:6379/2?persistent=1"
         );
         for (url, says) in [
-            ("redis-quorum://a,b", "names 2 masters"),
-            ("redis-quorum://a,b,c,d", "names 4 masters"),
+            ("redis-quorum://a,b", "lists 2 masters"),
+            ("redis-quorum://a,b,c,d", "lists 4 masters"),
             ("redis-quorum://a,,c", "empty master address"),
             ("redis-quorum://a,b,a:6379", "a:6379 twice"),
             ("redis-quorum://a,b,c?persistent=maybe", "persistent=1"),

@@ -4,7 +4,9 @@ use super::wait::{eventually, within};
 use super::wire::Wire;
 use std::ffi::OsString;
 use std::fs::File;
-use std::net::{SocketAddr, TcpListener};
+use std::io::{Seek, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -16,6 +18,8 @@ pub enum ServerKind {
     Redis62,
     Redis70,
     Redis82,
+    /// As optional as 6.2. It has `DELEX`.
+    Redis88,
     Valkey91,
 }
 
@@ -28,6 +32,7 @@ impl ServerKind {
             Self::Redis62 => "redis-6.2",
             Self::Redis70 => "redis-7.0",
             Self::Redis82 => "redis-8.2",
+            Self::Redis88 => "redis-8.8",
             Self::Valkey91 => "valkey-9.1",
         }
     }
@@ -179,12 +184,26 @@ impl RedisServer {
 impl Drop for RedisServer {
     fn drop(&mut self) {
         self.kill();
+        let log = std::fs::read(self.folder.path().join("log")).unwrap_or_default();
+        if let Some((_, report)) = String::from_utf8_lossy(&log).split_once("BUG REPORT START") {
+            eprintln!("{} has crashed{}", self.kind.name(), report.split("INFO OUTPUT").next().unwrap_or(report));
+        }
     }
 }
 
-/// A port nobody listens on at this moment.
+/// A port that stays free, also while its server is down: the kernel gives none of this range to outgoing connections, and all test
+/// processes take turns through one counter.
 pub fn free_port() -> u16 {
-    TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
+    const PORTS: Range<u64> = 10_000..20_000;
+    let path = std::env::temp_dir().join(format!("lockgate-test-ports-{}", nix::unistd::getuid()));
+    let mut counter = File::options().create(true).append(true).open(path).unwrap();
+    let mut ports = PORTS.map(|_| {
+        // An append is atomic, so no two callers see the same position.
+        counter.write_all(b".").unwrap();
+        u16::try_from(PORTS.start + counter.stream_position().unwrap() % (PORTS.end - PORTS.start)).unwrap()
+    });
+    // A test bind would be inherited for a moment by the processes that other threads start.
+    ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()).expect("a port is free")
 }
 
 /// The child once it answers on its socket; `None` when it ended first, as it does when the port is taken.
@@ -209,7 +228,8 @@ fn launch(kind: ServerKind, folder: &Path, port: u16, extra: &[String]) -> Optio
         }
         let mut wire = Wire::try_connect_unix(&folder.join("s"))?;
         // With a password the answer is -NOAUTH, which tells as much; -LOADING is waited out.
-        (!wire.call(&["PING"]).starts_with(b"-LOADING")).then_some(true)
+        wire.ask(&["PING"]);
+        (!wire.try_frame(super::wait::PATIENCE).ok()?.starts_with(b"-LOADING")).then_some(true)
     });
     if up == Some(true) {
         return Some(child);

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 const HOST: &str = "127.0.0.1";
 /// What replies put between a host and its port.
 const SEPARATORS: [&str; 5] = [":", " ", ",port=", "\r\n:", "\r\n$5\r\n"];
-/// Ephemeral ports have so many digits, so a reply keeps its length.
+/// The ports of servers and relays have so many digits, so a reply keeps its length.
 const DIGITS: usize = 5;
 
 #[derive(Default)]

@@ -215,10 +215,9 @@ impl Coordinator {
     /// The lease is to end now, unless it was extended; the upstream knows.
     async fn is_about_to_end(&self, router: &Rc<Router>, lease: Lease) {
         let Lease { key, owner, fence, .. } = &lease;
-        // Who looks too late cannot tell one that has run out from one that was let go of.
-        let is_late = lease.until <= self.now();
-        // Where it is not known, the upstream has other sorrows.
         let Ok(held) = self.store.look(&router.service(key.db), key, true).await else { return };
+        // A look that may have run after the lease's end cannot tell an expiry from a deletion, and reports an expiry.
+        let is_late = lease.until <= self.now();
         let is_it = held.as_ref().is_some_and(|held| {
             let fields = Fields::read(&held.value);
             holder(&held.value) == &**owner && fields.map(|fields| fields.fence) == *fence

@@ -1,7 +1,7 @@
 //! `LOCK.*`: parsed here, decided by the coordinator. A call stalls this connection only, as BLPOP does. What is not about locks
 //! alone is answered here: `LOCK.CONFIG`, `LOCK.HELP`, and `LOCK.GUARD`, which has a file of its own.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 
@@ -55,7 +55,7 @@ impl Session {
         }
         if self.account.is_none()
             && let Some(needed) = needed_for(&request)
-            && !self.is_entitled(args[0], needed).await?
+            && !Box::pin(self.is_entitled(args[0], needed)).await?
         {
             return Ok(());
         }
@@ -77,7 +77,7 @@ impl Session {
                 let mut reply = self.set_config(&pairs, "LOCK.CONFIG SETALL");
                 if reply == LockReply::ok() {
                     let coordinator = self.worker.coordinator().clone();
-                    let missing = self.guard(coordinator.configure_others(&pairs)).await?;
+                    let missing = self.guard(Box::pin(coordinator.configure_others(&pairs))).await?;
                     if !missing.is_empty() {
                         let missing: Vec<String> =
                             missing.iter().map(|(node, why)| format!("{node} ({why})")).collect();
@@ -117,7 +117,8 @@ impl Session {
         let io = self.io.clone();
         // A grant that comes when its client has already left goes on to the next.
         let is_there = move || !(may_wait && io.peer_has_closed());
-        let ending = self.lock_ending(coordinator.run_while(&asker, command, is_there), may_wait, None).await;
+        let call = Box::pin(coordinator.run_while(&asker, command, is_there));
+        let ending = self.lock_ending(call, may_wait, None).await;
         self.card().waits_for_lock.store(false, Ordering::Release);
         let mut out = Vec::new();
         match ending? {
@@ -179,9 +180,11 @@ impl Session {
     /// Waits for the answer, for the client to leave, or for somebody to unblock it; `hurry` is given when anything arrives behind the
     /// call. Dropping `call` tells the coordinator that nobody waits any more. The answer has its place behind a push that is half sent,
     /// and before what the call itself has brought about: where it does not wait, nothing is read of the own link meanwhile.
+    ///
+    /// `call` is boxed because every async function that takes a future by value keeps room for a copy of it.
     pub(super) async fn lock_ending<T>(
         &mut self,
-        call: impl Future<Output = T>,
+        call: Pin<Box<impl Future<Output = T>>>,
         may_wait: bool,
         hurry: Option<&Hurry>,
     ) -> Result<Ending<T>, Gone> {
@@ -194,12 +197,11 @@ impl Session {
 
     async fn call_ending<T>(
         &mut self,
-        call: impl Future<Output = T>,
+        mut call: Pin<Box<impl Future<Output = T>>>,
         may_wait: bool,
         hurry: Option<&Hurry>,
     ) -> Result<Ending<T>, Gone> {
         let io = self.io.clone();
-        let mut call = pin!(call);
         let mut closed = pin!(io.closed_by_peer());
         let mut pipelined = if may_wait && hurry.is_none() { self.looks_behind() } else { None };
         let mut patience = pin!(tokio::time::sleep(LOOK_AFTER));

@@ -5,6 +5,7 @@ use crate::commands::lock_rights::Needed;
 use crate::events::Deed;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame;
+use crate::protocol::unavailable::{self, Upshot};
 use crate::upstream::call::CallError;
 
 impl Session {
@@ -13,7 +14,7 @@ impl Session {
         if let Some((why, may_look)) = self.worker.router().speaker().cannot_judge(&self.key.identity) {
             // How things are is asked most when the upstream is away.
             if !(may_look && needed.is_for_a_look()) {
-                self.answer_line(&format!("-UNAVAILABLE {}; try again", CallError::Unavailable(why.to_string())));
+                self.is_unavailable(&CallError::Unavailable(why.to_string()));
                 return Ok(false);
             }
             return Ok(true);
@@ -27,7 +28,7 @@ impl Session {
         let refusal = match judged {
             Ok(reply) => needed.refusal(name, &reply),
             Err(error) => {
-                self.has_no_answer(&error).await?;
+                self.is_unavailable(&error);
                 return Ok(false);
             }
         };
@@ -39,6 +40,11 @@ impl Session {
         frame::error(refusal, &mut out);
         self.answer(&out);
         Ok(false)
+    }
+
+    /// A `LOCK.*` command gets an error during an outage, and keeps its connection.
+    fn is_unavailable(&mut self, error: &CallError) {
+        self.answer_line(&format!("-{}", unavailable::because(error, Upshot::TryAgain)));
     }
 
     /// What the upstream says when it queues a command that is then discarded: rights are judged, and nothing runs. Who may not open a

@@ -46,9 +46,12 @@ impl SetNxCall {
     async fn answer(&self, in_the_way: Vec<TakenKey>, is_there: impl Fn() -> bool) -> SetNxAnswer {
         let SetNxCall { coordinator, asker, ask, form, .. } = self;
         let hold = pin!(self.links.hold());
-        if *form == PlainForm::SetNx && self.is_judged_upstream && !coordinator.may_setnx(asker, &ask.key).await {
+        if *form == PlainForm::SetNx
+            && self.is_judged_upstream
+            && !Box::pin(coordinator.may_setnx(asker, &ask.key)).await
+        {
             // In its own words.
-            return coordinator.plain(asker, ask, *form).await;
+            return Box::pin(coordinator.plain(asker, ask, *form)).await;
         }
         let mut answer = SetNxAnswer::NotSet;
         if !in_the_way.is_empty() {
@@ -75,7 +78,7 @@ impl SetNxCall {
             return answer;
         }
         Decided::note(&self.decided, &answer);
-        goes_on(&self.links, hold, answer, again, || coordinator.pass_on(asker, ask, *form)).await
+        goes_on(&self.links, hold, answer, again, || Box::pin(coordinator.pass_on(asker, ask, *form))).await
     }
 }
 
@@ -106,7 +109,7 @@ impl Session {
         let by = question.asker.by();
         let asking = coordinator.asks(&keys, &ask.value, &by, ask.terms.wait_ms);
         let hurry = (may_wait && rule.yields).then_some(&question.hurry);
-        let ending = self.lock_ending(question.answer(in_the_way, is_there), may_wait, hurry).await;
+        let ending = self.lock_ending(Box::pin(question.answer(in_the_way, is_there)), may_wait, hurry).await;
         self.card().waits_for_lock.store(false, Ordering::Release);
         self.grants.forget(&question.gone.take());
         let ending = ending?;
@@ -131,7 +134,7 @@ impl Session {
         }
         self.answer(&reply);
         if is_shielded {
-            self.unshield(is_set).await?;
+            Box::pin(self.unshield(is_set)).await?;
         }
         match is_set {
             true => self.remember(TakenKey::new(question.asker.db, &ask.key, &ask.value)).await,
@@ -222,7 +225,7 @@ impl Session {
             let gone = RefCell::new(Vec::new());
             let links = self.worker.links();
             let all = self.grants.newest_first();
-            self.guard(drop_those_gone(&links, &self.key.identity, all, &gone)).await?;
+            self.guard(Box::pin(drop_those_gone(&links, &self.key.identity, all, &gone))).await?;
             self.grants.forget(&gone.into_inner());
         }
         self.grants.add(grant);
@@ -244,7 +247,7 @@ pub(super) async fn goes_on<A: Future<Output = SetNxAnswer>, P: Future<Output = 
             answer = pass_on().await;
         }
         let is_unreached = matches!(answer, SetNxAnswer::Unreached(_));
-        if !is_unreached || !links.is_back(hold.as_mut()).await {
+        if !is_unreached || !Box::pin(links.is_back(hold.as_mut())).await {
             return answer;
         }
         answer = again().await;
@@ -254,7 +257,7 @@ pub(super) async fn goes_on<A: Future<Output = SetNxAnswer>, P: Future<Output = 
 /// Resolves as soon as one of `grants` is found to stand; never where none does. Those that do not go into `gone`.
 async fn one_stands(links: &Rc<Links>, identity: &Identity, grants: Vec<TakenKey>, gone: &RefCell<Vec<TakenKey>>) {
     for some in grants.chunks(GRANTS_AT_ONCE) {
-        if look_at(links, identity, some, gone).await {
+        if Box::pin(look_at(links, identity, some, gone)).await {
             return;
         }
     }

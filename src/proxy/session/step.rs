@@ -61,20 +61,21 @@ impl Session {
         let (command, frame) = if frame.is_multibulk {
             (Cow::Borrowed(&bytes[..]), frame)
         } else {
-            match self.as_array(&bytes).await? {
+            match Box::pin(self.as_array(&bytes)).await? {
                 Some((command, frame)) => (Cow::Owned(command), frame),
                 None => return Ok(()),
             }
         };
         self.card().touch(&command[frame.name.clone()]);
         self.card().counts(Path::Single, 1);
-        self.dispel_doubt().await?;
+        // The larger parts of a step are boxed, so that a connection that waits for a lock keeps no room for them.
+        Box::pin(self.dispel_doubt()).await?;
         #[cfg(test)]
         assert!(command[frame.name.clone()] != *super::FAULT_FOR_A_TEST, "a test wants a fault");
         let db = self.own.as_ref().map_or(self.key.db, |own| own.db(self.key.db));
         let frame = match self.who_judges().permits(&command, frame, db) {
             Ok(frame) => frame,
-            Err(refusal) => return self.is_refused(&refusal, &command).await,
+            Err(refusal) => return Box::pin(self.is_refused(&refusal, &command)).await,
         };
         let (command, frame) = match self.account.is_some() {
             true => match Box::pin(self.takes_for_account(&command, &frame)).await? {
@@ -93,7 +94,7 @@ impl Session {
         match gate.judge(&facts.table, &command, &frame) {
             GateVerdict::Pass => {}
             GateVerdict::Shadow => {
-                self.be_certain().await?;
+                Box::pin(self.be_certain()).await?;
                 watching = self.watching(&gate, &facts.table, &command, &frame);
             }
             GateVerdict::Take => {
@@ -105,12 +106,12 @@ impl Session {
                 }
             }
         }
-        if self.tell_addresses(&command[frame.name.clone()], &command).await?
+        if Box::pin(self.tell_addresses(&command[frame.name.clone()], &command)).await?
             || Box::pin(self.write_locks(&gate, &command)).await?
         {
             return Ok(());
         }
-        if self.own.is_some() && self.forward_own(&command, &frame).await? {
+        if self.own.is_some() && Box::pin(self.forward_own(&command, &frame)).await? {
             return Ok(());
         }
         if self.is_held_back(&command, &frame) {
@@ -143,19 +144,19 @@ impl Session {
             }
             Treatment::Here(here) => Box::pin(self.answer_here(here, command, frame)).await,
             Treatment::Look(Look::Anybody) => {
-                self.drain().await?;
-                match self.ask(command.to_vec()).await? {
+                Box::pin(self.drain()).await?;
+                match Box::pin(self.ask(command.to_vec())).await? {
                     Ok(reply) => self.answer(&reply),
-                    Err(error) => self.has_no_answer(&error).await?,
+                    Err(error) => Box::pin(self.has_no_answer(&error)).await?,
                 }
                 Ok(())
             }
             Treatment::Script | Treatment::Look(Look::LockScript) => {
-                self.drain().await?;
+                Box::pin(self.drain()).await?;
                 self.goes_over(Lane::Scripts);
-                self.submit_alone(command, watching).await
+                Box::pin(self.submit_alone(command, watching)).await
             }
-            Treatment::Share | Treatment::Look(_) => self.submit_alone(command, watching).await,
+            Treatment::Share | Treatment::Look(_) => Box::pin(self.submit_alone(command, watching)).await,
             // They pass by whatever keeps the server busy, and no database is theirs.
             Treatment::Own(Why::Kill) => {
                 self.worker.registry().took_own_link(Why::Kill);
@@ -176,15 +177,14 @@ impl Session {
     }
 
     async fn answer_here(&mut self, here: Here, command: &[u8], frame: &Permitted) -> Result<(), Gone> {
-        self.drain().await?;
+        Box::pin(self.drain()).await?;
         let args: Vec<&[u8]> = args(command).collect();
         if !matches!(here, Here::Auth | Here::Hello | Here::Reset | Here::Quit) {
-            self.is_admitted().await?;
+            Box::pin(self.is_admitted()).await?;
         }
         if here == Here::Client && self.must_authenticate() {
-            return self.relay(command).await;
+            return Box::pin(self.relay(command)).await;
         }
-        // Each on the heap: a connection that waits for a lock is to cost no more than that.
         match here {
             Here::Quit if !self.is_heard() => self.is_to_leave().await,
             Here::Quit => {

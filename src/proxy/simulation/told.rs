@@ -284,7 +284,7 @@ fn a_user_who_waits_too_often_is_told_his_limit() {
         waits(&bob, "LOCK.ACQUIRE a bob WAIT 60000").await;
         let refused = run(&mut cat, "LOCK.ACQUIRE a cat WAIT 60000").await;
         assert!(
-            matches!(&refused, Said::Error(line) if line.starts_with("LIMIT user 'default' has 1 calls")),
+            matches!(&refused, Said::Error(line) if line.starts_with("LIMIT user 'default' has reached the limit of 1")),
             "{refused:?}"
         );
         assert!(matches!(run(&mut cat, "LOCK.ACQUIRE b cat WAIT 60000").await, Said::Number(_)), "it need not wait");

@@ -114,7 +114,9 @@ fn masked(reply: &Reply) -> String {
             let time = parts.iter().position(|part| matches!(part, Reply::Text(text) if text.len() == 10));
             let parts =
                 parts.iter().enumerate().filter(|(at, _)| time.is_none_or(|time| !(time..time + 2).contains(at)));
-            parts.map(|(_, part)| masked(part) + " ").collect()
+            let text: String = parts.map(|(_, part)| masked(part) + " ").collect();
+            // The long form of a grant, with no waiter registered, means the same as the bare fence.
+            if text.trim_end() == "granted fence" { "fence".into() } else { text }
         }
         Reply::Integer(1_000_000_000_000_000..) => "fence".into(),
         Reply::Integer(ms @ 1_000_000..) => format!("{}h", ms.unsigned_abs().div_ceil(HOUR)),

@@ -68,7 +68,7 @@ enum Several {
 }
 
 /// A command of a batch.
-struct BatchStep {
+struct TransactionStep {
     name: Vec<u8>,
     command: Vec<u8>,
     /// The client gets this error, and the transaction comes to nothing.
@@ -107,7 +107,7 @@ impl Connection {
         Ok(())
     }
 
-    fn step(&self, transaction: &mut Transaction, command: Vec<u8>) -> BatchStep {
+    fn step(&self, transaction: &mut Transaction, command: Vec<u8>) -> TransactionStep {
         let name = args(&command).next().unwrap_or_default().to_ascii_lowercase();
         let slot = slot_of(&self.cluster, &command);
         let is_apart = matches!((slot, transaction.slot), (Some(slot), Some(first)) if slot != first);
@@ -124,7 +124,7 @@ impl Connection {
             transaction.slot = slot;
         }
         transaction.leaves_traces |= self.leaves_traces(&name, &command);
-        BatchStep { name, command, refusal }
+        TransactionStep { name, command, refusal }
     }
 
     /// What one node could not do alone.
@@ -154,7 +154,7 @@ impl Connection {
     }
 
     /// Answers each of `steps`; `false` if nothing is open or watched afterwards.
-    async fn run(&self, transaction: &mut Transaction, mut steps: &mut [BatchStep]) -> Result<bool, Ended> {
+    async fn run(&self, transaction: &mut Transaction, mut steps: &mut [TransactionStep]) -> Result<bool, Ended> {
         let until = Instant::now() + self.cluster.hold();
         while !steps.is_empty() {
             let node = self.node_for(transaction).ok_or(Ended)?;
@@ -186,7 +186,11 @@ impl Connection {
     }
 
     /// Refuses the first of `steps`, which aborts the transaction, and returns the others.
-    fn give_up<'a>(&self, transaction: &mut Transaction, steps: &'a mut [BatchStep]) -> &'a mut [BatchStep] {
+    fn give_up<'a>(
+        &self,
+        transaction: &mut Transaction,
+        steps: &'a mut [TransactionStep],
+    ) -> &'a mut [TransactionStep] {
         let Some((first, rest)) = steps.split_first_mut() else { return &mut [] };
         self.refuse(MOVING);
         transaction.queued.clear();
@@ -205,7 +209,7 @@ impl Connection {
         &self,
         node: &Rc<Node>,
         transaction: &mut Transaction,
-        steps: &[BatchStep],
+        steps: &[TransactionStep],
         done: &mut usize,
     ) -> Result<Option<Redirect>, Ended> {
         let mut leg = match self.leg_on(node, transaction).await? {
@@ -216,7 +220,7 @@ impl Connection {
             leg.ask(ASKING).await.map_err(|_| Ended)?;
         }
         let is_void = transaction.is_void && (transaction.is_open || steps.len() > 1);
-        let comes_to_nothing = |step: &BatchStep| is_void && step.name == b"exec";
+        let comes_to_nothing = |step: &TransactionStep| is_void && step.name == b"exec";
         for step in steps {
             leg.push(match step {
                 step if step.refusal.is_some() => SPOILS,
@@ -294,7 +298,7 @@ impl Connection {
 }
 
 /// More may belong to the same transaction behind these.
-fn opens(steps: &[BatchStep], is_open: bool) -> bool {
+fn opens(steps: &[TransactionStep], is_open: bool) -> bool {
     steps.iter().fold(is_open, |is_open, step| match &*step.name {
         b"multi" => true,
         b"exec" | b"discard" => false,
@@ -308,7 +312,7 @@ impl Transaction {
     }
 
     /// The node has answered `step` with a frame that begins like this.
-    fn took(&mut self, step: &BatchStep, reply: &[u8]) {
+    fn took(&mut self, step: &TransactionStep, reply: &[u8]) {
         let is_refused = reply.first() == Some(&b'-');
         match &*step.name {
             b"multi" if !is_refused => self.is_open = true,

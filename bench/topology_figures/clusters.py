@@ -1,0 +1,92 @@
+"""The same loads on one server and on clusters, with keys over all slots."""
+
+import random
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+from lock_figures import rates, wire
+from side_by_side import machine, servers
+from side_by_side.tell import tell
+
+SLOTS = 16_384
+MASTERS = range(1, 7)
+SINGLE, TWEMPROXY = "single", "twemproxy"
+GET = "GET key:__rand_int__"
+
+
+class Load(NamedTuple):
+    command: str
+    depth: int
+    count: int
+    # Each is SINGLE, TWEMPROXY or the number of masters in a cluster.
+    upstreams: tuple
+
+
+GETS = {
+    1: Load(GET, 1, 50_000, (SINGLE, TWEMPROXY, 1, 3)),
+    16: Load(GET, 16, 400_000, (SINGLE, TWEMPROXY, 1, 3)),
+    64: Load(GET, 64, 640_000, (SINGLE, TWEMPROXY, *MASTERS)),
+}
+LOCKS = Load(rates.COMMANDS[rates.ACQUIRE], 16, 64_000, (SINGLE, *MASTERS))
+
+
+def measure(field: servers.Field, rounds: int) -> dict[Load, list[dict]]:
+    """For each load a list of rounds; a round has a sample of each upstream, taken in random order."""
+    clusters = {count: _cluster(field, count) for count in MASTERS}
+    for master in sum(clusters.values(), []):
+        client = wire.Client(master)
+        wait_until("the cluster is up", lambda: b"cluster_state:ok" in client.text(b"CLUSTER", b"INFO"))
+    found = {load: [] for load in (*GETS.values(), LOCKS)}
+    for number in range(rounds):
+        for load, samples in found.items():
+            order = random.sample(load.upstreams, len(load.upstreams))
+            samples.append({name: _sample(field, name, clusters.get(name, [field.redis]), load) for name in order})
+        tell(f"clusters   round {number + 1}/{rounds}")
+    return found
+
+
+def wait_until(what: str, holds: Callable[[], bool]) -> None:
+    give_up = time.monotonic() + 60
+    while not holds():
+        if time.monotonic() > give_up:
+            raise servers.StartFailed(f"not within a minute: {what}")
+        time.sleep(0.005)
+
+
+def _cluster(field: servers.Field, count: int) -> list[servers.Target]:
+    masters, buses = [], []
+    for place in range(count):
+        buses.append(servers.free_port())
+        options = f"--cluster-enabled yes --cluster-port {buses[-1]} --cluster-config-file nodes-{buses[-1]}.conf"
+        masters.append(field.start_redis(*options.split()))
+        client = wire.Client(masters[-1])
+        client.call(b"CLUSTER", b"ADDSLOTSRANGE", b"%d" % (SLOTS * place // count), b"%d" % (SLOTS * (place + 1) // count - 1))
+        for master, bus in zip(masters[:-1], buses):
+            client.call(b"CLUSTER", b"MEET", b"127.0.0.1", b"%d" % master.port, b"%d" % bus)
+    return masters
+
+
+def _sample(field: servers.Field, name: str | int, masters: list[servers.Target], load: Load) -> dict:
+    if name in MASTERS:
+        proxy = field.start_lockgate(f"redis-cluster://127.0.0.1:{masters[0].port}")
+    else:
+        proxy = field.start(servers.LOCKGATE if name == SINGLE else servers.TWEMPROXY)
+    # twemproxy needs seconds for the full count at a deep pipeline.
+    count = min(load.count, 128_000) if name == TWEMPROXY else load.count
+    rates.requests_per_second(proxy, load.command, load.depth, 3_200, 10**9)
+    before = _counters(proxy, masters)
+    rate = rates.requests_per_second(proxy, load.command, load.depth, count, 10**9)
+    after = _counters(proxy, masters)
+    field.stop(proxy)
+    for master in masters:
+        wire.Client(master).call(b"FLUSHALL")
+    return {"rate": rate, **{figure: (after[figure] - before[figure]) / count for figure in after}}
+
+
+def _counters(proxy: servers.Target, masters: list[servers.Target]) -> dict:
+    return {
+        "proxy_us": machine.cpu_seconds(proxy.pid) * 1e6,
+        "masters_us": sum(machine.cpu_seconds(master.pid) for master in masters) * 1e6,
+        "commands": sum(calls for master in masters for calls, _ in wire.commands(master).values()),
+    }
