@@ -300,6 +300,21 @@ fn a_master_with_another_history_is_met_with_a_leap_of_the_fences() {
 }
 
 #[test]
+fn a_repeat_keeps_its_fence_if_it_is_the_call_that_detects_a_failover() {
+    for wait_ms in [0, 10_000] {
+        let server = RedisServer::start();
+        let node = lockgate(&server, "a");
+        let (mut ann, mut side) = (node.wire(), server.side_wire());
+        let fence = ann.acquires("k", "ann");
+        side.run("DEBUG CHANGE-REPL-ID");
+        // The watch link is a subscriber and stays, so only a new link shows the change.
+        side.run("CLIENT KILL TYPE normal");
+        assert_eq!(ann.run(&format!("LOCK.ACQUIRE k ann WAIT {wait_ms}")).int(), fence);
+        assert!(ann.acquires("other", "ann") > fence + (1 << 32), "the failover was detected");
+    }
+}
+
+#[test]
 fn two_nodes_of_one_name_are_complained_about() {
     let server = RedisServer::start();
     let (first, second) = (lockgate(&server, "same"), lockgate(&server, "same"));

@@ -116,19 +116,16 @@ impl<C: Caller> Stay<C> {
 
     /// Takes the call from `next` to its one answer; `None` where it was granted and its client had left.
     pub(super) async fn answer(
-        mut self,
+        &mut self,
         asker: &Asker<C>,
-        next: Option<Next>,
+        next: &mut Option<Next>,
         hurry: Option<&Hurry>,
         is_there: impl Fn() -> bool,
     ) -> Option<Answer> {
-        let answer = match next {
-            Some(Next::Answer(answer)) => answer,
-            next => self.goes_on(asker, next, hurry).await,
-        };
+        let answer = self.goes_on(asker, next, hurry).await;
         self.is_answered = true;
         self.waiting = None;
-        let Stay { coordinator, key, asked, service, .. } = &self;
+        let Stay { coordinator, key, asked, service, .. } = &*self;
         let Answer::Granted { grant, is_new } = &answer else { return Some(answer) };
         if coordinator.is_told_later()
             && let Err(line) =
@@ -147,7 +144,7 @@ impl<C: Caller> Stay<C> {
     }
 
     /// Tries, and waits where it may, until it is answered.
-    async fn goes_on(&mut self, asker: &Asker<C>, mut next: Option<Next>, mut hurry: Option<&Hurry>) -> Answer {
+    async fn goes_on(&mut self, asker: &Asker<C>, next: &mut Option<Next>, mut hurry: Option<&Hurry>) -> Answer {
         let coordinator = self.coordinator.clone();
         let mut attempt: Option<Detached<Came>> = None;
         let (mut retry_at, mut deadline) = (None, self.asked.deadline);
@@ -169,26 +166,26 @@ impl<C: Caller> Stay<C> {
                 biased;
                 came = finished(&mut attempt), if attempt.is_some() => {
                     attempt = None;
-                    next = came.next;
+                    *next = came.next;
                     if let Some(refusal) = came.refusal.filter(|_| !matches!(next, Some(Next::Answer(_)))) {
                         self.waits(asker.session, &refusal);
                     }
                 }
                 word = self.word() => match word {
                     CallWord::Answer(answer) => return answer,
-                    CallWord::GoOn => next = self.feed(Event::TriesAgain(self.asked.call)),
+                    CallWord::GoOn => *next = self.feed(Event::TriesAgain(self.asked.call)),
                 },
                 () = hurries(hurry), if hurry.is_some() && self.bell.is_some() => {
                     (hurry, deadline) = (None, None);
-                    next = self.feed(Event::Yields(self.asked.call));
+                    *next = self.feed(Event::Yields(self.asked.call));
                 }
                 () = coordinator.sleep_till(wake_at), if wake_at.is_some() => {
                     if retry_at == wake_at {
                         retry_at = None;
-                        next = self.feed(Event::TriesAgain(self.asked.call));
+                        *next = self.feed(Event::TriesAgain(self.asked.call));
                     } else {
                         deadline = None;
-                        next = self.feed(Event::TimesOut(self.asked.call));
+                        *next = self.feed(Event::TimesOut(self.asked.call));
                     }
                 }
             }
@@ -228,7 +225,7 @@ impl Coordinator {
             return (LockReply::Error(TOO_MANY_RENEWED.into()), 0);
         }
         let asked = self.asked_for(args, key, &asker.user);
-        let _counted = match self.asks_for(asker, std::slice::from_ref(key)).await {
+        let _counted = match Box::pin(self.asks_for(asker, std::slice::from_ref(key))).await {
             Ok(counted) => counted,
             Err(line) => return (LockReply::Error(line), 0),
         };
@@ -296,15 +293,15 @@ impl Coordinator {
             Some(Ok(counted)) => counted,
             None => None,
         };
-        let (answer, is_crowded_out) = {
+        let (mut stay, mut next, is_crowded_out) = {
             let Entered { bell, fed, is_crowded_out } = self.shards.enter(key, asked.clone(), self.now());
             let is_crowded_out = is_crowded_out && asked.may_wait;
             let mut stay = Stay::passing(self, key, asked, &asker.service);
             stay.bell = bell;
             let next = stay.sort_out(fed);
-            (Box::pin(stay.answer(asker, next, hurry, is_there)), is_crowded_out)
+            (stay, next, is_crowded_out)
         };
-        let answer = answer.await?;
+        let answer = stay.answer(asker, &mut next, hurry, is_there).await?;
         if let Some(line) = too_many.filter(|_| answer == Answer::NotGranted) {
             return Some(Answer::Failed(line.into()));
         }
@@ -423,9 +420,9 @@ fn attempt_once<C: Caller>(
 }
 
 impl Coordinator {
-    /// See [`Times::stands`]; it matters only after a failover.
+    /// See [`Times::stands`]. Needed even if no failover is known yet, because sending the script may reveal one.
     pub(super) fn standing_fence(&self, key: &LockKey) -> Option<Fence> {
-        self.store.has_outlived().then(|| self.holds.by_key.fence(key, self.now())).flatten()
+        self.holds.by_key.fence(key, self.now())
     }
 
     /// Takes in the outcome of the try that `call` sent with `turn`.

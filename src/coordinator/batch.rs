@@ -159,7 +159,8 @@ impl Coordinator {
 
     /// `None` where the call needs a line, the other nodes' count of its user's locks, or a script context of its own.
     fn first_try(&self, batch: &Batch, user: &[u8], key: &LockKey, asked: AskedFor) -> Option<FirstTry> {
-        if self.settings.users.limits(user).locks_max.is_some() || self.standing_fence(key).is_some() {
+        let needs_context = self.store.has_outlived() && self.standing_fence(key).is_some();
+        if needs_context || self.settings.users.limits(user).locks_max.is_some() {
             return None;
         }
         let (standing, turn) = self.shards.pass(key, &asked, batch.at)?;
@@ -174,7 +175,11 @@ impl Coordinator {
 
     /// Sends `batch`, on the first poll if the master of `caller` is known. Must be run to its end.
     pub async fn send_batch<C: Caller>(self: Arc<Self>, caller: C, batch: Batch) -> BatchReplies {
-        let (errand, times) = (self.errands.begin(), self.times(&turn_at(batch.at, 0)));
+        let (errand, mut times) = (self.errands.begin(), self.times(&turn_at(batch.at, 0)));
+        // Only a single call is sent on a link whose master is not known yet, and may be a new one.
+        if let [call] = &batch.calls[..] {
+            times.stands = self.holds.by_key.fence(&call.key, batch.at);
+        }
         let run = async |steps: &[BatchStep<'_>]| match caught(self.store.run_batch(&caller, steps, times)).await {
             Ok(replies) => replies,
             Err(Fault) => Err(CallError::Lost("internal error in Lockgate".into()).into()),
@@ -260,7 +265,7 @@ impl<C: Caller> BatchEnd<'_, C> {
         let after = self.after(first, reply);
         let BatchEnd { coordinator, asker, by, key, span, .. } = self;
         let asking = || coordinator.asks_since(slice::from_ref(&key), args.owner.as_bytes(), by, 0, span.since);
-        let (stay, next) = match after {
+        let (mut stay, mut next) = match after {
             AfterTry::GoesOn(rest) => *rest,
             AfterTry::Abandoned => {
                 drop(asking());
@@ -276,7 +281,7 @@ impl<C: Caller> BatchEnd<'_, C> {
         let (coordinator, asker, by) = (coordinator.clone(), asker.clone(), by.clone());
         Concluded::Lock(Eventually::Later(Box::pin(async move {
             let asking = coordinator.asks_since(slice::from_ref(&key), args.owner.as_bytes(), &by, 0, span.since);
-            let answer = stay.answer(&asker, next, None, || true).await;
+            let answer = stay.answer(&asker, &mut next, None, || true).await;
             let reply = coordinator.acquire_ends(&asker, &key, &args, lease_ms, answer).await;
             asking.ends(&reply, lease_ms);
             coordinator.note_refusal(&asker, Some(&key), &reply);
@@ -294,9 +299,10 @@ impl<C: Caller> BatchEnd<'_, C> {
             }
             AfterTry::Answered(answer) => Eventually::Now(coordinator.set_nx_answer(asker, &key, &ask, Some(answer))),
             AfterTry::GoesOn(rest) => {
-                let (coordinator, asker, ask, (stay, next)) = (coordinator.clone(), asker.clone(), ask.clone(), *rest);
+                let (coordinator, asker, ask, (mut stay, mut next)) =
+                    (coordinator.clone(), asker.clone(), ask.clone(), *rest);
                 Eventually::Later(Box::pin(async move {
-                    let answer = stay.answer(&asker, next, None, || true).await;
+                    let answer = stay.answer(&asker, &mut next, None, || true).await;
                     coordinator.set_nx_answer(&asker, &key, &ask, answer)
                 }))
             }

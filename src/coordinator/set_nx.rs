@@ -70,7 +70,7 @@ impl Coordinator {
         }
         let ask = self.within_limits(&asker.user, ask);
         let key = LockKey::at(asker.db, ask.key.clone());
-        let _counted = match self.asks_for(asker, std::slice::from_ref(&key)).await {
+        let _counted = match Box::pin(self.asks_for(asker, std::slice::from_ref(&key))).await {
             Ok(counted) => counted,
             Err(line) => return SetNxAnswer::Error(line),
         };

@@ -578,7 +578,7 @@ async fn exchange(
         }
     }
     let (mut scanner, mut frames, mut frame) = (ReplyScanner::new(), Vec::with_capacity(replies), Vec::new());
-    let mut chunk = [0u8; 4096];
+    let mut chunk = vec![0u8; 4096];
     while frames.len() < replies {
         let n = std::future::poll_fn(|cx| reader.poll_read(cx, &mut chunk)).await.map_err(broken)?;
         if n == 0 {

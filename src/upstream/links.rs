@@ -557,7 +557,7 @@ impl Links {
         limit: Duration,
     ) -> Result<Dialled, DialError> {
         if let Some(cluster) = self.cluster() {
-            return cluster.dial(greet, key, Patience::Holds).await;
+            return Box::pin(cluster.dial(greet, key, Patience::Holds)).await;
         }
         let LinkSettings { connector, connect_timeout, keepalive, is_followed, .. } = &self.settings;
         // What was left on a former master is ended there whatever it is by now.
@@ -567,7 +567,8 @@ impl Links {
         let dialled = tokio::select! {
             biased;
             () = self.ceases(), if !was_former => return Err(DialError::Unreachable(FORMER.into())),
-            dialled = dial(&self.endpoint, key, greet, connector, terms, *keepalive) => dialled?,
+            // Boxed: it would be part of every future that may have to connect, several times over.
+            dialled = Box::pin(dial(&self.endpoint, key, greet, connector, terms, *keepalive)) => dialled?,
         };
         self.server.took(begun.elapsed() / TRIPS_OF_A_DIAL);
         self.peers.add(&dialled.writer);

@@ -104,3 +104,20 @@ fn settings_notifications_and_big_replies_involve_every_master() {
         assert!(matches!(&reply, Reply::Error(line) if line.contains(advice)), "{reply:?}");
     }
 }
+
+#[test]
+fn an_invalidation_follows_the_reply_that_it_makes_stale() {
+    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &NO_FAILOVER);
+    let lockgate = cluster.lockgate_with("links.reply_timeout = '600s'");
+    let (mut ann, [slow, fast]) = (lockgate.wire3(), [0, 1].map(|at| cluster.key_on(at, "k")));
+    assert_eq!((ann.run("CLIENT TRACKING ON"), ann.run(&format!("GET {slow}"))), (OK(), Reply::Nil));
+    cluster.servers[0].freeze();
+    ann.send(&[&slow, &fast].map(|key| command(&["GET", key])).concat());
+    let mut direct = cluster.servers[1].side_wire();
+    eventually("the key is read", || direct.run("INFO stats").text().contains("tracking_total_keys:1").then_some(()));
+    direct.run(&format!("SET {fast} new"));
+    let invalidation = Reply::Push(vec![Reply::bulk("invalidate"), Reply::Array(vec![Reply::bulk(&fast)])]);
+    assert_eq!(ann.reply(), invalidation, "it does not wait for the other master");
+    cluster.servers[0].thaw();
+    assert_eq!([(); 3].map(|()| ann.reply()), [Reply::Nil, Reply::Nil, invalidation]);
+}

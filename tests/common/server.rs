@@ -147,10 +147,16 @@ impl RedisServer {
 
     /// Starts a server again where the killed one was: same port, same folder.
     pub fn restart(&mut self) {
+        self.restart_with(&[]);
+    }
+
+    /// As `restart`, with further arguments for this one run.
+    pub fn restart_with(&mut self, more: &[&str]) {
+        let extra: Vec<String> = self.extra.iter().cloned().chain(more.iter().map(|word| word.to_string())).collect();
         self.kill();
         let _ = std::fs::remove_file(self.socket());
         self.child = eventually("the server starts again on its port", || {
-            launch(self.kind, self.folder.path(), self.port, &self.extra)
+            launch(self.kind, self.folder.path(), self.port, &extra)
         });
     }
 

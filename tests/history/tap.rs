@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 const HOST: &str = "127.0.0.1";
 /// What replies put between a host and its port.
-const SEPARATORS: [&str; 5] = [":", " ", ",port=", "\r\n:", "\r\n$5\r\n"];
+const SEPARATORS: [&str; 6] = ["\r\n$4\r\nport\r\n$5\r\n", ":", " ", ",port=", "\r\n:", "\r\n$5\r\n"];
 /// The ports of servers and relays have so many digits, so a reply keeps its length.
 const DIGITS: usize = 5;
 

@@ -235,7 +235,9 @@ impl Session {
         }
         let master = worker.links();
         let pool = master.pool(key.clone());
-        let session = Session {
+        // Its name, its locks and its own link are gone before the client can see that the connection is, after a panic as well.
+        let _ending = HangsUp { io: io.clone(), client: member.card.id };
+        let mut session = Session {
             sink: io.clone(),
             io,
             reader,
@@ -265,9 +267,6 @@ impl Session {
             seat: None,
             worker,
         };
-        // Its name, its locks and its own link are gone before the client can see that the connection is, after a panic as well.
-        let _ending = HangsUp { io: session.io.clone(), client: session.card().id };
-        let mut session = session;
         session.takes_turns().await;
         if session.worker.is_relay() || session.has_lost_own {
             // The upstream has said its last word (to QUIT, say, or the end of an RDB file); the client gets it.

@@ -194,16 +194,16 @@ impl Session {
         if self.own.as_ref().is_some_and(|own| !own.may_intercept() || own.talk.is_pubsub_only()) {
             return Ok(false);
         }
-        self.is_admitted().await?;
+        Box::pin(self.is_admitted()).await?;
         if self.must_authenticate() {
             return Ok(false);
         }
         let Some(call) = gate.call(look, command) else { return Ok(false) };
         let Some(rule) = gate.find(call.key) else { return Ok(false) };
-        if look == Look::LockScript && self.is_its_own(gate, command).await? {
+        if look == Look::LockScript && Box::pin(self.is_its_own(gate, command)).await? {
             return Ok(false);
         }
-        if self.waits_out_pause(command).await? {
+        if Box::pin(self.waits_out_pause(command)).await? {
             return Ok(true);
         }
         self.set_nx(rule, &call).await?;

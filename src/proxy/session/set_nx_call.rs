@@ -78,7 +78,7 @@ impl SetNxCall {
             return answer;
         }
         Decided::note(&self.decided, &answer);
-        goes_on(&self.links, hold, answer, again, || Box::pin(coordinator.pass_on(asker, ask, *form))).await
+        Box::pin(goes_on(&self.links, hold, answer, again, || coordinator.pass_on(asker, ask, *form))).await
     }
 }
 

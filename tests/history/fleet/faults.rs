@@ -108,7 +108,7 @@ impl Fleet {
             self.allow_failover();
         }
         self.play(trouble, parts, (master, key), rng);
-        if fails_over || trouble == Trouble::ReadOnly {
+        if fails_over || matches!(trouble, Trouble::ReadOnly | Trouble::Loading) {
             self.settle();
         }
         let loses = fails_over.then_some(if self.waits_for_replicas { Loss::Unconfirmed } else { Loss::Newest });
@@ -211,9 +211,28 @@ impl Fleet {
     fn reload(&self, master: usize, lasts: Duration) {
         self.add_ballast(master);
         self.must(master, "CONFIG SET rdbcompression no loading-process-events-interval-bytes 1024");
-        self.must(master, &format!("CONFIG SET key-load-delay {}", (lasts / BALLAST_KEYS).as_micros()));
-        self.must(master, "DEBUG RELOAD");
+        let delay_us = (lasts / BALLAST_KEYS).as_micros();
+        // Redis 8.2 fails an assertion (`c->reply_bytes == 0`) after a slow `DEBUG RELOAD` on the server that carries the node messages.
+        if self.must(master, "PUBSUB CHANNELS").items().is_empty() && self.topology == Topology::Cluster {
+            self.must(master, &format!("CONFIG SET key-load-delay {delay_us}"));
+            self.must(master, "DEBUG RELOAD");
+        } else {
+            let slowly =
+                format!("--appendonly no --key-load-delay {delay_us} --loading-process-events-interval-bytes 1024");
+            let role: &[&str] = if self.topology == Topology::Sentinel { &["--replicaof", "no", "one"] } else { &[] };
+            self.with_server(master, RedisServer::shut_down);
+            self.with_server(master, |server| {
+                server.restart_with(&[&slowly.split(' ').collect::<Vec<_>>(), role].concat())
+            });
+            self.enable_append_only_file(master);
+        }
         self.must(master, "CONFIG SET key-load-delay 0");
+    }
+
+    fn enable_append_only_file(&self, master: usize) {
+        self.must(master, "CONFIG SET appendonly yes");
+        let line = "aof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0";
+        until(line, || self.says(master, "INFO persistence", line).then_some(()));
     }
 
     fn fill_disk(&self, master: usize, lasts: Duration) {
@@ -223,8 +242,7 @@ impl Fleet {
             let limited = Command::new("prlimit").args([format!("--pid={pid}"), format!("--fsize={bytes}:")]).status();
             assert!(limited.expect("util-linux is installed").success());
         };
-        self.must(master, "CONFIG SET appendonly yes");
-        shows("aof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0");
+        self.enable_append_only_file(master);
         self.add_ballast(master);
         limit(DISK_BYTES);
         self.run(master, &[&format!("SET {} 1", self.data_key_on(master))]);

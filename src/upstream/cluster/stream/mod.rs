@@ -6,6 +6,7 @@
 
 mod dispatch;
 mod flush;
+mod pushes;
 mod queue;
 mod retry;
 mod silence;
@@ -21,6 +22,7 @@ use tokio::sync::Notify;
 
 use self::dispatch::RouteCache;
 pub(super) use self::flush::DeferredFlushes;
+use self::pushes::{OrderedPushes, RepeatedPushes};
 use self::queue::{AnswerState, PartId, ReplyQueue};
 use self::retry::Retries;
 pub use self::spare::{LentStream, SpareStreams};
@@ -62,7 +64,7 @@ pub struct Stream {
 struct Own {
     /// The commands that start every link to a node, and their number.
     preamble: (Vec<u8>, u32),
-    hears: Rc<dyn Hears>,
+    hears: Rc<OrderedPushes>,
 }
 
 #[derive(Default)]
@@ -71,6 +73,7 @@ struct StreamState {
     strands: Vec<Strand>,
     routes: RouteCache,
     retries: Retries,
+    pushes: RepeatedPushes,
     /// Set while replies are owed, so that a redirected command still runs after its client has disconnected.
     keep_alive: Option<Rc<Stream>>,
     /// A task checks for silent nodes.
@@ -81,7 +84,7 @@ struct StreamState {
 
 impl Stream {
     pub(super) fn over_shared(cluster: Rc<Cluster>, key: LinkKey, lane: Lane, patience: Patience) -> Rc<Stream> {
-        Self::new(cluster, key, lane, patience, None)
+        Rc::new(Self::new(cluster, key, lane, patience, None))
     }
 
     /// A stream with its own links. Each starts with the commands of `preamble`; `hears` gets their pushes.
@@ -92,12 +95,15 @@ impl Stream {
         preamble: (Vec<u8>, u32),
         hears: Rc<dyn Hears>,
     ) -> Rc<Stream> {
-        Self::new(cluster, key, Lane::Data, patience, Some(Own { preamble, hears }))
+        Rc::new_cyclic(|stream| {
+            let hears = Rc::new(OrderedPushes { stream: stream.clone(), to: hears });
+            Self::new(cluster, key, Lane::Data, patience, Some(Own { preamble, hears }))
+        })
     }
 
-    fn new(cluster: Rc<Cluster>, key: LinkKey, lane: Lane, patience: Patience, own: Option<Own>) -> Rc<Stream> {
+    fn new(cluster: Rc<Cluster>, key: LinkKey, lane: Lane, patience: Patience, own: Option<Own>) -> Stream {
         let patience = Cell::new(patience);
-        Rc::new(Stream { cluster, key, lane, patience, own, state: RefCell::default(), bell: Notify::new() })
+        Stream { cluster, key, lane, patience, own, state: RefCell::default(), bell: Notify::new() }
     }
 
     /// The number of commands without a reply.
@@ -141,6 +147,9 @@ impl Stream {
     /// Ends every change of the state.
     fn settle(self: &Rc<Self>, state: &mut StreamState) {
         state.queue.deliver_due();
+        if let Some(own) = &self.own {
+            state.pushes.deliver_due(state.queue.first(), &*own.hears.to);
+        }
         if state.queue.len() == 0 {
             state.keep_alive = None;
         } else if self.own.is_none() && state.keep_alive.is_none() {

@@ -180,6 +180,12 @@ impl ReplyQueue {
         self.first + self.entries.len() as u64
     }
 
+    /// The last command of which some reply may have arrived and is not delivered yet.
+    pub(super) fn last_arrived(&self) -> Option<u64> {
+        let has_arrived = |entry: &StreamEntry| !matches!(entry.answer, AnswerState::Awaited | AnswerState::Begun);
+        self.entries.iter().rposition(has_arrived).map(|at| self.first + at as u64)
+    }
+
     /// Starts a batch. Its commands are pushed, then [`ReplyQueue::end_batch`] is called.
     pub(super) fn begin_batch(
         &mut self,
