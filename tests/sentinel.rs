@@ -276,3 +276,26 @@ fn sentinel_and_master_are_reached_over_tls() {
     });
     assert_eq!(master.side_wire().run("EXISTS k"), Reply::Int(1));
 }
+
+#[test]
+fn a_failed_master_that_returns_during_the_promotion_gets_no_write() {
+    let mut old = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync-delay", "0"]);
+    let new = RedisServer::start_with(ServerKind::Redis70, &["--replicaof", "127.0.0.1", &old.port().to_string()]);
+    eventually("the replica follows", || new.side_wire().run("INFO").text().contains("link_status:up").then_some(()));
+    // The Sentinel's command fails, so the promotion lasts until the test ends it.
+    new.side_wire().run("ACL SETUSER default -slaveof");
+    let sentinel = Sentinel::alone(old.port(), "");
+    eventually("the Sentinel knows it", || (sentinel.field("num-slaves") == "1").then_some(()));
+    let url = format!("redis-sentinel://127.0.0.1:{}/{NAME}", sentinel.port());
+    let lockgate = Lockgate::serve(&["--upstream", &url], Some("links.hold = '60s'"));
+    let mut ann = lockgate.wire();
+    assert_eq!(ann.run("SET k 1"), OK());
+    old.kill();
+    sentinel.wire().run(&format!("SENTINEL SET {NAME} quorum 1 failover-timeout 60000"));
+    eventually("Lockgate knows of it", || lockgate.wrote().contains("replacing the master").then_some(()));
+    old.restart_empty();
+    ann.ask_line("SET k 2");
+    ann.still_waits();
+    assert_eq!(new.side_wire().run("REPLICAOF NO ONE"), OK());
+    assert_eq!((ann.reply(), new.side_wire().run("GET k")), (OK(), Reply::bulk("2")));
+}

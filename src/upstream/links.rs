@@ -737,6 +737,7 @@ impl Links {
                 }
                 *self.facts.borrow_mut() = facts;
             }
+            Err(_) if self.is_former() || self.is_nowhere() => {}
             Err(why) => {
                 static TOLD: Seldom = Seldom::new();
                 if let Some(times) = TOLD.happened() {

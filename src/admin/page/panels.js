@@ -47,9 +47,10 @@ function mode({ mode, shadow }) {
 /** `holderOf` tells the lock that a queue waits for, where it is known. */
 export function queues(told, onOpen, holderOf) {
   const shownQueues = told.queues.filter((queue) => queue.next?.length);
+  const none = told.queues.some((queue) => !queue.next) ? 'The waiters cannot be listed right now.' : 'No lock has waiters.';
   say($('queues-count'), told.queues.length ? `${plural(told.queue_depth, 'waiter')} for ${plural(told.queues.length, 'key')}` : '');
-  put($('queue-list'), shownQueues.map(({ key, db, waiters, next }) => [key, db, waiters, next.map((w) => [w.owner, w.priority, Math.floor(w.waited / 1000)]), holderOf({ key, db })?.ownerText]), () => {
-    if (!shownQueues.length) return h('p.empty', {}, 'No lock has waiters.');
+  put($('queue-list'), [none, shownQueues.map(({ key, db, waiters, next }) => [key, db, waiters, next.map((w) => [w.owner, w.priority, Math.floor(w.waited / 1000)]), holderOf({ key, db })?.ownerText])], () => {
+    if (!shownQueues.length) return h('p.empty', {}, none);
     return h('ul.queues', {}, shownQueues.map((queue) => h('li', {},
       h('button.link', { type: 'button', 'data-at': `q${queue.db}${shown(queue.key)}`, click: () => onOpen(queue) },
         h('bdi', {}, shown(queue.key)), queue.db ? h('span.faint', {}, ` db ${queue.db}`) : null),

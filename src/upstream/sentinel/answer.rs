@@ -11,6 +11,8 @@ pub struct SentinelAnswer {
     pub said: SaidBySentinel,
     /// The other Sentinels that it knows for this master.
     pub others: Vec<Address>,
+    /// It was elected to replace this master, and is promoting a replica.
+    pub is_promoting: bool,
 }
 
 /// Reads the replies to `SENTINEL GET-MASTER-ADDR-BY-NAME`, `MASTER` and `SENTINELS`. The error tells what is wrong, for people.
@@ -23,12 +25,20 @@ pub fn read(address: &[u8], state: &[u8], others: &[u8], name: &str) -> Result<S
             _ => return Err("invalid master address".to_owned()),
         },
     };
-    let epoch = number(&whole(state)?, "config-epoch").ok_or("its reply has no config-epoch")?;
+    let state = whole(state)?;
+    let epoch = number(&state, "config-epoch").ok_or("its reply has no config-epoch")?;
     let others = match whole(others) {
         Ok(list) => list.as_array().unwrap_or_default().iter().filter_map(seat).collect(),
         Err(_) => Vec::new(),
     };
-    Ok(SentinelAnswer { said: SaidBySentinel { master, epoch }, others })
+    Ok(SentinelAnswer { said: SaidBySentinel { master, epoch }, others, is_promoting: is_promoting(&state) })
+}
+
+/// A failover on request does not count: its master is healthy, and stays in use until the switch.
+fn is_promoting(state: &Value<'_>) -> bool {
+    let text = |name| state.get(name).and_then(Value::as_str).unwrap_or_default();
+    matches!(text("failover-state"), "send_slaveof_noone" | "wait_promotion")
+        && !text("flags").contains("force_failover")
 }
 
 fn whole(reply: &[u8]) -> Result<Value<'_>, String> {

@@ -28,6 +28,13 @@ struct KnownSentinel {
     said: Option<Result<SaidBySentinel, String>>,
     /// The Sentinels that it last told of.
     others: Vec<Address>,
+    is_promoting: bool,
+}
+
+impl KnownSentinel {
+    fn is_replacing(&self, master: &SaidBySentinel) -> bool {
+        self.is_promoting && matches!(&self.said, Some(Ok(said)) if said == master)
+    }
 }
 
 /// All of them.
@@ -73,7 +80,7 @@ impl Council {
             return;
         }
         let seat = Seat { address: address.clone() };
-        seats.push(KnownSentinel { seat: seat.clone(), said: None, others: Vec::new() });
+        seats.push(KnownSentinel { seat: seat.clone(), said: None, others: Vec::new(), is_promoting: false });
         self.new.borrow_mut().push(seat);
         self.arrived.notify_one();
     }
@@ -109,7 +116,7 @@ impl Council {
     pub(super) fn has_answered(&self, seat: &Seat, answer: SentinelAnswer) {
         answer.others.iter().for_each(|address| self.seat(address));
         if let Some(known) = self.seats.borrow_mut().iter_mut().find(|known| known.seat == *seat) {
-            known.others = answer.others;
+            (known.others, known.is_promoting) = (answer.others, answer.is_promoting);
         }
         self.hears(seat, Ok(answer.said));
     }
@@ -150,14 +157,14 @@ impl Council {
                 false => tracing::info!(name = %self.sentinels.name, "a Sentinel is reachable again"),
             }
         }
-        let now = match master_of(&all, seats.len(), believed.as_ref()) {
-            Some(said) => {
-                let master = Master::At(said.master.clone());
-                *believed = Some(said);
-                master
+        // If none answers, the last known master is still the best guess.
+        *believed = master_of(&all, seats.len(), believed.as_ref()).or(believed.take());
+        let now = match &*believed {
+            // A failed master that returns now, perhaps empty, still calls itself the master. What it is sent would be lost.
+            Some(said) if seats.iter().any(|known| known.is_replacing(said)) => {
+                Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.sentinels.name).into())
             }
-            // Who was believed last is still the best guess.
-            None if believed.is_some() => return,
+            Some(said) => Master::At(said.master.clone()),
             // Some may yet say it.
             None if seats.iter().any(|known| known.said.is_none()) => return,
             None => Master::Unknown(self.why_nobody(&seats).into()),
@@ -196,7 +203,7 @@ mod tests {
 
     fn names(master: u16, epoch: u64, others: &[u16]) -> SentinelAnswer {
         let said = SaidBySentinel { master: at(master), epoch };
-        SentinelAnswer { said, others: others.iter().copied().map(at).collect() }
+        SentinelAnswer { is_promoting: false, said, others: others.iter().copied().map(at).collect() }
     }
 
     #[test]

@@ -33,7 +33,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(2);
 const REDIAL_MAX: Duration = Duration::from_secs(1);
 
 /// What they publish when a master changes, the first of them already at the promotion.
-const CHANNELS: [&[u8]; 2] = [b"+switch-master", b"+promoted-slave"];
+const CHANNELS: [&[u8]; 3] = [b"+switch-master", b"+selected-slave", b"+promoted-slave"];
 
 /// Tells `master` of whom the Sentinels name, for as long as it is awaited. `doubt` rings when the links have reason to believe that
 /// it is another one. To be awaited within a `LocalSet`.
@@ -171,7 +171,7 @@ async fn ask(link: &mut WatchLink<SentinelReply>, name: &str) -> Result<Sentinel
     }
 }
 
-/// `+switch-master` begins with the master's name, `+promoted-slave` names it as `@ name ip port`.
+/// `+switch-master` begins with the master's name, the others name it as `@ name ip port`.
 fn is_about(payload: &[u8], name: &str) -> bool {
     payload.split(|byte| *byte == b' ').any(|word| word == name.as_bytes())
 }

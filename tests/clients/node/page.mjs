@@ -96,6 +96,7 @@ const stories = {
     await page.until('the outage is announced', shows('banner', 'No locks can be granted'));
     await page.until('the list is marked as stale', shows('stale', 'out of date'));
     await page.until('it no longer claims to be live', shows('live', 'no events'));
+    await page.until('the queues are not shown as empty', shows('queue-list', 'cannot be listed'));
     await inspect(page, 'down');
     await isSafe(page);
   },

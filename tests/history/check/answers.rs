@@ -68,6 +68,10 @@ fn is_late(call: &Call, calm: &Calm) -> bool {
 fn is_out_of_nowhere(call: &Call, calm: &Calm) -> bool {
     const NO_FAULTS: [&str; 3] = ["FENCED", "DEADLOCK", "did not answer in time"];
     let Outcome::Error(error) = &call.outcome else { return false };
+    // With `wait_replicas`, a short lease can end, or another call can free the lock, before the replicas have confirmed it.
+    if error.contains("no longer has this grant") {
+        return false;
+    }
     !NO_FAULTS.iter().any(|no_fault| error.contains(no_fault)) && calm.holds(call.from_us, call.until_us)
 }
 
