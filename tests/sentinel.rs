@@ -288,9 +288,12 @@ fn a_failed_master_that_returns_during_the_promotion_gets_no_write() {
     eventually("the Sentinel knows it", || (sentinel.field("num-slaves") == "1").then_some(()));
     let url = format!("redis-sentinel://127.0.0.1:{}/{NAME}", sentinel.port());
     let lockgate = Lockgate::serve(&["--upstream", &url], Some("links.hold = '60s'"));
-    let mut ann = lockgate.wire();
-    assert_eq!(ann.run("SET k 1"), OK());
+    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    assert_eq!((ann.run("SET k 1"), bob.run("SET lock:1 bob NX PX 60000")), (OK(), OK()));
     old.kill();
+    eventually("it is missed", || lockgate.wrote().contains("the upstream is down").then_some(()));
+    // Held for the old master, then through the time without any.
+    bob.ask_line("SET lock:2 bob NX PX 60000");
     sentinel.wire().run(&format!("SENTINEL SET {NAME} quorum 1 failover-timeout 60000"));
     eventually("Lockgate knows of it", || lockgate.wrote().contains("replacing the master").then_some(()));
     old.restart_empty();
@@ -298,4 +301,5 @@ fn a_failed_master_that_returns_during_the_promotion_gets_no_write() {
     ann.still_waits();
     assert_eq!(new.side_wire().run("REPLICAOF NO ONE"), OK());
     assert_eq!((ann.reply(), new.side_wire().run("GET k")), (OK(), Reply::bulk("2")));
+    assert_eq!((bob.reply(), new.side_wire().run("GET lock:2")), (OK(), Reply::bulk("bob")));
 }

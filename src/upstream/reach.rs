@@ -36,6 +36,8 @@ pub enum Pick {
 
 /// Knocks at a gone upstream within [`LinkSettings::hold`](super::links::LinkSettings), so that what is held is sent soon.
 const KNOCKS_PER_HOLD: u32 = 10;
+/// Between retries of a held command when these links cannot tell when it could succeed, as after a failover.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 impl Links {
     /// A link of `pool` that takes requests at once, as soon as there is one.
@@ -115,13 +117,17 @@ impl Links {
         tokio::time::sleep(self.settings().hold)
     }
 
-    /// Whether the upstream answers again before `hold` ends.
+    /// Whether a retry is worthwhile before `hold` ends: the server answers again, or another one has become the master.
+    ///
+    /// Always suspends before it says yes, so a retry loop around it cannot block the worker.
     pub async fn is_back(self: &Rc<Self>, hold: impl Future<Output = ()>) -> bool {
+        let has_no_news = self.is_former() || self.is_there();
         tokio::select! {
             biased;
             () = hold => false,
-            () = self.comes_back() => true,
-            () = self.ceases() => true,
+            () = tokio::time::sleep(RETRY_PAUSE), if has_no_news => true,
+            () = self.comes_back(), if !has_no_news => true,
+            () = self.ceases(), if !has_no_news => true,
         }
     }
 

@@ -121,3 +121,26 @@ fn an_invalidation_follows_the_reply_that_it_makes_stale() {
     cluster.servers[0].thaw();
     assert_eq!([(); 3].map(|()| ann.reply()), [Reply::Nil, Reply::Nil, invalidation]);
 }
+
+#[test]
+fn the_slow_log_and_running_snapshots_of_every_master_are_shown() {
+    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &NO_FAILOVER);
+    let lockgate = cluster.lockgate();
+    let mut ann = lockgate.wire();
+    for (at, server) in cluster.servers.iter().enumerate() {
+        let (mut direct, key) = (server.side_wire(), cluster.key_on(at, "k"));
+        direct.run("CONFIG SET slowlog-log-slower-than 0 rdb-key-save-delay 60000000");
+        direct.run(&format!("SET {key} 1"));
+        direct.run("CONFIG SET slowlog-log-slower-than -1");
+        let entries = ann.run("SLOWLOG GET -1");
+        assert!(entries.items().iter().any(|entry| entry.items()[3].items().get(1) == Some(&Reply::bulk(&key))));
+        direct.run("BGSAVE");
+        let info = ann.run("INFO persistence").text();
+        // This ends the snapshot.
+        direct.run("FLUSHALL");
+        assert!(info.contains("rdb_bgsave_in_progress:1"), "{info}");
+        eventually("it has ended", || ann.run("INFO").text().contains("rdb_bgsave_in_progress:0").then_some(()));
+    }
+    assert_eq!(ann.run("SLOWLOG LEN").int(), ann.run("SLOWLOG GET -1").items().len() as i64);
+    assert_eq!(ann.run("SLOWLOG GET 1").items().len(), 1);
+}

@@ -29,6 +29,10 @@ pub(super) enum Merge {
     One,
     /// `INFO`: of the first who answers, with the keys of all.
     Info,
+    /// `SLOWLOG GET`: so many of the newest entries.
+    SlowEntries(usize),
+    /// `SLOWLOG LEN`
+    SlowCount,
     /// What Lockgate says of its own nodes, where the question was allowed.
     Told(ClusterQuestion),
     /// The one answer, with another cursor in it.
@@ -38,17 +42,25 @@ pub(super) enum Merge {
 impl Merge {
     /// Nodes that do not answer are left out.
     pub(super) fn spares_the_absent(&self) -> bool {
-        *self == Merge::Info
+        matches!(self, Merge::Info | Merge::SlowEntries(_) | Merge::SlowCount)
     }
 
     /// One answer of `parts`, each with the node that it is from.
-    pub(super) fn merged(self, parts: Vec<(Option<Address>, Vec<u8>)>, resp: Resp, state: &ClusterState) -> Vec<u8> {
+    pub(super) fn merged(
+        self,
+        mut parts: Vec<(Option<Address>, Vec<u8>)>,
+        resp: Resp,
+        state: &ClusterState,
+    ) -> Vec<u8> {
         let is_error = |reply: &[u8]| matches!(reply.first(), Some(b'-' | b'!'));
         match self {
             Merge::Info => return info(&parts, resp, state),
             Merge::One => {
                 let done = parts.iter().find(|(_, reply)| !is_error(reply)).or(parts.first());
                 return done.map(|(_, reply)| reply.clone()).unwrap_or_default();
+            }
+            _ if self.spares_the_absent() && parts.iter().any(|(from, _)| from.is_some()) => {
+                parts.retain(|(from, _)| from.is_some());
             }
             _ => {}
         }
@@ -58,7 +70,8 @@ impl Merge {
         let replies: Vec<Vec<u8>> = parts.into_iter().map(|(_, reply)| reply).collect();
         let mut out = Vec::new();
         match self {
-            Merge::Sum => {
+            Merge::SlowEntries(count) => return newest_entries(&replies, count),
+            Merge::Sum | Merge::SlowCount => {
                 let numbers = replies.iter().filter_map(|reply| decode(reply).ok()?.as_integer());
                 frame::integer(numbers.sum(), &mut out);
             }
@@ -70,14 +83,9 @@ impl Merge {
                         all[place] = element;
                     }
                 }
-                frame::array(total, &mut out);
-                all.into_iter().for_each(|element| out.extend_from_slice(element));
+                return array_of(all);
             }
-            Merge::Concat => {
-                let all: Vec<&[u8]> = replies.iter().flat_map(|reply| elements(reply)).collect();
-                frame::array(all.len(), &mut out);
-                all.into_iter().for_each(|element| out.extend_from_slice(element));
-            }
+            Merge::Concat => return array_of(replies.iter().flat_map(|reply| elements(reply)).collect()),
             Merge::All => {
                 let numbers = columns(&replies).map(|column| i64::from(column.iter().all(|number| *number == 1)));
                 let numbers: Vec<i64> = numbers.collect();
@@ -108,6 +116,21 @@ impl Merge {
     }
 }
 
+fn array_of(elements: Vec<&[u8]>) -> Vec<u8> {
+    let mut out = Vec::new();
+    frame::array(elements.len(), &mut out);
+    elements.into_iter().for_each(|element| out.extend_from_slice(element));
+    out
+}
+
+/// Slow log entries by their time, which is in whole seconds. Within a second each master's order is kept.
+fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
+    let second = |entry: &[u8]| decode(entry).ok()?.as_array()?.get(1)?.as_integer();
+    let mut entries: Vec<_> = replies.iter().flat_map(|reply| elements(reply).into_iter().rev().enumerate()).collect();
+    entries.sort_by_cached_key(|(place, entry)| (second(entry), *place));
+    array_of(entries.into_iter().rev().take(count).map(|(_, entry)| entry).collect())
+}
+
 /// The elements of an array, each as it came.
 fn elements(reply: &[u8]) -> Vec<&[u8]> {
     let Some(head) = memchr::memchr(b'\n', reply) else { return Vec::new() };
@@ -136,6 +159,9 @@ fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
     let width = rows.iter().map(Vec::len).max().unwrap_or(0);
     (0..width).map(move |place| rows.iter().map(|row| row.get(place).copied().unwrap_or(0)).collect())
 }
+
+/// Fields of `INFO` that are 1 while they are on any master, since `BGSAVE` and `BGREWRITEAOF` run on all of them.
+const BUSY_FLAGS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
 
 /// Fields of `INFO` that add up over nodes.
 const SUMS: [&str; 16] = [
@@ -198,14 +224,15 @@ fn info_text(first: &str, others: &[String]) -> String {
             // The first are told together below, and where replicas are is nobody's business.
             continue;
         }
-        match SUMS.contains(&name) {
-            true => {
-                let all = std::iter::once(first).chain(others.iter().map(String::as_str));
-                let sum: u64 = all.filter_map(|text| field(text, name)).sum();
-                lines.push(format!("{name}:{sum}"));
-            }
-            false => lines.push(line.to_owned()),
-        }
+        let values =
+            std::iter::once(first).chain(others.iter().map(String::as_str)).filter_map(|text| field(text, name));
+        lines.push(if SUMS.contains(&name) {
+            format!("{name}:{}", values.sum::<u64>())
+        } else if BUSY_FLAGS.contains(&name) {
+            format!("{name}:{}", values.max().unwrap_or(0))
+        } else {
+            line.to_owned()
+        });
         if line.trim_end() == "# Keyspace" {
             keyspaces.sort();
             lines.extend(

@@ -168,6 +168,12 @@ fn without_keys(name: &str, words: &[&[u8]]) -> Route {
         ("randomkey", _) => Route::Masters(Merge::NotNil),
         ("scan", _) => Route::Scan,
         ("info", _) => Route::Masters(Merge::Info),
+        ("slowlog", "len") => Route::Masters(Merge::SlowCount),
+        ("slowlog", "get") => {
+            // Ten by default, all for -1. The masters reject other counts that are not numbers.
+            let count = words.get(2).map_or(Some(10), |word| std::str::from_utf8(word).ok()?.parse().ok());
+            Route::Masters(Merge::SlowEntries(count.unwrap_or(usize::MAX)))
+        }
         ("script", "exists") => Route::Masters(Merge::All),
         ("script" | "function", "kill") => Route::Masters(Merge::One),
         ("flushall" | "flushdb" | "bgsave" | "bgrewriteaof" | "save", _)
