@@ -50,8 +50,8 @@ end
 for i = 1, n do
   if mine[i] then
     local head, call, meta = mine[i]:match('^([^\31]*\31%d+\31[0-3]\31%d+\31)([^\31]*)(\31.*)$')
-    if meta == bridge then meta = '\31' end
-    -- A `+` says that the call only repeats, see acquire.lua.
+    -- A `+` says that the call only repeats, see acquire.lua. No client was told of a bridge, so replacing one is no repeat.
+    if meta == bridge then call, meta = own_call, '\31' end
     local now = head .. (call == own_call and call or own_call .. '+') .. meta
     local written = redis.pcall('SET', KEYS[i], now, 'PX', lease_ms)
     if written.err then return refused(written, i - 1) end

@@ -59,10 +59,6 @@ impl SharedByTries {
     fn was_bridge(&self, value: &[u8]) -> bool {
         self.bridges.borrow().iter().any(|(_, bridge)| **bridge == *value)
     }
-
-    fn had_bridge_at(&self, key: &LockKey) -> bool {
-        self.bridges.borrow().iter().any(|(bridged, _)| bridged == key)
-    }
 }
 
 /// A call under way. Dropping it says that its client has left: what it may have taken without anybody knowing is given back.
@@ -80,10 +76,10 @@ impl<C: Caller> Drop for AllCall<C> {
         self.shared.has_left.set(true);
         if self.may_hold {
             let (coordinator, service, wanted) = (self.coordinator.clone(), self.service.clone(), self.wanted.clone());
-            let (errand, shared) = (coordinator.errands.begin(), self.shared.clone());
+            let errand = coordinator.errands.begin();
             tokio::task::spawn_local(async move {
                 let _errand = errand;
-                coordinator.clear_up(&service, &wanted, &shared).await;
+                coordinator.clear_up(&service, &wanted).await;
             });
         }
     }
@@ -327,7 +323,7 @@ impl Coordinator {
                 Ok(AllAcquired::InTheWay { place, is_bridge }) => AllTried::InTheWay { place, is_bridge },
                 Err(error) => {
                     if shared.has_left.get() && matches!(error, StoreError::Call(CallError::Lost(_))) {
-                        self.clear_up(&service, &wanted, &shared).await;
+                        self.clear_up(&service, &wanted).await;
                     }
                     AllTried::Failed(error)
                 }
@@ -411,7 +407,7 @@ impl Coordinator {
 
     /// Nobody knows what a step did whose reply was lost. Once the upstream answers, what names the call is given back; after its
     /// lease there is nothing left to give.
-    async fn clear_up<C: Caller>(self: &Arc<Self>, service: &C, wanted: &Wanted, shared: &SharedByTries) {
+    async fn clear_up<C: Caller>(self: &Arc<Self>, service: &C, wanted: &Wanted) {
         let until = self.now().plus_ms(wanted.lease_ms);
         for key in wanted.keys.iter() {
             let mut failures = 0;
@@ -421,7 +417,7 @@ impl Coordinator {
                         let named = held.as_ref().and_then(|held| self.store.names_call(&held.value));
                         if let (Some(held), Some(named)) = (held, named)
                             && named.call == wanted.call
-                            && (!named.is_repeat || shared.had_bridge_at(key))
+                            && !named.is_repeat
                         {
                             self.give_back(key, held.value, wanted.lease_ms, service);
                         }
@@ -514,7 +510,6 @@ mod tests {
         shared.note_bridge(a.clone(), b"1"[..].into());
         shared.note_bridge(b.clone(), b"2"[..].into());
         shared.note_bridge(a.clone(), b"3"[..].into());
-        assert!(shared.had_bridge_at(&a) && shared.had_bridge_at(&b) && !shared.had_bridge_at(&LockKey::new(1, b"a")));
         assert_eq!([b"1", b"2", b"3"].map(|value| shared.was_bridge(value)), [false, true, true]);
     }
 }

@@ -72,7 +72,7 @@ impl Line {
             }
             Tried::Repeated { grant, before, was_claim, ours } => {
                 let is_new = was_claim
-                    || self.calls[id].unreported.covers(grant.fence, &before, ours.is_some())
+                    || self.calls[id].unreported.covers(&before)
                     || ours.is_some_and(|ours| self.is_unreported(ours))
                     || self.is_giving_back(&before);
                 self.try_granted(id, grant, is_new, now, out);
@@ -242,6 +242,6 @@ impl Line {
     /// Whether no client has received the fence of the value that names this call.
     fn is_unreported(&self, named: Named) -> bool {
         let call = self.calls.get(named.call);
-        call.is_some_and(|call| !matches!(call.stage, Stage::Granted(_)) && call.unreported.is_first_report(named))
+        !named.is_repeat && call.is_some_and(|call| !matches!(call.stage, Stage::Granted(_)))
     }
 }

@@ -128,7 +128,7 @@ impl Line {
         // A call that the line does not know may be a LOCK.TRANSFER.
         let Some(call) = self.calls.get(named.call) else { return self.repeat_hold_of(seen.by.as_ref(), out) };
         let grant = Grant { fence: named.fence, value: seen.value.clone() };
-        let is_new = call.unreported.is_first_report(named);
+        let is_new = !named.is_repeat;
         match call.stage {
             // Only the reply to its try says whose grant it has repeated.
             Stage::Waiting(_) if named.is_repeat && call.is_trying() => {}

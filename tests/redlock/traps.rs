@@ -1,6 +1,7 @@
 //! Bugs of other Redlock implementations, and what a lost round can leave behind.
 
 use super::*;
+use common::Lockgate;
 use std::time::Duration;
 
 #[test]
@@ -75,4 +76,38 @@ fn a_lost_round_on_a_restarted_master_does_not_outvote_the_holder_that_it_forgot
     }
     let reply = quorum.another("").wire().run("LOCK.ACQUIRE job bob");
     assert!(!matches!(reply, Reply::Int(_)), "{reply:?}");
+}
+
+/// Waits until the node has links to all masters again, and says that none of them counts.
+fn await_all_excluded(lockgate: &Lockgate) {
+    eventually("all masters are excluded", || match lockgate.wire().run("LOCK.ACQUIRE job bob") {
+        Reply::Error(text) => text.contains("3 of 3 restarted and excluded").then_some(()),
+        other => panic!("ann still holds the lock: {other:?}"),
+    });
+}
+
+#[test]
+fn masters_that_all_come_back_empty_are_not_a_new_quorum_until_they_are_flushed() {
+    let mut quorum = founded();
+    holds_everywhere(&quorum, "job", "ann");
+    quorum.masters.iter_mut().for_each(RedisServer::restart_empty);
+    await_all_excluded(&quorum.lockgate);
+    await_all_excluded(&quorum.another(""));
+    for master in &quorum.masters {
+        master.side_wire().call(&["DEL", "lockgate:life"]);
+    }
+    holds_everywhere(&quorum, "job", "bob");
+}
+
+#[test]
+fn a_restarted_master_remembers_the_quorum_for_a_node_that_starts_after_the_others_restart() {
+    let mut quorum = founded();
+    quorum.masters[1].restart_empty();
+    eventually("the restarted master is told that it is not new", || {
+        quorum.lockgate.wire().run("LOCK.ACQUIRE job ann");
+        (quorum.masters[1].side_wire().run("GETRANGE lockgate:life -2 -1").text() == " 0").then_some(())
+    });
+    quorum.masters[0].restart_empty();
+    quorum.masters[2].restart_empty();
+    await_all_excluded(&quorum.another(""));
 }

@@ -805,6 +805,12 @@ fn no_life_with_moving_slots_breaks_a_promise() {
     play(LifeKind::Moves, SEEDS / 5);
 }
 
+/// An owner was told of its hold through one node, and another node took it back after losing the reply to a repeat.
+#[test]
+fn a_hold_reported_through_another_node_is_not_taken_back() {
+    World::new(8356, LifeKind::Moves, false).run();
+}
+
 /// Plays seeds until enough lives were of that kind: one without a failover or a move is checked, but does not count.
 fn play(kind: LifeKind, usual: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::domain::{Fence, Moment};
-use crate::locks::event::{Answer, AskedFor, Form, Grant, Named, Offer};
+use crate::locks::event::{Answer, AskedFor, Form, Grant, Offer};
 use crate::locks::line::LineRules;
 use crate::locks::rank::{Place, Rank};
 
@@ -125,20 +125,10 @@ impl CallArrival {
 #[derive(Debug, Default)]
 pub struct UnreportedGrant {
     is_reply_lost: bool,
-    inherited: InheritedGrant,
+    /// The value of a grant to an older call of the same owner, whose client had left. This call must repeat it or give it back.
+    inherited: Option<Arc<[u8]>>,
     /// A value that the line failed to give back, because this call's repeat had just replaced it.
     replaced: Option<Arc<[u8]>>,
-}
-
-/// A grant to an older call of the same owner, whose client had left.
-#[derive(Debug, Default)]
-enum InheritedGrant {
-    #[default]
-    None,
-    /// This call must repeat it or give it back.
-    Owed(Grant),
-    /// That has been done. The fence still identifies the grant in late replies.
-    Discharged(Fence),
 }
 
 impl UnreportedGrant {
@@ -152,7 +142,7 @@ impl UnreportedGrant {
     }
 
     pub fn inherit(&mut self, grant: Grant) {
-        self.inherited = InheritedGrant::Owed(grant);
+        self.inherited = Some(grant.value);
     }
 
     pub fn note_replaced(&mut self, value: Arc<[u8]>) {
@@ -161,35 +151,18 @@ impl UnreportedGrant {
 
     /// A refusal proves that the owner does not hold the key.
     pub fn refute(&mut self) {
-        (self.is_reply_lost, self.inherited) = (false, InheritedGrant::None);
+        (self.is_reply_lost, self.inherited) = (false, None);
     }
 
     /// Hands what is open to the caller: the inherited value, and whether a reply was lost.
     pub fn discharge(&mut self) -> (Option<Arc<[u8]>>, bool) {
-        let mut owed = None;
-        if let InheritedGrant::Owed(grant) = &self.inherited {
-            (owed, self.inherited) = (Some(grant.value.clone()), InheritedGrant::Discharged(grant.fence));
-        }
-        (owed, std::mem::take(&mut self.is_reply_lost))
+        (self.inherited.take(), std::mem::take(&mut self.is_reply_lost))
     }
 
-    /// Whether a value that names this call has a fence that no older call has reported.
-    pub fn is_first_report(&self, named: Named) -> bool {
-        !named.is_repeat || self.has_inherited(named.fence)
-    }
-
-    /// Whether the value `before`, which this call's repeat replaced, was unreported. `is_ours` if it named this node; otherwise
-    /// another node may have reported the same fence.
-    pub fn covers(&self, fence: Fence, before: &Arc<[u8]>, is_ours: bool) -> bool {
-        let is_unchanged = matches!(&self.inherited, InheritedGrant::Owed(grant) if grant.value == *before);
-        (self.has_inherited(fence) && (is_ours || is_unchanged)) || self.replaced.as_ref() == Some(before)
-    }
-
-    fn has_inherited(&self, wanted: Fence) -> bool {
-        match self.inherited {
-            InheritedGrant::None => false,
-            InheritedGrant::Owed(Grant { fence, .. }) | InheritedGrant::Discharged(fence) => fence == wanted,
-        }
+    /// Whether the value `before`, which this call's repeat replaced, was unreported. The whole value must match: the fence alone
+    /// proves nothing, because the owner may have learned it from a repeat through another node.
+    pub fn covers(&self, before: &Arc<[u8]>) -> bool {
+        self.inherited.as_ref() == Some(before) || self.replaced.as_ref() == Some(before)
     }
 }
 

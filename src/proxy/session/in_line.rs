@@ -260,6 +260,9 @@ pub(super) enum Brief {
     SetNx(SetNx),
 }
 
+/// A key, the call on it, and where its rule counts a `SET NX`.
+type KeyedCall<'a> = (Arc<[u8]>, Brief, Option<&'a RuleCounts>);
+
 impl Session {
     /// Whether such a command may have its place in the stream.
     pub(super) fn may_be_brief(treatment: Treatment) -> bool {
@@ -327,13 +330,8 @@ impl Session {
         self.in_line.get_or_insert_with(|| Rc::new(new())).clone()
     }
 
-    /// The command as such a call, if it is one: its key, the call, and where its rule counts a `SET NX`.
-    fn brief<'a>(
-        &self,
-        gate: &'a Gate,
-        command: &[u8],
-        frame: &RequestFrame,
-    ) -> Option<(Arc<[u8]>, Brief, Option<&'a RuleCounts>)> {
+    /// The command as such a call, if it is one.
+    fn brief<'a>(&self, gate: &'a Gate, command: &[u8], frame: &RequestFrame) -> Option<KeyedCall<'a>> {
         // A user whom the upstream judges may not do there what is done for its locks: over another link these are steps.
         if self.must_authenticate() || self.is_mirrored() {
             return None;

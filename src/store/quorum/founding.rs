@@ -1,11 +1,15 @@
 //! The first lock of all. A master that is new cannot tell whether it has forgotten locks; only that all of them were new at one moment shows
 //! that there was none. Several nodes may find that out at the same time, and what one of them tells may be lost: so the lives of that
 //! moment stand on every master, and whoever meets one of them that does not count yet lets it count.
+//!
+//! Masters that have all restarted empty look new as well. A node that has seen them in use tells them that they are not.
 
-use std::sync::Arc;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use super::round::{ALL, Quorum, answers};
-use super::votes::Votes;
+use super::round::{ALL, MEMBERS_MAX, Quorum, answers};
+use super::votes::{Votes, Word};
+use crate::domain::{Db, FastMap};
 use crate::protocol::args::encode_command;
 use crate::store::companion;
 use crate::store::reply::Reply;
@@ -30,6 +34,37 @@ impl MasterRecord {
         let (life, _, is_new) = (words.next()?, words.next()?, words.next()?);
         let founders = words.filter(|life| *life != UNNAMED).map(str::to_owned).collect();
         Some(MasterRecord { life: life.to_owned(), is_new: is_new == "1", founders })
+    }
+}
+
+/// A life for each master, in the order of the URL.
+type Lives = [Option<Box<[u8]>>; MEMBERS_MAX];
+
+/// The life in which this node last saw each master in use, for each database of the upstream.
+#[derive(Debug, Default)]
+pub struct SeenInUse(Mutex<FastMap<Db, Lives>>);
+
+impl SeenInUse {
+    /// Records the votes on a write. `lives` are those of the masters when it was sent.
+    pub fn note(&self, db: Db, lives: impl Iterator<Item = Option<Rc<[u8]>>>, votes: &Votes) {
+        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for (at, (life, word)) in lives.zip(&votes.0).enumerate() {
+            if matches!(word, Some(Word::Vote(vote)) if vote.newborn.is_none()) {
+                let (known, life) =
+                    (&mut seen.entry(db).or_default()[at], life.as_deref().unwrap_or(UNNAMED.as_bytes()));
+                if known.as_deref() != Some(life) {
+                    *known = Some(life.into());
+                }
+            }
+        }
+    }
+
+    /// Whether masters were seen in use and all of those have restarted since. One that is new without a restart was flushed on purpose.
+    pub fn have_restarted(&self, db: Db, newborn: &[Option<Arc<str>>]) -> bool {
+        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        seen.get(&db).is_some_and(|lives| {
+            !lives.iter().zip(newborn).any(|pair| matches!(pair, (Some(then), Some(now)) if **then == *now.as_bytes()))
+        })
     }
 }
 
@@ -64,10 +99,13 @@ fn past(newborn: &[Option<Arc<str>>], records: &[Option<MasterRecord>]) -> Past 
 
 impl Quorum {
     /// Lets masters count from here on that never did, where that is safe, and notes that in `votes`.
-    pub async fn founds<C: Caller>(&self, masters: &[C], votes: &mut Votes) {
+    pub async fn founds<C: Caller>(&self, masters: &[C], db: Db, votes: &mut Votes) {
         let newborn = votes.newborn();
-        let founders = match past(&newborn, &self.records(masters).await) {
+        let records = self.records(masters).await;
+        let is_recorded = records.iter().flatten().any(|record| !record.founders.is_empty());
+        let founders = match past(&newborn, &records) {
             Past::Unknown => return,
+            Past::Founded(_) if !is_recorded && self.seen_in_use.have_restarted(db, &newborn) => Vec::new(),
             Past::Founded(lives) => lives,
             Past::Older => Vec::new(),
         };
@@ -78,6 +116,8 @@ impl Quorum {
             let is_founder = newborn[at].as_ref().is_some_and(|life| founders.iter().any(|one| **one == **life));
             if is_founder && answer == Some(Reply::Integer(0)) {
                 votes.counts(at);
+            } else if let (Some(Reply::Integer(-1)), Some(Word::Vote(vote))) = (answer, &mut votes.0[at]) {
+                vote.newborn = None;
             }
         }
     }

@@ -75,18 +75,17 @@ impl Store {
             let is_bridge = Fields::read(&value).is_some_and(|fields| fields.meta == BRIDGE);
             return Ok(One::InTheWay { is_bridge });
         };
-        let is_own = fields.call_of(node) == Some(call);
-        let (mark, meta) = (if is_own { "" } else { "+" }, if fields.meta == BRIDGE { &b""[..] } else { fields.meta });
+        let is_new = fields.call_of(node) == Some(call) && !fields.is_repeat;
+        let (mark, meta) = match fields.meta {
+            BRIDGE => ("", &b""[..]),
+            meta => (if is_new { "" } else { "+" }, meta),
+        };
         let (fence, level, since) = (fields.fence, fields.level.number(), fields.acquired_at_ms);
         let rest = format!("\x1f{}\x1f{level}\x1f{since}\x1f{node}:{call}{mark}\x1f", fence.0);
         let now = Draft::plain(&[owner, rest.as_bytes(), meta].concat(), format!("L{lease_ms}"));
         let replaced = self.step(place, masters, (Ends::Value(&value), true), Some(&now), true).await;
         let Some(grant) = replaced.stands else { return Err(replaced.error(&place.key)) };
-        Ok(One::Taken(Taken {
-            grant: Grant { fence, ..grant },
-            is_new: is_own && !fields.is_repeat,
-            before: Some(value),
-        }))
+        Ok(One::Taken(Taken { grant: Grant { fence, ..grant }, is_new, before: Some(value) }))
     }
 
     /// What was taken goes back, and what its owner had before stands again.

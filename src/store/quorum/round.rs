@@ -14,6 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
+use super::founding::SeenInUse;
 use super::turn::NodeWaiter;
 use super::votes::{EndedHold, Vote, Votes, Word};
 use crate::domain::{FastMap, Fence, LockKey};
@@ -29,7 +30,7 @@ const UNTOLD_MAX: usize = 4096;
 /// Steps under way on one master, from which on it counts as silent: it has stood still for long.
 const UNDER_WAY_MAX: usize = 4096;
 /// Masters of the largest quorum.
-const MEMBERS_MAX: usize = 5;
+pub const MEMBERS_MAX: usize = 5;
 /// Where the life of a server stands among the arguments of `lua/ballot.lua`.
 const LIFE_AT: usize = 7;
 
@@ -39,6 +40,7 @@ pub struct Quorum {
     spots: Mutex<FastMap<LockKey, Arc<tokio::sync::Mutex<Spot>>>>,
     /// For so many ms a master that has begun anew does not count.
     pub guard_ms: AtomicU64,
+    pub(super) seen_in_use: SeenInUse,
     under_way: [Arc<AtomicUsize>; MEMBERS_MAX],
     /// Values that may stand on masters whose answers were lost, by their locks, until the lease is over. Nobody was told of them.
     untold: Mutex<FastMap<LockKey, Vec<UntoldValue>>>,
@@ -322,7 +324,7 @@ impl Quorum {
             drop(spot);
             quorum.forget_idle(&key);
             if late.newborn().iter().any(Option::is_some) {
-                quorum.founds(&masters, &mut late).await;
+                quorum.founds(&masters, key.db, &mut late).await;
             }
         });
     }

@@ -70,6 +70,7 @@ struct Master {
     server: RefCell<Server>,
     /// Which of its lives it is in.
     life: Cell<u64>,
+    was_emptied: Cell<bool>,
     /// It answers nobody until then.
     away_until: Cell<Instant>,
     /// What it is asked before then it does only then.
@@ -345,7 +346,7 @@ async fn holds(
 }
 
 /// What befalls the masters.
-async fn misfortunes(world: Rc<World>) {
+async fn misfortunes(world: Rc<World>, nodes: Vec<Rc<Store>>) {
     let Plot { faults_apart_ms, fault_max_ms, steps_clocks, .. } = world.plot;
     // Every life has a master that comes back empty, and one that answers late.
     let mut certain = if world.chance(500) { vec![1, 2] } else { vec![2, 1] };
@@ -359,7 +360,12 @@ async fn misfortunes(world: Rc<World>) {
             1 => master.stands_until.set(until),
             kind @ (2 | 3) => {
                 let mut server = master.server.borrow_mut();
-                let kept = if kind == 2 { Snapshot::default() } else { server.snapshot() };
+                // Without any data left, only a node that has seen the quorum in use can tell it from a new one.
+                let is_remembered = nodes.iter().all(|node| node.quorum.seen_in_use.have_restarted(0, &[]))
+                    || world.masters.iter().any(|other| !std::ptr::eq(other, master) && !other.was_emptied.get());
+                let is_emptied = kind == 2 && is_remembered;
+                master.was_emptied.set(master.was_emptied.get() || is_emptied);
+                let kept = if is_emptied { Snapshot::default() } else { server.snapshot() };
                 server.is_replaced(kept);
                 master.life.set(master.life.get() + 1);
                 master.away_until.set(until);
@@ -384,6 +390,7 @@ fn begins_with(seed: u64, plot: Plot) -> Rc<World> {
     let master = |_| Master {
         server: RefCell::default(),
         life: Cell::new(1),
+        was_emptied: Cell::new(false),
         away_until: Cell::new(begun),
         stands_until: Cell::new(begun),
     };
@@ -442,7 +449,7 @@ fn plays(seed: u64, plot: Plot) -> u64 {
             lives(world.clone(), own, judge.clone(), format!("w{owner}"))
         });
         let people: Vec<_> = people.map(tokio::task::spawn_local).collect();
-        tokio::task::spawn_local(misfortunes(world.clone()));
+        tokio::task::spawn_local(misfortunes(world.clone(), nodes));
         tokio::time::sleep(plot.lasts).await;
         world.is_calm.set(true);
         for one in people {
@@ -472,7 +479,10 @@ fn each_seed(usual: u64, play: impl Fn(u64) -> u64) {
     for seed in seeds.clone() {
         match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| play(seed))) {
             Ok(count) => grants += count,
-            Err(_) => failed.push(seed),
+            Err(_) => {
+                eprintln!("seed {seed} failed");
+                failed.push(seed);
+            }
         }
         if failed.len() == 5 {
             break;

@@ -47,7 +47,7 @@ impl Spec {
         let is_same = fields.node == sender.node.as_bytes() && fields.call == asked.call.to_string().as_bytes();
         let is_new = is_same && !fields.is_repeat;
         let meta: &[u8] = if fields.meta == BRIDGE { b"" } else { fields.meta };
-        let name = if is_new { name } else { format!("{name}+") };
+        let name = if is_new || fields.meta == BRIDGE { name } else { format!("{name}+") };
         let now = long(asked.owner, fields.fence.0, fields.level, fields.acquired_at_ms, &name, meta);
         let fence = fields.fence.0;
         self.write(key, now.clone(), until_ms);
