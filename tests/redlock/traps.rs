@@ -82,7 +82,7 @@ fn a_lost_round_on_a_restarted_master_does_not_outvote_the_holder_that_it_forgot
 fn await_all_excluded(lockgate: &Lockgate) {
     eventually("all masters are excluded", || match lockgate.wire().run("LOCK.ACQUIRE job bob") {
         Reply::Error(text) => text.contains("3 of 3 restarted and excluded").then_some(()),
-        other => panic!("ann still holds the lock: {other:?}"),
+        other => panic!("a lost lock may still be held: {other:?}"),
     });
 }
 
@@ -104,8 +104,9 @@ fn a_restarted_master_remembers_the_quorum_for_a_node_that_starts_after_the_othe
     let mut quorum = founded();
     quorum.masters[1].restart_empty();
     eventually("the restarted master is told that it is not new", || {
-        quorum.lockgate.wire().run("LOCK.ACQUIRE job ann");
-        (quorum.masters[1].side_wire().run("GETRANGE lockgate:life -2 -1").text() == " 0").then_some(())
+        quorum.lockgate.wire().run("LOCK.ACQUIRE other ann");
+        let record = quorum.masters[1].side_wire().run("GETRANGE lockgate:life 0 -1");
+        (record.text().split(' ').nth(2) == Some("0")).then_some(())
     });
     quorum.masters[0].restart_empty();
     quorum.masters[2].restart_empty();
