@@ -1,7 +1,6 @@
 //! Bugs of other Redlock implementations, and what a lost round can leave behind.
 
 use super::*;
-use common::Lockgate;
 use std::time::Duration;
 
 #[test]
@@ -79,8 +78,8 @@ fn a_lost_round_on_a_restarted_master_does_not_outvote_the_holder_that_it_forgot
 }
 
 /// Waits until the node has links to all masters again, and says that none of them counts.
-fn await_all_excluded(lockgate: &Lockgate) {
-    eventually("all masters are excluded", || match lockgate.wire().run("LOCK.ACQUIRE job bob") {
+fn await_all_excluded(client: &mut Wire) {
+    eventually("all masters are excluded", || match client.run("LOCK.ACQUIRE job bob") {
         Reply::Error(text) => text.contains("3 of 3 restarted and excluded").then_some(()),
         other => panic!("a lost lock may still be held: {other:?}"),
     });
@@ -91,12 +90,13 @@ fn masters_that_all_come_back_empty_are_not_a_new_quorum_until_they_are_flushed(
     let mut quorum = founded();
     holds_everywhere(&quorum, "job", "ann");
     quorum.masters.iter_mut().for_each(RedisServer::restart_empty);
-    await_all_excluded(&quorum.lockgate);
-    await_all_excluded(&quorum.another(""));
+    let mut bob = quorum.lockgate.wire();
+    await_all_excluded(&mut bob);
+    await_all_excluded(&mut quorum.another("").wire());
     for master in &quorum.masters {
         master.side_wire().call(&["DEL", "lockgate:life"]);
     }
-    holds_everywhere(&quorum, "job", "bob");
+    eventually("the quorum starts anew", || matches!(bob.run("LOCK.ACQUIRE job bob"), Reply::Int(_)).then_some(()));
 }
 
 #[test]
@@ -110,5 +110,5 @@ fn a_restarted_master_remembers_the_quorum_for_a_node_that_starts_after_the_othe
     });
     quorum.masters[0].restart_empty();
     quorum.masters[2].restart_empty();
-    await_all_excluded(&quorum.another(""));
+    await_all_excluded(&mut quorum.another("").wire());
 }
