@@ -1,8 +1,6 @@
 """What an uncontended lock costs Redis: LOCK.ACQUIRE against SET NX PX, LOCK.RELEASE against a compare-and-delete script.
 
-The plain commands go straight to Redis over one connection with so many of them under way; as many connections with one command
-under way each go to Lockgate, which sends them on over its shared link. So Redis has the same number of requests before it on either
-side, and what a request costs it beside its command (to be read, to be answered) weighs the same.
+Both sides use one connection with the same number of requests in flight: the plain commands directly, the locks through Lockgate.
 """
 
 import hashlib
@@ -36,7 +34,7 @@ def measure(field: servers.Field, lockgate: servers.Target, rounds: int, pairs: 
         locks = (requests(b"LOCK.ACQUIRE", b"KEY", wire.OWNER, b"TTL", wire.LEASE), requests(b"LOCK.RELEASE", b"KEY", wire.OWNER))
         loads[depth] = [
             ("plain", [(wire.Stepper(field.redis, some, depth), expect) for some, expect in zip(plain, (b"+OK", b":1"))]),
-            ("lock", [(wire.Pourer(lockgate, some, depth), expect) for some, expect in zip(locks, (b":", b":1"))]),
+            ("lock", [(wire.Stepper(lockgate, some, depth), expect) for some, expect in zip(locks, (b":", b":1"))]),
         ]
     samples: dict[str, list[dict]] = {str(depth): [] for depth in DEPTHS}
     # The first round only warms up.

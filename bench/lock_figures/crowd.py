@@ -25,7 +25,7 @@ def measure(field: servers.Field, waiters: int, rounds: int, cycles: int) -> dic
     begun = time.monotonic()
     lines = {"short": Line(b"orders:short", small, look), "long": Line(b"orders:long", clients, look)}
     joined_s = time.monotonic() - begun
-    found: dict = {"waiters": waiters, "joined_s": joined_s, "growth": machine.resident_bytes(lockgate.pid) - resident, "turns": {}}
+    found: dict = {"waiters": waiters, "joined_s": joined_s, "growth": machine.resident_bytes_at_rest(lockgate.pid) - resident, "turns": {}}
     taken_us: dict[str, list[float]] = {name: [] for name in calm}
     # In slices, so that both see the same machine.
     for _ in range(40):

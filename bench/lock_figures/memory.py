@@ -37,7 +37,8 @@ def measure(field: servers.Field, count: int) -> dict:
     before = machine.resident_bytes(lockgate.pid)
     ephemeral = streams(b"LOCK.ACQUIRE", b"KEY", OWNER, b"TTL", LONG_LEASE, b"EPHEMERAL")
     held = wire.pour(lockgate, ephemeral, each, b":", stay=True)
-    found["ephemeral_growth"] = machine.resident_bytes(lockgate.pid) - before
+    found["ephemeral_burst"] = machine.resident_bytes(lockgate.pid) - before
+    found["ephemeral_growth"] = machine.resident_bytes_at_rest(lockgate.pid) - before
     for client in held:
         client.close()
     give_up = time.monotonic() + 60

@@ -105,7 +105,8 @@ def markdown(results: dict) -> str:
     if memory := results.get("memory"):
         parts.append(table(f"{memory['count']:,} held locks", ("", "plain SET NX PX", "LOCK.ACQUIRE", "EPHEMERAL"), [
             ("Redis, bytes each", f"{memory['plain_bytes']:.0f}", f"{memory['lock_bytes']:.0f}", ""),
-            ("the proxy's growth, MiB", "", f"{memory['proxy_growth'] / MIB:.1f}", f"{memory['ephemeral_growth'] / MIB:.1f}"),
+            ("the proxy's growth, MiB", "", f"{memory['proxy_growth'] / MIB:.1f}", f"{memory['ephemeral_burst'] / MIB:.1f}"),
+            ("the same 7 s later", "", "", f"{memory['ephemeral_growth'] / MIB:.1f}"),
         ]))
     if crowd := results.get("crowd"):
         parts.append(table(f"Beside and among {crowd['waiters']:,} waiters for one key, µs", ("", "p50", "p99", "CPU of the proxy", "CPU of Redis"), [
@@ -115,7 +116,7 @@ def markdown(results: dict) -> str:
                f"{row['proxy_us']:.0f}", f"{row['redis_us']:.0f}")
               for name, row in (("10", crowd["turns"]["short"]), (f"{crowd['waiters']:,}", crowd["turns"]["long"]))),
         ]))
-        parts.append(f"All {crowd['waiters']:,} stood in line {crowd['joined_s']:.1f} s after the first asked; the proxy had grown by {crowd['growth'] / MIB:.0f} MiB.")
+        parts.append(f"All {crowd['waiters']:,} stood in line {crowd['joined_s']:.1f} s after the first asked; 7 s later the proxy had grown by {crowd['growth'] / MIB:.0f} MiB.")
     return "\n\n".join(parts)
 
 

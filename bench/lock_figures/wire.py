@@ -107,17 +107,6 @@ class Stepper:
         connection.close()
 
 
-class Pourer:
-    """So many connections, each with a long pipeline of commands that the other side runs one after the other."""
-
-    def __init__(self, target: Target, requests: list[bytes], connections: int):
-        self._target, self.count = target, len(requests)
-        self._streams = [b"".join(requests[at::connections]) for at in range(connections)]
-
-    def run(self, expect: bytes) -> None:
-        pour(self._target, self._streams, self.count // len(self._streams), expect)
-
-
 def commands(redis: Target) -> dict[str, tuple[int, float]]:
     """How often each command was called on the server so far, scripts' own calls included, and the µs spent in it."""
     client = Client(redis)

@@ -30,6 +30,12 @@ def resident_bytes(pid: int) -> int:
     return _status_kib(pid, "VmRSS") * 1024
 
 
+def resident_bytes_at_rest(pid: int) -> int:
+    """The same after Lockgate has returned free pages to the system, which it does every 3 s."""
+    time.sleep(7)
+    return resident_bytes(pid)
+
+
 def peak_resident_bytes(pid: int) -> int:
     """The most memory that a process had in RAM so far."""
     return _status_kib(pid, "VmHWM") * 1024

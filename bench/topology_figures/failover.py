@@ -1,4 +1,4 @@
-"""One Sentinel failover: the time from `kill -9` of the master to the promotion of its replica, and to the first grant."""
+"""One Sentinel failover: the time from `kill -9` of the master to Sentinel's `+promoted-slave`, and to the first grant."""
 
 import time
 from pathlib import Path
@@ -26,8 +26,7 @@ def measure(binary: Path) -> dict[str, float]:
         killed = time.monotonic()
         master.process.wait()
         client.ask(b"LOCK.ACQUIRE", b"during", wire.OWNER, b"WAIT", b"50000")
-        # A promotion closes the replica's connections, so its log is read instead.
-        wait_until("the replica is promoted", lambda: "MASTER MODE enabled" in field.log_of(replica))
+        wait_until("a Sentinel reports the promotion", lambda: any("+promoted-slave" in field.log_of(one) for one in sentinels))
         promoted_s = time.monotonic() - killed
         if not (reply := client.line()).startswith(b":"):
             raise OSError(f"the waiting call got {reply!r}")

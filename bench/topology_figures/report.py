@@ -50,7 +50,7 @@ def _targets(loads: dict, failovers: list[dict]) -> list[tuple[str, ...]]:
         *(row(f"requests/s, 3 masters ÷ 1 master, `-P {depth}`", "≥", 1, three(depth, "rate", 1)) for depth in GETS),
         row("acquires/s, 3 masters ÷ 1 master", "≥", 1, of(loads[LOCKS], 3, "rate", 1)),
         row("Sentinel failover: seconds from the kill to the first grant", "≤", 5, median(one["granted_s"] for one in failovers)),
-        row("of those, after the replica's promotion, at most", "≤", 1, max(one["granted_s"] - one["promoted_s"] for one in failovers)),
+        row("of those, after Sentinel's `+promoted-slave`, at most", "≤", 1, max(one["granted_s"] - one["promoted_s"] for one in failovers)),
     ]
 
 

@@ -64,7 +64,7 @@ pub struct LockSettings {
     pub look_every_ms: u64,
     /// The first pause before something is tried again; it doubles each time.
     pub retry_base_ms: u64,
-    /// The longest such pause.
+    /// The longest such pause. It bounds how late a waiter notices a new master; while the upstream is down, the breaker stops the retries.
     pub retry_max_ms: u64,
     /// How long another node has to confirm what it was handed; a node that has died costs its waiters so much.
     pub claim_ms: u64,
@@ -118,7 +118,7 @@ impl Default for LockSettings {
             place_kept_ms: 5000,
             look_every_ms: 500,
             retry_base_ms: 50,
-            retry_max_ms: 2000,
+            retry_max_ms: 400,
             claim_ms: 1000,
             lock_keys: LockKeys::default(),
             users: UserLimits::default(),

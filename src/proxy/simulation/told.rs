@@ -394,3 +394,26 @@ fn long_waits_and_holds_and_deadlocks_are_kept_in_mind() {
         assert_eq!(ann.hear().await, Some(Said::Nil));
     });
 }
+
+#[test]
+fn a_call_that_waits_through_an_outage_is_granted_within_a_second_of_its_end() {
+    for line in ["LOCK.ACQUIRE job ann WAIT 30000", "LOCK.ACQUIREALL 2 a b ann WAIT 30000"] {
+        for outage_ms in (2000..6000).step_by(450) {
+            in_calm(1, as_it_is, |world| async move {
+                let mut ann = connects(&world, 0);
+                run(&mut ann, "LOCK.ACQUIRE before ann").await;
+                world.net.closes(true);
+                world.net.cuts(None, 100);
+                sleep_ms(100).await;
+                waits(&ann, line).await;
+                sleep_ms(outage_ms).await;
+                world.net.closes(false);
+                let reply = tokio::time::timeout(Duration::from_secs(1), ann.hear()).await;
+                assert!(
+                    matches!(reply, Ok(Some(Said::Number(_) | Said::List(_)))),
+                    "{line}, {outage_ms} ms: {reply:?}"
+                );
+            });
+        }
+    }
+}
