@@ -242,6 +242,7 @@ impl Line {
     /// Whether no client has received the fence of the value that names this call.
     fn is_unreported(&self, named: Named) -> bool {
         let call = self.calls.get(named.call);
-        !named.is_repeat && call.is_some_and(|call| !matches!(call.stage, Stage::Granted(_)))
+        !named.is_repeat
+            && call.is_some_and(|call| !matches!(call.stage, Stage::Granted(fence) if fence == named.fence))
     }
 }

@@ -811,6 +811,12 @@ fn a_hold_reported_through_another_node_is_not_taken_back() {
     World::new(8356, LifeKind::Moves, false).run();
 }
 
+/// Two forced releases handed the key to the same call, and a later call that was never answered repeated the second grant.
+#[test]
+fn a_second_grant_to_an_answered_call_is_given_back_after_a_repeat() {
+    World::new(54_889, LifeKind::Moves, false).run();
+}
+
 /// Plays seeds until enough lives were of that kind: one without a failover or a move is checked, but does not count.
 fn play(kind: LifeKind, usual: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());

@@ -622,3 +622,8 @@ fn short_lives_catch_a_missing_restart_guard() {
 fn where_clocks_of_masters_jump_two_may_hold_it_and_fences_still_grow() {
     each_seed(20, |seed| plays(seed, Plot { steps_clocks: true, ..LONG }));
 }
+
+#[test]
+fn a_repeat_that_sees_its_own_value_in_a_late_vote_is_not_granted_after_its_lease() {
+    plays(86_667, SHORT);
+}

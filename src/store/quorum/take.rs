@@ -114,7 +114,7 @@ impl Store {
                 _ => return Err(counted.error(key)),
             };
             if let Some(now) = self.repeats(ask, &holder) {
-                match self.repeat(&mut place, masters, (&holder, now), &counted).await? {
+                match self.repeat(&mut place, masters, (ask, &holder, now), &counted).await? {
                     Some(repeated) => return Ok(repeated),
                     None if tries < TRIES_MAX => {
                         tries += 1;
@@ -177,7 +177,7 @@ impl Store {
         &self,
         place: &mut StepPlace,
         masters: &[C],
-        (holder, now): (&Held, Draft),
+        (ask, holder, now): (&Ask, &Held, Draft),
         counted: &VoteCount,
     ) -> Result<Option<Acquired>, StoreError> {
         // On fewer of them it is nobody's, or would come to be two values of one hold. So is what could not be taken back yet.
@@ -186,7 +186,9 @@ impl Store {
         {
             return Err(counted.error(&place.key));
         }
-        let value = if !now.has_fence && now.value(0) == *holder.value {
+        // Any other call writes even an unchanged value again: the votes that showed it may be older than its lease.
+        let only_looks = matches!(&ask.form, Form::Lock { meta, .. } if **meta == *BRIDGE);
+        let value = if only_looks && !now.has_fence {
             holder.value.clone()
         } else {
             let replaced = self.step(place, masters, (Ends::Value(&holder.value), true), Some(&now), true).await;
