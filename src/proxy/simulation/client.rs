@@ -47,6 +47,11 @@ impl Wire {
         Wire { end, input: Vec::new(), unread: Vec::new(), scanner: ReplyScanner::new() }
     }
 
+    /// Resolves once Lockgate has closed the connection.
+    pub async fn closed(&self) {
+        self.end.incoming.closed().await;
+    }
+
     /// Sends a command; `false` where the connection is gone.
     pub fn send<W: AsRef<[u8]>>(&self, words: &[W]) -> bool {
         let mut bytes = Vec::new();

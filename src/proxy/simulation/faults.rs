@@ -138,6 +138,10 @@ async fn crashes(world: &Rc<World>, place: usize, dice: &mut fastrand::Rng) {
         process.kill();
     }
     ms(dice.u64(..4000)).await;
+    let has_counter = world.net.serve(|server| server.keys().iter().any(|(_, key)| key == b"lockgate:fence"));
+    if !has_counter && world.processes.borrow().iter().all(Option::is_none) {
+        world.judge(|judge| judge.only_the_clock_is_left());
+    }
     let name = if dice.bool() { format!("n{place}") } else { format!("n{place}-{}", world.lives.get()) };
     world.judge(|judge| judge.say(|| format!("---- {name} begins at {place}")));
     world.begins(place, name, dice.i64(-2_000_000..2_000_000));

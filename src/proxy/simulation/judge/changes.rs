@@ -123,7 +123,12 @@ impl Judge {
             match self.wishes.iter().position(fits) {
                 Some(at) => self.used.push(self.wishes.remove(at)),
                 None if hold.is_told => {
-                    self.wrong(format!("{} holds {} and it was taken from it", hold.mark, change.key.escape_ascii()));
+                    let (key, request) = (change.key.escape_ascii(), words.join(&b' '));
+                    self.wrong(format!(
+                        "{} holds {key} and it was taken from it by {}",
+                        hold.mark,
+                        request.escape_ascii()
+                    ));
                 }
                 None => hold.taken_back_us = Some(self.now_us),
             }

@@ -233,6 +233,11 @@ impl Judge {
         self.trouble_us = self.now_us;
     }
 
+    /// Neither a node nor the server remembers how far a failover has put fences ahead of the clock (`docs/locks.md`).
+    pub fn only_the_clock_is_left(&mut self) {
+        self.fence_told = self.fence_told.min(self.now_us);
+    }
+
     pub(super) fn is_calm_for(&self, us: u64) -> bool {
         !self.is_troubled && self.now_us >= self.trouble_us + CALMS_DOWN_US + us
     }

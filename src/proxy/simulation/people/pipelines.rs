@@ -205,7 +205,8 @@ impl Client {
         for line in lines {
             wire.send(&line.split(' ').collect::<Vec<_>>());
             if self.dice.u8(..12) == 0 {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+                // The judge must learn of a closed connection before its EPHEMERAL locks end.
+                let _ = tokio::time::timeout(Duration::from_millis(1), wire.closed()).await;
             }
         }
         if self.dice.u8(..6) == 0 { self.dice.usize(..lines.len()) } else { lines.len() }
