@@ -32,7 +32,7 @@ struct Mood {
     is_blocked: bool,
     /// It has said something since it was blocked, which runs when that ends.
     has_more_to_say: bool,
-    /// It has said something since writes are paused, which may be held back.
+    /// It has sent something since writes were paused. That may still be held back, because an `UNPAUSE` can be refused.
     has_spoken_in_pause: bool,
 }
 
@@ -399,7 +399,7 @@ impl Generator {
     fn note(&mut self, who: usize, command: &Command) {
         let mood = &mut self.moods[who];
         mood.has_more_to_say |= mood.is_blocked;
-        mood.has_spoken_in_pause |= self.is_paused;
+        mood.has_spoken_in_pause |= self.was_paused;
         let text =
             command.iter().map(|w| String::from_utf8_lossy(w).to_ascii_uppercase()).collect::<Vec<_>>().join(" ");
         match text.split(' ').next().unwrap_or_default() {
@@ -415,10 +415,7 @@ impl Generator {
             "CLIENT REPLY OFF" => mood.is_silent = true,
             "CLIENT REPLY ON" => mood.is_silent = false,
             "CLIENT PAUSE 100000 WRITE" => (self.is_paused, self.was_paused) = (true, true),
-            "CLIENT UNPAUSE" => {
-                self.is_paused = false;
-                self.moods.iter_mut().for_each(|mood| mood.has_spoken_in_pause = false);
-            }
+            "CLIENT UNPAUSE" => self.is_paused = false,
             _ => {}
         }
     }
