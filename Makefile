@@ -1,7 +1,7 @@
 # Two commands are enough: `make run` serves on 127.0.0.1:7379, `make test` runs every test.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help run build install uninstall deb static test test-long lint audit bench docker clean
+.PHONY: help run build install uninstall deb static test test-long test-repeat lint audit bench docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet.
 export PATH := $(PATH):$(HOME)/.cargo/bin
@@ -71,6 +71,12 @@ test-long: ## The long form: Redis' own suite and redis-py's tests through Lockg
 	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories
 	tests/mutants/run lua --sample $(MUTANTS) --seed $(MUTANTS_SEED)
 	tests/mutants/run rust --sample $(MUTANTS) --seed $(MUTANTS_SEED)
+
+RUNS ?= 10
+
+test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky ones
+	@scripts/setup-tests.sh
+	@tests/repeat --runs $(RUNS)
 
 lint: ## rustfmt and clippy, warnings as errors
 	@scripts/setup-rust.sh

@@ -129,6 +129,31 @@ fn function_kill_gets_through_from_any_database() {
 }
 
 #[test]
+fn outside_database_0_busy_ends_only_a_connection_whose_transaction_cannot_begin() {
+    let stage = Stage::with(WATCHFUL);
+    assert_eq!(stage.bypass().run("CONFIG SET busy-reply-threshold 100"), ok());
+    let [mut ann, mut bob, mut watcher] = [(); 3].map(|()| stage.client());
+    for client in [&mut ann, &mut bob, &mut watcher] {
+        assert_eq!(client.run("SELECT 5"), ok());
+    }
+    // Takes the idle link that the SELECTs left.
+    assert_eq!(watcher.run("WATCH k"), ok());
+    let (mut script, mut direct) = (stage.bypass(), stage.bypass());
+    script.ask(&ENDLESS);
+    eventually("the server is busy", || direct.run("PING").is_error("BUSY").then_some(()));
+
+    for line in ["BLPOP list 0", "SUBSCRIBE news", "MONITOR", "CLIENT TRACKING ON", "CLIENT REPLY OFF", "WAIT 0 0"] {
+        assert_eq!(ann.run(line), direct.run(line), "{line}");
+    }
+    assert!(bob.run("MULTI").is_error("BUSY"));
+    assert!(bob.until_closed(PATIENCE).is_ok(), "what follows must not run outside the transaction");
+
+    assert_eq!(direct.run("SCRIPT KILL"), ok());
+    script.reply();
+    assert_eq!(ann.run("SET k v"), ok());
+}
+
+#[test]
 fn shutdown_gets_through() {
     let (stage, mut ann) = endlessly_busy();
     let mut bob = stage.client();

@@ -121,6 +121,18 @@ fn what_a_script_does_is_judged_as_the_user_who_runs_it() {
     assert!(names[1].starts_with("lockgate:lockservice:"), "its rules are in the name: {names:?}");
 }
 
+/// Each server lists its commands in another order.
+#[test]
+fn a_user_has_the_same_name_on_every_upstream_with_the_same_commands() {
+    let [one, other] = [(); 2].map(|()| {
+        let upstream = RedisServer::start();
+        let lockgate = Lockgate::before_with(&upstream, &users(ROLES, ""));
+        assert_eq!(login(lockgate.wire(), "lockservice").run("EVAL return(1) 0"), Reply::Int(1));
+        upstream.wire().run("ACL USERS")
+    });
+    assert_eq!(one, other);
+}
+
 #[test]
 fn a_user_of_one_script_and_a_guarded_command_reach_no_more_than_they_may() {
     let script = "return redis.call('GET', 'secret')";

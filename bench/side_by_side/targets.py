@@ -34,8 +34,8 @@ def _throughput(results: dict) -> list[Verdict]:
     cells = Cells(results.get("throughput", []))
     verdicts = []
     for depth in sorted({cell[2] for cell in cells}):
-        most = 1.0 if depth == 1 else 0.5
         for connections in sorted({cell[1] for cell in cells}):
+            most = 0.5 if depth > 1 else 0.75 if connections > 1 else 1.0
             ratios = {
                 cell[0]: cells.ratio(cell, "lockgate", "twemproxy", "proxy_cpu_us")
                 for cell in cells if cell[1:] == (connections, depth)

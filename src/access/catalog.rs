@@ -23,7 +23,7 @@ impl CommandId {
 }
 
 /// A command or a subcommand.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Command {
     /// As refusals write it: `config|get`.
     pub name: Box<str>,
@@ -97,7 +97,7 @@ pub enum Found {
 }
 
 /// All commands of an upstream, and those of Lockgate.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Catalog {
     commands: Vec<Command>,
     by_name: HashMap<Box<[u8]>, CommandId, BuildHasherDefault<NameHasher>>,

@@ -57,7 +57,7 @@ const KNOWN: [&str; 22] = [
 const MAX: usize = 64;
 
 /// The names: those of every server, `lock`, and those that an upstream's modules brought.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CategoryNames(Vec<Box<str>>);
 
 impl Default for CategoryNames {

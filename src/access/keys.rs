@@ -165,7 +165,7 @@ impl KeySpec {
 }
 
 /// All that is known of where a command's keys stand.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct KeyFinder {
     specs: Box<[KeySpec]>,
     by_hand: Option<ByHand>,

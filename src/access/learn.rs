@@ -8,7 +8,7 @@ use crate::commands::wire::{Cursor, Malformed, Token};
 /// More than any server has, and each with no more subcommands.
 const COMMANDS_MAX: usize = 10_000;
 
-/// All commands in `reply`, in RESP2 or RESP3.
+/// All commands in `reply`, in RESP2 or RESP3, sorted by name. A server lists them in hash table order, which changes even while it runs.
 pub(super) fn commands(reply: &[u8]) -> Result<Vec<ToldCommand>, LearnError> {
     let mut cursor = Cursor::new(reply);
     let count = match cursor.next().map_err(LearnError::Malformed)? {
@@ -20,7 +20,13 @@ pub(super) fn commands(reply: &[u8]) -> Result<Vec<ToldCommand>, LearnError> {
     for _ in 0..count.min(COMMANDS_MAX) {
         all.extend(command(&mut cursor, true).map_err(LearnError::Malformed)?);
     }
+    sort_by_name(&mut all);
     Ok(all)
+}
+
+fn sort_by_name(commands: &mut [ToldCommand]) {
+    commands.sort_by(|one, other| one.name.cmp(&other.name));
+    commands.iter_mut().for_each(|command| sort_by_name(&mut command.subcommands));
 }
 
 /// One element; `None` for a name that is none. Servers before Redis 7.0 tell seven fields of a command, later ones ten.

@@ -1,7 +1,6 @@
 //! Users of Lockgate's own, one set for the whole process: where they come from, who changes them, and what the upstream has told that their
 //! rules name. Sessions keep a copy until [`Accounts::version`] grows.
 
-use std::hash::BuildHasher;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -16,7 +15,7 @@ use crate::access::{
     self, AclAnswer, AclAsker, Catalog, Context, Dialect, Log, PasswordHash, Product, Reason, User, Users,
 };
 use crate::config::{Acl, Config, UpstreamAuth};
-use crate::domain::{Hashing, WallClock};
+use crate::domain::WallClock;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame;
 use crate::upstream::dial::{Credentials, Mirrored};
@@ -42,7 +41,6 @@ pub struct Accounts {
     has_learned: AtomicBool,
     /// Rings when the upstream has told of its commands.
     learned: Notify,
-    hashing: Hashing,
     clock: WallClock,
     registry: Arc<Registry>,
     /// Users upstream whose rules nobody has any more.
@@ -56,8 +54,6 @@ struct AccountsState {
     text: Option<Vec<u8>>,
     /// Lines that were read last.
     lines: String,
-    /// Tells one upstream's commands from another's.
-    upstream: u64,
 }
 
 /// What came of `ACL …`.
@@ -90,13 +86,7 @@ impl Accounts {
                 (closed.unwrap_or_else(|_| Users::nobody(catalog, dialect)), None)
             }
         };
-        let state = AccountsState {
-            users: Arc::new(users),
-            log: Log::new(acl.log_max),
-            text,
-            lines: acl.users.text(),
-            upstream: 0,
-        };
+        let state = AccountsState { users: Arc::new(users), log: Log::new(acl.log_max), text, lines: acl.users.text() };
         Some(Arc::new(Accounts {
             state: Mutex::new(state),
             version: AtomicU64::new(1),
@@ -105,7 +95,6 @@ impl Accounts {
             is_passthrough: acl.upstream_auth == UpstreamAuth::Passthrough,
             has_learned: AtomicBool::new(false),
             learned: Notify::new(),
-            hashing: Hashing::default(),
             clock,
             registry: registry.clone(),
             outdated: OutdatedUsers::default(),
@@ -115,6 +104,12 @@ impl Accounts {
     /// Grows with every change: a copy of the users is good for as long as this stays.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
+    }
+
+    /// The users and their version, read together so that no change falls between the two.
+    pub fn snapshot(&self) -> (u64, Arc<Users>) {
+        let state = self.state();
+        (self.version(), state.users.clone())
     }
 
     /// All users as they are now.
@@ -149,22 +144,16 @@ impl Accounts {
     pub fn learns(&self, told: &RawFacts<'_>) {
         self.databases.store(told.databases, Ordering::Relaxed);
         let dialect = dialect_of(told.server);
-        let upstream = self.hashing.hash_one((told.commands, format!("{dialect:?}"))).max(1);
-        let mut state = self.state();
-        if state.upstream == upstream {
-            return;
-        }
         match Catalog::learn(told.commands) {
             Ok(catalog) => {
-                state.upstream = upstream;
+                let mut state = self.state();
                 let before = state.users.clone();
-                state.relearn(Arc::new(catalog), dialect, &self.source.name());
-                self.has_changed(state, &before);
+                if **before.catalog() != catalog || before.dialect() != dialect {
+                    state.relearn(Arc::new(catalog), dialect, &self.source.name());
+                    self.has_changed(state, &before);
+                }
             }
-            Err(error) => {
-                tracing::warn!(%error, "applying ACL rules to the built-in command table");
-                drop(state);
-            }
+            Err(error) => tracing::warn!(%error, "applying ACL rules to the built-in command table"),
         }
         self.has_learned.store(true, Ordering::Release);
         self.learned.notify_waiters();
@@ -292,8 +281,8 @@ impl Accounts {
         if !self.is_passthrough {
             self.outdated.change(before, &state.users);
         }
-        drop(state);
         self.version.fetch_add(1, Ordering::AcqRel);
+        drop(state);
         self.registry.all().iter().for_each(|card| card.wake());
     }
 

@@ -74,12 +74,12 @@ fn is_open(users: &Users) -> bool {
 impl Account {
     /// A client that has just come; `certified` is whom its certificate names.
     pub(super) fn begins(accounts: &Arc<Accounts>, certified: Option<&str>) -> Box<Account> {
-        let users = accounts.users();
+        let (version, users) = accounts.snapshot();
         let certified = certified.map(|name| name.as_bytes().to_vec());
         let rights = first_rights(accounts, users, certified.as_deref());
         Box::new(Account {
             accounts: accounts.clone(),
-            version: accounts.version(),
+            version,
             rights: Rc::new(rights),
             certified,
             is_settled: false,
@@ -101,25 +101,25 @@ impl Account {
 
     /// `RESET`: it is nobody in particular again.
     pub(super) fn begins_anew(&mut self) {
-        self.version = self.accounts.version();
-        self.rights = Rc::new(first_rights(&self.accounts, self.accounts.users(), self.certified.as_deref()));
+        let (version, users) = self.accounts.snapshot();
+        self.version = version;
+        self.rights = Rc::new(first_rights(&self.accounts, users, self.certified.as_deref()));
         self.is_settled = false;
     }
 
-    fn is_now(&mut self, user: Arc<User>) {
-        let users = self.accounts.users();
+    /// `user` must be one of `users`: its permissions are indexed by their command table.
+    fn is_now(&mut self, users: Arc<Users>, user: Arc<User>) {
         self.rights = Rc::new(not_settled(&self.accounts, users, user, true));
         self.is_settled = false;
     }
 
     /// Takes over what has changed about the users; `false` where its own is gone, or may not listen any more where it does.
     fn keeps_up(&mut self, kept: Option<&mut Kept>) -> bool {
-        let version = self.accounts.version();
-        if version == self.version {
+        if self.accounts.version() == self.version {
             return true;
         }
+        let (version, users) = self.accounts.snapshot();
         self.version = version;
-        let users = self.accounts.users();
         let before = self.rights.user().clone();
         let Some(user) = users.get(before.name()).cloned() else { return false };
         let is_authenticated = self.rights.is_authenticated() || is_open(&users);
@@ -368,7 +368,7 @@ impl Session {
             }
         }
         if let Some(account) = &mut self.account {
-            account.is_now(user);
+            account.is_now(users, user);
         }
         self.settles().await?;
         self.set_key(self.key.clone());
@@ -386,9 +386,10 @@ impl Session {
         let accounts = account.accounts.clone();
         if !accounts.has_learned() && self.worker.links().is_there() {
             let _ = self.guard(tokio::time::timeout(LEARNS_WITHIN, accounts.learned())).await?;
-            if !self.keeps_its_rights() {
-                return Err(Gone);
-            }
+        }
+        // Another worker may have read the commands since this session last looked.
+        if !self.keeps_its_rights() {
+            return Err(Gone);
         }
         let Some(account) = &mut self.account else { return Ok(()) };
         account.is_settled = true;

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use super::{Gone, Session};
+use crate::commands::Why;
 use crate::protocol::frame;
 use crate::protocol::unavailable;
 use crate::upstream::call::CallError;
@@ -161,6 +162,17 @@ impl Session {
                 Err(Gone)
             }
         }
+    }
+
+    /// As [`Session::has_no_own`], for a command that needed the link for the reason `why`. While a script keeps the server busy, a new link cannot
+    /// select its database. If the server would reject the command itself with the same error, the connection stays open.
+    pub(super) async fn has_no_own_for(&mut self, why: Why, error: &OwnError) -> Result<(), Gone> {
+        let is_busy = matches!(error, OwnError::Refused(line) if line.starts_with(b"BUSY "));
+        if !is_busy || matches!(why, Why::Transaction | Why::Watch | Why::Replication | Why::Unknown) {
+            return self.has_no_own(error).await;
+        }
+        self.answer_line(&format!("-{error}"));
+        Ok(())
     }
 
     /// Tells why a question to the upstream has no answer.

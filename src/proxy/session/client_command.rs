@@ -292,7 +292,7 @@ impl Session {
             _ => Why::ClientFlags,
         };
         if let Err(error) = self.take_own(why).await? {
-            return self.has_no_own(&error).await;
+            return self.has_no_own_for(why, &error).await;
         }
         debug_assert!(frame.args > 0);
         if let Some(own) = self.own.as_mut() {

@@ -171,7 +171,7 @@ impl Session {
             Ok(()) => {
                 self.forward_own(command, frame).await?;
             }
-            Err(error) => self.has_no_own(&error).await?,
+            Err(error) => self.has_no_own_for(why, &error).await?,
         }
         Ok(())
     }
