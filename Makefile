@@ -40,7 +40,8 @@ static: ## Build target/static/lockgate, which needs no libraries of the system
 
 test: ## Install what the tests need, run all of them
 	@scripts/setup-tests.sh
-	$(CARGO) test --locked
+	tests/run
+	$(CARGO) test --locked --profile suite --doc
 
 # How much `make test-long` plays.
 DAYS ?= 20000
@@ -62,7 +63,7 @@ test-long: ## The long form: Redis' own suite and redis-py's tests through Lockg
 		tests/suites/compare.sh target/suites/relay target/release/lockgate
 	UNITS=redis-py-cluster EXPECTED=tests/suites/expected-cluster.txt \
 		tests/suites/compare.sh target/suites/cluster target/release/lockgate
-	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test differential random
+	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test differential through_lockgate
 	LOCKGATE_SEEDS=$(LIVES) $(CARGO) test --release --locked --lib no_life_of_a_lock
 	LOCKGATE_SEEDS=$(TOPOLOGY_LIVES) $(CARGO) test --release --locked --lib -- no_life_with no_short_life
 	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked --lib proxy::simulation
@@ -76,7 +77,7 @@ RUNS ?= 10
 
 test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky ones
 	@scripts/setup-tests.sh
-	@tests/repeat --runs $(RUNS)
+	tests/run --runs $(RUNS) --jobs 4 --beside-build --quiet
 
 lint: ## rustfmt and clippy, warnings as errors
 	@scripts/setup-rust.sh

@@ -71,7 +71,7 @@ fn a_server_that_goes_away_opens_its_breaker_and_has_to_show_that_it_is_back() {
     });
     assert_eq!(states, ["open", "half_open", "closed"]);
     assert_eq!(comes_to(&admin, "closed"), 1);
-    let away = lockgate.wrote().lines().filter(|line| line.contains("the upstream is down")).count();
+    let away = lockgate.await_log("the upstream is down");
     assert_eq!(away, 1, "the log tells it once, whatever the number of workers:\n{}", lockgate.wrote());
 }
 

@@ -335,5 +335,5 @@ fn where_the_watch_may_not_read_a_lock_it_is_looked_at_instead() {
     eventually("it says so", || lockgate.wrote().contains("cannot be watched").then_some(()));
     server.wire().run("DEL k");
     bob.is_granted();
-    assert_eq!(lockgate.wrote().matches("cannot be watched").count(), 1, "once");
+    assert_eq!(lockgate.await_log("cannot be watched"), 1, "once");
 }

@@ -376,7 +376,7 @@ fn nonsense_on_the_nodes_channels_changes_nothing() {
     bob.still_waits();
     let complaint = "not signed with this node's nodes.secret";
     eventually("the log tells, once", || b.wrote().contains(complaint).then_some(()));
-    assert_eq!(b.wrote().matches(complaint).count(), 1);
+    assert_eq!(b.await_log(complaint), 1);
 }
 
 #[test]
@@ -576,7 +576,7 @@ fn where_pub_sub_is_refused_a_node_is_on_its_own_and_says_so() {
     assert!(matches!(a.cleanup(), LockReply::Error(line) if line.starts_with("UNAVAILABLE")));
     server.wire().run("DEL k");
     bob.is_granted();
-    assert_eq!(b.wrote().matches("node messages are unavailable").count(), 1);
+    assert_eq!(b.await_log("node messages are unavailable"), 1);
 }
 
 /// The line in docs/operations.md.

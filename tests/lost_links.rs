@@ -202,7 +202,7 @@ fn where_lockgate_may_end_no_links_it_says_so_once_and_goes_on() {
         eventually("it goes on", || is_fence(&ann.run("LOCK.ACQUIRE warm ann")).then_some(()));
     }
     eventually("it says so", || scene.lockgate.wrote().contains("could not kill a lost link").then_some(()));
-    assert_eq!(scene.lockgate.wrote().matches("could not kill a lost link").count(), 1);
+    assert_eq!(scene.lockgate.await_log("could not kill a lost link"), 1);
 }
 
 #[test]

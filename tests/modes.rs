@@ -49,7 +49,7 @@ fn off_sends_those_home_who_wait_and_takes_nothing_from_those_who_hold() {
     stage.await_waiters("lock:1", 1);
     ann.releases("lock:1", "ann");
     assert!(bob.is_granted() > fence);
-    assert!(stage.lockgate.wrote().contains("the mode has changed"));
+    stage.lockgate.await_log("the mode has changed");
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn one_word_switches_all_nodes_and_names_those_that_do_not_answer() {
     for node in 0..3 {
         assert_eq!(circle.client(node).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"), "{node}");
     }
-    assert!(circle.nodes[2].wrote().contains("LOCK.CONFIG SETALL on another node"));
+    circle.nodes[2].await_log("LOCK.CONFIG SETALL on another node");
     assert!(ann.run("LOCK.CONFIG SETALL mode maybe").is_error("ERR mode: invalid value 'maybe'"));
     assert!(ann.run("LOCK.CONFIG SETALL mode").is_error("ERR wrong number of arguments for 'lock.config|setall'"));
     assert_eq!(ann.run("LOCK.CONFIG SETALL mode on max_wait 5m"), ok());
@@ -118,7 +118,7 @@ fn switched_off_by_the_environment_every_command_is_the_upstreams() {
             "{line}"
         );
     }
-    assert!(lockgate.wrote().contains("DISABLE_ENHANCED_LOCKING is set"), "{}", lockgate.wrote());
+    lockgate.await_log("DISABLE_ENHANCED_LOCKING is set");
 }
 
 /// The figures of `LOCK.STATS` about the shadow.

@@ -416,7 +416,7 @@ fn what_tells_of_all_locks_needs_the_like_on_the_upstream() {
             let reply = stage.client().acting_as("ann").run(line);
             assert!(!matches!(reply, Reply::Error(_)), "{line} with {permission}: {reply:?}");
         }
-        assert!(stage.lockgate.wrote().contains("LOCK.CONFIG SET"), "who changed a setting stands in the log");
+        stage.lockgate.await_log("LOCK.CONFIG SET");
     }
 }
 

@@ -220,7 +220,7 @@ fn rules_change_with_a_sighup() {
         ann.run("DEL lock:1");
         ann.is_taken_in_hand("lock:1").then_some(())
     });
-    assert!(lockgate.wrote().contains("changed: lock_keys"), "{}", lockgate.wrote());
+    lockgate.await_log("changed: lock_keys");
 }
 
 #[test]

@@ -634,7 +634,7 @@ fn where_no_queue_can_be_kept_the_plain_command_decides() {
     assert_eq!(bob.run("SET lock:1 bob NX"), Reply::Nil);
     assert_eq!(bob.run("SETNX lock:2 bob"), Reply::Int(1));
     eventually("the log says so", || stage.lockgate.wrote().contains("could not queue SET NX").then_some(()));
-    assert_eq!(stage.lockgate.wrote().matches("could not queue SET NX").count(), 1, "said once for all of them");
+    assert_eq!(stage.lockgate.await_log("could not queue SET NX"), 1, "said once for all of them");
     let calls = stage.client().run("LOCK.STATS").field("fallbacks");
     assert_eq!(calls, Reply::Int(3), "and each is counted");
 }

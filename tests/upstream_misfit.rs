@@ -44,7 +44,7 @@ fn is_named(lockgate: &Lockgate, url: &str, login: Option<&str>, what: &str) {
         let reply = ann.run(line);
         assert!(reply.is_error("UNAVAILABLE") && format!("{reply:?}").contains(what), "{line}: {reply:?}");
     }
-    let lines = lockgate.wrote().lines().filter(|line| line.contains("ERROR")).count();
+    let lines = lockgate.await_log("ERROR");
     assert_eq!(lines, 1, "one ERROR line");
 }
 
@@ -105,7 +105,7 @@ fn a_replica_is_named_until_it_is_promoted() {
     assert_eq!(replica.wire().run(&become_replica), Reply::Simple("OK".into()));
     let lockgate = Lockgate::before(&replica);
     is_named(&lockgate, &replica.url(), None, "the upstream is a replica");
-    assert!(lockgate.wrote().contains("redis-sentinel://"));
+    lockgate.await_log("redis-sentinel://");
     assert_eq!(replica.wire().run("REPLICAOF NO ONE"), Reply::Simple("OK".into()));
     is_mended(&lockgate, &replica.url(), None);
 }
@@ -116,7 +116,7 @@ fn a_node_of_a_cluster_is_named() {
         let server = RedisServer::start_with(kind, &["--cluster-enabled", "yes"]);
         let lockgate = Lockgate::before(&server);
         is_named(&lockgate, &server.url(), None, "a node of a cluster");
-        assert!(lockgate.wrote().contains("redis-cluster://"));
+        lockgate.await_log("redis-cluster://");
     }
 }
 

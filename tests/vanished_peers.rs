@@ -47,7 +47,7 @@ fn an_ephemeral_lock_of_a_host_that_vanishes_while_it_is_owed_data_is_freed_with
             let since = Instant::now();
             eventually("the lock is free", || (side.run(&format!("EXISTS {LOCK}")) == Reply::Int(0)).then_some(()));
             assert!(since.elapsed() < Duration::from_secs(3) + SLACK, "after {:?}", since.elapsed());
-            assert!(gate.wrote().contains("a peer has stopped acknowledging"), "and the log tells why");
+            gate.await_log("a peer has stopped acknowledging");
             drop(end);
             other.join().unwrap();
         },

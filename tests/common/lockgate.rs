@@ -131,6 +131,14 @@ impl Lockgate {
         self.wrote.lock().unwrap().clone()
     }
 
+    /// Waits until the log contains `text`, and returns how often it does. A separate thread writes the log, so a line can appear after its effect.
+    #[track_caller]
+    pub fn await_log(&self, text: &str) -> usize {
+        eventually(&format!("the log says {text:?}"), || {
+            Some(self.wrote().matches(text).count()).filter(|count| *count > 0)
+        })
+    }
+
     pub fn terminate(&self) {
         tools::signal(self.pid(), Signal::SIGTERM);
     }
