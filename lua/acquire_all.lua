@@ -1,5 +1,6 @@
 -- Takes several locks, all or none. Those that the asker holds already keep their fence, level, acquired_at and meta, and get a fresh
 -- lease and the name of this call: whatever was about to take the old value back leaves them alone. A refusal writes nothing.
+-- If the new values are bridges, the call can still fail in another slot, and locks that the asker holds stay as they are.
 -- KEYS: lock 1 … n, queue 1 … n, fence counter
 -- ARGV: fence floor, owner, lease in ms, what follows the fence in a new value, the meta of a bridge (a lock that such a call holds
 --   for the moment until this step), µs by which fences run ahead of the upstream's clock, then for each lock '1' where a rule takes the
@@ -11,7 +12,7 @@
 local n = (#KEYS - 1) / 2
 local counter, floor = KEYS[#KEYS], tonumber(ARGV[1])
 local owner, lease_ms, tail, bridge = ARGV[2], ARGV[3], ARGV[4], '\31' .. ARGV[5]
-local own_call = tail:match('^\31[0-3]\31%d+\31([^\31]*)\31')
+local own_call, own_meta = tail:match('^\31[0-3]\31%d+\31([^\31]*)(\31.*)$')
 local mine, left_ms = {}, {}
 -- include queue.lua
 for i = 1, n do
@@ -48,7 +49,9 @@ local function refused(error, count)
   return error
 end
 for i = 1, n do
-  if mine[i] then
+  if mine[i] and own_meta == bridge then
+    reply[i + 1] = {mine[i], mine[i]}
+  elseif mine[i] then
     local head, call, meta = mine[i]:match('^([^\31]*\31%d+\31[0-3]\31%d+\31)([^\31]*)(\31.*)$')
     -- A `+` says that the call only repeats, see acquire.lua. No client was told of a bridge, so replacing one is no repeat.
     if meta == bridge then call, meta = own_call, '\31' end

@@ -18,6 +18,7 @@ use crate::commands::lock_args::{AcquireAllArgs, AcquireArgs, Bond};
 use crate::domain::{CallId, Level, LockKey, Moment, OwnerId, Replicas};
 use crate::locks::{Answer, Event};
 use crate::protocol::unavailable::{self, Upshot};
+use crate::store::value::Fields;
 use crate::store::{AllAcquired, AllAsked, BRIDGE, StoreError, Taken};
 use crate::upstream::call::{CallError, Caller};
 
@@ -74,7 +75,22 @@ struct AllCall<C: Caller> {
 impl<C: Caller> Drop for AllCall<C> {
     fn drop(&mut self) {
         self.shared.has_left.set(true);
-        if self.may_hold {
+        self.undo_lost_try();
+    }
+}
+
+impl<C: Caller> AllCall<C> {
+    /// A try has failed. Over several slots, what it took is still being given back by value. The next try gets a new call ID, so that it
+    /// cannot write one of those values again and lose it to a late undo.
+    fn prepare_next_try(&mut self) {
+        if self.coordinator.store.groups(&self.wanted.keys).len() > 1 {
+            self.undo_lost_try();
+            self.wanted.call = self.coordinator.next_call();
+        }
+    }
+
+    fn undo_lost_try(&mut self) {
+        if std::mem::take(&mut self.may_hold) {
             let (coordinator, service, wanted) = (self.coordinator.clone(), self.service.clone(), self.wanted.clone());
             let errand = coordinator.errands.begin();
             tokio::task::spawn_local(async move {
@@ -164,6 +180,7 @@ impl Coordinator {
                 }
                 AllTried::InTheWay { place, is_bridge } => {
                     all.may_hold = false;
+                    all.prepare_next_try();
                     failures = 0;
                     let key = &sorted[place];
                     if let Some(bridge) = &bridge
@@ -197,11 +214,9 @@ impl Coordinator {
                     failures += 1;
                     all.may_hold |= matches!(error, StoreError::Call(CallError::Lost(_)));
                     if !self.tries_all_again(&error, failures, deadline) {
-                        return LockReply::Error(match error {
-                            StoreError::Call(error) => unavailable::because(error, Upshot::NotGranted),
-                            other => other.to_string(),
-                        });
+                        return not_granted(error);
                     }
+                    all.prepare_next_try();
                     self.pause(failures, deadline).await;
                 }
             }
@@ -303,14 +318,10 @@ impl Coordinator {
             let Wanted { keys, owner, call, level, lease_ms } = &wanted;
             let (owner, now_ms) = (owner.as_bytes(), self.unix_us_at(self.now()) / 1000);
             let asked = AllAsked { owner, call: *call, level: *level, lease_ms: *lease_ms, now_ms };
-            let is_rule_key = |key: &LockKey| self.settings.lock_keys.matches(&key.name);
-            match self.take_in_order(&caller, &service, keys, &asked, is_rule_key).await {
+            match self.take_in_order(&caller, &service, keys, &asked, &shared).await {
                 Ok(AllAcquired::Granted(mut taken)) => {
                     for (key, taken) in keys.iter().zip(&mut taken) {
-                        if let Some(before) = &taken.before {
-                            taken.is_new |= shared.was_bridge(before)
-                                || self.shards.read(key, |line| line.is_giving_back(before)).unwrap_or(false);
-                        }
+                        taken.is_new = !self.was_held(key, taken, &shared);
                     }
                     if shared.has_left.get() {
                         self.give_all_back(&wanted, &taken, &service);
@@ -339,25 +350,31 @@ impl Coordinator {
         service: &C,
         keys: &[LockKey],
         asked: &AllAsked<'_>,
-        is_rule_key: impl Fn(&LockKey) -> bool,
+        shared: &SharedByTries,
     ) -> Result<AllAcquired, StoreError> {
-        let groups = self.store.groups(keys);
+        let is_rule_key = |key: &LockKey| self.settings.lock_keys.matches(&key.name);
+        let mut groups = self.store.groups(keys);
         if groups.len() < 2 {
             return self.store.acquire_all(caller, keys, asked, is_rule_key).await;
         }
         let mut all: Vec<Option<Taken>> = vec![None; keys.len()];
         for is_last_pass in [false, true] {
+            // A change to a lock that the owner already holds cannot be undone, so those slots come last.
+            let was_held =
+                |place: &usize| all[*place].as_ref().is_some_and(|taken| self.was_held(&keys[*place], taken, shared));
+            groups.sort_by_cached_key(|places| places.iter().any(was_held));
             for places in &groups {
                 let group: Vec<LockKey> = places.iter().map(|place| keys[*place].clone()).collect();
                 let outcome = match is_last_pass {
-                    false => self.store.take_for_now(caller, &group, asked, &is_rule_key).await,
-                    true => self.store.acquire_all(caller, &group, asked, &is_rule_key).await,
+                    false => self.store.take_for_now(caller, &group, asked, is_rule_key).await,
+                    true => self.store.acquire_all(caller, &group, asked, is_rule_key).await,
                 };
                 let why = match outcome {
                     Ok(AllAcquired::Granted(taken)) => {
-                        for (place, taken) in places.iter().zip(taken) {
-                            let was_new = all[*place].as_ref().is_some_and(|before| before.is_new);
-                            all[*place] = Some(Taken { is_new: taken.is_new || was_new, ..taken });
+                        for (place, mut taken) in places.iter().zip(taken) {
+                            // The first pass leaves a bridge from a queue to its `Bridge`; the last one takes it over.
+                            taken.is_new |= is_last_pass && !self.was_held(&keys[*place], &taken, shared);
+                            all[*place] = Some(taken);
                         }
                         continue;
                     }
@@ -368,6 +385,7 @@ impl Coordinator {
                 };
                 for (key, taken) in keys.iter().zip(&all) {
                     if let Some(taken) = taken.as_ref().filter(|taken| taken.is_new) {
+                        shared.note_bridge(key.clone(), taken.grant.value.clone());
                         self.give_back(key, taken.grant.value.clone(), asked.lease_ms, service);
                     }
                 }
@@ -375,6 +393,13 @@ impl Coordinator {
             }
         }
         Ok(AllAcquired::Granted(all.into_iter().flatten().collect()))
+    }
+
+    /// Whether the owner held the lock before this call. A bridge does not count, nor does a grant that is being given back.
+    fn was_held(&self, key: &LockKey, taken: &Taken, shared: &SharedByTries) -> bool {
+        let Some(before) = taken.before.as_ref().filter(|_| !taken.is_new) else { return false };
+        let is_bridge = shared.was_bridge(before) || Fields::read(before).is_some_and(|fields| fields.meta == BRIDGE);
+        !is_bridge && !self.shards.read(key, |line| line.is_giving_back(before)).unwrap_or(false)
     }
 
     /// As [`Coordinator::confirmed_by_replicas`], for all that a step took.
@@ -484,6 +509,13 @@ pub(super) async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) ->
 enum RunningFuture<F: Future> {
     On(Pin<Box<F>>),
     Done(F::Output),
+}
+
+fn not_granted(error: StoreError) -> LockReply {
+    LockReply::Error(match error {
+        StoreError::Call(error) => unavailable::because(error, Upshot::NotGranted),
+        other => other.to_string(),
+    })
 }
 
 /// A call that does not wait asks again only to learn what came of a try whose reply was lost.

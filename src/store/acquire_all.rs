@@ -69,7 +69,7 @@ impl Store {
         self.take(caller, keys, asked, is_rule_key, b"").await
     }
 
-    /// The same for a moment only: others see that the owner is about to ask for more, and `acquire_all` makes a lasting hold of it.
+    /// Takes the free keys as bridges, all or none, and leaves those that the owner holds unchanged. `acquire_all` then makes lasting holds of them.
     pub async fn take_for_now<C: Caller>(
         &self,
         caller: &C,

@@ -417,13 +417,21 @@ impl<'a> Play<'a> {
         // Now and then the reply to an earlier try of the same call was lost.
         let call = if self.dice.bool() { self.call() } else { CallId(self.last_call) };
         let asked = AllAsked { owner: owner.as_bytes(), call, level, lease_ms, now_ms: turn.times.sent_us / 1000 };
-        self.tell(turn, &("acquire all", &all, owner.as_bytes().escape_ascii().to_string(), call, lease_ms));
+        let as_bridges = self.dice.u8(..4) == 0;
+        self.tell(
+            turn,
+            &("acquire all", as_bridges, &all, owner.as_bytes().escape_ascii().to_string(), call, lease_ms),
+        );
         let names: Vec<Vec<u8>> = all.iter().map(|at| KEYS[*at].to_vec()).collect();
         let is_rule_key = turn.is_rule_key;
         let states: Vec<State> =
             names.iter().map(|key| State::of(&self.spec, key, Some(owner.as_bytes()), is_rule_key)).collect();
         let locks: Vec<LockKey> = all.iter().map(|at| LockKey::new(0, KEYS[*at])).collect();
-        let real = now(self.stores[turn.node].acquire_all(&self.link, &locks, &asked, |_| is_rule_key));
+        let store = &self.stores[turn.node];
+        let real = match as_bridges {
+            true => now(store.take_for_now(&self.link, &locks, &asked, |_| is_rule_key)),
+            false => now(store.acquire_all(&self.link, &locks, &asked, |_| is_rule_key)),
+        };
         self.has_run();
         if let Ok(AllAcquired::Granted(taken)) = &real {
             let had = |taken: &&crate::store::Taken| {
@@ -432,7 +440,7 @@ impl<'a> Play<'a> {
             let new = taken.iter().filter(|taken| had(taken) != Some(taken.grant.fence));
             self.spec.counted = new.map(|taken| taken.grant.fence.0).collect();
         }
-        let expected = self.spec.acquire_all(&names, &turn.sender, &asked, is_rule_key);
+        let expected = self.spec.acquire_all(&names, &turn.sender, &asked, is_rule_key, as_bridges);
         self.is_same(&real, &expected);
         self.covers_all(&states, &expected);
         all.into_iter().for_each(|at| self.compare(at));

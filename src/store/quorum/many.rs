@@ -11,8 +11,15 @@ use crate::upstream::call::Caller;
 
 /// What came of one lock.
 enum One {
-    Taken(Taken),
+    Part(PartOfAll),
     InTheWay { is_bridge: bool },
+}
+
+/// A lock that was free or already the owner's.
+struct PartOfAll {
+    taken: Taken,
+    /// What was left of the owner's lease before this call, in ms.
+    left_ms: Option<u64>,
 }
 
 impl Store {
@@ -33,8 +40,8 @@ impl Store {
             let is_rule_key = is_rule_key(&place.key);
             let one = self.one_of_all(place, masters, asked, is_rule_key).await;
             let refusal = match one {
-                Ok(One::Taken(taken)) => {
-                    all.push(taken);
+                Ok(One::Part(part)) => {
+                    all.push(part);
                     continue;
                 }
                 Ok(One::InTheWay { is_bridge }) => Ok(AllAcquired::InTheWay { place: number, is_bridge }),
@@ -43,9 +50,17 @@ impl Store {
             self.none_of_all(masters, &mut places, &all, asked.lease_ms).await;
             return refusal;
         }
-        Ok(AllAcquired::Granted(all))
+        // Locks that the owner already holds change only once nothing is in the way.
+        for number in 0..all.len() {
+            if let Err(error) = self.take_again(&mut places[number], masters, asked, &mut all[number].taken).await {
+                self.none_of_all(masters, &mut places, &all, asked.lease_ms).await;
+                return Err(error);
+            }
+        }
+        Ok(AllAcquired::Granted(all.into_iter().map(|part| part.taken).collect()))
     }
 
+    /// Takes the lock if it is free, and leaves it unchanged otherwise.
     async fn one_of_all<C: Caller>(
         &self,
         place: &mut StepPlace,
@@ -61,7 +76,7 @@ impl Store {
         let draft = place.spot().registered.is_none().then_some(draft);
         let counted = self.step(place, masters, (Ends::Nothing, is_rule_key), draft.as_ref(), false).await;
         if let Some(grant) = counted.stands {
-            return Ok(One::Taken(Taken { grant, is_new: true, before: None }));
+            return Ok(One::Part(PartOfAll { taken: Taken { grant, is_new: true, before: None }, left_ms: None }));
         }
         let holder = match (&draft, counted.votes.verdict()) {
             (None, _) => counted.votes.look().map_err(|_| counted.error(&place.key))?,
@@ -76,22 +91,40 @@ impl Store {
             return Ok(One::InTheWay { is_bridge });
         };
         let is_new = fields.call_of(node) == Some(call) && !fields.is_repeat;
+        let grant = Grant { fence: fields.fence, value: value.clone() };
+        Ok(One::Part(PartOfAll { taken: Taken { grant, is_new, before: Some(value) }, left_ms }))
+    }
+
+    /// Gives a lock that the owner already holds this call's name and lease.
+    async fn take_again<C: Caller>(
+        &self,
+        place: &mut StepPlace,
+        masters: &[C],
+        asked: &AllAsked<'_>,
+        taken: &mut Taken,
+    ) -> Result<(), StoreError> {
+        let Some(fields) = taken.before.as_deref().and_then(Fields::read) else { return Ok(()) };
+        let (AllAsked { owner, call, lease_ms, .. }, node) = (*asked, self.node());
         let (mark, meta) = match fields.meta {
             BRIDGE => ("", &b""[..]),
-            meta => (if is_new { "" } else { "+" }, meta),
+            meta => (if taken.is_new { "" } else { "+" }, meta),
         };
         let (fence, level, since) = (fields.fence, fields.level.number(), fields.acquired_at_ms);
         let rest = format!("\x1f{}\x1f{level}\x1f{since}\x1f{node}:{call}{mark}\x1f", fence.0);
         let now = Draft::plain(&[owner, rest.as_bytes(), meta].concat(), format!("L{lease_ms}"));
-        let replaced = self.step(place, masters, (Ends::Value(&value), true), Some(&now), true).await;
+        let replaced = self.step(place, masters, (Ends::Value(&taken.grant.value), true), Some(&now), true).await;
         let Some(grant) = replaced.stands else { return Err(replaced.error(&place.key)) };
-        Ok(One::Taken(Taken { grant: Grant { fence, ..grant }, is_new, before: Some(value) }))
+        taken.grant.value = grant.value;
+        Ok(())
     }
 
     /// What was taken goes back, and what its owner had before stands again.
-    async fn none_of_all<C: Caller>(&self, masters: &[C], places: &mut [StepPlace], all: &[Taken], lease_ms: u64) {
-        let lease = format!("L{lease_ms}");
-        for (place, taken) in places.iter_mut().zip(all) {
+    async fn none_of_all<C: Caller>(&self, masters: &[C], places: &mut [StepPlace], all: &[PartOfAll], lease_ms: u64) {
+        for (place, PartOfAll { taken, left_ms }) in places.iter_mut().zip(all) {
+            if taken.before.as_ref() == Some(&taken.grant.value) {
+                continue;
+            }
+            let lease = format!("L{}", left_ms.unwrap_or(lease_ms).max(1));
             let ends = Ends::Value(&taken.grant.value);
             let next = taken.before.as_deref().map(|before| (before, &*lease, 0));
             let back = Step { next, replaces: next.is_some(), ..Step::ending(ends, true) };
