@@ -356,7 +356,7 @@ fn lines_that_no_redis_request_causes_name_a_user_and_an_address() {
     bob.run("LOCK.ACQUIRE b bob TTL 600000");
     bob.ask_line("LOCK.ACQUIRE a bob WAIT 60000 PRIORITY high");
     assert!(ann.run("LOCK.ACQUIRE b ann WAIT 60000 PRIORITY low").is_error("DEADLOCK"));
-    ann.run("LOCK.ACQUIRE short ann TTL 200");
+    ann.run("LOCK.ACQUIRE short ann TTL 1000");
     drop(ann);
     for event in ["deadlock", "released", "expired"] {
         let line = line_with(&file, event, "owner", "ann");

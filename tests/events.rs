@@ -4,6 +4,7 @@
 
 mod common;
 
+use common::relay::Relay;
 use common::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -93,25 +94,43 @@ fn a_lease_that_ends_is_told_though_nobody_waits() {
     let mut listener = Listener::to(&stage.lockgate, "SUBSCRIBE lockgate:events");
     let mut ann = stage.client();
     let began = Instant::now();
-    let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 300").int();
-    listener.tells("acquired", json!({"ttl_ms": 300}));
+    let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 1000").int();
+    listener.tells("acquired", json!({"ttl_ms": 1000}));
     listener.tells("expired", json!({"key": "orders:1", "owner": "ann", "fence": fence}));
     let took = began.elapsed();
-    assert!(took >= Duration::from_millis(300), "{took:?}");
+    assert!(took >= Duration::from_millis(1000), "{took:?}");
     // One that is extended ends later, one that is released does not.
-    let second = ann.run("LOCK.ACQUIRE orders:2 ann TTL 300").int();
+    let second = ann.run("LOCK.ACQUIRE orders:2 ann TTL 1500").int();
     listener.tells("acquired", json!({"fence": second}));
-    assert_eq!(ann.run("LOCK.EXTEND orders:2 ann 900"), Reply::Int(1));
-    let third = ann.run("LOCK.ACQUIRE orders:3 ann TTL 300").int();
+    assert_eq!(ann.run("LOCK.EXTEND orders:2 ann 2500"), Reply::Int(1));
+    let third = ann.run("LOCK.ACQUIRE orders:3 ann TTL 1500").int();
     listener.tells("acquired", json!({"fence": third}));
     assert_eq!(ann.run("LOCK.RELEASE orders:3 ann"), Reply::Int(1));
     listener.tells("released", json!({"key": "orders:3"}));
     listener.tells("expired", json!({"key": "orders:2", "fence": second}));
-    assert!(began.elapsed() >= took + Duration::from_millis(890));
+    assert!(began.elapsed() >= took + Duration::from_millis(2490));
     // And a lock by SET NX.
-    assert_eq!(ann.run("SET lock:1 v NX PX 200"), Reply::Simple("OK".into()));
+    assert_eq!(ann.run("SET lock:1 v NX PX 1000"), Reply::Simple("OK".into()));
     listener.tells("acquired", json!({"key": "lock:1", "owner": "v", "fence": null}));
     listener.tells("expired", json!({"key": "lock:1", "owner": "v", "fence": null}));
+}
+
+#[test]
+fn an_expiry_is_told_after_a_slow_grant_and_after_a_shortened_lease() {
+    let server = RedisServer::start();
+    let relay = Relay::before(vec![server.addr()]);
+    let lockgate = Lockgate::serve(&["--upstream", &format!("redis://{}", relay.addr())], None);
+    let mut listener = Listener::to(&lockgate, "SUBSCRIBE lockgate:events");
+    let mut ann = lockgate.wire();
+    ann.run("LOCK.ACQUIRE shortened ann TTL 3600000").int();
+    listener.tells("acquired", json!({"key": "shortened"}));
+    relay.delay_replies(Duration::from_millis(200));
+    ann.run("LOCK.ACQUIRE slow ann TTL 2500").int();
+    relay.delay_replies(Duration::ZERO);
+    listener.tells("acquired", json!({"key": "slow"}));
+    listener.tells("expired", json!({"key": "slow"}));
+    assert_eq!(ann.run("LOCK.EXTEND shortened ann 1000"), Reply::Int(1));
+    listener.tells("expired", json!({"key": "shortened"}));
 }
 
 #[test]
@@ -145,10 +164,10 @@ fn a_lock_that_is_released_at_another_node_has_not_expired() {
     let circle = Circle::with(ServerKind::Redis70, 2, "");
     let mut listener = Listener::to(&circle.nodes[0], "SUBSCRIBE lockgate:events");
     let (mut here, mut there) = (circle.nodes[0].wire(), circle.nodes[1].wire());
-    assert!(here.run("LOCK.ACQUIRE orders:1 ann TTL 600").int() > 0);
+    assert!(here.run("LOCK.ACQUIRE orders:1 ann TTL 2000").int() > 0);
     listener.tells("acquired", json!({"key": "orders:1"}));
     assert_eq!(there.run("LOCK.RELEASE orders:1 ann"), Reply::Int(1));
-    assert!(here.run("LOCK.ACQUIRE orders:2 ann TTL 900").int() > 0);
+    assert!(here.run("LOCK.ACQUIRE orders:2 ann TTL 2500").int() > 0);
     // Its end comes after that of the other would have come.
     let expired = std::iter::from_fn(|| Some(listener.next())).find(|told| told["event"] == "expired").unwrap();
     assert_eq!(expired["key"], "orders:2", "{expired}");
@@ -166,7 +185,7 @@ fn a_deadlock_and_a_lost_lock_are_told() {
     let told = std::iter::from_fn(|| Some(listener.next())).find(|told| told["event"] == "deadlock").unwrap();
     assert!(told["cycle"].as_str().unwrap().contains("->") && told["policy"] == "lowest_priority", "{told}");
     let mut short = stage.client();
-    assert!(short.run("LOCK.ACQUIRE c cat TTL 400 KEEPALIVE").int() > 0);
+    assert!(short.run("LOCK.ACQUIRE c cat TTL 2000 KEEPALIVE").int() > 0);
     stage.bypass().run("DEL c");
     let told = std::iter::from_fn(|| Some(listener.next())).find(|told| told["event"] == "lost").unwrap();
     assert_eq!((&told["key"], &told["reason"]), (&json!("c"), &json!("freed")), "{told}");

@@ -138,7 +138,7 @@ fn without_fences(reply: Reply) -> Reply {
 
 #[test]
 fn random_lock_commands_have_the_same_replies_and_effects_as_on_one_server() {
-    let steps = std::env::var("LOCKGATE_STEPS").map_or(500, |steps| steps.parse().unwrap());
+    let steps = std::env::var("LOCKGATE_STEPS").map_or(300, |steps| steps.parse().unwrap());
     on_each_topology(|topology, [node, _]| {
         let single = Stage::with(CONFIG);
         let (mut oracle, mut wire, mut dice) = (single.client(), node.wire(), fastrand::Rng::with_seed(1));

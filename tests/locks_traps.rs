@@ -125,7 +125,7 @@ fn a_guard_on_what_is_no_lock_runs_nothing() {
 fn who_takes_a_lock_by_force_and_from_whom_stands_in_the_log() {
     let stage = Stage::new();
     let (mut ann, mut admin) = (stage.client3(), stage.client());
-    let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 400 KEEPALIVE").int();
+    let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 2000 KEEPALIVE").int();
     assert_eq!(admin.run("LOCK.FORCE orders:1"), Reply::Int(1));
     assert_eq!(admin.run("LOCK.FORCE orders:1"), Reply::Int(0));
     let wrote = eventually("both are told", || {

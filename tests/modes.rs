@@ -19,7 +19,7 @@ fn ok() -> Reply {
 fn off_sends_those_home_who_wait_and_takes_nothing_from_those_who_hold() {
     let stage = Stage::with(QUEUED);
     let [mut ann, mut bob, mut cat, mut operator] = [(); 4].map(|()| stage.client());
-    let fence = ann.run("LOCK.ACQUIRE lock:1 ann TTL 600 KEEPALIVE").int();
+    let fence = ann.run("LOCK.ACQUIRE lock:1 ann TTL 2000 KEEPALIVE").int();
     bob.waits_for("lock:1", "bob");
     cat.ask_line("SET lock:1 cat NX PX 60000");
     stage.await_waiters("lock:1", 2);
@@ -39,7 +39,7 @@ fn off_sends_those_home_who_wait_and_takes_nothing_from_those_who_hold() {
     // The renewal goes on: the lease grows again, twice.
     let mut bypass = stage.bypass();
     for _ in 0..2 {
-        let low = eventually("the lease runs", || Some(bypass.run("PTTL lock:1").int()).filter(|left| *left < 400));
+        let low = eventually("the lease runs", || Some(bypass.run("PTTL lock:1").int()).filter(|left| *left < 1500));
         eventually("the lease is renewed", || (bypass.run("PTTL lock:1").int() > low + 100).then_some(()));
     }
     assert_eq!(stage.holder("lock:1").as_deref(), Some("ann"));

@@ -553,6 +553,9 @@ impl Coordinator {
             match extended {
                 Ok(Outcome::Released) => {
                     coordinator.holds.by_key.extended(&key, lease_ms, coordinator.now());
+                    if coordinator.events.is_wanted() {
+                        coordinator.holds.by_expiry.extended(&key, coordinator.now().plus_ms(lease_ms));
+                    }
                     // Who renews it has reckoned with another lease.
                     coordinator.keepalives.is_to_be_looked_at(&key, owner.as_bytes());
                     coordinator.fed(&key, Event::Extended { lease_ms }, &service);

@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 pub struct Relay {
     addr: SocketAddr,
@@ -12,6 +13,7 @@ pub struct Relay {
     tries: Arc<AtomicUsize>,
     /// Where each connection goes instead.
     instead: Arc<Mutex<Option<SocketAddr>>>,
+    reply_delay: Arc<Mutex<Duration>>,
 }
 
 impl Relay {
@@ -21,7 +23,9 @@ impl Relay {
         let addr = listener.local_addr().unwrap();
         let (over, tries) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let instead = Arc::new(Mutex::new(None));
+        let reply_delay = Arc::default();
         std::thread::spawn({
+            let reply_delay = Arc::clone(&reply_delay);
             let (over, tries, instead) = (Arc::clone(&over), Arc::clone(&tries), Arc::clone(&instead));
             move || {
                 for (client, target) in listener.incoming().zip(targets.into_iter().cycle()) {
@@ -30,12 +34,12 @@ impl Relay {
                     }
                     let target = instead.lock().unwrap().unwrap_or(target);
                     let (Ok(client), Ok(server)) = (client, TcpStream::connect(target)) else { continue };
-                    pass(&client, &server, Some(Arc::clone(&tries)));
-                    pass(&server, &client, None);
+                    pass(&client, &server, Some(Arc::clone(&tries)), Arc::default());
+                    pass(&server, &client, None, Arc::clone(&reply_delay));
                 }
             }
         });
-        Self { addr, over, tries, instead }
+        Self { addr, over, tries, instead, reply_delay }
     }
 
     pub fn addr(&self) -> SocketAddr {
@@ -45,6 +49,10 @@ impl Relay {
     /// From now on connections go to `target`; those that stand stay where they are.
     pub fn turns_to(&self, target: SocketAddr) {
         *self.instead.lock().unwrap() = Some(target);
+    }
+
+    pub fn delay_replies(&self, delay: Duration) {
+        *self.reply_delay.lock().unwrap() = delay;
     }
 
     /// How many `SET … NX`, or scripts of the same meaning, the clients have sent.
@@ -64,7 +72,7 @@ impl Drop for Relay {
 /// The option as every client writes it, in lower case; and the acquire script of npm's redlock.
 const TRIES: [&[u8]; 2] = [b"\r\n$2\r\nnx\r\n", b"\r\n96da70f7716f27d278a5218544df37fd8b0a5e4c\r\n"];
 
-fn pass(from: &TcpStream, to: &TcpStream, tries: Option<Arc<AtomicUsize>>) {
+fn pass(from: &TcpStream, to: &TcpStream, tries: Option<Arc<AtomicUsize>>, delay: Arc<Mutex<Duration>>) {
     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
     to.set_nodelay(true).unwrap();
     std::thread::spawn(move || {
@@ -80,6 +88,8 @@ fn pass(from: &TcpStream, to: &TcpStream, tries: Option<Arc<AtomicUsize>>) {
                     tail.drain(..tail.len().saturating_sub(what.len() - 1));
                 }
             }
+            let pause = *delay.lock().unwrap();
+            std::thread::sleep(pause);
             if to.write_all(&buffer[..read]).is_err() {
                 break;
             }

@@ -82,7 +82,8 @@ fn relay(from: &TcpStream, to: &TcpStream, mut dice: Dice) {
                     return;
                 }
                 if dice.pauses() {
-                    std::thread::yield_now();
+                    // Lets the reader run. A yield would cost a whole time slice on a busy machine.
+                    std::thread::sleep(std::time::Duration::from_micros(1));
                 }
                 rest = more;
             }

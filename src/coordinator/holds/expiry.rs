@@ -20,8 +20,8 @@ const LEASES_MAX: usize = 65_536;
 const LATE_MS: u64 = 5;
 /// A lock that still stands so shortly before its end, in ms, runs out; one that does not was let go of, by whichever way.
 const NEAR_MS: u64 = 25;
-/// A lock by `SET NX` is looked at so long before its end as well, in ms: nobody notes its end by `DEL` or a script, and who comes too late to
-/// the look before its end knows at least that it stood then.
+/// A lock is first looked at so long before its end, in ms. That end was estimated when the grant's reply arrived, which can be late. The look
+/// also finds most `SET NX` locks that were freed by `DEL` or a script, which a late last look would take for expired.
 const EARLY_MS: u64 = 2000;
 /// Locks that stood before anybody listened are looked for so often at most, in ms: a page that is loaded anew is a new listener.
 const ADOPTS_EVERY_MS: u64 = 30_000;
@@ -54,7 +54,7 @@ impl LeaseLook {
     fn after(left_ms: u64, fence: Option<Fence>) -> LeaseLook {
         match left_ms {
             0..=NEAR_MS => LeaseLook::End,
-            left_ms if fence.is_some() || left_ms <= EARLY_MS => LeaseLook::Near,
+            left_ms if fence.is_some() || left_ms <= EARLY_MS + NEAR_MS => LeaseLook::Near,
             _ => LeaseLook::Early,
         }
     }
@@ -97,8 +97,10 @@ pub struct Leases {
 impl Leases {
     /// A lock was granted until then, if nothing else happens; returns what was known of the hold before.
     pub fn begins(&self, key: &LockKey, owner: &[u8], fence: Option<Fence>, until: Moment) -> Option<Lease> {
-        let next = LeaseLook::after(u64::MAX, fence);
-        self.add(Lease { key: key.clone(), owner: owner.into(), fence, until, next })
+        self.add_to(
+            &mut self.open(),
+            Lease { key: key.clone(), owner: owner.into(), fence, until, next: LeaseLook::Early },
+        )
     }
 
     /// It was let go of, or given on; returns what was known of it.
@@ -106,8 +108,17 @@ impl Leases {
         self.open().remove(key)
     }
 
-    fn add(&self, lease: Lease) -> Option<Lease> {
+    /// Its lease was set to end at `until`. A longer one is found by the next look.
+    pub fn extended(&self, key: &LockKey, until: Moment) {
         let mut ends = self.open();
+        let Some(mut lease) = ends.remove(key) else { return };
+        if until < lease.until {
+            lease = Lease { until, next: LeaseLook::Early, ..lease };
+        }
+        self.add_to(&mut ends, lease);
+    }
+
+    fn add_to(&self, ends: &mut DueLeases, lease: Lease) -> Option<Lease> {
         let before = ends.remove(&lease.key);
         if ends.by_due.len() < LEASES_MAX {
             let due = lease.due();
@@ -124,10 +135,21 @@ impl Leases {
         self.open().by_due.first_key_value().map(|((due, _), _)| *due)
     }
 
-    fn take_due(&self, now: Moment) -> Option<Lease> {
+    fn first_due(&self, now: Moment) -> Option<Lease> {
+        self.open().by_due.first_key_value().filter(|((due, _), _)| *due <= now).map(|(_, lease)| lease.clone())
+    }
+
+    /// Replaces `lease` after a look at it. Returns `false`, and changes nothing, if a release, a grant or an extension came during the look.
+    fn replace(&self, lease: &Lease, next: Option<Lease>) -> bool {
         let mut ends = self.open();
-        let key = ends.by_due.first_key_value().filter(|((due, _), _)| *due <= now).map(|((_, key), _)| key.clone())?;
-        ends.remove(&key)
+        if ends.by_due.get(&(lease.due(), lease.key.clone())) != Some(lease) {
+            return false;
+        }
+        match next {
+            Some(next) => self.add_to(&mut ends, next),
+            None => ends.remove(&lease.key),
+        };
+        true
     }
 
     fn knows(&self, key: &LockKey) -> bool {
@@ -161,7 +183,7 @@ impl Coordinator {
             if !self.events.is_wanted() {
                 self.holds.by_expiry.clear();
             }
-            while let Some(lease) = self.holds.by_expiry.take_due(self.now()) {
+            while let Some(lease) = self.holds.by_expiry.first_due(self.now()) {
                 self.is_about_to_end(router, lease).await;
             }
         }
@@ -181,7 +203,7 @@ impl Coordinator {
         let db = router.default_db();
         let (service, mut cursor) = (router.service(db), 0);
         while self.events.is_wanted() {
-            let begun = tokio::time::Instant::now();
+            let (begun, asked) = (tokio::time::Instant::now(), self.now());
             let Some((next, locks)) = self.some_standing(&service, db, cursor).await else { return };
             for (key, Held { value, left_ms }) in locks {
                 let fields = Fields::read(&value);
@@ -190,7 +212,7 @@ impl Coordinator {
                     left_ms.filter(|_| !self.holds.by_expiry.knows(&key) && self.is_to_tell_of(fields.as_ref()))
                 {
                     let fence = fields.map(|fields| fields.fence);
-                    self.holds.by_expiry.begins(&key, holder(&value), fence, self.now().plus_ms(left_ms));
+                    self.holds.by_expiry.begins(&key, holder(&value), fence, asked.plus_ms(left_ms));
                 }
             }
             cursor = next;
@@ -215,7 +237,12 @@ impl Coordinator {
     /// The lease is to end now, unless it was extended; the upstream knows.
     async fn is_about_to_end(&self, router: &Rc<Router>, lease: Lease) {
         let Lease { key, owner, fence, .. } = &lease;
-        let Ok(held) = self.store.look(&router.service(key.db), key, true).await else { return };
+        // The lease counts from the request. Counted from a slow reply, the next look would miss the lock and take it for released.
+        let asked = self.now();
+        let Ok(held) = self.store.look(&router.service(key.db), key, true).await else {
+            self.holds.by_expiry.replace(&lease, None);
+            return;
+        };
         // A look that may have run after the lease's end cannot tell an expiry from a deletion, and reports an expiry.
         let is_late = lease.until <= self.now();
         let is_it = held.as_ref().is_some_and(|held| {
@@ -227,15 +254,23 @@ impl Coordinator {
                 let fields = Fields::read(&value);
                 // Its holder may have asked again at another node, which looks after it since.
                 let is_ours = fields.is_none() || self.is_to_tell_of(fields.as_ref());
-                if let Some(left_ms) = left_ms.filter(|_| is_ours) {
-                    let until = self.now().plus_ms(left_ms.max(1));
-                    self.holds.by_expiry.add(Lease { until, next: LeaseLook::after(left_ms, *fence), ..lease });
+                let next = left_ms.filter(|_| is_ours).map(|left_ms| Lease {
+                    until: asked.plus_ms(left_ms.max(1)),
+                    next: LeaseLook::after(left_ms, *fence),
+                    ..lease.clone()
+                });
+                self.holds.by_expiry.replace(&lease, next);
+            }
+            _ => {
+                let has_expired = match lease.next {
+                    LeaseLook::Early => is_late && fence.is_some(),
+                    LeaseLook::Near => is_late,
+                    LeaseLook::End => true,
+                };
+                if self.holds.by_expiry.replace(&lease, None) && has_expired {
+                    self.happens(What::Expired, key, owner, *fence, self.now());
                 }
             }
-            _ if lease.next == LeaseLook::End || (is_late && lease.next == LeaseLook::Near) => {
-                self.happens(What::Expired, key, owner, *fence, self.now());
-            }
-            _ => {}
         }
     }
 }
@@ -249,19 +284,32 @@ mod tests {
         let leases = Leases::default();
         let at = |ms| Moment::default().plus_ms(ms);
         let fence = Some(Fence(1));
-        for (name, ms) in [(b"b", 120), (b"a", 110), (b"c", 120), (b"d", 115)] {
+        for (name, ms) in [(b"b", 3120), (b"a", 3110), (b"c", 3120), (b"d", 3115)] {
             assert_eq!(leases.begins(&LockKey::new(0, name), b"ann", fence, at(ms)), None);
         }
-        let before = leases.begins(&LockKey::new(0, b"b"), b"bob", fence, at(130)).expect("it was known");
-        assert_eq!((&*before.owner, before.until), (&b"ann"[..], at(120)));
+        let before = leases.begins(&LockKey::new(0, b"b"), b"bob", fence, at(3130)).expect("it was known");
+        assert_eq!((&*before.owner, before.until), (&b"ann"[..], at(3120)));
         assert!(leases.ends(&LockKey::new(0, b"d")).is_some());
         assert!(leases.ends(&LockKey::new(0, b"d")).is_none());
-        assert_eq!(leases.next_due(), Some(at(110 - NEAR_MS)), "it is looked at before it ends");
-        assert!(leases.take_due(at(109 - NEAR_MS)).is_none());
-        let order: Vec<u8> = std::iter::from_fn(|| leases.take_due(at(130))).map(|lease| lease.key.name[0]).collect();
+        assert_eq!(leases.next_due(), Some(at(3110 - EARLY_MS)), "it is looked at before it ends");
+        assert!(leases.first_due(at(3109 - EARLY_MS)).is_none());
+        let order: Vec<u8> =
+            std::iter::from_fn(|| leases.first_due(at(3130)).filter(|lease| leases.replace(lease, None)))
+                .map(|lease| lease.key.name[0])
+                .collect();
         assert_eq!(order, b"acb");
         assert_eq!(leases.next_due(), None);
         assert!(leases.begins(&LockKey::new(0, b"e"), b"v", None, at(5000)).is_none());
         assert_eq!(leases.next_due(), Some(at(5000 - EARLY_MS)), "nobody notes the end of a SET NX");
+    }
+
+    #[test]
+    fn a_look_does_not_overwrite_the_next_holder() {
+        let (leases, key, end) = (Leases::default(), LockKey::new(0, b"k"), Moment::default().plus_ms(100));
+        leases.begins(&key, b"ann", Some(Fence(1)), end);
+        let looked_at = leases.first_due(end).expect("it is due");
+        leases.begins(&key, b"bob", Some(Fence(2)), end);
+        assert!(!leases.replace(&looked_at, Some(looked_at.clone())));
+        assert_eq!(leases.ends(&key).and_then(|lease| lease.fence), Some(Fence(2)));
     }
 }
