@@ -125,6 +125,13 @@ impl Listed {
         }
     }
 
+    /// After a refused `HELLO`, only the upstream may know who the client is.
+    fn is_user(&self, name: &[u8]) -> bool {
+        let link = self.link.as_deref().filter(|_| self.card.is_doubted.load(Ordering::Relaxed));
+        link.and_then(|link| value_of(link, b"user"))
+            .map_or_else(|| self.card.profile().user == name, |user| user == name)
+    }
+
     fn kind(&self) -> ClientKind {
         match &self.link {
             Some(_) => ClientKind::told_by(&self.flags()),
@@ -381,7 +388,7 @@ impl Filters {
 
     /// Whether what only the upstream knows of clients' own links decides.
     pub fn ask_for_links(&self) -> bool {
-        self.wanted.keys().any(|(name, _)| matches!(*name, "flags" | "type"))
+        self.wanted.keys().any(|(name, _)| matches!(*name, "flags" | "type" | "user"))
     }
 
     /// What the upstream says of a link decides, and nothing else.
@@ -416,7 +423,7 @@ fn is(client: &Listed, name: &str, value: &[u8]) -> bool {
         },
         "addr" => card.peer.as_bytes() == value,
         "laddr" => card.local.as_bytes() == value,
-        "user" => card.profile().user == value,
+        "user" => client.is_user(value),
         "maxage" => number().is_some_and(|least| card.since.elapsed().as_secs() >= least),
         "idle" => number().is_some_and(|least| card.idle_s() >= least),
         "flags" => {

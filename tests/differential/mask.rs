@@ -67,17 +67,21 @@ fn all_commands(frame: &[u8]) -> Option<usize> {
     (count > 100).then_some(head)
 }
 
-/// `UNSUBSCRIBE` alone ends all subscriptions, in the order of a hash whose seed is the server's own.
+/// Hides what differs between two servers only by their order. `UNSUBSCRIBE` alone ends subscriptions in hash order, also inside `EXEC`'s reply.
+/// A flush tells one client of each tracker that redirects to it, with that tracker's kind of null, in the order of the client list.
 fn in_any_order(frame: &[u8]) -> Cow<'_, [u8]> {
-    let text = String::from_utf8_lossy(frame);
-    let mut lines: Vec<&str> = text.split("\r\n").collect();
-    let is_end = matches!(lines.first(), Some(&("*3" | ">3")))
-        && lines.get(2).is_some_and(|word| matches!(*word, "unsubscribe" | "punsubscribe" | "sunsubscribe"))
-        && lines.len() == 7;
-    if !is_end {
-        return Cow::Borrowed(frame);
+    if frame == b">2\r\n$10\r\ninvalidate\r\n$-1\r\n" {
+        return Cow::Borrowed(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
     }
-    (lines[3], lines[4]) = ("$1", "#");
+    let Ok(text) = std::str::from_utf8(frame) else { return Cow::Borrowed(frame) };
+    let mut lines: Vec<&str> = text.split("\r\n").collect();
+    for at in 0..lines.len() {
+        if let ["*3" | ">3", _, "unsubscribe" | "punsubscribe" | "sunsubscribe", length, channel, ..] = &mut lines[at..]
+            && *length == format!("${}", channel.len())
+        {
+            (*length, *channel) = ("$1", "#");
+        }
+    }
     Cow::Owned(lines.join("\r\n").into_bytes())
 }
 

@@ -885,7 +885,7 @@ impl Conversation {
             }
             Change::Replies(Replies::Skip) => {
                 if let Some(exec) = &mut self.exec {
-                    exec.skips_next = true;
+                    exec.skips_next |= self.replies != Replies::Off;
                 }
             }
             // Whoever has ended its own connection hears nothing any more.
