@@ -243,6 +243,10 @@ impl Session {
             if let Some(count) = registry.looks_at_pauses() {
                 self.looks_whether_over(count);
             }
+            // Another client is waiting to redirect its invalidations here.
+            if self.own.is_none() && self.card().keeps_link() {
+                Box::pin(self.enter_own(crate::commands::Why::Tracking)).await?;
+            }
             let some_time = async {
                 tokio::select! {
                     biased;

@@ -185,7 +185,7 @@ impl Session {
         if here == Here::Client && self.must_authenticate() {
             return Box::pin(self.relay(command)).await;
         }
-        match here {
+        let outcome = match here {
             Here::Quit if !self.is_heard() => self.is_to_leave().await,
             Here::Quit => {
                 self.answer_line("+OK");
@@ -210,7 +210,13 @@ impl Session {
                 self.answer_line(&format!("-{line}"));
                 Ok(())
             }
+        };
+        if let Some(own) = self.own.as_mut()
+            && matches!(here, Here::Lock | Here::Command | Here::Info | Here::OwnChannel)
+        {
+            own.uses_caching_up();
         }
+        outcome
     }
 
     /// `COMMAND …`, which knows LOCK.* too.
