@@ -8,9 +8,10 @@ mod objections;
 #[path = "redlock/traps.rs"]
 mod traps;
 
-use common::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, tools};
+use common::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, tools, within};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
 
@@ -279,14 +280,21 @@ fn founded() -> Quorum {
     quorum
 }
 
-/// Takes a lock and waits until every master has it under its final fence.
+/// Takes a lock that every master has under its final fence. A grant needs only a majority: a master whose link is still being opened can get the
+/// round that raises the fence before the first one, and then ends up without the lock.
 fn holds_everywhere(quorum: &Quorum, key: &str, owner: &str) -> i64 {
-    let fence = quorum.lockgate.wire().acquires(key, owner);
-    let has_it = |master: &RedisServer| {
-        format!("{:?}", master.side_wire().run(&format!("GET {key}"))).contains(&fence.to_string())
-    };
-    eventually("all have it", || quorum.masters.iter().all(has_it).then_some(()));
-    fence
+    let mut wire = quorum.lockgate.wire();
+    eventually("all have it", || {
+        let fence = wire.acquires(key, owner);
+        let has_it = |master: &RedisServer| {
+            format!("{:?}", master.side_wire().run(&format!("GET {key}"))).contains(&fence.to_string())
+        };
+        let held = within(Duration::from_secs(3), || quorum.masters.iter().all(has_it).then_some(fence));
+        if held.is_none() {
+            wire.releases(key, owner);
+        }
+        held
+    })
 }
 
 #[track_caller]
