@@ -186,6 +186,7 @@ fn writes_under_a_guard_keep_the_order_of_the_fences() {
                 for _ in 0..60 {
                     let fence = client.run(&format!("LOCK.ACQUIRE orders:1 {owner} WAIT 60000")).int();
                     let push = guarded(fence, &format!("RPUSH log {fence}"));
+                    assert!(client.call(&push).starts_with(b":"));
                     // On its way while the lock goes on to the next.
                     late.send(&[command(&push), command(&push), command(&push)].concat());
                     client.releases("orders:1", &owner);

@@ -19,7 +19,10 @@ fn tried(lockgate: &Lockgate, line: &str) -> Option<Reply> {
 }
 
 fn before(watched: &Watched) -> Lockgate {
-    Lockgate::serve(&["--upstream", &watched.url()], None)
+    let lockgate = Lockgate::serve(&["--upstream", &watched.url()], None);
+    // Until a Sentinel has named the master, a PING is held and a lock command without WAIT fails.
+    assert_eq!(lockgate.wire().call(&["PING"]), b"+PONG\r\n");
+    lockgate
 }
 
 #[test]
