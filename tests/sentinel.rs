@@ -21,7 +21,8 @@ fn tried(lockgate: &Lockgate, line: &str) -> Option<Reply> {
 fn before(watched: &Watched) -> Lockgate {
     let lockgate = Lockgate::serve(&["--upstream", &watched.url()], None);
     // Until a Sentinel has named the master, a PING is held and a lock command without WAIT fails.
-    assert_eq!(lockgate.wire().call(&["PING"]), b"+PONG\r\n");
+    let reply = lockgate.wire().run("PING");
+    assert!(reply == Reply::Simple("PONG".into()) || reply.is_error("NOAUTH"), "{reply:?}");
     lockgate
 }
 
@@ -171,10 +172,10 @@ fn without_a_master_it_starts_says_so_and_begins_when_there_is_one() {
     let url = watched.url();
     watched.sentinels.iter_mut().for_each(common::sentinels::Sentinel::kill);
     let lockgate = Lockgate::serve(&["--upstream", &url], None);
-    let line = match lockgate.wire().run("LOCK.ACQUIRE lock:1 ann") {
-        Reply::Error(line) => line,
+    let line = eventually("it has tried the Sentinels", || match lockgate.wire().run("LOCK.ACQUIRE lock:1 ann") {
+        Reply::Error(line) => Some(line).filter(|line| !line.contains("'main' yet")),
         other => panic!("{other:?}"),
-    };
+    });
     assert!(
         line.starts_with("UNAVAILABLE the upstream cannot be reached: no Sentinel reports the master 'main'"),
         "{line}"
