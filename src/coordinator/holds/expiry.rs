@@ -20,8 +20,8 @@ const LEASES_MAX: usize = 65_536;
 const LATE_MS: u64 = 5;
 /// A lock that still stands so shortly before its end, in ms, runs out; one that does not was let go of, by whichever way.
 const NEAR_MS: u64 = 25;
-/// A lock is first looked at so long before its end, in ms. That end was estimated when the grant's reply arrived, which can be late. The look
-/// also finds most `SET NX` locks that were freed by `DEL` or a script, which a late last look would take for expired.
+/// How long before its estimated expiry a lock is first read, in ms. This corrects the estimate after a slow grant, and drops most `SET NX` locks
+/// that `DEL` or a script has freed.
 const EARLY_MS: u64 = 2000;
 /// Locks that stood before anybody listened are looked for so often at most, in ms: a page that is loaded anew is a new listener.
 const ADOPTS_EVERY_MS: u64 = 30_000;
@@ -108,7 +108,7 @@ impl Leases {
         self.open().remove(key)
     }
 
-    /// Its lease was set to end at `until`. A longer one is found by the next look.
+    /// Moves the expiry to `until` if that is earlier. A later expiry is found when the lock is next read.
     pub fn extended(&self, key: &LockKey, until: Moment) {
         let mut ends = self.open();
         let Some(mut lease) = ends.remove(key) else { return };
@@ -139,7 +139,7 @@ impl Leases {
         self.open().by_due.first_key_value().filter(|((due, _), _)| *due <= now).map(|(_, lease)| lease.clone())
     }
 
-    /// Replaces `lease` after a look at it. Returns `false`, and changes nothing, if a release, a grant or an extension came during the look.
+    /// Replaces `lease` after a look at it. Returns `false`, and changes nothing, if the lock was released, granted or shortened meanwhile.
     fn replace(&self, lease: &Lease, next: Option<Lease>) -> bool {
         let mut ends = self.open();
         if ends.by_due.get(&(lease.due(), lease.key.clone())) != Some(lease) {

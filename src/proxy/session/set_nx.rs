@@ -10,7 +10,7 @@ use super::{Gone, Session};
 use crate::access::Rights;
 use crate::commands::lock_scripts::{ScriptCall, is_script};
 use crate::commands::set_nx::PlainCall;
-use crate::commands::{CommandTable, Look, Treatment};
+use crate::commands::{CommandTable, Look, Treatment, Why};
 use crate::coordinator::{Rule, RuleStanding, Rules};
 use crate::domain::{LockKey, Resp};
 use crate::protocol::args::{args, encode_command};
@@ -245,7 +245,7 @@ impl Session {
             }
             // Another client is waiting to redirect its invalidations here.
             if self.own.is_none() && self.card().keeps_link() {
-                Box::pin(self.enter_own(crate::commands::Why::Tracking)).await?;
+                Box::pin(self.enter_own(Why::Tracking)).await?;
             }
             let some_time = async {
                 tokio::select! {
