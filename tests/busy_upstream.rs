@@ -268,6 +268,15 @@ fn what_a_pause_through_lockgate_holds_back_never_shares_a_link_with_reads() {
 }
 
 #[test]
+fn what_lockgate_answers_itself_is_answered_while_writes_are_paused() {
+    let stage = Stage::with(WATCHFUL);
+    assert_eq!(stage.client().run("CLIENT PAUSE 600000 WRITE"), ok());
+    assert!(stage.client().run("INFO lockgate").text().starts_with("# Lockgate"));
+    assert!(stage.client().run("PUBLISH lockgate:nodes forged").is_error("NOPERM"));
+    assert_eq!(stage.client().run("ACL DELUSER nobody"), Reply::Int(0));
+}
+
+#[test]
 fn a_pause_that_is_ended_around_lockgate_is_over() {
     for kind in ServerKind::ALL {
         let stage = Stage::on(kind);

@@ -14,6 +14,7 @@ use common::{ServerKind, tools};
 use differential::conversation::Conversation;
 use differential::generator;
 use differential::judge::{Finding, Judge};
+use differential::player::Difference;
 use differential::vocabulary::Topic;
 
 /// How many conversations the short form plays on each kind of server.
@@ -76,8 +77,16 @@ fn play(judge: fn(ServerKind) -> Judge, seeds: std::ops::Range<u64>) -> Vec<Stri
                         if seed % 500 == 499 {
                             eprintln!("{}: {seed} after {:.0} s", kind.name(), began.elapsed().as_secs_f64());
                         }
-                        if let Some(finding) = judge.judge(&generator::conversation(seed, kind, left_out().as_deref()))
-                        {
+                        let conversation = generator::conversation(seed, kind, left_out().as_deref());
+                        let announce = |found: &Difference| {
+                            eprintln!(
+                                "seed {seed} differs on {}, step {}: {}",
+                                kind.name(),
+                                found.step + 1,
+                                found.says
+                            );
+                        };
+                        if let Some(finding) = judge.judge(&conversation, announce) {
                             let told = told(&finding, kind, seed);
                             eprintln!("{told}");
                             findings.push(told);

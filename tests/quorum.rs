@@ -210,6 +210,21 @@ fn clients_that_come_while_the_first_master_is_away_are_served() {
     }
 }
 
+#[test]
+fn a_shutdown_while_the_first_master_is_away_stops_no_other_master() {
+    let mut quorum = Quorum::with(ServerKind::Redis82, "", "when_away = 'error'\n[links]\nhold = '100ms'\n");
+    let mut ann = quorum.lockgate.wire();
+    ann.acquires("job", "ann");
+    quorum.masters[0].kill();
+    eventually("the first master is missed", || {
+        quorum.lockgate.wire().run("GET k").is_error("UNAVAILABLE").then_some(())
+    });
+    assert!(quorum.lockgate.wire().run("SHUTDOWN NOSAVE").is_error("UNAVAILABLE"));
+    for master in &quorum.masters[1..] {
+        assert_eq!(master.wire().run("PING"), Reply::Simple("PONG".into()));
+    }
+}
+
 /// A script of `tests/clients`, to its good end.
 #[track_caller]
 fn counts(command: &mut Command) {

@@ -5,7 +5,7 @@
 
 mod common;
 
-use common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
+use common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -72,6 +72,28 @@ fn a_password_that_holds_no_more_ends_the_connections_that_came_with_it_and_no_o
         assert!(old.until_closed(PATIENCE).is_ok(), "nothing more can be asked in its name");
         for _ in 0..3 {
             assert_eq!(new.run("GET k"), Reply::Nil);
+        }
+    }
+}
+
+/// The user is created again at once, so a check of its password would not show that it was deleted.
+#[test]
+fn deleting_a_user_disconnects_its_clients_and_nobody_else() {
+    let (delete, create) = ("ACL DELUSER nobody ann", "ACL SETUSER ann on >ann ~* +@all");
+    for stage in stages() {
+        stage.user("bob", "~* +@all -acl|deluser");
+        for lines in [&[delete, create][..], &["MULTI", delete, create, "EXEC"]] {
+            stage.user("ann", "~* +@all");
+            let (mut ann, mut bob) = (stage.client().acting_as("ann"), stage.client().acting_as("bob"));
+            assert!(bob.run(delete).is_error("NOPERM"));
+            assert!(stage.client().run("ACL DELUSER default").is_error("ERR"));
+            assert_eq!(ann.run("GET k"), Reply::Nil, "a refused deletion has no effect");
+            let mut admin = stage.client();
+            admin.send(&lines.iter().flat_map(|line| command(&common::words::words(line))).collect::<Vec<u8>>());
+            admin.frames(lines.len());
+            assert_eq!(ann.until_closed(PATIENCE), Ok(Vec::new()), "{lines:?}");
+            assert_eq!(bob.run("GET k"), Reply::Nil);
+            assert_eq!(stage.client().acting_as("ann").run("GET k"), Reply::Nil);
         }
     }
 }

@@ -482,6 +482,19 @@ fn a_refusal_spoils_a_transaction_and_what_was_queued_is_judged_again() {
     assert_eq!(ours.run("GET app:a"), Reply::bulk("2"));
 }
 
+/// `LIST` is also a subcommand of `CLIENT`, which Lockgate answers in transactions too.
+#[test]
+fn acl_list_in_a_transaction_lists_the_users() {
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &users(ROLES, ""));
+    let mut admin = login(lockgate.wire(), "admin");
+    let listed = admin.run("ACL LIST");
+    assert!(listed.items().len() > 1);
+    admin.run("MULTI");
+    admin.run("ACL LIST");
+    assert_eq!(admin.run("EXEC").items()[0], listed);
+}
+
 #[test]
 fn a_user_that_is_gone_is_closed_and_its_waiters_leave_the_queue() {
     let roles = "user default reset off\nuser admin on >change-me-admin ~* &* +@all\nuser a on >change-me-a ~* &* +@all\nuser b on >change-me-b ~* &news +@all";

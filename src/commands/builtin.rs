@@ -115,6 +115,7 @@ pub(super) const ON_AN_OWN_LINK: &[Known] = &[
 
 /// Those whose arguments decide.
 pub(super) const BY_ARGUMENTS: &[Known] = &[
+    look("acl", Look::Acl, -2, N, [0, 0, 0]),
     look("cluster", Look::Cluster, -2, N, [0, 0, 0]),
     look("flushall", Look::Flush, -1, W, [0, 0, 0]),
     look("flushdb", Look::Flush, -1, W, [0, 0, 0]),
@@ -133,7 +134,6 @@ pub(super) const BY_ARGUMENTS: &[Known] = &[
 
 /// Stateless ones, answered at once with exactly one reply.
 pub(super) const SHARED: &[Known] = &[
-    share("acl", -2, N, [0, 0, 0]),
     share("append", 3, W, [1, 1, 1]),
     share("bgrewriteaof", 1, N, [0, 0, 0]),
     share("bgsave", -1, N, [0, 0, 0]),

@@ -55,8 +55,11 @@ impl<'a> ClientCall<'a> {
     /// Reads the arguments, the name first. `None` for what the upstream answers in every respect; no such form of a subcommand that is
     /// answered here has an effect, for it is refused.
     pub fn read(args: &'a [&'a [u8]]) -> Option<Self> {
-        let rest = args.get(2..)?;
-        Some(match (args[1].to_ascii_lowercase().as_slice(), rest) {
+        let [name, subcommand, rest @ ..] = args else { return None };
+        if !name.eq_ignore_ascii_case(b"client") {
+            return None;
+        }
+        Some(match (subcommand.to_ascii_lowercase().as_slice(), rest) {
             (b"id", []) => ClientCall::Id,
             (b"getname", []) => ClientCall::GetName,
             (b"info", []) => ClientCall::Info,

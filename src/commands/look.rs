@@ -15,6 +15,8 @@ const fn own(why: Why) -> (Treatment, Effect) {
 /// link: that is only slower.
 pub fn resolve(look: Look, args: &[&[u8]]) -> (Treatment, Effect) {
     match look {
+        Look::Acl if subcommand_is(args, &["deluser"]) => (Treatment::Here(Here::DeleteUsers), Effect::None),
+        Look::Acl => SHARE,
         Look::StreamRead if has_block(args) => own(Why::Blocking),
         Look::StreamRead => SHARE,
         Look::Script => script(args),

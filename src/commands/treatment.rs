@@ -131,11 +131,15 @@ pub enum Here {
     Info,
     /// `PUBLISH` and `SPUBLISH` where only Lockgate publishes: refused.
     OwnChannel,
+    /// `ACL DELUSER` for the upstream's users: the upstream runs it, and Lockgate disconnects their clients.
+    DeleteUsers,
 }
 
 /// Whose arguments decide. A word for each family that [`resolve`](super::resolve) can read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Look {
+    /// `ACL`: `DELUSER` disconnects clients.
+    Acl,
     /// `XREAD` and `XREADGROUP`: blocking with `BLOCK`.
     StreamRead,
     /// `SCRIPT`: `KILL` and `DEBUG` are special.

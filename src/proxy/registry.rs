@@ -544,6 +544,12 @@ impl Registry {
         }
     }
 
+    /// The clients that have authenticated as one of `users`.
+    pub fn authenticated_as(&self, users: &[&[u8]]) -> Vec<Arc<Card>> {
+        let is_theirs = |profile: &Profile| profile.proof.is_some() && users.contains(&profile.user.as_slice());
+        self.all().into_iter().filter(|card| is_theirs(&card.profile())).collect()
+    }
+
     /// How many there are.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)

@@ -61,6 +61,11 @@ impl IdleLinks {
         closed
     }
 
+    /// Closes those whose key matches.
+    pub(super) fn close_where(&mut self, matches: impl Fn(&LinkKey) -> bool) {
+        self.links.retain(|(link, _)| !matches(link.key()));
+    }
+
     /// Closes those that have waited for so long.
     pub(super) fn close_older_than(&mut self, limit: Duration) {
         self.links.retain(|(_, since)| since.elapsed() < limit);

@@ -444,6 +444,16 @@ impl Links {
         link
     }
 
+    /// Stops using the links of deleted `users`. The upstream closes them too, but only after it has replied to `ACL DELUSER`.
+    pub fn close_links_of(&self, users: &[&[u8]]) {
+        let is_theirs =
+            |key: &LinkKey| matches!(&key.identity, Identity::Named(named) if users.contains(&named.name()));
+        self.idle_own.borrow_mut().close_where(is_theirs);
+        for pool in self.all_pools().iter().filter(|pool| is_theirs(pool.key())) {
+            pool.links.take().iter().for_each(|link| link.retire());
+        }
+    }
+
     /// The upstream closes the links of a user that was deleted or lost its password; its sessions go the same way.
     async fn see_whether_revoked(self: &Rc<Self>, key: &LinkKey) {
         if self.is_former.get() {

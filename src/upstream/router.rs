@@ -63,6 +63,9 @@ pub type TellFacts = Rc<dyn Fn(&RawFacts<'_>)>;
 /// Takes credentials that are refused, and when they were tried.
 pub type TellRevoked = Rc<dyn Fn(&Credentials, std::time::Instant)>;
 
+/// [`Router::master`] or [`Router::speaker`].
+pub type PickServer = fn(&Router) -> Rc<Links>;
+
 impl Common {
     /// For one server alone; nobody is told anything.
     pub fn of_one(endpoint: Endpoint, settings: LinkSettings) -> Common {
@@ -177,22 +180,20 @@ impl Router {
 
     /// As [`Links::take_own`], of whichever server is master in the end.
     pub async fn take_own(self: Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
-        loop {
-            let master = self.master();
-            match master.take_own(key).await {
-                Err(_) if master.is_former() => {}
-                taken => return taken,
-            }
-        }
+        self.take_own_to(Router::master, key).await.map(|(_, link)| link)
     }
 
-    /// As [`Router::take_own`], to whoever speaks for the masters of a quorum; the link goes back to the links that come with it.
-    pub async fn take_speaker(self: Rc<Self>, key: &LinkKey) -> Result<(Rc<Links>, OwnLink), OwnError> {
+    /// As [`Router::take_own`], to the server that `server` picks. The link must go back to the [`Links`] returned with it.
+    pub async fn take_own_to(
+        self: Rc<Self>,
+        server: PickServer,
+        key: &LinkKey,
+    ) -> Result<(Rc<Links>, OwnLink), OwnError> {
         loop {
-            let speaker = self.speaker();
-            match speaker.take_own(key).await {
-                Err(_) if speaker.is_former() => {}
-                taken => return taken.map(|link| (speaker, link)),
+            let links = server(&self);
+            match links.take_own(key).await {
+                Err(_) if links.is_former() => {}
+                taken => return taken.map(|link| (links, link)),
             }
         }
     }

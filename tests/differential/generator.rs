@@ -96,25 +96,12 @@ pub fn conversation(seed: u64, kind: ServerKind, without: Option<&[Topic]>) -> C
     for _ in 0..generator.rng.usize(5..25) {
         generator.goes_on();
     }
-    let mut steps = without_order_in_transactions(ending_alone(split_after_late_effects(generator.steps)));
+    let mut steps = without_order_in_transactions(ending_alone(generator.steps));
     if kind == ServerKind::Redis82 {
         steps.iter_mut().for_each(without_silent_refusals);
         steps = without_errors_behind_a_wait(steps);
     }
     Conversation { only_on: Vec::new(), steps }
-}
-
-/// Ends a write after `CLIENT UNBLOCK` and `ACL DELUSER`. Through Lockgate, the unblocked client resumes and the deleted user is disconnected
-/// concurrently with the rest of the write.
-fn split_after_late_effects(steps: Vec<Step>) -> Vec<Step> {
-    let is_last = |command: &Command| is(command, 1, "unblock") || is(command, 1, "deluser");
-    let split = |step: Step| match &step.act {
-        Act::Commands(commands) if commands.iter().any(is_last) => {
-            commands.split_inclusive(is_last).map(|write| Step::commands(&step.who, write.to_vec())).collect()
-        }
-        _ => vec![step],
-    };
-    steps.into_iter().flat_map(split).collect()
 }
 
 /// A few topics, each as likely as the others: what only several commands of one kind bring about, in the right order, is drawn rarely among all of them.

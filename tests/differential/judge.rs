@@ -1,6 +1,6 @@
 //! One server of each kind with and without Lockgate, and what comes of playing conversations on both.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::common::ServerKind;
 use super::conversation::{Act, Conversation, Step};
@@ -15,6 +15,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const SHORT_PATIENCE: Duration = Duration::from_millis(400);
 /// How often a shorter conversation is tried.
 const TRIES: usize = 150;
+/// Minimizing stops after this long. A difference that depends on a race could keep it going for many minutes.
+const MINIMIZING_MAX: Duration = Duration::from_secs(60);
 /// How many conversations before it may have had a part in a difference.
 const MEMORY: usize = 8;
 
@@ -46,9 +48,11 @@ impl Judge {
         Self { kind, direct: Side::direct(kind), other: Side::direct(kind), played: Vec::new() }
     }
 
-    /// Plays it on both sides, on what conversations before it have left of links.
-    pub fn judge(&mut self, conversation: &Conversation) -> Option<Finding> {
+    /// Plays it on both sides, on what conversations before it have left of links. A difference is passed to `on_difference` before it
+    /// is minimized, which takes a while.
+    pub fn judge(&mut self, conversation: &Conversation, on_difference: impl FnOnce(&Difference)) -> Option<Finding> {
         let found = self.play(conversation, PATIENCE, false)?;
+        on_difference(&found);
         self.played.push(conversation.clone());
         let finding = self.explain(conversation, found);
         self.played.clear();
@@ -107,7 +111,10 @@ impl Judge {
         }
         for candidate in candidates {
             if self.play_fresh(&candidate, PATIENCE).is_some() {
-                let short = shrink::shortest(candidate, TRIES, |c| self.play_fresh(c, SHORT_PATIENCE).is_some());
+                let end = Instant::now() + MINIMIZING_MAX;
+                let differs =
+                    |shorter: &Conversation| Instant::now() < end && self.play_fresh(shorter, SHORT_PATIENCE).is_some();
+                let short = shrink::shortest(candidate, TRIES, differs);
                 let again = self.play_fresh(&short, PATIENCE);
                 let says = again.as_ref().map_or(says, |d| format!("step {}: {}", d.step + 1, d.says));
                 return Finding { conversation: short, says, is_certain: again.is_some(), lockgate_wrote };

@@ -11,7 +11,7 @@ use super::mask::{self, Ids};
 use super::side::Side;
 
 /// How long `BRPOP … 0.01` takes to end by its time, for a server that looks every 2 ms.
-const TIMED: Duration = Duration::from_millis(20);
+const TIMED: Duration = Duration::from_millis(12);
 
 /// So many clients a server looks after each time, at least.
 const CLIENTS_A_TURN: usize = 5;
@@ -45,8 +45,8 @@ struct Player<'a> {
     ids: Ids,
     /// How many commands were sent that end by their time, perhaps one behind the other.
     timed: u32,
-    /// Somebody pauses the server: what it holds back then looks as if it were blocked, until that is over.
-    has_pauses: bool,
+    /// Somebody pauses the server until further notice.
+    has_long_pauses: bool,
     /// By connection: the masked frames, and how many frames were masked.
     seen: Vec<(Vec<Vec<u8>>, usize)>,
 }
@@ -125,7 +125,7 @@ impl<'a> Player<'a> {
             current: HashMap::new(),
             ids: Ids::new(are_turned),
             timed: 0,
-            has_pauses: steps.iter().flat_map(Step::sent).flatten().any(|word| word.eq_ignore_ascii_case(b"pause")),
+            has_long_pauses: steps.iter().flat_map(Step::sent).any(is_long_pause),
             seen: Vec::new(),
         }
     }
@@ -227,33 +227,34 @@ impl<'a> Player<'a> {
             self.side.fence(true)?;
         }
         self.timed += timed(step);
-        // What is held back in a pause looks as if it were blocked, and cannot be asked for.
-        let end = Instant::now() + if self.has_pauses { TIMED * self.timed } else { Duration::ZERO };
+        self.await_timeouts()?;
         let mut quiet = 0;
-        loop {
+        while quiet < 2 {
             self.side.fence(true)?;
             quiet = if self.pump() { 0 } else { quiet + 1 };
-            if quiet < 2 {
-                continue;
-            }
-            if Instant::now() >= end && !self.has_to_end_by_its_time()? {
-                return Ok(());
-            }
-            quiet = 0;
-            std::thread::sleep(Duration::from_millis(1));
         }
+        Ok(())
     }
 
-    /// A busy machine looks late at what is over by its time.
-    fn has_to_end_by_its_time(&mut self) -> Result<bool, NoAnswer> {
-        if self.timed == 0 || self.has_pauses {
-            return Ok(false);
-        }
+    /// Waits until the server has no client blocked in a command that ends by itself. It looks twice, because Lockgate may be just
+    /// about to send the next one.
+    fn await_timeouts(&mut self) -> Result<(), NoAnswer> {
         let is_timed = |line: &String| {
             field(line, "cmd").is_some_and(|name| name == "brpop" || is_flush(name))
                 && field(line, "flags").is_some_and(|flags| flags.contains('b'))
         };
-        Ok(self.side.onlooker().clients()?.iter().any(is_timed))
+        // A command that a long pause holds back looks the same and does not end, so each gets its time only once.
+        let mut waits_left = if self.has_long_pauses { self.timed } else { u32::MAX };
+        let mut clear = 0;
+        while self.timed > 0 && clear < 2 {
+            self.side.fence(true)?;
+            clear += 1;
+            if waits_left > 0 && self.side.control.clients()?.iter().any(is_timed) {
+                std::thread::sleep(TIMED);
+                (waits_left, clear) = (waits_left - 1, 0);
+            }
+        }
+        Ok(())
     }
 
     fn mark(&self) -> Mark {
@@ -277,12 +278,11 @@ impl<'a> Player<'a> {
         }
         let step = &transcript.steps[at];
         self.timed += timed(step);
-        self.side.fence(is_silent(step, transcript, at))?;
-        if self.timed > 0 && is_silent(step, transcript, at) {
-            // What ends by its time may say nothing of that.
-            std::thread::sleep(TIMED * self.timed);
-            self.side.fence(true)?;
+        let is_silent = is_silent(step, transcript, at);
+        if is_silent {
+            self.await_timeouts()?;
         }
+        self.side.fence(is_silent)?;
         self.pump();
         let says = self.differs(transcript, mark).or_else(|| self.misses(transcript, mark));
         Ok(says)
@@ -361,6 +361,11 @@ fn timed(step: &Step) -> u32 {
             || words.first().is_some_and(|name| is_flush(&String::from_utf8_lossy(name)))
     };
     u32::try_from(step.sent().iter().filter(is_timed).count()).unwrap_or(0)
+}
+
+/// `CLIENT PAUSE` for a second or more.
+fn is_long_pause(words: &Command) -> bool {
+    matches!(&words[..], [_, pause, ms, ..] if pause.eq_ignore_ascii_case(b"pause") && ms.len() > 3)
 }
 
 fn is_flush(name: &str) -> bool {

@@ -417,6 +417,7 @@ const RIGHTS: &[&str] = &[
     "ACL SETUSER u1 nonsense",
     "ACL DELUSER u2",
     "ACL DELUSER nobody",
+    "ACL DELUSER u2 default",
     "ACL GETUSER u6",
     "ACL DRYRUN u4 SET k1 x",
     "CONFIG GET requirepass",

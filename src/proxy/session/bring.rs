@@ -140,16 +140,20 @@ impl Session {
         let Some(words) = own.talk.due().map(<[_]>::to_vec) else { return Ok(()) };
         let judged = std::mem::take(&mut own.incoming.captured);
         let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
+        let mut is_deleted = false;
         let (reply, is_last) = match ClientCall::read(&args) {
             Some(call) => {
                 let answered = self.client_answer(call, judged).await?;
                 (answered.reply, answered.is_last)
             }
-            None if args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"acl")) => {
+            None if self.account.is_some() => {
                 let answered = self.acl_answer(&args);
                 (answered.reply, answered.gone.iter().any(|name| **name == *self.user()))
             }
-            None => (judged, false),
+            None => {
+                is_deleted = self.disconnect_deleted(&args, &judged);
+                (judged, false)
+            }
         };
         // A server closes behind what it has still to write, as the beginning of this reply is.
         if is_last && self.own.as_ref().is_none_or(|own| !own.talk.is_hearing()) {
@@ -163,11 +167,15 @@ impl Session {
             own.talk.was_answered();
         }
         self.apply_changes();
+        if is_deleted {
+            // The upstream finishes the transaction, and runs nothing after it.
+            Box::pin(self.take_replies()).await?;
+            self.flushed().await?;
+            return Err(Gone);
+        }
         Ok(())
     }
-}
 
-impl Session {
     /// The client has ended its own connection in the midst of a transaction: what is behind that is still carried out, and it hears no
     /// more of it.
     async fn runs_the_rest(&mut self) -> Result<(), Gone> {
@@ -195,6 +203,8 @@ impl Session {
             let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
             if let Some(call) = ClientCall::read(&args) {
                 self.client_answer(call, judged).await?;
+            } else if self.account.is_none() {
+                self.disconnect_deleted(&args, &judged);
             }
         }
         self.flushed().await?;

@@ -18,6 +18,7 @@ use crate::protocol::request::RequestFrame;
 use crate::protocol::unavailable;
 use crate::proxy::knocks::TooMany;
 use crate::upstream::dial::{Credentials, Identity, LinkKey};
+use crate::upstream::router::{PickServer, Router};
 
 /// `HELLO`, taken apart as far as the upstream would accept it.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -360,7 +361,7 @@ impl Session {
         let anybody = LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 };
         let before = if key.identity == self.key.identity { self.key_for_trying() } else { anybody };
         let router = self.worker.router().clone();
-        let (links, mut link) = match self.guard(router.take_speaker(&before)).await? {
+        let (links, mut link) = match self.guard(router.take_own_to(Router::speaker, &before)).await? {
             Ok(taken) => taken,
             Err(error) => {
                 self.has_no_own(&error).await?;
@@ -402,29 +403,38 @@ impl Session {
             return self.relay(command).await;
         }
         self.is_admitted().await?;
-        self.relay_over(self.key_for_trying(), command).await
-    }
-
-    /// Passes a command on over a link of its own of kind `key`, which ends with it.
-    pub(super) async fn relay_over(&mut self, key: LinkKey, command: &[u8]) -> Result<(), Gone> {
-        self.drain().await?;
-        let router = self.worker.router().clone();
-        match self.guard(router.take_speaker(&key)).await? {
-            Err(error) => self.has_no_own(&error).await?,
-            Ok((links, mut link)) => match self.guard(link.ask(command)).await? {
-                Ok(reply) => {
-                    if is_error(&reply) {
-                        links.wash(link);
-                    }
-                    self.answer(&reply);
-                }
-                Err(error) => {
-                    self.is_away(&unavailable::line(format_args!("lost the connection to the upstream: {error}")))
-                        .await?
-                }
-            },
+        if let Some(reply) = self.ask_apart(Router::speaker, self.key_for_trying(), command).await? {
+            self.answer(&reply);
         }
         Ok(())
+    }
+
+    /// Runs an administrative command on the master, apart from the links that it could stall or close. It needs no database.
+    pub(super) async fn administer(&mut self, command: &[u8]) -> Result<Option<Vec<u8>>, Gone> {
+        self.ask_apart(Router::master, LinkKey { db: 0, ..self.key.clone() }, command).await
+    }
+
+    /// Runs a command on a separate link of kind `key`, which is reused only if the command fails. Returns the reply, or `None` if the
+    /// upstream is away and the client has been told.
+    async fn ask_apart(&mut self, server: PickServer, key: LinkKey, command: &[u8]) -> Result<Option<Vec<u8>>, Gone> {
+        self.drain().await?;
+        let router = self.worker.router().clone();
+        let (links, mut link) = match self.guard(router.take_own_to(server, &key)).await? {
+            Ok(taken) => taken,
+            Err(error) => return self.has_no_own(&error).await.map(|()| None),
+        };
+        match self.guard(link.ask(command)).await? {
+            Ok(reply) => {
+                if is_error(&reply) {
+                    links.wash(link);
+                }
+                Ok(Some(reply))
+            }
+            Err(error) => {
+                self.is_away(&unavailable::line(format_args!("lost the connection to the upstream: {error}"))).await?;
+                Ok(None)
+            }
+        }
     }
 }
 

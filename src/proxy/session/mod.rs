@@ -13,6 +13,7 @@ mod batch;
 mod bring;
 mod client_command;
 mod conversation;
+mod deleted_users;
 mod doubt;
 mod grants;
 mod guard;
@@ -726,13 +727,12 @@ impl Session {
     }
 
     /// While `CLIENT PAUSE` holds writers back, a write would hold up everybody else on a shared link.
-    fn is_held_back(&self, command: &[u8], frame: &RequestFrame) -> bool {
+    fn is_held_back(&self, treatment: Treatment, command: &[u8], frame: &RequestFrame) -> bool {
+        let name = &command[frame.name.clone()];
         self.own.is_none()
             && self.worker.registry().is_paused()
-            && self.worker.links().facts().table.find(&command[frame.name.clone()]).is_some_and(|entry| {
-                matches!(entry.treatment, Treatment::Share | Treatment::Script | Treatment::Look(_))
-                    && !entry.is_readonly()
-            })
+            && matches!(treatment, Treatment::Share | Treatment::Script | Treatment::Look(_))
+            && self.worker.links().facts().table.find(name).is_some_and(|entry| !entry.is_readonly())
     }
 
     fn may_read(&mut self, cx: &mut Context<'_>) -> bool {

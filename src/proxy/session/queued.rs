@@ -84,6 +84,7 @@ impl Session {
                 Plan::Forward => (command.to_vec(), Entry::Plain),
                 Plan::Ask { request, merge } => (request, Entry::Merge(merge)),
             },
+            Here::DeleteUsers => (command.to_vec(), Entry::Answer(args.iter().copied().map(Box::from).collect())),
             // Without Lockgate's section.
             Here::Quit | Here::Reset | Here::Info => (command.to_vec(), Entry::Plain),
         };
@@ -297,7 +298,7 @@ fn relayed(here: Here, command: &[u8], args: &[&[u8]]) -> Option<QueuedInstead> 
         Here::Auth => auth(command, args),
         Here::Hello => hello(command, args),
         Here::Reset if args.len() == 1 => (command.to_vec(), Entry::Change(Change::Session(SessionChange::Reset))),
-        Here::Reset | Here::Quit | Here::Command => (command.to_vec(), Entry::Plain),
+        Here::Reset | Here::Quit | Here::Command | Here::DeleteUsers => (command.to_vec(), Entry::Plain),
     };
     Some(match entry {
         entry @ Entry::Hello { .. } => (command.to_vec(), entry),

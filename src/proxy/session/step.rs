@@ -19,7 +19,6 @@ use crate::protocol::inline;
 use crate::protocol::request::{RequestFrame, RequestScanner};
 use crate::proxy::registry::{Path, Wish};
 use crate::upstream::call::CallError;
-use crate::upstream::dial::LinkKey;
 use crate::upstream::link::Sink;
 use crate::upstream::pools::Lane;
 
@@ -114,10 +113,10 @@ impl Session {
         if self.own.is_some() && Box::pin(self.forward_own(&command, &frame)).await? {
             return Ok(());
         }
-        if self.is_held_back(&command, &frame) {
+        let treatment = treatment(&facts.table, &gate, &command, &frame);
+        if self.is_held_back(treatment, &command, &frame) {
             return Box::pin(self.run_on_own(Why::Blocking, &command, &frame)).await;
         }
-        let treatment = treatment(&facts.table, &gate, &command, &frame);
         self.run_in_default_state(treatment, &command, &frame, watching).await
     }
 
@@ -160,7 +159,10 @@ impl Session {
             // They pass by whatever keeps the server busy, and no database is theirs.
             Treatment::Own(Why::Kill) => {
                 self.worker.registry().took_own_link(Why::Kill);
-                Box::pin(self.relay_over(LinkKey { db: 0, ..self.key.clone() }, command)).await
+                if let Some(reply) = Box::pin(self.administer(command)).await? {
+                    self.answer(&reply);
+                }
+                Ok(())
             }
             Treatment::Own(why) => Box::pin(self.run_on_own(why, command, frame)).await,
         }
@@ -205,6 +207,7 @@ impl Session {
                 outcome
             }
             Here::Info => Box::pin(self.info(command)).await,
+            Here::DeleteUsers => Box::pin(self.delete_users(command, &args)).await,
             Here::OwnChannel => {
                 let line = if self.must_authenticate() { "NOAUTH Authentication required." } else { OWN_CHANNEL };
                 self.answer_line(&format!("-{line}"));
@@ -212,7 +215,7 @@ impl Session {
             }
         };
         if let Some(own) = self.own.as_mut()
-            && matches!(here, Here::Lock | Here::Command | Here::Info | Here::OwnChannel)
+            && matches!(here, Here::Lock | Here::Command | Here::Info | Here::OwnChannel | Here::DeleteUsers)
         {
             own.uses_caching_up();
         }
