@@ -114,10 +114,13 @@ impl Judge {
                 let end = Instant::now() + MINIMIZING_MAX;
                 let differs =
                     |shorter: &Conversation| Instant::now() < end && self.play_fresh(shorter, SHORT_PATIENCE).is_some();
-                let short = shrink::shortest(candidate, TRIES, differs);
-                let again = self.play_fresh(&short, PATIENCE);
-                let says = again.as_ref().map_or(says, |d| format!("step {}: {}", d.step + 1, d.says));
-                return Finding { conversation: short, says, is_certain: again.is_some(), lockgate_wrote };
+                let short = shrink::shortest(candidate.clone(), TRIES, differs);
+                // With little patience, a slow reply can pass for a difference and lead the search astray.
+                let (conversation, says) = match self.play_fresh(&short, PATIENCE) {
+                    Some(again) => (short, format!("step {}: {}", again.step + 1, again.says)),
+                    None => (candidate, says),
+                };
+                return Finding { conversation, says, is_certain: true, lockgate_wrote };
             }
         }
         Finding { conversation: conversation.clone(), says, is_certain: false, lockgate_wrote }

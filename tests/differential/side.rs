@@ -35,6 +35,8 @@ impl Side {
                 boss.call(&["ACL", "SETUSER", name, "reset", "on", &format!(">{password}"), "~*", "&*", "+@all"]);
             assert_eq!(reply, b"+OK\r\n");
         }
+        // A server closes an unauthenticated client whose replies overflow its buffer, and shrinks idle buffers on a timer.
+        assert_eq!(boss.call(&["DEBUG", "REPLYBUFFER", "RESIZING", "0"]), b"+OK\r\n");
         raise_ids(server.addr());
         let control = Control::new(server.addr(), BOSS);
         Self { gate: None, server, control }
