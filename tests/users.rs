@@ -267,7 +267,7 @@ fn every_command(server: &RedisServer) -> Vec<Vec<String>> {
 }
 
 /// What the server has run or refused for anybody but Lockgate itself, by command.
-fn calls(server: &RedisServer) -> Vec<String> {
+fn calls(server: &RedisServer, links_before: usize) -> Vec<String> {
     let own = [
         "info",
         "config|get",
@@ -281,9 +281,20 @@ fn calls(server: &RedisServer) -> Vec<String> {
         "time",
         "client|setinfo",
     ];
-    let stats = String::from_utf8(server.side_wire().call(&["INFO", "commandstats"])).expect("plain text");
-    let named = |line: &&str| !own.iter().any(|name| line.starts_with(&format!("cmdstat_{name}:")));
+    let mut side = server.side_wire();
+    side.send(b"INFO commandstats\r\nCLIENT LIST\r\n");
+    let stats = side.reply().text();
+    // Lockgate names each link that it opens, whenever that is.
+    let naming = format!("cmdstat_client|setname:calls={},", named_links(&side.reply()) - links_before);
+    let named = |line: &&str| {
+        !line.starts_with(&naming) && !own.iter().any(|name| line.starts_with(&format!("cmdstat_{name}:")))
+    };
     stats.lines().filter(|line| line.starts_with("cmdstat_")).filter(named).map(str::to_owned).collect()
+}
+
+/// How many of Lockgate's links a reply to `CLIENT LIST` shows.
+fn named_links(list: &Reply) -> usize {
+    list.text().matches(" name=lockgate").count()
 }
 
 #[test]
@@ -306,7 +317,11 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
         "NOSUCH x",
     ];
     commands.extend(ours.map(|line| line.split(' ').map(str::to_owned).collect()));
-    assert_eq!(upstream.side_wire().call(&["CONFIG", "RESETSTAT"]), b"+OK\r\n");
+    // In one write, so that no link is named in between.
+    let mut side = upstream.side_wire();
+    side.send(b"CLIENT LIST\r\nCONFIG RESETSTAT\r\n");
+    let links = named_links(&side.reply());
+    assert_eq!(side.frame(), b"+OK\r\n");
     let free = ["auth", "hello", "reset", "quit"];
     let mut refused = 0;
     for words in commands.iter().filter(|words| !free.contains(&words[0].to_ascii_lowercase().as_str())) {
@@ -330,7 +345,7 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
         }
     }
     assert!(refused > 2500, "{refused}");
-    assert_eq!(calls(&upstream), [""; 0]);
+    assert_eq!(calls(&upstream, links), [""; 0]);
 }
 
 #[test]

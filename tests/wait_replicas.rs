@@ -24,6 +24,10 @@ impl Group {
             let info = String::from_utf8_lossy(&master.side_wire().call(&["INFO", "replication"])).into_owned();
             (info.matches("state=online").count() == 2).then_some(())
         });
+        // A replica can be listed as online for a second before it gets any write.
+        let mut side = master.side_wire();
+        side.run("PUBLISH ready yes");
+        assert_eq!(side.run("WAIT 2 20000"), Reply::Int(2));
         let lockgate = Lockgate::before_with(&master, &format!("wait_replicas = {wait_replicas}\n"));
         Group { master, replicas, lockgate }
     }
