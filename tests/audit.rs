@@ -16,7 +16,9 @@ fn table(file: &Path, more: &str) -> String {
 
 fn lines(file: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
-    text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))).collect()
+    // A read can overlap a write.
+    let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    complete.map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))).collect()
 }
 
 fn verify(files: &[PathBuf]) -> Output {
@@ -235,7 +237,10 @@ fn a_file_that_was_moved_away_costs_no_others() {
             .count()
     };
     take(0);
-    let before = eventually("some are full", || Some(numbered()).filter(|count| *count >= 2));
+    // During a rotation there is briefly no file to move.
+    eventually("all is written", || lines(&file).iter().any(|line| line["key"] == "k49").then_some(()));
+    let before = numbered();
+    assert!(before >= 2, "{before}");
     std::fs::rename(&file, folder.path().join("moved")).unwrap();
     take(50);
     eventually("another one is begun", || file.exists().then_some(()));

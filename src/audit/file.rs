@@ -96,7 +96,7 @@ impl AuditFile {
         let _ = self.file.sync_data();
         // Else it has its number already, since the next one could not begin; or somebody has moved it away.
         if self.is_in_place() {
-            self.get_numbers()?;
+            archive(&self.path, self.keep)?;
         }
         self.file = open(&self.path)?;
         self.length = self.file.metadata()?.len();
@@ -108,22 +108,25 @@ impl AuditFile {
         let (there, here) = (fs::metadata(&self.path).map(place), self.file.metadata().map(place));
         there.is_ok_and(|there| here.is_ok_and(|here| here == there))
     }
+}
 
-    /// Each file gets the next number.
-    fn get_numbers(&self) -> io::Result<()> {
-        match self.keep {
-            0 => fs::remove_file(&self.path)?,
-            keep => {
-                for number in (1..keep).rev() {
-                    match fs::rename(numbered(&self.path, number), numbered(&self.path, number + 1)) {
-                        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                        _ => {}
-                    }
-                }
-                fs::rename(&self.path, numbered(&self.path, 1))?;
-            }
-        }
-        Ok(())
+/// Renames the file at `path` to `path.1`, and keeps at most `keep` numbered files. Someone else may move any of them away meanwhile.
+fn archive(path: &Path, keep: usize) -> io::Result<()> {
+    if keep == 0 {
+        return ignore_missing(fs::remove_file(path));
+    }
+    // Only the files below the first free number move, so that retrying a failed rotation does not push out another file each time.
+    let free = (1..keep).find(|number| !numbered(path, *number).exists()).unwrap_or(keep);
+    for number in (1..free).rev() {
+        ignore_missing(fs::rename(numbered(path, number), numbered(path, number + 1)))?;
+    }
+    ignore_missing(fs::rename(path, numbered(path, 1)))
+}
+
+fn ignore_missing(outcome: io::Result<()>) -> io::Result<()> {
+    match outcome {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        outcome => outcome,
     }
 }
 
@@ -145,4 +148,42 @@ fn numbered(path: &Path, number: usize) -> PathBuf {
 /// The last whole line of a text that ends with one.
 fn last_line(text: &[u8]) -> Option<&[u8]> {
     text.strip_suffix(b"\n")?.rsplit(|byte| *byte == b'\n').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The contents of `path.1` to `path.4`; empty where there is no file.
+    fn archived(path: &Path) -> Vec<String> {
+        (1..=4).map(|number| fs::read_to_string(numbered(path, number)).unwrap_or_default()).collect()
+    }
+
+    fn write_and_archive(path: &Path, text: &str, keep: usize) {
+        fs::write(path, text).unwrap();
+        archive(path, keep).unwrap();
+    }
+
+    #[test]
+    fn a_file_that_is_moved_away_during_rotation_is_no_error() {
+        let folder = tempfile::tempdir().unwrap();
+        for keep in [0, 1, 3] {
+            archive(&folder.path().join("audit.jsonl"), keep).unwrap();
+        }
+    }
+
+    #[test]
+    fn unfinished_rotations_remove_no_more_files_than_one_finished_rotation() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit.jsonl");
+        for text in ["a", "b", "c", "d"] {
+            write_and_archive(&path, text, 3);
+        }
+        assert_eq!(archived(&path), ["d", "c", "b", ""]);
+        for _ in 0..5 {
+            let _ = archive(&path, 3);
+        }
+        write_and_archive(&path, "e", 3);
+        assert_eq!(archived(&path), ["e", "d", "c", ""]);
+    }
 }
