@@ -265,8 +265,13 @@ fn prepare(
     let health = &config.health;
     let servers = Servers::new(Thresholds { failures: health.error_threshold, signs: health.recovery_threshold });
     coordinator.health().knows_servers(servers.clone());
-    let telling = coordinator.clone();
-    servers.on_change(move |change| telling.breaker_changes(change));
+    // Weak, because the coordinator holds the servers.
+    let telling = Arc::downgrade(&coordinator);
+    servers.on_change(move |change| {
+        if let Some(coordinator) = telling.upgrade() {
+            coordinator.breaker_changes(change);
+        }
+    });
     let closes_when_away = Arc::new(AtomicBool::new(config.when_away == WhenAway::Close));
     follow_changes(config, &live, coordinator.clone(), registry.clone(), closes_when_away.clone());
     let configured = Arc::downgrade(&live);

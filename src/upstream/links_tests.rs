@@ -30,7 +30,7 @@ fn a_link_delivers_to_the_end_though_its_reply_says_that_its_server_is_the_maste
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let tasks = Rc::new(tokio::task::LocalSet::new());
     tasks.block_on(&runtime, async {
-        Net::install(tasks.clone(), 1, 1_763_740_000_000_000);
+        Net::install(&tasks, 1, 1_763_740_000_000_000);
         let connector = Connector::new(|_| net::dial(0));
         let settings = LinkSettings { connector, ..LinkSettings::for_questions(Duration::from_secs(1)) };
         let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });

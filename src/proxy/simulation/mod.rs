@@ -20,8 +20,8 @@ mod told;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -79,7 +79,7 @@ impl World {
         let plan = Plan::draw(&mut dice, seed >= FIRST_PIPELINE_DAY);
         // What the code itself draws.
         fastrand::seed(seed);
-        let net = Net::install(tasks.clone(), seed ^ 0x5eed, BEGINS_US);
+        let net = Net::install(&tasks, seed ^ 0x5eed, BEGINS_US);
         let judge = Judge::new(seed, tells, plan.clone());
         judge.say(|| format!("{plan:?}"));
         let world = Rc::new(World {
@@ -257,8 +257,22 @@ fn in_world<F: Future>(seed: u64, tells: bool, work: impl FnOnce(Rc<World>) -> F
         .build()
         .expect("a runtime can be made");
     let tasks = Rc::new(LocalSet::new());
-    let outcome = tasks.block_on(&runtime, async { work(World::new(seed, tells, tasks.clone())).await });
+    let (outcome, net, coordinators) = tasks.block_on(&runtime, async {
+        let world = World::new(seed, tells, tasks.clone());
+        let outcome = work(world.clone()).await;
+        let mut coordinators = Vec::new();
+        for process in world.processes.take().into_iter().flatten() {
+            coordinators.extend(process.worker().map(|worker| Arc::downgrade(worker.coordinator())));
+            process.kill();
+        }
+        tokio::time::sleep(ENDS_WITHIN).await;
+        (outcome, Rc::downgrade(&world.net), coordinators)
+    });
     Net::remove();
+    drop(tasks);
+    // A day takes megabytes, and a long run has 20,000 of them.
+    assert!(net.upgrade().is_none(), "seed {seed}: the simulated network was not freed");
+    assert!(coordinators.iter().all(|one| one.upgrade().is_none()), "seed {seed}: a coordinator was not freed");
     outcome
 }
 

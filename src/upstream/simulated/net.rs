@@ -5,7 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -47,7 +47,8 @@ struct Line {
 
 /// A server, and all ways to it.
 pub struct Net {
-    tasks: Rc<LocalSet>,
+    /// Weak, because the tasks hold the network.
+    tasks: Weak<LocalSet>,
     server: RefCell<Server>,
     dice: RefCell<fastrand::Rng>,
     lines: RefCell<BTreeMap<u64, Rc<Line>>>,
@@ -73,9 +74,9 @@ pub async fn dial(place: Place) -> io::Result<Socket> {
 
 impl Net {
     /// The network of this thread from now on; the server's clock says `now_us` (Unix µs). What it does runs in `tasks`.
-    pub fn install(tasks: Rc<LocalSet>, seed: u64, now_us: u64) -> Rc<Net> {
+    pub fn install(tasks: &Rc<LocalSet>, seed: u64, now_us: u64) -> Rc<Net> {
         let net = Rc::new(Net {
-            tasks,
+            tasks: Rc::downgrade(tasks),
             server: RefCell::default(),
             dice: RefCell::new(fastrand::Rng::with_seed(seed)),
             lines: RefCell::default(),
@@ -203,12 +204,13 @@ impl Net {
         if self.is_closed.get() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
+        let tasks = self.tasks.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let (near, far) = pipe();
         let client = self.serve(Server::connects);
         let line = Rc::new(Line { place, client, far, news: Notify::new(), is_cut: Cell::new(false) });
         self.lines.borrow_mut().insert(client, line.clone());
-        self.tasks.spawn_local(self.clone().carry_up(line.clone()));
-        self.tasks.spawn_local(self.clone().carry_down(line));
+        tasks.spawn_local(self.clone().carry_up(line.clone()));
+        tasks.spawn_local(self.clone().carry_down(line));
         Ok(near)
     }
 
