@@ -6,6 +6,7 @@
 mod common;
 
 use common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use std::time::{Duration, Instant};
 
 const RELAY: &str = "workers = 1\nlinks.shared = 0\n";
 
@@ -259,4 +260,15 @@ fn a_client_that_the_upstream_ends_is_ended_and_one_that_comes_while_it_is_away_
     given_up.ask_line("PING");
     let said = given_up.until_closed(common::PATIENCE).unwrap();
     assert_eq!(said, b"", "the connection ends as with a Redis that is away");
+}
+
+#[test]
+fn an_idle_relay_pauses_before_it_replaces_a_killed_watch_link() {
+    let stage = Stage::with(&format!("{RELAY}links.retry_base = '600ms'\n"));
+    let mut direct = stage.server.side_wire();
+    stage.server.await_watch_link();
+    let killed = Instant::now();
+    direct.run("CLIENT KILL SKIPME yes");
+    stage.server.await_watch_link();
+    assert!(killed.elapsed() >= Duration::from_millis(300), "{:?}", killed.elapsed());
 }

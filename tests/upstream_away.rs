@@ -271,3 +271,22 @@ fn a_master_that_is_replaced_behind_its_address_is_left_although_its_links_stand
     assert_eq!(bob.run("LOCK.ACQUIRE lock bob"), Reply::Nil);
     assert!(matches!(bob.run("LOCK.ACQUIRE other bob"), Reply::Int(_)));
 }
+
+#[test]
+fn a_first_retry_delay_above_the_longest_pause_causes_no_panic() {
+    let mut stage = Stage::with("links.retry_base = '5s'\nlinks.retry_max = '5s'\n");
+    stage.server.await_watch_link();
+    let mut client = stage.client();
+    client.acquires("k", "ann");
+    // A lock command that is unanswered when its link breaks makes Lockgate look for that link.
+    stage.server.side_wire().run("CLIENT PAUSE 60000 WRITE");
+    client.send(&common::command(&["LOCK.ACQUIRE", "other", "ann"]));
+    stage.server.await_blocked(1);
+    stage.server.kill();
+    stage.server.restart();
+    stage.server.await_watch_link();
+    eventually("locks work again", || {
+        matches!(stage.client().run("LOCK.ACQUIRE after ann"), Reply::Int(_)).then_some(())
+    });
+    assert!(!stage.lockgate.wrote().contains("panic"), "{}", stage.lockgate.wrote());
+}

@@ -27,7 +27,7 @@ use crate::store::value::Fields;
 use crate::store::{Held, companion, replication_id};
 use crate::upstream::breaker::BreakerState;
 use crate::upstream::dial::DialError;
-use crate::upstream::links::Links;
+use crate::upstream::links::{LinkSettings, Links};
 use crate::upstream::misfit::{self, Misfit};
 use crate::upstream::router::Router;
 use crate::upstream::watch::{Heard, WatchLink};
@@ -194,6 +194,7 @@ impl Coordinator {
                             if self.now().since_us(begun) > 1_000_000 {
                                 pause = Duration::ZERO;
                             }
+                            pause = pause.max(self.least_redial_pause(links.settings()));
                         }
                     }
                 }
@@ -228,8 +229,15 @@ impl Coordinator {
                 continue;
             }
             let settings = links.settings();
-            pause = (pause * 2).clamp(settings.retry_base, settings.retry_max.clamp(settings.retry_base, REDIAL_MAX));
+            pause = (pause * 2).min(settings.retry_max).max(settings.retry_base).min(REDIAL_MAX);
         }
+    }
+
+    /// The shortest pause before a lost watch link is replaced. An idle relay stays out of the upstream's sight for a moment, so that a
+    /// client that has just killed all connections finds none, as it would without Lockgate.
+    fn least_redial_pause(&self, settings: &LinkSettings) -> Duration {
+        let is_idle_relay = settings.is_relay && self.nodes.is_alone() && self.shards.waiting() == 0;
+        if is_idle_relay { settings.retry_base.min(REDIAL_MAX) } else { Duration::ZERO }
     }
 
     /// The node is about to end: the others are told, and [`Coordinator::keep_watch`] ends.

@@ -302,7 +302,6 @@ fn prepare(
             (None, _) => MASTER_NAME.to_owned(),
         },
         closes_when_away,
-        is_relay: config.links.shared == 0,
         output_max: config.limits.output_buffer.0,
         outboxes: Arc::new(AllOutboxes::new(config.limits.output_buffer.0.saturating_mul(OUTPUT_OF_ALL))),
         client_timeout: config.client_timeout.unwrap_or_default(),
@@ -451,6 +450,7 @@ fn link_settings(config: &Config) -> LinkSettings {
     LinkSettings {
         // Lockgate's own questions share links whatever the clients do.
         shared: config.links.shared.max(1),
+        is_relay: config.links.shared == 0,
         own_max: config.links.own_max,
         connect_timeout: config.links.connect_timeout,
         reply_timeout: config.links.reply_timeout,

@@ -72,8 +72,6 @@ pub struct AllWorkers {
     pub warmups: Warmups,
     /// While the upstream is away clients see their connection end, and no error.
     pub closes_when_away: Arc<AtomicBool>,
-    /// Every client has a link of its own for as long as it is there.
-    pub is_relay: bool,
     /// Clients act with the credentials of the upstream's URL.
     pub trust_clients: bool,
     /// The address that clients are told; `None` is the one they connected to.
@@ -220,7 +218,7 @@ impl Worker {
 
     /// Every client has a link of its own for as long as it is there.
     pub fn is_relay(&self) -> bool {
-        self.shared.is_relay
+        self.shared.links.is_relay
     }
 
     /// Where replies wait for one client.

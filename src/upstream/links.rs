@@ -66,6 +66,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 pub struct LinkSettings {
     /// Shared links by worker and key.
     pub shared: usize,
+    /// Every client has a link of its own (`links.shared = 0`); only lock commands share links.
+    pub is_relay: bool,
     /// Most own links of the whole process.
     pub own_max: usize,
     /// Longest connect; together with `reply_timeout` the longest handshake.
@@ -99,6 +101,7 @@ impl LinkSettings {
     pub fn for_questions(limit: Duration) -> LinkSettings {
         LinkSettings {
             shared: 1,
+            is_relay: false,
             own_max: 1,
             connect_timeout: limit,
             reply_timeout: limit,
@@ -960,7 +963,7 @@ async fn end_lost(links: std::rc::Weak<Links>, lost: Rc<LostLinks>) {
             }
             // A former master may be gone for good, and nobody else waits for it.
             let longest = if links.is_former.get() { RETRY_FORMER } else { RETRY_AT_LEAST };
-            pause = (pause * 2).clamp(links.settings.retry_base, longest);
+            pause = (pause * 2).max(links.settings.retry_base).min(longest);
         }
     }
 }

@@ -139,6 +139,15 @@ impl RedisServer {
         });
     }
 
+    /// Waits until a Lockgate's watch link is connected and subscribed.
+    #[track_caller]
+    pub fn await_watch_link(&self) {
+        let mut side = self.side_wire();
+        eventually("a watch link is there", || {
+            side.run("CLIENT LIST TYPE pubsub").text().contains(" name=lockgate-watch ").then_some(())
+        });
+    }
+
     /// Ends the server as a crash would.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
