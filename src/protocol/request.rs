@@ -46,7 +46,7 @@ pub struct RequestFrame {
     pub has_odd_end: bool,
 }
 
-/// Finds the ends of a client's commands; keeps its place, so that each byte is looked at once however the stream is cut.
+/// Finds the ends of a client's commands; keeps its place, so that no byte is looked at more than twice however the stream is cut.
 /// After an error the connection has to be closed: there is no next command to find.
 #[derive(Debug, Default)]
 pub struct RequestScanner {
@@ -94,7 +94,21 @@ impl RequestScanner {
     ///
     /// # Errors
     /// What Redis answers before it closes the connection.
+    #[inline]
     pub fn advance(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
+        if self.stage == ScanStage::Start {
+            if input.is_empty() {
+                return Ok(None);
+            }
+            if let Some(frame) = plain_command(input, limits) {
+                return Ok(Some(frame));
+            }
+        }
+        self.resume(input, limits)
+    }
+
+    /// As `advance`, for any input: incomplete, inline, unusual or invalid.
+    fn resume(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
         debug_assert!(self.at <= input.len(), "scanned bytes are missing from the input");
         let is_whole = match self.stage {
             ScanStage::Start => match input.first() {
@@ -250,6 +264,46 @@ impl RequestScanner {
         self.args = 0;
         self.args_left = 0;
         frame
+    }
+}
+
+/// The common case, which needs no state: a complete, well-formed multibulk command within `limits`. `None` for anything else.
+fn plain_command(input: &[u8], limits: &RequestLimits) -> Option<RequestFrame> {
+    let (args, mut rest) = plain_number(input, b'*')?;
+    if args == 0 || args > limits.args_max.min(ARGS_LIMIT) {
+        return None;
+    }
+    let mut name = 0..0;
+    for index in 0..args {
+        let (len, argument) = plain_number(rest, b'$')?;
+        let len = usize::try_from(len).ok().filter(|_| len <= limits.bulk_max)?;
+        rest = argument.get(len..)?.strip_prefix(b"\r\n")?;
+        if index == 0 {
+            let start = input.len() - argument.len();
+            name = start..start + len;
+        }
+    }
+    Some(RequestFrame {
+        len: input.len() - rest.len(),
+        name,
+        args: args as u32,
+        is_multibulk: true,
+        has_odd_end: false,
+    })
+}
+
+/// The number in a line that begins with `kind` and ends in CR LF, and the input after that line.
+#[inline(always)]
+fn plain_number(input: &[u8], kind: u8) -> Option<(u64, &[u8])> {
+    match input.strip_prefix(&[kind])? {
+        [ones @ b'0'..=b'9', b'\r', b'\n', rest @ ..] => Some((u64::from(ones - b'0'), rest)),
+        [tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', rest @ ..] => {
+            Some((u64::from((tens - b'0') * 10 + (ones - b'0')), rest))
+        }
+        _ => {
+            let (number, len) = number::plain_line(input)?;
+            Some((number, input.get(len - 1..)?.strip_prefix(b"\n")?))
+        }
     }
 }
 
@@ -523,5 +577,39 @@ mod tests {
         assert_eq!(scanner.advance(b" PING a", &LIMITS), Ok(None));
         scanner.passed_on(3);
         assert_eq!(scanner.advance(b"NG a\r\n", &LIMITS), Ok(Some(inline(6, 0..0, 1))));
+    }
+
+    /// Every command in which up to two bytes are replaced, whole and cut short, under limits that it just meets or exceeds.
+    #[test]
+    fn the_fast_path_accepts_only_what_the_scanner_reads_the_same_way() {
+        let command = [b"*3\r\n$3\r\nSET\r\n$10\r\n0123456789\r\n$100\r\n".as_slice(), &[b'v'; 100], b"\r\n"].concat();
+        let limits = [(3, 100), (2, 100), (3, 99), (u64::MAX, u64::MAX)].map(|(args_max, bulk_max)| RequestLimits {
+            args_max,
+            bulk_max,
+            unauthenticated: false,
+        });
+        assert!(plain_command(&command, &limits[0]).is_some());
+        let check = |input: &[u8]| {
+            for limits in &limits {
+                if let Some(frame) = plain_command(input, limits) {
+                    assert_eq!(
+                        RequestScanner::new().resume(input, limits),
+                        Ok(Some(frame)),
+                        "{}",
+                        input.escape_ascii()
+                    );
+                }
+            }
+        };
+        (0..=command.len()).for_each(|len| check(&command[..len]));
+        let places = (0..command.len()).filter(|at| command[*at] != b'v');
+        let changes: Vec<(usize, u8)> = places.flat_map(|at| b"*$\r\n0129/:- \0".map(|byte| (at, byte))).collect();
+        for (number, first) in changes.iter().enumerate() {
+            for second in &changes[number..] {
+                let mut input = command.clone();
+                (input[first.0], input[second.0]) = (first.1, second.1);
+                check(&input);
+            }
+        }
     }
 }

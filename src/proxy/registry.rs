@@ -143,13 +143,11 @@ impl Card {
     /// It sent a command of that name just now.
     pub fn touch(&self, name: &[u8]) {
         let mut packed = [0u8; 16];
-        for (to, from) in packed.iter_mut().zip(name) {
-            *to = from.to_ascii_lowercase();
-        }
-        let (first, second) = packed.split_at(8);
-        let number = |half: &[u8]| half.iter().rev().fold(0u64, |n, byte| n << 8 | u64::from(*byte));
-        self.last_command[0].store(number(first), Ordering::Relaxed);
-        self.last_command[1].store(number(second), Ordering::Relaxed);
+        let len = name.len().min(packed.len());
+        packed[..len].copy_from_slice(&name[..len]);
+        let packed = u128::from_le_bytes(packed);
+        self.last_command[0].store(packed as u64, Ordering::Relaxed);
+        self.last_command[1].store((packed >> 64) as u64, Ordering::Relaxed);
         let ms = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_ms.store(ms, Ordering::Relaxed);
     }
@@ -164,7 +162,7 @@ impl Card {
     pub fn last_command(&self) -> Vec<u8> {
         let halves = self.last_command.iter().flat_map(|half| half.load(Ordering::Relaxed).to_le_bytes());
         let named = halves.take_while(|byte| *byte != 0);
-        named.map(|byte| if byte.is_ascii_graphic() { byte } else { b'?' }).collect()
+        named.map(|byte| if byte.is_ascii_graphic() { byte.to_ascii_lowercase() } else { b'?' }).collect()
     }
 
     /// Seconds since it last sent something.

@@ -281,12 +281,12 @@ impl Worker {
 }
 
 /// Takes clients until `stop` says that no more are to come.
-async fn take_clients(worker: &Rc<Worker>, door: OpenDoor, stop: &mut watch::Receiver<Stop>) {
+async fn take_clients(worker: Rc<Worker>, door: OpenDoor, mut stop: watch::Receiver<Stop>) {
     worker.shared.open_doors.fetch_add(1, Ordering::AcqRel);
     kept_up("accepting clients", async || {
         loop {
             tokio::select! {
-                arrival = door.accept() => welcome(worker, arrival),
+                arrival = door.accept() => welcome(&worker, arrival),
                 _ = stop.wait_for(|stop| *stop != Stop::No) => break,
             }
         }
@@ -359,7 +359,8 @@ pub fn run(
                 return Err(error);
             }
         };
-        take_clients(&worker, door, &mut stop).await;
+        // A task of its own, because a `LocalSet` polls its main future whenever any task has run.
+        let _ = tokio::task::spawn_local(take_clients(worker.clone(), door, stop.clone())).await;
         let _ = stop.wait_for(|stop| *stop == Stop::Now).await;
         // Ephemeral locks of those who have just left, and grants on their way to them, are given on first.
         let _ = tokio::time::timeout(SETTLE_MAX, worker.coordinator().settled()).await;

@@ -232,6 +232,7 @@ impl Link {
     }
 
     /// Requests that wait to be written, in bytes.
+    #[inline]
     pub fn backlog(&self) -> usize {
         self.stream.as_ref().map_or_else(|| self.out.borrow().len(), |stream| stream.backlog())
     }

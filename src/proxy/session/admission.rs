@@ -37,12 +37,11 @@ impl Session {
         if self.account.as_ref().is_some_and(|account| !account.is_settled()) {
             return true;
         }
-        let links = self.worker.links();
         match (&self.key.identity, self.admission) {
             (Identity::Service | Identity::Named(_) | Identity::Mirrored(_), _) => false,
             (Identity::Anonymous | Identity::Stranger, Admission::Unasked) => true,
-            (Identity::Anonymous | Identity::Stranger, Admission::Unsure) => links.is_there(),
-            (Identity::Stranger, Admission::Asked) => !links.auth_required(),
+            (Identity::Anonymous | Identity::Stranger, Admission::Unsure) => self.worker.links().is_there(),
+            (Identity::Stranger, Admission::Asked) => !self.worker.links().auth_required(),
             (Identity::Anonymous, Admission::Asked) => false,
         }
     }
