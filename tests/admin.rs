@@ -97,14 +97,13 @@ fn locks_and_queues_are_shown_and_changed() {
 
 #[test]
 fn the_whole_is_shown_and_wrong_requests_are_told_so() {
-    let (server, lockgate, admin) = stage("[nodes]\nid = 'one'\n");
+    let (_server, lockgate, admin) = stage("[nodes]\nid = 'one'\n");
     lockgate.wire().run("LOCK.ACQUIRE orders:1 ann");
     assert_eq!(admin.get("/api/stats")["successful_acquires"], 1);
     assert_eq!(admin.get("/api/cluster/nodes")[0]["id"], "one");
     assert_eq!(admin.get("/api/deadlocks"), json!([]));
     assert!(admin.get("/api/pool-stats")["clients"].is_u64());
     // Cleanup is unavailable until the node has seen that its watch link receives node messages.
-    server.await_watch_link();
     eventually("cleanup is available", || (admin.ask("POST", "/api/cleanup").status == 200).then_some(()));
     for (method, path, status) in [
         ("GET", "/nothing", 404),

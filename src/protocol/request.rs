@@ -579,7 +579,7 @@ mod tests {
         assert_eq!(scanner.advance(b"NG a\r\n", &LIMITS), Ok(Some(inline(6, 0..0, 1))));
     }
 
-    /// Every command in which up to two bytes are replaced, whole and cut short, under limits that it just meets or exceeds.
+    /// One command, cut at every length and with up to two bytes replaced, under limits that it just meets or exceeds.
     #[test]
     fn the_fast_path_accepts_only_what_the_scanner_reads_the_same_way() {
         let command = [b"*3\r\n$3\r\nSET\r\n$10\r\n0123456789\r\n$100\r\n".as_slice(), &[b'v'; 100], b"\r\n"].concat();
