@@ -103,8 +103,7 @@ fn the_whole_is_shown_and_wrong_requests_are_told_so() {
     assert_eq!(admin.get("/api/cluster/nodes")[0]["id"], "one");
     assert_eq!(admin.get("/api/deadlocks"), json!([]));
     assert!(admin.get("/api/pool-stats")["clients"].is_u64());
-    // Cleanup is unavailable until the node has seen that its watch link receives node messages.
-    eventually("cleanup is available", || (admin.ask("POST", "/api/cleanup").status == 200).then_some(()));
+    assert_eq!(admin.ask("POST", "/api/cleanup").status, 200);
     for (method, path, status) in [
         ("GET", "/nothing", 404),
         ("POST", "/api/stats", 405),

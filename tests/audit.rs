@@ -97,7 +97,6 @@ fn who_changes_queues_settings_or_users_is_written_down() {
     let users = "[acl]\nusers = ['user ann on >secret ~* &* +@all', 'user default on nopass ~* &* +@all']\n";
     let limits = "[acl.limits.default]\nmax_priority = 'normal'\nmax_ttl = '1s'\n";
     let lockgate = Lockgate::before_with(&server, &(table(&file, "") + users + limits));
-    server.await_watch_link();
     let mut ann = lockgate.wire();
     assert_eq!(ann.call(&["AUTH", "ann", "secret"]), b"+OK\r\n");
     assert!(ann.call(&["LOCK.ACQUIRE", "k", "holder"]).starts_with(b":"));

@@ -314,7 +314,6 @@ fn the_queue_is_told_in_grant_order_and_a_promotion_changes_it() {
 #[test]
 fn a_lone_node_is_told_of_and_has_nothing_to_clean() {
     let stage = Stage::new();
-    stage.server.await_watch_link();
     let mut client = stage.client3();
     let nodes = client.run("LOCK.NODES");
     assert_eq!((nodes.items().len(), nodes.items()[0].field("is_self")), (1, Reply::Int(1)));

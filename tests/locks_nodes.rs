@@ -4,7 +4,8 @@
 
 mod common;
 
-use common::node::{field, never_looking, text};
+use common::holder::{Hold, Holder};
+use common::node::{Call, field, never_looking, text};
 use common::{Lockgate, Node, RedisServer, Reply, Speaker, Wire, eventually};
 use lockgate::coordinator::{LockReply, LockSettings};
 use nix::sys::signal::Signal;
@@ -249,6 +250,38 @@ fn what_a_dead_node_has_left_in_queues_is_removed() {
         eventually("it is removed", || (side.run("EXISTS lockgate:q:k") == Reply::Int(0)).then_some(()));
         assert_eq!(side.run("EXISTS lockgate:q:data queues:k"), Reply::Int(2), "other data stays");
     }
+}
+
+/// Calls `LOCK.CLEANUP` and returns once the call is past its permission check.
+fn begin_cleanup(server: &RedisServer, node: &Node) -> Call {
+    let call = node.ask("LOCK.CLEANUP");
+    let mut side = server.wire();
+    eventually("the check has run", || side.run("INFO commandstats").text().contains("cmdstat_scan:").then_some(()));
+    node.run("LOCK.INFO k");
+    call
+}
+
+#[test]
+fn cleanup_waits_for_a_watch_link_that_has_not_subscribed_yet() {
+    let server = RedisServer::start();
+    let holder = Holder::before(server.addr(), b"SUBSCRIBE");
+    holder.hold(Hold::Request);
+    let a = Node::at(&holder.url(), never_looking("a"));
+    eventually("the subscription is held back", || (holder.held() > 0).then_some(()));
+    let cleanup = begin_cleanup(&server, &a);
+    holder.hold(Hold::Nothing);
+    holder.cut();
+    assert_eq!(cleanup.reply(), LockReply::Integer(0));
+}
+
+#[test]
+fn cleanup_waits_for_a_watch_link_that_reconnects() {
+    let server = RedisServer::start();
+    let a = Node::before(&server, never_looking("a"));
+    eventually("it receives node messages", || (leaders(&a) == ["a"]).then_some(()));
+    let cleanup = begin_cleanup(&server, &a);
+    assert_eq!(server.wire().run("CLIENT KILL TYPE pubsub"), Reply::Int(1));
+    assert_eq!(cleanup.reply(), LockReply::Integer(0));
 }
 
 #[test]

@@ -130,7 +130,6 @@ fn the_server_answers_as_the_file_says() {
     let mut server = RedisServer::start();
     let config = "admin_token = 's3cret'\nadmin_benchmark = true\n[links]\nhold = '100ms'\n";
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(config));
-    server.await_watch_link();
     let admin = Admin::of(&lockgate);
     let mut ann = lockgate.wire();
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 600000 META text");

@@ -20,6 +20,8 @@ use crate::upstream::router::Router;
 const SCAN_PAUSE: Duration = Duration::from_millis(2);
 /// How often is looked whether another node leads by now.
 const ELECTION_LOOK: Duration = Duration::from_millis(20);
+/// How often `LOCK.CLEANUP` checks whether the watch link has subscribed, in milliseconds.
+const SUBSCRIPTION_LOOK_MS: u64 = 20;
 
 impl Coordinator {
     /// Leads and cleans up when it is this node's turn, for as long as the node is there.
@@ -184,9 +186,7 @@ impl Coordinator {
         if let Err(error) = self.store.scan_queues(&asker.caller, b"0").await {
             return LockReply::Error(error.into_line());
         }
-        // Whoever has just begun does not know yet who is there.
-        self.sleep_till(self.nodes.knows_all_at()).await;
-        if !self.nodes.knows_all(self.now()) {
+        if !self.discover_peers().await {
             return LockReply::Error(unavailable::because(
                 "this node is not receiving node messages, so it cannot detect dead nodes; see its log",
                 Upshot::TryAgain,
@@ -198,6 +198,21 @@ impl Coordinator {
                 LockReply::Error(unavailable::because(format_args!("{error}; cleanup is incomplete"), Upshot::TryAgain))
             }
             Err(_) => LockReply::Error(unavailable::SHUTTING_DOWN.into()),
+        }
+    }
+
+    /// Waits until this node knows all its peers, which takes one node timeout after the watch link has subscribed. A link that is
+    /// still connecting, or reconnects meanwhile, gets one more. Returns whether the peers are known.
+    async fn discover_peers(&self) -> bool {
+        let timeout_ms = self.nodes.me.timeout_ms;
+        let deadline = self.now().plus_ms(timeout_ms.saturating_mul(2));
+        loop {
+            let (known_at, now) = (self.nodes.knows_all_at(), self.now());
+            let earliest = known_at.unwrap_or(now.plus_ms(timeout_ms));
+            if earliest <= now || earliest > deadline {
+                return self.nodes.knows_all(now);
+            }
+            self.sleep_until(known_at.unwrap_or(now.plus_ms(SUBSCRIPTION_LOOK_MS))).await;
         }
     }
 
