@@ -5,7 +5,7 @@
 
 mod common;
 
-use common::{PATIENCE, Reply, ServerKind, Stage, Wire, eventually};
+use common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 use std::time::{Duration, Instant};
 
 /// Looks soon whether the server is there, and believes in it for longer than a test takes. All clients share their links.
@@ -151,6 +151,53 @@ fn outside_database_0_busy_ends_only_a_connection_whose_transaction_cannot_begin
     assert_eq!(direct.run("SCRIPT KILL"), ok());
     script.reply();
     assert_eq!(ann.run("SET k v"), ok());
+}
+
+/// Runs a script for three node timeouts, and checks that two nodes in that database are as before it.
+fn nodes_recover_from_a_long_script(threshold_ms: &str, db: u32) {
+    const SCRIPT: &str = "local function now() local t = redis.call('TIME') return t[1] + t[2] / 1e6 end \
+                          local till = now() + 3 while now() < till do end";
+    let server = RedisServer::start_with(ServerKind::Redis70, &["--busy-reply-threshold", threshold_ms]);
+    let url = format!("{}/{db}", server.url());
+    let config = "[nodes]\nheartbeat = '100ms'\ntimeout = '1s'\n";
+    let nodes = [(); 2].map(|()| Lockgate::serve(&["--upstream", &url], Some(config)));
+    let mut direct = server.wire();
+    let await_whole = |direct: &mut Wire| {
+        eventually("both watch links are subscribed and tracking", || {
+            let list = direct.run("CLIENT LIST TYPE pubsub").text();
+            let is_whole = |line: &&str| line.contains(" name=lockgate-watch ") && line.contains(" flags=Pt ");
+            (list.lines().filter(is_whole).count() == 2).then_some(())
+        });
+        for node in &nodes {
+            eventually("it sees its peer", || (node.wire().run("LOCK.NODES").items().len() == 2).then_some(()));
+        }
+    };
+    for (node, key) in nodes.iter().zip(["a", "b"]) {
+        node.wire().acquires(key, "ann");
+    }
+    await_whole(&mut direct);
+    assert_eq!(direct.call(&["EVAL", SCRIPT, "0"]), b"$-1\r\n");
+    await_whole(&mut direct);
+    for node in &nodes {
+        let log = node.wrote();
+        assert!(!log.contains("BUSY") && !log.contains("Upstream permissions"), "nothing was denied: {log}");
+    }
+}
+
+#[test]
+fn nodes_recover_after_their_heartbeats_got_busy() {
+    nodes_recover_from_a_long_script("100", 0);
+}
+
+#[test]
+fn nodes_recover_after_their_new_watch_links_got_busy() {
+    // The server is silent for longer than the node timeout first, as with the default settings.
+    nodes_recover_from_a_long_script("2000", 0);
+}
+
+#[test]
+fn nodes_recover_after_their_new_watch_links_could_not_select_a_database() {
+    nodes_recover_from_a_long_script("2000", 5);
 }
 
 #[test]

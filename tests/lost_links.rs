@@ -96,6 +96,23 @@ fn what_lies_on_a_silent_link_never_runs_once_its_caller_was_told() {
 }
 
 #[test]
+fn a_link_that_is_lost_while_the_server_is_busy_is_killed_afterwards() {
+    let scene = Scene::of(RedisServer::start_with(ServerKind::Redis70, &["--busy-reply-threshold", "100"]), "", "");
+    let mut ann = scene.lockgate.wire();
+    let scene = scene.warmed_up(&mut ann);
+    scene.keeps(&mut ann, &acquire());
+    let (mut script, mut direct) = (scene.server.wire(), scene.server.wire());
+    script.ask(&["EVAL", "while true do end", "0"]);
+    eventually("the server is busy", || direct.run("PING").is_error("BUSY").then_some(()));
+    scene.holder.cut();
+    assert!(matches!(ann.reply(), Reply::Error(_)));
+    assert_eq!(direct.run("SCRIPT KILL"), Reply::Simple("OK".into()));
+    eventually("the link is ended", || (scene.holder.ended() == 1).then_some(()));
+    scene.lets_go();
+    assert_eq!(scene.value(), Reply::Nil, "a lock that nobody knows of");
+}
+
+#[test]
 fn a_waiter_who_has_gone_is_not_registered_late() {
     let scene = Scene::new();
     let (mut ann, mut bob) = (scene.lockgate.wire(), scene.lockgate.wire());

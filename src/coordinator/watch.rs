@@ -26,7 +26,7 @@ use crate::store::nodes::registered_call;
 use crate::store::value::Fields;
 use crate::store::{Held, companion, replication_id};
 use crate::upstream::breaker::BreakerState;
-use crate::upstream::dial::DialError;
+use crate::upstream::dial::{DialError, is_busy};
 use crate::upstream::links::{LinkSettings, Links};
 use crate::upstream::misfit::{self, Misfit};
 use crate::upstream::router::Router;
@@ -112,6 +112,8 @@ impl Drop for OnLoss<'_> {
 /// How the link ended.
 enum LinkEnd {
     Lost(String),
+    /// A script keeps the server busy, so this node can neither talk to its peers nor receive notifications. A new link starts over.
+    Busy,
     /// The node leaves, and has said so.
     Left,
 }
@@ -174,6 +176,9 @@ impl Coordinator {
         while !self.nodes.is_leaving() {
             let links = &router.master();
             match links.dial_watch().await {
+                // The server is alive, but would refuse everything that the link is for.
+                Ok(dialled) if dialled.is_busy => self.health.is_there(),
+                Err(DialError::Refused(line)) if is_busy(&line) => self.health.is_there(),
                 Ok(dialled) => {
                     self.fit.found(FitPart::Handshake, dialled.is_cluster.then_some(Misfit::Cluster));
                     self.health.is_there();
@@ -186,6 +191,7 @@ impl Coordinator {
                     drop(on_loss);
                     match end {
                         LinkEnd::Left => break,
+                        LinkEnd::Busy => self.health.is_there(),
                         LinkEnd::Lost(why) => {
                             tracing::debug!(%why, "the watch link was lost");
                             if !links.is_former() {
@@ -351,6 +357,8 @@ struct Watch<'a> {
     has_met_master: bool,
     /// It may become another master, and nothing would be told of that: it is asked with every heartbeat.
     is_master_in_doubt: bool,
+    /// The link ends with [`LinkEnd::Busy`].
+    is_upstream_busy: bool,
 }
 
 impl<'a> Watch<'a> {
@@ -383,6 +391,7 @@ impl<'a> Watch<'a> {
             asked_master: Moment::default(),
             has_met_master: false,
             is_master_in_doubt: true,
+            is_upstream_busy: false,
         }
     }
 
@@ -398,6 +407,9 @@ impl<'a> Watch<'a> {
         loop {
             if nodes.is_leaving() {
                 return self.leave().await;
+            }
+            if self.is_upstream_busy {
+                return LinkEnd::Busy;
             }
             if nodes.is_in_use() && !self.has_asked_for_changes {
                 self.ask_for_changes();
@@ -791,7 +803,15 @@ impl<'a> Watch<'a> {
     fn reply_came(&mut self, about: About, reply: Option<&Value<'_>>) {
         let now = self.coordinator.now();
         let refusal = reply.and_then(Value::as_error);
+        let was_busy = refusal.is_some_and(is_busy);
         match about {
+            // -BUSY says nothing about permissions, and peers that could not publish are not dead.
+            About::Subscription | About::Tracking | About::Published if was_busy => self.is_upstream_busy = true,
+            About::Replication { asked } if was_busy => {
+                self.is_answered(asked, now);
+                self.is_master_in_doubt = true;
+            }
+            About::Trial | About::Info | About::SlowLog if was_busy => {}
             About::Nothing => {}
             About::Event => self.events_sent = self.events_sent.saturating_sub(1),
             About::Tracking => self.tracking_came(refusal, now),

@@ -14,7 +14,7 @@ use super::{Health, HealthLimits, newest_slow};
 use crate::domain::{Moment, Resp};
 use crate::observe::fault::kept_up;
 use crate::protocol::frame::{Value, decode};
-use crate::upstream::dial::{DialError, DialTerms, Greet, Identity, LinkKey, dial};
+use crate::upstream::dial::{DialError, DialTerms, Greet, Identity, LinkKey, dial, is_busy};
 use crate::upstream::links::LinkSettings;
 use crate::upstream::misfit::Misfit;
 use crate::upstream::servers::{Server, Servers};
@@ -169,13 +169,13 @@ impl MasterProbe {
         let Some(questions) = self.health.questions(self.now()) else { return Ok(()) };
         if questions.slow {
             let reply = self.call(link, &[b"SLOWLOG", b"GET", b"1"]).await?;
-            if !reply.starts_with(b"-BUSY") {
+            if !is_busy(&reply) {
                 self.health.told_slow(newest_slow(decode(&reply).ok().as_ref()), self.now());
             }
         }
         if questions.info {
             let reply = self.call(link, &[b"INFO"]).await?;
-            if !reply.starts_with(b"-BUSY") {
+            if !is_busy(&reply) {
                 self.health.told(decode(&reply).ok().as_ref().and_then(Value::as_str), self.now());
             }
         }

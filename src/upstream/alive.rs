@@ -7,7 +7,7 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::dial::{DialError, Greet, is_full};
+use super::dial::{DialError, Greet, is_busy, is_full};
 use super::link::Link;
 use super::links::Links;
 
@@ -83,7 +83,7 @@ impl Links {
         let key = self.service_pool(self.default_db()).key().clone();
         let proof = match self.dial_within(Greet::Fully, &key, self.settings().connect_timeout).await {
             Ok(dialled) if dialled.is_busy => Proof::Busy,
-            Err(DialError::Refused(line)) if line.starts_with(b"-BUSY") || is_full(&line) => Proof::Busy,
+            Err(DialError::Refused(line)) if is_busy(&line) || is_full(&line) => Proof::Busy,
             Ok(_) | Err(DialError::Refused(_)) => Proof::Free,
             Err(DialError::Unreachable(why)) => Proof::Silent(why),
         };

@@ -376,7 +376,7 @@ impl ToldOfConnection {
         let time = info_field(info, b"server_time_usec:");
         ToldOfConnection {
             upstream_id,
-            is_busy: id.starts_with(b"-BUSY"),
+            is_busy: is_busy(id),
             run_id: info_field(info, b"run_id:").map(Rc::from),
             time_us: time.and_then(|time| std::str::from_utf8(time).ok()?.parse().ok()),
             is_cluster: is_cluster(info),
@@ -556,6 +556,11 @@ pub(super) fn is_turned_away(reply: &[u8]) -> bool {
 /// Whether an error line says that the server has as many clients as it takes; with or without its `-`.
 pub fn is_full(line: &[u8]) -> bool {
     line.strip_prefix(b"-").unwrap_or(line).starts_with(b"ERR max number of clients ")
+}
+
+/// Whether an error line says that a script or a module keeps the server busy; with or without its `-`.
+pub fn is_busy(line: &[u8]) -> bool {
+    line.strip_prefix(b"-").unwrap_or(line).starts_with(b"BUSY ")
 }
 
 /// Sends whole commands and waits for their replies, returned each as it came.

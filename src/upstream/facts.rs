@@ -2,7 +2,7 @@
 
 use super::call::CallError;
 use super::caller::LinkCaller;
-use super::dial::is_turned_away;
+use super::dial::{is_busy, is_turned_away};
 use super::links::{LinkSettings, ask};
 use crate::access::Catalog;
 use crate::commands::CommandTable;
@@ -62,7 +62,7 @@ impl Facts {
         let server = ask(service, &[b"INFO", b"server"]).await?;
         let limit = ask(service, &[b"CONFIG", b"GET", b"proto-max-bulk-len"]).await?;
         let commands = ask(service, &[b"COMMAND"]).await?;
-        if commands.starts_with(b"-BUSY") || is_turned_away(&commands) {
+        if is_busy(&commands) || is_turned_away(&commands) {
             return Ok(None);
         }
         if let Some(tell) = tell {

@@ -588,7 +588,9 @@ impl Links {
         if matches!(greet, Greet::Fully | Greet::Named(_)) {
             // A server that does not tell its lives apart has but one.
             self.life.replace(Some(dialled.run_id.clone().unwrap_or_else(|| (*b"-").into())));
-            self.server.informed.heard(&key.identity, dialled.run_id.is_some());
+            if !dialled.is_busy {
+                self.server.informed.heard(&key.identity, dialled.run_id.is_some());
+            }
             if dialled.run_id.as_deref().is_some_and(|run_id| self.server.lives_anew(run_id)) {
                 self.is_in_doubt();
             }

@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 
 use tokio::sync::{Mutex, Notify};
 
-use super::dial::{DialError, Dialled};
+use super::dial::{DialError, Dialled, is_busy};
 use super::link::Link;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
@@ -94,7 +94,7 @@ impl LostLinks {
     }
 
     /// Ends them all over the link that `over` gives, which has just been answered and carries nothing yet. They are forgotten with the
-    /// first answer, whatever it is: then nothing more can be done.
+    /// first answer, whatever it is: then nothing more can be done. The exception is `-BUSY`, which passes; they are kept for a later link.
     pub async fn end<'a>(&self, over: impl Future<Output = Result<Over<'a>, DialError>>) -> Result<(), DialError> {
         let _turn = self.turn.lock().await;
         if !self.are_there() {
@@ -102,6 +102,7 @@ impl LostLinks {
         }
         let mut over = match over.await {
             Ok(over) => over,
+            Err(DialError::Refused(line)) if is_busy(&line) => return Ok(()),
             Err(DialError::Refused(line)) => {
                 self.complain(&String::from_utf8_lossy(&line));
                 self.forget(|_| true);
@@ -110,6 +111,9 @@ impl LostLinks {
             Err(why) => return Err(why),
         };
         let dialled = over.dialled();
+        if dialled.is_busy {
+            return Ok(());
+        }
         // Asked last: what was only slow has been heard by now.
         let trails: Vec<Rc<Trail>> = self.trails.borrow().iter().cloned().collect();
         let silent: Vec<(Rc<Trail>, Rc<Link>)> =
@@ -127,6 +131,7 @@ impl LostLinks {
         let mut are_ended = dialled.run_id.is_some();
         for reply in dialled.ask(&request, same.len()).await? {
             match decode(&reply) {
+                Ok(Value::Error(line)) if is_busy(line) => return Ok(()),
                 Ok(Value::Error(line)) => {
                     are_ended = false;
                     self.complain(&String::from_utf8_lossy(line));

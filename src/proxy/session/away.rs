@@ -11,6 +11,7 @@ use crate::commands::Why;
 use crate::protocol::frame;
 use crate::protocol::unavailable;
 use crate::upstream::call::CallError;
+use crate::upstream::dial;
 use crate::upstream::link::{Link, Sink};
 use crate::upstream::links::OwnError;
 use crate::upstream::pools::Lane;
@@ -167,7 +168,7 @@ impl Session {
     /// As [`Session::has_no_own`], for a command that needed the link for the reason `why`. While a script keeps the server busy, a new link cannot
     /// select its database. If the server would reject the command itself with the same error, the connection stays open.
     pub(super) async fn has_no_own_for(&mut self, why: Why, error: &OwnError) -> Result<(), Gone> {
-        let is_busy = matches!(error, OwnError::Refused(line) if line.starts_with(b"BUSY "));
+        let is_busy = matches!(error, OwnError::Refused(line) if dial::is_busy(line));
         if !is_busy || matches!(why, Why::Transaction | Why::Watch | Why::Replication | Why::Unknown) {
             return self.has_no_own(error).await;
         }
