@@ -58,7 +58,7 @@ test-long: ## The long form: Redis' own suite and redis-py's tests through Lockg
 	@scripts/setup-suites.sh
 	@scripts/setup-mutants.sh
 	$(CARGO) build --release --locked
-	tests/suites/compare.sh target/suites/shared target/release/lockgate
+	LOCKGATE_WORKERS=1 tests/suites/compare.sh target/suites/shared target/release/lockgate
 	DIRECT=target/suites/shared/direct EXPECTED=/dev/null LOCKGATE_LINKS__SHARED=0 LOCKGATE_WORKERS=1 \
 		tests/suites/compare.sh target/suites/relay target/release/lockgate
 	UNITS=redis-py-cluster EXPECTED=tests/suites/expected-cluster.txt \
