@@ -82,8 +82,13 @@ fn left(stage: &Stage) -> Vec<String> {
             left.push(format!("{db} {key} {}", same(&direct.call(&["GET", key]))));
         }
     }
-    direct.run("FLUSHALL");
     left
+}
+
+/// Waits until no lock is bound to a connection. The release of an ephemeral one may still be on its way.
+fn await_unbound(stage: &Stage) {
+    let mut client = stage.client3();
+    eventually("no lock is bound", || (client.run("LOCK.NODES").items()[0].field("locks").int() == 0).then_some(()));
 }
 
 #[test]
@@ -98,20 +103,18 @@ fn a_pipeline_of_locks_and_data_is_as_its_commands_one_by_one() {
             assert_eq!(fast[at], slow[at], "seed {seed}, number {at}, {words:?} of {pipeline:?}");
         }
         // Ephemeral locks end with their connections.
-        common::eventually("both are left alike", || (left_of(&one) == left_of(&other)).then_some(()));
-        assert_eq!(left(&one), left(&other), "seed {seed}: {pipeline:?}");
+        await_unbound(&one);
+        await_unbound(&other);
+        let mut last = (Vec::new(), Vec::new());
+        let are_alike = common::within(common::PATIENCE, || {
+            last = (left(&one), left(&other));
+            (last.0 == last.1).then_some(())
+        });
+        assert!(are_alike.is_some(), "seed {seed}: {pipeline:?} leaves {last:?}");
+        for stage in [&one, &other] {
+            stage.bypass().run("FLUSHALL");
+        }
     }
-}
-
-fn left_of(stage: &Stage) -> String {
-    let mut direct = stage.bypass();
-    let both: Vec<String> = (0..2)
-        .map(|db| {
-            direct.run(&format!("SELECT {db}"));
-            same(&direct.call(&["DBSIZE"]))
-        })
-        .collect();
-    both.join(" ")
 }
 
 /// The first command is held upstream; a client's commands behind its locks have gone out all the same.
