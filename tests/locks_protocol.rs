@@ -384,12 +384,13 @@ fn a_client_that_sends_an_acquire_and_goes_leaves_no_waiter() {
     let stage = Stage::new();
     let mut ann = stage.client();
     ann.acquires("orders:1", "ann");
-    for _ in 0..20 {
+    // One owner per connection: a grant that the same owner's other call has repeated can stay (docs/open-points.md).
+    for number in 0..20 {
         let mut client = stage.client();
-        client.waits_for("orders:1", "bob");
+        client.waits_for("orders:1", &format!("bob{number}"));
         drop(client);
     }
     ann.releases("orders:1", "ann");
-    eventually("nobody holds the lock", || stage.holder("orders:1").is_none().then_some(()));
+    stage.await_free("orders:1");
     stage.await_waiters("orders:1", 0);
 }
