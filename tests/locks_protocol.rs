@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::{Reply, Stage, command, eventually};
+use common::{Reply, Stage, command};
 
 #[test]
 fn options_come_in_any_order_and_any_case() {
