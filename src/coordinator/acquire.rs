@@ -94,7 +94,7 @@ impl<C: Caller> Stay<C> {
     fn waits(&mut self, connection: u64, refusal: &TryRefusal) {
         let TryRefusal { value, arrival_us } = refusal;
         if self.waiting.is_some() {
-            self.coordinator.script_saw_holder(&self.key, value.as_deref());
+            self.coordinator.saw_holder(&self.key, value.as_deref());
         } else if self.asked.may_wait {
             let (asked, key) = (&self.asked, &self.key);
             let what = What::Queued { level: asked.level };

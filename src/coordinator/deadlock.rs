@@ -224,14 +224,10 @@ impl Coordinator {
         };
         self.deadlocks.waits.fetch_add(1, Ordering::SeqCst);
         {
-            let newer = self.last_observed(key);
-            let value = newer.as_deref().or(value);
             let mut graph = self.deadlocks.graph();
             graph.begins(wait);
-            if value.is_some() {
-                let by = value.and_then(held_by);
-                let taken_by = self.taken_by(key, by.as_ref());
-                graph.held(key, by, taken_by);
+            if value.is_some() || self.last_observed(key).is_some() {
+                self.set_holder(&mut graph, key, value);
             }
         }
         self.suspect([asked.call]);
@@ -240,28 +236,14 @@ impl Coordinator {
         Some(Waiting { coordinator: self.clone(), call: asked.call })
     }
 
-    /// A script has seen the value of an awaited key. The watch link's look counts for more: whatever changes after it will be told, and
-    /// the script's reply may have been overtaken by it.
-    pub(super) fn script_saw_holder(&self, key: &LockKey, value: Option<&[u8]>) {
-        let newer = self.last_observed(key);
-        self.saw_holder(key, newer.as_deref().or(value));
-    }
-
-    /// What the watch link has seen in the key, if it tells of its changes.
-    fn last_observed(&self, key: &LockKey) -> Option<Arc<[u8]>> {
-        self.shards.read(key, |line| line.last_observed().cloned()).flatten()
-    }
-
-    /// The value of an awaited key was seen; `None` where it has none.
+    /// A script or the watch link has seen the value of an awaited key; `None` where it has none. The watch link tells the key's line first.
     pub(super) fn saw_holder(&self, key: &LockKey, value: Option<&[u8]>) {
         if self.deadlocks.is_off() {
             return;
         }
-        let by = value.and_then(held_by);
-        let taken_by = self.taken_by(key, by.as_ref());
         let waits = {
             let mut graph = self.deadlocks.graph();
-            if !graph.held(key, by, taken_by) {
+            if !self.set_holder(&mut graph, key, value) {
                 return;
             }
             graph.calls_of_holder(key)
@@ -269,8 +251,21 @@ impl Coordinator {
         self.suspect(waits);
     }
 
-    fn taken_by(&self, key: &LockKey, by: Option<&HeldBy>) -> Option<u64> {
-        self.holds.by_key.connection(key, by?)
+    /// Records who holds `key`; `true` if that is a change. The watch link's value wins over `value`, because a script's reply can be older
+    /// and every later change will be reported.
+    ///
+    /// Both that value and the holder's connection are read under the graph's lock. Otherwise another worker could record newer ones in
+    /// between, and nothing would correct the overwritten edge while the lock stays held.
+    fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
+        let observed = self.last_observed(key);
+        let by = observed.as_deref().or(value).and_then(held_by);
+        let taken_by = by.as_ref().and_then(|by| self.holds.by_key.connection(key, by));
+        graph.held(key, by, taken_by)
+    }
+
+    /// What the watch link has seen in the key, if it tells of its changes.
+    fn last_observed(&self, key: &LockKey) -> Option<Arc<[u8]>> {
+        self.shards.read(key, |line| line.last_observed().cloned()).flatten()
     }
 
     /// The keys that `owner` may hold through this node.
@@ -340,5 +335,43 @@ pub(super) fn held_by(value: &[u8]) -> Option<HeldBy> {
             since_ms: fields.acquired_at_ms,
         }),
         None => Some(HeldBy::plain(value)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::coordinator::{LockSettings, seen};
+    use crate::locks::Event;
+    use crate::store::Held;
+
+    #[test]
+    fn a_late_script_reply_does_not_overwrite_a_newer_holder() {
+        let coordinator = Coordinator::new(LockSettings::default());
+        let (key, now) = (LockKey::new(0, b"k"), coordinator.now());
+        // Any event that keeps a line alive will do.
+        coordinator.shards.feed_always(&key, Event::GivesBack { value: (*b"x").into(), lease_ms: 60_000 }, now);
+        let mut graph = coordinator.deadlocks.graph();
+        graph.begins(Wait {
+            id: WaitId { node: "n".into(), call: coordinator.next_call() },
+            connection: 1,
+            owner: None,
+            shown: (*b"bob").into(),
+            key: key.clone(),
+            level: Default::default(),
+            since_us: 0,
+        });
+        std::thread::scope(|scope| {
+            scope.spawn(|| coordinator.saw_holder(&key, Some(b"old")));
+            // Lets that worker reach the graph's lock. If it is late, the test passes without proving anything.
+            std::thread::sleep(Duration::from_millis(100));
+            let seen = Some(seen(&coordinator.store, Held { value: (*b"new").into(), left_ms: None }));
+            coordinator.shards.tell(&key, Event::Observed { seen, registered: None }, now);
+            graph.held(&key, held_by(b"new"), None);
+            drop(graph);
+        });
+        assert_eq!(coordinator.deadlocks.graph().holder(&key), held_by(b"new").as_ref());
     }
 }

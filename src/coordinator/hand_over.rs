@@ -95,7 +95,7 @@ async fn hand_on<C: Caller>(coordinator: Arc<Coordinator>, key: LockKey, first: 
             Ok(HandedOver::To(handed, _)) => coordinator.handed_over(&key, handed, since),
             Ok(HandedOver::Confirmed(..)) => coordinator.confirmed(&key, since),
             // The watch link tells of that, too, where there is one.
-            Ok(HandedOver::Held(held, _)) => coordinator.script_saw_holder(&key, Some(&held.value)),
+            Ok(HandedOver::Held(held, _)) => coordinator.saw_holder(&key, Some(&held.value)),
             _ => {}
         }
         let outcome = match handed {

@@ -285,9 +285,9 @@ impl Coordinator {
                 let is_bare = observed.left_ms.is_none() && Fields::read(value).is_none();
                 is_bare && !self.settings.lock_keys.matches(&key.name)
             });
-        self.saw_holder(key, observed.value.as_deref());
-        let seen = observed.value.map(|value| seen(&self.store, Held { value, left_ms: observed.left_ms }));
+        let seen = observed.value.clone().map(|value| seen(&self.store, Held { value, left_ms: observed.left_ms }));
         self.shards.tell(key, Event::Observed { seen, registered }, self.now());
+        self.saw_holder(key, observed.value.as_deref());
         if is_data {
             // Whoever waits for it is told by the script that will now look.
             self.hint(key);

@@ -223,7 +223,7 @@ impl Coordinator {
             for (key, held) in some.iter().zip(join_all(looks).await) {
                 let Ok(held) = held else { continue };
                 let value = held.as_ref().map(|held| &*held.value);
-                self.script_saw_holder(key, value);
+                self.saw_holder(key, value);
                 if let Some(by) = value.and_then(held_by) {
                     read.insert((*key).clone(), by);
                 }
