@@ -45,11 +45,15 @@ def role(place):
 
 
 def knows(sentinel):
-    """How many replicas and other Sentinels."""
+    """How many replicas and other Sentinels. A Sentinel can also list a running backup as a replica, with port 0."""
     with redis.Redis(host=sentinel, port=26379, password=PASSWORD, decode_responses=True, socket_timeout=5) as client:
         told = client.execute_command("SENTINEL MASTER", "main")
-    told = told if isinstance(told, dict) else dict(zip(told[::2], told[1::2]))
-    return str(told["num-slaves"]), str(told["num-other-sentinels"])
+        replicas = client.execute_command("SENTINEL", "REPLICAS", "main")
+    return str(sum(str(fields(replica)["port"]) != "0" for replica in replicas)), str(fields(told)["num-other-sentinels"])
+
+
+def fields(reply):
+    return reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2]))
 
 
 def query(text):

@@ -269,14 +269,14 @@ pub fn now<T>(future: impl Future<Output = T>) -> T {
 #[test]
 fn a_key_that_a_server_removes_in_its_last_millisecond_is_over_in_the_model_too() {
     let server = Server::start();
-    let link = server.link();
     let mut removal = Vec::new();
     crate::protocol::args::encode_command(&[&b"DEL"[..], b"k"], &mut removal);
-    for _ in 0..20 {
+    super::each_seed(20, |_| {
+        let link = server.link();
         link.run(&[b"SET", b"k", b"v", b"PX", b"200000"]);
         link.run(&[b"PEXPIRE", b"k", b"1"]);
         link.0.lock().unwrap().ask_server(&removal, 1);
         link.waits_for_the_end_of(b"k");
         assert!(matches!(link.run(&[b"GET", b"k"]), Reply::Nil));
-    }
+    });
 }
