@@ -676,6 +676,53 @@ fn whose_client_has_gone_by_the_time_of_the_answer_gives_back_what_is_new_and_no
     });
 }
 
+/// What the session of a granted call finds when it runs at last.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Found {
+    Client,
+    NoClient,
+    /// It is dropped without another poll.
+    Nothing,
+}
+
+#[test]
+fn a_grant_that_is_repeated_before_its_session_runs_stays_only_if_a_client_gets_it() {
+    story(async |server| {
+        let node = Node::new(server).warmed_up().await;
+        let words = [&b"LOCK.ACQUIRE"[..], b"k", b"bob", b"WAIT", b"60000"];
+        let position = async || node.run("LOCK.POSITION k bob").await;
+        for found in [Found::Client, Found::NoClient, Found::Nothing] {
+            for is_newer_there in [true, false] {
+                node.fence("LOCK.ACQUIRE k ann").await;
+                let client = node.client();
+                let mut older = Box::pin(client.run_while(&words, || found == Found::Client));
+                tokio::select! {
+                    reply = &mut older => panic!("ann holds the lock: {reply:?}"),
+                    () = until("bob waits", async || position().await == ONE) => {}
+                }
+                // The line answers the older call, which is not polled meanwhile.
+                assert_eq!(node.run("LOCK.RELEASE k ann").await, ONE);
+                let (client, sent) = (node.client(), node.caller.calls.get());
+                let newer = spawn_local(async move { client.run_while(&words, || is_newer_there).await });
+                until("the repeat is sent", async || node.caller.calls.get() > sent).await;
+                // Replies come in order, so the repeat has returned after this.
+                assert_eq!(position().await, ZERO);
+
+                let mut replies = if found == Found::Nothing { vec![] } else { vec![older.as_mut().await] };
+                drop(older);
+                replies.push(newer.await.unwrap());
+                replies.retain(|reply| *reply != LockReply::Nil);
+                assert_eq!(replies.len(), usize::from(found == Found::Client) + usize::from(is_newer_there));
+                assert!(replies.iter().all(|reply| fence(reply.clone()) == fence(replies[0].clone())));
+                node.engine.settled().await;
+                let is_held = node.run("LOCK.RELEASE k bob").await == ONE;
+                assert_eq!(is_held, !replies.is_empty(), "{found:?}, the newer client is there: {is_newer_there}");
+            }
+        }
+        node
+    });
+}
+
 #[test]
 fn a_repeat_takes_over_and_the_older_call_gets_nil() {
     story(async |server| {

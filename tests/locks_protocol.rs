@@ -384,10 +384,9 @@ fn a_client_that_sends_an_acquire_and_goes_leaves_no_waiter() {
     let stage = Stage::new();
     let mut ann = stage.client();
     ann.acquires("orders:1", "ann");
-    // One owner per connection: a grant that the same owner's other call has repeated can stay (docs/open-points.md).
-    for number in 0..20 {
+    for _ in 0..20 {
         let mut client = stage.client();
-        client.waits_for("orders:1", &format!("bob{number}"));
+        client.waits_for("orders:1", "bob");
         drop(client);
     }
     ann.releases("orders:1", "ann");

@@ -61,11 +61,11 @@ pub(super) struct Stay<C: Caller> {
 
 impl<C: Caller> Drop for Stay<C> {
     fn drop(&mut self) {
-        if self.is_answered {
-            return;
-        }
-        let now = self.coordinator.now();
-        if let Some(fed) = self.coordinator.shards.leave(&self.key, self.asked.call, kept_ms(&self.asked.form), now) {
+        // In this order: the line must know of a give-back before it hears of a repeat.
+        self.leave();
+        if self.asked.may_wait
+            && let Some(fed) = self.coordinator.shards.end_delivery(&self.key, self.asked.call, self.coordinator.now())
+        {
             self.coordinator.carry_out(fed, &self.key, &self.service);
         }
     }
@@ -76,6 +76,16 @@ impl<C: Caller> Stay<C> {
     pub(super) fn passing(coordinator: &Arc<Coordinator>, key: &LockKey, asked: AskedFor, service: &C) -> Self {
         let (coordinator, key, service) = (coordinator.clone(), key.clone(), service.clone());
         Stay { coordinator, key, asked, service, bell: None, is_answered: false, waiting: None }
+    }
+
+    fn leave(&self) {
+        if self.is_answered {
+            return;
+        }
+        let now = self.coordinator.now();
+        if let Some(fed) = self.coordinator.shards.leave(&self.key, self.asked.call, kept_ms(&self.asked.form), now) {
+            self.coordinator.carry_out(fed, &self.key, &self.service);
+        }
     }
 
     /// Feeds an event of this call; what concerns others is carried out, what concerns the call returned.

@@ -10,6 +10,7 @@ mod batch;
 mod configure;
 mod deadlock;
 mod deeds;
+mod deliveries;
 mod detached;
 mod event_webhook;
 mod fallback;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
+use super::deliveries::Deliveries;
 use super::handed_on::Stood;
 use crate::domain::{CallId, FastMap, LockKey, Moment};
 use crate::locks::{Action, Answer, AskedFor, Event, Grant, Line, LineRules, Passing, Standing, Task, Tried, Turn};
@@ -30,6 +31,8 @@ struct CallDoor {
     /// An answer takes the place of anything before it.
     word: Option<CallWord>,
     bell: Arc<Notify>,
+    /// Its session checks for its client before it reports a grant, and then calls [`Shards::end_delivery`].
+    may_wait: bool,
 }
 
 /// A line, and whom its decisions reach.
@@ -37,6 +40,7 @@ struct CallDoor {
 struct LineSeat {
     line: Line,
     doors: FastMap<CallId, CallDoor>,
+    deliveries: Deliveries,
     /// The timer task's bell, while there is one.
     timer: Option<Arc<Notify>>,
     /// When the timer will look by itself.
@@ -193,7 +197,7 @@ impl Shards {
             (asked.may_wait, asked.ticket_ms) = (false, 0);
         }
         let call = asked.call;
-        seat.doors.insert(call, CallDoor { word: None, bell: bell.clone() });
+        seat.doors.insert(call, CallDoor { word: None, bell: bell.clone(), may_wait: asked.may_wait });
         let fed = self.step(&mut shard, key, Event::Asks(asked), Some(call), true, now).unwrap_or_default();
         Entered { bell: Some(bell), fed, is_crowded_out }
     }
@@ -374,6 +378,16 @@ impl Shards {
         }
     }
 
+    /// A call that may wait is over. If it had a new grant, that has been reported or is being given back.
+    pub fn end_delivery(&self, key: &LockKey, call: CallId, now: Moment) -> Option<Fed> {
+        let mut shard = self.lock(key);
+        let Some(repeat) = shard.seats.get_mut(key)?.deliveries.end(call) else {
+            Self::tidy(&mut shard, key);
+            return None;
+        };
+        self.step(&mut shard, key, repeat, None, true, now)
+    }
+
     /// Reads something off the line of `key`.
     pub fn read<T>(&self, key: &LockKey, read: impl FnOnce(&Line) -> T) -> Option<T> {
         self.shard(key).seats.get(key).map(|seat| read(&seat.line))
@@ -505,7 +519,7 @@ impl Shards {
             return;
         }
         let Some(passing) = shard.passing.remove(key) else { return };
-        let door = (passing.call(), CallDoor { word: None, bell: Arc::default() });
+        let door = (passing.call(), CallDoor { word: None, bell: Arc::default(), may_wait: false });
         let seat = self.seat(passing.into_line(self.rules()), key, [door]);
         self.totals.change((0, 0), seat.counts());
         shard.seats.insert(key.clone(), seat);
@@ -525,6 +539,7 @@ impl Shards {
         LineSeat {
             line,
             doors: doors.into_iter().collect(),
+            deliveries: Deliveries::default(),
             timer: None,
             timer_at: None,
             totals: self.totals.clone(),
@@ -566,15 +581,21 @@ impl Totals {
 
 impl LineSeat {
     fn is_idle(&self) -> bool {
-        self.timer.is_none() && self.doors.is_empty() && self.line.is_idle()
+        self.timer.is_none() && self.doors.is_empty() && self.deliveries.is_empty() && self.line.is_idle()
     }
 
     fn feed(&mut self, event: Event, caller: Option<CallId>, can_send: bool, now: Moment) -> Fed {
         #[cfg(test)]
         failpoint::pass(&event);
         let mut fed = Fed::default();
+        let Some(event) = self.deliveries.admit(event) else { return fed };
         let before = self.counts();
         for action in self.line.step(event, now) {
+            if let Action::Answer { call, answer } = &action
+                && self.doors.get(call).is_some_and(|door| door.may_wait)
+            {
+                self.deliveries.begin(*call, answer);
+            }
             match action {
                 Action::Try { call, standing, turn } => {
                     assert_eq!(caller, Some(call), "only the call itself can send its try");

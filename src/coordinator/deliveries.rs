@@ -1,0 +1,53 @@
+//! New grants between their line's answer and the moment when the session finds its client present or gone.
+//!
+//! The line takes an answered grant for one that its owner knows. If another call of that owner repeats it in between, and both clients
+//! are gone, neither gives the lock back: the first has an outdated value, and the second leaves a known hold alone. So the reply to such a
+//! repeat is held back until the delivery has ended. To the line it is only a late reply.
+
+use std::sync::Arc;
+
+use crate::domain::CallId;
+use crate::locks::{Answer, Event, Tried};
+
+/// The open deliveries of one key: at most one for each call in progress.
+#[derive(Debug, Default)]
+pub struct Deliveries(Vec<Delivery>);
+
+#[derive(Debug)]
+struct Delivery {
+    call: CallId,
+    value: Arc<[u8]>,
+    /// The reply to the try that replaced `value`.
+    repeat: Option<Box<Event>>,
+}
+
+impl Deliveries {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Opens a delivery if `answer` is a grant that would be given back for an absent client.
+    pub fn begin(&mut self, call: CallId, answer: &Answer) {
+        if let Answer::Granted { grant, is_new: true } = answer
+            && grant.fence.0 > 0
+        {
+            self.0.push(Delivery { call, value: grant.value.clone(), repeat: None });
+        }
+    }
+
+    /// Returns `event`, or keeps it if it reports the repeat of a grant that is being delivered.
+    pub fn admit(&mut self, event: Event) -> Option<Event> {
+        let Event::Tried { outcome: Tried::Repeated { before, .. }, .. } = &event else { return Some(event) };
+        let Some(open) = self.0.iter_mut().find(|open| open.value == *before && open.repeat.is_none()) else {
+            return Some(event);
+        };
+        open.repeat = Some(Box::new(event));
+        None
+    }
+
+    /// Closes the delivery to `call`, if there is one, and returns the event that was held back for it.
+    pub fn end(&mut self, call: CallId) -> Option<Event> {
+        let index = self.0.iter().position(|open| open.call == call)?;
+        self.0.swap_remove(index).repeat.map(|event| *event)
+    }
+}
