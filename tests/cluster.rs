@@ -333,6 +333,41 @@ fn a_master_dies_and_its_replica_takes_over() {
 /// After so long a server has given up a `CLUSTER FAILOVER` that did not succeed.
 const FAILOVER_LASTS: Duration = Duration::from_secs(6);
 
+/// Runs a manual failover to the replica `heir`.
+fn promote(heir: &common::RedisServer) {
+    let mut asked = Instant::now() - FAILOVER_LASTS;
+    eventually("it is master now", || {
+        let mut wire = heir.side_wire();
+        // Servers give a try up by themselves, when they are busy with other things.
+        if asked.elapsed() >= FAILOVER_LASTS {
+            asked = Instant::now();
+            wire.run("CLUSTER FAILOVER");
+        }
+        (wire.run("ROLE").items()[0].text() == "master").then_some(())
+    });
+}
+
+#[test]
+fn a_master_that_was_down_is_used_again_when_it_is_promoted_later() {
+    let mut cluster = Cluster::start(ServerKind::Redis70);
+    let lockgate = cluster.lockgate_with("workers = 1");
+    let key = cluster.key_on(0, "k");
+    let writes = |what| eventually(what, || (tried(&lockgate, &format!("SET {key} 1")) == Some(OK())).then_some(()));
+    writes("the master is used");
+    cluster.servers[0].kill();
+    writes("its replica is used");
+    eventually("the map has changed", || (lockgate.wrote().matches("cluster masters").count() > 1).then_some(()));
+    cluster.servers[0].restart();
+    eventually("it is a replica", || {
+        cluster.servers[0].side_wire().run("INFO replication").text().contains("master_link_status:up").then_some(())
+    });
+    promote(&cluster.servers[0]);
+    eventually("the other one has stepped down", || {
+        (cluster.servers[3].side_wire().run("ROLE").items()[0].text() != "master").then_some(())
+    });
+    writes("it is used again");
+}
+
 #[test]
 fn masters_that_hand_over_to_their_replicas_under_load_go_unnoticed() {
     let cluster = Cluster::start(ServerKind::Redis70);
@@ -342,16 +377,7 @@ fn masters_that_hand_over_to_their_replicas_under_load_go_unnoticed() {
     counts_through(&lockgate, &keys, || {
         // There and back again.
         for heir in [3, 0] {
-            let mut asked = Instant::now() - FAILOVER_LASTS;
-            eventually("it is master now", || {
-                let mut wire = cluster.servers[heir].side_wire();
-                // Servers give a try up by themselves, when they are busy with other things.
-                if asked.elapsed() >= FAILOVER_LASTS {
-                    asked = Instant::now();
-                    wire.run("CLUSTER FAILOVER");
-                }
-                (wire.run("ROLE").items()[0].text() == "master").then_some(())
-            });
+            promote(&cluster.servers[heir]);
             assert_eq!(lockgate.wire().run("SET after 1"), OK());
         }
     });

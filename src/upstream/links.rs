@@ -675,6 +675,10 @@ impl Links {
 
     /// The upstream could not be reached.
     pub(super) fn went_down(self: &Rc<Self>, why: &Rc<str>) {
+        // A failover aborts the dials to the old master, which says nothing about its health.
+        if self.is_former.get() {
+            return;
+        }
         if !self.is_nowhere() {
             self.server.fails(why);
         }
@@ -682,9 +686,7 @@ impl Links {
     }
 
     fn is_down(self: &Rc<Self>, why: &Rc<str>) {
-        if !self.is_former.get() {
-            self.is_in_doubt();
-        }
+        self.is_in_doubt();
         self.reached_when_down.set(self.server.times_reached());
         let was_there = self.down.replace(Some(why.clone())).is_none();
         if was_there
@@ -693,6 +695,10 @@ impl Links {
         {
             tracing::warn!(upstream = %self.endpoint.address, why = %why, times, "the upstream is down");
         }
+        self.start_probing();
+    }
+
+    fn start_probing(self: &Rc<Self>) {
         if !self.is_probing.replace(true) {
             let links = self.clone();
             tokio::task::spawn_local(kept_up("reconnecting to the upstream", async move || links.probe().await));
@@ -901,6 +907,10 @@ impl Links {
         self.is_former.set(false);
         self.server.is_the_master(true);
         self.pools.borrow_mut().clear();
+        // A former master is not probed, and nothing else dials a server that counts as down.
+        if self.down.borrow().is_some() {
+            self.start_probing();
+        }
     }
 
     fn give_up_stalled(&self) {

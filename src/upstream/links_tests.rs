@@ -45,3 +45,18 @@ fn a_link_delivers_to_the_end_though_its_reply_says_that_its_server_is_the_maste
     });
     Net::remove();
 }
+
+#[test]
+fn a_dial_that_a_failover_aborts_does_not_mark_the_server_as_down() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, async {
+        let connector = Connector::new(|_| std::future::pending());
+        let settings = LinkSettings { connector, ..LinkSettings::for_questions(Duration::from_secs(1)) };
+        let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
+        let links = links_to(&Common::of_one(endpoint.clone(), settings), endpoint, Leads::ToServer);
+        let (dialled, ()) = tokio::join!(biased; links.dial_watch(), async { links.is_master_no_more() });
+        assert!(matches!(dialled, Err(DialError::Unreachable(why)) if &*why == FORMER));
+        links.is_master_now();
+        assert!(links.is_there());
+    });
+}
