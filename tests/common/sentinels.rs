@@ -138,21 +138,31 @@ pub struct Watched {
 }
 
 impl Watched {
+    /// Only the first replica can be promoted. On a busy machine the Sentinels may otherwise fail over twice, which loses writes.
     pub fn start(kind: ServerKind) -> Self {
         Self::start_with(kind, Passwords::default())
     }
 
     pub fn start_with(kind: ServerKind, passwords: Passwords) -> Self {
+        Self::with_priorities(kind, passwords, ["0", "100", "0"])
+    }
+
+    /// Every server can be promoted.
+    pub fn for_many_failovers(kind: ServerKind) -> Self {
+        Self::with_priorities(kind, Passwords::default(), ["100"; 3])
+    }
+
+    fn with_priorities(kind: ServerKind, passwords: Passwords, priorities: [&str; 3]) -> Self {
         let mut common = vec!["--repl-diskless-sync-delay", "0", "--repl-ping-replica-period", "1"];
         if let Some(password) = &passwords.servers {
             common.extend(["--requirepass", password, "--masterauth", password]);
         }
-        let master = RedisServer::start_with(kind, &common);
+        let master = RedisServer::start_with(kind, &[&common[..], &["--replica-priority", priorities[0]]].concat());
         let of_master = format!("127.0.0.1 {}", master.port());
         let servers: Vec<RedisServer> = std::iter::once(master)
-            .chain((0..2).map(|_| {
+            .chain(priorities[1..].iter().map(|priority| {
                 let mut words = common.clone();
-                words.extend(["--replicaof", &of_master]);
+                words.extend(["--replicaof", &of_master, "--replica-priority", priority]);
                 RedisServer::start_with(kind, &words)
             }))
             .collect();

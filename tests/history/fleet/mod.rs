@@ -53,7 +53,7 @@ impl Members {
                        --cluster-allow-replica-migration no --cluster-require-full-coverage no";
         match topology {
             Topology::Single => unreachable!("one server is no fleet"),
-            Topology::Sentinel => Self::Sentinel(Watched::start(kind)),
+            Topology::Sentinel => Self::Sentinel(Watched::for_many_failovers(kind)),
             Topology::Cluster => Self::Cluster(Cluster::with(kind, 3, true, &cluster.split(' ').collect::<Vec<_>>())),
             Topology::Quorum => {
                 Self::Quorum((0..3).map(|_| RedisServer::start_with(kind, &["--appendonly", "yes"])).collect())
