@@ -101,7 +101,10 @@ impl Judge {
         };
         let over = self.wishes.remove(at);
         // It did what another was taken for, who may still come.
-        let taken = self.used.iter().position(|known| known.key == over.key && known.owner == over.owner);
+        let is_alike = |known: &Wish| known.key == over.key && known.owner == over.owner;
+        // An unanswered wish under another fence stays in `used` for good, and is the wrong one to restore (day 1000001206).
+        let with_same_fence = self.used.iter().position(|known| is_alike(known) && known.fence == over.fence);
+        let taken = with_same_fence.or_else(|| self.used.iter().position(is_alike));
         if let (true, Some(at)) = (was_done, taken) {
             self.wishes.push(self.used.remove(at));
         }
