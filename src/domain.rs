@@ -10,8 +10,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub type Db = u32;
 
 /// Hashes what clients name, often: several times faster than the standard library's, and seeded anew in each process all the same.
+#[cfg(not(test))]
 pub type Hashing = foldhash::quality::RandomState;
-/// A map that is looked into for every lock command.
+/// Unit tests use a fixed seed, so that maps iterate in the same order and a simulated day can be replayed.
+#[cfg(test)]
+pub type Hashing = foldhash::quality::FixedState;
+/// A map that every lock command uses, or whose order of iteration has an effect.
 pub type FastMap<K, V> = HashMap<K, V, Hashing>;
 /// A set of that kind.
 pub type FastSet<K> = HashSet<K, Hashing>;

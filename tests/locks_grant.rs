@@ -378,6 +378,26 @@ fn the_upstreams_own_refusals_reach_the_client() {
     client.acquires("orders:1", "ann");
 }
 
+/// Found by day 15,827.
+#[test]
+fn fences_jump_on_a_new_master_even_if_another_command_has_opened_the_link() {
+    for rights in ["+@all", "+@all -info"] {
+        let stage = Stage::new();
+        let (mut ann, mut bypass) = (stage.client(), stage.bypass());
+        bypass.run(&format!("ACL SETUSER ann on >pw ~* {rights}"));
+        assert_eq!(ann.run("AUTH ann pw"), Reply::Simple("OK".into()));
+        let before = ann.acquires("orders:1", "ann");
+        // Another replication ID, of which the watch link hears nothing.
+        bypass.run("REPLICAOF 127.0.0.1 1");
+        bypass.run("REPLICAOF NO ONE");
+        bypass.run("CLIENT KILL USER ann");
+        common::eventually("a new link is open", || (!ann.run("LOCK.INFO orders:1").is_error("")).then_some(()));
+        // Unlike a single lock, this does not take its place on the link for plain commands.
+        let after = ann.run("LOCK.ACQUIREALL 1 orders:2 ann").items()[0].int();
+        assert!(after - before > 1 << 31, "{rights}: {after} follows {before}");
+    }
+}
+
 #[test]
 fn who_may_not_touch_the_key_may_not_lock_it() {
     let server = RedisServer::start_with(common::ServerKind::Redis70, &["--requirepass", "secret"]);

@@ -384,6 +384,28 @@ fn writes_reach_all_masters(kind: ServerKind, delete_if_equal: &str) {
 }
 
 #[test]
+fn a_deadlock_needs_each_of_its_locks_on_a_majority() {
+    let mut quorum = founded();
+    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    holds_everywhere(&quorum, "job", "ann");
+    assert_eq!(bob.run("SET lock:1 v1 NX PX 60000"), OK());
+    await_holder(&quorum, "lock:1", Some("v1"));
+    assert_eq!(bob.run("DEL lock:1"), Reply::Int(1));
+    await_holder(&quorum, "lock:1", None);
+    // One master has missed that release, and another cannot say that it got it.
+    quorum.masters[0].side_wire().run("SET lock:1 v1 PX 60000");
+    quorum.masters[2].kill();
+    bob.waits_for("job", "bob");
+    eventually("bob waits", || (ann.run("LOCK.QUEUE job").items().len() == 1).then_some(()));
+    assert_eq!(ann.run("LOCK.ACQUIRE lock:1 ann WAIT 1000"), Reply::Nil);
+    bob.still_waits();
+    // Two masters make it a hold.
+    quorum.masters[1].side_wire().run("SET lock:1 v1 PX 60000");
+    let reply = ann.run("LOCK.ACQUIRE lock:1 ann WAIT 60000");
+    assert!(reply.is_error("DEADLOCK"), "{reply:?}");
+}
+
+#[test]
 fn five_masters_bear_the_loss_of_two_and_persistent_ones_count_at_once() {
     let start = |_| RedisServer::start_with(ServerKind::Redis70, &["--appendonly", "yes"]);
     let mut quorum = Quorum::of((0..5).map(start).collect(), "persistent=1", "");

@@ -8,7 +8,7 @@ mod found;
 mod search;
 mod words;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use super::Coordinator;
 use super::holds::HoldId;
 use super::settings::DeadlockMode;
-use crate::domain::{CallId, LockKey, OwnerId};
+use crate::domain::{CallId, FastSet, LockKey, OwnerId};
 use crate::events::What;
 use crate::locks::survey::Cycle;
 use crate::locks::victim::VictimPolicy;
@@ -45,7 +45,7 @@ pub(super) struct Deadlocks {
     /// How many waits are in it; read without its lock, so that what is free costs little.
     waits: AtomicUsize,
     counts_locks: AtomicBool,
-    suspects: Mutex<HashSet<CallId>>,
+    suspects: Mutex<FastSet<CallId>>,
     /// Rings when a search is due.
     bell: Notify,
     history: Mutex<VecDeque<BrokenDeadlock>>,
@@ -164,7 +164,7 @@ impl Deadlocks {
         self.graph.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn suspects(&self) -> MutexGuard<'_, HashSet<CallId>> {
+    fn suspects(&self) -> MutexGuard<'_, FastSet<CallId>> {
         self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

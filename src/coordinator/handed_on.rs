@@ -1,12 +1,11 @@
 //! Places in line that a node hands on when it ends: its clients come back by way of another one, ask again, and stand where they stood.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::Coordinator;
 use super::peers::Question;
-use crate::domain::{CallId, LockKey, Moment};
+use crate::domain::{CallId, FastMap, LockKey, Moment};
 use crate::locks::NAME_MIN;
 use crate::locks::rank::Place;
 
@@ -26,7 +25,7 @@ pub struct Stood {
     pub place: Place,
 }
 
-type Places = HashMap<(LockKey, Arc<[u8]>), (Place, Moment)>;
+type Places = FastMap<(LockKey, Arc<[u8]>), (Place, Moment)>;
 
 /// Places of those who stood in the lines of nodes that have ended.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@
 //! Another node counts as there only once it has answered to this node's present hearing, and from then on only what it sent later
 //! does: whoever recorded messages cannot bring a dead node back, send a living one away, or ask something twice.
 
+use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -15,7 +15,7 @@ use tokio::sync::{Notify, oneshot};
 use super::peers::Talk;
 use super::presence::{Load, Peer, SaidByNode, presence};
 use super::seal::{Addressee, Letter, Seal, Unsealed};
-use crate::domain::Moment;
+use crate::domain::{FastMap, Moment};
 
 /// Where nodes tell of themselves.
 pub const CHANNEL: &[u8] = b"lockgate:nodes";
@@ -81,10 +81,10 @@ pub struct Nodes {
 
 #[derive(Debug)]
 struct Circle {
-    peers: HashMap<Arc<str>, Peer>,
+    peers: FastMap<Arc<str>, Peer>,
     /// Those who were there and are so no more, by name and life, with the number of their last message:
     /// what they sent up to then may have been recorded. When it is full, a new hearing makes all of that void.
-    gone: HashMap<(Arc<str>, u64), u64>,
+    gone: FastMap<(Arc<str>, u64), u64>,
     /// Names the present subscription, and only grows: whoever wants to be known has to say it.
     hearing: u64,
     /// Since when this node hears the others without a gap.
@@ -136,8 +136,8 @@ impl Nodes {
     /// A node that has not heard of any other.
     pub fn new(me: Me, seal: Seal) -> Self {
         let circle = Circle {
-            peers: HashMap::new(),
-            gone: HashMap::new(),
+            peers: FastMap::default(),
+            gone: FastMap::default(),
             hearing: me.instance,
             hears_since: None,
             introduced: (Moment::default(), 0),

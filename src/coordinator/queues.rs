@@ -1,12 +1,11 @@
 //! Which keys somebody waits for, over all nodes.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::Coordinator;
 use super::peers::Question;
 use super::queue::LISTED_MAX;
-use crate::domain::LockKey;
+use crate::domain::{FastMap, LockKey};
 
 /// What one node tells another of its queues, in bytes of keys.
 const TOLD_BYTES_MAX: usize = 1 << 20;
@@ -28,7 +27,7 @@ pub struct Queues {
 pub(super) struct WaitCounts<'a> {
     coordinator: &'a Coordinator,
     /// On other nodes, as they told.
-    elsewhere: HashMap<LockKey, u64>,
+    elsewhere: FastMap<LockKey, u64>,
 }
 
 impl WaitCounts<'_> {
@@ -52,7 +51,7 @@ impl Coordinator {
     /// How many wait for each key, over all nodes.
     pub(super) async fn wait_counts(&self) -> WaitCounts<'_> {
         let elsewhere = match self.nodes.is_alone() {
-            true => HashMap::new(),
+            true => FastMap::default(),
             false => {
                 let answers = self.ask_others(&LockKey::new(0, b""), &Question::Queues(LISTED_MAX), &[]).await;
                 together(answers.came.iter().map(|(_, words)| read(words))).queues.into_iter().collect()
@@ -88,7 +87,7 @@ fn read(words: &[Vec<u8>]) -> Vec<(LockKey, u64)> {
 
 /// What several nodes tell, as one.
 fn together(told: impl Iterator<Item = Vec<(LockKey, u64)>>) -> Queues {
-    let mut waiting: HashMap<LockKey, u64> = HashMap::new();
+    let mut waiting: FastMap<LockKey, u64> = FastMap::default();
     for (key, count) in told.flatten() {
         let sum = waiting.entry(key).or_default();
         *sum = sum.saturating_add(count);

@@ -3,13 +3,13 @@
 //! A key is kept here from the moment somebody begins to wait for it; it is forgotten when it is found that nobody does any more.
 //! All of it is told by all workers and asked by the task that drives the link.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::domain::{Db, LockKey};
+use crate::domain::{Db, FastMap, LockKey};
 
 /// Below so many keys nobody looks for those that have gone.
 const SWEEP_FROM: usize = 256;
@@ -25,7 +25,7 @@ pub struct WatchedKeys {
 #[derive(Debug)]
 struct Spots {
     /// By name, because the upstream does not tell the database of what has changed.
-    by_name: HashMap<Arc<[u8]>, Vec<WatchedSpot>>,
+    by_name: FastMap<Arc<[u8]>, Vec<WatchedSpot>>,
     count: usize,
     /// Those to look at, in order. An entry whose spot says otherwise by now is stale.
     to_look: VecDeque<LockKey>,
@@ -74,7 +74,7 @@ impl WatchedKeys {
     /// Nothing to look at.
     pub fn new() -> Self {
         let spots = Spots {
-            by_name: HashMap::new(),
+            by_name: FastMap::default(),
             count: 0,
             to_look: VecDeque::new(),
             put_off: Vec::new(),

@@ -128,6 +128,7 @@ impl MasterProbe {
             self.read_details(&mut link).await?;
             sleep(PROBE_EVERY_MIN).await;
             tokio::select! {
+                biased;
                 () = sleep(self.interval().saturating_sub(PROBE_EVERY_MIN)) => {}
                 () = self.health.wanted() => {}
                 // Detects a closed connection at once.

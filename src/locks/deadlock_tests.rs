@@ -85,7 +85,7 @@ fn survey(nodes: &[&Node], start: &Told) -> Option<Cycle> {
             }
         }
         asked.extend(holds);
-        todo = survey.holds().difference(&asked).cloned().collect();
+        todo = survey.holds().into_iter().filter(|hold| !asked.contains(hold)).collect();
     }
     survey.cycle(start)
 }

@@ -1,10 +1,10 @@
 //! Merges the waits reported by several nodes and finds cycles in them.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::victim::{Candidate, VictimPolicy, victim};
 use super::wait::{HeldBy, Hold, Told, Via, Wait, WaitId, WaitLink};
+use crate::domain::{FastMap, FastSet};
 
 /// The description of a cycle cuts names to this many bytes …
 const NAME_MAX: usize = 128;
@@ -31,9 +31,9 @@ pub struct Cycle {
 /// All reports.
 #[derive(Debug, Default)]
 pub struct Survey {
-    links: HashMap<Hold, Vec<WaitLink>>,
+    links: FastMap<Hold, Vec<WaitLink>>,
     /// The connections that are said to have taken a lock, by node.
-    claims: HashMap<Hold, HashSet<(Arc<str>, u64)>>,
+    claims: FastMap<Hold, FastSet<(Arc<str>, u64)>>,
 }
 
 impl Survey {
@@ -53,12 +53,12 @@ impl Survey {
     }
 
     /// The holds that the reported waits are waiting for.
-    pub fn holds(&self) -> HashSet<Hold> {
+    pub fn holds(&self) -> FastSet<Hold> {
         self.links.values().flatten().filter_map(|link| link.to.hold()).collect()
     }
 
     /// The waits that some hold cannot end before: no other can be on a cycle.
-    pub fn waits(&self) -> HashSet<&WaitId> {
+    pub fn waits(&self) -> FastSet<&WaitId> {
         self.links.values().flatten().map(|link| &link.to.wait.id).collect()
     }
 
@@ -66,7 +66,7 @@ impl Survey {
     /// through different nodes, the current holder is unknown and none of them counts.
     fn after<'a>(&'a self, hold: &Hold, waiter: &'a Wait) -> impl Iterator<Item = &'a WaitLink> {
         let links = self.links.get(hold).map(Vec::as_slice).unwrap_or_default();
-        let claims = self.claims.get(hold).map_or(0, HashSet::len);
+        let claims = self.claims.get(hold).map_or(0, FastSet::len);
         links.iter().filter(move |link| match link.via {
             // An owner does not wait for itself: its next call repeats the hold.
             Via::Owner => waiter.owner.is_none() || waiter.owner != link.to.wait.owner,
@@ -77,7 +77,7 @@ impl Survey {
 
     /// A cycle through the wait `start`.
     pub fn cycle(&self, start: &Told) -> Option<Cycle> {
-        let mut met: HashMap<&WaitId, (&Told, &Told, Via)> = HashMap::new();
+        let mut met: FastMap<&WaitId, (&Told, &Told, Via)> = FastMap::default();
         let mut todo: Vec<&Told> = vec![start];
         while let Some(at) = todo.pop() {
             let Some(hold) = at.hold() else { continue };
@@ -96,7 +96,7 @@ impl Survey {
 }
 
 /// The way from `start` to `last`, whose hold does not end before `start` does.
-fn path(start: &Told, last: &Told, via: Via, met: &HashMap<&WaitId, (&Told, &Told, Via)>) -> Option<Cycle> {
+fn path(start: &Told, last: &Told, via: Via, met: &FastMap<&WaitId, (&Told, &Told, Via)>) -> Option<Cycle> {
     let (mut at, mut via) = (last, via);
     let mut steps = Vec::new();
     loop {

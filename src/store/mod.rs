@@ -25,6 +25,7 @@ use crate::locks::rank::{self, Parts};
 use crate::locks::{Form, Grant, Handed, Named, Offer, Registered, Standing, Task};
 use crate::protocol::unavailable;
 use crate::upstream::call::{CallError, Caller};
+use crate::upstream::dial::is_busy;
 pub use acquire_all::{AllAcquired, AllAsked, BRIDGE, Taken};
 pub use batch::{BATCH_MAX, BatchStep, ScriptReply, Transition};
 pub use companion::Layout;
@@ -278,12 +279,16 @@ impl Store {
         id.is_none() || known.as_deref() == id
     }
 
-    /// Before anything is granted over a link that was just dialled, its master is met.
-    async fn reach<C: Caller>(&self, caller: &C, key: &LockKey) -> Result<(), StoreError> {
+    /// Returns `caller` bound to a link whose master has been met. A script that may issue a fence gets its floor after this, and runs there.
+    async fn reach<C: Caller>(&self, caller: &C, key: &LockKey) -> Result<C, StoreError> {
+        let caller = caller.on_one_link();
         if let Some(info) = caller.reach(&key.name).await? {
+            if is_busy(&info) {
+                return Err(StoreError::Refused(String::from_utf8_lossy(info[1..].trim_ascii_end()).into_owned()));
+            }
             self.met_history(replication_id(&info), self.upstream_us());
         }
-        Ok(())
+        Ok(caller)
     }
 
     /// By how many µs this node's fences run ahead of the upstream's clock.
@@ -349,7 +354,7 @@ impl Store {
         if let Some(masters) = caller.masters() {
             return Box::pin(self.acquire_on_most(masters, key, ask, others, times, is_rule_key)).await;
         }
-        self.reach(caller, key).await?;
+        let caller = &self.reach(caller, key).await?;
         let (script, words) = self.asking(ask, others, times, is_rule_key);
         let reply = self.run_on(script, caller, key, &words.list()).await?;
         self.acquired(ScriptReply(reply), key, ask, others, times, is_rule_key)
@@ -469,9 +474,10 @@ impl Store {
         times: Times,
         is_rule_key: bool,
     ) -> Result<HandedOver, StoreError> {
-        if caller.masters().is_none() {
-            self.reach(caller, key).await?;
-        }
+        let caller = &match caller.masters() {
+            None => self.reach(caller, key).await?,
+            Some(_) => caller.clone(),
+        };
         let outdated = self.outdated(task);
         let task = outdated.as_ref().unwrap_or(task);
         if let Some(masters) = caller.masters() {
@@ -533,7 +539,7 @@ impl Store {
         if let Some(masters) = caller.masters() {
             return Box::pin(self.release_on_most(masters, key, (owner, fence), offers, times, is_rule_key)).await;
         }
-        self.reach(caller, key).await?;
+        let caller = &self.reach(caller, key).await?;
         let words = self.releasing(owner, fence, offers, times, is_rule_key);
         let reply = self.run_on(&script::RELEASE, caller, key, &words.list()).await?;
         self.freed(ScriptReply(reply), key, owner.is_none(), offers, times)
@@ -657,7 +663,15 @@ impl Store {
         looked(self.run(&script::LOOK, caller, &[&key.name], &[]).await?, key, is_rule_key)
     }
 
-    /// The same, refused where the caller may not change who waits for `key`.
+    /// The same, but on a quorum a hold that no majority shows is an error. [`Store::look`] assumes that silent masters have it too.
+    pub async fn look_for_certain<C: Caller>(&self, caller: &C, key: &LockKey) -> Result<Option<Held>, StoreError> {
+        match caller.masters() {
+            Some(masters) => Box::pin(self.held_by_most(masters, key)).await,
+            None => self.look(caller, key, true).await,
+        }
+    }
+
+    /// As [`Store::look`], refused where the caller may not change who waits for `key`.
     pub async fn look_to_change<C: Caller>(
         &self,
         caller: &C,

@@ -56,9 +56,14 @@ pub trait Caller: Clone + 'static {
     /// The server has that script now, or (`false`) has lost what it had.
     fn notes_script(&self, _digest: &'static str, _key: &[u8], _is_there: bool) {}
 
-    /// Resolves once a link stands over which the next command on `key` goes at once; at once itself where one does. What is decided by
-    /// what was last known of the upstream is decided behind this: a link that has to be dialled first may find another master.
-    /// Then it brings the reply to `INFO replication`, or the error in its place.
+    /// The same caller, bound to the link that its next command would use. Once that link is lost, calls fail as
+    /// [`CallError::Unavailable`]: another link may lead to another master. A cluster's commands still follow its redirects.
+    fn on_one_link(&self) -> Self {
+        self.clone()
+    }
+
+    /// Asks which master the next command on `key` would reach, unless that is known, and resolves to the raw reply to
+    /// `INFO replication`. That a link is open says nothing: another command may have opened it, to another master.
     fn reach(&self, _key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
         std::future::ready(Ok(None))
     }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 
 use super::call::{CallError, Caller, Replicated};
 use super::cluster::{Cluster, NOBODY, Node};
-use super::dial::LinkKey;
+use super::dial::{Identity, LinkKey, is_busy};
 use super::link::{Link, Loss, Sink};
 use super::links::{Links, Unavailable};
 use super::pools::{Lane, Pool};
@@ -23,6 +23,8 @@ pub struct LinkCaller {
     way: Way,
     /// The first command goes over this link, and so runs in its place among what else was sent there.
     place: Option<InPlace>,
+    /// Every command goes over this link, see [`Caller::on_one_link`].
+    only: Option<Rc<Link>>,
     /// One for each master of a quorum.
     masters: Option<Rc<[LinkCaller]>>,
 }
@@ -69,7 +71,7 @@ struct InPlace {
 
 impl LinkCaller {
     pub(super) fn new(links: Rc<Links>, pool: Rc<Pool>) -> LinkCaller {
-        LinkCaller { way: Way::To(links, pool), place: None, masters: None }
+        LinkCaller { way: Way::To(links, pool), place: None, only: None, masters: None }
     }
 
     pub(super) fn following(router: Rc<Router>, key: LinkKey, lane: Lane) -> LinkCaller {
@@ -80,7 +82,7 @@ impl LinkCaller {
             router.others().iter().map(|links| LinkCaller::new(links.clone(), links.pool(key.clone()).lane(lane)));
         let others: Vec<LinkCaller> = others.collect();
         let following = Following { router, key, lane, last };
-        let first = LinkCaller { way: Way::Following(Rc::new(following)), place: None, masters: None };
+        let first = LinkCaller { way: Way::Following(Rc::new(following)), place: None, only: None, masters: None };
         let masters = (!others.is_empty()).then(|| std::iter::once(first.clone()).chain(others).collect());
         LinkCaller { masters, ..first }
     }
@@ -101,6 +103,16 @@ impl LinkCaller {
     /// The link that the next command goes over where it has a place.
     fn next_place(&self) -> Option<&InPlace> {
         self.place.as_ref().filter(|place| !place.is_sent.get() && place.link.is_open())
+    }
+
+    /// The link that the next command goes over; it may still be connecting.
+    fn next_link(&self, links: &Rc<Links>, pool: &Rc<Pool>) -> Result<Rc<Link>, Unavailable> {
+        match (self.next_place(), &self.only) {
+            (Some(place), _) => Ok(place.link.clone()),
+            (None, Some(link)) if link.is_usable() => Ok(link.clone()),
+            (None, Some(_)) => Err(Unavailable("the link was closed".into())),
+            (None, None) => links.pick(pool),
+        }
     }
 }
 
@@ -142,6 +154,24 @@ pub(super) fn call_over(
 /// What tells who a server is as a master.
 const ASK_FOR_MASTER: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 
+/// Sends that over `link`, which has the identity of `key`. If its user may not ask, Lockgate's own account does.
+fn ask_for_master(
+    links: Rc<Links>,
+    link: Result<Rc<Link>, Unavailable>,
+    key: &LinkKey,
+) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<> {
+    let (is_service, db) = (key.identity == Identity::Service, key.db);
+    let asked = call_over(links.clone(), link, ASK_FOR_MASTER);
+    async move {
+        let info = asked.await?;
+        if is_service || !info.starts_with(b"-NOPERM") {
+            return Ok(info);
+        }
+        let link = links.pick(&links.service_pool(db));
+        Ok(call_over(links, link, ASK_FOR_MASTER).await.unwrap_or(info))
+    }
+}
+
 impl Caller for LinkCaller {
     fn masters(&self) -> Option<&[Self]> {
         self.masters.as_deref()
@@ -161,16 +191,25 @@ impl Caller for LinkCaller {
         }
     }
 
+    fn on_one_link(&self) -> Self {
+        let (links, pool) = self.way.now();
+        if links.cluster().is_some() {
+            return self.clone();
+        }
+        let only = self.next_link(&links, &pool).ok();
+        LinkCaller { way: Way::To(links, pool), place: self.place.clone(), only, masters: self.masters.clone() }
+    }
+
     fn reach(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
         let (links, pool) = self.way.now();
         let asked = match links.cluster() {
             Some(cluster) => Meeting::with_node(cluster, self.next_place().map(|place| &place.link), key, &pool),
-            None => Meeting::with_server(&links, self.next_place().map(|place| &place.link), &pool),
+            None => Meeting::with_server(&links, self.next_link(&links, &pool), &pool),
         };
         async move {
-            let Some((info, met)) = asked else { return Ok(None) };
+            let Some((info, meeting)) = asked else { return Ok(None) };
             match info.await {
-                Ok(info) => Ok(Some(met.has_answered(info))),
+                Ok(info) => Ok(Some(meeting.has_answered(info))),
                 Err(CallError::Unavailable(why) | CallError::Lost(why)) => Err(CallError::Unavailable(why)),
             }
         }
@@ -178,13 +217,10 @@ impl Caller for LinkCaller {
 
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
         let (links, pool) = self.way.now();
-        let link = match self.next_place() {
-            Some(place) => {
-                place.is_sent.set(true);
-                Ok(place.link.clone())
-            }
-            None => links.pick(&pool),
-        };
+        let link = self.next_link(&links, &pool);
+        if let Some(place) = self.next_place() {
+            place.is_sent.set(true);
+        }
         call_over(links, link, &request)
     }
 
@@ -210,9 +246,8 @@ impl Caller for LinkCaller {
 
 /// Whose master is being asked who it is.
 enum Meeting {
-    /// It is asked over every link that has its place among others.
-    Link(Rc<Link>),
-    Server,
+    /// A single server is asked once over each link; `None` where there is no link.
+    Link(Option<Rc<Link>>),
     Node(Rc<Cluster>, Rc<Node>),
 }
 
@@ -220,16 +255,13 @@ enum Meeting {
 type CallUnderWay = Option<(Pin<Box<dyn Future<Output = Result<Vec<u8>, CallError>>>>, Meeting)>;
 
 impl Meeting {
-    /// `None` where the master is known: what goes over `place`, or `pool`, goes at once.
-    fn with_server(links: &Rc<Links>, place: Option<&Rc<Link>>, pool: &Rc<Pool>) -> CallUnderWay {
-        let (link, met) = match place {
-            Some(link) if link.has_met_master() => return None,
-            // Its master is asked over this very link, and what was asked of it before has gone out before.
-            Some(link) => (Ok(link.clone()), Meeting::Link(link.clone())),
-            None if pool.is_open() => return None,
-            None => (links.pick(pool), Meeting::Server),
-        };
-        Some((Box::pin(call_over(links.clone(), link, ASK_FOR_MASTER)), met))
+    /// `None` where the master behind `link`, which is of `pool`'s user, is known.
+    fn with_server(links: &Rc<Links>, link: Result<Rc<Link>, Unavailable>, pool: &Pool) -> CallUnderWay {
+        if link.as_ref().is_ok_and(|link| link.has_met_master()) {
+            return None;
+        }
+        let meeting = Meeting::Link(link.as_ref().ok().cloned());
+        Some((Box::pin(ask_for_master(links.clone(), link, pool.key())), meeting))
     }
 
     /// The same for the master of `key`.
@@ -248,21 +280,23 @@ impl Meeting {
                 (node, link)
             }
         };
-        if node.is_known() {
+        // A link that is still connecting may find that the node has restarted.
+        if node.is_known() && link.as_ref().ok().is_none_or(|link| link.is_open()) {
             return None;
         }
-        let asked = call_over(node.links.clone(), link, ASK_FOR_MASTER);
+        let asked = ask_for_master(node.links.clone(), link, pool.key());
         Some((Box::pin(asked), Meeting::Node(cluster.clone(), node)))
     }
 
     /// `info` as the store is to see it.
     fn has_answered(self, info: Vec<u8>) -> Vec<u8> {
         match self {
+            // The next call asks again.
+            _ if is_busy(&info) => info,
             Meeting::Link(link) => {
-                link.meets_master();
+                link.inspect(|link| link.meets_master());
                 info
             }
-            Meeting::Server => info,
             Meeting::Node(cluster, node) => cluster.has_met(&node, &info),
         }
     }

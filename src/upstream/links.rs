@@ -2,7 +2,6 @@
 //! whether the upstream is there at all.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -32,7 +31,7 @@ use super::replicas::Waits;
 use super::servers::Server;
 use super::stuck::{Alarm, watch_silence};
 use super::url::{Address, Endpoint};
-use crate::domain::{Db, Resp};
+use crate::domain::{Db, FastMap, Resp};
 use crate::observe::fault::kept_up;
 use crate::observe::seldom::Seldom;
 use crate::protocol::unavailable::{self, Upshot};
@@ -172,7 +171,7 @@ pub struct Links {
     pub(super) settings: LinkSettings,
     has_credentials: bool,
     scratch: Rc<RefCell<Box<[u8]>>>,
-    pub(super) pools: RefCell<HashMap<LinkKey, Rc<Pool>>>,
+    pub(super) pools: RefCell<FastMap<LinkKey, Rc<Pool>>>,
     pub(super) alarm: Rc<Alarm>,
     idle_own: RefCell<IdleLinks>,
     own_in_use: Arc<AtomicUsize>,

@@ -4,7 +4,6 @@
 //! that has run before, on whichever connection. Without that write it would speak of nothing.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use super::dial::{Identity, LinkKey};
 use super::link::Link;
 use super::links::Links;
 use super::pools::Lane;
-use crate::domain::{Db, Replicas, Resp};
+use crate::domain::{Db, FastMap, Replicas, Resp};
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
 
@@ -42,7 +41,7 @@ struct ReplicaWait {
 /// Who waits for replicas of one server, by database.
 #[derive(Default)]
 pub(super) struct Waits {
-    by_db: RefCell<HashMap<Db, Vec<ReplicaWait>>>,
+    by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
     counted: Cell<Option<Instant>>,
 }
 

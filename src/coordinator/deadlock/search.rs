@@ -7,7 +7,6 @@
 //!
 //! The victim is a function of the cycle. Only its own node ends it; whoever else finds the cycle tells that node to look for itself.
 
-use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -18,7 +17,7 @@ use super::super::shards::Fed;
 use super::found::nothing;
 use super::words::{KnownWaits, read_keys, that_fit};
 use super::{Suspect, held_by};
-use crate::domain::{CallId, LockKey, OwnerId};
+use crate::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
 use crate::locks::Event;
 use crate::locks::survey::{Cycle, Survey};
 use crate::locks::victim::VictimPolicy;
@@ -87,10 +86,10 @@ impl Coordinator {
             let waits = cycle.steps().iter().map(|step| &step.wait.id);
             waits.filter(|id| id.node == self.nodes.me.id).map(|id| id.call).collect()
         };
-        let starts: HashSet<CallId> = first.cycles.iter().flat_map(mine).collect();
+        let starts: FastSet<CallId> = first.cycles.iter().flat_map(mine).collect();
         let starts: Vec<CallId> = starts.into_iter().collect();
         let second = self.pass(router, &starts).await;
-        let mut hit: HashSet<CallId> = HashSet::new();
+        let mut hit: FastSet<CallId> = FastSet::default();
         for cycle in first.cycles.iter().filter(|cycle| second.cycles.contains(cycle)) {
             // One victim may have been enough for several cycles.
             if !mine(cycle).iter().any(|call| hit.contains(call)) {
@@ -142,8 +141,8 @@ impl Coordinator {
     /// Everything that these waits wait for, directly or not; `true` where somebody did not answer.
     async fn survey(&self, starts: &[Told]) -> (Survey, bool) {
         let mut survey = Survey::default();
-        let (mut asked, mut silent) = (HashSet::new(), Vec::new());
-        let mut todo: HashSet<Hold> = starts.iter().filter_map(Told::hold).collect();
+        let (mut asked, mut silent) = (FastSet::default(), Vec::new());
+        let mut todo: FastSet<Hold> = starts.iter().filter_map(Told::hold).collect();
         for _ in 0..ROUNDS_MAX {
             let holds: Vec<Hold> = todo.drain().collect();
             let KnownWaits { links, claims } = self.known_of(&holds);
@@ -210,15 +209,15 @@ impl Coordinator {
     }
 
     /// Who holds the keys of these cycles, read upstream now. What cannot be read is missing.
-    async fn read_keys_of(self: &Arc<Self>, router: &Rc<Router>, cycles: &[Cycle]) -> HashMap<LockKey, HeldBy> {
-        let keys: HashSet<&LockKey> =
+    async fn read_keys_of(self: &Arc<Self>, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
+        let keys: FastSet<&LockKey> =
             cycles.iter().flat_map(|cycle| cycle.steps()).map(|step| &step.wait.key).collect();
         let keys: Vec<&LockKey> = keys.into_iter().collect();
-        let mut read = HashMap::new();
+        let mut read = FastMap::default();
         for some in keys.chunks(LOOKS_AT_ONCE) {
             let looks = some.iter().map(|key| async move {
                 let service = router.service(key.db);
-                self.store.look(&service, key, true).await
+                self.store.look_for_certain(&service, key).await
             });
             for (key, held) in some.iter().zip(join_all(looks).await) {
                 let Ok(held) = held else { continue };
@@ -236,7 +235,7 @@ impl Coordinator {
     async fn break_up(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
         let locks = match self.deadlocks.policy() {
             VictimPolicy::FewestLocks => self.count_locks(router, cycle).await?,
-            _ => HashMap::new(),
+            _ => FastMap::default(),
         };
         let count = |wait: &Wait| wait.owner.as_ref().and_then(|owner| locks.get(owner)).copied().unwrap_or(0);
         let victim = cycle.victim(self.deadlocks.policy(), count)?;
@@ -260,10 +259,10 @@ impl Coordinator {
     /// How many locks the owners in a cycle hold, granted by whichever node; each was read. `None` where a node has not answered: what it
     /// has granted would not count, and others who hear it would choose another victim. The next search asks again, until it answers or
     /// counts as dead.
-    async fn count_locks(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<HashMap<OwnerId, u64>> {
-        let mut locks = HashMap::new();
+    async fn count_locks(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
+        let mut locks = FastMap::default();
         for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
-            let mut keys: HashSet<LockKey> = self.keys_of(owner).into_iter().collect();
+            let mut keys: FastSet<LockKey> = self.keys_of(owner).into_iter().collect();
             let answers = self.ask_others(&nothing(), &Question::Locks(owner.clone()), &[]).await;
             let may_answer = self.others(&[]).0;
             if answers.silent.iter().any(|node| may_answer.contains(node)) {

@@ -176,6 +176,7 @@ impl Coordinator {
             match self.holds.by_expiry.next_due() {
                 None => self.holds.by_expiry.is_sooner.notified().await,
                 Some(due) => tokio::select! {
+                    biased;
                     () = self.holds.by_expiry.is_sooner.notified() => {}
                     () = self.sleep_until(due) => {}
                 },

@@ -102,11 +102,13 @@ impl World {
         // LOCKGATE_WIRE=1 shows what the nodes ask the upstream, too.
         world.net.serve(|server| server.is_told = tells && number("LOCKGATE_WIRE").is_some());
         let (weak, listened) = (Rc::downgrade(&world), net);
-        listened.on_changes(move |changes, _| {
+        listened.on_changes(move |changes, server| {
             let Some(world) = weak.upgrade() else { return };
             for change in changes {
                 let is_ours = !matches!(change.cause, Cause::Client(client) if client == world.side.get());
                 let mut judge = world.judge.borrow_mut();
+                let is_master_unknown = matches!(change.cause, Cause::Client(client) if server.is_unknown_to(client));
+                judge.checks_origin_of_fence(change, is_ours && is_master_unknown);
                 judge.changed(change, is_ours);
                 if let Some(person) = judge.who_is_given(&change.key) {
                     world.bells[person].notify_waiters();
@@ -359,7 +361,7 @@ fn fences_grow_over_a_flush_though_a_node_whose_clock_is_ahead_has_just_begun() 
 
 #[test]
 fn the_same_seed_plays_the_same_day() {
-    for seed in 0..10 {
+    for seed in (0..10).chain(FIRST_PIPELINE_DAY + 1200..FIRST_PIPELINE_DAY + 1210) {
         let (one, other) = (play(seed, false), play(seed, false));
         assert_eq!(format!("{one:?}"), format!("{other:?}"), "seed {seed}");
     }

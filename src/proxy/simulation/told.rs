@@ -313,10 +313,14 @@ fn what_too_few_replicas_have_is_refused_and_free_again_at_once() {
 fn what_a_lost_step_took_of_several_keys_is_given_back_soon() {
     in_calm(1, as_it_is, |world| async move {
         let (mut ann, mut bob) = (connects(&world, 0), connects(&world, 0));
-        run(&mut ann, "GET warm").await;
+        run(&mut ann, "LOCK.ACQUIREALL 2 warm warmer ann").await;
+        // The script reaches a stopped server, and runs only once its reply cannot get through.
+        world.net.stops(true);
         assert!(ann.send(&["LOCK.ACQUIREALL", "2", "a", "b", "ann", "TTL", "3600000"]));
-        world.taken_together.notified().await;
+        sleep_ms(2 * world.plan.longest_way_ms + 1).await;
         world.net.holds(0, true);
+        world.net.stops(false);
+        world.taken_together.notified().await;
         world.net.closes(true);
         world.net.cuts(None, 100);
         world.net.holds(0, false);

@@ -133,6 +133,19 @@ impl Store {
         held(key, &holder.value, left, is_rule_key).map(Some)
     }
 
+    /// As [`Store::look_for_certain`].
+    pub(in crate::store) async fn held_by_most<C: Caller>(
+        &self,
+        masters: &[C],
+        key: &LockKey,
+    ) -> Result<Option<Held>, StoreError> {
+        let votes = self.ask_most((masters, None), &script::LOOK, (key, &[&key.name]), &[]).await;
+        match votes.look() {
+            Ok(held) if held.is_none() || votes.are_lost() => Ok(held),
+            _ => Err(StoreError::NoMajority(votes.told(key))),
+        }
+    }
+
     /// What became of a hold that was renewed; an error where nobody can tell whether most masters have renewed it.
     fn renewed(place: &StepPlace, votes: Votes, lease_ms: u64, begun: Instant) -> Result<Outcome, StoreError> {
         let count = |how| votes.count(|vote| vote.ended == how);

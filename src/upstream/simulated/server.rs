@@ -56,6 +56,7 @@ struct Client {
     input: Vec<u8>,
     output: Vec<u8>,
     is_tracking: bool,
+    has_asked_for_master: bool,
     channels: BTreeSet<Vec<u8>>,
     /// Commands since MULTI.
     queued: Option<Vec<Words>>,
@@ -178,6 +179,11 @@ impl Server {
             let was = before.get(&db).and_then(|data| data.get(&key)).cloned();
             self.note(db, &key, was, Cause::Disaster);
         }
+    }
+
+    /// Whether `client` is connected and has never sent `INFO replication`.
+    pub fn is_unknown_to(&self, client: u64) -> bool {
+        self.clients.get(&client).is_some_and(|client| !client.has_asked_for_master)
     }
 
     /// All scripts are forgotten.
@@ -354,7 +360,12 @@ impl Server {
                 let part = |part: u64| Reply::Bulk(part.to_string().into_bytes());
                 Reply::Array(vec![part(now_us / 1_000_000), part(now_us % 1_000_000)])
             }
-            (b"INFO", [section]) => Reply::Text(self.info(section)),
+            (b"INFO", [section]) => {
+                if let Some(client) = self.clients.get_mut(&client).filter(|_| section == b"replication") {
+                    client.has_asked_for_master = true;
+                }
+                Reply::Text(self.info(section))
+            }
             (b"FLUSHALL", _) => {
                 self.flush();
                 Reply::ok()

@@ -67,6 +67,16 @@ impl Judge {
         self.cycles();
     }
 
+    /// A new fence comes only over a link that has asked which master it leads to; any other may have missed a failover. The simulated
+    /// masters share a clock, so the fence itself would seldom show that.
+    pub fn checks_origin_of_fence(&mut self, change: &Change, is_master_unknown: bool) {
+        let Some((mark @ Mark::Fenced(_, fence), _)) = &change.after.as_deref().map(Mark::of) else { return };
+        if self.fences_written.insert(*fence) && is_master_unknown {
+            self.now(change.at_us);
+            self.wrong(format!("{mark} gets {} over a link that has not met its master", change.key.escape_ascii()));
+        }
+    }
+
     /// Somebody frees this key without asking its holder.
     pub fn is_rough_with(&mut self, key: &[u8]) {
         self.locks.entry(key.to_vec()).or_default().rough_us = Some(self.now_us);

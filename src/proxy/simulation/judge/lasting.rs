@@ -214,7 +214,8 @@ impl Waiter {
             Mark::Plain(value) => {
                 let connection =
                     value.split(|byte| *byte == b'.').nth(1).and_then(|text| std::str::from_utf8(text).ok());
-                is_over(connection.and_then(|text| text.parse().ok()))
+                // A poller keeps its value when it reconnects (day 226).
+                is_over(connection.and_then(|text| text.parse().ok())) || (!for_certain && is_over(hold.told_on))
             }
             Mark::Fenced(owner, _) => {
                 let is_certain = self.owner.is_none() && !hold.is_shared;

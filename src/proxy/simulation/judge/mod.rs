@@ -136,6 +136,8 @@ pub struct Judge {
     /// The highest fence that anybody was told.
     fence_told: u64,
     fences: BTreeSet<u64>,
+    /// Every fence that was written, told or not.
+    fences_written: BTreeSet<u64>,
     trouble_us: u64,
     is_troubled: bool,
     plan: Plan,
@@ -171,6 +173,7 @@ impl Judge {
             last_call: 0,
             fence_told: 0,
             fences: BTreeSet::new(),
+            fences_written: BTreeSet::new(),
             trouble_us: 0,
             is_troubled: false,
             plan,
