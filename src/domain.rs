@@ -6,15 +6,17 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::{Arc, LazyLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+#[cfg(test)]
+use foldhash::quality::FixedState as Seeded;
+#[cfg(not(test))]
+use foldhash::quality::RandomState as Seeded;
+
 /// A Redis logical database, as `SELECT` numbers it.
 pub type Db = u32;
 
 /// Hashes what clients name, often: several times faster than the standard library's, and seeded anew in each process all the same.
-#[cfg(not(test))]
-pub type Hashing = foldhash::quality::RandomState;
 /// Unit tests use a fixed seed, so that maps iterate in the same order and a simulated day can be replayed.
-#[cfg(test)]
-pub type Hashing = foldhash::quality::FixedState;
+pub type Hashing = Seeded;
 /// A map that every lock command uses, or whose order of iteration has an effect.
 pub type FastMap<K, V> = HashMap<K, V, Hashing>;
 /// A set of that kind.

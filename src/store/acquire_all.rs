@@ -107,7 +107,7 @@ impl Store {
         const SEPARATOR: char = FIELD_SEPARATOR as char;
         let AllAsked { owner, call, level, lease_ms, now_ms } = *asked;
         let Some(first) = keys.first() else { return Ok(AllAcquired::Granted(Vec::new())) };
-        let caller = &self.reach(caller, first).await?;
+        let caller = &self.reach(caller, &first.name).await?;
         let (floor, ahead, lease) = (self.floor().to_string(), self.ahead_us().to_string(), lease_ms.to_string());
         let (level, node) = (level.number(), &self.node);
         let tail = format!("{SEPARATOR}{level}{SEPARATOR}{now_ms}{SEPARATOR}{node}:{call}{SEPARATOR}");

@@ -57,7 +57,7 @@ impl Store {
         times: Times,
     ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
         let Some(first) = steps.first() else { return Ok(Vec::new()) };
-        let caller = &self.reach(caller, first.key).await?;
+        let caller = &self.reach(caller, &first.key.name).await?;
         if steps.len() == 1 {
             let (script, words) = self.single(first, times);
             return Ok(vec![self.run_on(script, caller, first.key, &words.list()).await.map(ScriptReply)]);

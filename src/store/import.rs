@@ -49,7 +49,7 @@ impl Store {
         key: &LockKey,
         import: &Import<'_>,
     ) -> Result<Imported, StoreError> {
-        let caller = &self.reach(caller, key).await?;
+        let caller = &self.reach(caller, &key.name).await?;
         let (owner, lease, fence, rest) = match *import {
             Import::Plain { value, lease_ms } => {
                 (value, lease_ms.map(|ms| ms.to_string()).unwrap_or_default(), "none".to_owned(), Vec::new())

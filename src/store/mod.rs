@@ -280,9 +280,9 @@ impl Store {
     }
 
     /// Returns `caller` bound to a link whose master has been met. A script that may issue a fence gets its floor after this, and runs there.
-    async fn reach<C: Caller>(&self, caller: &C, key: &LockKey) -> Result<C, StoreError> {
+    async fn reach<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C, StoreError> {
         let caller = caller.on_one_link();
-        if let Some(info) = caller.reach(&key.name).await? {
+        if let Some(info) = caller.reach(key).await? {
             if is_busy(&info) {
                 return Err(StoreError::Refused(String::from_utf8_lossy(info[1..].trim_ascii_end()).into_owned()));
             }
@@ -354,7 +354,7 @@ impl Store {
         if let Some(masters) = caller.masters() {
             return Box::pin(self.acquire_on_most(masters, key, ask, others, times, is_rule_key)).await;
         }
-        let caller = &self.reach(caller, key).await?;
+        let caller = &self.reach(caller, &key.name).await?;
         let (script, words) = self.asking(ask, others, times, is_rule_key);
         let reply = self.run_on(script, caller, key, &words.list()).await?;
         self.acquired(ScriptReply(reply), key, ask, others, times, is_rule_key)
@@ -475,7 +475,7 @@ impl Store {
         is_rule_key: bool,
     ) -> Result<HandedOver, StoreError> {
         let caller = &match caller.masters() {
-            None => self.reach(caller, key).await?,
+            None => self.reach(caller, &key.name).await?,
             Some(_) => caller.clone(),
         };
         let outdated = self.outdated(task);
@@ -539,7 +539,7 @@ impl Store {
         if let Some(masters) = caller.masters() {
             return Box::pin(self.release_on_most(masters, key, (owner, fence), offers, times, is_rule_key)).await;
         }
-        let caller = &self.reach(caller, key).await?;
+        let caller = &self.reach(caller, &key.name).await?;
         let words = self.releasing(owner, fence, offers, times, is_rule_key);
         let reply = self.run_on(&script::RELEASE, caller, key, &words.list()).await?;
         self.freed(ScriptReply(reply), key, owner.is_none(), offers, times)
@@ -692,8 +692,31 @@ impl Store {
         keys: &[&[u8]],
         args: &[&[u8]],
     ) -> Result<Reply, StoreError> {
-        let raw = script.run(caller, keys, args).await?;
+        let outlived = self.outlived.load(Ordering::Relaxed);
+        let raw = match script.run(caller, keys, args).await {
+            Err(CallError::Unavailable(_)) if caller.has_lost_link() => {
+                Box::pin(self.run_on_another_link(script, caller, keys, args, outlived)).await?
+            }
+            outcome => outcome?,
+        };
         self.unless_refused(Reply::read(&raw).ok_or_else(odd_reply)?)
+    }
+
+    /// The link was gone before the script could be sent in full; a long pause retires it, for example. The floor in `args` still holds
+    /// unless a failover has changed `outlived` since they were written.
+    async fn run_on_another_link<C: Caller>(
+        &self,
+        script: &'static Script,
+        caller: &C,
+        keys: &[&[u8]],
+        args: &[&[u8]],
+        outlived: u64,
+    ) -> Result<Vec<u8>, StoreError> {
+        let caller = self.reach(caller, keys.first().copied().unwrap_or_default()).await?;
+        if self.outlived.load(Ordering::Relaxed) != outlived {
+            return Err(CallError::Unavailable("another master has taken over".into()).into());
+        }
+        Ok(script.run(&caller, keys, args).await?)
     }
 
     fn unless_refused(&self, reply: Reply) -> Result<Reply, StoreError> {

@@ -50,7 +50,7 @@ impl Store {
             return Box::pin(self.transfer_on_most(masters, key, transfer, is_rule_key)).await;
         }
         let Transfer { from, fence, to, lease_ms, call, now_ms } = *transfer;
-        let caller = &self.reach(caller, key).await?;
+        let caller = &self.reach(caller, &key.name).await?;
         let (floor, ahead) = (self.floor().to_string(), self.ahead_us().to_string());
         let (fence, now) = (fence_arg(fence), now_ms.to_string());
         let call = format!("{}:{call}", self.node);

@@ -56,10 +56,15 @@ pub trait Caller: Clone + 'static {
     /// The server has that script now, or (`false`) has lost what it had.
     fn notes_script(&self, _digest: &'static str, _key: &[u8], _is_there: bool) {}
 
-    /// The same caller, bound to the link that its next command would use. Once that link is lost, calls fail as
+    /// The same caller, bound anew to the link that its next command would use. Once that link is lost or retired, calls fail as
     /// [`CallError::Unavailable`]: another link may lead to another master. A cluster's commands still follow its redirects.
     fn on_one_link(&self) -> Self {
         self.clone()
+    }
+
+    /// Whether it is bound to a link that takes no more commands.
+    fn has_lost_link(&self) -> bool {
+        false
     }
 
     /// Asks which master the next command on `key` would reach, unless that is known, and resolves to the raw reply to

@@ -196,8 +196,12 @@ impl Caller for LinkCaller {
         if links.cluster().is_some() {
             return self.clone();
         }
-        let only = self.next_link(&links, &pool).ok();
+        let only = self.next_place().map(|place| place.link.clone()).or_else(|| links.pick(&pool).ok());
         LinkCaller { way: Way::To(links, pool), place: self.place.clone(), only, masters: self.masters.clone() }
+    }
+
+    fn has_lost_link(&self) -> bool {
+        self.only.as_ref().is_some_and(|link| !link.is_usable())
     }
 
     fn reach(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
