@@ -249,6 +249,27 @@ fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()
     });
 }
 
+/// Found by cluster history 1001, where `MIGRATE` met the second copy.
+#[test]
+fn a_watched_key_that_has_moved_does_not_draw_writes_away_from_keys_that_have_not() {
+    for kind in [ServerKind::Redis70, ServerKind::Valkey91] {
+        let cluster = Cluster::start(kind);
+        let lockgate = cluster.lockgate();
+        let mut ann = lockgate.wire();
+        let fence = ann.acquires("{a}lock", "ann");
+        ann.run("SET {a}data 1");
+        let moving = cluster.begins_to_move("{a}lock", (cluster.master_of("{a}lock") + 1) % 3);
+        moving.key(b"{a}lock");
+        let guarded = format!("LOCK.GUARD {{a}}lock {fence} INCR {{a}}data");
+        let refused = ann.run(&guarded);
+        assert!(refused.is_error("UNAVAILABLE"), "{kind:?}: {refused:?}");
+        let replies = ["WATCH {a}lock", "GET {a}data", "MULTI", "INCR {a}data", "EXEC"].map(|line| ann.run(line));
+        assert_eq!((&replies[1], &replies[4]), (&Reply::bulk("1"), &Reply::Nil), "{kind:?}");
+        moving.key(b"{a}data");
+        assert_eq!(ann.run(&guarded), Reply::Int(2), "{kind:?}: both have arrived");
+    }
+}
+
 #[test]
 fn slots_that_move_key_by_key_under_load_go_unnoticed() {
     let oldest = Some(ServerKind::Redis62).filter(|kind| kind.is_installed());

@@ -212,6 +212,10 @@ impl Connection {
         steps: &[TransactionStep],
         done: &mut usize,
     ) -> Result<Option<Redirect>, Ended> {
+        if transaction.importer.is_some() && transaction.is_watching && !self.have_left(node, transaction, steps).await
+        {
+            return Ok(Some(Redirect::TryAgain));
+        }
         let mut leg = match self.leg_on(node, transaction).await? {
             Ok(leg) => leg,
             Err(redirect) => return Ok(Some(redirect)),
@@ -251,6 +255,33 @@ impl Connection {
         }
         transaction.leg = Some((node.clone(), leg));
         Ok(None)
+    }
+
+    /// Whether the slot's master would redirect every key of `steps` too. An `ASK` for a watched key says nothing about other keys, and
+    /// `importer` ignores watched keys when it checks that a transaction's keys have arrived: it would create a second copy of one.
+    async fn have_left(&self, importer: &Rc<Node>, transaction: &Transaction, steps: &[TransactionStep]) -> bool {
+        let has_keys =
+            |step: &&TransactionStep| step.refusal.is_none() && slot_of(&self.cluster, &step.command).is_some();
+        let mut steps = steps.iter().filter(has_keys).peekable();
+        let Some(source) = transaction.slot.and_then(|slot| self.cluster.master_of(slot)) else { return false };
+        if steps.peek().is_none() || Rc::ptr_eq(&source, importer) {
+            return true;
+        }
+        // The commands are only queued there. A link that is dropped closes with its transaction.
+        let Ok(mut leg) = source.links.take_leg(&self.key).await else { return false };
+        if !leg.ask(MULTI).await.is_ok_and(|reply| reply.starts_with(b"+")) {
+            return false;
+        }
+        for step in steps {
+            let redirect = leg.ask(&step.command).await.ok().and_then(|reply| Redirect::read(&reply, &source.address));
+            if !matches!(redirect, Some(Redirect::Ask(_) | Redirect::Moved(..))) {
+                return false;
+            }
+        }
+        if leg.ask(DISCARD).await.is_ok_and(|reply| reply.starts_with(b"+")) {
+            source.links.give_back(leg);
+        }
+        true
     }
 
     /// What `EXEC` says where a watched key has changed.
