@@ -48,6 +48,10 @@ impl Judge {
                 let takes_own_claim = before.as_ref().zip(after.as_ref()).is_some_and(|(hold, (mark, is_claim))| {
                     self.plan.nodes > 1 && hold.is_claim && !is_claim && hold.mark.owner() == mark.owner()
                 });
+                // The order was decided, and judged, when the claim was made (day 13573).
+                if takes_own_claim {
+                    lock.rough_us = Some(self.now_us);
+                }
                 if let Some(hold) = before {
                     self.ends(change, hold, &mut lock, is_ours);
                 }
@@ -57,9 +61,6 @@ impl Judge {
                         let is_bridge = is_bridge(change.after.as_deref());
                         lock.hold = Some(self.begins(change, mark, (is_claim, is_bridge), &mut lock));
                     }
-                }
-                if takes_own_claim {
-                    lock.rough_us = Some(self.now_us);
                 }
             }
         }
