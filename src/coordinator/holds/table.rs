@@ -139,6 +139,10 @@ impl HoldTable {
         let record = HoldRecord { id, since: now, until, connection };
         let (hash, mut shard) = self.shard(key);
         if let Some(hold) = shard.held.get_mut(&hash) {
+            // A grant can be recorded after the next one, if its reply took longer.
+            if hold.is_live(now) && id.fence().zip(hold.id.fence()).is_some_and(|(late, known)| late.0 < known.0) {
+                return true;
+            }
             let is_repeat = hold.id == id && id.fence().is_some() && hold.until.is_some();
             *hold = HoldRecord { since: if is_repeat { hold.since } else { now }, ..record };
             return !is_repeat;
@@ -209,6 +213,15 @@ fn open(shard: &Mutex<HoldShard>) -> MutexGuard<'_, HoldShard> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Found by day 19,828, where the newer hold's connection was forgotten and a deadlock through it was missed.
+    #[test]
+    fn a_grant_that_is_recorded_late_does_not_replace_the_next_one() {
+        let (table, key, now) = (HoldTable::default(), LockKey::new(0, b"k"), Moment::default());
+        table.granted(&key, HoldId::fenced(Fence(2)), Some(20), Some(1000), now);
+        table.granted(&key, HoldId::fenced(Fence(1)), Some(10), Some(1000), now);
+        assert_eq!(table.fence(&key, now), Some(Fence(2)));
+    }
 
     #[test]
     fn a_hold_lasts_from_its_grant_to_its_end_or_its_leases() {
