@@ -102,6 +102,12 @@ fn deciding_key<'a>(name: &str, command: &'a [u8], count: u32) -> Option<&'a [u8
     }
 }
 
+/// All keys of a command, as far as `catalog` knows it.
+pub(super) fn keys_of<'a>(catalog: &Catalog, words: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    let Found::Command(id) = catalog.find(words) else { return Vec::new() };
+    catalog.command(id).keys(words).as_slice().iter().filter_map(|key| words.get(key.at).copied()).collect()
+}
+
 fn first_key<'a>(catalog: &Catalog, words: &[&'a [u8]]) -> Option<&'a [u8]> {
     let Found::Command(id) = catalog.find(words) else { return None };
     let keys = catalog.command(id).keys(words);

@@ -10,11 +10,12 @@ use tokio::time::Instant;
 use super::{Connection, Ended, route_of, slot_of};
 use crate::commands::{Effect, Treatment, resolve};
 use crate::domain::Resp;
-use crate::protocol::args::args;
+use crate::protocol::args::{args, encode_command};
+use crate::upstream::caller::call_over;
 use crate::upstream::cluster::Node;
 use crate::upstream::cluster::merge::Merge;
 use crate::upstream::cluster::redirect::Redirect;
-use crate::upstream::cluster::route::Route;
+use crate::upstream::cluster::route::{Route, keys_of};
 use crate::upstream::cluster::slot::Slot;
 use crate::upstream::link::Sink;
 use crate::upstream::own::OwnLink;
@@ -260,28 +261,23 @@ impl Connection {
     /// Whether the slot's master would redirect every key of `steps` too. An `ASK` for a watched key says nothing about other keys, and
     /// `importer` ignores watched keys when it checks that a transaction's keys have arrived: it would create a second copy of one.
     async fn have_left(&self, importer: &Rc<Node>, transaction: &Transaction, steps: &[TransactionStep]) -> bool {
-        let has_keys =
-            |step: &&TransactionStep| step.refusal.is_none() && slot_of(&self.cluster, &step.command).is_some();
-        let mut steps = steps.iter().filter(has_keys).peekable();
         let Some(source) = transaction.slot.and_then(|slot| self.cluster.master_of(slot)) else { return false };
-        if steps.peek().is_none() || Rc::ptr_eq(&source, importer) {
-            return true;
-        }
-        // The commands are only queued there. A link that is dropped closes with its transaction.
-        let Ok(mut leg) = source.links.take_leg(&self.key).await else { return false };
-        if !leg.ask(MULTI).await.is_ok_and(|reply| reply.starts_with(b"+")) {
-            return false;
-        }
-        for step in steps {
-            let redirect = leg.ask(&step.command).await.ok().and_then(|reply| Redirect::read(&reply, &source.address));
-            if !matches!(redirect, Some(Redirect::Ask(_) | Redirect::Moved(..))) {
+        let mut words: Vec<&[u8]> = vec![b"EXISTS"];
+        for step in steps.iter().filter(|step| step.refusal.is_none()) {
+            let keys = keys_of(&self.cluster.facts().catalog, &args(&step.command).collect::<Vec<_>>());
+            if keys.is_empty() && slot_of(&self.cluster, &step.command).is_some() {
                 return false;
             }
+            words.extend(keys);
         }
-        if leg.ask(DISCARD).await.is_ok_and(|reply| reply.starts_with(b"+")) {
-            source.links.give_back(leg);
+        if words.len() == 1 || Rc::ptr_eq(&source, importer) {
+            return true;
         }
-        true
+        let mut request = Vec::new();
+        encode_command(&words, &mut request);
+        let link = source.links.pick(&source.links.service_pool(self.key.db));
+        let reply = call_over(source.links.clone(), link, &request).await.unwrap_or_default();
+        matches!(Redirect::read(&reply, &source.address), Some(Redirect::Ask(_) | Redirect::Moved(..)))
     }
 
     /// What `EXEC` says where a watched key has changed.
