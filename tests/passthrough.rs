@@ -13,29 +13,31 @@ use std::time::{Duration, Instant};
 /// machine that runs the tests is busy with the tests.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The same where the server itself copies hundreds of megabytes at a time, and everybody waits for that.
+/// The same where hundreds of megabytes are copied at a time.
 const PAUSE_OF_A_BUSY_SERVER_MAX: Duration = Duration::from_secs(12);
 
-/// A neighbour that sends small commands for as long as `during` runs; fails when one of them was held up or lost.
+/// A neighbour that sends small commands for as long as `during` runs; fails when one of them was lost, or held up `pause_max` longer than
+/// the same commands sent directly to the server.
 #[track_caller]
-fn with_an_undisturbed_neighbour<T>(lockgate: &Lockgate, pause_max: Duration, during: impl FnOnce() -> T) -> T {
+fn with_an_undisturbed_neighbour<T>(stage: &Stage, pause_max: Duration, during: impl FnOnce() -> T) -> T {
     let over = AtomicBool::new(false);
-    let mut neighbour = lockgate.wire();
-    let mut other = lockgate.wire();
+    let longest_wait = |[mut neighbour, mut other]: [Wire; 2], key: &str| {
+        let mut longest = Duration::ZERO;
+        let mut count = 0;
+        while !over.load(Ordering::SeqCst) || count == 0 {
+            let begun = Instant::now();
+            count += 1;
+            assert_eq!(neighbour.run(&format!("INCR {key}")), Reply::Int(count));
+            assert_eq!(other.run("PING"), Reply::Simple("PONG".into()));
+            longest = longest.max(begun.elapsed());
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        longest
+    };
+    let (clients, bypasses) = ([stage.client(), stage.client()], [stage.bypass(), stage.bypass()]);
     std::thread::scope(|scope| {
-        let watch = scope.spawn(|| {
-            let mut longest = Duration::ZERO;
-            let mut count = 0;
-            while !over.load(Ordering::SeqCst) || count == 0 {
-                let begun = Instant::now();
-                count += 1;
-                assert_eq!(neighbour.run("INCR neighbour"), Reply::Int(count));
-                assert_eq!(other.run("PING"), Reply::Simple("PONG".into()));
-                longest = longest.max(begun.elapsed());
-                std::thread::sleep(Duration::from_millis(1));
-            }
-            longest
-        });
+        let watch = scope.spawn(|| longest_wait(clients, "neighbour"));
+        let direct = scope.spawn(|| longest_wait(bypasses, "direct"));
         // Told also when `during` panics, or the scope would wait for ever.
         struct Over<'a>(&'a AtomicBool);
         impl Drop for Over<'_> {
@@ -47,7 +49,9 @@ fn with_an_undisturbed_neighbour<T>(lockgate: &Lockgate, pause_max: Duration, du
         let result = during();
         drop(told);
         let longest = watch.join().expect("the neighbour was served rightly");
-        assert!(longest < pause_max, "a neighbour waited {longest:?}");
+        let direct = direct.join().expect("the server answered");
+        println!("a neighbour waited {longest:?}, and {direct:?} directly");
+        assert!(longest < direct + pause_max, "Lockgate held up a neighbour");
         result
     })
 }
@@ -260,7 +264,7 @@ fn a_value_of_512_megabytes_streams_through_a_few_kilobytes() {
     let stage = Stage::new();
     let mut client = stage.client();
     client.run("PING");
-    with_an_undisturbed_neighbour(&stage.lockgate, PAUSE_OF_A_BUSY_SERVER_MAX, || {
+    with_an_undisturbed_neighbour(&stage, PAUSE_OF_A_BUSY_SERVER_MAX, || {
         client.send(format!("*3\r\n$3\r\nSET\r\n$3\r\nbig\r\n${LEN}\r\n").as_bytes());
         let piece: Vec<u8> = (0..1 << 20).map(|i| byte_at(i as u64)).collect();
         for _ in 0..LEN >> 20 {
@@ -480,7 +484,7 @@ fn a_client_that_reads_slowly_slows_itself_and_nobody_else() {
     let mut client = stage.client();
     let value = "v".repeat(1 << 20);
     client.call(&["SET", "big", &value]);
-    with_an_undisturbed_neighbour(&stage.lockgate, PAUSE_OF_A_BUSY_SERVER_MAX, || {
+    with_an_undisturbed_neighbour(&stage, PAUSE_OF_A_BUSY_SERVER_MAX, || {
         // Hundreds of megabytes of replies are asked for, and nobody reads.
         let requests = command(&["GET", "big"]).repeat(400);
         let sent = client.send_for(&requests, Duration::from_millis(300));
@@ -510,7 +514,7 @@ fn a_subscriber_that_never_reads_costs_bounded_memory() {
     let (mut subscriber, mut publisher) = (stage.client(), stage.client());
     subscriber.run("SUBSCRIBE ch");
     let message = "m".repeat(64 << 10);
-    with_an_undisturbed_neighbour(&stage.lockgate, PAUSE_MAX, || {
+    with_an_undisturbed_neighbour(&stage, PAUSE_MAX, || {
         for _ in 0..200 {
             publisher.send(&command(&["PUBLISH", "ch", &message]).repeat(10));
             publisher.frames(10);
