@@ -1,94 +1,73 @@
-//! A client that always has more to send does not hold up the others of its worker: between their question and their answer Lockgate
-//! takes only a little from it. Bytes are counted, not seconds.
+//! A client with a large backlog does not delay other clients of its worker: Lockgate reads little of it before it serves them.
+//!
+//! The result must not depend on which process has a core. So both clients write while Lockgate is stopped, and the neighbour sends
+//! `ACL DELUSER`, which ends the flood without a round trip to the upstream. Whatever the upstream received was read before that.
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod common;
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::JoinHandle;
+use std::time::Duration;
 
-use common::{Lockgate, RedisServer, command, eventually};
+use common::{Lockgate, RedisServer, Wire, command, eventually, tools};
+use nix::sys::signal::Signal;
 
-/// What a flood may bring between a neighbour's question and its answer: some turns, and what the sockets hold.
-const BROUGHT_MAX: u64 = 1 << 20;
-const QUESTIONS: usize = 41;
+/// The most that may pass before the neighbour is served: four turns.
+const PASSED_MAX: u64 = 256 << 10;
+/// Sent before Lockgate is stopped, so that a big command is already streaming.
+const HEAD: usize = 128 << 10;
+const ROUNDS: usize = 5;
 
-/// A connection that sends `lines` again and again, and reads whatever comes.
-struct Flood {
-    socket: TcpStream,
-    sent: Arc<AtomicU64>,
-    threads: Vec<JoinHandle<()>>,
+/// Bytes that the server has received, once it has read all that is waiting.
+fn received_bytes(direct: &mut Wire) -> u64 {
+    let mut last = 0;
+    eventually("the server has read everything", || {
+        let info = direct.run("INFO stats").text();
+        let count = info.lines().find_map(|line| line.strip_prefix("total_net_input_bytes:"));
+        let now: u64 = count.unwrap().parse().unwrap();
+        (now - std::mem::replace(&mut last, now) < 100).then_some(now)
+    })
 }
 
-impl Flood {
-    fn begins(gate: &Lockgate, lines: Vec<u8>) -> Self {
-        let socket = TcpStream::connect(gate.addr()).unwrap();
-        let sent = Arc::new(AtomicU64::new(0));
-        let (mut writer, mut reader, counted) =
-            (socket.try_clone().unwrap(), socket.try_clone().unwrap(), sent.clone());
-        let writes = std::thread::spawn(move || {
-            for chunk in lines.chunks(4 << 10).cycle() {
-                if writer.write_all(chunk).is_err() {
-                    return;
-                }
-                counted.fetch_add(chunk.len() as u64, Ordering::Relaxed);
-            }
-        });
-        let reads = std::thread::spawn(move || {
-            let mut buffer = vec![0; 1 << 20];
-            while reader.read(&mut buffer).is_ok_and(|n| n > 0) {}
-        });
-        let flood = Flood { socket, sent, threads: vec![writes, reads] };
-        eventually("the sockets are full, and more is taken", || (flood.sent() > 16 << 20).then_some(()));
-        flood
-    }
-
-    fn sent(&self) -> u64 {
-        self.sent.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for Flood {
-    fn drop(&mut self) {
-        let _ = self.socket.shutdown(Shutdown::Both);
-        for thread in self.threads.drain(..) {
-            let _ = thread.join();
-        }
-    }
-}
-
-/// How much a flood of `lines` brings while a neighbour waits for one answer: the lower quartile of [`QUESTIONS`].
-/// The count also grows while Redis or this thread waits for a core, and the kernel refills a send buffer in steps of over 1 MB.
-fn brought_meanwhile(lines: Vec<u8>) -> u64 {
+/// Asserts that little of `flood`, which is `commands` whole commands, passes before a neighbour is served.
+fn assert_takes_turns(flood: &[u8], commands: usize) {
     let server = RedisServer::start();
-    let gate = Lockgate::before_with(&server, "workers = 1\n");
-    let mut neighbour = gate.wire();
-    let flood = Flood::begins(&gate, lines);
-    let mut brought: Vec<u64> = (0..QUESTIONS)
-        .map(|_| {
-            let before = flood.sent();
-            assert_eq!(neighbour.call(&["PING"]), b"+PONG\r\n");
-            flood.sent() - before
-        })
-        .collect();
-    brought.sort_unstable();
-    brought[QUESTIONS / 4]
+    let gate = Lockgate::before_with(&server, "workers = 1\n[acl]\nusers = [\"user default on nopass ~* +@all\"]\n");
+    let (mut direct, mut neighbour) = (server.wire(), gate.wire());
+    for _ in 0..ROUNDS {
+        assert_eq!(neighbour.call(&["ACL", "SETUSER", "flood", "on", "nopass", "~*", "+@all"]), b"+OK\r\n");
+        let mut flooder = gate.wire();
+        assert_eq!(flooder.call(&["AUTH", "flood", "any"]), b"+OK\r\n");
+        // The kernel enlarges the buffers of a busy connection.
+        for _ in 0..4 {
+            flooder.send(flood);
+            flooder.frames(commands);
+        }
+        let start = received_bytes(&mut direct);
+        flooder.send(&flood[..HEAD]);
+        eventually("the head has passed", || (received_bytes(&mut direct) > start + HEAD as u64 - 2000).then_some(()));
+
+        tools::signal(gate.pid(), Signal::SIGSTOP);
+        let before = received_bytes(&mut direct);
+        let backlog = flooder.send_for(&flood[HEAD..], Duration::from_millis(100)) as u64;
+        neighbour.ask(&["ACL", "DELUSER", "flood"]);
+        tools::signal(gate.pid(), Signal::SIGCONT);
+
+        assert_eq!(neighbour.frame(), b":1\r\n");
+        assert_eq!(neighbour.call(&["PING"]), b"+PONG\r\n");
+        let passed = received_bytes(&mut direct) - before;
+        assert!(backlog > 2 * PASSED_MAX, "the sockets hold only {backlog} bytes");
+        assert!(passed < PASSED_MAX, "{passed} of {backlog} bytes passed first");
+    }
 }
 
 #[test]
 fn a_flood_of_lines_that_run_alone_leaves_others_their_turns() {
-    let mut line = vec![b'x'; 1000];
-    line.extend_from_slice(b" junk\r\n");
-    let brought = brought_meanwhile(line.repeat(1000));
-    assert!(brought < BROUGHT_MAX, "{brought} bytes");
+    let line = format!("EXISTS {}\r\n", "x".repeat(1000));
+    assert_takes_turns(line.repeat(2000).as_bytes(), 2000);
 }
 
 #[test]
 fn a_flood_of_big_commands_leaves_others_their_turns() {
-    let brought = brought_meanwhile(command(&[&b"SET"[..], b"long", &vec![b'v'; 4 << 20]]));
-    assert!(brought < BROUGHT_MAX, "{brought} bytes");
+    assert_takes_turns(&command(&[&b"SET"[..], b"long", &vec![b'v'; 4 << 20]]), 1);
 }
