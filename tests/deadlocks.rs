@@ -485,8 +485,12 @@ fn the_graph_tells_who_waits_for_whom_on_all_nodes() {
             let edges = client.run("LOCK.GRAPH").items().to_vec();
             let told = |edge: &Reply| ["waiter", "resource", "holder"].map(|name| edge.field(name).text());
             let expected = [["bob", "k1", "ann"], ["cat", "lock:1", "someone"]];
-            assert_eq!(edges.iter().map(told).collect::<Vec<_>>(), expected);
-            assert!(edges.iter().all(|edge| (0..60_000).contains(&edge.field("waited").int())));
+            let mut names: Vec<_> = edges.iter().map(told).collect();
+            names.sort();
+            assert_eq!(names, expected);
+            // Each node measures `waited` when it is asked, so two waits that began close together can come in either order.
+            let waited: Vec<_> = edges.iter().map(|edge| edge.field("waited").int()).collect();
+            assert!(waited[0] < 60_000 && waited[0] >= waited[1] && waited[1] >= 0, "{waited:?}");
         }
     }
     drop(bob);
