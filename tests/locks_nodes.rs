@@ -143,6 +143,30 @@ fn a_node_that_ends_orderly_says_so() {
     await_names(&a, &["a"]);
 }
 
+/// The other node counts it as there from its introduction on, and would otherwise wait for it until the node timeout.
+#[test]
+fn a_node_says_goodbye_even_if_its_introduction_was_not_answered_yet() {
+    let server = RedisServer::start();
+    let mut listener = server.wire();
+    listener.run("PSUBSCRIBE lockgate:node*");
+    let mut await_word = |word: &str| {
+        let element = format!("\r\n{word}\r\n");
+        while !String::from_utf8_lossy(&listener.frame()).contains(&element) {}
+    };
+    // With a short timeout it would drop its watch link after a long stop.
+    let mut b = Lockgate::before_with(&server, "[nodes]\nid = \"b\"\ntimeout = \"60s\"\n");
+    await_word("alive");
+    stop(&b);
+    let mut a = lockgate(&server, "a");
+    await_word("alive");
+    a.kill();
+    common::tools::signal(b.pid(), Signal::SIGCONT);
+    await_word("meet");
+    b.terminate();
+    assert!(b.exit().success());
+    await_word("bye");
+}
+
 #[test]
 fn a_node_that_stood_still_takes_nobody_for_dead_and_is_welcome_again() {
     let server = RedisServer::start();

@@ -421,6 +421,11 @@ impl Nodes {
         self.lock().peers.is_empty()
     }
 
+    /// Whether another node may count this one as there. That is so from its first introduction on, even while it knows no other node.
+    pub fn may_be_known(&self) -> bool {
+        self.lock().introduced.1 > 0
+    }
+
     /// Whether `id` is this node's or that of a node that is there.
     pub fn is_there(&self, id: &[u8]) -> bool {
         let Ok(id) = std::str::from_utf8(id) else { return false };

@@ -625,7 +625,7 @@ impl<'a> Watch<'a> {
     async fn leave(mut self) -> LinkEnd {
         self.events_due = Moment::default();
         self.send_events(self.coordinator.now());
-        if !self.coordinator.nodes.is_alone() {
+        if self.coordinator.nodes.may_be_known() {
             self.say("bye");
         }
         // The last word is out when everything was answered.
