@@ -168,6 +168,23 @@ fn a_node_says_goodbye_even_if_its_introduction_was_not_answered_yet() {
 }
 
 #[test]
+fn nodes_that_took_each_other_for_dead_meet_again() {
+    let server = RedisServer::start();
+    let (a, b) = (lockgate(&server, "a"), lockgate(&server, "b"));
+    let await_count = |count: usize| {
+        for mut client in [a.wire(), b.wire()] {
+            eventually(&format!("{count} nodes"), || (client.run("LOCK.NODES").items().len() == count).then_some(()));
+        }
+    };
+    await_count(2);
+    // The watch links stay open, but no message gets through, as on a cluster that is down.
+    server.wire().run("ACL SETUSER default -publish");
+    await_count(1);
+    server.wire().run("ACL SETUSER default +publish");
+    await_count(2);
+}
+
+#[test]
 fn a_node_that_stood_still_takes_nobody_for_dead_and_is_welcome_again() {
     let server = RedisServer::start();
     let (a, b, c) = (node(&server, "a"), node(&server, "b"), node(&server, "c"));

@@ -1,6 +1,7 @@
 //! Which other nodes are there. A node that has just begun to hear the others announces itself on `lockgate:nodes`, and each that
 //! hears it answers on its own channel. While at least two know of one another each tells with every heartbeat that it lives, and
-//! whoever has been silent for the node timeout is taken for dead. A node alone says nothing. Nothing is kept upstream for all that.
+//! whoever has been silent for the node timeout is taken for dead. A node alone says nothing once it has heard its own announcement.
+//! Nothing is kept upstream for all that.
 //!
 //! Another node counts as there only once it has answered to this node's present hearing, and from then on only what it sent later
 //! does: whoever recorded messages cannot bring a dead node back, send a living one away, or ask something twice.
@@ -95,6 +96,8 @@ struct Circle {
     stranger: Option<(Moment, Moment)>,
     /// When what it said of itself last came back to it.
     echoed: Option<Moment>,
+    /// It has not heard itself since it subscribed, or since it took another node for dead.
+    must_announce: bool,
     /// Until when the lock on leading is surely its own, and since when.
     leads: Option<(Moment, Moment)>,
     must_clean: bool,
@@ -143,6 +146,7 @@ impl Nodes {
             introduced: (Moment::default(), 0),
             stranger: None,
             echoed: None,
+            must_announce: false,
             leads: None,
             must_clean: false,
             has_to_look_once: true,
@@ -288,6 +292,7 @@ impl Nodes {
         if letter.instance == self.me.instance {
             if letter.hearing == circle.hearing {
                 circle.echoed = Some(now);
+                circle.must_announce = false;
             }
             return News::None;
         }
@@ -330,6 +335,7 @@ impl Nodes {
         let mut circle = self.lock();
         circle.hearing = now_us.max(circle.hearing + 1);
         circle.echoed = None;
+        circle.must_announce = true;
         circle.peers.values_mut().for_each(Peer::is_to_be_met_again);
     }
 
@@ -374,6 +380,7 @@ impl Nodes {
         }
         if !dead.is_empty() {
             circle.must_clean = true;
+            circle.must_announce = true;
             drop(circle);
             self.duty.notify_one();
         }
@@ -419,6 +426,12 @@ impl Nodes {
     /// Whether there is any other node.
     pub fn is_alone(&self) -> bool {
         self.lock().peers.is_empty()
+    }
+
+    /// Whether this node must announce itself even if it is alone. If messages were lost, two nodes may have taken each other for dead,
+    /// and would both stay silent.
+    pub fn must_announce(&self) -> bool {
+        self.lock().must_announce
     }
 
     /// Whether another node may count this one as there. That is so from its first introduction on, even while it knows no other node.

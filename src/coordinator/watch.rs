@@ -50,6 +50,8 @@ const QUIET_PING_MS: u64 = 3000;
 const TRIAL_BEAT_MS: u64 = 250;
 /// After how long a refused CLIENT TRACKING or SUBSCRIBE is tried again: an ACL may have changed.
 const REFUSED_FOR_MS: u64 = 60_000;
+/// The same after an error that passes by itself.
+const PASSING_FOR_MS: u64 = 500;
 
 /// A key as the watch link saw it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,6 +138,16 @@ struct Memory {
     nodes: BTreeSet<Arc<str>>,
     /// Those whose going was told.
     nodes_down: BTreeSet<Arc<str>>,
+}
+
+fn is_passing(refusal: &[u8]) -> bool {
+    const PASSING: [&[u8]; 5] = [b"LOADING", b"MASTERDOWN", b"BUSY", b"CLUSTERDOWN", b"TRYAGAIN"];
+    PASSING.iter().any(|code| refusal.starts_with(code))
+}
+
+/// When a command that got `refusal` is sent again.
+fn retry_time(refusal: &[u8], now: Moment) -> Moment {
+    now.plus_ms(if is_passing(refusal) { PASSING_FOR_MS } else { REFUSED_FOR_MS })
 }
 
 impl Coordinator {
@@ -346,6 +358,8 @@ struct Watch<'a> {
     is_subscribed: bool,
     /// When what was refused is tried again.
     retry_at: Option<Moment>,
+    /// A node that is alone does not repeat its announcement before then.
+    announce_from: Moment,
     looks: usize,
     /// Events that were published and not confirmed yet …
     events_sent: usize,
@@ -383,6 +397,7 @@ impl<'a> Watch<'a> {
             has_asked_for_changes: false,
             is_subscribed: false,
             retry_at: None,
+            announce_from: Moment::default(),
             looks: 0,
             events_sent: 0,
             events_due: Moment::default(),
@@ -502,8 +517,14 @@ impl<'a> Watch<'a> {
             return heartbeat_ms.min(TRIAL_BEAT_MS);
         }
         let is_settled = !self.is_master_in_doubt && coordinator.fit.is_good();
-        let is_quiet = coordinator.nodes.is_alone() && is_settled && coordinator.shards.waiting() == 0;
+        let is_quiet = !self.has_to_speak() && is_settled && coordinator.shards.waiting() == 0;
         if is_quiet { heartbeat_ms.max(QUIET_PING_MS) } else { heartbeat_ms }
+    }
+
+    /// There are other nodes, or there may be some that this node's announcement has not reached.
+    fn has_to_speak(&self) -> bool {
+        let nodes = &self.coordinator.nodes;
+        !nodes.is_alone() || (self.is_subscribed && nodes.must_announce() && self.announce_from <= self.last_beat)
     }
 
     /// The heartbeat: this node tells the others that it lives, and asks the upstream whether it does. Where there are others, their
@@ -511,7 +532,7 @@ impl<'a> Watch<'a> {
     fn beat(&mut self) {
         self.last_beat = self.coordinator.now();
         let is_alone = self.coordinator.nodes.is_alone();
-        if !is_alone {
+        if self.has_to_speak() {
             self.say("alive");
         }
         // Those who wait are not to wait for a server that has become a replica.
@@ -720,9 +741,8 @@ impl<'a> Watch<'a> {
 
     /// Why a look brought nothing; `true` where that will pass.
     fn complain_of_look(&mut self, reply: Option<&Value<'_>>) -> bool {
-        const PASSING: [&[u8]; 5] = [b"LOADING", b"MASTERDOWN", b"BUSY", b"CLUSTERDOWN", b"TRYAGAIN"];
         let line = reply.and_then(Value::as_error).unwrap_or(b"invalid reply");
-        let passes = PASSING.iter().any(|code| line.starts_with(code));
+        let passes = is_passing(line);
         if !passes && !std::mem::replace(&mut self.memory.complaints.looking, true) {
             tracing::warn!(
                 upstream = %line.escape_ascii(),
@@ -821,11 +841,14 @@ impl<'a> Watch<'a> {
                     None => self.coordinator.nodes.hears(now),
                     Some(line) => self.complain_of_talk(line),
                 }
-                self.refused_until_later(refusal.is_some(), now);
+                self.refused_until_later(refusal, now);
             }
             About::Published => {
                 if let Some(line) = refusal {
                     self.complain_of_talk(line);
+                    if !self.coordinator.nodes.may_be_known() {
+                        self.announce_from = retry_time(line, now);
+                    }
                 }
             }
             About::Trial => {
@@ -875,15 +898,15 @@ impl<'a> Watch<'a> {
                  every 500 ms"
             );
         }
-        self.refused_until_later(refusal.is_some(), now);
+        self.refused_until_later(refusal, now);
         if self.is_tracking {
             self.memory.complaints.away = false;
         }
     }
 
-    fn refused_until_later(&mut self, is_refused: bool, now: Moment) {
-        if is_refused {
-            self.retry_at = Some(now.plus_ms(REFUSED_FOR_MS));
+    fn refused_until_later(&mut self, refusal: Option<&[u8]>, now: Moment) {
+        if let Some(line) = refusal {
+            self.retry_at = self.retry_at.into_iter().chain([retry_time(line, now)]).min();
         }
     }
 
