@@ -243,7 +243,7 @@ fn an_error_names_file_line_column_key_and_the_fix() {
         ("colour = 'red'", "`lockgate config dump --defaults` lists all keys"),
         ("links = 3", "lockgate.toml:1:9: links: is a table, not a number; write [links] on a line"),
         ("max_ttl = 30", "lockgate.toml:1:11: max_ttl: 30 has no unit; use \"30s\" or \"30ms\""),
-        ("max_ttl = '5 minutes'", "max_ttl: invalid value '5 minutes'; use a duration such as \"250ms\""),
+        ("max_ttl = 'a while'", "max_ttl: invalid value 'a while'; use a duration such as \"250ms\""),
         ("max_ttl = 1.5", "max_ttl: is a number with a fraction; use a duration"),
         ("workers = 'many'", "workers: invalid value 'many'; use a non-negative integer"),
         ("workers = 99999", "workers: 99999 is out of range; use 0 to 1024"),

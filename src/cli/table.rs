@@ -1,7 +1,10 @@
 //! Tables for people.
 
+use crate::text::escape;
+
 /// Lines with `head` above them; each column as wide as its widest cell, numbers (columns in `right`) to the right.
 pub(super) fn table(head: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(escape).collect()).collect();
     let wide = |text: &str| text.chars().count();
     let widths: Vec<usize> = (0..head.len())
         .map(|column| rows.iter().map(|row| wide(&row[column])).chain([wide(head[column])]).max().unwrap_or(0))
@@ -45,10 +48,7 @@ pub(super) fn time(ms: u64) -> String {
 
 /// Bytes for a terminal: what is no plain text is escaped, and long texts are cut.
 pub(super) fn text(bytes: &[u8], most: usize) -> String {
-    let shown = match std::str::from_utf8(bytes) {
-        Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
-        _ => bytes.escape_ascii().to_string(),
-    };
+    let shown = escape(bytes);
     if shown.chars().count() <= most {
         return shown;
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::tree::{TreeNode, TreeValue, parse_variable};
-use super::units::{parse_duration, parse_size, show_duration, show_size};
+use super::units::{UnitError, parse_size, read_duration, show_duration, show_size};
 use super::{
     AclLines, ByteSize, ClientAuth, ClientUser, DeadlockConfig, Digest, FileMode, LogFormat, LogLevel, Mode, Networks,
     OnFailure, Percent, Saying, Secret, UpstreamAuth, VictimConfig, WhenAway,
@@ -28,6 +28,21 @@ fn not_a(value: &TreeValue, write: &str) -> String {
         TreeValue::Text(text) => format!("invalid value '{text}'; use {write}"),
         TreeValue::Integer(number) => format!("invalid value {number}; use {write}"),
         other => format!("is {}; use {write}", other.kind()),
+    }
+}
+
+fn number_or_text(value: &TreeValue) -> Option<String> {
+    match value {
+        TreeValue::Text(text) => Some(text.clone()),
+        TreeValue::Integer(number) => Some(number.to_string()),
+        _ => None,
+    }
+}
+
+fn invalid_quantity(value: &TreeValue, error: UnitError, write: &str) -> String {
+    match error {
+        UnitError::Syntax => not_a(value, write),
+        cause => format!("invalid value '{}': {cause}; use {write}", number_or_text(value).unwrap_or_default()),
     }
 }
 
@@ -234,12 +249,12 @@ impl Setting for Replicas {
 
 impl Setting for Duration {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            TreeValue::Text(text) => parse_duration(text)
-                .ok_or_else(|| not_a(value, "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"")),
-            TreeValue::Integer(number) => Err(format!("{number} has no unit; use \"{number}s\" or \"{number}ms\"")),
-            _ => Err(not_a(value, "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"")),
-        }
+        let write = "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"";
+        let text = number_or_text(value).ok_or_else(|| not_a(value, write))?;
+        read_duration(&text).map_err(|error| match (error, text.trim()) {
+            (UnitError::NoUnit, number) => format!("{number} has no unit; use \"{number}s\" or \"{number}ms\""),
+            _ => invalid_quantity(value, error, write),
+        })
     }
     fn show(&self) -> String {
         quoted(&show_duration(*self))
@@ -258,15 +273,10 @@ impl Setting for Option<Duration> {
 
 impl Setting for ByteSize {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let bytes = match value {
-            TreeValue::Integer(number) => u64::try_from(*number).ok(),
-            TreeValue::Text(text) => parse_size(text),
-            _ => None,
-        };
-        bytes
-            .and_then(|bytes| usize::try_from(bytes).ok())
-            .map(ByteSize)
-            .ok_or_else(|| not_a(value, "a size such as \"64kb\", \"256mb\" or \"1gb\""))
+        let write = "a size such as \"64kb\", \"256mb\" or \"1gb\"";
+        let text = number_or_text(value).ok_or_else(|| not_a(value, write))?;
+        let bytes = parse_size(&text).and_then(|bytes| usize::try_from(bytes).map_err(|_| UnitError::TooLarge));
+        bytes.map(ByteSize).map_err(|error| invalid_quantity(value, error, write))
     }
     fn show(&self) -> String {
         quoted(&show_size(self.0 as u64))

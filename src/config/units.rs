@@ -7,27 +7,98 @@ pub const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 const TIME_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
-/// Reads "250ms", "5s", "1h30m" or "0s"; `None` where the text is none.
-pub fn parse_duration(text: &str) -> Option<Duration> {
-    let mut rest = text.trim();
-    let mut total_ms: u64 = 0;
-    let mut unit_before = u64::MAX;
-    while !rest.is_empty() {
-        let digits_end = rest.find(|c: char| !c.is_ascii_digit())?;
-        let (digits, after) = rest.split_at(digits_end);
-        let unit_end = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
-        let (unit, after) = after.split_at(unit_end);
-        let unit_ms = TIME_UNITS.iter().find(|(name, _)| *name == unit)?.1;
-        // "30s1h" and "1s1s" are slips of the pen rather than durations.
-        if unit_ms >= unit_before {
-            return None;
-        }
-        unit_before = unit_ms;
-        total_ms = total_ms.checked_add(digits.parse::<u64>().ok()?.checked_mul(unit_ms)?)?;
-        rest = after;
+/// Why a text is not a duration or a size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnitError {
+    /// None of the more specific causes.
+    #[error("it is not a number with a known unit")]
+    Syntax,
+    /// A bare number other than 0.
+    #[error("it has no unit")]
+    NoUnit,
+    /// A minus sign.
+    #[error("it is negative")]
+    Negative,
+    /// Over [`LONGEST`], or over 64 bits.
+    #[error("it is too large")]
+    TooLarge,
+    /// Rounding would change it, perhaps to the zero that disables a setting.
+    #[error("it is not a whole number of milliseconds")]
+    FractionOfMillisecond,
+    /// It would round to zero.
+    #[error("it is less than one byte")]
+    FractionOfByte,
+    /// `1,5` and `1,500` mean different things in different countries.
+    #[error("it has a comma; write fractions with a point, and no thousands separators")]
+    Comma,
+    /// `5M` is minutes to some programs and months to others.
+    #[error("M can mean minutes or months; write m for minutes")]
+    AmbiguousUnit,
+}
+
+/// Reads "250ms", "1.5s", "1h30m", "1m 30s", "5 min", "2 days" or "0".
+pub fn read_duration(text: &str) -> Result<Duration, UnitError> {
+    let mut rest = without_sign(text)?;
+    if rest.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        let number: f64 = rest.parse().map_err(|_| UnitError::Syntax)?;
+        return if number == 0.0 { Ok(Duration::ZERO) } else { Err(UnitError::NoUnit) };
     }
-    let total = Duration::from_millis(total_ms);
-    (unit_before != u64::MAX && total <= LONGEST).then_some(total)
+    let (mut total, mut previous_unit) = (Duration::ZERO, Duration::MAX);
+    // Term by term, because humantime reads "1 5s" as 15 s and can overflow in a sum.
+    while !rest.is_empty() {
+        let (number, after) = split_number(rest);
+        let (unit, after) = after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
+        let unit_length = duration_term("1", unit)?;
+        // "30s1h" and "1s1s" are typing errors rather than durations.
+        if unit_length >= previous_unit {
+            return Err(UnitError::Syntax);
+        }
+        previous_unit = unit_length;
+        total = total.saturating_add(duration_term(number, unit)?);
+        rest = after.trim_start();
+    }
+    if total > LONGEST {
+        return Err(UnitError::TooLarge);
+    }
+    if total.subsec_nanos().is_multiple_of(1_000_000) { Ok(total) } else { Err(UnitError::FractionOfMillisecond) }
+}
+
+/// [`read_duration`] for callers that do not report the cause.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    read_duration(text).ok()
+}
+
+fn duration_term(number: &str, unit: &str) -> Result<Duration, UnitError> {
+    let unit = match unit.to_lowercase().as_str() {
+        _ if unit == "M" => return Err(UnitError::AmbiguousUnit),
+        "" => return Err(UnitError::Syntax),
+        "millisecond" | "milliseconds" | "msecs" => "ms".to_owned(),
+        unit => unit.to_owned(),
+    };
+    let leading_zero = if number.starts_with('.') { "0" } else { "" };
+    humantime::parse_duration(&format!("{leading_zero}{number}{unit}")).map_err(|error| match error {
+        // An inexact fraction is reported as an overflow too.
+        humantime::DurationError::NumberOverflow if number.contains('.') => UnitError::FractionOfMillisecond,
+        humantime::DurationError::NumberOverflow => UnitError::TooLarge,
+        _ => UnitError::Syntax,
+    })
+}
+
+fn without_sign(text: &str) -> Result<&str, UnitError> {
+    let text = text.trim();
+    if text.starts_with(['-', '−']) {
+        return Err(UnitError::Negative);
+    }
+    if text.as_bytes().windows(2).any(|pair| pair[0].is_ascii_digit() && pair[1] == b',') {
+        return Err(UnitError::Comma);
+    }
+    Ok(text.strip_prefix('+').unwrap_or(text))
+}
+
+/// The leading number, and what follows it and any spaces.
+fn split_number(text: &str) -> (&str, &str) {
+    let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    (number, rest.trim_start())
 }
 
 /// Writes a duration as [`parse_duration`] reads it, in the largest unit that is exact.
@@ -43,15 +114,25 @@ pub fn show_duration(duration: Duration) -> String {
 
 const SIZE_UNITS: [(&str, u64); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)];
 
-/// Reads "256mb", "64kb", "1gb" or a plain number of bytes. Units are powers of 1024, in any case.
-pub fn parse_size(text: &str) -> Option<u64> {
-    let text = text.trim().to_ascii_lowercase();
-    let digits_end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(digits_end);
-    let number: u64 = digits.parse().ok()?;
-    let unit = unit.trim();
-    let bytes = if unit.is_empty() { 1 } else { SIZE_UNITS.iter().find(|(name, _)| *name == unit)?.1 };
-    number.checked_mul(bytes)
+/// Reads "256mb", "64Mi", "64 MiB", "1.5G" or a plain number of bytes. All units are powers of 1024, in any case.
+pub fn parse_size(text: &str) -> Result<u64, UnitError> {
+    /// More digits can overflow inside parse-size.
+    const DIGITS_MAX: usize = 19;
+    let (number, unit) = split_number(without_sign(text)?);
+    if !unit.chars().all(char::is_alphabetic) {
+        return Err(UnitError::Syntax);
+    }
+    if number.trim_start_matches('0').len() > DIGITS_MAX {
+        return Err(UnitError::TooLarge);
+    }
+    let unit = if unit.eq_ignore_ascii_case("bytes") { "" } else { unit };
+    let leading_zero = if number.starts_with('.') { "0" } else { "" };
+    match parse_size::Config::new().with_binary().parse_size(format!("{leading_zero}{number}{unit}")) {
+        Ok(0) if number.contains(|c| matches!(c, '1'..='9')) => Err(UnitError::FractionOfByte),
+        Ok(bytes) => Ok(bytes),
+        Err(parse_size::Error::PosOverflow) => Err(UnitError::TooLarge),
+        Err(_) => Err(UnitError::Syntax),
+    }
 }
 
 /// Writes a size as [`parse_size`] reads it, in the largest unit that is exact.
@@ -69,25 +150,48 @@ mod tests {
 
     #[test]
     fn durations_are_read_as_people_write_them() {
-        for (text, ms) in
-            [("250ms", 250), ("5s", 5_000), ("2h", 7_200_000), ("1h30m", 5_400_000), ("0s", 0), ("1d", 86_400_000)]
-        {
-            assert_eq!(parse_duration(text), Some(Duration::from_millis(ms)), "{text}");
+        for (ms, texts) in [
+            (0, &["0", "0s", "0.0", " 0 ms"][..]),
+            (500, &["500ms", "0.5s", ".5s", "500 milliseconds", "500MS", "500000us"]),
+            (90_000, &["1m30s", "1m 30s", "1.5m", "1 min 30 sec", "90 Seconds", "+90s\r", "90\u{a0}s"]),
+            (172_800_000, &["2d", "2 days", "48H", "1d24h"]),
+        ] {
+            for text in texts {
+                assert_eq!(read_duration(text), Ok(Duration::from_millis(ms)), "{text}");
+            }
         }
-        for text in ["", "5", "s", "5 s", "-5s", "1.5s", "5sec", "30s1h", "1s1s", "99999999999999999999s", "40000d"] {
-            assert_eq!(parse_duration(text), None, "{text}");
+        for (error, texts) in [
+            (UnitError::Syntax, &["", ".", "s", "1m30", "1 5s", "30s1h", "1s1s", "1.2.3s", "5 parsecs", "1:30"][..]),
+            (UnitError::NoUnit, &["5", "1.5"]),
+            (UnitError::Negative, &["-5s"]),
+            (UnitError::TooLarge, &["99999999999999999999s", "40000d", "18446744073709551615s 1000ms"]),
+            (UnitError::FractionOfMillisecond, &["0.0001s", "0.4ms", "1.5ms", "1ns", "0.0000000001s"]),
+            (UnitError::Comma, &["1,5s"]),
+            (UnitError::AmbiguousUnit, &["5M"]),
+        ] {
+            for text in texts {
+                assert_eq!(read_duration(text), Err(error), "{text}");
+            }
         }
     }
 
     #[test]
     fn sizes_are_read_as_people_write_them() {
-        for (text, bytes) in
-            [("256mb", 256 << 20), ("64KB", 65536), ("1gb", 1 << 30), ("4096", 4096), ("10 mb", 10 << 20)]
+        for text in ["64mb", "64 MB", "64Mi", "64MiB", "64 M", "64m", "65536k", "67108864", "67108864 bytes", ".0625G"]
         {
-            assert_eq!(parse_size(text), Some(bytes), "{text}");
+            assert_eq!(parse_size(text), Ok(64 << 20), "{text}");
         }
-        for text in ["", "mb", "-1mb", "1.5gb", "1tb", "99999999999gb"] {
-            assert_eq!(parse_size(text), None, "{text}");
+        assert_eq!(parse_size("1.5gb"), Ok(3 << 29));
+        for (error, texts) in [
+            (UnitError::Syntax, &["", "mb", "1 5mb", "5 apples", "1mb2kb"][..]),
+            (UnitError::Negative, &["-1mb"]),
+            (UnitError::TooLarge, &["99999999999gb", "184467440737095516159"]),
+            (UnitError::FractionOfByte, &["0.1", "0.0001kb"]),
+            (UnitError::Comma, &["1,024kb"]),
+        ] {
+            for text in texts {
+                assert_eq!(parse_size(text), Err(error), "{text}");
+            }
         }
     }
 
@@ -98,7 +202,7 @@ mod tests {
             assert_eq!(parse_duration(&show_duration(duration)), Some(duration));
         }
         for bytes in [0, 1, 1023, 1024, 256 << 20, 3 << 30] {
-            assert_eq!(parse_size(&show_size(bytes)), Some(bytes));
+            assert_eq!(parse_size(&show_size(bytes)), Ok(bytes));
         }
     }
 }

@@ -10,12 +10,15 @@ use std::sync::mpsc::{self, SyncSender, TrySendError};
 use std::time::Duration;
 
 use tracing::level_filters::LevelFilter;
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
 use crate::config::{LogConfig, LogFormat, LogLevel};
+use crate::text::{escape, escape_json};
 
 /// Lines that may be on their way to standard error.
 const QUEUE_MAX: usize = 8192;
@@ -38,10 +41,11 @@ pub fn start(log: &LogConfig) -> LogHandle {
     let (lines, queue) = mpsc::sync_channel(QUEUE_MAX);
     let left_out = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&left_out);
+    let format = log.format;
     // Should the thread not start, try_send fails and the lines are only left out.
     let _ = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
         for message in queue {
-            write_out(message, &counter);
+            write_out(message, format, &counter);
         }
     });
     let writer = LineWriter { lines: lines.clone(), left_out };
@@ -50,7 +54,7 @@ pub fn start(log: &LogConfig) -> LogHandle {
     let layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let _ = match log.format {
-        LogFormat::Text => registry.with(layer.with_ansi(colours)).try_init(),
+        LogFormat::Text => registry.with(layer.with_ansi(colours).fmt_fields(EscapedFields)).try_init(),
         LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
     };
     LogHandle { level, lines }
@@ -72,10 +76,24 @@ impl Drop for LogHandle {
     }
 }
 
-fn write_out(message: LogMessage, left_out: &AtomicU64) {
+/// The message and fields of a text line, escaped so that no key, path or server reply can control a terminal or forge a line.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut plain = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut plain), fields)?;
+        writer.write_str(&escape(plain))
+    }
+}
+
+fn write_out(message: LogMessage, format: LogFormat, left_out: &AtomicU64) {
     // Nobody can be told that standard error is gone, so its errors are not looked at.
     let mut stderr = io::stderr().lock();
     match message {
+        LogMessage::Line(line) if format == LogFormat::Json => {
+            let _ = stderr.write_all(escape_json(&String::from_utf8_lossy(&line)).as_bytes());
+        }
         LogMessage::Line(line) => {
             let _ = stderr.write_all(&line);
         }

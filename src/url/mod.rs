@@ -221,6 +221,12 @@ fn listed(places: &str, usual_port: u16, nameless: impl Fn() -> UrlError) -> Res
 }
 
 impl Sentinels {
+    /// How to connect to the Sentinel at `address`.
+    pub fn endpoint(&self, address: Address) -> Endpoint {
+        let password = self.password.as_ref().map(|secret| secret.0.clone());
+        Endpoint { user: self.user.clone(), password, is_tls: self.is_tls, ..Endpoint::at(address) }
+    }
+
     fn parse(rest: &str, is_tls: bool) -> Result<Self, UrlError> {
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
