@@ -598,6 +598,44 @@ fn a_poller_with_a_ticket_keeps_its_turn() {
 }
 
 #[test]
+fn a_poller_whose_wait_runs_out_keeps_its_position() {
+    let stage = Stage::with("[[lock_keys]]\nmatch = 'lock:*'\nwait = '200ms'\npoll_ticket = '60s'\n");
+    stage.client().takes("lock:1", "ann");
+    // Each call waits for 200 ms. The later rounds come in another order than the first.
+    for poller in ["bob", "cat", "dan", "dan", "cat", "bob", "cat"] {
+        assert_eq!(stage.client().run(&format!("SET lock:1 {poller} NX PX 60000")), Reply::Nil);
+    }
+    for (poller, behind) in [("bob", "cat"), ("cat", "dan"), ("dan", "eve")] {
+        assert_eq!(stage.client().run(&format!("LOCK.POSITION lock:1 {poller}")), Reply::Int(1));
+        stage.client().run("DEL lock:1");
+        assert_eq!(stage.client().run(&format!("SET lock:1 {behind} NX PX 60000")), Reply::Nil, "{poller} is first");
+        eventually("the first poller gets the lock", || {
+            (stage.client().run(&format!("SET lock:1 {poller} NX PX 60000")) == ok()).then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_waiting_set_nx_whose_key_changes_its_type_is_refused_as_by_redis() {
+    let stage = Stage::with(QUEUED);
+    for (key, write) in [("lock:list", "RPUSH lock:list x"), ("lock:hash", "HSET lock:hash f x")] {
+        stage.client().takes(key, "ann");
+        let (mut set, mut setnx, mut acquire) = (stage.client(), stage.client(), stage.client());
+        set.asks_for(key, "bob");
+        setnx.ask_line(&format!("SETNX {key} cat"));
+        acquire.waits_for(key, "dan");
+        stage.await_waiters(key, 3);
+        let mut direct = stage.bypass();
+        for line in ["MULTI", &format!("DEL {key}"), write, "EXEC"] {
+            direct.run(line);
+        }
+        assert_eq!((set.reply(), setnx.reply()), (Reply::Nil, Reply::Int(0)));
+        assert!(acquire.reply().is_error("WRONGTYPE"));
+        assert_eq!(direct.run(&format!("TYPE {key}")).text(), key["lock:".len()..]);
+    }
+}
+
+#[test]
 fn a_ticket_ends() {
     let stage = Stage::with("[[lock_keys]]\nmatch = 'lock:*'\npoll_ticket = '300ms'\n");
     let mut ann = stage.client();

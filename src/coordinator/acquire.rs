@@ -187,7 +187,7 @@ impl<C: Caller> Stay<C> {
                 },
                 () = hurries(hurry), if hurry.is_some() && self.bell.is_some() => {
                     (hurry, deadline) = (None, None);
-                    *next = self.feed(Event::Yields(self.asked.call));
+                    *next = self.feed(Event::TimesOut(self.asked.call));
                 }
                 () = coordinator.sleep_till(wake_at), if wake_at.is_some() => {
                     if retry_at == wake_at {

@@ -151,7 +151,7 @@ impl Line {
             }
             Stage::Gone { .. } | Stage::Granted(_) => {}
             // The hold that it tried to repeat has ended. It keeps its place.
-            Stage::Waiting(_) => self.end_if_overdue(id, now, out),
+            Stage::Waiting(_) => self.end_wait_if_over(id, now, out),
             Stage::Asking { .. } if was_released => self.reject(id, Answer::NotGranted, now, out),
             Stage::Asking { owner_was_granted, .. } if *owner_was_granted => {
                 *owner_was_granted = false;
@@ -212,7 +212,7 @@ impl Line {
             Stage::Waiting(_) => {
                 // It stays queued. A look shows whether it has repeated its owner's hold.
                 self.pacing.request_look();
-                self.end_if_overdue(id, now, out);
+                self.end_wait_if_over(id, now, out);
             }
             Stage::Asking { tries, ref mut last_error, .. } => {
                 *last_error = Some(why.clone());
@@ -226,12 +226,6 @@ impl Line {
                     self.reject(id, answer, now, out);
                 }
             }
-        }
-    }
-
-    fn end_if_overdue(&mut self, id: CallId, now: Moment, out: &mut Vec<Action>) {
-        if self.calls[id].is_overdue() && !self.jobs.confirms(id) {
-            self.reject(id, Answer::NotGranted, now, out);
         }
     }
 

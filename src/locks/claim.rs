@@ -48,15 +48,7 @@ impl Line {
                 (false, false) => return self.doubt(id, now),
             }
         }
-        if self.jobs.confirms(id) {
-            return;
-        }
-        if call.is_overdue() {
-            self.reject(id, Answer::NotGranted, now, out);
-        } else if !call.asked.may_wait && self.is_blocked(id) {
-            // A poller whose claim has expired keeps its place.
-            self.issue_ticket(id, now, out);
-        }
+        self.end_wait_if_over(id, now, out);
     }
 
     /// Decides the `SET NX` calls whose confirmation was lost, given the key's value.
@@ -66,8 +58,8 @@ impl Line {
                 let why =
                     "the reply to its grant was lost, and others may have written the same value since; ask GET".into();
                 self.reject(id, Answer::Unavailable(why), now, out);
-            } else if self.calls[id].is_overdue() {
-                self.reject(id, Answer::NotGranted, now, out);
+            } else {
+                self.end_wait_if_over(id, now, out);
             }
         }
     }

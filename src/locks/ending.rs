@@ -25,17 +25,25 @@ impl Line {
                 let answer = call.no_answer(why);
                 self.reject(id, answer, now, out);
             }
-            _ => self.reject(id, Answer::NotGranted, now, out),
+            _ => self.end_wait(id, now, out),
         }
     }
 
-    /// Like a timeout, except that a poller gets a ticket.
-    pub(super) fn on_yield(&mut self, id: CallId, now: Moment, out: &mut Vec<Action>) {
-        if self.is_waiting(id) && self.calls[id].asked.ticket_ms > 0 {
+    /// Answers nil to a call whose wait is over. A queued poller keeps its position with a ticket.
+    fn end_wait(&mut self, id: CallId, now: Moment, out: &mut Vec<Action>) {
+        if self.is_blocked(id) && self.calls[id].asked.ticket_ms > 0 {
             self.calls[id].asked.may_wait = false;
             self.issue_ticket(id, now, out);
         } else {
-            self.on_timeout(id, now, out);
+            self.reject(id, Answer::NotGranted, now, out);
+        }
+    }
+
+    /// Answers a queued call that was only waiting for the outcome of a script, unless another confirmation is pending for it.
+    pub(super) fn end_wait_if_over(&mut self, id: CallId, now: Moment, out: &mut Vec<Action>) {
+        let call = &self.calls[id];
+        if self.is_blocked(id) && (call.is_overdue() || !call.asked.may_wait) && !self.jobs.confirms(id) {
+            self.end_wait(id, now, out);
         }
     }
 
@@ -50,9 +58,14 @@ impl Line {
     /// Ends a deadlock victim, unless it is about to get the lock.
     pub(super) fn on_abort(&mut self, id: CallId, line: Arc<str>, now: Moment, out: &mut Vec<Action>) {
         if self.is_waiting(id) {
-            let answer = if self.calls[id].is_set_nx() { Answer::NotGranted } else { Answer::Failed(line) };
-            self.reject(id, answer, now, out);
+            self.fail_waiter(id, line, now, out);
         }
+    }
+
+    /// Ends a queued call with an error of the queue. A `SET NX` gets nil instead, as it would from Redis while the key exists.
+    pub(super) fn fail_waiter(&mut self, id: CallId, line: Arc<str>, now: Moment, out: &mut Vec<Action>) {
+        let answer = if self.calls[id].is_set_nx() { Answer::NotGranted } else { Answer::Failed(line) };
+        self.reject(id, answer, now, out);
     }
 
     pub(super) fn on_cancel(&mut self, owner: &[u8], now: Moment, out: &mut Vec<Action>) {
@@ -84,6 +97,7 @@ impl Line {
             let call = &self.calls[id];
             // The write of a SET NX cannot be undone, so its script in flight decides.
             if call.is_set_nx() && !call.has_ticket() && (call.is_trying() || self.awaits_confirmation(id)) {
+                self.calls[id].asked.ticket_ms = 0;
                 self.on_timeout(id, now, out);
             } else {
                 self.reject(id, Answer::ShuttingDown, now, out);

@@ -368,10 +368,8 @@ pub enum Event {
     },
     /// The client has gone, or no longer wants to wait.
     Leaves(CallId),
-    /// The call's deadline has passed.
+    /// The call's deadline has passed, or it blocks later commands. A poller keeps its place with a ticket.
     TimesOut(CallId),
-    /// The call stops waiting because it blocks later commands. With a ticket it keeps its place.
-    Yields(CallId),
     /// The call is the victim of a deadlock.
     Aborts {
         /// The call.

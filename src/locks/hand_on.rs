@@ -128,7 +128,7 @@ impl Line {
         match (&failure, job) {
             (Handing::Failed { line, is_final: true }, _) => {
                 for id in self.queue.in_order() {
-                    self.reject(id, Answer::Failed(line.clone()), now, out);
+                    self.fail_waiter(id, line.clone(), now, out);
                 }
                 self.registration.script_failed(!sent.offered.is_empty());
             }

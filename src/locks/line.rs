@@ -86,7 +86,6 @@ impl Line {
             Event::Tried { call, sent, outcome } => self.on_try_reply(call, sent, outcome, now, &mut out),
             Event::Leaves(call) => self.on_leave(call, now),
             Event::TimesOut(call) => self.on_timeout(call, now, &mut out),
-            Event::Yields(call) => self.on_yield(call, now, &mut out),
             Event::Aborts { call, line } => self.on_abort(call, line, now, &mut out),
             Event::Cancels(owner) => self.on_cancel(&owner, now, &mut out),
             Event::Promotes { owner, level } => self.on_promote(&owner, level),

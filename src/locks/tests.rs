@@ -1132,6 +1132,30 @@ fn a_refused_poller_with_a_ticket_gets_the_lock_at_his_next_poll() {
 }
 
 #[test]
+fn a_poller_whose_wait_runs_out_keeps_its_position() {
+    let mut story = Story::new();
+    story.sets("x", true, 500);
+    story.refused("x");
+    story.waits("ann");
+    assert_eq!(story.step(Event::TimesOut(story.id("x"))), ["x gets nil"]);
+    assert_eq!((story.line.position(b"x"), story.line.position(b"ann")), (Some(1), Some(2)));
+}
+
+#[test]
+fn a_poller_whose_wait_runs_out_during_a_failed_confirmation_keeps_its_position() {
+    let mut story = Story::new();
+    story.sets("x", true, 500);
+    let told = story.refused_by("x", claim_of(&story, "x"));
+    assert_eq!(told, ["look for x"]);
+    let seen = claim_of(&story, "x");
+    assert_eq!(story.held(seen), ["confirm x? of x"]);
+    assert_eq!(story.step(Event::TimesOut(story.id("x"))), [""; 0]);
+    let seen = Seen { value: b"stranger"[..].into(), left_ms: None, ours: None, by: None };
+    assert_eq!(story.held(seen), ["x gets nil"]);
+    assert_eq!(story.line.position(b"x"), Some(1));
+}
+
+#[test]
 fn what_is_kept_for_a_ticket_goes_on_when_it_runs_out() {
     let mut story = Story::new();
     story.sets("x", false, 500);

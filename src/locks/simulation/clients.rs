@@ -46,7 +46,7 @@ impl World {
             }),
             26 | 27 => self.with_somebody_who_waits(node, |world, call| {
                 if matches!(world.calls[&call].form, Form::Plain { .. }) {
-                    world.step(node, Event::Yields(CallId(call)));
+                    world.step(node, Event::TimesOut(CallId(call)));
                 }
             }),
             28 => self.something_goes_wrong(node),
