@@ -404,3 +404,16 @@ fn masters_that_hand_over_to_their_replicas_under_load_go_unnoticed() {
     });
     assert!(!lockgate.wrote().contains("panicked"), "{}", lockgate.wrote());
 }
+
+#[test]
+fn a_node_of_another_cluster_at_a_listed_address_is_ignored() {
+    let (cluster, foreign) =
+        (Cluster::with(ServerKind::Redis70, 2, false, &[]), Cluster::with(ServerKind::Redis70, 3, false, &[]));
+    // The third master of the other cluster has the highest epoch of all.
+    let lockgate = Lockgate::serve(&["--upstream", &format!("{},{}", cluster.url(), foreign.servers[2].addr())], None);
+    let key = foreign.key_on(2, "lock:");
+    assert_eq!(cluster.servers[cluster.master_of(&key)].side_wire().run(&format!("SET {key} ann")), OK());
+    assert_eq!(lockgate.wire().run(&format!("SET {key} bob NX PX 60000")), Reply::Nil);
+    lockgate.await_log("ignoring a node of another cluster");
+    assert_eq!(foreign.servers[2].side_wire().run("DBSIZE"), Reply::Int(0));
+}

@@ -307,3 +307,42 @@ fn a_failed_master_that_returns_during_the_promotion_gets_no_write() {
     assert_eq!((ann.reply(), new.side_wire().run("GET k")), (OK(), Reply::bulk("2")));
     assert_eq!((bob.reply(), new.side_wire().run("GET lock:2")), (OK(), Reply::bulk("bob")));
 }
+
+/// A Sentinel of another deployment at `port`. Its master has the same name and a higher epoch, and it has two peers that agree.
+fn foreign_deployment(port: u16) -> (RedisServer, [Sentinel; 3]) {
+    let master = RedisServer::start();
+    let epoch = format!("sentinel config-epoch {NAME} 99\nsentinel current-epoch 99\n");
+    let [second, third] = [(); 2].map(|()| Sentinel::alone(master.port(), &epoch));
+    let first = Sentinel::alone_at(port, master.port(), &epoch);
+    eventually("it knows its peers", || (first.field("num-other-sentinels") == "2").then_some(()));
+    (master, [first, second, third])
+}
+
+#[test]
+fn a_sentinel_of_another_deployment_at_a_listed_address_is_ignored() {
+    let mut watched = Watched::start(ServerKind::Redis70);
+    let reused = common::server::free_port();
+    let places = [reused, watched.sentinels[0].port(), watched.sentinels[1].port()];
+    let url = watched.url_of(&places.map(|port| format!("127.0.0.1:{port}")).join(","));
+    let running = Lockgate::serve(&["--upstream", &url], None);
+    let mut ann = running.wire();
+    assert_eq!(ann.run("SET lock:1 ann NX PX 600000"), OK());
+    eventually("the lock is replicated", || {
+        (watched.servers[1].side_wire().run("EXISTS lock:1") == Reply::Int(1)).then_some(())
+    });
+    let (foreign_master, _foreign_sentinels) = foreign_deployment(reused);
+    let started_later = Lockgate::serve(&["--upstream", &url], None);
+    let nodes = [&running, &started_later];
+    for node in nodes {
+        node.await_log("ignoring a Sentinel of another deployment");
+        assert_eq!(node.wire().run("SET lock:1 bob NX PX 600000"), Reply::Nil);
+    }
+    // A failover of the deployment in use is still followed, although its epoch is lower.
+    watched.servers[0].kill();
+    watched.await_other_than(0);
+    for node in nodes {
+        let reply = eventually("the new master answers", || tried(node, "SET lock:1 bob NX PX 600000"));
+        assert_eq!(reply, Reply::Nil);
+    }
+    assert_eq!(foreign_master.side_wire().run("DBSIZE"), Reply::Int(0));
+}

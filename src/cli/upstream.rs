@@ -17,6 +17,7 @@ use crate::store::companion::Layout;
 use crate::tls::ClientTls;
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::cluster::Seeds;
+use crate::upstream::cluster::identity::ClusterIdentity;
 use crate::upstream::cluster::map::{SlotMap, View};
 use crate::upstream::cluster::slot::Slot;
 use crate::upstream::dial::Connector;
@@ -98,10 +99,14 @@ impl LockMasters {
     }
 }
 
-/// Who serves which slots, as the first node says that answers.
+/// Who serves which slots, according to the cluster that most of the listed nodes belong to.
 pub(super) fn slots_of(seeds: &Seeds, tls: &Option<Arc<ClientTls>>, limit: Duration) -> Result<SlotMap, String> {
-    let mut why = Vec::new();
+    let mut identity = ClusterIdentity::new(&seeds.addresses);
+    let (mut views, mut why) = (Vec::new(), Vec::new());
     for address in &seeds.addresses {
+        if !identity.needs_vote(&views) {
+            break;
+        }
         let place =
             ServerPlace { endpoint: Endpoint { address: address.clone(), ..seeds.like.clone() }, tls: tls.clone() };
         let told = Direct::connect(&place, limit).and_then(|direct| direct.ask(&["CLUSTER", "NODES"]));
@@ -111,17 +116,19 @@ pub(super) fn slots_of(seeds: &Seeds, tls: &Option<Arc<ClientTls>>, limit: Durat
             Err(error) => Err(error.to_string()),
         });
         match view {
-            Ok(view) => {
-                let slots = SlotMap::of(&[view]);
-                match slots.masters.is_empty() {
-                    false => return Ok(slots),
-                    true => why.push(format!("{address}: no node of its cluster serves any slot")),
-                }
-            }
+            Ok(view) if view.has_slots() => views.push((address.clone(), view)),
+            Ok(_) => why.push(format!("{address}: no node of its cluster serves any slot")),
             Err(error) => why.push(format!("{address}: {error}")),
         }
     }
-    Err(why.join("; "))
+    if views.is_empty() {
+        return Err(why.join("; "));
+    }
+    let views = identity.select(views);
+    if views.is_empty() {
+        return Err("the listed nodes belong to different clusters; correct the upstream URL".to_owned());
+    }
+    Ok(SlotMap::of(&views))
 }
 
 /// Where the masters of a cluster are, in the order of `slots`.

@@ -8,6 +8,7 @@ pub mod call;
 pub mod caller;
 pub mod cluster;
 pub mod deferred;
+mod deployment;
 pub mod dial;
 pub mod embedded;
 pub mod facts;

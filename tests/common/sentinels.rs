@@ -27,6 +27,11 @@ impl Sentinel {
         Self::start(ServerKind::Redis70, master, &Passwords::default(), more)
     }
 
+    /// The same, on a given port.
+    pub fn alone_at(port: u16, master: u16, more: &str) -> Self {
+        Self::start_on([port], ServerKind::Redis70, master, &Passwords::default(), more)
+    }
+
     /// From now on it names this server, whatever its role.
     pub fn names(&self, master: &RedisServer) {
         let mut wire = self.wire();
@@ -37,9 +42,18 @@ impl Sentinel {
     }
 
     fn start(kind: ServerKind, master: u16, passwords: &Passwords, more: &str) -> Self {
+        Self::start_on(std::iter::repeat_with(free_port).take(20), kind, master, passwords, more)
+    }
+
+    fn start_on(
+        ports: impl IntoIterator<Item = u16>,
+        kind: ServerKind,
+        master: u16,
+        passwords: &Passwords,
+        more: &str,
+    ) -> Self {
         let folder = tempfile::Builder::new().prefix("lockgate-test-").tempdir().unwrap();
-        for _ in 0..20 {
-            let port = free_port();
+        for port in ports {
             let mut config = format!(
                 "port {port}\nbind 127.0.0.1\ndir {}\nsentinel monitor {NAME} 127.0.0.1 {master} 2\n\
                  sentinel down-after-milliseconds {NAME} {DOWN_AFTER_MS}\nsentinel failover-timeout {NAME} 3000\n\

@@ -7,6 +7,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
 use super::Seeds;
+use super::identity::ClusterIdentity;
 use super::map::{SlotMap, View};
 use super::state::ClusterState;
 use crate::domain::Resp;
@@ -24,12 +25,15 @@ const LOOK_SOON: Duration = Duration::from_millis(100);
 const DOUBT_LASTS: Duration = Duration::from_secs(2);
 /// Once a node has answered the others have so long.
 const OTHERS_HAVE: Duration = Duration::from_millis(100);
+/// The same, while their answers are needed to choose between clusters.
+const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Most nodes that are asked at once.
 const ASKED_MAX: usize = 16;
 
 /// Keeps `state` up to date for as long as it is awaited.
 pub async fn follow(seeds: &Seeds, settings: &LinkSettings, state: &ClusterState) {
-    let mut asker = SeedAsker { seeds, settings, links: HashMap::new(), turn: 0 };
+    let identity = ClusterIdentity::new(&seeds.addresses);
+    let mut asker = SeedAsker { seeds, settings, identity, links: HashMap::new(), turn: 0 };
     let mut doubted = Some(Instant::now());
     loop {
         let doubts = doubted.is_some_and(|since| since.elapsed() < DOUBT_LASTS);
@@ -61,6 +65,7 @@ pub async fn follow(seeds: &Seeds, settings: &LinkSettings, state: &ClusterState
 struct SeedAsker<'a> {
     seeds: &'a Seeds,
     settings: &'a LinkSettings,
+    identity: ClusterIdentity,
     /// Connections that have answered.
     links: HashMap<Address, Dialled>,
     turn: usize,
@@ -82,20 +87,20 @@ impl SeedAsker<'_> {
         let begin = self.turn % places.len().max(1);
         places.rotate_left(begin);
         self.links.retain(|place, _| places.contains(place));
-        if all {
-            places.truncate(ASKED_MAX);
-            return self.ask(places).await;
-        }
-        for place in places {
-            let views = self.ask(vec![place]).await;
-            if !views.is_empty() {
-                return views;
+        if !all {
+            for place in &places {
+                let views = self.ask(vec![place.clone()]).await;
+                if !self.identity.needs_vote(&views) {
+                    return self.identity.select(views);
+                }
             }
         }
-        Vec::new()
+        places.truncate(ASKED_MAX);
+        let views = self.ask(places).await;
+        self.identity.select(views)
     }
 
-    async fn ask(&mut self, places: Vec<Address>) -> Vec<View> {
+    async fn ask(&mut self, places: Vec<Address>) -> Vec<(Address, View)> {
         let limit = self.settings.connect_timeout;
         let asked = places.into_iter().map(|place| {
             let (link, like, settings) = (self.links.remove(&place), &self.seeds.like, self.settings);
@@ -107,13 +112,13 @@ impl SeedAsker<'_> {
         let mut asked: FuturesUnordered<_> = asked.collect();
         let mut views = Vec::new();
         let mut until = Instant::now() + limit;
+        let mut first_answer = None;
         while let Ok(Some(told)) = tokio::time::timeout_at(until, asked.next()).await {
             let Some((place, (link, view))) = told else { continue };
-            self.links.insert(place, link);
-            if views.is_empty() {
-                until = until.min(Instant::now() + OTHERS_HAVE);
-            }
-            views.push(view);
+            self.links.insert(place.clone(), link);
+            views.push((place, view));
+            let grace = if self.identity.needs_vote(&views) { VOTE_TIMEOUT } else { OTHERS_HAVE };
+            until = *first_answer.get_or_insert_with(Instant::now) + grace;
         }
         views
     }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use super::slot::{SLOTS, Slot};
+use crate::upstream::deployment::TopologyReport;
 use crate::upstream::url::Address;
 
 /// A master that serves slots.
@@ -144,6 +145,18 @@ impl View {
     /// Whether anything was told.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
+    }
+
+    /// Whether it knows a master of any slot. A node that has not joined a cluster does not.
+    pub fn has_slots(&self) -> bool {
+        self.nodes.iter().any(|node| !node.slots.is_empty())
+    }
+}
+
+impl TopologyReport for View {
+    /// Node IDs are random, and a node keeps its ID for as long as it is part of the cluster.
+    fn is_same_deployment(&self, other: &Self) -> bool {
+        self.nodes.iter().any(|node| other.nodes.iter().any(|theirs| theirs.id == node.id))
     }
 }
 

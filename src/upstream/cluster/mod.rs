@@ -5,6 +5,7 @@ pub mod announced;
 mod bell;
 pub mod connection;
 pub mod follow;
+pub mod identity;
 mod liveness;
 pub mod map;
 mod merge;

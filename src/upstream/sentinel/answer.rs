@@ -2,10 +2,11 @@
 
 use super::verdict::SaidBySentinel;
 use crate::protocol::frame::{Value, decode};
+use crate::upstream::deployment::TopologyReport;
 use crate::upstream::url::Address;
 
-/// The replies to the three questions of a look.
-#[derive(Debug, PartialEq, Eq)]
+/// The replies to one round of questions.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SentinelAnswer {
     /// The master that it names.
     pub said: SaidBySentinel,
@@ -13,10 +14,31 @@ pub struct SentinelAnswer {
     pub others: Vec<Address>,
     /// It was elected to replace this master, and is promoting a replica.
     pub is_promoting: bool,
+    /// The master that it monitors. During a failover this is still the old one.
+    pub monitored: Option<Address>,
+    /// The replicas that it knows, former masters included; `None` if it refuses to list them.
+    pub replicas: Option<Vec<Address>>,
 }
 
-/// Reads the replies to `SENTINEL GET-MASTER-ADDR-BY-NAME`, `MASTER` and `SENTINELS`. The error tells what is wrong, for people.
-pub fn read(address: &[u8], state: &[u8], others: &[u8], name: &str) -> Result<SentinelAnswer, String> {
+impl SentinelAnswer {
+    fn knows_server(&self, server: &Address) -> bool {
+        let mut servers = self.replicas.iter().flatten().chain(&self.monitored).chain([&self.said.master]);
+        servers.any(|known| known == server)
+    }
+}
+
+impl TopologyReport for SentinelAnswer {
+    /// A failover promotes a known replica. Sentinel IDs prove nothing, because some charts derive them from the pod's name.
+    fn is_same_deployment(&self, other: &Self) -> bool {
+        let lacks_replicas = self.replicas.is_none() || other.replicas.is_none();
+        self.knows_server(&other.said.master)
+            || other.knows_server(&self.said.master)
+            || (lacks_replicas && self.others.iter().any(|peer| other.others.contains(peer)))
+    }
+}
+
+/// Reads the replies to `SENTINEL GET-MASTER-ADDR-BY-NAME`, `MASTER`, `REPLICAS` and `SENTINELS`. The error tells what is wrong, for people.
+pub fn read([address, state, replicas, others]: [&[u8]; 4], name: &str) -> Result<SentinelAnswer, String> {
     let unknown = || format!("it knows no master named '{name}'");
     let master = match whole(address)? {
         Value::Null => return Err(unknown()),
@@ -27,11 +49,17 @@ pub fn read(address: &[u8], state: &[u8], others: &[u8], name: &str) -> Result<S
     };
     let state = whole(state)?;
     let epoch = number(&state, "config-epoch").ok_or("its reply has no config-epoch")?;
-    let others = match whole(others) {
-        Ok(list) => list.as_array().unwrap_or_default().iter().filter_map(seat).collect(),
-        Err(_) => Vec::new(),
-    };
-    Ok(SentinelAnswer { said: SaidBySentinel { master, epoch }, others, is_promoting: is_promoting(&state) })
+    Ok(SentinelAnswer {
+        said: SaidBySentinel { master, epoch },
+        others: addresses(others).unwrap_or_default(),
+        is_promoting: is_promoting(&state),
+        monitored: seat(&state),
+        replicas: addresses(replicas),
+    })
+}
+
+fn addresses(reply: &[u8]) -> Option<Vec<Address>> {
+    Some(whole(reply).ok()?.as_array()?.iter().filter_map(seat).collect())
 }
 
 /// A failover on request does not count: its master is healthy, and stays in use until the switch.
@@ -75,10 +103,11 @@ mod tests {
         let map = b"%2\r\n$4\r\nname\r\n$1\r\nm\r\n$12\r\nconfig-epoch\r\n$1\r\n7\r\n";
         let others = b"*1\r\n%2\r\n$2\r\nip\r\n$2\r\n::\r\n$4\r\nport\r\n$5\r\n26379\r\n";
         for state in [&flat[..], map] {
-            let answer = read(ADDRESS, state, others, "m").unwrap();
+            let answer = read([ADDRESS, state, others, others], "m").unwrap();
             assert_eq!(answer.said.master.to_string(), "127.0.0.1:7001");
             assert_eq!(answer.said.epoch, 7);
             assert_eq!(answer.others, [Address::Tcp { host: "::".into(), port: 26379 }]);
+            assert_eq!(answer.replicas, Some(answer.others));
         }
     }
 
@@ -94,9 +123,10 @@ mod tests {
             (ADDRESS, b"-ERR No such master with that name\r\n", "No such master"),
             (ADDRESS, b"*0\r\n", "config-epoch"),
         ] {
-            let said = read(address, state, b"*0\r\n", "m").unwrap_err();
+            let said = read([address, state, b"*0\r\n", b"*0\r\n"], "m").unwrap_err();
             assert!(said.contains(says), "{said}");
         }
-        assert_eq!(read(ADDRESS, map, b"-ERR no\r\n", "m").unwrap().others, []);
+        let refused = read([ADDRESS, map, b"-NOPERM no\r\n", b"-ERR no\r\n"], "m").unwrap();
+        assert_eq!((refused.others, refused.replicas), (vec![], None));
     }
 }

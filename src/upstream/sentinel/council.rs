@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::answer::SentinelAnswer;
 use super::verdict::{SaidBySentinel, master_of};
+use crate::upstream::deployment::{Reports, TopologyReport};
 use crate::upstream::topology::Master;
 use crate::upstream::url::{Address, Sentinels};
 
@@ -25,15 +26,23 @@ pub(super) struct Seat {
 struct KnownSentinel {
     seat: Seat,
     /// What it says; `Err` why it says nothing, `None` before it was asked.
-    said: Option<Result<SaidBySentinel, String>>,
-    /// The Sentinels that it last told of.
-    others: Vec<Address>,
-    is_promoting: bool,
+    said: Option<Result<SentinelAnswer, String>>,
+    /// Its answer is about another deployment than the one in use.
+    is_foreign: bool,
 }
 
 impl KnownSentinel {
+    fn answer(&self) -> Option<&SentinelAnswer> {
+        self.said.as_ref()?.as_ref().ok()
+    }
+
+    /// Its answer, if that is about the deployment in use.
+    fn trusted_answer(&self) -> Option<&SentinelAnswer> {
+        self.answer().filter(|_| !self.is_foreign)
+    }
+
     fn is_replacing(&self, master: &SaidBySentinel) -> bool {
-        self.is_promoting && matches!(&self.said, Some(Ok(said)) if said == master)
+        self.answer().is_some_and(|answer| answer.is_promoting && answer.said == *master)
     }
 }
 
@@ -44,7 +53,8 @@ pub(super) struct Council {
     /// Those of the seats that nobody talks to yet.
     new: RefCell<Vec<Seat>>,
     arrived: Notify,
-    believed: RefCell<Option<SaidBySentinel>>,
+    /// The latest answer that named the master in use. It also identifies the deployment.
+    believed: RefCell<Option<SentinelAnswer>>,
     /// None of them answers, which the log has told.
     is_deserted: Cell<bool>,
     master: watch::Sender<Master>,
@@ -80,7 +90,7 @@ impl Council {
             return;
         }
         let seat = Seat { address: address.clone() };
-        seats.push(KnownSentinel { seat: seat.clone(), said: None, others: Vec::new(), is_promoting: false });
+        seats.push(KnownSentinel { seat: seat.clone(), said: None, is_foreign: false });
         self.new.borrow_mut().push(seat);
         self.arrived.notify_one();
     }
@@ -114,20 +124,16 @@ impl Council {
     }
 
     pub(super) fn has_answered(&self, seat: &Seat, answer: SentinelAnswer) {
-        answer.others.iter().for_each(|address| self.seat(address));
-        if let Some(known) = self.seats.borrow_mut().iter_mut().find(|known| known.seat == *seat) {
-            (known.others, known.is_promoting) = (answer.others, answer.is_promoting);
-        }
-        self.hears(seat, Ok(answer.said));
+        self.hears(seat, Ok(answer));
     }
 
     /// Whether a silent one is there no more: it is none of the URL's, and no other that answers tells of it. Sentinels that are set up
     /// anew at other addresses would else never be most of all.
     pub(super) fn dismisses(&self, seat: &Seat) -> bool {
         let mut seats = self.seats.borrow_mut();
-        let answers = |known: &&KnownSentinel| matches!(known.said, Some(Ok(_)));
-        let is_told_of = seats.iter().filter(answers).any(|known| known.others.contains(&seat.address));
-        let is_anybody_there = seats.iter().any(|known| answers(&known));
+        let answers = || seats.iter().filter_map(KnownSentinel::trusted_answer);
+        let is_told_of = answers().any(|answer| answer.others.contains(&seat.address));
+        let is_anybody_there = answers().next().is_some();
         if self.sentinels.addresses.contains(&seat.address) || is_told_of || !is_anybody_there {
             return false;
         }
@@ -140,15 +146,59 @@ impl Council {
         self.hears(seat, Err(why.to_owned()));
     }
 
-    fn hears(&self, seat: &Seat, said: Result<SaidBySentinel, String>) {
-        let mut seats = self.seats.borrow_mut();
-        if let Some(known) = seats.iter_mut().find(|known| known.seat == *seat) {
+    fn hears(&self, seat: &Seat, said: Result<SentinelAnswer, String>) {
+        if let Some(known) = self.seats.borrow_mut().iter_mut().find(|known| known.seat == *seat) {
             known.said = Some(said);
         }
-        let all: Vec<SaidBySentinel> =
-            seats.iter().filter_map(|known| known.said.as_ref()?.as_ref().ok()).cloned().collect();
+        if let Some(deployment) = self.select_deployment() {
+            self.mark_foreign(&deployment);
+            self.select_master();
+            self.discover_peers();
+        }
+        self.publish();
+    }
+
+    /// An answer that identifies the deployment to follow. Forgets the master if the deployment has changed.
+    fn select_deployment(&self) -> Option<SentinelAnswer> {
+        let (seats, mut believed) = (self.seats.borrow(), self.believed.borrow_mut());
+        let (listed, discovered): (Vec<_>, Vec<_>) =
+            seats.iter().partition(|known| self.sentinels.addresses.contains(&known.seat.address));
+        let reports = Reports {
+            listed: listed.iter().filter_map(|known| known.answer()).collect(),
+            discovered: discovered.iter().filter_map(|known| known.answer()).collect(),
+            listed_total: listed.len(),
+        };
+        let Some(current) = &*believed else {
+            let is_complete = listed.iter().all(|known| known.said.is_some());
+            return reports.majority().or_else(|| reports.plurality().filter(|_| is_complete)).cloned();
+        };
+        let Some(replacement) = reports.replacement(current) else { return Some(current.clone()) };
+        tracing::warn!(
+            name = %self.sentinels.name, master = %replacement.said.master,
+            "most Sentinels in the upstream URL now monitor other servers; following them"
+        );
+        *believed = None;
+        Some(replacement.clone())
+    }
+
+    fn mark_foreign(&self, deployment: &SentinelAnswer) {
+        for known in self.seats.borrow_mut().iter_mut() {
+            let foreign = known.answer().filter(|answer| !deployment.is_same_deployment(answer));
+            if let Some(answer) = foreign.filter(|_| !known.is_foreign) {
+                tracing::warn!(
+                    sentinel = %known.seat.address, its_master = %answer.said.master, master = %deployment.said.master,
+                    "ignoring a Sentinel of another deployment; check the addresses in the upstream URL"
+                );
+            }
+            known.is_foreign = foreign.is_some();
+        }
+    }
+
+    fn select_master(&self) {
+        let (seats, mut believed) = (self.seats.borrow(), self.believed.borrow_mut());
+        let answers = || seats.iter().filter_map(KnownSentinel::trusted_answer);
+        let all: Vec<SaidBySentinel> = answers().map(|answer| answer.said.clone()).collect();
         let is_deserted = all.is_empty() && seats.iter().all(|known| known.said.is_some());
-        let mut believed = self.believed.borrow_mut();
         if believed.is_some() && self.is_deserted.replace(is_deserted) != is_deserted {
             match is_deserted {
                 true => {
@@ -157,9 +207,27 @@ impl Council {
                 false => tracing::info!(name = %self.sentinels.name, "a Sentinel is reachable again"),
             }
         }
-        // If none answers, the last known master is still the best guess.
-        *believed = master_of(&all, seats.len(), believed.as_ref()).or(believed.take());
-        let now = match &*believed {
+        let members = seats.iter().filter(|known| !known.is_foreign).count();
+        let master = master_of(&all, members, believed.as_ref().map(|answer| &answer.said));
+        let naming_it = answers().filter(|answer| Some(&answer.said) == master.as_ref());
+        // If none names it now, the last known master is still the best guess.
+        if let Some(answer) = naming_it.max_by_key(|answer| answer.replicas.as_ref().map(Vec::len)) {
+            *believed = Some(answer.clone());
+        }
+    }
+
+    /// The peers of a foreign Sentinel are never asked.
+    fn discover_peers(&self) {
+        let seats = self.seats.borrow();
+        let answers = seats.iter().filter_map(KnownSentinel::trusted_answer);
+        let peers: Vec<Address> = answers.flat_map(|answer| answer.others.clone()).collect();
+        drop(seats);
+        peers.iter().for_each(|address| self.seat(address));
+    }
+
+    fn publish(&self) {
+        let seats = self.seats.borrow();
+        let now = match self.believed.borrow().as_ref().map(|answer| &answer.said) {
             // A failed master that returns now, perhaps empty, still calls itself the master. What it is sent would be lost.
             Some(said) if seats.iter().any(|known| known.is_replacing(said)) => {
                 Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.sentinels.name).into())
@@ -184,11 +252,16 @@ impl Council {
     }
 
     fn why_nobody(&self, seats: &[KnownSentinel]) -> String {
-        let each = seats.iter().filter_map(|known| {
-            let why = known.said.as_ref()?.as_ref().err()?;
-            Some(format!("{}: {why}", known.seat.address))
+        let each = seats.iter().filter_map(|known| match known.said.as_ref()? {
+            Ok(answer) => Some(format!("{}: names {}", known.seat.address, answer.said.master)),
+            Err(why) => Some(format!("{}: {why}", known.seat.address)),
         });
-        format!("no Sentinel reports the master '{}' ({})", self.sentinels.name, each.collect::<Vec<_>>().join("; "))
+        let (name, each) = (&self.sentinels.name, each.collect::<Vec<_>>().join("; "));
+        if seats.iter().any(|known| known.answer().is_some()) {
+            format!("the Sentinels for '{name}' belong to different deployments; correct the upstream URL ({each})")
+        } else {
+            format!("no Sentinel reports the master '{name}' ({each})")
+        }
     }
 }
 
@@ -201,19 +274,94 @@ mod tests {
         Address::Tcp { host: "10.0.0.1".into(), port }
     }
 
+    /// Servers 70 to 79 are one deployment, and 80 to 89 another.
     fn names(master: u16, epoch: u64, others: &[u16]) -> SentinelAnswer {
-        let said = SaidBySentinel { master: at(master), epoch };
-        SentinelAnswer { is_promoting: false, said, others: others.iter().copied().map(at).collect() }
+        let first = master / 10 * 10;
+        SentinelAnswer {
+            said: SaidBySentinel { master: at(master), epoch },
+            others: others.iter().copied().map(at).collect(),
+            is_promoting: false,
+            monitored: Some(at(master)),
+            replicas: Some((first..first + 3).filter(|port| *port != master).map(at).collect()),
+        }
+    }
+
+    fn seat(port: u16) -> Seat {
+        Seat { address: at(port) }
+    }
+
+    fn council_of(ports: &[u16]) -> (Council, watch::Receiver<Master>) {
+        let addresses: Vec<String> = ports.iter().map(|port| at(*port).to_string()).collect();
+        let Ok(Upstream::Sentinel(sentinels)) =
+            Upstream::parse(&format!("redis-sentinel://{}/name", addresses.join(",")))
+        else {
+            panic!("a URL")
+        };
+        let (tell, master) = watch::channel(sentinels.nobody_yet());
+        (Council::new(sentinels, tell), master)
+    }
+
+    #[test]
+    fn a_foreign_sentinel_is_ignored_in_whatever_order_they_answer() {
+        for order in [[3, 1, 2], [1, 3, 2], [1, 2, 3]] {
+            let (council, master) = council_of(&[1, 2, 3]);
+            for port in order {
+                let answer = if port == 3 { names(80, 99, &[4, 5]) } else { names(70, 1, &[3 - port]) };
+                council.has_answered(&seat(port), answer);
+                assert_ne!(*master.borrow(), Master::At(at(80)), "{order:?}");
+            }
+            assert_eq!(*master.borrow(), Master::At(at(70)));
+            assert_eq!(council.seats.borrow().len(), 3, "its peers are not asked");
+            council.is_silent(&seat(1), "gone");
+            council.is_silent(&seat(2), "gone");
+            assert_eq!(*master.borrow(), Master::At(at(70)), "it does not win by being the last");
+            council.has_answered(&seat(2), names(71, 2, &[1]));
+            assert_eq!(*master.borrow(), Master::At(at(71)), "one Sentinel of the deployment reports a failover");
+        }
+    }
+
+    #[test]
+    fn a_foreign_sentinel_at_the_only_listed_address_loses_to_the_discovered_ones() {
+        let (council, master) = council_of(&[1]);
+        for (one, others) in [(1, [2, 3]), (2, [1, 3]), (3, [1, 2])] {
+            council.has_answered(&seat(one), names(70, 1, &others));
+        }
+        council.has_answered(&seat(1), names(80, 99, &[4, 5]));
+        assert_eq!(*master.borrow(), Master::At(at(70)));
+    }
+
+    #[test]
+    fn a_tie_between_deployments_gives_no_master_and_says_why() {
+        let (council, master) = council_of(&[1, 2]);
+        council.has_answered(&seat(1), names(80, 99, &[]));
+        council.has_answered(&seat(2), names(70, 1, &[]));
+        let Master::Unknown(why) = master.borrow().clone() else { panic!("one was chosen") };
+        assert!(why.contains("different deployments") && why.contains("10.0.0.1:1: names 10.0.0.1:80"), "{why}");
+    }
+
+    #[test]
+    fn a_failover_is_followed_where_replicas_may_not_be_listed() {
+        let (council, master) = council_of(&[1, 2, 3]);
+        let answer = |master, epoch, others| SentinelAnswer { replicas: None, ..names(master, epoch, others) };
+        council.has_answered(&seat(1), answer(70, 1, &[2, 3]));
+        council.has_answered(&seat(2), answer(70, 1, &[1, 3]));
+        council.has_answered(&seat(3), answer(71, 2, &[1, 2]));
+        assert_eq!(*master.borrow(), Master::At(at(71)));
+    }
+
+    #[test]
+    fn sentinels_of_new_servers_are_followed_once_they_have_most_listed_addresses() {
+        let (council, master) = council_of(&[1, 2, 3]);
+        (1..=3).for_each(|port| council.has_answered(&seat(port), names(70, 9, &[])));
+        council.has_answered(&seat(1), names(80, 0, &[]));
+        assert_eq!(*master.borrow(), Master::At(at(70)));
+        council.has_answered(&seat(2), names(80, 0, &[]));
+        assert_eq!(*master.borrow(), Master::At(at(80)));
     }
 
     #[test]
     fn sentinels_that_come_back_at_other_addresses_are_believed() {
-        let Ok(Upstream::Sentinel(sentinels)) = Upstream::parse("redis-sentinel://10.0.0.1:1/name") else {
-            panic!("a URL")
-        };
-        let (tell, master) = watch::channel(sentinels.nobody_yet());
-        let council = Council::new(sentinels, tell);
-        let seat = |port| Seat { address: at(port) };
+        let (council, master) = council_of(&[1]);
         for (one, others) in [(1, [2, 3]), (2, [1, 3]), (3, [1, 2])] {
             council.has_answered(&seat(one), names(70, 9, &others));
         }

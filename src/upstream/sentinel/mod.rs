@@ -83,6 +83,7 @@ enum SentinelReply {
     Subscription,
     Address,
     State,
+    Replicas,
     Others,
 }
 
@@ -156,14 +157,16 @@ async fn ask(link: &mut WatchLink<SentinelReply>, name: &str) -> Result<Sentinel
     let name_bytes = name.as_bytes();
     link.send(&[b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", name_bytes], SentinelReply::Address);
     link.send(&[b"SENTINEL", b"MASTER", name_bytes], SentinelReply::State);
+    link.send(&[b"SENTINEL", b"REPLICAS", name_bytes], SentinelReply::Replicas);
     link.send(&[b"SENTINEL", b"SENTINELS", name_bytes], SentinelReply::Others);
-    let (mut address, mut state) = (Vec::new(), Vec::new());
+    let (mut address, mut state, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
     loop {
         match link.hear().await? {
             Heard::Reply(SentinelReply::Address, reply) => address = reply.unwrap_or_default(),
             Heard::Reply(SentinelReply::State, reply) => state = reply.unwrap_or_default(),
+            Heard::Reply(SentinelReply::Replicas, reply) => replicas = reply.unwrap_or_default(),
             Heard::Reply(SentinelReply::Others, reply) => {
-                return answer::read(&address, &state, &reply.unwrap_or_default(), name);
+                return answer::read([&address, &state, &replicas, &reply.unwrap_or_default()], name);
             }
             // Told in the meantime, and asked already.
             _ => {}

@@ -1,0 +1,94 @@
+//! Decides which deployment the addresses in a Sentinel or cluster URL stand for.
+//!
+//! Addresses get reused, so a listed address can lead to a Sentinel or cluster node of another deployment. Epochs are comparable only
+//! within one deployment. Its reports must therefore be selected before the newest configuration is.
+
+/// What one Sentinel or cluster node reports about its deployment.
+pub trait TopologyReport {
+    /// Whether both reports describe the same deployment, perhaps at different times.
+    fn is_same_deployment(&self, other: &Self) -> bool;
+}
+
+/// The reports of those that answer now.
+pub struct Reports<'a, R> {
+    /// From addresses in the URL.
+    pub listed: Vec<&'a R>,
+    /// From addresses that the deployment in use has named.
+    pub discovered: Vec<&'a R>,
+    /// How many addresses the URL has.
+    pub listed_total: usize,
+}
+
+impl<'a, R: TopologyReport> Reports<'a, R> {
+    /// The deployment that more than half of the listed addresses belong to.
+    pub fn majority(&self) -> Option<&'a R> {
+        self.listed.iter().copied().find(|report| 2 * votes(&self.listed, report) > self.listed_total)
+    }
+
+    /// The deployment that more listed addresses belong to than to any other. For the first choice, once no more answers are expected.
+    pub fn plurality(&self) -> Option<&'a R> {
+        let count = |report: &R| votes(&self.listed, report);
+        let best = self.listed.iter().copied().max_by_key(|report| count(report))?;
+        let is_tied = self.listed.iter().any(|other| !best.is_same_deployment(other) && count(other) == count(best));
+        (!is_tied).then_some(best)
+    }
+
+    /// The deployment that has replaced `current`: it has most listed addresses, and more members that answer. Silence of `current`
+    /// is not enough, because its clients may still hold locks.
+    pub fn replacement(&self, current: &R) -> Option<&'a R> {
+        let members = |report: &R| votes(&self.listed, report) + votes(&self.discovered, report);
+        self.majority().filter(|other| !current.is_same_deployment(other) && members(other) > members(current))
+    }
+}
+
+fn votes<R: TopologyReport>(reports: &[&R], candidate: &R) -> usize {
+    reports.iter().filter(|report| candidate.is_same_deployment(report)).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl TopologyReport for u8 {
+        fn is_same_deployment(&self, other: &Self) -> bool {
+            self == other
+        }
+    }
+
+    /// One letter for each address: its deployment, or `-` if it does not answer.
+    fn reports<'a>(listed: &'a str, discovered: &'a str) -> Reports<'a, u8> {
+        let answers = |text: &'a str| text.as_bytes().iter().filter(|letter| **letter != b'-').collect();
+        Reports { listed: answers(listed), discovered: answers(discovered), listed_total: listed.len() }
+    }
+
+    #[test]
+    fn the_first_choice_needs_a_majority_or_a_clear_plurality() {
+        for (listed, majority, plurality) in [
+            ("baa", Some(&b'a'), Some(&b'a')),
+            ("a--", None, Some(&b'a')),
+            ("aab--", None, Some(&b'a')),
+            ("ab-", None, None),
+            ("---", None, None),
+        ] {
+            let reports = reports(listed, "");
+            assert_eq!((reports.majority(), reports.plurality()), (majority, plurality), "{listed}");
+        }
+    }
+
+    #[test]
+    fn a_deployment_is_replaced_only_by_one_with_most_listed_addresses_and_more_members() {
+        for (listed, discovered, is_replaced) in [
+            ("aab", "", false),
+            ("--b", "", false),
+            ("-b", "bb", false),
+            ("b", "aa", false),
+            ("b", "a-", false),
+            ("bba", "aa", false),
+            ("b", "--", true),
+            ("bba", "", true),
+        ] {
+            let replacement = reports(listed, discovered).replacement(&b'a');
+            assert_eq!(replacement, is_replaced.then_some(&b'b'), "{listed} {discovered}");
+        }
+    }
+}
