@@ -159,6 +159,9 @@ pub(super) enum CliCommand {
         /// Also fail if the upstream is unhealthy or authentication is required, and print the reason
         #[arg(long)]
         strict: bool,
+        /// Check only Lockgate itself, not its upstream; for probes that restart it
+        #[arg(long, conflicts_with = "strict")]
+        live: bool,
         #[command(flatten)]
         connect: Connect,
     },

@@ -91,7 +91,7 @@ pub(super) fn bench(bench: &Bench) -> ExitCode {
         match measured(bench, part) {
             Ok(measured) => all.push((part, measured)),
             Err(error) => {
-                eprintln!("lockgate: {}: {error}", bench.place);
+                eprintln!("lockgate: {}: {}", bench.place, bench.place.explain(error));
                 return ExitCode::from(FAILURE);
             }
         }

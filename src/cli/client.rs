@@ -45,6 +45,11 @@ pub(super) struct ServerPlace {
 impl ServerPlace {
     /// Connects and authenticates within `limit`.
     pub(super) fn connect(&self, limit: Duration) -> io::Result<Client> {
+        self.open(limit)?.handshake(&self.endpoint, limit)
+    }
+
+    /// Connects within `limit` and sends nothing, so the connection is in RESP2 and unauthenticated.
+    pub(super) fn open(&self, limit: Duration) -> io::Result<Client> {
         Client::connect(&self.endpoint, self.tls.as_deref(), limit)
     }
 }
@@ -93,25 +98,29 @@ impl Client {
             Address::Unix(path) => ClientStream::Unix(UnixStream::connect(path)?),
             Address::Nowhere(why) => return Err(io::Error::other(why.to_string())),
         };
-        let mut client = Client { stream, scanner: ReplyScanner::new(), input: Vec::new(), seen: 0 };
+        Ok(Client { stream, scanner: ReplyScanner::new(), input: Vec::new(), seen: 0 })
+    }
+
+    fn handshake(mut self, endpoint: &Endpoint, limit: Duration) -> io::Result<Client> {
+        let deadline = Instant::now() + limit;
         let mut hello: Vec<&[u8]> = vec![b"HELLO", b"3"];
         if let Some(password) = &endpoint.password {
             let user = endpoint.user.as_deref().unwrap_or("default");
             hello.extend([b"AUTH", user.as_bytes(), password.as_bytes()]);
         }
-        client.send(&hello)?;
-        let reply = client.reply(Instant::now() + limit)?;
+        self.send(&hello)?;
+        let reply = self.reply(deadline)?;
         if reply.first() == Some(&b'-') {
             return Err(io::Error::other(String::from_utf8_lossy(&reply[1..]).trim_end().to_owned()));
         }
         if endpoint.db != 0 {
-            client.send(&[b"SELECT", endpoint.db.to_string().as_bytes()])?;
-            let reply = client.reply(Instant::now() + limit)?;
+            self.send(&[b"SELECT", endpoint.db.to_string().as_bytes()])?;
+            let reply = self.reply(deadline)?;
             if reply.first() == Some(&b'-') {
                 return Err(io::Error::other(String::from_utf8_lossy(&reply[1..]).trim_end().to_owned()));
             }
         }
-        Ok(client)
+        Ok(self)
     }
 
     pub(super) fn send(&mut self, words: &[&[u8]]) -> io::Result<()> {

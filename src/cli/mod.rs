@@ -9,6 +9,7 @@ mod config;
 mod exec;
 mod learn;
 mod locks;
+mod outage;
 mod ping;
 mod shell;
 mod table;
@@ -75,11 +76,12 @@ pub fn run() -> ExitCode {
         CliCommand::Man { folder } => shell::man_pages(&folder),
         CliCommand::Audit { command: AuditCommand::Verify { files } } => audit::verify(&files),
         CliCommand::Become { command } => exec::become_command(&command),
-        CliCommand::Ping { timeout, strict, connect } => {
-            if !strict && connect.connect.is_none() && !sources.environment.contains_key(CONNECT_VARIABLE) {
+        CliCommand::Ping { timeout, strict, live, connect } => {
+            if !strict && !live && connect.connect.is_none() && !sources.environment.contains_key(CONNECT_VARIABLE) {
                 return ping::ping(&sources, timeout);
             }
             match running_lockgate(&sources, connect) {
+                Ok(place) if live => ping::ping_live(&place, timeout),
                 Ok(place) => ping::ping_place(&place, timeout, strict),
                 Err(code) => code,
             }

@@ -1,82 +1,135 @@
 //! `lockgate ping`: whether a running Lockgate, and the upstream behind it, answer, and whether that upstream is of use to it.
 
-use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
-use std::os::unix::net::UnixStream;
+use std::io;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use super::client::ServerPlace;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+
+use super::client::{Client, ServerPlace};
+use super::outage::{UPSTREAM_DOWN, is_unanswered};
 use super::{FAILURE, print, refuse};
 use crate::config::{self, Sources};
 use crate::protocol::frame::{Value, decode};
 use crate::tls::ClientTls;
+use crate::upstream::cluster::Seeds;
 use crate::upstream::dial::Connector;
-use crate::upstream::misfit::{Misfit, examine, examine_cluster};
+use crate::upstream::misfit::{Misfit, examine, examine_cluster_node};
 use crate::upstream::sentinel;
-use crate::upstream::url::{Address, Upstream};
+use crate::upstream::url::{Address, Endpoint, Upstream};
 
-/// A reply to PING is a short line; a longer one is not looked at to its end.
-const REPLY_MAX: usize = 512;
+/// How long after a failed `PING` the node may take to give the reason. Probes allow a second more than `--timeout`.
+const REASON_MAX: Duration = Duration::from_millis(300);
 
+/// What a direct connection to the configured upstream finds.
+enum UpstreamCheck {
+    Passed,
+    /// No reply, for this reason. The node may still have a way to it, such as a cluster node that is not in the URL.
+    Unreachable(String),
+    /// The node cannot grant locks, for this reason, even if it answers `PING`.
+    Unusable(String),
+}
+
+/// Checks the node of this configuration and its upstream, within `timeout` in total.
 pub(super) fn ping(sources: &Sources, timeout: Duration) -> ExitCode {
     let config = match config::load(sources) {
         Ok(loaded) => loaded.config,
         Err(problems) => return refuse(&problems),
     };
-    let tls = match ClientTls::for_upstream(&config) {
-        Ok(tls) => tls,
-        Err(error) => {
-            eprintln!("lockgate: {error}");
-            return ExitCode::from(FAILURE);
-        }
+    let connector = match ClientTls::for_upstream(&config) {
+        Ok(tls) => Connector::with_tls(tls),
+        Err(error) => return finish(Err(error.to_string())),
     };
-    let (address, upstream, connector) = (reachable(config.listen), config.upstream, Connector::with_tls(tls));
-    let also = || misfit_of(&upstream, &connector, timeout).map(|misfit| format!("; {misfit}")).unwrap_or_default();
-    match ask(&address, timeout) {
-        Ok(reply) if is_alive(&reply) => match misfit_of(&upstream, &connector, timeout) {
-            None => print(&format!("{reply}\n")),
-            Some(misfit) => {
-                eprintln!("lockgate: {address} answered: {reply}, but {misfit}");
-                ExitCode::from(FAILURE)
-            }
-        },
-        Ok(reply) => {
-            eprintln!("lockgate: {address} answered: {reply}{}", also());
-            ExitCode::from(FAILURE)
+    let place = ServerPlace { endpoint: Endpoint::at(reachable(config.listen)), tls: None };
+    let deadline = Instant::now() + timeout;
+    if let Err(why) = check_node(&place, timeout) {
+        return finish(Err(why));
+    }
+    let (reply, upstream) = std::thread::scope(|scope| {
+        let upstream = scope.spawn(|| check_upstream(&config.upstream, &connector, left(deadline)));
+        let reply = place.open(left(deadline)).and_then(|mut client| call(&mut client, b"PING", deadline));
+        (reply.map(|reply| line_of(&reply)), upstream.join().unwrap_or(UpstreamCheck::Passed))
+    });
+    finish(match (reply, upstream) {
+        (_, UpstreamCheck::Unusable(why)) => Err(format!("{place}: Lockgate answers, but {why}")),
+        (Ok(reply), _) if reply == "+PONG" => Ok(reply),
+        (Ok(reply), _) if !reply.starts_with("-NOAUTH") && !reply.starts_with("-UNAVAILABLE") => {
+            Err(format!("{place} answered: {reply}"))
         }
-        Err(error) => {
-            eprintln!("lockgate: {address} does not answer: {error}{}", also());
+        // A node with its own users sends NOAUTH without asking the upstream.
+        (_, UpstreamCheck::Unreachable(why)) => Err(format!("{place}: {UPSTREAM_DOWN}: {why}")),
+        (Ok(reply), UpstreamCheck::Passed) if reply.starts_with("-NOAUTH") => Ok(reply),
+        (Ok(reply), UpstreamCheck::Passed) => Err(failure(&place, &io::Error::other(reply))),
+        (Err(error), UpstreamCheck::Passed) => Err(failure(&place, &error)),
+    })
+}
+
+/// The same for a Lockgate that is named, as a client with its password; with `is_strict` its upstream has to be well, too.
+pub(super) fn ping_place(place: &ServerPlace, timeout: Duration, is_strict: bool) -> ExitCode {
+    let deadline = Instant::now() + timeout;
+    let exchange = || {
+        let mut client = place.connect(left(deadline))?;
+        // Health comes first: during an outage PING gets no reply that explains it.
+        if is_strict && let Some(trouble) = trouble_in(&call(&mut client, b"LOCK.HEALTH", deadline)?) {
+            return Err(io::Error::other(trouble));
+        }
+        let reply = line_of(&call(&mut client, b"PING", deadline)?);
+        if reply.starts_with('-') { Err(io::Error::other(reply)) } else { Ok(reply) }
+    };
+    finish(check_node(place, timeout).and_then(|()| exchange().map_err(|error| failure(place, &error))))
+}
+
+/// `--live`: checks only the node, for probes that restart it.
+pub(super) fn ping_live(place: &ServerPlace, timeout: Duration) -> ExitCode {
+    finish(check_node(place, timeout).map(|()| "+OK".to_owned()))
+}
+
+fn finish(outcome: Result<String, String>) -> ExitCode {
+    match outcome {
+        Ok(reply) => print(&format!("{reply}\n")),
+        Err(why) => {
+            eprintln!("lockgate: {why}");
             ExitCode::from(FAILURE)
         }
     }
 }
 
-/// The same for a Lockgate that is named, as a client with its password; with `is_strict` its upstream has to be well, too.
-pub(super) fn ping_place(place: &ServerPlace, timeout: Duration, is_strict: bool) -> ExitCode {
-    let until = Instant::now() + timeout;
-    let answer = place.connect(timeout).and_then(|mut client| {
-        // Health comes first: during an outage PING gets no reply that explains it.
-        if is_strict {
-            client.send(&[b"LOCK.HEALTH"])?;
-            let health = client.reply(until)?;
-            trouble_in(&health).map_or(Ok(()), |trouble| Err(io::Error::other(trouble)))?;
-        }
-        client.send(&[b"PING"])?;
-        let reply = client.reply(until)?;
-        if reply.first() == Some(&b'-') {
-            return Err(io::Error::other(line_of(&reply)));
-        }
-        Ok(line_of(&reply))
-    });
-    match answer {
-        Ok(reply) => print(&format!("{reply}\n")),
-        Err(error) => {
-            let why = if error.kind() == io::ErrorKind::TimedOut { too_late() } else { error };
-            eprintln!("lockgate: {place}: {why}");
-            ExitCode::from(FAILURE)
-        }
+fn check_node(place: &ServerPlace, timeout: Duration) -> Result<(), String> {
+    place.check_alive(timeout).map_err(|error| format!("{place} does not answer: {error}"))
+}
+
+/// The message for a failed exchange with a node that has passed [`check_node`].
+fn failure(place: &ServerPlace, error: &io::Error) -> String {
+    let text = error.to_string();
+    if is_unanswered(error) {
+        let why = reason_from_node(place).unwrap_or_else(|| format!("PING got no reply ({text})"));
+        format!("{place}: {UPSTREAM_DOWN}: {why}")
+    } else if text.trim_start_matches('-').starts_with("UNAVAILABLE") && text.contains("upstream") {
+        format!("{place}: {UPSTREAM_DOWN}: {text}")
+    } else if text.starts_with("health is") {
+        format!("{place}: Lockgate answers, but {text}")
+    } else {
+        format!("{place}: {text}")
     }
+}
+
+/// What `LOCK.HEALTH` reports, if a client without a password may run it.
+fn reason_from_node(place: &ServerPlace) -> Option<String> {
+    let deadline = Instant::now() + REASON_MAX;
+    let reply = call(&mut place.open(REASON_MAX).ok()?, b"LOCK.HEALTH", deadline).ok()?;
+    trouble_in(&reply).filter(|_| !reply.starts_with(b"-"))
+}
+
+fn call(client: &mut Client, command: &[u8], deadline: Instant) -> io::Result<Vec<u8>> {
+    client.send(&[command])?;
+    client.reply(deadline)
+}
+
+/// Never zero, which sockets reject as a timeout.
+fn left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
 }
 
 fn line_of(reply: &[u8]) -> String {
@@ -96,33 +149,71 @@ pub(super) fn trouble_in(reply: &[u8]) -> Option<String> {
     Some(format!("health is {status}: {}", says.join("; ")))
 }
 
-/// A server that asks for a password first has answered; whether we know one is not the question.
-fn is_alive(reply: &str) -> bool {
-    reply == "+PONG" || reply.starts_with("-NOAUTH")
+/// Examines the upstream as Lockgate itself would, within `limit` in total.
+fn check_upstream(upstream: &Upstream, connector: &Connector, limit: Duration) -> UpstreamCheck {
+    let deadline = Instant::now() + limit;
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+        return UpstreamCheck::Passed;
+    };
+    let found = runtime.block_on(async {
+        match upstream {
+            Upstream::Embedded => UpstreamCheck::Passed,
+            Upstream::Standalone(endpoint) => examine(endpoint, connector, limit).await.into(),
+            Upstream::Sentinel(sentinels) => match sentinel::find(sentinels, connector, limit).await {
+                Ok(endpoint) => examine(&endpoint, connector, left(deadline)).await.into(),
+                Err(why) => UpstreamCheck::Unusable(format!("its upstream does not: {}", Misfit::Nobody(why))),
+            },
+            Upstream::Quorum(members) => check_quorum(&members.endpoints, connector, limit).await,
+            Upstream::Cluster(seeds) => check_cluster(seeds, connector, limit).await,
+        }
+    });
+    // Dropping the runtime would wait for a name lookup that hangs.
+    runtime.shutdown_background();
+    found
 }
 
-/// What is wrong with the upstream of this configuration, as Lockgate itself would find it.
-fn misfit_of(upstream: &Upstream, connector: &Connector, timeout: Duration) -> Option<Misfit> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    runtime.block_on(async {
-        match upstream {
-            Upstream::Embedded => None,
-            Upstream::Standalone(endpoint) => examine(endpoint, connector, timeout).await,
-            Upstream::Sentinel(sentinels) => match sentinel::find(sentinels, connector, timeout).await {
-                Ok(endpoint) => examine(&endpoint, connector, timeout).await,
-                Err(why) => Some(Misfit::Nobody(why)),
-            },
-            Upstream::Quorum(members) => {
-                for endpoint in &members.endpoints {
-                    if let Some(misfit) = examine(endpoint, connector, timeout).await {
-                        return Some(misfit);
-                    }
-                }
-                None
-            }
-            Upstream::Cluster(seeds) => examine_cluster(seeds, connector, timeout).await,
+/// Any one master answers `PING` for a quorum, so the majority is counted here.
+async fn check_quorum(masters: &[Endpoint], connector: &Connector, limit: Duration) -> UpstreamCheck {
+    let mut unreachable = Vec::new();
+    for found in join_all(masters.iter().map(|master| examine(master, connector, limit))).await {
+        match found {
+            Ok(None) => {}
+            Ok(Some(misfit)) => return UpstreamCheck::Unusable(misfit.to_string()),
+            Err(why) => unreachable.push(why),
         }
-    })
+    }
+    let (up, all) = (masters.len() - unreachable.len(), masters.len());
+    if up * 2 > all {
+        return UpstreamCheck::Passed;
+    }
+    let why = unreachable.join("; ");
+    UpstreamCheck::Unusable(format!("its upstream does not: only {up} of {all} quorum masters reply ({why})"))
+}
+
+/// The first node of the URL that replies decides.
+async fn check_cluster(seeds: &Seeds, connector: &Connector, limit: Duration) -> UpstreamCheck {
+    let check = async |address: &Address| {
+        examine_cluster_node(&Endpoint { address: address.clone(), ..seeds.like.clone() }, connector, limit).await
+    };
+    let mut checks: FuturesUnordered<_> = seeds.addresses.iter().map(&check).collect();
+    let mut unreachable = Vec::new();
+    while let Some(found) = checks.next().await {
+        match found {
+            Ok(misfit) => return Ok(misfit).into(),
+            Err(why) => unreachable.push(why),
+        }
+    }
+    UpstreamCheck::Unreachable(unreachable.join("; "))
+}
+
+impl From<Result<Option<Misfit>, String>> for UpstreamCheck {
+    fn from(examined: Result<Option<Misfit>, String>) -> Self {
+        match examined {
+            Ok(None) => UpstreamCheck::Passed,
+            Ok(Some(misfit)) => UpstreamCheck::Unusable(misfit.to_string()),
+            Err(why) => UpstreamCheck::Unreachable(why),
+        }
+    }
 }
 
 /// "Every network" is an address to listen on, not one to connect to.
@@ -132,53 +223,4 @@ pub(super) fn reachable(listen: Address) -> Address {
         Address::Tcp { host, port } if host == "::" => Address::Tcp { host: "::1".to_owned(), port },
         other => other,
     }
-}
-
-fn ask(address: &Address, timeout: Duration) -> io::Result<String> {
-    let deadline = Instant::now() + timeout;
-    match address {
-        Address::Tcp { host, port } => {
-            let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve");
-            for place in (host.as_str(), *port).to_socket_addrs()? {
-                match TcpStream::connect_timeout(&place, left(deadline)?) {
-                    Ok(stream) => return converse(stream, deadline, TcpStream::set_read_timeout),
-                    Err(error) => last = error,
-                }
-            }
-            Err(last)
-        }
-        Address::Nowhere(why) => Err(io::Error::other(why.to_string())),
-        Address::Unix(path) => converse(UnixStream::connect(path)?, deadline, UnixStream::set_read_timeout),
-    }
-}
-
-/// Sends PING and reads one line. Each read gets what is left of the time, so that a server that sends byte by byte cannot
-/// hold a health check for ever.
-fn converse<S: Read + Write>(
-    mut stream: S,
-    deadline: Instant,
-    set_timeout: fn(&S, Option<Duration>) -> io::Result<()>,
-) -> io::Result<String> {
-    stream.write_all(b"PING\r\n")?;
-    let mut reply = Vec::new();
-    let mut chunk = [0; REPLY_MAX];
-    while !reply.contains(&b'\n') && reply.len() < REPLY_MAX {
-        set_timeout(&stream, Some(left(deadline)?))?;
-        match stream.read(&mut chunk) {
-            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
-            Ok(length) => reply.extend_from_slice(&chunk[..length]),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(too_late()),
-            Err(error) => return Err(error),
-        }
-    }
-    let line = reply.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    Ok(String::from_utf8_lossy(line).trim_end().to_owned())
-}
-
-fn left(deadline: Instant) -> io::Result<Duration> {
-    Some(deadline.saturating_duration_since(Instant::now())).filter(|left| !left.is_zero()).ok_or_else(too_late)
-}
-
-fn too_late() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "timed out")
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::cluster::Seeds;
 use super::dial::{Connector, DialError, DialTerms, Greet, Identity, LinkKey, dial, service_credentials};
 use super::url::Endpoint;
 use crate::domain::Resp;
@@ -91,44 +90,54 @@ fn shown(line: &[u8]) -> String {
     line.strip_prefix(b"-").unwrap_or(line).trim_ascii().escape_ascii().to_string()
 }
 
-/// Asks the upstream over a connection of its own. `None` where nothing is wrong, and where it cannot be reached or answers
-/// something that says neither.
-pub async fn examine(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> Option<Misfit> {
-    tokio::time::timeout(limit, look(endpoint, connector, limit)).await.unwrap_or_default()
+/// Asks the upstream over a connection of its own. `None` where nothing is wrong, or it answers something that says neither.
+///
+/// # Errors
+/// The address and why it did not reply within `limit`.
+pub async fn examine(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> Result<Option<Misfit>, String> {
+    let too_late = || DialError::Unreachable("no answer from the server in time".into());
+    let found = tokio::time::timeout(limit, look(endpoint, connector)).await;
+    found.unwrap_or_else(|_| Err(too_late())).or_else(|error| classify(endpoint, &error))
 }
 
-/// The same for a cluster: of the nodes that its URL names the first that answers.
-pub async fn examine_cluster(seeds: &Seeds, connector: &Connector, limit: Duration) -> Option<Misfit> {
-    for address in &seeds.addresses {
-        let endpoint = Endpoint { address: address.clone(), ..seeds.like.clone() };
-        let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V2 };
-        let limits = DialTerms { connect: limit, answer: limit, masters_only: false };
-        match dial(&endpoint, &key, Greet::Fully, connector, limits, Duration::ZERO).await {
-            Ok(dialled) => return (!dialled.is_cluster).then_some(Misfit::NoCluster),
-            Err(DialError::Refused(line)) => return Misfit::of_refusal(&endpoint, &line),
-            Err(DialError::Unreachable(_)) => {}
-        }
+/// The same for a node that the URL of a cluster names.
+///
+/// # Errors
+/// As for [`examine`].
+pub async fn examine_cluster_node(
+    endpoint: &Endpoint,
+    connector: &Connector,
+    limit: Duration,
+) -> Result<Option<Misfit>, String> {
+    let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V2 };
+    let limits = DialTerms { connect: limit, answer: limit, masters_only: false };
+    match dial(endpoint, &key, Greet::Fully, connector, limits, Duration::ZERO).await {
+        Ok(dialled) => Ok((!dialled.is_cluster).then_some(Misfit::NoCluster)),
+        Err(error) => classify(endpoint, &error),
     }
-    None
 }
 
-async fn look(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> Option<Misfit> {
+fn classify(endpoint: &Endpoint, error: &DialError) -> Result<Option<Misfit>, String> {
+    match error {
+        DialError::Refused(line) => Ok(Misfit::of_refusal(endpoint, line)),
+        DialError::Unreachable(why) => Err(format!("{}: {why}", endpoint.address)),
+    }
+}
+
+/// The caller limits the time.
+async fn look(endpoint: &Endpoint, connector: &Connector) -> Result<Option<Misfit>, DialError> {
     let identity = if service_credentials(endpoint).is_some() { Identity::Service } else { Identity::Anonymous };
     let key = LinkKey { identity, db: endpoint.db, resp: Resp::V2 };
-    let limits = DialTerms { connect: limit, answer: limit, masters_only: false };
-    let mut dialled = match dial(endpoint, &key, Greet::Fully, connector, limits, Duration::ZERO).await {
-        Ok(dialled) => dialled,
-        Err(DialError::Refused(line)) => return Misfit::of_refusal(endpoint, &line),
-        Err(DialError::Unreachable(_)) => return None,
-    };
+    let limits = DialTerms { connect: Duration::MAX, answer: Duration::MAX, masters_only: false };
+    let mut dialled = dial(endpoint, &key, Greet::Fully, connector, limits, Duration::ZERO).await?;
     if dialled.is_cluster {
-        return Some(Misfit::Cluster);
+        return Ok(Some(Misfit::Cluster));
     }
     let mut asked = Vec::new();
     encode_command(&[&b"INFO"[..], b"replication"], &mut asked);
     encode_command(&trial(), &mut asked);
-    let told = dialled.ask(&asked, 2).await.ok()?;
-    Misfit::of_role(&told[0]).or_else(|| Misfit::of_trial(&told[1]))
+    let told = dialled.ask(&asked, 2).await?;
+    Ok(Misfit::of_role(&told[0]).or_else(|| Misfit::of_trial(&told[1])))
 }
 
 /// A script that does not exist, on a key of Lockgate's own: what it is answered shows whether scripts may be run.

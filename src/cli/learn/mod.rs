@@ -24,8 +24,11 @@ use study::{Family, Study};
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// How often somebody may be found to want the end of it.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How long a queued `SET NX` waits in the rules that are proposed.
-const WAIT: &str = "5s";
+/// How long a queued `SET NX` waits in the rules that are proposed: below the read timeouts of redis-py (5 s) and go-redis (3 s).
+const WAIT: &str = "2s";
+/// A TOML comment, so that it can be pasted with the rules.
+const WAIT_ADVICE: &str =
+    "# Keep 'wait' below your clients' read timeout. A try-lock on a held key also blocks for that long.";
 
 /// Watches for `length`. `rules` are those in force, so that what they match already is said to be.
 pub(super) fn learn(place: &ServerPlace, length: Duration, rules: &Rules, as_json: bool) -> ExitCode {
@@ -33,7 +36,7 @@ pub(super) fn learn(place: &ServerPlace, length: Duration, rules: &Rules, as_jso
         Ok(study) if as_json => print(&format!("{}\n", as_array(&study, rules))),
         Ok(study) => print(&report(&study, rules)),
         Err(error) => {
-            eprintln!("lockgate: {place}: {error}");
+            eprintln!("lockgate: {place}: {}", place.explain(error));
             ExitCode::from(FAILURE)
         }
     }
@@ -126,7 +129,7 @@ fn report(study: &Study, rules: &Rules) -> String {
         .collect();
     if !proposed.is_empty() {
         out.push_str("\nThese rules would queue them (add mode = \"shadow\" to only count at first):\n");
-        out.push_str(&proposed);
+        out.push_str(&format!("\n{WAIT_ADVICE}{proposed}"));
     }
     out
 }

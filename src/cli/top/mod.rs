@@ -30,7 +30,7 @@ pub(super) fn top(place: &ServerPlace, every: Duration, as_json: bool) -> ExitCo
     match done {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("lockgate: {place}: {error}");
+            eprintln!("lockgate: {place}: {}", place.explain(error));
             ExitCode::from(FAILURE)
         }
     }

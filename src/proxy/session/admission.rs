@@ -116,6 +116,12 @@ pub(super) fn is_credentials(bytes: &[u8]) -> bool {
     }
 }
 
+/// Whether `bytes` begin with `QUIT`. It needs no permission, and liveness probes rely on a reply while the upstream hangs.
+pub(super) fn is_quit(bytes: &[u8]) -> bool {
+    let starts_with = |form: &[u8]| bytes.get(..form.len()).is_some_and(|start| start.eq_ignore_ascii_case(form));
+    starts_with(b"*1\r\n$4\r\nQUIT\r\n") || starts_with(b"QUIT\r\n")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -653,7 +653,7 @@ impl Session {
         if self.master.is_former() {
             self.follows();
         }
-        if self.must_ask() && !admission::is_credentials(bytes) {
+        if self.must_ask() && !admission::is_credentials(bytes) && !admission::is_quit(bytes) {
             return Some(Progress::Pause(Pause::Unknown));
         }
         if self.is_held_in_line() {

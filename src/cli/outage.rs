@@ -1,0 +1,48 @@
+//! Tells a node that is down from one whose upstream is down. Both look like a timeout or a closed connection, because a node holds
+//! commands during an outage and then disconnects.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use super::client::ServerPlace;
+
+/// What every subcommand prints about a live node during an outage.
+pub(super) const UPSTREAM_DOWN: &str = "Lockgate answers, but its upstream does not";
+/// The time limit of each probe that [`ServerPlace::explain`] adds.
+const PROBE_MAX: Duration = Duration::from_secs(1);
+
+impl ServerPlace {
+    /// Succeeds if the node itself replies. `QUIT` needs neither a password nor the upstream. An error reply counts: a node at its
+    /// connection limit is alive.
+    pub(super) fn check_alive(&self, limit: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + limit;
+        let mut client = self.open(limit)?;
+        client.send(&[b"QUIT"])?;
+        client.reply(deadline).map(drop)
+    }
+
+    /// Replaces `error`, which ended an exchange with this node, if an upstream outage is its cause.
+    pub(super) fn explain(&self, error: io::Error) -> io::Error {
+        let is_outage = is_unanswered(&error)
+            && self.check_alive(PROBE_MAX).is_ok()
+            && self.ping_upstream().is_err_and(|error| is_unanswered(&error));
+        if is_outage {
+            io::Error::other(format!("{UPSTREAM_DOWN}; run 'lockgate check' for the reason"))
+        } else {
+            error
+        }
+    }
+
+    fn ping_upstream(&self) -> io::Result<()> {
+        let deadline = Instant::now() + PROBE_MAX;
+        let mut client = self.connect(PROBE_MAX)?;
+        client.send(&[b"PING"])?;
+        client.reply(deadline).map(drop)
+    }
+}
+
+/// Whether a command on an open connection got no reply.
+pub(super) fn is_unanswered(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, TimedOut, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | TimedOut | UnexpectedEof)
+}
