@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::desk::Shared;
 use super::query::Query;
+use super::tls_metrics::TlsMetrics;
 use super::{json as as_json, metrics, problem};
 use crate::coordinator::{Buckets, LockReply};
 use crate::events::shown;
@@ -24,7 +25,7 @@ pub(super) async fn scrape(State(shared): State<Shared>, headers: HeaderMap) -> 
     const OPEN: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
     let handle = &shared.0.handle;
-    let report = handle.coordinator().health_report();
+    let report = handle.coordinator().upstream_report();
     let scrape = metrics::Scrape {
         figures: handle.coordinator().figures(),
         clients: handle.clients() as u64,
@@ -32,7 +33,10 @@ pub(super) async fn scrape(State(shared): State<Shared>, headers: HeaderMap) -> 
         own_links_taken: handle.own_links_taken(),
         commands: handle.commands(),
         wrong_passwords: handle.wrong_passwords(),
-        certificate_ends_at: handle.certificate_ends_at(),
+        tls: TlsMetrics {
+            periods: handle.coordinator().health().validity_periods(),
+            now_s: (handle.coordinator().unix_ms() / 1000).cast_signed(),
+        },
         is_ready: shared.0.readiness().await.is_ok(),
         upstreams: handle.coordinator().by_server(&report).into_iter().map(|(server, _)| server).collect(),
     };
@@ -62,7 +66,7 @@ pub(super) async fn latency(State(shared): State<Shared>) -> Response {
 }
 
 fn told(Buckets { sum_seconds, count, buckets }: &Buckets) -> Value {
-    let bounded = |up_to: f64| if up_to == f64::MAX { Value::Null } else { json!(up_to) };
+    let bounded = |up_to: f64| if up_to.is_infinite() { Value::Null } else { json!(up_to) };
     let buckets: Vec<Value> =
         buckets.iter().map(|(up_to, count)| json!({ "up_to": bounded(*up_to), "count": count })).collect();
     json!({ "count": count, "sum_seconds": sum_seconds, "buckets": buckets })

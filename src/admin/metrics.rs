@@ -10,6 +10,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
+use super::tls_metrics::TlsMetrics;
 use super::upstream_metrics::UpstreamMetrics;
 use crate::coordinator::{Buckets, Figures};
 use crate::health::Report;
@@ -25,7 +26,7 @@ pub(super) struct Scrape {
     pub own_links_taken: Vec<(&'static str, u64)>,
     pub commands: [(&'static str, u64); 3],
     pub wrong_passwords: u64,
-    pub certificate_ends_at: Option<i64>,
+    pub tls: TlsMetrics,
     pub is_ready: bool,
     pub upstreams: Vec<ServerStanding>,
 }
@@ -88,8 +89,13 @@ impl Collector for Scrape {
             ("locks_active", "Locks granted by this node and not known to have ended", figures.active_locks),
             ("locks_bound", "Locks that are renewed for a connection", figures.bound_locks),
             ("nodes", "Live Lockgate nodes, including this one", figures.nodes),
+            (
+                "nodes_lost",
+                "Nodes that went silent without a shutdown in the last 30 minutes and are still gone",
+                figures.nodes_lost,
+            ),
             ("mode", "Locking mode: 2 on, 1 shadow, 0 off", figures.mode.level()),
-            ("health_score", "Upstream health, from 0 to 100", figures.health_score),
+            ("health_score", "Health of the upstream and the certificates, from 0 to 100", figures.health_score),
             ("clients_connected", "Client connections", self.clients),
             ("redis_connections_active", "Upstream connections dedicated to one client", self.own_links),
             (
@@ -105,10 +111,7 @@ impl Collector for Scrape {
         let (name, help) = ("lock_longest_wait_seconds", "Longest current wait at the head of a queue");
         let longest = ConstGauge::new(figures.longest_wait_ms as f64 / 1000.0);
         longest.encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
-        if let Some(at) = self.certificate_ends_at {
-            let (name, help) = ("certificate_end_timestamp_seconds", "Expiry time of the TLS server certificate");
-            ConstGauge::new(at).encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
-        }
+        self.tls.encode(&mut to)?;
         let ends = figures.ends.iter().map(|(end, count)| (*end, *count));
         family(&mut to, "lock_results", "Lock requests by result", "result", ends)?;
         let shadow = figures.shadow.figures().into_iter();

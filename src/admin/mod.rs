@@ -14,6 +14,7 @@ mod metrics;
 mod page;
 mod query;
 mod serve;
+mod tls_metrics;
 mod upstream_metrics;
 
 use std::io;

@@ -12,6 +12,7 @@ use crate::events::Notice;
 use crate::health::webhook::{self, Webhook};
 use crate::health::{Alerts, Health, HealthReason, Prober, Report, combine};
 use crate::observe::seldom::Seldom;
+use crate::tls::deciding_periods;
 use crate::upstream::links::LinkSettings;
 use crate::upstream::servers::{BreakerChange, ServerStanding, Servers};
 use crate::upstream::topology::Topology;
@@ -22,8 +23,14 @@ impl Coordinator {
         &self.health
     }
 
-    /// How the upstream is, by what is known now. What it tells of itself is asked for from then on, for a minute.
+    /// The health of the upstream and of this node's certificates.
     pub fn health_report(&self) -> Report {
+        let now_s = (self.unix_ms() / 1000).cast_signed();
+        self.upstream_report().with_certificates(&deciding_periods(&self.health.validity_periods(), now_s), now_s)
+    }
+
+    /// How the upstream is, by what is known now. What it tells of itself is asked for from then on, for a minute.
+    pub fn upstream_report(&self) -> Report {
         let now = self.now();
         let Some(list) = self.probed.get() else {
             self.health.is_asked_for(now);

@@ -24,6 +24,7 @@ mod info;
 mod keepalive;
 mod leadership;
 mod list;
+mod lost_nodes;
 mod many;
 mod nodes;
 mod pattern;

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, oneshot};
 
+use super::lost_nodes::LostNodes;
 use super::peers::Talk;
 use super::presence::{Load, Peer, SaidByNode, presence};
 use super::seal::{Addressee, Letter, Seal, Unsealed};
@@ -86,6 +87,7 @@ struct Circle {
     /// Those who were there and are so no more, by name and life, with the number of their last message:
     /// what they sent up to then may have been recorded. When it is full, a new hearing makes all of that void.
     gone: FastMap<(Arc<str>, u64), u64>,
+    lost: LostNodes,
     /// Names the present subscription, and only grows: whoever wants to be known has to say it.
     hearing: u64,
     /// Since when this node hears the others without a gap.
@@ -141,6 +143,7 @@ impl Nodes {
         let circle = Circle {
             peers: FastMap::default(),
             gone: FastMap::default(),
+            lost: LostNodes::default(),
             hearing: me.instance,
             hears_since: None,
             introduced: (Moment::default(), 0),
@@ -281,6 +284,7 @@ impl Nodes {
                 let peer = said.peer(letter, now, None);
                 complain_or_tell(letter.from, &peer);
                 place.insert(peer);
+                circle.lost.remove(letter.from);
                 self.duty.notify_one();
             }
         }
@@ -377,6 +381,7 @@ impl Nodes {
         for id in &dead {
             tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
             circle.forgets(id);
+            circle.lost.insert(id.clone(), asked);
         }
         if !dead.is_empty() {
             circle.must_clean = true;
@@ -385,6 +390,11 @@ impl Nodes {
             self.duty.notify_one();
         }
         !dead.is_empty()
+    }
+
+    /// How many nodes recently missed their heartbeats and have not returned. A node that shuts down is not one of them.
+    pub fn lost_count(&self, now: Moment) -> usize {
+        self.lock().lost.count(now)
     }
 
     /// When the next node will have been silent for too long, if it stays so.
@@ -718,6 +728,18 @@ mod tests {
         assert_eq!(hear(&a, &b, &says(&b, "alive"), at(3500)), 2, "b still knows a, and is asked to say so");
         assert_eq!(names(&a), ["b"]);
         assert!(is_heeded(&a.heard(&asks(&b, "a"), at(3600))) && is_heeded(&b.heard(&asks(&a, "b"), at(3600))));
+    }
+
+    #[test]
+    fn a_silent_node_is_lost_until_it_returns_or_half_an_hour_has_passed() {
+        let (a, b) = pair();
+        a.judge(at(3000));
+        assert_eq!((a.lost_count(at(1_802_999)), a.lost_count(at(1_803_000))), (1, 0));
+        hear(&a, &b, &says(&b, "alive"), at(3500));
+        assert_eq!(a.lost_count(at(3500)), 0);
+        a.heard(&says(&b, "bye"), at(4000));
+        a.judge(at(9000));
+        assert!(a.is_alone() && a.lost_count(at(9000)) == 0, "a shutdown is no loss");
     }
 
     #[test]

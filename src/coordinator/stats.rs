@@ -82,6 +82,8 @@ pub struct Figures {
     pub bound_locks: u64,
     /// Nodes that are there, with this one.
     pub nodes: u64,
+    /// Nodes that recently went silent without shutting down.
+    pub nodes_lost: u64,
     /// How much of Lockgate is at work for the locks.
     pub mode: Mode,
     /// What Lockgate would have done for calls in the shadow.
@@ -406,6 +408,7 @@ impl Coordinator {
             active_locks: self.holds.by_key.count(self.now()) as u64,
             bound_locks: self.keepalives.count() as u64,
             nodes: self.nodes.names().len() as u64 + 1,
+            nodes_lost: self.nodes.lost_count(self.now()) as u64,
             mode: self.mode(),
             shadow: Would::sum(self.in_shadow().0.iter().map(|(_, would)| would)),
             events_dropped: self.events.dropped(),

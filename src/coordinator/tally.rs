@@ -50,22 +50,14 @@ pub struct Buckets {
     pub buckets: Vec<(f64, u64)>,
 }
 
-/// Upper bounds of buckets, in µs: from a grant without a wait to the longest wait.
-const BOUNDS_US: [u64; 14] = [
-    250,
-    500,
-    1_000,
-    2_500,
-    5_000,
-    10_000,
-    50_000,
-    100_000,
-    500_000,
-    1_000_000,
-    5_000_000,
-    30_000_000,
-    120_000_000,
-    600_000_000,
+/// Upper bounds of buckets, in µs: from a grant without a wait to an hour. Prometheus interpolates within a bucket, so
+/// steps of at most 2.5 keep its quantiles within that factor.
+#[rustfmt::skip]
+const BOUNDS_US: [u64; 23] = [
+    100, 250, 500,
+    1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
+    1_000_000, 2_500_000, 5_000_000, 12_000_000, 30_000_000, 60_000_000, 120_000_000, 300_000_000, 600_000_000,
+    1_500_000_000, 3_600_000_000,
 ];
 
 /// How often something was asked for, and how often granted.
@@ -101,6 +93,8 @@ struct Page {
     counts: Counts,
     /// Made when first needed.
     spans: [Option<Box<Histogram<u64>>>; Span::COUNT],
+    /// Exact totals in µs. The histograms round, and cap at `LONGEST_US`.
+    totals_us: [u64; Span::COUNT],
     rules: Shares,
     roles: Shares,
 }
@@ -108,6 +102,7 @@ struct Page {
 impl Page {
     fn took(&mut self, span: Span, us: u64) {
         record(self.spans[span as usize].get_or_insert_with(new_histogram), us);
+        self.totals_us[span as usize] = self.totals_us[span as usize].saturating_add(us);
     }
 }
 
@@ -224,9 +219,11 @@ impl Tally {
 
     /// A measured time in buckets.
     pub fn buckets(&self, span: Span) -> Buckets {
-        let mut sum = new_histogram();
+        let (mut sum, mut total_us) = (new_histogram(), 0u64);
         for page in &self.0 {
-            if let Some(histogram) = &open(page).spans[span as usize] {
+            let page = open(page);
+            total_us = total_us.saturating_add(page.totals_us[span as usize]);
+            if let Some(histogram) = &page.spans[span as usize] {
                 // Of the same bounds, so that all of it fits.
                 let _ = sum.add(&**histogram);
             }
@@ -237,9 +234,8 @@ impl Tally {
             buckets.push((bound_us as f64 / 1e6, up_to.saturating_sub(below)));
             below = up_to;
         }
-        buckets.push((f64::MAX, sum.len().saturating_sub(below)));
-        let sum_seconds = if sum.is_empty() { 0.0 } else { sum.mean() * sum.len() as f64 / 1e6 };
-        Buckets { sum_seconds, count: sum.len(), buckets }
+        buckets.push((f64::INFINITY, sum.len().saturating_sub(below)));
+        Buckets { sum_seconds: total_us as f64 / 1e6, count: sum.len(), buckets }
     }
 
     /// The page of this thread.
@@ -334,7 +330,7 @@ mod tests {
         assert_eq!(sum.spans[Span::Hold as usize], Spread::default());
         let buckets = tally.buckets(Span::Wait);
         assert_eq!((buckets.count, buckets.buckets.iter().map(|(_, count)| count).sum::<u64>()), (400, 400));
-        assert!((buckets.sum_seconds - 20.2).abs() < 0.5, "{}", buckets.sum_seconds);
+        assert_eq!(buckets.sum_seconds, 20.2);
         let up_to_10_ms: u64 = buckets.buckets.iter().filter(|(bound, _)| *bound <= 0.01).map(|(_, count)| count).sum();
         assert!(up_to_10_ms.abs_diff(40) <= 4, "{up_to_10_ms}");
     }

@@ -40,7 +40,7 @@ impl Details {
     /// Reads the reply to `INFO`.
     pub fn read(info: &str) -> Self {
         let mut told = Details { snapshot_ok: true, append_ok: true, ..Details::default() };
-        let (mut product, mut version) = ("Redis", "");
+        let (mut product, mut version, mut backups) = ("Redis", "", 0);
         for (name, value) in info.lines().filter_map(|line| line.trim_end().split_once(':')) {
             let number = || value.parse().unwrap_or(0);
             match name {
@@ -51,6 +51,7 @@ impl Details {
                 "maxmemory_policy" => value.clone_into(&mut told.policy),
                 "role" => value.clone_into(&mut told.role),
                 "connected_slaves" => told.replicas = number(),
+                _ if is_backup(name, value) => backups += 1,
                 _ if is_replica_behind(name, value) => told.replicas_behind += 1,
                 "loading" => told.loading = value == "1",
                 "rdb_last_bgsave_status" => told.snapshot_ok = value == "ok",
@@ -62,6 +63,7 @@ impl Details {
                 _ => {}
             }
         }
+        told.replicas = told.replicas.saturating_sub(backups);
         if !version.is_empty() {
             told.server = format!("{product} {version}");
         }
@@ -86,6 +88,11 @@ impl Details {
     pub fn memory_share(&self) -> Option<f64> {
         (self.memory_max > 0).then(|| self.memory_used as f64 / self.memory_max as f64)
     }
+}
+
+/// The server lists `redis-cli --rdb` as a replica with port 0. Counting it would report a lost replica after every backup.
+fn is_backup(name: &str, value: &str) -> bool {
+    name.starts_with("slave") && value.split(',').any(|field| field == "port=0")
 }
 
 /// `slave0:ip=…,port=…,state=online,offset=…,lag=0`, of one that still reads a copy of everything, or has been silent.

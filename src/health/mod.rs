@@ -2,6 +2,7 @@
 //! Only the probe does I/O.
 
 mod alerts;
+mod certificates;
 mod details;
 mod masters;
 mod probe;
@@ -23,6 +24,7 @@ pub use score::{HealthReason, Report, Status, judge};
 
 use crate::domain::Moment;
 use crate::protocol::frame::Value;
+use crate::tls::{TlsInUse, ValidityPeriod};
 use crate::upstream::servers::{ServerStanding, Servers};
 
 /// Round trips that are kept.
@@ -110,6 +112,7 @@ pub struct Health {
     asked: Mutex<Interest>,
     pool: OnceLock<(Arc<AtomicUsize>, usize)>,
     servers: OnceLock<Servers>,
+    tls: OnceLock<TlsInUse>,
     wanted: Notify,
     came: Notify,
 }
@@ -157,6 +160,16 @@ impl Health {
     pub fn knows_servers(&self, servers: Servers) {
         // Set once, where the proxy starts.
         let _ = self.servers.set(servers);
+    }
+
+    /// Sets the TLS configurations whose certificates are monitored. Only the first call has an effect.
+    pub fn set_tls(&self, tls: TlsInUse) {
+        let _ = self.tls.set(tls);
+    }
+
+    /// The validity periods of the certificates and revocation lists in use.
+    pub fn validity_periods(&self) -> Vec<ValidityPeriod> {
+        self.tls.get().map(TlsInUse::periods).unwrap_or_default()
     }
 
     /// The upstream's servers, in the order of their addresses.

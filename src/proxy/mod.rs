@@ -48,7 +48,7 @@ use crate::coordinator::{Coordinator, DeadlockMode, LockKeys, LockLimits, LockSe
 use crate::health;
 use crate::locks::victim::VictimPolicy;
 use crate::store::Layout;
-use crate::tls::{self, ClientTls, ServerTls, TlsError};
+use crate::tls::{self, ClientTls, ServerTls, TlsError, TlsInUse};
 use crate::upstream::breaker::Thresholds;
 use crate::upstream::dial::Connector;
 use crate::upstream::links::LinkSettings;
@@ -130,11 +130,6 @@ impl Handle {
         self.0.knocks.wrong()
     }
 
-    /// When the certificate that clients are shown ends, Unix time in s; `None` without TLS.
-    pub fn certificate_ends_at(&self) -> Option<i64> {
-        self.0.door.tls.as_ref()?.ends_at()
-    }
-
     /// All workers dial their shared links; how many they have begun to dial.
     pub async fn warm_up(&self) -> usize {
         self.0.warmups.all().await
@@ -194,7 +189,8 @@ pub fn start(
         workers => workers,
     };
     let tls = config.listen_tls.as_ref().map(|_| ServerTls::load(&config.tls)).transpose()?;
-    let connector = Connector::with_tls(ClientTls::for_upstream(&config)?);
+    let tls_in_use = TlsInUse { listener: tls.clone(), upstream: ClientTls::for_upstream(&config)? };
+    let connector = Connector::with_tls(tls_in_use.upstream.clone());
     let begins = |file| Auditor::start(&config.audit, file, before.has_predecessor);
     let auditor = config.audit.file.as_deref().map(begins).transpose()?;
     let bound = bind(&config.listen, count, &mut before.inherited)?;
@@ -217,6 +213,7 @@ pub fn start(
     let doors = listeners.into_iter().map(|plain| Door { plain, tls: encrypted.next().unwrap_or_default() });
     let links = LinkSettings { connector, ..link_settings(&config) };
     let shared = prepare(&config, live, authority, lock_settings(&config, &address), links, tls);
+    shared.coordinator.health().set_tls(tls_in_use);
     if let Some(auditor) = &auditor {
         let registry = shared.registry.clone();
         let audit = auditor.audit().clone();

@@ -38,15 +38,6 @@ impl CertificateUser {
     }
 }
 
-/// When the first of these certificates ends, Unix time in s.
-pub fn first_end<T: AsRef<[u8]>>(chain: &[T]) -> Option<i64> {
-    let ends = chain.iter().filter_map(|certificate| {
-        let (_, certificate) = X509Certificate::from_der(certificate.as_ref()).ok()?;
-        Some(certificate.validity().not_after.timestamp())
-    });
-    ends.min()
-}
-
 /// The servers that a certificate is for, in small letters.
 pub(super) fn dns_names(certificate: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return Vec::new() };

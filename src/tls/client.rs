@@ -7,7 +7,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 use super::files::{Looks, authorities, certificates, private_key, provider};
-use super::{Handshake, TlsError};
+use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use crate::config::{Config, UpstreamTls};
 
 /// Shared by all that connects to the upstream.
@@ -19,6 +19,7 @@ pub struct ClientTls {
 
 struct ClientInForce {
     config: Arc<ClientConfig>,
+    periods: Vec<ValidityPeriod>,
     looks: Looks,
 }
 
@@ -36,7 +37,8 @@ impl ClientTls {
             .as_ref()
             .map(|name| ServerName::try_from(name.clone()).map_err(|_| TlsError::ServerName(name.clone())));
         let looks = Looks::of(&files(wanted));
-        let in_force = Mutex::new(ClientInForce { config: read(wanted)?, looks });
+        let (config, periods) = read(wanted)?;
+        let in_force = Mutex::new(ClientInForce { config, periods, looks });
         Ok(Arc::new(ClientTls { wanted: wanted.clone(), server_name: server_name.transpose()?, in_force }))
     }
 
@@ -59,6 +61,12 @@ impl ClientTls {
         Ok(ClientConnection::new(self.config(), name)?)
     }
 
+    pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
+        // Reloads changed files, so that health recovers without waiting for a new link.
+        self.config();
+        self.in_force.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
+    }
+
     /// What is in force, read anew where the files have changed: links are dialled seldom.
     fn config(&self) -> Arc<ClientConfig> {
         let looks = Looks::of(&files(&self.wanted));
@@ -66,8 +74,8 @@ impl ClientTls {
         if in_force.looks != looks {
             in_force.looks = looks;
             match read(&self.wanted) {
-                Ok(config) => {
-                    in_force.config = config;
+                Ok((config, periods)) => {
+                    (in_force.config, in_force.periods) = (config, periods);
                     tracing::info!("reloaded the upstream certificates; new links use them");
                 }
                 Err(error) => {
@@ -83,9 +91,13 @@ fn files(wanted: &UpstreamTls) -> Vec<&PathBuf> {
     [&wanted.cert, &wanted.key, &wanted.ca].into_iter().flatten().collect()
 }
 
-fn read(wanted: &UpstreamTls) -> Result<Arc<ClientConfig>, TlsError> {
+fn read(wanted: &UpstreamTls) -> Result<(Arc<ClientConfig>, Vec<ValidityPeriod>), TlsError> {
+    let mut periods = Vec::new();
     let roots = match &wanted.ca {
-        Some(path) => authorities(path)?,
+        Some(path) => {
+            periods.extend(ValidityPeriod::all(TlsRole::Authority, "upstream_tls.ca", path, &certificates(path)?));
+            authorities(path)?
+        }
         None => system_authorities()?,
     };
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
@@ -94,7 +106,9 @@ fn read(wanted: &UpstreamTls) -> Result<Arc<ClientConfig>, TlsError> {
         (None, None) => builder.with_no_client_auth(),
         (Some(cert), Some(key)) => {
             let pair = |source| TlsError::Pair { cert: cert.clone(), key: key.clone(), source };
-            builder.with_client_auth_cert(certificates(cert)?, private_key(key)?).map_err(pair)?
+            let chain = certificates(cert)?;
+            periods.extend(ValidityPeriod::all(TlsRole::UpstreamClient, "upstream_tls.cert", cert, &chain));
+            builder.with_client_auth_cert(chain, private_key(key)?).map_err(pair)?
         }
         (Some(_), None) => {
             return Err(TlsError::Half { given: "upstream_tls.cert", missing: "upstream_tls.key" });
@@ -103,14 +117,16 @@ fn read(wanted: &UpstreamTls) -> Result<Arc<ClientConfig>, TlsError> {
             return Err(TlsError::Half { given: "upstream_tls.key", missing: "upstream_tls.cert" });
         }
     };
-    Ok(Arc::new(config))
+    Ok((Arc::new(config), periods))
 }
 
 fn system_authorities() -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let loaded = rustls_native_certs::load_native_certs();
+    roots.add_parsable_certificates(loaded.certs);
     if roots.is_empty() {
-        return Err(TlsError::NoAuthorities);
+        let cause = loaded.errors.first().map(|error| format!(" ({error})"));
+        return Err(TlsError::NoAuthorities(cause.unwrap_or_default()));
     }
     Ok(Arc::new(roots))
 }

@@ -6,11 +6,13 @@ mod files;
 mod names;
 mod server;
 mod stream;
+mod validity;
 
 pub use certificate::CertificateUser;
 pub use client::ClientTls;
 pub use server::{ServerTls, follow};
 pub use stream::{Handshake, Secured};
+pub use validity::{TlsInUse, TlsRole, ValidityPeriod, deciding_periods};
 
 use std::path::PathBuf;
 
@@ -60,8 +62,11 @@ pub enum TlsError {
         missing: &'static str,
     },
     /// No authority that could vouch for anybody.
-    #[error("this system has no CA certificates to verify the upstream; set upstream_tls.ca")]
-    NoAuthorities,
+    #[error(
+        "this system has no CA certificates{0}; install the package ca-certificates, or name a CA file in SSL_CERT_FILE \
+         (upstream_tls.ca for the upstream, --connect-ca for --connect)"
+    )]
+    NoAuthorities(String),
     /// What is set as the name of the upstream is no name.
     #[error("'{0}' is not a host name or address; correct upstream_tls.server_name")]
     ServerName(String),

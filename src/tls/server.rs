@@ -8,10 +8,10 @@ use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, ServerConnection};
 
-use super::certificate::{CertificateUser, first_end};
+use super::certificate::CertificateUser;
 use super::files::{Looks, authorities, certificates, private_key, provider, revocations};
 use super::names::{NamedCertificate, ShownCertificates};
-use super::{Handshake, TlsError};
+use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use crate::config::{ClientAuth, ClientUser, Tls};
 
 /// How often the files are looked at.
@@ -25,8 +25,7 @@ pub struct ServerTls {
 
 struct ServerInForce {
     config: Arc<ServerConfig>,
-    /// When the first of the certificates that clients are shown ends, Unix time in s.
-    ends_at: Option<i64>,
+    periods: Vec<ValidityPeriod>,
     /// How the files looked when they were last read, whatever came of it.
     looks: Looks,
 }
@@ -42,8 +41,8 @@ impl ServerTls {
     pub fn load(wanted: &Tls) -> Result<Arc<ServerTls>, TlsError> {
         // Looked at first: what changes while they are read is read again.
         let looks = Looks::of(&files(wanted));
-        let (config, ends_at) = read(wanted)?;
-        let in_force = Mutex::new(ServerInForce { config, ends_at, looks });
+        let (config, periods) = read(wanted)?;
+        let in_force = Mutex::new(ServerInForce { config, periods, looks });
         Ok(Arc::new(ServerTls { wanted: wanted.clone(), in_force }))
     }
 
@@ -53,9 +52,8 @@ impl ServerTls {
         Ok(Handshake::new(stream, ServerConnection::new(config)?))
     }
 
-    /// When the certificate that clients are shown ends, or one that vouches for it and stands in the same file, Unix time in s.
-    pub fn ends_at(&self) -> Option<i64> {
-        self.in_force.lock().unwrap_or_else(PoisonError::into_inner).ends_at
+    pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
+        self.in_force.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
     }
 
     /// How a client's certificate says who the client is.
@@ -76,8 +74,8 @@ impl ServerTls {
         }
         in_force.looks = looks;
         match read(&self.wanted) {
-            Ok((config, ends_at)) => {
-                (in_force.config, in_force.ends_at) = (config, ends_at);
+            Ok((config, periods)) => {
+                (in_force.config, in_force.periods) = (config, periods);
                 tracing::info!("reloaded the server certificates; new connections use them");
             }
             Err(error) => {
@@ -105,23 +103,27 @@ fn files(wanted: &Tls) -> Vec<&Path> {
     single.into_iter().flatten().map(PathBuf::as_path).chain(wanted.more_certs.iter().map(Path::new)).collect()
 }
 
-fn read(wanted: &Tls) -> Result<(Arc<ServerConfig>, Option<i64>), TlsError> {
+fn read(wanted: &Tls) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsError> {
     let (cert, key) = match (&wanted.cert, &wanted.key) {
         (Some(cert), Some(key)) => (cert, key),
         (Some(_), None) => return Err(TlsError::Half { given: "tls.cert", missing: "tls.key" }),
         (None, _) => return Err(TlsError::Half { given: "listen_tls", missing: "tls.cert" }),
     };
+    let mut periods = Vec::new();
     let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let builder = match &wanted.client_ca {
         None => builder.with_no_client_auth(),
         Some(path) => {
             let mut verifier = WebPkiClientVerifier::builder_with_provider(authorities(path)?, provider());
+            periods.extend(ValidityPeriod::all(TlsRole::Authority, "tls.client_ca", path, &certificates(path)?));
             if wanted.client_auth == ClientAuth::Optional {
                 verifier = verifier.allow_unauthenticated();
             }
             if let Some(lists) = &wanted.client_crl {
+                let crls = revocations(lists)?;
+                periods.extend(ValidityPeriod::all(TlsRole::RevocationList, "tls.client_crl", lists, &crls));
                 // Authorities that have none in there revoke nothing.
-                verifier = verifier.with_crls(revocations(lists)?).allow_unknown_revocation_status();
+                verifier = verifier.with_crls(crls).allow_unknown_revocation_status();
             }
             let verifier = verifier.build().map_err(|error| {
                 let lists = wanted.client_crl.as_ref().filter(|_| matches!(error, VerifierBuilderError::InvalidCrl(_)));
@@ -133,12 +135,15 @@ fn read(wanted: &Tls) -> Result<(Arc<ServerConfig>, Option<i64>), TlsError> {
     let usual = pair(cert, key)?;
     let more = wanted.more_certs.iter().map(Path::new);
     let more = more.map(|both| pair(both, both)).collect::<Result<Vec<_>, _>>()?;
-    let ends_at = more.iter().chain([&usual]).filter_map(|shown| first_end(&shown.cert)).min();
+    periods.extend(ValidityPeriod::all(TlsRole::Listener, "tls.cert", cert, &usual.cert));
+    for (path, shown) in wanted.more_certs.iter().zip(&more) {
+        periods.extend(ValidityPeriod::all(TlsRole::Listener, "tls.more_certs", Path::new(path), &shown.cert));
+    }
     let more = more.into_iter().map(NamedCertificate::new).collect();
     let mut config = builder.with_cert_resolver(Arc::new(ShownCertificates { usual: Arc::new(usual), more }));
     // Of its own for each reading: nobody resumes a session that other authorities let in.
     config.ticketer = rustls::crypto::ring::Ticketer::new()?;
-    Ok((Arc::new(config), ends_at))
+    Ok((Arc::new(config), periods))
 }
 
 /// A certificate with its key, from two files or one.

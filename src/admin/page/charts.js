@@ -70,7 +70,7 @@ export class Charts {
       scales: { x: { time: false, range: [-0.6, buckets.length - 0.4] }, y: { range: (_, __, most) => [0, Math.max(1, most * 1.1)] } },
       axes: [
         { stroke: css('--faint'), grid: { show: false }, ticks: { show: false }, font: '11px system-ui', size: 26, gap: 2,
-          splits: () => data[0].filter((index) => index % 3 === 1), values: (_, splits) => splits.map((index) => names[index]) },
+          splits: () => data[0].filter((index) => index % 5 === 3), values: (_, splits) => splits.map((index) => names[index]) },
         { stroke: css('--faint'), grid: { stroke: css('--line'), width: 1 }, ticks: { show: false }, font: '11px system-ui', size: 44, gap: 2,
           values: (_, splits) => splits.map((count) => (Number.isInteger(count) ? compact(count) : '')) },
       ],

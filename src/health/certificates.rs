@@ -1,0 +1,108 @@
+//! Health reasons for TLS files that are outside their validity period, or will be soon. No I/O.
+
+use super::{HealthReason, Report};
+use crate::tls::{TlsRole, ValidityPeriod};
+
+const DAY_S: i64 = 86_400;
+/// The same as in the alert `LockgateCertificateEnds`.
+const WARNING_S: i64 = 14 * DAY_S;
+/// The cost of failing handshakes. Open connections and the plain listener still work, so the status is not `down`.
+const HANDSHAKES_FAIL: u8 = 50;
+/// The cost of an outdated file that Lockgate continues to use.
+const OUTDATED: u8 = 25;
+/// The cost of an approaching expiry, which leaves the status `ok`.
+const EXPIRES_SOON: u8 = 10;
+
+impl Report {
+    /// Adds a reason for each of `periods` that needs attention at `now_s` (Unix time). Only the worst one costs points, because one
+    /// expired intermediate is often in several files.
+    pub fn with_certificates(mut self, periods: &[ValidityPeriod], now_s: i64) -> Report {
+        let mut added: Vec<_> = periods.iter().filter_map(|period| reason(period, now_s)).collect();
+        added.sort_by_key(|reason| std::cmp::Reverse(reason.costs));
+        added.iter_mut().skip(1).for_each(|reason| reason.costs = 0);
+        if added.is_empty() {
+            return self;
+        }
+        added.splice(..0, self.reasons.drain(..));
+        let Report { status, score, reasons, .. } = Report::of(added);
+        Report { status: status.max(self.status), score, reasons, ..self }
+    }
+}
+
+fn reason(period: &ValidityPeriod, now_s: i64) -> Option<HealthReason> {
+    let ValidityPeriod { role, setting, path, name, not_before, not_after } = period;
+    let (what, costs, effect) = match role {
+        TlsRole::Listener => ("the certificate", HANDSHAKES_FAIL, "TLS clients refuse to connect"),
+        TlsRole::UpstreamClient => ("the certificate", HANDSHAKES_FAIL, "the upstream refuses new connections"),
+        TlsRole::Authority => ("the CA certificate", OUTDATED, "other TLS software rejects what it signed"),
+        TlsRole::RevocationList => ("the revocation list of", OUTDATED, "newer revocations are not enforced"),
+    };
+    let (code, costs, problem) = if now_s > *not_after {
+        let code = if *role == TlsRole::RevocationList { "crl_expired" } else { "certificate_expired" };
+        (code, costs, format!("expired {} ago: {effect}; replace the file", rounded(now_s - not_after)))
+    } else if now_s < *not_before {
+        let wait = rounded(not_before - now_s);
+        let problem = format!("is not yet valid, for another {wait}: {effect}; check the clock, or replace the file");
+        ("certificate_not_yet_valid", costs, problem)
+    } else if not_after - now_s < WARNING_S && *role != TlsRole::RevocationList {
+        // Revocation lists are left out: they are normally issued for a few days.
+        ("certificate_expiring", EXPIRES_SOON, format!("expires in {}; replace the file", rounded(not_after - now_s)))
+    } else {
+        return None;
+    };
+    let says = format!("{what} '{name}' in {} ({setting}) {problem}, which needs no restart", path.display());
+    Some(HealthReason { code, costs, says })
+}
+
+fn rounded(seconds: i64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} s"),
+        120..7200 => format!("{} minutes", seconds / 60),
+        _ if seconds < 2 * DAY_S => format!("{} hours", seconds / 3600),
+        _ => format!("{} days", seconds / DAY_S),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::Status;
+    use crate::tls::deciding_periods;
+
+    /// The report on day 0 for one file with certificates that are valid from and to these days.
+    fn report(role: TlsRole, days: &[(i64, i64)]) -> (Status, u8, Vec<&'static str>) {
+        let period = |(from, to): &(i64, i64)| ValidityPeriod {
+            role,
+            setting: "tls.cert",
+            path: "a.crt".into(),
+            name: "CN=a".into(),
+            not_before: from * DAY_S,
+            not_after: to * DAY_S,
+        };
+        let periods: Vec<_> = days.iter().map(period).collect();
+        let report = Report::of(Vec::new()).with_certificates(&deciding_periods(&periods, 0), 0);
+        (report.status, report.score, report.reasons.iter().map(|reason| reason.code).collect())
+    }
+
+    #[test]
+    fn the_worst_certificate_of_a_chain_decides() {
+        let chain = |days| report(TlsRole::Listener, days);
+        assert_eq!(chain(&[(0, 14)]), (Status::Ok, 100, vec![]));
+        assert_eq!(chain(&[(-9, 90), (-9, 0)]), (Status::Ok, 90, vec!["certificate_expiring"]));
+        assert_eq!(chain(&[(-9, 90), (-9, -1)]), (Status::Degraded, 50, vec!["certificate_expired"]));
+        assert_eq!(chain(&[(-9, 5), (1, 90)]), (Status::Degraded, 50, vec!["certificate_not_yet_valid"]));
+    }
+
+    #[test]
+    fn the_best_ca_of_a_bundle_decides() {
+        let bundle = |days| report(TlsRole::Authority, days);
+        assert_eq!(bundle(&[(-9, -1), (-9, 90), (5, 900)]), (Status::Ok, 100, vec![]));
+        assert_eq!(bundle(&[(-9, -1), (-9, -2)]), (Status::Degraded, 75, vec!["certificate_expired"]));
+    }
+
+    #[test]
+    fn a_revocation_list_counts_only_once_it_is_overdue() {
+        assert_eq!(report(TlsRole::RevocationList, &[(-6, 1)]), (Status::Ok, 100, vec![]));
+        assert_eq!(report(TlsRole::RevocationList, &[(-8, -1)]), (Status::Degraded, 75, vec!["crl_expired"]));
+    }
+}

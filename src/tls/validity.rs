@@ -1,0 +1,100 @@
+//! The validity periods of the certificates and revocation lists that are in use.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
+
+use super::{ClientTls, ServerTls};
+
+/// The TLS configurations of a node.
+#[derive(Debug, Default)]
+pub struct TlsInUse {
+    /// For clients.
+    pub listener: Option<Arc<ServerTls>>,
+    /// For the upstream.
+    pub upstream: Option<Arc<ClientTls>>,
+}
+
+impl TlsInUse {
+    /// The periods of everything that is loaded, file by file. The system's CAs are left out.
+    pub fn periods(&self) -> Vec<ValidityPeriod> {
+        let listener = self.listener.iter().flat_map(|tls| tls.periods());
+        listener.chain(self.upstream.iter().flat_map(|tls| tls.periods())).collect()
+    }
+}
+
+/// What a file is used for. It decides what happens outside the validity period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TlsRole {
+    /// A certificate that clients are shown, or an intermediate in its chain.
+    Listener,
+    /// The certificate that the upstream is shown, or an intermediate in its chain.
+    UpstreamClient,
+    /// A trusted CA.
+    Authority,
+    /// A certificate revocation list.
+    RevocationList,
+}
+
+/// The validity period of one certificate or revocation list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ValidityPeriod {
+    /// What the file is used for.
+    pub role: TlsRole,
+    /// The setting that names the file.
+    pub setting: &'static str,
+    /// The file.
+    pub path: PathBuf,
+    /// The subject of a certificate, or the issuer of a revocation list.
+    pub name: String,
+    /// Unix time in s.
+    pub not_before: i64,
+    /// Unix time in s; for a revocation list, when its next update is due.
+    pub not_after: i64,
+}
+
+impl ValidityPeriod {
+    /// The periods of the DER-encoded `items` of a file. A revocation list without a next update has none.
+    pub(super) fn all(role: TlsRole, setting: &'static str, path: &Path, items: &[impl AsRef<[u8]>]) -> Vec<Self> {
+        let parse = if role == TlsRole::RevocationList { parse_revocation_list } else { parse_certificate };
+        let period = |(name, not_before, not_after)| ValidityPeriod {
+            role,
+            setting,
+            path: path.to_owned(),
+            name,
+            not_before,
+            not_after,
+        };
+        items.iter().filter_map(|der| parse(der.as_ref())).map(period).collect()
+    }
+
+    /// Whether `now_s` (Unix time) is within the period.
+    pub fn is_valid_at(&self, now_s: i64) -> bool {
+        (self.not_before..=self.not_after).contains(&now_s)
+    }
+}
+
+/// For each file, the period that decides whether it works at `now_s`. A chain needs all its certificates, so its worst one decides.
+/// A CA bundle keeps retired CAs beside their successors, so its best one decides.
+pub fn deciding_periods(periods: &[ValidityPeriod], now_s: i64) -> Vec<ValidityPeriod> {
+    let rank = |period: &&ValidityPeriod| (period.is_valid_at(now_s), period.not_after);
+    let files = periods.chunk_by(|a, b| (a.setting, &a.path) == (b.setting, &b.path));
+    let deciding = files.filter_map(|file| match file[0].role {
+        TlsRole::Authority => file.iter().max_by_key(rank),
+        _ => file.iter().min_by_key(rank),
+    });
+    deciding.cloned().collect()
+}
+
+fn parse_certificate(der: &[u8]) -> Option<(String, i64, i64)> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    let validity = certificate.validity();
+    Some((certificate.subject().to_string(), validity.not_before.timestamp(), validity.not_after.timestamp()))
+}
+
+fn parse_revocation_list(der: &[u8]) -> Option<(String, i64, i64)> {
+    let (_, list) = CertificateRevocationList::from_der(der).ok()?;
+    // A list applies as soon as it is loaded, whatever its date of issue.
+    Some((list.issuer().to_string(), i64::MIN, list.next_update()?.timestamp()))
+}
