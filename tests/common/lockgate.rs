@@ -7,6 +7,7 @@ use super::wire::Wire;
 use nix::sys::signal::Signal;
 use std::io::{BufRead, BufReader, Read};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -47,13 +48,25 @@ impl Lockgate {
     /// The same, with these variables in its environment.
     #[track_caller]
     pub fn serve_as(listen: &str, arguments: &[&str], config: Option<&str>, variables: &[(&str, &str)]) -> Self {
+        // Another build can be put to the test, such as the one that users have.
+        let binary = std::env::var_os("LOCKGATE_BINARY").unwrap_or(env!("CARGO_BIN_EXE_lockgate").into());
+        Self::serve_binary(binary.as_ref(), listen, arguments, config, variables)
+    }
+
+    /// The same, with a given build of Lockgate.
+    #[track_caller]
+    pub fn serve_binary(
+        binary: &Path,
+        listen: &str,
+        arguments: &[&str],
+        config: Option<&str>,
+        variables: &[(&str, &str)],
+    ) -> Self {
         let config = config.map(|text| {
             let file = tempfile::Builder::new().suffix(".toml").tempfile().unwrap();
             std::fs::write(file.path(), text).unwrap();
             file
         });
-        // Another build can be put to the test, such as the one that users have.
-        let binary = std::env::var_os("LOCKGATE_BINARY").unwrap_or(env!("CARGO_BIN_EXE_lockgate").into());
         let mut command = Command::new(binary);
         // Settings of whoever runs the tests are not the test's.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("LOCKGATE_")) {
