@@ -5,7 +5,8 @@
 --   takes the key for a lock; the next value, its lease (L or P and ms, A and Unix ms, N for none; '' where nothing is written), its fence
 --   (0 where it has none); the life of this server as the node knows it, for how many ms its word does not count after it has begun
 --   anew; for the hold of an owner or of anybody the node that asks, and the highest fence that it knew then; '1' where a
---   majority has shown the next fence to be high enough
+--   majority has shown the next fence to be high enough; for how many ms its word does not count if it has kept its data from another life;
+--   '1' where what ends is only to be replaced
 -- Returns: 1 ended, 0 another hold stands, -1 there was none, -2 it is data; the value that stood there and its pttl (-2 for none);
 --   1 where the next value stands now; the highest fence before; in how many ms this server's word counts; its life where it has
 --   never counted, '' otherwise, or where nothing was to be written
@@ -53,6 +54,7 @@ local lived, until_ms, is_new, founders = (type(told) == 'string' and told or ''
 local is_told = false
 if lived ~= ARGV[8] then
   until_ms, is_new, founders, is_told = now_ms + ARGV[9], is_new or '1', founders or '', true
+  if lived then until_ms = now_ms + ARGV[13] end
 end
 until_ms = tonumber(until_ms)
 if is_new == '1' and until_ms <= now_ms then is_new, is_told = '0', true end
@@ -70,30 +72,35 @@ local function set_leased(key, text)
   if kind == 'N' then return redis.pcall('SET', key, text) end
   return redis.pcall('SET', key, text, kind == 'A' and 'PXAT' or 'PX', ms)
 end
-local written = set_leased(lock, next_value)
-if written.err then
-  if ended ~= 1 then return written end
+local function not_written(failure)
+  -- A holder whose repeat or transfer fails still has the lock.
+  if ended ~= 1 or ARGV[14] == '1' then return failure end
   -- Out of memory, say: the holder can let go all the same.
-  redis.pcall('DEL', lock)
+  local deleted = redis.pcall('DEL', lock, low)
+  if type(deleted) == 'table' then return deleted end
   return {ended, value, left, 0, 0, counts_in_ms, newborn}
 end
 local last = 0
 if next_fence > 0 then
   local now_us = now_ms * 1000
   last = redis.pcall('GET', counter)
-  last = type(last) == 'string' and #last <= 16 and tonumber(last)
+  last = type(last) == 'string' and #last <= 16 and last:find('^%d+$') and tonumber(last)
   -- What is so far ahead of the clock has never been given out, see fence.lua.
   local has_forgotten = not last or last >= now_us + 4503599627370496
   -- A server that has forgotten what was given out knows only that clocks differ by less than an hour, and goes on above that.
   if has_forgotten then last = now_us + 4294967296 end
   if has_forgotten or next_fence > last then
-    redis.pcall('SET', counter, string.format('%.0f', math.max(next_fence, last)))
+    -- Before the lock: a vote for a fence that is not stored would let the next one be lower.
+    local stored = redis.pcall('SET', counter, string.format('%.0f', math.max(next_fence, last)))
+    if stored.err then return not_written(stored) end
   end
-  -- The node raises a low fence in a second round, but it may die before that.
-  if next_fence <= last and ARGV[12] ~= '1' then
-    set_leased(low, ARGV[7])
-  elseif ended == 1 then
-    redis.pcall('DEL', low)
-  end
+end
+local written = set_leased(lock, next_value)
+if written.err then return not_written(written) end
+-- The node raises a low fence in a second round, but it may die before that.
+if next_fence > 0 and next_fence <= last and ARGV[12] ~= '1' then
+  set_leased(low, ARGV[7])
+elseif ended == 1 then
+  redis.pcall('DEL', low)
 end
 return {ended, value or '', left, 1, last, counts_in_ms, newborn}

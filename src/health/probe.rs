@@ -113,6 +113,9 @@ impl MasterProbe {
     async fn probe_until_lost(&self) -> Result<Infallible, String> {
         let mut link = self.connect().await?;
         self.call(&mut link, &[b"CLIENT", b"SETNAME", b"lockgate-health"]).await?;
+        if !self.is_in_cluster {
+            self.observe_run(&mut link).await?;
+        }
         let mut reads_cluster_state = self.is_in_cluster;
         loop {
             // HELLO needs no permission and reports the role.
@@ -135,6 +138,15 @@ impl MasterProbe {
                 heard = link.hear() => drop(heard?),
             }
         }
+    }
+
+    /// Lets a quorum's restart guard count from now, even if no lock is requested for a long time.
+    async fn observe_run(&self, link: &mut WatchLink<()>) -> Result<(), String> {
+        let info = self.call(link, &[b"INFO", b"server"]).await?;
+        if let Some(run_id) = info.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"run_id:")) {
+            self.server.observe_run(run_id.trim_ascii());
+        }
+        Ok(())
     }
 
     async fn connect(&self) -> Result<WatchLink<()>, String> {

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::domain::Replicas;
 
@@ -14,6 +15,24 @@ pub enum CallError {
     /// Sent, but the link was lost before the reply: it may or may not have run.
     #[error("the link to the upstream was lost before the reply: {0}")]
     Lost(String),
+}
+
+/// One run of a server, from its start to its end.
+#[derive(Debug, Clone, Default)]
+pub struct ServerRun {
+    /// Its `run_id`; `None` if `INFO` is denied.
+    pub id: Option<Rc<[u8]>>,
+    /// How long ago this process first found the run at the server's address.
+    pub observed_for: Duration,
+}
+
+/// Why [`Caller::bind_to_run`] has no connection.
+#[derive(Debug, Clone)]
+pub enum BindError {
+    /// The server cannot be reached, or is busy with a script.
+    Unavailable(String),
+    /// The server rejected the connection with this raw reply.
+    Refused(Vec<u8>),
 }
 
 /// What came of waiting for replicas.
@@ -38,10 +57,9 @@ pub trait Caller: Clone + 'static {
         None
     }
 
-    /// Which life of its server this leads to, as far as anybody has been told; a command that is sent now may reach a later one, which
-    /// is known here before its reply. `None` where no connection has been made yet.
-    fn life(&self) -> Option<Rc<[u8]>> {
-        None
+    /// Waits for an open connection. Resolves to a caller that uses only this connection, and to the run of the server that it reaches.
+    fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
+        std::future::ready(Ok((self.clone(), ServerRun::default())))
     }
 
     /// Sends `request`, one whole RESP command, and resolves to its whole reply.

@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use super::call::{CallError, Caller, Replicated};
+use super::call::{BindError, CallError, Caller, Replicated, ServerRun};
 use super::cluster::{Cluster, NOBODY, Node};
 use super::dial::{Identity, LinkKey, is_busy};
 use super::link::{Link, Loss, Sink};
@@ -177,8 +177,29 @@ impl Caller for LinkCaller {
         self.masters.as_deref()
     }
 
-    fn life(&self) -> Option<Rc<[u8]>> {
-        self.way.now().0.life()
+    fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
+        let (links, pool) = self.way.now();
+        async move {
+            // A link that was opened while the server was busy has no run ID, and is replaced once.
+            for _ in 0..2 {
+                let link = links.pick(&pool).map_err(|away| BindError::Unavailable(away.0.to_string()))?;
+                link.is_settled().await;
+                if let Some(line) = link.refusal() {
+                    return Err(BindError::Refused([&line, &b"\r\n"[..]].concat()));
+                }
+                if !link.is_open() {
+                    break;
+                }
+                link.retire_if_stopgap();
+                if link.is_open() {
+                    let id = link.run_id();
+                    let observed_for = id.as_deref().map(|id| links.server().observed_for(id)).unwrap_or_default();
+                    let bound = LinkCaller { only: Some(link), ..LinkCaller::new(links, pool) };
+                    return Ok((bound, ServerRun { id, observed_for }));
+                }
+            }
+            Err(BindError::Unavailable("no link could be opened".into()))
+        }
     }
 
     fn has_script(&self, digest: &'static str, key: &[u8]) -> bool {

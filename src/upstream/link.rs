@@ -136,6 +136,7 @@ pub struct Link {
     is_left: Cell<bool>,
     /// What the upstream calls it.
     upstream_id: Cell<u64>,
+    run_id: RefCell<Option<Rc<[u8]>>>,
 }
 
 impl Link {
@@ -185,6 +186,7 @@ impl Link {
             hears,
             is_left: Cell::new(false),
             upstream_id: Cell::new(0),
+            run_id: RefCell::new(None),
         }
     }
 
@@ -201,6 +203,11 @@ impl Link {
     /// What the upstream calls it; 0 where it has not said.
     pub fn upstream_id(&self) -> u64 {
         self.upstream_id.get()
+    }
+
+    /// The `run_id` that the server reported on this connection.
+    pub fn run_id(&self) -> Option<Rc<[u8]>> {
+        self.run_id.borrow().clone()
     }
 
     /// Connected, and neither lost nor taken out of service.
@@ -474,6 +481,7 @@ impl Link {
         self.needs_auth.set(dialled.needs_auth);
         self.is_stopgap.set(dialled.is_busy);
         self.upstream_id.set(dialled.upstream_id);
+        self.run_id.replace(dialled.run_id);
         self.trail.replace(dialled.trail);
         let mut wire = Wire { is_master_only: dialled.is_master_only, ..Wire::new(dialled.reader, dialled.writer) };
         let ended = caught(std::future::poll_fn(|cx| self.poll(cx, &mut wire, &scratch))).await;

@@ -205,8 +205,6 @@ pub struct Links {
     pub(super) was_read_only: Cell<bool>,
     /// Who waits for replicas.
     pub(super) waits: Waits,
-    /// The life of the server, as the newest connection has told it.
-    life: RefCell<Option<Rc<[u8]>>>,
 }
 
 impl Links {
@@ -251,7 +249,6 @@ impl Links {
             was_read_only: Cell::new(false),
             looked_for_another: Cell::new(None),
             waits: Waits::default(),
-            life: RefCell::default(),
         });
         if !links.is_nowhere() && !matches!(links.leads, Leads::ToNode) {
             links.clone().learns_facts();
@@ -310,11 +307,6 @@ impl Links {
     /// What is known of the upstream.
     pub fn facts(&self) -> Rc<Facts> {
         self.facts.borrow().clone()
-    }
-
-    /// The life of the server that the newest connection was made in; known before anything is sent on that. `None` before the first.
-    pub fn life(&self) -> Option<Rc<[u8]>> {
-        self.life.borrow().clone()
     }
 
     /// Why the upstream cannot be used, if it cannot.
@@ -585,8 +577,9 @@ impl Links {
         self.server.took(begun.elapsed() / TRIPS_OF_A_DIAL);
         self.peers.add(&dialled.writer);
         if matches!(greet, Greet::Fully | Greet::Named(_)) {
-            // A server that does not tell its lives apart has but one.
-            self.life.replace(Some(dialled.run_id.clone().unwrap_or_else(|| (*b"-").into())));
+            if let Some(run_id) = &dialled.run_id {
+                self.server.observe_run(run_id);
+            }
             if !dialled.is_busy {
                 self.server.informed.heard(&key.identity, dialled.run_id.is_some());
             }

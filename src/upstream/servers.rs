@@ -119,6 +119,8 @@ pub struct Server {
     replaced: AtomicU64,
     /// The `run_id` that it told last.
     life: Mutex<Option<Box<[u8]>>>,
+    /// The newest `run_id` that a link or a probe has read, and when it was first read.
+    observed_run: Mutex<Option<(Box<[u8]>, Instant)>>,
     /// Whom it let run `INFO`.
     pub(super) informed: Informed,
 }
@@ -142,6 +144,7 @@ impl Server {
             is_former: AtomicBool::new(false),
             replaced: AtomicU64::new(0),
             life: Mutex::default(),
+            observed_run: Mutex::default(),
             informed: Informed::default(),
         }
     }
@@ -226,6 +229,20 @@ impl Server {
     /// Another server is behind the address now.
     pub fn is_replaced(&self) {
         self.replaced.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Records that this run is at the address now.
+    pub fn observe_run(&self, run_id: &[u8]) {
+        let mut observed = self.observed_run.lock().unwrap_or_else(PoisonError::into_inner);
+        if observed.as_ref().is_none_or(|(known, _)| **known != *run_id) {
+            *observed = Some((run_id.into(), Instant::now()));
+        }
+    }
+
+    /// How long this run is known to have been at the address.
+    pub fn observed_for(&self, run_id: &[u8]) -> Duration {
+        let observed = self.observed_run.lock().unwrap_or_else(PoisonError::into_inner);
+        observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
     /// A new connection was told this `run_id`; whether the one before was told another.

@@ -1,5 +1,8 @@
 //! Bugs of other Redlock implementations, and what a lost round can leave behind.
 
+#[path = "guard.rs"]
+mod guard;
+
 use super::*;
 use std::time::Duration;
 
@@ -46,6 +49,39 @@ fn another_holder_is_no_error_and_an_error_names_the_holder() {
     quorum.masters[1].kill();
     let error = format!("{:?}", bob.run("LOCK.RELEASE job bob"));
     assert!(error.contains("held by w2 on 1 of 3, 2 of 3 not answering"), "{error}");
+}
+
+#[test]
+fn a_repeat_or_transfer_that_is_out_of_memory_leaves_the_holder_its_lock() {
+    let quorum = founded();
+    holds_everywhere(&quorum, "job", "ann");
+    let mut ann = quorum.lockgate.wire();
+    for master in &quorum.masters {
+        master.side_wire().run("CONFIG SET maxmemory 1");
+    }
+    for command in ["LOCK.ACQUIRE job ann", "LOCK.TRANSFER job ann cat"] {
+        let reply = ann.run(command);
+        assert_eq!(quorum.holders("job"), everywhere(Some("ann")), "{command}: {reply:?}");
+        assert!(reply.is_error("OOM"), "{command}: {reply:?}");
+    }
+    ann.releases("job", "ann");
+}
+
+#[test]
+fn a_counter_that_is_no_decimal_number_is_overwritten() {
+    let quorum = founded();
+    for text in ["nan", "-5", "0x10"] {
+        let before = holds_everywhere(&quorum, "job", "ann");
+        quorum.lockgate.wire().releases("job", "ann");
+        for (master, counter) in quorum.masters.iter().flat_map(|master| (0..16).map(move |counter| (master, counter)))
+        {
+            master.side_wire().run(&format!("SET lockgate:fence:{counter} {text}"));
+        }
+        let mut bob = quorum.another("");
+        assert!(bob.wire().acquires("job", "bob") > before, "{text}");
+        bob.wire().releases("job", "bob");
+        bob.kill();
+    }
 }
 
 #[test]

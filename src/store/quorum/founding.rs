@@ -5,19 +5,18 @@
 //! Masters that have all restarted empty look new as well. A node that has seen them in use tells them that they are not.
 
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use super::round::{ALL, MEMBERS_MAX, Quorum, answers};
-use super::votes::{Votes, Word};
-use crate::domain::{Db, FastMap};
+use super::round::{ALL, Quorum, answers};
+use super::runs::{RunIds, UNNAMED, guard_left_ms, on_current_run, run_id};
+use super::votes::Votes;
+use crate::domain::Db;
 use crate::protocol::args::encode_command;
 use crate::store::companion;
 use crate::store::reply::Reply;
 use crate::store::script::FOUND;
-use crate::upstream::call::Caller;
-
-/// What a server is called that does not tell its life. It is the same in each of them, and so shows nothing later.
-const UNNAMED: &str = "-";
+use crate::upstream::call::{CallError, Caller};
 
 /// What a master keeps of itself beside its locks, as `lua/ballot.lua` and `lua/found.lua` write it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,35 +36,14 @@ impl MasterRecord {
     }
 }
 
-/// A life for each master, in the order of the URL.
-type Lives = [Option<Box<[u8]>>; MEMBERS_MAX];
+/// Whether master `at` is new in a run in which it was seen in use: its record was deleted, or it was flushed.
+fn was_reset(at: usize, seen: &RunIds, newborn: &[Option<Arc<str>>]) -> bool {
+    matches!((&seen[at], &newborn[at]), (Some(then), Some(now)) if **then == *now.as_bytes())
+}
 
-/// The life in which this node last saw each master in use, for each database of the upstream.
-#[derive(Debug, Default)]
-pub struct SeenInUse(Mutex<FastMap<Db, Lives>>);
-
-impl SeenInUse {
-    /// Records the votes on a write. `lives` are those of the masters when it was sent.
-    pub fn note(&self, db: Db, lives: impl Iterator<Item = Option<Rc<[u8]>>>, votes: &Votes) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for (at, (life, word)) in lives.zip(&votes.0).enumerate() {
-            if matches!(word, Some(Word::Vote(vote)) if vote.newborn.is_none()) {
-                let (known, life) =
-                    (&mut seen.entry(db).or_default()[at], life.as_deref().unwrap_or(UNNAMED.as_bytes()));
-                if known.as_deref() != Some(life) {
-                    *known = Some(life.into());
-                }
-            }
-        }
-    }
-
-    /// Whether masters were seen in use and all of those have restarted since. One that is new without a restart was flushed on purpose.
-    pub fn have_restarted(&self, db: Db, newborn: &[Option<Arc<str>>]) -> bool {
-        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.get(&db).is_some_and(|lives| {
-            !lives.iter().zip(newborn).any(|pair| matches!(pair, (Some(then), Some(now)) if **then == *now.as_bytes()))
-        })
-    }
+/// Whether masters were seen in use and all of those have restarted since.
+fn have_restarted(seen: &RunIds, newborn: &[Option<Arc<str>>]) -> bool {
+    seen.iter().any(Option::is_some) && !(0..newborn.len()).any(|at| was_reset(at, seen, newborn))
 }
 
 /// What is known of the time before.
@@ -101,25 +79,54 @@ impl Quorum {
     /// Lets masters count from here on that never did, where that is safe, and notes that in `votes`.
     pub async fn founds<C: Caller>(&self, masters: &[C], db: Db, votes: &mut Votes) {
         let newborn = votes.newborn();
+        let mut whom: Vec<usize> = (0..newborn.len()).filter(|at| newborn[*at].is_some()).collect();
+        // Before the records are read: a run that comes into use meanwhile must not look as if its record had been deleted.
+        let seen = self.runs_in_use((masters, &whom), db).await;
         let records = self.records(masters).await;
         let is_recorded = records.iter().flatten().any(|record| !record.founders.is_empty());
         let founders = match past(&newborn, &records) {
             Past::Unknown => return,
-            Past::Founded(_) if !is_recorded && self.seen_in_use.have_restarted(db, &newborn) => Vec::new(),
+            Past::Founded(_) if !is_recorded && have_restarted(&seen, &newborn) => Vec::new(),
             Past::Founded(lives) => lives,
             Past::Older => Vec::new(),
         };
-        let whom: Vec<usize> = (0..newborn.len()).filter(|at| newborn[*at].is_some()).collect();
-        let list = founders.join(" ");
-        let asked = self.ask_all((masters, &whom), &FOUND, &[companion::LIFE], &[list.as_bytes()], None);
+        // An operator deletes the records one by one, perhaps under load. Each master stays new, and guarded, until the last record is gone.
+        whom.retain(|at| {
+            let is_exempt = |life: &str| life == UNNAMED || founders.iter().any(|founder| founder == life);
+            !was_reset(*at, &seen, &newborn) || newborn[*at].as_deref().is_some_and(is_exempt)
+        });
+        let (list, guard_ms) = (Rc::<str>::from(founders.join(" ")), self.guard_ms.load(Ordering::Relaxed));
+        let asked = self.each_numbered((masters, &whom), |at, master| {
+            let (list, seen, voted_in) = (list.clone(), self.seen_in_use.clone(), newborn[at].clone());
+            on_current_run(master, move |master, run| async move {
+                if voted_in.is_none_or(|life| life.as_bytes() != run_id(&run)) {
+                    return Err(CallError::Unavailable("the master has restarted".into()));
+                }
+                let guard_left = guard_left_ms(guard_ms, &run).to_string();
+                let reply = FOUND.run(&master, &[companion::LIFE], &[list.as_bytes(), guard_left.as_bytes()]).await?;
+                if matches!(Reply::read(&reply), Some(Reply::Integer(0..))) {
+                    seen.publish((db, at), &master, &run);
+                }
+                Ok(reply)
+            })
+        });
         for (at, answer) in answers(asked, masters.len()).await.into_iter().enumerate() {
-            let is_founder = newborn[at].as_ref().is_some_and(|life| founders.iter().any(|one| **one == **life));
-            if is_founder && answer == Some(Reply::Integer(0)) {
-                votes.counts(at);
-            } else if let (Some(Reply::Integer(-1)), Some(Word::Vote(vote))) = (answer, &mut votes.0[at]) {
-                vote.newborn = None;
+            if let Some(Reply::Integer(left_ms @ 0..)) = answer {
+                votes.set_guard(at, left_ms.unsigned_abs());
             }
         }
+    }
+
+    /// The runs that this node has seen in use, and those of `whom` that another node has.
+    async fn runs_in_use<C: Caller>(&self, (masters, whom): (&[C], &[usize]), db: Db) -> RunIds {
+        let asked = self.each_numbered((masters, whom), |at, master| {
+            let seen = self.seen_in_use.clone();
+            on_current_run(master, move |master, run| async move {
+                seen.refresh((db, at), &master, &run).await.map(|()| Vec::new())
+            })
+        });
+        answers(asked, masters.len()).await;
+        self.seen_in_use.runs(db)
     }
 
     async fn records<C: Caller>(&self, masters: &[C]) -> Vec<Option<MasterRecord>> {

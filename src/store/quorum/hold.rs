@@ -43,7 +43,7 @@ impl Quorum {
     /// that is released meanwhile does not come back.
     async fn heals<C: Caller>(self: &Arc<Self>, masters: &[C], key: &LockKey) {
         let Ok(mut place) = self.enter(key).await else { return };
-        let mut asked = self.ask_all((masters, ALL), &script::LOOK, &[&key.name], &[], None);
+        let mut asked = self.ask_all((masters, ALL), &script::LOOK, &[&key.name], &[]);
         let mut votes = Votes::of(masters.len(), ALL);
         let is_free = |votes: &Votes| votes.count(|vote| vote.ended == EndedHold::Nobody) >= votes.most();
         gather(&mut asked, &mut votes, |said| read(key, said), |votes| votes.are_lost() || is_free(votes)).await;
@@ -87,7 +87,7 @@ impl Store {
         (key, keys): (&LockKey, &[&[u8]]),
         args: &[&[u8]],
     ) -> Votes {
-        let mut asked = self.quorum.ask_all((masters, ALL), script, keys, args, None);
+        let mut asked = self.quorum.ask_all((masters, ALL), script, keys, args);
         let mut votes = Votes::of(masters.len(), ALL);
         let most_say = |votes: &Votes, how| votes.count(|vote| vote.ended == how) >= votes.most();
         gather(

@@ -7,6 +7,7 @@ mod founding;
 mod hold;
 mod many;
 mod round;
+mod runs;
 #[cfg(test)]
 mod simulation;
 mod take;
@@ -110,7 +111,6 @@ impl Store {
         let mut value = draft.value(fence);
         let next = Some((&value[..], &*draft.lease, fence));
         let first = Step { ends, is_rule_key, next, replaces };
-        let lives: Vec<_> = masters.iter().map(Caller::life).collect();
         let (mut votes, late) = quorum.ballot((masters, ALL), &key, first).await;
         let have_won = |votes: &Votes| if replaces { votes.have_replaced() } else { votes.have_won() };
         if votes.may_found() && !have_won(&votes) {
@@ -119,8 +119,6 @@ impl Store {
             let (quorum, masters, db, mut votes) = (quorum.clone(), masters.to_vec(), key.db, votes.clone());
             tokio::task::spawn_local(async move { quorum.founds(&masters, db, &mut votes).await });
         }
-        let lives = lives.into_iter().zip(masters).map(|(life, master)| life.or_else(|| master.life()));
-        quorum.seen_in_use.note(key.db, lives, &votes);
         let mut has_won = have_won(&votes);
         let mut late = vec![(late, value.clone())];
         let mut is_gone = true;

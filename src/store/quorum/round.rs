@@ -14,7 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
-use super::founding::SeenInUse;
+use super::runs::{SeenInUse, guard_left_ms, on_current_run, run_id};
 use super::turn::NodeWaiter;
 use super::votes::{EndedHold, Vote, Votes, Word};
 use crate::domain::{FastMap, Fence, LockKey};
@@ -31,8 +31,9 @@ const UNTOLD_MAX: usize = 4096;
 const UNDER_WAY_MAX: usize = 4096;
 /// Masters of the largest quorum.
 pub const MEMBERS_MAX: usize = 5;
-/// Where the life of a server stands among the arguments of `lua/ballot.lua`.
-const LIFE_AT: usize = 7;
+/// The arguments of `lua/ballot.lua` that differ between masters: the run ID, and what is left of the guard since that run began.
+const RUN_ID_AT: usize = 7;
+const GUARD_LEFT_AT: usize = 12;
 
 /// What this node keeps for the locks of a quorum.
 #[derive(Debug, Default)]
@@ -40,7 +41,7 @@ pub struct Quorum {
     spots: Mutex<FastMap<LockKey, Arc<tokio::sync::Mutex<Spot>>>>,
     /// For so many ms a master that has begun anew does not count.
     pub guard_ms: AtomicU64,
-    pub(super) seen_in_use: SeenInUse,
+    pub(super) seen_in_use: Arc<SeenInUse>,
     under_way: [Arc<AtomicUsize>; MEMBERS_MAX],
     /// Values that may stand on masters whose answers were lost, by their locks, until the lease is over. Nobody was told of them.
     untold: Mutex<FastMap<LockKey, Vec<UntoldValue>>>,
@@ -176,38 +177,24 @@ impl Quorum {
         }
     }
 
-    /// Sends `script` to all masters at once; where `life_at` says so, one argument tells each the life that it is known to be in.
+    /// Sends `script` to all masters at once.
     pub fn ask_all<C: Caller>(
         &self,
         (masters, whom): (&[C], Whom<'_>),
         script: &'static Script,
         keys: &[&[u8]],
         args: &[&[u8]],
-        life_at: Option<usize>,
     ) -> Outstanding {
         let owned = |words: &[&[u8]]| -> Rc<[Vec<u8>]> { words.iter().map(|word| word.to_vec()).collect() };
         let (keys, args) = (owned(keys), owned(args));
         self.each((masters, whom), move |master| {
             let (keys, args) = (keys.clone(), args.clone());
-            async move {
-                if master.life().is_none() {
-                    master.reach(&[]).await?;
-                }
-                let life = master.life().unwrap_or_else(|| (*b"-").into());
-                let mut args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-                if let Some(at) = life_at {
-                    args[at] = &life;
-                }
+            // Waits for the link as a step does, so that neither overtakes the other.
+            on_current_run(master, move |master, _| async move {
+                let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
                 let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-                let reply = script.run(&master, &keys, &args).await?;
-                match life_at {
-                    // It was told a life that was over by then.
-                    Some(_) if master.life().is_some_and(|now| now != life) => {
-                        Err(CallError::Lost("the master has restarted".into()))
-                    }
-                    _ => Ok(reply),
-                }
-            }
+                script.run(&master, &keys, &args).await
+            })
         })
     }
 
@@ -216,12 +203,24 @@ impl Quorum {
     where
         F: Future<Output = Result<Vec<u8>, CallError>> + 'static,
     {
+        self.each_numbered((masters, whom), |_, master| ask(master))
+    }
+
+    /// As [`Quorum::each`], with the position of each master in the URL.
+    pub fn each_numbered<C: Caller, F>(
+        &self,
+        (masters, whom): (&[C], Whom<'_>),
+        ask: impl Fn(usize, C) -> F,
+    ) -> Outstanding
+    where
+        F: Future<Output = Result<Vec<u8>, CallError>> + 'static,
+    {
         let members = masters.iter().enumerate().filter(|(at, _)| whom.contains(at));
         let asked = members.map(|(at, master)| -> Pin<Box<dyn Future<Output = SaidByMaster>>> {
             let Some(one) = self.under_way.get(at).and_then(OneMore::of) else {
                 return Box::pin(async move { (at, Err(CallError::Unavailable("no reply".into()))) });
             };
-            let asked = ask(master.clone());
+            let asked = ask(at, master.clone());
             Box::pin(async move {
                 let _one = one;
                 (at, asked.await)
@@ -239,10 +238,11 @@ impl Quorum {
             Ends::Value(value) | Ends::LowFence(value) => ("value", value, None, ("", 0)),
         };
         let known = known.to_string();
-        let (fence, guard) = (fence_arg(fence), self.guard_ms.load(Ordering::Relaxed).to_string());
+        let guard_ms = self.guard_ms.load(Ordering::Relaxed);
+        let (fence, guard) = (fence_arg(fence), guard_ms.to_string());
         let (value, lease, next_fence) = step.next.unwrap_or_default();
         let next_fence = next_fence.to_string();
-        let args: [&[u8]; 12] = [
+        let args: [&[u8]; 14] = [
             what.as_bytes(),
             whose,
             fence.as_bytes(),
@@ -255,9 +255,29 @@ impl Quorum {
             node.as_bytes(),
             known.as_bytes(),
             flag(matches!(step.ends, Ends::LowFence(_))),
+            b"",
+            flag(step.replaces),
         ];
         let keys: [&[u8]; 4] = [&key.name, companion::shared_counter(key), companion::LIFE, &companion::low_fence(key)];
-        self.ask_all((masters, whom), &BALLOT, &keys, &args, Some(LIFE_AT))
+        let request = Rc::new((keys.map(<[u8]>::to_vec), args.map(<[u8]>::to_vec)));
+        let (db, writes) = (key.db, step.next.is_some());
+        self.each_numbered((masters, whom), |at, master| {
+            let (request, seen) = (request.clone(), self.seen_in_use.clone());
+            on_current_run(master, move |master, run| async move {
+                let guard_left = guard_left_ms(guard_ms, &run).to_string();
+                let (keys, mut args) =
+                    (request.0.each_ref().map(Vec::as_slice), request.1.each_ref().map(Vec::as_slice));
+                (args[RUN_ID_AT], args[GUARD_LEFT_AT]) = (run_id(&run), guard_left.as_bytes());
+                let reply = BALLOT.run(&master, &keys, &args).await?;
+                if writes
+                    && !seen.contains((db, at), &run)
+                    && matches!(vote(Ok(reply.clone())), Word::Vote(Vote { newborn: None, .. }))
+                {
+                    seen.publish((db, at), &master, &run);
+                }
+                Ok(reply)
+            })
+        })
     }
 
     /// One step on one lock, on every master. What is still asked when it is decided comes back as well.

@@ -3,6 +3,9 @@
 //!
 //! `LOCKGATE_SEEDS=n cargo test --lib store::quorum::simulation` plays n lives, `LOCKGATE_SEED=n` one.
 
+mod checks;
+mod damage;
+
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -19,7 +22,7 @@ use crate::domain::{CallId, Fence, Level, LockKey, OwnerId, WallClock};
 use crate::locks::{Form, Grant, Standing};
 use crate::protocol::args::{args, encode_command};
 use crate::store::{Acquired, Ask, Outcome, Store, Times, Transfer};
-use crate::upstream::call::{CallError, Caller};
+use crate::upstream::call::{BindError, CallError, Caller, ServerRun};
 use crate::upstream::simulated::server::{Server, Snapshot};
 
 /// Unix time at the beginning, in µs.
@@ -43,6 +46,10 @@ struct Plot {
     steps_clocks: bool,
     /// How long a restarted master does not count, in ms.
     guard_ms: u64,
+    /// One master also loses or corrupts single keys, and answers with errors.
+    damages_one_master: bool,
+    /// All clocks agree and all durations are round numbers, so that fences, leases and guards tie.
+    has_ties: bool,
 }
 
 const LONG: Plot = Plot {
@@ -54,6 +61,8 @@ const LONG: Plot = Plot {
     lost_per_mille: 20,
     steps_clocks: false,
     guard_ms: LEASE_MAX_MS,
+    damages_one_master: false,
+    has_ties: false,
 };
 /// Most requests of a long life are refusals that change nothing. A short one has far more faults for each request.
 const SHORT: Plot = Plot {
@@ -70,6 +79,12 @@ struct Master {
     server: RefCell<Server>,
     /// Which of its lives it is in.
     life: Cell<u64>,
+    /// When that life began.
+    started: Cell<Instant>,
+    /// The end of its guard, as last recorded, in Unix ms.
+    guard_until_ms: Cell<u64>,
+    /// Its reply to every request.
+    error: Cell<Option<&'static str>>,
     was_emptied: Cell<bool>,
     /// It answers nobody until then.
     away_until: Cell<Instant>,
@@ -86,11 +101,21 @@ struct World {
     begun: Instant,
     /// Nothing goes wrong any more.
     is_calm: Cell<bool>,
+    /// Nodes notice a restart at once, as their health probes do at best.
+    has_probes: bool,
+    /// Added to the time that every reply takes.
+    reply_delay: Cell<Duration>,
 }
 
 impl World {
     fn between(&self, from: u64, until: u64) -> u64 {
         self.rng.borrow_mut().u64(from..until)
+    }
+
+    /// A duration in ms.
+    fn span(&self, from: u64, until: u64) -> u64 {
+        let ms = self.between(from, until);
+        if self.plot.has_ties { ms.next_multiple_of(250) } else { ms }
     }
 
     fn chance(&self, per_mille: u64) -> bool {
@@ -109,14 +134,20 @@ struct Way {
     at: usize,
     /// The connection, and the life that it was made in.
     link: Rc<Cell<Option<(u64, u64)>>>,
+    /// Requests fail unless the master is in this life.
+    bound_to: Option<u64>,
     all: Option<Rc<[Way]>>,
 }
 
 impl Way {
     fn to_all(world: &Rc<World>) -> Way {
-        let one = |at| Way { world: world.clone(), at, link: Rc::default(), all: None };
+        let one = |at| Way { world: world.clone(), at, link: Rc::default(), bound_to: None, all: None };
         let all: Rc<[Way]> = (0..world.masters.len()).map(one).collect();
         Way { all: Some(all.clone()), ..all[0].clone() }
+    }
+
+    fn run_id(&self) -> String {
+        format!("life-{}-{}", self.at, self.world.masters[self.at].life.get())
     }
 
     /// The master does what it is asked, now.
@@ -132,9 +163,17 @@ impl Way {
                 client
             }
         };
-        server.hears(client, request);
+        // Those of a restart.
         server.take_changes();
+        server.hears(client, request);
+        for change in server.take_changes() {
+            checks::check_guard(&change, &self.run_id());
+            if let Some(until_ms) = checks::guard_end_ms(&change) {
+                master.guard_until_ms.set(until_ms);
+            }
+        }
         let reply = server.take_output(client);
+        checks::count_ties(request, &reply, master.guard_until_ms.get() == self.world.now_us() / 1000);
         if self.world.is_told && !reply.starts_with(b"-NOSCRIPT") {
             let words: Vec<_> = args(request).skip(3).filter(|word| !word.starts_with(b"lockgate:")).collect();
             let (at, words) = (self.world.begun.elapsed(), words.join(&b' '));
@@ -149,19 +188,32 @@ impl Caller for Way {
         self.all.as_deref()
     }
 
-    fn life(&self) -> Option<Rc<[u8]>> {
-        self.link.get().map(|(_, life)| format!("life-{}-{life}", self.at).into_bytes().into())
-    }
-
-    fn reach(&self, _key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
-        let asked = self.call(b"*1\r\n$4\r\nPING\r\n".to_vec());
-        async move { asked.await.map(|_| None) }
+    fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
+        let way = self.clone();
+        async move {
+            let (world, master) = (&way.world, &way.world.masters[way.at]);
+            if way.link.get().is_none_or(|(_, life)| life != master.life.get()) {
+                let ping = way.call(b"*1\r\n$4\r\nPING\r\n".to_vec()).await;
+                ping.map_err(|error| BindError::Unavailable(error.to_string()))?;
+            }
+            let Some((_, life)) = way.link.get().filter(|(_, life)| *life == master.life.get()) else {
+                return Err(BindError::Unavailable("no link".into()));
+            };
+            let observed_for = if world.has_probes { master.started.get().elapsed() } else { Duration::ZERO };
+            let run = ServerRun { id: Some(way.run_id().as_bytes().into()), observed_for };
+            Ok((Way { bound_to: Some(life), ..way.clone() }, run))
+        }
     }
 
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
         let (way, world) = (self.clone(), self.world.clone());
         let slow = if world.chance(30) { 4_000_000 } else { 3000 };
-        let (there_us, back_us) = (world.between(50, slow), world.between(50, slow));
+        // With ties, a request takes 0 or 250 ms each way.
+        let trip_us = || match world.plot.has_ties {
+            true => 250_000 * u64::from(world.chance(60)),
+            false => world.between(50, slow),
+        };
+        let (there_us, back_us) = (trip_us(), trip_us());
         let (is_lost, runs_first, is_doubled) =
             (world.chance(world.plot.lost_per_mille), world.chance(500), world.chance(10));
         let life = world.masters[self.at].life.get();
@@ -180,11 +232,17 @@ impl Caller for Way {
             if is_lost && !runs_first {
                 return Err(CallError::Lost("the link broke".into()));
             }
+            if way.bound_to.is_some_and(|life| life != master.life.get()) {
+                return Err(CallError::Lost("the link broke".into()));
+            }
+            if let Some(error) = master.error.get() {
+                return Ok(error.into());
+            }
             let reply = way.runs(&request);
             if is_doubled {
                 way.runs(&request);
             }
-            tokio::time::sleep(Duration::from_micros(back_us)).await;
+            tokio::time::sleep(Duration::from_micros(back_us) + world.reply_delay.get()).await;
             if is_lost { Err(CallError::Lost("the link broke".into())) } else { Ok(reply) }
         }
     }
@@ -264,18 +322,28 @@ fn asks(call: CallId, owner: &str, lease_ms: u64) -> Ask {
 
 /// One owner, who takes the lock, keeps it for a while, and lets go of it. It asks and releases through any of these nodes.
 async fn lives(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judge>, owner: String) {
+    lock_repeatedly(world, nodes, judge, owner, 0).await;
+}
+
+/// The same, with pauses of up to `idle_max_ms` between two attempts.
+async fn lock_repeatedly(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judge>, owner: String, idle_max_ms: u64) {
     let (way, key, mut call) = (Way::to_all(&world), LockKey::new(0, b"job"), BEGIN_US + world.between(0, 1 << 30));
     let any_node = || nodes[world.rng.borrow_mut().usize(..nodes.len())].clone();
+    let mut idle_ms = 0;
     while !world.is_calm.get() {
+        if idle_max_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(idle_ms)).await;
+            idle_ms = world.span(idle_max_ms / 4, idle_max_ms);
+        }
         let store = any_node();
         call += 1;
-        let lease_ms = world.between(50, LEASE_MAX_MS);
+        let lease_ms = world.span(50, LEASE_MAX_MS);
         let ask = asks(CallId(call), &owner, lease_ms);
         let (sent, before) = (Instant::now(), judge.highest.borrow().clone());
         let grant = match store.acquire(&way, &key, &ask, &[], times(&world), false).await {
             Ok(Acquired::Granted(grant, _) | Acquired::Repeated(grant, _)) => grant,
             _ => {
-                tokio::time::sleep(Duration::from_millis(world.between(1, world.plot.retry_max_ms))).await;
+                tokio::time::sleep(Duration::from_millis(world.span(1, world.plot.retry_max_ms))).await;
                 continue;
             }
         };
@@ -292,7 +360,7 @@ async fn lives(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judge>, owner:
             while let Err(_) | Ok(crate::store::Freed { outcome: Outcome::Released, .. }) =
                 store.release(&way, &key, Some(owner.as_bytes()), None, &[], times(&world), false).await
             {
-                tokio::time::sleep(Duration::from_millis(world.between(1, 50))).await;
+                tokio::time::sleep(Duration::from_millis(world.span(1, 50))).await;
             }
         }
     }
@@ -308,8 +376,8 @@ async fn holds(
 ) -> String {
     let mut name = owner.to_owned();
     for _ in 0..world.between(0, 3) {
-        tokio::time::sleep(Duration::from_millis(world.between(0, lease_ms))).await;
-        let (lease_ms, sent) = (world.between(50, LEASE_MAX_MS), Instant::now());
+        tokio::time::sleep(Duration::from_millis(world.span(0, lease_ms))).await;
+        let (lease_ms, sent) = (world.span(50, LEASE_MAX_MS), Instant::now());
         match world.between(0, 5) {
             0 => {
                 // It may be shorter from now on.
@@ -351,23 +419,26 @@ async fn misfortunes(world: Rc<World>, nodes: Vec<Rc<Store>>) {
     // Every life has a master that comes back empty, and one that answers late.
     let mut certain = if world.chance(500) { vec![1, 2] } else { vec![2, 1] };
     while !world.is_calm.get() {
-        tokio::time::sleep(Duration::from_millis(world.between(100, faults_apart_ms))).await;
+        tokio::time::sleep(Duration::from_millis(world.span(100, faults_apart_ms))).await;
         let count = world.masters.len() as u64;
         let master = &world.masters[usize::try_from(world.between(0, count)).expect("a few")];
-        let until = Instant::now() + Duration::from_millis(world.between(10, fault_max_ms));
+        let until = Instant::now() + Duration::from_millis(world.span(10, fault_max_ms));
         match certain.pop().unwrap_or_else(|| world.between(0, if steps_clocks { 5 } else { 4 })) {
             0 => master.away_until.set(until),
             1 => master.stands_until.set(until),
             kind @ (2 | 3) => {
                 let mut server = master.server.borrow_mut();
                 // Without any data left, only a node that has seen the quorum in use can tell it from a new one.
-                let is_remembered = nodes.iter().all(|node| node.quorum.seen_in_use.have_restarted(0, &[]))
+                let has_seen_it = |node: &Rc<Store>| node.quorum.seen_in_use.runs(0).iter().any(Option::is_some);
+                // A deleted record looks like an operator's reset, whatever the nodes have seen.
+                let is_remembered = (!world.plot.damages_one_master && nodes.iter().all(has_seen_it))
                     || world.masters.iter().any(|other| !std::ptr::eq(other, master) && !other.was_emptied.get());
                 let is_emptied = kind == 2 && is_remembered;
                 master.was_emptied.set(master.was_emptied.get() || is_emptied);
                 let kept = if is_emptied { Snapshot::default() } else { server.snapshot() };
                 server.is_replaced(kept);
                 master.life.set(master.life.get() + 1);
+                master.started.set(Instant::now());
                 master.away_until.set(until);
             }
             _ => {
@@ -390,6 +461,9 @@ fn begins_with(seed: u64, plot: Plot) -> Rc<World> {
     let master = |_| Master {
         server: RefCell::default(),
         life: Cell::new(1),
+        started: Cell::new(begun),
+        guard_until_ms: Cell::new(0),
+        error: Cell::new(None),
         was_emptied: Cell::new(false),
         away_until: Cell::new(begun),
         stands_until: Cell::new(begun),
@@ -402,6 +476,8 @@ fn begins_with(seed: u64, plot: Plot) -> Rc<World> {
         rng: RefCell::new(rng),
         begun,
         is_calm: Cell::new(true),
+        has_probes: seed % 2 == 1,
+        reply_delay: Cell::default(),
     })
 }
 
@@ -411,59 +487,61 @@ fn runs<T>(life: impl Future<Output = T>) -> T {
     LocalSet::new().block_on(&runtime, life)
 }
 
+/// A node whose clock differs from the others' and makes steps, unless the plot has ties.
+fn start_node(world: &Rc<World>, number: usize) -> Rc<Store> {
+    let (begun, skew) = (world.begun, Arc::new(AtomicI64::new(0)));
+    let clock = WallClock::new({
+        let skew = skew.clone();
+        move || {
+            let us = u64::try_from(begun.elapsed().as_micros()).expect("a short life");
+            (BEGIN_US + us).saturating_add_signed(skew.load(Ordering::Relaxed))
+        }
+    });
+    let store = Rc::new(Store::new(format!("n{number}").as_str().into(), clock, 1000));
+    store.guards_for(world.plot.guard_ms);
+    if !world.plot.has_ties {
+        let world = world.clone();
+        let step = move |world: &World, max_us: i64| {
+            skew.fetch_add(world.rng.borrow_mut().i64(-max_us..max_us), Ordering::Relaxed);
+        };
+        step(&world, 5_000_000);
+        tokio::task::spawn_local(async move {
+            loop {
+                tokio::time::sleep(Duration::from_millis(world.between(100, 5000))).await;
+                step(&world, 2_000_000);
+            }
+        });
+    }
+    store
+}
+
 fn plays(seed: u64, plot: Plot) -> u64 {
     runs(async move {
         let world = begins_with(seed, plot);
-        let begun = world.begun;
         let judge = Rc::new(Judge { excuses_holders: plot.steps_clocks, ..Judge::default() });
-        let mut nodes = Vec::new();
-        for node in 0..3 {
-            // Their clocks differ, and make steps.
-            let skew = Arc::new(AtomicI64::new(
-                i64::try_from(world.between(0, 10_000_000)).expect("some seconds") - 5_000_000,
-            ));
-            let clock = WallClock::new({
-                let skew = skew.clone();
-                move || {
-                    let us = u64::try_from(begun.elapsed().as_micros()).expect("a short life");
-                    (BEGIN_US + us).saturating_add_signed(skew.load(Ordering::Relaxed))
-                }
-            });
-            let store = Rc::new(Store::new(format!("n{node}").as_str().into(), clock, 1000));
-            store.guards_for(plot.guard_ms);
-            nodes.push(store);
-            let world = world.clone();
-            tokio::task::spawn_local(async move {
-                loop {
-                    tokio::time::sleep(Duration::from_millis(world.between(100, 5000))).await;
-                    skew.fetch_add(
-                        i64::try_from(world.between(0, 4_000_000)).expect("seconds") - 2_000_000,
-                        Ordering::Relaxed,
-                    );
-                }
-            });
-        }
+        let nodes: Vec<_> = (0..4).map(|number| start_node(&world, number)).collect();
+        let (idle, busy) = nodes.split_last().expect("four");
         world.is_calm.set(false);
         let people = (0..plot.owners).map(|owner| {
-            let own = if world.chance(500) { nodes.clone() } else { vec![nodes[owner % nodes.len()].clone()] };
+            let own = if world.chance(500) { busy.to_vec() } else { vec![busy[owner % busy.len()].clone()] };
             lives(world.clone(), own, judge.clone(), format!("w{owner}"))
         });
-        let people: Vec<_> = people.map(tokio::task::spawn_local).collect();
-        tokio::task::spawn_local(misfortunes(world.clone(), nodes));
+        let mut people: Vec<_> = people.map(tokio::task::spawn_local).collect();
+        let idle_max_ms = u64::try_from(plot.lasts.as_millis()).expect("a short life");
+        let rarely = lock_repeatedly(world.clone(), vec![idle.clone()], judge.clone(), "idle".into(), idle_max_ms);
+        people.push(tokio::task::spawn_local(rarely));
+        if plot.damages_one_master {
+            people.push(tokio::task::spawn_local(damage::damage_one_master(world.clone())));
+        }
+        people.push(tokio::task::spawn_local(misfortunes(world.clone(), nodes.clone())));
         tokio::time::sleep(plot.lasts).await;
         world.is_calm.set(true);
         for one in people {
             one.await.expect("nobody fails");
         }
-        // What has ended leaves nothing but counters.
         tokio::time::sleep(Duration::from_millis(2 * LEASE_MAX_MS + 20_000)).await;
-        for master in &world.masters {
-            let mut server = master.server.borrow_mut();
-            server.set_time(world.now_us() + 10_000_000);
-            server.expires();
-            let left: Vec<_> = server.keys().into_iter().filter(|(_, key)| !key.starts_with(b"lockgate:")).collect();
-            assert!(left.is_empty(), "{left:?}");
-        }
+        checks::check_leftovers(&world);
+        checks::check_liveness(&world, &nodes).await;
         judge.grants.get()
     })
 }
@@ -625,5 +703,29 @@ fn where_clocks_of_masters_jump_two_may_hold_it_and_fences_still_grow() {
 
 #[test]
 fn a_repeat_that_sees_its_own_value_in_a_late_vote_is_not_granted_after_its_lease() {
-    plays(86_667, SHORT);
+    runs(async {
+        let (world, key) = (begins(0), LockKey::new(0, b"job"));
+        let (node, all) = (start_node(&world, 0), Way::to_all(&world));
+        let ask = asks(CallId(7), "ann", 1000);
+        let first = node.acquire(&all, &key, &ask, &[], times(&world), false).await;
+        assert!(matches!(first, Ok(Acquired::Granted(..))), "{first:?}");
+        // The same call again. The masters still have its value, but it has expired when their votes arrive.
+        tokio::time::sleep(Duration::from_millis(800)).await;
+        world.reply_delay.set(Duration::from_millis(300));
+        let again = node.acquire(&all, &key, &ask, &[], times(&world), false).await;
+        assert!(!matches!(again, Ok(Acquired::Repeated(..))), "{again:?}");
+    });
+}
+
+#[test]
+fn faults_of_a_single_master_break_no_promise() {
+    each_seed(60, |seed| plays(seed, Plot { damages_one_master: true, ..SHORT }));
+}
+
+#[test]
+fn equal_fences_and_guards_that_end_at_a_vote_break_no_promise() {
+    let plot = Plot { has_ties: true, owners: 5, retry_max_ms: 400, lost_per_mille: 20, ..SHORT };
+    each_seed(60, |seed| plays(seed, plot));
+    let ties = checks::TIES.get();
+    assert!((ties.fences > 0 && ties.guards > 0) || std::env::var_os("LOCKGATE_SEED").is_some(), "{ties:?}");
 }

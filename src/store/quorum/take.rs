@@ -192,7 +192,12 @@ impl Store {
             holder.value.clone()
         } else {
             let replaced = self.step(place, masters, (Ends::Value(&holder.value), true), Some(&now), true).await;
-            let Some(grant) = replaced.stands else { return Ok(None) };
+            let Some(grant) = replaced.stands else {
+                return match replaced.votes.verdict() {
+                    Verdict::Refused(line) => Err(StoreError::Refused(line)),
+                    _ => Ok(None),
+                };
+            };
             grant.value
         };
         let fence = Fields::read(&value).ok_or_else(odd_reply)?.fence;

@@ -99,10 +99,10 @@ impl Votes {
         new > 0 && (new == self.0.len() || new < self.votes().count())
     }
 
-    /// That master counts from now on.
-    pub fn counts(&mut self, at: usize) {
+    /// That master is not new any more, and counts in so many ms.
+    pub fn set_guard(&mut self, at: usize, left_ms: u64) {
         if let Some(Word::Vote(vote)) = &mut self.0[at] {
-            (vote.counts_in_ms, vote.newborn) = (0, None);
+            (vote.counts_in_ms, vote.newborn) = (left_ms, None);
         }
     }
 

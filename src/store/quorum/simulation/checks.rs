@@ -1,0 +1,91 @@
+//! Checks beyond mutual exclusion and fences: guards are armed once, locking resumes after them, and nothing is left behind.
+
+use super::*;
+use crate::store::companion::LIFE;
+use crate::upstream::simulated::server::Change;
+
+/// The run ID and the end of the guard.
+fn read_record(record: Option<&[u8]>) -> Option<(&str, u64)> {
+    let (run, rest) = std::str::from_utf8(record?).ok()?.split_once(' ')?;
+    Some((run, rest.split(' ').next()?.parse().ok()?))
+}
+
+/// The end of the guard that `change` records, in Unix ms.
+pub fn guard_end_ms(change: &Change) -> Option<u64> {
+    read_record(change.after.as_deref()).filter(|_| change.key == LIFE).map(|(_, until_ms)| until_ms)
+}
+
+/// A master's record names its current run, and its guard is never extended within that run.
+pub fn check_guard(change: &Change, run_id: &str) {
+    let Some((run, until_ms)) = read_record(change.after.as_deref()).filter(|_| change.key == LIFE) else { return };
+    assert_eq!(run, run_id, "a node has recorded another run");
+    if let Some((_, before_ms)) = read_record(change.before.as_deref()).filter(|(before, _)| *before == run) {
+        assert!(until_ms <= before_ms, "the guard of {run} was extended from {before_ms} to {until_ms}");
+    }
+}
+
+/// Takes and releases a lock; whether it was granted.
+pub async fn try_lock(world: &Rc<World>, node: &Store) -> bool {
+    let (way, key) = (Way::to_all(world), LockKey::new(0, b"job"));
+    let ask = asks(CallId(world.now_us()), "last", LEASE_MAX_MS);
+    let got = node.acquire(&way, &key, &ask, &[], times(world), false).await;
+    let is_granted = matches!(got, Ok(Acquired::Granted(..)));
+    if is_granted {
+        node.release(&way, &key, Some(b"last"), None, &[], times(world), false).await.expect("a majority answers");
+    }
+    // For the slowest master, and far less than the lease.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    is_granted
+}
+
+/// Once faults, leases and guards are over, every node can lock with any minority of the masters away. The last node has been idle.
+pub async fn check_liveness(world: &Rc<World>, nodes: &[Rc<Store>]) {
+    // Without probes, a guard starts with the first request after the restart.
+    let is_granted = try_lock(world, &nodes[if world.has_probes { nodes.len() - 1 } else { 0 }]).await;
+    assert!(is_granted || !world.has_probes, "the guards of masters that were seen to restart long ago are over");
+    tokio::time::sleep(Duration::from_millis(world.plot.guard_ms)).await;
+    let count = world.masters.len();
+    for (first, node) in (0..count).zip(nodes.iter().rev().cycle()) {
+        let until = Instant::now() + Duration::from_secs(1);
+        (first..first + count / 2).for_each(|at| world.masters[at % count].away_until.set(until));
+        assert!(try_lock(world, node).await, "{} cannot lock without master {first}", node.node());
+        check_leftovers(world);
+        tokio::time::sleep_until(until).await;
+    }
+}
+
+/// Only the record and the counters may remain.
+pub fn check_leftovers(world: &World) {
+    for master in &world.masters {
+        let mut server = master.server.borrow_mut();
+        server.set_time(world.now_us());
+        server.expires();
+        let keys = server.keys().into_iter().map(|(_, key)| key.escape_ascii().to_string());
+        let left: Vec<_> = keys.filter(|key| key.as_bytes() != LIFE && !key.starts_with("lockgate:fence:")).collect();
+        assert!(left.is_empty(), "{left:?}");
+    }
+}
+
+/// How often the boundary cases occurred.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct TieCounts {
+    /// A master got the very fence that its counter had.
+    pub fences: u64,
+    /// A master voted in the millisecond in which its guard ended.
+    pub guards: u64,
+}
+
+thread_local! {
+    pub static TIES: Cell<TieCounts> = Cell::default();
+}
+
+/// Counts the ties in one call of `lua/ballot.lua`.
+pub fn count_ties(request: &[u8], reply: &[u8], is_guard_ending: bool) {
+    use crate::store::reply::Reply;
+    let Some(Reply::Array(parts)) = Reply::read(reply) else { return };
+    let [_, _, _, Reply::Integer(1), Reply::Integer(counter @ 1..), ..] = parts[..] else { return };
+    let mut ties = TIES.get();
+    ties.fences += u64::from(args(request).any(|word| word == counter.to_string().as_bytes()));
+    ties.guards += u64::from(is_guard_ending);
+    TIES.set(ties);
+}

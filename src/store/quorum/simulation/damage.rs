@@ -1,0 +1,33 @@
+//! Faults of a single master that leave it running.
+
+use super::*;
+use crate::store::companion::{LIFE, shared_counter};
+
+/// Keeps damaging the first master: its counter, its record and the lock's key are deleted or overwritten, or it answers with errors.
+pub async fn damage_one_master(world: Rc<World>) {
+    let (way, master) = (Way::to_all(&world), &world.masters[0]);
+    let run = |words: &[&[u8]]| {
+        let mut request = Vec::new();
+        encode_command(words, &mut request);
+        way.runs(&request)
+    };
+    let counter = shared_counter(&LockKey::new(0, b"job"));
+    // It cannot be relied on to remember the quorum.
+    master.was_emptied.set(true);
+    while !world.is_calm.get() {
+        let pause = Duration::from_millis(world.span(50, 800));
+        let key = if world.chance(500) { counter } else { LIFE };
+        match world.between(0, 7) {
+            0 => drop(run(&[b"DEL", key])),
+            1 => drop(run(&[b"SET", key, if world.chance(500) { b"nan" } else { b"-7" }])),
+            2 => drop((run(&[b"DEL", key]), run(&[b"HSET", key, b"f", b"v"]))),
+            3 => drop(run(&[b"SET", b"job", b"foreign", b"NX", b"PX", b"700"])),
+            4 => drop(run(&[b"HSET", b"job", b"f", b"v"])),
+            5 => master.error.set(Some("-OOM command not allowed when used memory > 'maxmemory'.\r\n")),
+            _ => master.error.set(Some("-LOADING Redis is loading the dataset in memory\r\n")),
+        }
+        tokio::time::sleep(pause).await;
+        master.error.set(None);
+        run(&[b"HDEL", b"job", b"f"]);
+    }
+}
