@@ -320,9 +320,54 @@ fn follow(name: &str, sessions: usize, more: &[(&str, &str)]) {
 
 #[test]
 fn the_tutorials_do_what_they_say() {
-    follow("redis-py.md", 2, &[]);
+    follow("redis-py.md", 4, &[]);
     follow("ioredis.md", 1, &[]);
     follow("shell.md", 3, &[]);
+}
+
+#[test]
+fn the_examples_of_the_readme_work_on_a_held_lock() {
+    const TRY_LOCK: &str = "import sys, redis\n\
+                            print(redis.Redis(port=int(sys.argv[1])).lock('lock:a', timeout=30).acquire(blocking=False))";
+    let readme = read(&tools::source_dir().join("README.md"));
+    let config = blocks(&readme).into_iter().find(|block| block.kind == "toml").unwrap().text;
+    let server = RedisServer::start();
+    let lockgate = Lockgate::serve(&[], Some(&config.replace("redis://10.0.0.5:6379", &server.url())));
+    let (mut wire, port) = (lockgate.wire3(), lockgate.port().to_string());
+
+    server.wire().run("SET lock:a carol EX 600");
+    let python = Command::new(tools::target_dir().join("test-venv/bin/python")).args(["-c", TRY_LOCK, &port]).output();
+    assert_eq!(python.as_ref().unwrap().stdout, b"False\n", "{python:?}");
+    assert!(wire.run("LOCK.STATS").field("timeouts").int() > 0, "the wait ran out before the client gave up");
+
+    let lines: Vec<_> = typed(&readme).into_iter().filter(|line| line.starts_with("redis-cli")).collect();
+    let start = |line: &str| {
+        let line = line.split(['&', '#']).next().unwrap().replace("7379", &port);
+        Command::new("sh").args(["-c", &line]).stdout(std::process::Stdio::piped()).spawn().unwrap()
+    };
+    let number = |child: std::process::Child| -> u64 {
+        String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap().trim().parse().unwrap()
+    };
+    let (ann, bob) = (number(start(&lines[0])), start(&lines[1]));
+    common::eventually("bob waits", || (wire.run("LOCK.POSITION orders:1 bob") == common::Reply::Int(1)).then_some(()));
+    assert_eq!(number(start(&lines[2])), 1);
+    assert!(number(bob) > ann);
+}
+
+#[test]
+fn every_example_rule_waits_less_than_common_read_timeouts() {
+    let root = tools::source_dir();
+    let examples = [pages(&root.join("docs")), files(&root.join("configs"), "toml"), vec![root.join("README.md")]];
+    for file in examples.concat() {
+        let text = read(&file);
+        for (at, _) in text.match_indices("wait = \"").filter(|(at, _)| !text[..*at].ends_with('_')) {
+            let wait = text[at..].split('"').nth(1).unwrap();
+            let seconds = |unit, scale| Some(wait.strip_suffix(unit)?.parse::<f64>().ok()? * scale);
+            // go-redis gives up after 3 s.
+            let works = seconds("ms", 0.001).or(seconds("s", 1.0)).is_some_and(|seconds| seconds < 3.0);
+            assert!(works, "{}: wait = {wait:?}", file.display());
+        }
+    }
 }
 
 /// Keeps Terraform's state for as long as it lives: what is posted is given back.
