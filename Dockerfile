@@ -21,6 +21,11 @@ RUN find src -name '*.rs' -exec touch {} + \
     && strip target/release/lockgate
 
 FROM debian:bookworm-slim AS bare
+# CA certificates for rediss:// upstreams and https:// webhooks. No pinned version: Debian's updates replace it within its release.
+# hadolint ignore=DL3008
+RUN apt-get update \
+    && apt-get install -y --no-install-recommends ca-certificates \
+    && rm -rf /var/lib/apt/lists/*
 # A fixed id, so that volumes can be prepared for it.
 RUN groupadd --gid 7379 lockgate \
     && useradd --uid 7379 --gid lockgate --home-dir /data --no-create-home --shell /usr/sbin/nologin lockgate \
@@ -34,8 +39,8 @@ USER 7379:7379
 WORKDIR /data
 EXPOSE 7379
 STOPSIGNAL SIGTERM
-# Through Lockgate to the upstream and back.
-HEALTHCHECK --interval=5s --timeout=4s --start-period=15s --retries=3 CMD ["lockgate", "ping", "--timeout", "3s"]
+# Lockgate only: Swarm and ECS replace an unhealthy container, which does not help while Redis is down.
+HEALTHCHECK --interval=5s --timeout=4s --start-period=15s --retries=3 CMD ["lockgate", "ping", "--live", "--timeout", "3s"]
 ENTRYPOINT ["lockgate"]
 CMD ["serve"]
 

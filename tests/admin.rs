@@ -154,6 +154,40 @@ fn metrics_are_as_prometheus_reads_them() {
 }
 
 #[test]
+fn strict_parsers_accept_both_forms_of_the_metrics() {
+    const READ: &str = "import sys\nfrom prometheus_client.openmetrics.parser import text_string_to_metric_families as read\n\
+                        print(*(s.labels['upstream'] for f in read(sys.stdin.read()) for s in f.samples if 'upstream' in s.labels))";
+    let feed = |command: &mut std::process::Command, page: &str| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, page).unwrap();
+        let output = command.stdin(file.reopen().unwrap()).output().unwrap();
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}\n{page}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    // The upstream's address is the only label whose value is not a constant.
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let socket = folder.path().join("a\"b\\c");
+    std::os::unix::fs::symlink(server.socket(), &socket).unwrap();
+    let config = common::Certificates::make(&[]);
+    let lockgate = Lockgate::serve(
+        &["--upstream", &format!("unix://{}", socket.display()), "--admin", "127.0.0.1:0"],
+        Some(&config.tls_table("")),
+    );
+    let (admin, mut wire) = (Admin::of(&lockgate), lockgate.wire());
+    wire.call(&["ACL", "SETUSER", "o\"d\\d", "on", ">pw", "~*", "&*", "+@all"]);
+    assert_eq!(wire.call(&["AUTH", "o\"d\\d", "pw"]), b"+OK\r\n");
+    assert!(wire.call(&["LOCK.ACQUIRE", "lock:\"\n\\}", "a\"n\nn", "WAIT", "1000"]).starts_with(b":"));
+    eventually("the upstream has reported", || admin.ask("GET", "/metrics").body.contains("memory_used").then_some(()));
+
+    let open = admin.ask_with("GET", "/metrics", &[("accept", "application/openmetrics-text")], "").body;
+    assert!(open.contains("lockgate_lock_wait_seconds_bucket{le=\"+Inf\"} 1\n"), "{open}");
+    let python = common::tools::target_dir().join("test-venv/bin/python");
+    let upstreams = feed(std::process::Command::new(python).args(["-c", READ]), &open);
+    assert!(upstreams.contains(socket.to_str().unwrap()), "{upstreams}");
+    feed(std::process::Command::new("promtool").args(["check", "metrics"]), &admin.ask("GET", "/metrics").body);
+}
+
+#[test]
 fn metrics_tell_how_the_upstream_is() {
     let (server, lockgate, admin) = stage("[health]\ncheck_interval = '100ms'\n");
     let value = |name: &str| {

@@ -3,6 +3,10 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod common;
+#[path = "kit/dashboards.rs"]
+mod dashboards;
+#[path = "kit/node_alerts.rs"]
+mod node_alerts;
 
 use common::{Admin, Certificates, Lockgate, RedisServer, eventually, tools};
 use std::collections::BTreeSet;
@@ -156,6 +160,38 @@ fn scripts_and_images_have_nothing_that_their_linters_mind() {
     scripts.push(configs().join("backup/lockgate-backup"));
     run(Command::new("shellcheck").arg("-x").args(scripts).current_dir(&root));
     run(python("hadolint").arg(root.join("Dockerfile")).arg(configs().join("backup/Dockerfile")));
+}
+
+#[test]
+fn every_image_installs_ca_certificates() {
+    // The default image builds on the stage `bare`.
+    for (file, stage) in [("Dockerfile", " AS bare"), ("configs/backup/Dockerfile", "")] {
+        let text = std::fs::read_to_string(tools::source_dir().join(file)).unwrap();
+        let stage = text.split("\nFROM ").skip(1).find(|text| text.lines().next().unwrap().ends_with(stage)).unwrap();
+        assert!(
+            stage.lines().any(|line| line.contains("apt-get install") && line.contains(" ca-certificates")),
+            "{file}"
+        );
+    }
+}
+
+#[test]
+fn probes_that_restart_a_node_do_not_depend_on_the_upstream() {
+    let mut manifests = files(&configs(), ".yaml");
+    manifests.push(tools::source_dir().join("Dockerfile"));
+    let mut probes = 0;
+    for file in manifests {
+        for line in std::fs::read_to_string(&file).unwrap().lines() {
+            let restarts = ["HEALTHCHECK", "healthcheck:", "livenessProbe:", "startupProbe:"];
+            if restarts.iter().any(|kind| line.contains(kind))
+                && (line.contains("lockgate") || line.contains("port: admin"))
+            {
+                assert!(line.contains("--live") || line.contains("/healthz"), "{}: {line}", file.display());
+                probes += 1;
+            }
+        }
+    }
+    assert_eq!(probes, 4);
 }
 
 #[test]
@@ -329,6 +365,8 @@ fn it_is_installed_as_a_package_and_removed() {
     let make = tools::source_dir().join("scripts/make-deb.sh");
     let quickly = [("DPKG_DEB_COMPRESSOR_TYPE", "gzip"), ("DPKG_DEB_COMPRESSOR_LEVEL", "1")];
     let package = run(Command::new(make).arg(binary).arg(folder.path()).envs(quickly));
+    let depends = run(Command::new("dpkg-deb").arg("--field").arg(&package).arg("Depends"));
+    assert!(depends.contains("ca-certificates") && depends.contains("libc6"), "{depends}");
     let contents = run(Command::new("dpkg-deb").arg("--contents").arg(&package));
     for file in
         ["./usr/bin/lockgate\n", "./usr/share/man/man1/lockgate.1.gz\n", "./usr/lib/systemd/system/lockgate.service\n"]

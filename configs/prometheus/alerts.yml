@@ -1,26 +1,49 @@
 # What somebody has to look at. Each alert has a page that says what to do: docs/runbooks/ of Lockgate's source.
 # `critical` is worth waking somebody: locks are not granted, or about to be lost. `warning` can wait until the morning.
+# The job is `lockgate` in prometheus.yml, and `<release>-lockgate-nodes` with the Helm chart's ServiceMonitor, whose `namespace` and
+# `service` labels keep the nodes of different releases apart.
 groups:
   - name: lockgate
     rules:
       - alert: LockgateDown
-        expr: up{job="lockgate"} == 0
+        expr: up{job=~"lockgate|.*lockgate.*-nodes"} == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Lockgate on {{ $labels.instance }} does not answer"
           runbook: docs/runbooks/lost-node.md
 
+      # Service discovery drops a dead node, and LockgateDown with it. No survivor reports the last one.
+      - alert: LockgateNoNodes
+        expr: absent(up{job=~"lockgate|.*lockgate.*-nodes"})
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus finds no Lockgate node"
+          runbook: docs/runbooks/lost-node.md
+
+      # The second half is for nodes that do not export lockgate_nodes_lost. Its median ignores the extra node of a rolling update.
       - alert: LockgateNodeLost
-        expr: max(lockgate_nodes) < max(max_over_time(lockgate_nodes[30m]))
+        expr: |
+          max by (namespace, service) (lockgate_nodes)
+            and max by (namespace, service) (lockgate_nodes_lost) > 0
+          or
+          max by (namespace, service) (lockgate_nodes)
+            < quantile_over_time(0.5, max by (namespace, service) (lockgate_nodes)[30m:15s])
+            unless max by (namespace, service) (lockgate_nodes_lost)
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} Lockgate nodes are left; there were more half an hour ago"
+          summary: "A Lockgate node was lost in the last half hour; {{ $value }} are running"
           runbook: docs/runbooks/lost-node.md
 
+      # New nodes are not counted: during a rolling update, scrapes of different moments see different members.
       - alert: LockgateNodesApart
-        expr: min(lockgate_nodes) < count(up{job="lockgate"} == 1)
+        expr: |
+          min by (namespace, service) (lockgate_nodes)
+            < count by (namespace, service) (
+              up{job=~"lockgate|.*lockgate.*-nodes"} == 1 and up{job=~"lockgate|.*lockgate.*-nodes"} offset 1m == 1
+            )
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -76,12 +99,25 @@ groups:
           summary: "SET NX calls pass without their queue"
           runbook: docs/runbooks/slow-upstream.md
 
+      # Revocation lists are left out: they are normally issued for a few days.
       - alert: LockgateCertificateEnds
-        expr: lockgate_certificate_end_timestamp_seconds - time() < 14 * 86400
+        expr: |
+          (
+            lockgate_certificate_end_timestamp_seconds
+              or lockgate_tls_expiry_timestamp_seconds{setting!~"tls.cert|tls.more_certs|tls.client_crl"}
+          ) - time() < 14 * 86400
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "The certificate of {{ $labels.instance }}{{ with $labels.setting }} in {{ . }}{{ end }} ends in {{ $value | humanizeDuration }}"
+          runbook: docs/runbooks/certificate-rotation.md
+
+      - alert: LockgateCertificateInvalid
+        expr: lockgate_tls_valid == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.setting }} of {{ $labels.instance }} has expired or is not yet valid"
           runbook: docs/runbooks/certificate-rotation.md
 
   - name: lockgate-security

@@ -21,8 +21,56 @@ tests:
         alertname: LockgateNodeLost
         exp_alerts:
           - exp_labels: { severity: warning }
-            exp_annotations: { summary: 1 Lockgate nodes are left; there were more half an hour ago, runbook: docs/runbooks/lost-node.md }
+            exp_annotations: { summary: A Lockgate node was lost in the last half hour; 1 are running, runbook: docs/runbooks/lost-node.md }
       - { eval_time: 15m, alertname: LockgateNodesApart, exp_alerts: [] }
+
+  - name: A rolling update of nodes that do not export lockgate_nodes_lost is no loss
+    interval: 15s
+    input_series:
+      - { series: 'lockgate_nodes{instance="old"}', values: "1x40 2x3 stale" }
+      - { series: 'lockgate_nodes{instance="new"}', values: "_x41 2x3 1x140" }
+    promql_expr_test:
+      - { expr: 'max_over_time(ALERTS{alertname="LockgateNodeLost"}[1h])', eval_time: 45m, exp_samples: [] }
+
+  - name: The Helm chart's job matches, its releases are counted separately, and the loss of all nodes is reported
+    interval: 15s
+    input_series:
+      - { series: 'up{job="a-lockgate-nodes", service="a-lockgate-nodes", instance="a"}', values: "1x20 stale" }
+      - { series: 'up{job="b-lockgate-nodes", service="b-lockgate-nodes", instance="b"}', values: "1x20 0x10 stale" }
+      - { series: 'lockgate_nodes{service="a-lockgate-nodes", instance="a"}', values: "1x20 stale" }
+      - { series: 'lockgate_nodes{service="b-lockgate-nodes", instance="b"}', values: "1x20 stale" }
+    promql_expr_test:
+      - { expr: 'ALERTS', eval_time: 4m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="LockgateDown"}', value: 1 }]
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples: [{ labels: '{alertname="LockgateNoNodes"}', value: 1 }]
+
+  - name: Certificates are reported before they expire, and revocation lists only afterwards
+    interval: 1m
+    input_series:
+      - { series: 'lockgate_certificate_end_timestamp_seconds{instance="a"}', values: "87000x20" }
+      - { series: 'lockgate_tls_expiry_timestamp_seconds{instance="a", setting="tls.cert"}', values: "87000x20" }
+      - { series: 'lockgate_tls_expiry_timestamp_seconds{instance="a", setting="upstream_tls.cert"}', values: "87000x20" }
+      - { series: 'lockgate_tls_expiry_timestamp_seconds{instance="a", setting="tls.client_crl"}', values: "630x20" }
+      - { series: 'lockgate_tls_valid{instance="a", setting="tls.client_crl"}', values: "1x10 0x9" }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: LockgateCertificateEnds
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations: { summary: The certificate of a ends in 1d 0h 0m 0s, runbook: docs/runbooks/certificate-rotation.md }
+          - exp_labels: { severity: warning, instance: a, setting: upstream_tls.cert }
+            exp_annotations:
+              summary: The certificate of a in upstream_tls.cert ends in 1d 0h 0m 0s
+              runbook: docs/runbooks/certificate-rotation.md
+      - eval_time: 13m
+        alertname: LockgateCertificateInvalid
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a, setting: tls.client_crl }
+            exp_annotations: { summary: tls.client_crl of a has expired or is not yet valid, runbook: docs/runbooks/certificate-rotation.md }
 
   - name: Nodes that live and do not see one another
     interval: 15s

@@ -19,7 +19,8 @@ spec:
             - { name: LOCKGATE_LISTEN, value: "127.0.0.1:7379" }
             - { name: LOCKGATE_UPSTREAM, value: "redis://redis.example:6379" }
             - { name: LOCKGATE_NODES__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-          startupProbe: { exec: { command: [lockgate, ping] }, periodSeconds: 1, timeoutSeconds: 4, failureThreshold: 30 }
+          # --live, because a failed startup probe restarts the container, and a Redis outage is no reason for that.
+          startupProbe: { exec: { command: [lockgate, ping, --live] }, periodSeconds: 1, timeoutSeconds: 4, failureThreshold: 30 }
           resources: { requests: { cpu: 50m, memory: 32Mi }, limits: { memory: 256Mi } }
           securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }
       containers:
