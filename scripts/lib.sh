@@ -54,3 +54,32 @@ need_rust() {
 need_redis_server() {
     have redis-server || have valkey-server || apt_install redis-server
 }
+
+# need_venv folder requirements: a Python environment with these packages. It is made again when the list changes.
+need_venv() {
+    local folder=$1 requirements=$2
+    have python3 || apt_install python3 python3-venv
+    cmp -s "$requirements" "$folder/installed.txt" && return
+    mkdir -p "$(dirname "$folder")"
+    rm -rf "$folder"
+    # Debian ships Python without what makes an environment, so a first try may only leave half of one.
+    python3 -m venv "$folder" >/dev/null 2>&1 || {
+        rm -rf "$folder"
+        apt_install python3-venv
+        python3 -m venv "$folder"
+    }
+    say "installing $requirements …"
+    "$folder/bin/python" -m pip install --quiet --disable-pip-version-check -r "$requirements"
+    cp "$requirements" "$folder/installed.txt"
+}
+
+# need_node_modules folder: the packages of the package-lock.json in that folder. They are installed again when it changes.
+need_node_modules() {
+    local folder=$1
+    have node || apt_install nodejs
+    have npm || apt_install npm
+    cmp -s "$folder/package-lock.json" "$folder/node_modules/.installed-lock.json" && return
+    say "installing $folder/package-lock.json …"
+    (cd "$folder" && npm ci --no-audit --no-fund --loglevel=error >&2)
+    cp "$folder/package-lock.json" "$folder/node_modules/.installed-lock.json"
+}

@@ -27,22 +27,7 @@ have bwrap || apt_install bubblewrap
 have kubectl || apt_install kubernetes-client
 have systemd-analyze || apt_install systemd
 
-if [ -f "$PYTHON_LIST" ]; then
-    mkdir -p "$(dirname "$VENV")"
-    have python3 || apt_install python3 python3-venv
-    if ! cmp -s "$PYTHON_LIST" "$VENV/installed.txt"; then
-        # Debian ships Python without what makes an environment, so a first try may only leave half of one.
-        rm -rf "$VENV"
-        python3 -m venv "$VENV" >/dev/null 2>&1 || {
-            rm -rf "$VENV"
-            apt_install python3-venv
-            python3 -m venv "$VENV"
-        }
-        say "installing the Python clients …"
-        "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check -r "$PYTHON_LIST"
-        cp "$PYTHON_LIST" "$VENV/installed.txt"
-    fi
-fi
+need_venv "$VENV" "$PYTHON_LIST"
 
 if [ -x "$SERVERS" ]; then
     # Debian's own Python has no pip, the environment's has.
@@ -50,12 +35,4 @@ if [ -x "$SERVERS" ]; then
     "$SERVERS"
 fi
 
-if [ -f "$NODE_FOLDER/package-lock.json" ]; then
-    have node || apt_install nodejs
-    have npm || apt_install npm
-    if ! cmp -s "$NODE_FOLDER/package-lock.json" "$NODE_FOLDER/node_modules/.installed-lock.json"; then
-        say "installing the Node clients …"
-        (cd "$NODE_FOLDER" && npm ci --no-audit --no-fund --loglevel=error >&2)
-        cp "$NODE_FOLDER/package-lock.json" "$NODE_FOLDER/node_modules/.installed-lock.json"
-    fi
-fi
+need_node_modules "$NODE_FOLDER"

@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# Lints the Python, JavaScript and Lua files that are not listed in scripts/lint/exempt.txt, and type-checks the Python that is no test.
+# The linters are installed when a file first needs them.
+# shellcheck source=scripts/lib.sh
+source "$(dirname "$0")/lib.sh"
+
+TOOLS=${CARGO_TARGET_DIR:-target}/lint-tools
+
+python=() typed=() javascript=() lua=()
+while IFS= read -r file; do
+    [ -f "$file" ] || continue
+    case "$file" in
+        *.js | *.mjs | *.cjs) javascript+=("$file") ;;
+        *.lua) lua+=("$file") ;;
+        *)
+            if [[ $file == *.py ]] || head -n 1 "$file" | grep -aq '^#!.*python'; then
+                python+=("$file")
+                [[ $file == tests/* ]] || typed+=("$file")
+            fi
+            ;;
+    esac
+done < <(git ls-files --cached --others --exclude-standard | grep -vxFf scripts/lint/exempt.txt)
+
+if [ ${#python[@]} -gt 0 ]; then
+    need_venv "$TOOLS/python" scripts/lint/requirements.txt
+    "$TOOLS/python/bin/ruff" check --no-cache "${python[@]}"
+    for file in "${typed[@]}"; do
+        "$TOOLS/python/bin/mypy" --strict --follow-imports=silent --cache-dir "$TOOLS/mypy-cache" "$file"
+    done
+fi
+
+if [ ${#javascript[@]} -gt 0 ]; then
+    need_node_modules scripts/lint
+    scripts/lint/node_modules/.bin/eslint --max-warnings 0 --config scripts/lint/eslint.config.mjs "${javascript[@]}"
+fi
+
+if [ ${#lua[@]} -gt 0 ]; then
+    have luacheck || apt_install lua-check
+    luacheck --quiet --std lua51 --read-globals redis KEYS ARGV cjson --no-max-line-length -- "${lua[@]}"
+fi
