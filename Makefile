@@ -1,7 +1,7 @@
 # Two commands are enough: `make run` serves on 127.0.0.1:7379, `make test` runs every test.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help run build install uninstall deb static test test-long test-repeat lint audit bench docker clean
+.PHONY: help run build install uninstall deb static test test-release test-long test-repeat lint audit bench docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet.
 export PATH := $(PATH):$(HOME)/.cargo/bin
@@ -43,6 +43,12 @@ test: ## Install what the tests need, run all of them
 	tests/run
 	$(CARGO) test --locked --profile suite --doc
 
+test-release: ## Build the released commit and run it beside today's build
+	@scripts/setup-tests.sh
+	@scripts/build-released.sh target/released
+	LOCKGATE_RELEASED_SOURCE=target/released LOCKGATE_RELEASED_BINARY=target/released/target/debug/lockgate \
+		$(CARGO) test --locked --profile suite --test release -- --include-ignored --skip record_fixtures
+
 # How much `make test-long` plays.
 DAYS ?= 20000
 LIVES ?= 1000000
@@ -53,7 +59,7 @@ CONVERSATIONS ?= 100000
 MUTANTS ?= 6
 MUTANTS_SEED ?= 1
 
-test-long: ## The long form: Redis' own suite and redis-py's tests through Lockgate, many lives, days and histories; hours
+test-long: test-release ## The long form: Redis' own suite and redis-py's tests through Lockgate, many lives, days and histories; hours
 	@scripts/setup-tests.sh
 	@scripts/setup-suites.sh
 	@scripts/setup-mutants.sh
@@ -79,8 +85,9 @@ test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky o
 	@scripts/setup-tests.sh
 	tests/run --runs $(RUNS) --jobs 4 --beside-build --quiet
 
-lint: ## rustfmt and clippy, warnings as errors
+lint: ## rustfmt and clippy, warnings as errors; ruff, mypy, ESLint and luacheck for other languages
 	@scripts/setup-rust.sh
+	@scripts/lint-scripts.sh
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --all-targets -- -D warnings
 
@@ -99,4 +106,4 @@ docker: ## Build the container image
 
 clean: ## Remove what was built and installed here (data folders stay)
 	$(CARGO) clean
-	rm -rf tests/clients/node/node_modules
+	rm -rf tests/clients/node/node_modules scripts/lint/node_modules

@@ -1,0 +1,246 @@
+//! Messages between nodes. A recorded message cannot simply be replayed, because it is addressed to one subscription. So this file has
+//! its own copy of the released envelope, checks it against the recording, and sends the recorded bodies in new envelopes.
+
+use crate::builds::{Build, await_nodes, format_of};
+use crate::common::{Lockgate, RedisServer, Reply, Wire, command};
+use crate::fixtures::{self, bytes, latin1};
+use crate::two_nodes::{SECRET, await_reply, config, cooperate, enqueue, owners};
+use ring::{hmac, pbkdf2};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
+static KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
+    let (mut key, rounds) = ([0; 32], 100_000.try_into().unwrap());
+    pbkdf2::derive(
+        pbkdf2::PBKDF2_HMAC_SHA256,
+        rounds,
+        b"lockgate: messages between nodes",
+        SECRET.as_bytes(),
+        &mut key,
+    );
+    hmac::Key::new(hmac::HMAC_SHA256, &key)
+});
+
+/// A message of format 1, with all text as Latin-1.
+#[derive(Clone, Debug)]
+struct Message {
+    from: String,
+    instance: String,
+    subscription: String,
+    number: u64,
+    to: String,
+    to_subscription: String,
+    body: Vec<String>,
+}
+
+fn words(array: &[u8]) -> Vec<String> {
+    let word = |item: &Reply| if let Reply::Bulk(word) = item { latin1(word) } else { panic!("{item:?}") };
+    Reply::parse(array).items().iter().map(word).collect()
+}
+
+fn array(words: &[String]) -> Vec<u8> {
+    command(&words.iter().map(|word| bytes(word)).collect::<Vec<_>>())
+}
+
+impl Message {
+    /// Panics unless a released node would accept the envelope.
+    fn open(payload: &[u8]) -> Self {
+        let [format, from, instance, subscription, number, to, to_subscription, body, _mac] =
+            words(payload).try_into().expect("nine fields");
+        assert_eq!(format, "1");
+        let (number, body) = (number.parse().unwrap(), words(&bytes(&body)));
+        let message = Message { from, instance, subscription, number, to, to_subscription, body };
+        assert!(message.seal() == payload, "the MAC differs: {message:?}");
+        message
+    }
+
+    fn seal(&self) -> Vec<u8> {
+        let Message { from, instance, subscription, number, to, to_subscription, body } = self.clone();
+        let body = latin1(&array(&body));
+        let mut fields = vec!["1".into(), from, instance, subscription, number.to_string(), to, to_subscription, body];
+        fields.push(latin1(hmac::sign(&KEY, &array(&fields)).as_ref()));
+        array(&fields)
+    }
+
+    /// `alive`, `meet`, `bye`, `answer`, or the name of a question.
+    fn kind(&self) -> &str {
+        &self.body[if self.body[0] == "ask" { 2 } else { 0 }]
+    }
+
+    fn answers(&self, question: &Message) -> bool {
+        self.kind() == "answer"
+            && question.body[0] == "ask"
+            && (&self.to, &self.body[1]) == (&question.from, &question.body[1])
+    }
+
+    /// The body with each number as `#`. Ranks and other long numbers keep their length.
+    fn form(&self) -> String {
+        let mask = |word: &String| match word.len() {
+            1..20 if word.bytes().all(|byte| byte.is_ascii_digit()) => "#".to_owned(),
+            _ => fixtures::mask_ids(word),
+        };
+        self.body.iter().map(mask).collect::<Vec<_>>().join(" ")
+    }
+}
+
+/// The payloads that two nodes of that build exchange.
+fn capture(build: &Build) -> Vec<Vec<u8>> {
+    let server = RedisServer::start();
+    let mut listener = server.wire();
+    listener.run("PSUBSCRIBE lockgate:node*");
+    cooperate(&server.url(), build, build);
+    listener.ask_line("PING");
+    let payload =
+        |reply: Reply| if let [_, _, _, Reply::Bulk(payload)] = reply.items() { Some(payload.clone()) } else { None };
+    std::iter::from_fn(|| payload(listener.reply())).collect()
+}
+
+/// Questions that the scenario causes in some runs only, depending on which node notices something first.
+const OCCASIONAL: [&str; 3] = ["suspect", "fences", "cede"];
+
+pub fn record(released: &Build) {
+    let is_complete = |payloads: &Vec<Vec<u8>>| {
+        OCCASIONAL.iter().all(|kind| payloads.iter().any(|payload| Message::open(payload).kind() == *kind))
+    };
+    let payloads = (0..20).map(|_| capture(released)).find(is_complete).expect("a run with every question");
+    fixtures::write_json("messages.json", &payloads.iter().map(|payload| latin1(payload)).collect());
+}
+
+fn recording() -> Vec<Message> {
+    let payloads = fixtures::read_json("messages.json");
+    payloads.as_array().unwrap().iter().map(|payload| Message::open(&bytes(payload.as_str().unwrap()))).collect()
+}
+
+/// For each kind of question, its forms, each with the form of its answer.
+fn exchanges(messages: &[Message]) -> BTreeMap<&str, BTreeSet<String>> {
+    let mut forms: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+    for question in messages.iter().filter(|message| message.body[0] == "ask") {
+        let answer = messages.iter().find(|message| message.answers(question));
+        let form = format!("{} => {}", question.form(), answer.map(Message::form).unwrap_or_default());
+        forms.entry(question.kind()).or_default().insert(form);
+    }
+    forms
+}
+
+/// Plays the recorded node `id` towards one running node.
+struct RecordedNode {
+    recording: Vec<Message>,
+    /// The envelope of its latest message.
+    envelope: Message,
+    inbox: Wire,
+    outbox: Wire,
+}
+
+impl RecordedNode {
+    fn join(id: &str, server: &RedisServer, node: &Lockgate) -> Self {
+        let recording = recording();
+        let first = |kind: &str| recording.iter().find(|sent| sent.from == id && sent.kind() == kind).unwrap().clone();
+        let (alive, meet) = (first("alive"), first("meet"));
+        let (mut inbox, mut outbox) = (server.wire(), server.wire());
+        inbox.run(&format!("SUBSCRIBE lockgate:node:{id}"));
+        server.await_watch_link();
+        outbox.call(&[&b"PUBLISH"[..], b"lockgate:nodes", &alive.seal()]);
+        let mut recorded = RecordedNode { recording, envelope: alive, inbox, outbox };
+        let greeting = recorded.receive();
+        assert_eq!(greeting.to_subscription, recorded.envelope.subscription);
+        let fields: BTreeMap<&str, &str> = greeting.body[1..].chunks(2).map(|pair| (&*pair[0], &*pair[1])).collect();
+        assert_eq!((greeting.kind(), fields["format"]), ("meet", "1"), "a released node reads no other format");
+        assert!(meet.body[1..].iter().step_by(2).all(|name| fields.contains_key(&**name)), "{fields:?}");
+        (recorded.envelope.to, recorded.envelope.to_subscription) = (greeting.from, greeting.subscription);
+        recorded.send(meet.body);
+        await_nodes(node, 2);
+        recorded
+    }
+
+    fn send(&mut self, body: Vec<String>) {
+        (self.envelope.number, self.envelope.body) = (self.envelope.number + 1, body);
+        let channel = if self.envelope.to.is_empty() {
+            "lockgate:nodes".into()
+        } else {
+            format!("lockgate:node:{}", self.envelope.to)
+        };
+        self.outbox.call(&[&b"PUBLISH"[..], channel.as_bytes(), &self.envelope.seal()]);
+    }
+
+    fn receive(&mut self) -> Message {
+        let Reply::Bulk(payload) = self.inbox.reply().items()[2].clone() else { panic!("a message") };
+        Message::open(&payload)
+    }
+
+    /// The longest recorded answer to a question of that kind.
+    fn answer(&mut self, question: &Message) {
+        let asked = self.recording.iter().filter(|sent| sent.from == question.from && sent.kind() == question.kind());
+        let answers = asked.filter_map(|asked| self.recording.iter().find(|sent| sent.answers(asked)));
+        if let Some(mut body) = answers.map(|answer| answer.body.clone()).max_by_key(Vec::len) {
+            body[1].clone_from(&question.body[1]);
+            self.send(body);
+        }
+    }
+}
+
+#[test]
+fn the_questions_of_a_released_node_are_answered_and_its_goodbye_is_heard() {
+    let server = RedisServer::start();
+    let node = Build::today().serve(&server.url(), &config("b").replace("15s", "10m"));
+    let mut recorded = RecordedNode::join("a", &server, &node);
+    node.wire().run("LOCK.ACQUIRE lock:1 ann TTL 600000");
+    let mut eve = enqueue(&node, "LOCK.ACQUIRE lock:1 eve WAIT 600000", 1);
+    let all = recorded.recording.clone();
+    for question in all.iter().filter(|sent| sent.from == "a" && sent.body[0] == "ask") {
+        recorded.send(question.body.clone());
+        if all.iter().any(|sent| sent.answers(question)) {
+            while !recorded.receive().answers(question) {}
+        }
+    }
+    assert_eq!(eve.reply(), Reply::Nil, "the recorded LOCK.CANCEL");
+    assert_eq!(node.wire().run("LOCK.CONFIG GET max_queue").field("max_queue"), Reply::bulk("77"));
+    (recorded.envelope.to, recorded.envelope.to_subscription) = (String::new(), "0".into());
+    recorded.send(all.iter().find(|sent| sent.kind() == "bye").unwrap().body.clone());
+    await_nodes(&node, 1);
+}
+
+#[test]
+fn the_answers_of_a_released_node_are_understood() {
+    let server = RedisServer::start();
+    let node = Build::today().serve(&server.url(), &config("a").replace("15s", "10m"));
+    let mut recorded = RecordedNode::join("b", &server, &node);
+    // It ends with the server's connection.
+    std::thread::spawn(move || {
+        while let Ok(frame) = recorded.inbox.try_frame(std::time::Duration::from_secs(600)) {
+            let Reply::Bulk(payload) = Reply::parse(&frame).items()[2].clone() else { panic!("a message") };
+            recorded.answer(&Message::open(&payload));
+        }
+    });
+    let queue =
+        await_reply(&node, "LOCK.QUEUE lock:1", |queue| owners(queue) == ["bob", "dan", "eve"].map(Reply::bulk));
+    assert_eq!(
+        (queue.items()[0].field("meta"), queue.items()[0].field("node")),
+        (Reply::bulk("note"), Reply::bulk("b"))
+    );
+    await_reply(&node, "LOCK.GRAPH", |graph| {
+        graph.items().iter().any(|edge| edge.field("waiter") == Reply::bulk("dan"))
+    });
+    let found = await_reply(&node, "LOCK.DEADLOCKS", |found| !found.items().is_empty());
+    assert_eq!(found.items()[0].field("cycle"), Reply::bulk("bob -> left -> ann -> right -> bob"));
+    await_reply(&node, "LOCK.CANCEL lock:1 eve", |reply| *reply == Reply::Int(1));
+}
+
+/// Nodes that report the same format must say the same things in the same way.
+#[test]
+fn messages_change_only_with_the_format() {
+    let (today, server) = (Build::today(), RedisServer::start());
+    if format_of(&today.serve(&server.url(), "")) != 1 {
+        return;
+    }
+    let (released, today) =
+        (recording(), capture(&today).iter().map(|payload| Message::open(payload)).collect::<Vec<_>>());
+    let (released, today) = (exchanges(&released), exchanges(&today));
+    for (kind, forms) in &today {
+        // How often a question is asked, and in which state, depends on timing. One exchange of each kind must be the same.
+        let known = released.get(kind).unwrap_or_else(|| panic!("raise the format for the new question {forms:?}"));
+        assert!(!forms.is_disjoint(known), "raise the format, or keep the form of {known:#?} instead of {forms:#?}");
+    }
+    for kind in released.keys().filter(|kind| !OCCASIONAL.contains(kind)) {
+        assert!(today.contains_key(kind), "raise the format, or keep asking {kind:?}");
+    }
+}

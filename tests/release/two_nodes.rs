@@ -1,0 +1,181 @@
+//! Two nodes of any builds on one upstream. The scenario makes them exchange every kind of message.
+
+use crate::builds::{Build, await_nodes, await_waiters, stop};
+use crate::common::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
+use crate::keyspace::{TOPOLOGIES, Topology};
+
+pub const SECRET: &str = "the secret of the release test";
+
+pub fn config(id: &str) -> String {
+    format!(
+        "nodes = {{ id = '{id}', secret = '{SECRET}', timeout = '15s' }}\ndeadlock.victim = 'fewest_locks'\n\
+         acl.limits.default.max_locks = 1000\n[[lock_keys]]\nmatch = 'lock:*'\nwait = '10m'\n"
+    )
+}
+
+/// Repeats a query until it has that reply. A node that answers later than 200 ms is left out of a single one.
+#[track_caller]
+pub fn await_reply(node: &Lockgate, line: &str, expected: impl Fn(&Reply) -> bool) -> Reply {
+    let mut wire = node.wire3();
+    eventually(line, || Some(wire.run(line)).filter(&expected))
+}
+
+#[track_caller]
+pub fn enqueue(node: &Lockgate, line: &str, waiters: i64) -> Wire {
+    let mut wire = node.wire();
+    wire.ask_line(line);
+    await_waiters(node, line.split(' ').nth(1).unwrap(), waiters);
+    wire
+}
+
+/// The owners in a reply to `LOCK.QUEUE`.
+pub fn owners(queue: &Reply) -> Vec<Reply> {
+    queue.items().iter().map(|waiter| waiter.field("owner")).collect()
+}
+
+/// Node `a` asks, and node `b` answers and leaves in the end.
+pub fn cooperate(url: &str, a: &Build, b: &Build) {
+    let (a, b) = (a.serve(url, &config("a")), b.serve(url, &config("b")));
+    [&a, &b].iter().for_each(|node| await_nodes(node, 2));
+    share_a_queue(&a, &b);
+    break_a_deadlock(&a, &b);
+    administer(&a, &b);
+    if url.starts_with("redis://") {
+        raise_fences(&a, &b);
+    }
+    // A node that stops passes its queue positions on.
+    a.wire().acquires("last", "ann");
+    let _early = enqueue(&b, "LOCK.ACQUIRE last bob WAIT 600000", 1);
+    let _late = enqueue(&a, "LOCK.ACQUIRE last cat WAIT 600000", 2);
+    stop(b);
+    let _again = enqueue(&a, "LOCK.ACQUIRE last bob WAIT 600000", 2);
+    await_nodes(&a, 1);
+    await_reply(&a, "LOCK.POSITION last bob", |reply| *reply == Reply::Int(1));
+}
+
+fn share_a_queue(a: &Lockgate, b: &Lockgate) {
+    let first = a.wire().run("LOCK.ACQUIRE lock:1 ann TTL 600000").int();
+    let mut bob = enqueue(b, "LOCK.ACQUIRE lock:1 bob WAIT 600000 TTL 600000 META note", 1);
+    let mut cat = enqueue(a, "SET lock:1 cat NX PX 600000", 2);
+    let mut dan = enqueue(b, "LOCK.ACQUIRE lock:1 dan WAIT 600000 TTL 600000", 3);
+    let mut eve = enqueue(b, "LOCK.ACQUIRE lock:1 eve WAIT 600000", 4);
+    await_reply(a, "LOCK.QUEUE lock:1", |queue| owners(queue) == ["bob", "cat", "dan", "eve"].map(Reply::bulk));
+    await_reply(a, "LOCK.GRAPH", |graph| graph.items().len() == 4);
+    await_reply(a, "LOCK.POSITION lock:1 cat", |reply| *reply == Reply::Int(2));
+    await_reply(a, "LOCK.POSITION lock:1 dan", |reply| *reply == Reply::Int(3));
+    eventually("the queues are listed", || {
+        Admin::of(a).ask("GET", "/api/queue-status").body.contains(r#""waiters":4"#).then_some(())
+    });
+    await_reply(a, "LOCK.PROMOTE lock:1 dan high", |reply| *reply == Reply::Int(1));
+    await_reply(a, "LOCK.CANCEL lock:1 eve", |reply| matches!(reply, Reply::Int(_)));
+    assert_eq!(eve.reply(), Reply::Nil);
+    eventually("the promotion is registered", || {
+        let key = a.wire().run("KEYS lockgate:q:*").items()[0].text();
+        a.wire().run(&format!("HGET {key} b")).text().contains("dan").then_some(())
+    });
+    a.wire().releases("lock:1", "ann");
+    let second = dan.is_granted();
+    a.wire().releases("lock:1", "dan");
+    let third = bob.is_granted();
+    assert!(first < second && second < third);
+    b.wire().releases("lock:1", "bob");
+    assert_eq!(cat.reply().text(), "OK");
+}
+
+fn break_a_deadlock(a: &Lockgate, b: &Lockgate) {
+    for (node, key, owner) in [(a, "left", "ann"), (a, "spare", "ann"), (b, "right", "bob")] {
+        node.wire().run(&format!("LOCK.ACQUIRE {key} {owner} TTL 600000")).int();
+    }
+    let mut bob = enqueue(b, "LOCK.ACQUIRE left bob WAIT 600000", 1);
+    let mut ann = a.wire();
+    ann.ask_line("LOCK.ACQUIRE right ann WAIT 600000");
+    assert!(bob.reply().is_error("DEADLOCK bob -> left -> ann -> right -> bob"));
+    await_reply(a, "LOCK.DEADLOCKS", |found| found.items().len() == 1);
+    bob.releases("right", "bob");
+    ann.is_granted();
+}
+
+fn administer(a: &Lockgate, b: &Lockgate) {
+    let mut holder = b.wire3();
+    holder.run("LOCK.ACQUIRE bound bob TTL 600000 KEEPALIVE").int();
+    assert_eq!(a.wire().run("LOCK.FORCE bound"), Reply::Int(1));
+    assert_eq!(holder.reply().items()[0], Reply::bulk("lock.lost"));
+    await_reply(a, "LOCK.CONFIG SETALL max_queue 77", |reply| !reply.is_error(""));
+    assert_eq!(b.wire().run("LOCK.CONFIG GET max_queue").field("max_queue"), Reply::bulk("77"));
+    let is_leader = |node: &Reply| node.field("is_leader") == Reply::Int(1);
+    let nodes = await_reply(a, "LOCK.NODES", |nodes| nodes.items().iter().any(is_leader));
+    let leads = nodes.items().iter().any(|node| is_leader(node) && node.field("id") == Reply::bulk("a"));
+    assert_eq!(Admin::of(if leads { b } else { a }).ask("POST", "/api/cluster/leader/election").status, 200);
+}
+
+/// A new replication ID looks like a failover.
+fn raise_fences(a: &Lockgate, b: &Lockgate) {
+    let before = a.wire().acquires("before", "ann");
+    assert_eq!(a.wire().run("DEBUG CHANGE-REPL-ID").text(), "OK");
+    for node in [a, b] {
+        eventually("fences jump", || {
+            let fence = node.wire().acquires("after", "ann");
+            node.wire().releases("after", "ann");
+            (fence > before + (1 << 31)).then_some(())
+        });
+    }
+}
+
+fn both_orders() -> [(Build, Build); 2] {
+    [(Build::today(), Build::released()), (Build::released(), Build::today())]
+}
+
+#[test]
+#[ignore = "needs the released binary: make test-release"]
+fn a_released_node_and_todays_cooperate() {
+    for topology in [Topology::Single, Topology::Cluster] {
+        for (a, b) in both_orders() {
+            let (_servers, url) = topology.start();
+            cooperate(&url, &a, &b);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the released binary: make test-release"]
+fn a_released_node_and_todays_exclude_each_other_under_load() {
+    for topology in TOPOLOGIES {
+        let (_servers, url) = topology.start();
+        let nodes = [Build::today().serve(&url, &config("a")), Build::released().serve(&url, &config("b"))];
+        nodes.iter().for_each(|node| await_nodes(node, 2));
+        nodes[0].wire().run("MSET count 0 fence 0");
+        std::thread::scope(|scope| {
+            for worker in 0..6 {
+                let mut wire = nodes[worker % 2].wire();
+                scope.spawn(move || {
+                    for _ in 0..30 {
+                        let fence = wire.run(&format!("LOCK.ACQUIRE shared w{worker} WAIT 600000")).int();
+                        let [count, last] = ["count", "fence"]
+                            .map(|key| wire.run(&format!("GET {key}")).text().parse::<i64>().unwrap());
+                        assert!(fence > last);
+                        wire.run(&format!("MSET count {} fence {fence}", count + 1));
+                        wire.releases("shared", &format!("w{worker}"));
+                    }
+                });
+            }
+        });
+        assert_eq!(nodes[0].wire().run("GET count"), Reply::bulk("180"), "{topology:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs the released binary: make test-release"]
+fn either_build_takes_over_from_the_other_and_serves_its_exec() {
+    for (old, new) in both_orders() {
+        let server = RedisServer::start();
+        let listen = format!("127.0.0.1:{}", crate::common::server::free_port());
+        let arguments = ["--upstream", &server.url(), "--take-over"];
+        let mut before = old.serve_at(&listen, &arguments, "");
+        let fence = before.wire().run("LOCK.ACQUIRE held ann TTL 600000").int();
+        let after = new.serve_at(&listen, &arguments, "");
+        assert!(before.exit().success());
+        assert_eq!(after.wire().run("LOCK.ACQUIRE held ann"), Reply::Int(fence));
+        assert_eq!(old.output(&format!("exec job --ttl 2s --connect redis://{listen} -- sleep 3")), "");
+        assert_eq!(after.wire().run("EXISTS job"), Reply::Int(0));
+    }
+}
