@@ -82,7 +82,7 @@ local function not_written(failure)
 end
 local last = 0
 if next_fence > 0 then
-  local now_us = now_ms * 1000
+  local now_us = time[1] * 1000000 + time[2]
   last = redis.pcall('GET', counter)
   last = type(last) == 'string' and #last <= 16 and last:find('^%d+$') and tonumber(last)
   -- What is so far ahead of the clock has never been given out, see fence.lua.

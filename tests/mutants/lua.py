@@ -6,6 +6,7 @@ import re
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterator
 
 TOKEN = re.compile(
     r"(?P<blank>\s+)|(?P<comment>--[^\n]*)|(?P<string>'(?:\\.|[^'\\])*')|(?P<number>\d+)|(?P<name>[A-Za-z_]\w*)"
@@ -216,6 +217,50 @@ def changes(text):
                 yield "swap", a.begin, d.end, ("swap", a.begin, b.end, c.begin, d.end)
 
 
+# Scripts whose models are exact enough for `finer_changes`.
+EXACTLY_MODELLED = ("ballot.lua", "found.lua", "import.lua")
+Change = tuple[str, int, int, str]
+
+
+def changes_of_command(tokens: list[Token], at: int) -> Iterator[Change]:
+    """Of the `redis.call` or `redis.pcall` whose name is at `at`."""
+    yield "command", tokens[at].begin, tokens[at].end, "call" if tokens[at].text == "pcall" else "pcall"
+    end = tokens[closing(tokens, at + 1)]
+    parts = parts_between(tokens, at + 2, closing(tokens, at + 1))
+    if tokens[at + 2].text == "'SET'":
+        for option in ("NX", "XX", "KEEPTTL", "PX', '3600000"):
+            yield "command", end.begin, end.begin, f", '{option}'"
+        if len(parts) > 3:
+            yield "command", parts[2][1].end, end.begin, ""
+    elif tokens[at + 2].text == "'DEL'":
+        for (_, before), (_, last) in zip(parts, parts[1:]):
+            yield "command", before.end, last.end, ""
+
+
+def finer_changes(text: str) -> Iterator[Change]:
+    """Conditions that always or never hold, other options of commands, and a local in place of one that is declared beside it."""
+    tokens, siblings = tokens_of(text), {}
+    for names in re.findall(r"local (\w+(?:, \w+)+) =", text):
+        names = names.split(", ")
+        siblings.update({name: names[max(at - 1, 0) : at] + names[at + 1 : at + 2] for at, name in enumerate(names)})
+    for at, token in enumerate(tokens):
+        line = text.splitlines()[token.line]
+        is_declared = line.lstrip().startswith("local ") and "=" not in text[text.rfind("\n", 0, token.begin) : token.begin]
+        if token.text in ("if", "elseif"):
+            then = next(other for other in tokens[at:] if other.text == "then")
+            for constant in ("true ", "false "):
+                yield "condition", tokens[at + 1].begin, then.begin, constant
+        elif token.text in ("call", "pcall"):
+            yield from changes_of_command(tokens, at)
+        elif token.text in ("'PX'", "'PXAT'"):
+            yield "command", token.begin, token.end, token.text.replace("P", "E", 1)
+        elif token.text in ("<=", ">=", "<", ">"):
+            yield "comparison", token.begin, token.end, "==" if "=" in token.text else "~="
+        elif token.kind == "name" and not is_declared:
+            for other in siblings.get(token.text, []):
+                yield "name", token.begin, token.end, other
+
+
 def applied(text, begin, end, by):
     if isinstance(by, str):
         new = by
@@ -231,7 +276,8 @@ def applied(text, begin, end, by):
 
 def mutants_of(file, text):
     seen = {text}
-    for what, begin, end, by in changes(text):
+    finer = finer_changes(text) if file in EXACTLY_MODELLED else ()
+    for what, begin, end, by in (*changes(text), *finer):
         changed, new = applied(text, begin, end, by)
         if changed in seen:
             continue

@@ -9,6 +9,8 @@ import sys
 import tempfile
 import time
 
+import lua
+
 
 @dataclasses.dataclass(frozen=True)
 class Proof:
@@ -31,7 +33,16 @@ CONFORMANCE = ("every", "claims", "refused", "foreign")
 SCRIPTS = Proof("scripts", tuple(f"store::conformance::{name}" for name in CONFORMANCE))
 LIVES_BY_SCRIPTS = Proof("model of the scripts", ("store::conformance::the_model",))
 DAYS = Proof("days", ("proxy::simulation::no_day",), (("LOCKGATE_DAYS", "40"),), cpu_s=300, limit_s=600)
-FOR_LUA = [SCRIPTS, LIVES_BY_SCRIPTS, DAYS]
+EXACT = Proof("exact models", ("store::conformance::exact",))
+FOR_LUA = [SCRIPTS, LIVES_BY_SCRIPTS, EXACT, DAYS]
+
+
+def for_lua(file: str) -> list[Proof]:
+    """A script with an exact model of its own must be caught by that alone."""
+    if file in lua.EXACTLY_MODELLED:
+        return [dataclasses.replace(EXACT, words=(f"{EXACT.words[0]}::{file.removesuffix('.lua')}",))]
+    return FOR_LUA
+
 
 UNITS = Proof("unit tests", ("locks::", "store::", "coordinator::"), without=("simulation", "conformance"))
 FEW_LIVES = Proof("lives", ("locks::simulation",), (("LOCKGATE_SEEDS", "300"),))

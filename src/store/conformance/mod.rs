@@ -9,6 +9,7 @@ mod batches;
 mod claims;
 mod coverage;
 mod draw;
+mod exact;
 mod foreign;
 mod lives;
 mod play;

@@ -1,0 +1,346 @@
+//! The specification of one master's vote, after docs/quorum.md and the header of `lua/ballot.lua`.
+
+use super::keyspace::{CommandFailure, Expected, KeyExpiry, KeyspaceModel, decimal};
+
+pub const LOCK: &str = "job";
+pub const COUNTER: &str = "lockgate:fence:3";
+pub const LIFE: &str = "lockgate:life";
+pub const LOW: &str = "lockgate:low:job";
+
+/// How far above its clock a master continues when it has lost its counter: more than an hour, in µs.
+pub const LOST_COUNTER_LEAD_US: u64 = 1 << 32;
+
+/// Each of these must be drawn.
+pub const BRANCHES: &[&str] = &[
+    "key: unreadable",
+    "key: free",
+    "nothing ends: held",
+    "value: the same",
+    "value: another",
+    "value: repeat of a low fence",
+    "release: data",
+    "release: plain value",
+    "release: plain value under a fence",
+    "release: another owner",
+    "release: its fence",
+    "release: another fence",
+    "release: another node's grant",
+    "release: a later grant",
+    "release: a known grant",
+    "release: the highest known grant",
+    "release: no node to compare",
+    "no write: deleted",
+    "no write: deleted with its marker",
+    "no write: deletion fails",
+    "no write: unchanged",
+    "record: missing or corrupt",
+    "record: another run",
+    "record: another run, still new",
+    "record: this run",
+    "record: a new master's guard is over",
+    "record: cannot be written",
+    "guard: in force",
+    "guard: last millisecond",
+    "guard: ends now",
+    "guard: over",
+    "write: refused",
+    "write: the value to replace is gone",
+    "write: on a free key",
+    "write: in place of a hold",
+    "write: already expired",
+    "write: fails on a free key",
+    "write: fails, the hold stays",
+    "write: fails, the hold ends",
+    "write: fails, and so does the deletion",
+    "counter: missing or unreadable",
+    "counter: corrupt",
+    "counter: plausible",
+    "counter: just plausible",
+    "counter: just implausible",
+    "counter: implausible",
+    "counter: cannot be written",
+    "fence: none",
+    "fence: above the counter",
+    "fence: equal to the counter",
+    "fence: below the counter",
+    "marker: set",
+    "marker: not set for a raised fence",
+    "marker: ends with its hold",
+];
+
+/// What a call is to end.
+#[derive(Debug, Clone)]
+pub enum BallotTarget {
+    Nothing,
+    Value(String),
+    Release(BallotRelease),
+}
+
+#[derive(Debug, Clone)]
+pub struct BallotRelease {
+    /// `None` for `LOCK.FORCE`.
+    pub owner: Option<String>,
+    pub fence: Option<u64>,
+    /// The node that asks, and the highest fence that it knows.
+    pub sender: Option<(&'static str, u64)>,
+}
+
+/// What a call is to write.
+#[derive(Debug, Clone)]
+pub struct BallotWrite {
+    pub value: String,
+    pub expiry: KeyExpiry,
+    /// `None` unless the value has a new fence.
+    pub fence: Option<u64>,
+    /// This is the second round, whose fence a majority has shown to be high enough.
+    pub is_raised: bool,
+    /// The hold must stay if this cannot be written.
+    pub replaces: bool,
+}
+
+#[derive(Debug, Clone)]
+pub struct BallotCall {
+    pub target: BallotTarget,
+    pub write: Option<BallotWrite>,
+    pub is_rule_key: bool,
+    pub guard_ms: u64,
+    /// What is left of the guard since the node first saw this run.
+    pub guard_left_ms: u64,
+}
+
+/// The parts of `owner␟fence␟level␟acquired_at␟node:call␟meta` that a vote depends on.
+pub struct LockParts<'a> {
+    pub owner: &'a str,
+    pub fence: u64,
+    pub node: Option<&'a str>,
+}
+
+impl<'a> LockParts<'a> {
+    pub fn read(value: &'a str) -> Option<Self> {
+        let [owner, fence, "0" | "1" | "2" | "3", since, call, _] = value.splitn(6, '\x1f').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        decimal(since)?;
+        Some(LockParts { owner, fence: decimal(fence)?, node: call.rsplit_once(':').map(|(node, _)| node) })
+    }
+}
+
+/// The fence of a value, of which only the first two fields need to be there.
+pub fn leading_fence(value: &str) -> Option<&str> {
+    let [_, fence, _] = value.splitn(3, '\x1f').collect::<Vec<_>>()[..] else { return None };
+    decimal(fence).map(|_| fence)
+}
+
+/// The content of `lockgate:life`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunRecord {
+    pub run_id: String,
+    pub guard_end_ms: u64,
+    pub is_new: bool,
+    /// The founders' run IDs, each after a space.
+    pub rest: String,
+}
+
+impl RunRecord {
+    pub fn read(text: &str) -> Option<Self> {
+        let [run_id, end, rest] = text.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
+        let (flag @ ("0" | "1"), rest) = rest.split_at_checked(1).filter(|_| !run_id.is_empty())? else { return None };
+        Some(RunRecord { run_id: run_id.into(), guard_end_ms: decimal(end)?, is_new: flag == "1", rest: rest.into() })
+    }
+
+    pub fn text(&self) -> String {
+        format!("{} {} {}{}", self.run_id, self.guard_end_ms, u8::from(self.is_new), self.rest)
+    }
+}
+
+/// The first element of the reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TargetState {
+    Ended = 1,
+    Other = 0,
+    Free = -1,
+    Data = -2,
+}
+
+/// The reply of the master, and its effect on `model`.
+pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<Expected, CommandFailure> {
+    let before = model.get(LOCK).inspect_err(|_| model.cover("key: unreadable"))?;
+    let (state, time_left) = match &before {
+        Some(value) => {
+            model.permit("pttl", LOCK)?;
+            let (state, branch) = match_target(model, call, value);
+            model.cover(branch);
+            (state, Expected::TimeLeft(model.keys[LOCK].1))
+        }
+        None => {
+            model.cover("key: free");
+            (TargetState::Free, Expected::Integer(-2))
+        }
+    };
+    let (mut counter_before, mut guard_ms, mut new_run) = (None, 0, String::new());
+    match &call.write {
+        None if state == TargetState::Ended => {
+            let branch =
+                if model.keys.contains_key(LOW) { "no write: deleted with its marker" } else { "no write: deleted" };
+            model.delete(&[LOCK, LOW]).inspect_err(|_| model.cover("no write: deletion fails"))?;
+            model.cover(branch);
+        }
+        None => model.cover("no write: unchanged"),
+        Some(write) => {
+            let record = update_record(model, call)?;
+            guard_ms = record.guard_end_ms.saturating_sub(model.now_ms());
+            new_run = if record.is_new { record.run_id } else { String::new() };
+            match (state, &call.target) {
+                (TargetState::Other | TargetState::Data, _) => model.cover("write: refused"),
+                (TargetState::Free, BallotTarget::Value(_)) => model.cover("write: the value to replace is gone"),
+                _ => counter_before = write_or_release(model, write, state == TargetState::Ended)?,
+            }
+        }
+    }
+    Ok(Expected::Array(vec![
+        Expected::Integer(state as i64),
+        Expected::Text(before.unwrap_or_default()),
+        time_left,
+        u64::from(counter_before.is_some()).into(),
+        counter_before.unwrap_or(0).into(),
+        guard_ms.into(),
+        Expected::Text(new_run),
+    ]))
+}
+
+fn match_target(model: &KeyspaceModel, call: &BallotCall, value: &str) -> (TargetState, &'static str) {
+    match &call.target {
+        BallotTarget::Nothing => (TargetState::Other, "nothing ends: held"),
+        BallotTarget::Value(target) if target != value => (TargetState::Other, "value: another"),
+        BallotTarget::Value(_) => {
+            let kept =
+                call.write.as_ref().filter(|write| write.fence.is_none()).and_then(|write| leading_fence(&write.value));
+            match kept.is_some() && kept == model.get(LOW).ok().flatten().as_deref() {
+                true => (TargetState::Other, "value: repeat of a low fence"),
+                false => (TargetState::Ended, "value: the same"),
+            }
+        }
+        BallotTarget::Release(release) => match LockParts::read(value) {
+            Some(lock) => match_lock(release, &lock),
+            None => {
+                // An owner's name with an expiry is a lock on any key. `LOCK.FORCE` needs a rule to be sure.
+                let is_lock = call.is_rule_key || (release.owner.is_some() && model.keys[LOCK].1 != KeyExpiry::Never);
+                match &release.owner {
+                    _ if !is_lock => (TargetState::Data, "release: data"),
+                    Some(owner) if owner != value => (TargetState::Other, "release: another owner"),
+                    Some(_) if release.fence.is_some() => (TargetState::Other, "release: plain value under a fence"),
+                    _ => (TargetState::Ended, "release: plain value"),
+                }
+            }
+        },
+    }
+}
+
+/// A release may arrive late, so it ends only a grant that it names by its fence or that its own node had made by then.
+fn match_lock(release: &BallotRelease, lock: &LockParts<'_>) -> (TargetState, &'static str) {
+    use TargetState::{Ended, Other};
+    if release.owner.as_ref().is_some_and(|owner| owner != lock.owner) {
+        return (Other, "release: another owner");
+    }
+    match (release.fence, release.sender.zip(lock.node)) {
+        (Some(fence), _) if fence == lock.fence => (Ended, "release: its fence"),
+        (Some(_), nodes) if nodes.is_some() || release.owner.is_some() => (Other, "release: another fence"),
+        (_, None) => (Ended, "release: no node to compare"),
+        (_, Some(((sender, _), node))) if sender != node => (Other, "release: another node's grant"),
+        (_, Some(((_, known), _))) if lock.fence > known => (Other, "release: a later grant"),
+        (_, Some(((_, known), _))) if lock.fence == known => (Ended, "release: the highest known grant"),
+        _ => (Ended, "release: a known grant"),
+    }
+}
+
+/// Arms the guard once in each run. A master is new until it is founded or its first guard is over.
+fn update_record(model: &mut KeyspaceModel, call: &BallotCall) -> Result<RunRecord, CommandFailure> {
+    model.permit("time", "")?;
+    let (now_ms, run_id) = (model.now_ms(), model.run_id.clone());
+    let stored = model.get(LIFE).ok().flatten().and_then(|text| RunRecord::read(&text));
+    let (mut record, branch) = match stored.clone() {
+        Some(record) if record.run_id == run_id => (record, "record: this run"),
+        Some(record) => {
+            let branch = if record.is_new { "record: another run, still new" } else { "record: another run" };
+            (RunRecord { run_id, guard_end_ms: now_ms + call.guard_left_ms, ..record }, branch)
+        }
+        None => {
+            let record = RunRecord { run_id, guard_end_ms: now_ms + call.guard_ms, is_new: true, rest: String::new() };
+            (record, "record: missing or corrupt")
+        }
+    };
+    model.cover(branch);
+    model.cover(match record.guard_end_ms.checked_sub(now_ms) {
+        None => "guard: over",
+        Some(0) => "guard: ends now",
+        Some(1) => "guard: last millisecond",
+        Some(_) => "guard: in force",
+    });
+    if record.is_new && record.guard_end_ms <= now_ms {
+        model.cover("record: a new master's guard is over");
+        record.is_new = false;
+    }
+    if stored.as_ref() != Some(&record) {
+        model.set(LIFE, record.text(), KeyExpiry::Never).inspect_err(|_| model.cover("record: cannot be written"))?;
+    }
+    Ok(record)
+}
+
+/// The counter before the write; `None` if the write failed and the hold has ended all the same.
+fn write_or_release(
+    model: &mut KeyspaceModel,
+    write: &BallotWrite,
+    ends_hold: bool,
+) -> Result<Option<u64>, CommandFailure> {
+    match write_lock(model, write, ends_hold) {
+        Ok(counter) => Ok(Some(counter)),
+        Err(failure) if !ends_hold || write.replaces => {
+            model.cover(if ends_hold { "write: fails, the hold stays" } else { "write: fails on a free key" });
+            Err(failure)
+        }
+        Err(_) => {
+            model.delete(&[LOCK, LOW]).inspect_err(|_| model.cover("write: fails, and so does the deletion"))?;
+            model.cover("write: fails, the hold ends");
+            Ok(None)
+        }
+    }
+}
+
+fn write_lock(model: &mut KeyspaceModel, write: &BallotWrite, ends_hold: bool) -> Result<u64, CommandFailure> {
+    let counter = write.fence.map_or(Ok(0), |fence| raise_counter(model, fence))?;
+    model.cover_if(write.fence.is_none(), "fence: none");
+    model.set(LOCK, &write.value, write.expiry)?;
+    model.cover(if ends_hold { "write: in place of a hold" } else { "write: on a free key" });
+    model.cover_if(!model.keys.contains_key(LOCK), "write: already expired");
+    // The lock is written, so a failure from here on is not reported.
+    let low_fence = write.fence.filter(|fence| *fence <= counter);
+    model.cover_if(low_fence.is_some() && write.is_raised, "marker: not set for a raised fence");
+    if let Some(fence) = low_fence.filter(|_| !write.is_raised) {
+        model.cover("marker: set");
+        let _ = model.set(LOW, fence.to_string(), write.expiry);
+    } else if ends_hold {
+        model.cover_if(model.keys.contains_key(LOW), "marker: ends with its hold");
+        let _ = model.delete(&[LOW]);
+    }
+    Ok(counter)
+}
+
+/// Makes the counter at least `fence`; what it was before.
+fn raise_counter(model: &mut KeyspaceModel, fence: u64) -> Result<u64, CommandFailure> {
+    let text = model.get(COUNTER).ok().flatten();
+    let stored = model.plausible_counter(text.as_deref());
+    let before = stored.unwrap_or(model.now_us + LOST_COUNTER_LEAD_US);
+    model.cover(match fence.cmp(&before) {
+        std::cmp::Ordering::Greater => "fence: above the counter",
+        std::cmp::Ordering::Equal => "fence: equal to the counter",
+        std::cmp::Ordering::Less => "fence: below the counter",
+    });
+    let after = before.max(fence);
+    if stored != Some(after) {
+        model
+            .set(COUNTER, after.to_string(), KeyExpiry::Never)
+            .inspect_err(|_| model.cover("counter: cannot be written"))?;
+    }
+    Ok(before)
+}
