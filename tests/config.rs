@@ -2,6 +2,9 @@
 
 #![allow(missing_docs)]
 
+#[path = "config/spellings.rs"]
+mod spellings;
+
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -253,7 +256,7 @@ fn an_error_names_file_line_column_key_and_the_fix() {
         ("trust_clients = 'yes'", "trust_clients: invalid value 'yes'; use true or false"),
         ("listen = '7379'", "listen: '7379' has no host; use \"127.0.0.1:7379\" for this machine only"),
         ("listen = ''", "listen: is empty; use host:port or unix:///path"),
-        ("upstream = '127.0.0.1:6379'", "upstream: the URL is not an upstream URL; use redis://host:port"),
+        ("upstream = '6379'", "upstream: the URL is not an upstream URL; use redis://host:port"),
         ("upstream = 'redis://h:6379/x'", "upstream: the URL has 'x' where the database number should be"),
         ("upstream = 'redis://127.0.0.1:7379'", "upstream: is 127.0.0.1:7379, where Lockgate itself listens"),
         ("upstream = 'redis://bob@h'", "upstream: has a user without a password"),
@@ -404,7 +407,7 @@ fn no_error_and_no_dump_shows_a_password() {
     for text in [
         "upstream = 'redis://app:s3cret@h:x'",
         "upstream = 'redis://app:s3cret@h/x'",
-        "upstream = 'redis://app:s3cret%zz@h'",
+        "upstream = 'redis://app:s3cret%zz@h:x'",
         "upstream = 's3cret@h:6379'",
         "upstream = 'rediss://app:s3cret@h:x'",
         "upstream = 'redis://app:s3cret@127.0.0.1:7379'",
@@ -421,7 +424,7 @@ fn no_error_and_no_dump_shows_a_password() {
 
 #[test]
 fn a_password_that_was_not_escaped_is_not_repeated() {
-    for url in ["redis://:S3cret/x@10.0.0.5:6379", "redis://app:12345/S3cret@h", "redis-cluster://:a?S3cret@h:1"] {
+    for url in ["redis://:S3cret/x@10.0.0.5:x", "redis://app:12345/S3cret@h/x", "redis-cluster://:a?S3cret@"] {
         let problems = Said::nothing().in_variable("LOCKGATE_UPSTREAM", url).problems().join("\n");
         assert!(!problems.contains("S3cret") && problems.contains("%2F"), "{url}: {problems}");
     }

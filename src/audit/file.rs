@@ -3,10 +3,12 @@
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
+use nix::unistd::{AccessFlags, access};
 
 use super::chain::{self, ChainLink};
 
@@ -32,23 +34,7 @@ impl AuditFile {
     /// Goes on behind the last whole line of `path`, or, where that is empty, of the file before it.
     pub fn open(path: &Path, size_max: u64, keep: usize) -> io::Result<AuditFile> {
         let mut file = open(path)?;
-        let (mut length, mut tail) = (file.metadata()?.len(), Vec::new());
-        file.seek(SeekFrom::Start(length.saturating_sub(TAIL)))?;
-        file.read_to_end(&mut tail)?;
-        let torn = tail.iter().rev().take_while(|byte| **byte != b'\n').count();
-        let rest = tail.split_off(tail.len() - torn);
-        length -= torn as u64;
-        let foreign =
-            || io::Error::new(io::ErrorKind::InvalidData, "its last line is not an audit record; move the file away");
-        let last = match last_line(&tail) {
-            Some(line) => ChainLink::read(line).map(|(link, _)| link).ok_or_else(foreign)?,
-            // All that it holds is the beginning of a line: was that to be one of ours?
-            None if length > 0 || !chain::may_begin(&rest) => return Err(foreign()),
-            None => fs::read(numbered(path, 1))
-                .ok()
-                .and_then(|text| Some(ChainLink::read(last_line(&text)?)?.0))
-                .unwrap_or_default(),
-        };
+        let FileEnd { length, last, torn } = read_end(&mut file, path)?;
         // Nothing is taken off before it is certain whose file that is.
         file.set_len(length)?;
         let mut opened = AuditFile { path: path.to_owned(), file, length, last, size_max, keep };
@@ -107,6 +93,49 @@ impl AuditFile {
         let place = |of: fs::Metadata| (of.dev(), of.ino());
         let (there, here) = (fs::metadata(&self.path).map(place), self.file.metadata().map(place));
         there.is_ok_and(|there| here.is_ok_and(|here| here == there))
+    }
+}
+
+/// Where the next line of a file goes.
+struct FileEnd {
+    /// The length of the complete lines.
+    length: u64,
+    last: ChainLink,
+    /// The length of an incomplete last line.
+    torn: usize,
+}
+
+/// Fails if `file` is not an audit log.
+fn read_end(file: &mut File, path: &Path) -> io::Result<FileEnd> {
+    let (start, mut tail) = (file.metadata()?.len().saturating_sub(TAIL), Vec::new());
+    file.seek(SeekFrom::Start(start))?;
+    file.take(TAIL).read_to_end(&mut tail)?;
+    let torn = tail.iter().rev().take_while(|byte| **byte != b'\n').count();
+    let rest = tail.split_off(tail.len() - torn);
+    let length = start + tail.len() as u64;
+    let foreign =
+        || io::Error::new(io::ErrorKind::InvalidData, "its last line is not an audit record; move the file away");
+    let last = match last_line(&tail) {
+        Some(line) => ChainLink::read(line).map(|(link, _)| link).ok_or_else(foreign)?,
+        // All that it holds is the beginning of a line: was that to be one of ours?
+        None if length > 0 || !chain::may_begin(&rest) => return Err(foreign()),
+        None => fs::read(numbered(path, 1))
+            .ok()
+            .and_then(|text| Some(ChainLink::read(last_line(&text)?)?.0))
+            .unwrap_or_default(),
+    };
+    Ok(FileEnd { length, last, torn })
+}
+
+/// Checks that [`AuditFile::open`] would succeed, without creating, changing or locking the file: a running node may be using it.
+pub(super) fn check(path: &Path) -> io::Result<()> {
+    match OpenOptions::new().read(true).append(true).open(path) {
+        Ok(mut file) => read_end(&mut file, path).map(drop),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.as_os_str().as_bytes().ends_with(b"/") => {
+            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+            Ok(access(folder, AccessFlags::W_OK | AccessFlags::X_OK)?)
+        }
+        Err(error) => Err(error),
     }
 }
 

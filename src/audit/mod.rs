@@ -34,6 +34,11 @@ pub struct AuditError {
     why: io::Error,
 }
 
+/// Checks that the audit log could be started at `path`, and changes nothing.
+pub fn check_writable(path: &Path) -> Result<(), AuditError> {
+    file::check(path).map_err(|why| AuditError { path: path.to_owned(), why })
+}
+
 /// What is written to; shared by all workers.
 #[derive(Debug)]
 pub struct Audit {

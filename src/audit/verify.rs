@@ -1,10 +1,11 @@
 //! Whether an audit is whole: each line holds the hash of the one before.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead};
 use std::path::{Path, PathBuf};
 
-use super::chain::{ChainLink, NOTHING};
+use super::chain::{ChainLink, NOTHING, may_begin};
+use crate::text;
 
 /// What came of it.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,10 +42,8 @@ pub fn verify(paths: &[PathBuf]) -> Result<ChainVerdict, (PathBuf, io::Error)> {
     files.sort();
     let (mut lines, mut first, mut last) = (0, 0, None::<ChainLink>);
     for (_, path) in files {
-        let mut reader = BufReader::new(File::open(path).map_err(|error| (path.clone(), error))?);
-        let (mut line, mut number) = (Vec::new(), 0);
-        while reader.read_until(b'\n', &mut line).map_err(|error| (path.clone(), error))? > 0 {
-            number += 1;
+        for line in lines_of(path).map_err(|error| (path.clone(), error))? {
+            let (number, line) = line.map_err(|error| (path.clone(), error))?;
             match follows(&line, last.as_ref()) {
                 Ok(link) => {
                     if last.is_none() {
@@ -55,21 +54,31 @@ pub fn verify(paths: &[PathBuf]) -> Result<ChainVerdict, (PathBuf, io::Error)> {
                 Err(why) => return Ok(ChainVerdict::Broken { file: path.clone(), line: number, why }),
             }
             lines += 1;
-            line.clear();
         }
     }
     Ok(last.map_or(ChainVerdict::Empty, |last| ChainVerdict::Whole { lines, first, last: last.hash }))
 }
 
+/// The lines that are not blank, with their numbers. Encoding and line ends are not part of a record, so a copy that passed through
+/// Windows still verifies.
+fn lines_of(path: &Path) -> io::Result<impl Iterator<Item = io::Result<(u64, Vec<u8>)>>> {
+    let lines = (1..).zip(text::decode(File::open(path)?)?.split(b'\n')).map(|(number, line)| {
+        let line = line?;
+        let line = text::strip_bom(&line);
+        Ok((number, line.strip_suffix(b"\r").unwrap_or(line).to_vec()))
+    });
+    Ok(lines.filter(|line| !matches!(line, Ok((_, line)) if line.trim_ascii().is_empty())))
+}
+
 fn first_number(path: &Path) -> io::Result<Option<u64>> {
-    let mut line = Vec::new();
-    BufReader::new(File::open(path)?).read_until(b'\n', &mut line)?;
-    Ok(ChainLink::read(line.strip_suffix(b"\n").unwrap_or(&line)).map(|(link, _)| link.seq))
+    let first = lines_of(path)?.next().transpose()?;
+    Ok(first.and_then(|(_, line)| ChainLink::read(&line)).map(|(link, _)| link.seq))
 }
 
 fn follows(line: &[u8], before: Option<&ChainLink>) -> Result<ChainLink, &'static str> {
-    let line = line.strip_suffix(b"\n").ok_or("the line is incomplete")?;
-    let (link, prev) = ChainLink::read(line).ok_or("the line is not an audit record")?;
+    let is_cut_off = may_begin(line) && !line.ends_with(b"}");
+    let unreadable = if is_cut_off { "the line is incomplete" } else { "the line is not an audit record" };
+    let (link, prev) = ChainLink::read(line).ok_or(unreadable)?;
     match before {
         Some(before) if link.seq != before.seq + 1 => Err("lines are missing before it"),
         Some(before) if prev != before.hash => Err("the line before it was changed"),

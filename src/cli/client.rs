@@ -11,6 +11,7 @@ use rustls::{ClientConnection, StreamOwned};
 
 use crate::protocol::args::encode_command;
 use crate::protocol::reply::ReplyScanner;
+use crate::text::escape;
 use crate::tls::ClientTls;
 use crate::upstream::url::{Address, Endpoint};
 
@@ -111,7 +112,8 @@ impl Client {
         self.send(&hello)?;
         let reply = self.reply(deadline)?;
         if reply.first() == Some(&b'-') {
-            return Err(io::Error::other(String::from_utf8_lossy(&reply[1..]).trim_end().to_owned()));
+            let hint = endpoint.rejection_hint(&reply).map(|hint| format!(" Note: {hint}")).unwrap_or_default();
+            return Err(io::Error::other(escape(reply[1..].trim_ascii_end()) + &hint));
         }
         if endpoint.db != 0 {
             self.send(&[b"SELECT", endpoint.db.to_string().as_bytes()])?;

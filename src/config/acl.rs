@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::keys::{Key, key};
 use super::tree::{TreeValue, parse_variable};
+use crate::access::normalize_acl;
 use crate::domain::Level;
 
 /// Users of Lockgate's own. Without a file and without lines there are none, and the upstream judges its own.
@@ -48,9 +49,10 @@ impl Default for Acl {
 pub struct AclLines(pub Vec<String>);
 
 impl AclLines {
-    /// The lines as a file has them.
+    /// The lines as a file in Redis' syntax.
     pub fn text(&self) -> String {
-        self.0.iter().map(|line| format!("{line}\n")).collect()
+        let lines: String = self.0.iter().map(|line| format!("{line}\n")).collect();
+        String::from_utf8_lossy(&normalize_acl(lines.as_bytes())).into_owned()
     }
 
     /// The lines without their secrets.
@@ -59,7 +61,11 @@ impl AclLines {
             Some(sign @ ('>' | '<' | '#' | '!')) => format!("{sign}***"),
             _ => word.to_owned(),
         };
-        self.0.iter().map(|line| line.split(' ').map(word).collect::<Vec<_>>().join(" ")).collect()
+        let text = self.text();
+        text.lines()
+            .filter(|line| !line.is_empty())
+            .map(|line| line.split(' ').map(word).collect::<Vec<_>>().join(" "))
+            .collect()
     }
 
     /// A list of lines; also one text, as it comes from the environment: a list in TOML, or lines.

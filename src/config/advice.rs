@@ -42,6 +42,11 @@ const IDLE: &[Idle] = &[
         says: "has no effect because limits.proxy_protocol is false; enable it, or remove this key",
     },
     Idle {
+        key: "tls.client_crl",
+        is_idle: |config| config.tls.client_ca.is_none(),
+        says: "has no effect because tls.client_ca is not set; set it, or remove this key",
+    },
+    Idle {
         key: "audit.max_size",
         is_idle: |config| config.audit.file.is_none(),
         says: "has no effect because audit.file is not set; set it, or remove this key",

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::advice::advice;
+use super::files::{read_acl, read_password, read_toml};
 use super::keys::{Applies, KEYS, RULE_KEYS, SCRIPT_KEYS, VARIABLE_PREFIX, variable_of};
 use super::tree::{Origin, Problem, TreeEntry, TreeNode, TreeValue, join, parse_file, parse_variable};
 use super::{
@@ -12,7 +13,8 @@ use super::{
 };
 use crate::access::{Catalog, Dialect, Users};
 use crate::domain::Replicas;
-use crate::url::{Address, Endpoint, Seeds, Sentinels, Upstream};
+use crate::text;
+use crate::url::{Address, Endpoint, Secret, Seeds, Sentinels, Upstream, secret_oddity};
 
 /// The file's variable, for when there is no `--config`.
 const FILE_VARIABLE: &str = "LOCKGATE_CONFIG";
@@ -22,8 +24,6 @@ pub const CONNECT_VARIABLE: &str = "LOCKGATE_CONNECT";
 const OF_EXEC: [&str; 3] = ["LOCKGATE_FENCE", "LOCKGATE_KEY", "LOCKGATE_OWNER"];
 /// Sends LOCK.* to the upstream as it is (SPEC 8, modes).
 const PASS_ALL_VARIABLE: &str = "DISABLE_ENHANCED_LOCKING";
-/// A configuration is read whole, so a wrong path such as a device must not fill the memory.
-const FILE_SIZE_MAX: u64 = 4 << 20;
 
 /// Longest name of a node, in bytes.
 const NODE_ID_MAX: usize = 64;
@@ -72,8 +72,21 @@ pub struct Loaded {
     pub notes: Vec<String>,
 }
 
+impl Loaded {
+    /// A problem with `key`, at the place where it was set.
+    pub fn problem(&self, key: &str, says: String) -> Problem {
+        Problem { origin: self.origins.get(key).cloned().unwrap_or(Origin::Default), key: Some(key.to_owned()), says }
+    }
+}
+
 /// Reads and checks everything. Never stops at the first problem.
 pub fn load(sources: &Sources) -> Result<Loaded, Vec<Problem>> {
+    let (loaded, problems) = load_partial(sources);
+    if problems.is_empty() { Ok(loaded) } else { Err(problems) }
+}
+
+/// [`load`] for further checks of an invalid configuration. Keys with a problem keep their defaults.
+pub fn load_partial(sources: &Sources) -> (Loaded, Vec<Problem>) {
     let mut reader = ConfigReader::default();
     let file = sources.flags.config.clone().or_else(|| variable(sources, FILE_VARIABLE).map(PathBuf::from));
     if let Some(path) = &file {
@@ -86,11 +99,7 @@ pub fn load(sources: &Sources) -> Result<Loaded, Vec<Problem>> {
     reader.read_environment(sources);
     reader.read_flags(&sources.flags);
     reader.check();
-    if reader.problems.is_empty() {
-        Ok(Loaded { config: reader.config, file, origins: reader.origins, notes: reader.notes })
-    } else {
-        Err(reader.problems)
-    }
+    (Loaded { config: reader.config, file, origins: reader.origins, notes: reader.notes }, reader.problems)
 }
 
 /// A variable that is set to something: an empty one counts as not set, as compose files leave them.
@@ -106,6 +115,8 @@ struct ConfigReader {
     notes: Vec<String>,
     /// Where each rule stands.
     rules: Vec<Origin>,
+    /// Options of the upstream URL that have no effect.
+    ignored_options: Vec<&'static str>,
 }
 
 /// Sets one of the lists (`lock_keys`, `lock_scripts`), written as a TOML value on one line. The error is one sentence, with what to do.
@@ -127,12 +138,12 @@ pub(super) fn set_list(config: &mut Config, name: &str, text: &str) -> Result<()
 
 impl ConfigReader {
     fn read_file(&mut self, path: &Path, named_by: Origin, sources: &Sources) {
-        match read_bounded(path) {
+        match read_toml(path) {
             Ok(text) => match parse_file(path, &text, &|name| sources.environment.get(name).cloned()) {
                 Ok(entries) => self.apply_table(&entries, ""),
                 Err(problems) => self.problems.extend(problems),
             },
-            Err(says) => self.problems.push(Problem { origin: named_by, key: None, says }),
+            Err(error) => self.problems.push(Problem { origin: named_by, key: None, says: error.to_string() }),
         }
     }
 
@@ -152,7 +163,7 @@ impl ConfigReader {
     fn read_pass_all(&mut self, sources: &Sources) {
         let Some(value) = variable(sources, PASS_ALL_VARIABLE) else { return };
         let origin = Origin::Environment(PASS_ALL_VARIABLE.to_owned());
-        match value.to_ascii_lowercase().as_str() {
+        match value.trim().to_ascii_lowercase().as_str() {
             "true" | "1" | "yes" | "on" => {
                 (self.config.mode, self.config.passes_lock_commands) = (Mode::Off, true);
                 self.origins.insert("mode", origin);
@@ -220,6 +231,9 @@ impl ConfigReader {
 
     fn apply_entry(&mut self, entry: &TreeEntry, name: &str) {
         let node = &entry.node;
+        if let ("upstream", TreeValue::Text(url)) = (name, &node.value) {
+            self.ignored_options = Upstream::ignored_options(url);
+        }
         if let Some(key) = KEYS.iter().find(|key| key.name == name) {
             match (key.set)(&mut self.config, &node.value) {
                 Ok(()) => drop(self.origins.insert(key.name, node.origin.clone())),
@@ -354,6 +368,7 @@ impl ConfigReader {
     /// What only several keys together can get wrong.
     fn check(&mut self) {
         self.take_password_file();
+        self.check_secrets();
         for (small, large) in misfits(&self.config) {
             let said = if self.origins.contains_key(small.0) { small.0 } else { large.0 };
             self.problem(&self.origin(said), said, misfit(small, large));
@@ -462,9 +477,9 @@ impl ConfigReader {
                 let says = "conflicts with acl.users; define the users in only one of them".to_owned();
                 return self.problem(&self.origin("acl.file"), "acl.file", says);
             }
-            Some(path) => match read_bounded(path) {
+            Some(path) => match read_acl(path).and_then(|rules| text::to_utf8(path, rules)) {
                 Ok(text) => ("acl.file", path.display().to_string(), text),
-                Err(says) => return self.problem(&self.origin("acl.file"), "acl.file", says),
+                Err(error) => return self.problem(&self.origin("acl.file"), "acl.file", error.to_string()),
             },
             None => ("acl.users", "acl.users".to_owned(), acl.users.text()),
         };
@@ -492,7 +507,8 @@ impl ConfigReader {
             let says = format!("is {own}, where Lockgate itself listens; use the address of the Redis behind it");
             self.problem(&self.origin("upstream"), "upstream", says);
         } else if endpoint.user.is_some() && endpoint.password.is_none() {
-            let says = "has a user without a password; use redis://user:password@host, or set upstream_password_file"
+            let says = "has a user without a password; use redis://user:password@host or redis://:password@host, \
+                        or set upstream_password_file"
                 .to_owned();
             self.problem(&self.origin("upstream"), "upstream", says);
         }
@@ -515,7 +531,7 @@ impl ConfigReader {
             Upstream::Standalone(endpoint)
             | Upstream::Sentinel(Sentinels { master: endpoint, .. })
             | Upstream::Cluster(Seeds { like: endpoint, .. }) => {
-                password_in(&path).map(|password| endpoint.password = Some(password)).err()
+                read_password(&path).map(|password| endpoint.password = Some(password)).err()
             }
             Upstream::Quorum(members) if members.first().password.is_some() => {
                 Some("is set, and the upstream's URL has a password too; keep one of them".to_owned())
@@ -524,11 +540,30 @@ impl ConfigReader {
                 let given = |password: String| {
                     members.endpoints.iter_mut().for_each(|member| member.password = Some(password.clone()));
                 };
-                password_in(&path).map(given).err()
+                read_password(&path).map(given).err()
             }
         };
         if let Some(says) = wrong {
             self.problem(&self.origin(KEY), KEY, says);
+        }
+    }
+
+    /// Secrets often come with a line end from the file that they were copied from.
+    fn check_secrets(&mut self) {
+        // No HTTP header can carry whitespace around a token.
+        if let Some(Secret(token)) = &mut self.config.admin_token {
+            match token.trim_start_matches('\u{feff}').trim_ascii() {
+                // An empty token would match a request without one.
+                "" => {}
+                trimmed => *token = trimmed.to_owned(),
+            }
+        }
+        // These two are used byte for byte: the upstream and the other nodes may have the same bytes.
+        let password_key =
+            if self.config.upstream_password_file.is_some() { "upstream_password_file" } else { "upstream" };
+        let node_secret = self.config.nodes.secret.as_ref().map(|secret| secret.0.as_str());
+        for (key, secret) in [(password_key, self.config.upstream.password()), ("nodes.secret", node_secret)] {
+            self.notes.extend(secret.and_then(secret_oddity).map(|oddity| format!("{key}: {oddity}")));
         }
     }
 
@@ -554,6 +589,12 @@ impl ConfigReader {
             };
             self.notes.push(format!(
                 "listen is {listen}, without TLS: passwords and data are readable on the network; {says}"
+            ));
+        }
+        if !self.ignored_options.is_empty() {
+            self.notes.push(format!(
+                "upstream: ignoring these options of client libraries: {}; timeouts and pool sizes are set in [links]",
+                self.ignored_options.join(", ")
             ));
         }
         let advice = advice(&self.config, &self.origins, &self.rules);
@@ -627,34 +668,4 @@ fn is_from_kubernetes(name: &str) -> bool {
         || name == "LOCKGATE_PORT"
         || name.contains("_PORT_")
         || name.ends_with("_PORT")
-}
-
-/// The password that stands in a file, without its line end; the error says what is wrong with it.
-fn password_in(path: &Path) -> Result<String, String> {
-    match read_bounded(path)?.trim_end_matches(['\r', '\n']) {
-        "" => Err(format!("{} is empty; write the password into it", path.display())),
-        password => Ok(password.to_owned()),
-    }
-}
-
-fn read_bounded(path: &Path) -> Result<String, String> {
-    use std::io::Read;
-    let shown = path.display();
-    let file = std::fs::File::open(path)
-        .map_err(|error| format!("cannot read {shown} ({error}); check the path and its permissions"))?;
-    let mut bytes = Vec::new();
-    file.take(FILE_SIZE_MAX + 1)
-        .read_to_end(&mut bytes)
-        .map_err(|error| format!("cannot read {shown} ({error}); check that it is a file"))?;
-    if bytes.len() as u64 > FILE_SIZE_MAX {
-        return Err(format!(
-            "{shown} is over {}, too large for a configuration file; check the path",
-            units::show_size(FILE_SIZE_MAX)
-        ));
-    }
-    String::from_utf8(bytes).map_err(|error| {
-        let line =
-            error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("{shown} is not valid UTF-8 (line {line}); save it as UTF-8")
-    })
 }

@@ -6,6 +6,7 @@
 mod acl;
 mod advice;
 mod dump;
+mod files;
 mod keys;
 mod live;
 mod load;
@@ -28,9 +29,10 @@ use crate::url::{Address, Upstream};
 
 pub use acl::{Acl, AclLines, USER_LIMIT_KEYS, UpstreamAuth, UserLimitsConfig};
 pub use dump::{dump, dump_defaults};
+pub use files::{read_acl, read_acl_source};
 pub use keys::{Applies, KEYS, Key, RULE_KEYS};
 pub use live::LiveConfig;
-pub use load::{CONNECT_VARIABLE, CliFlags, Loaded, Sources, load};
+pub use load::{CONNECT_VARIABLE, CliFlags, Loaded, Sources, load, load_partial};
 pub use networks::Networks;
 pub use reload::{Changes, changes};
 pub use tree::{Origin, Problem};

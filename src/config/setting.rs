@@ -11,6 +11,7 @@ use super::{
 };
 use crate::commands::lock_scripts::{ScriptSays, digest_of};
 use crate::domain::{Level, Replicas};
+use crate::text::{escape, escape_json};
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Upstream};
 
@@ -31,6 +32,13 @@ fn not_a(value: &TreeValue, write: &str) -> String {
     }
 }
 
+const PEM_INSTEAD_OF_PATH: &str = "is the content of a PEM file; save it to a file, and give that file's path";
+
+/// Whether `text` is PEM, plain or in base64.
+fn is_pem(text: &str) -> bool {
+    text.contains("-----BEGIN ") || text.starts_with("LS0tLS1CRUdJT")
+}
+
 fn number_or_text(value: &TreeValue) -> Option<String> {
     match value {
         TreeValue::Text(text) => Some(text.clone()),
@@ -47,7 +55,11 @@ fn invalid_quantity(value: &TreeValue, error: UnitError, write: &str) -> String 
 }
 
 fn quoted(text: &str) -> String {
-    toml::Value::String(text.to_owned()).to_string()
+    if escape(text) == text {
+        return toml::Value::String(text.to_owned()).to_string();
+    }
+    // A JSON string is also a TOML string. The TOML writer leaves C1 and bidirectional controls as they are.
+    escape_json(&serde_json::Value::from(text).to_string())
 }
 
 /// One of a few words, in any case.
@@ -56,7 +68,7 @@ macro_rules! words {
         impl Setting for $kind {
             fn read(value: &TreeValue) -> Result<Self, String> {
                 let TreeValue::Text(text) = value else { return Err(not_a(value, $write)) };
-                match text.to_ascii_lowercase().as_str() {
+                match text.trim().to_ascii_lowercase().as_str() {
                     $($word => Ok($variant),)+
                     _ => Err(not_a(value, $write)),
                 }
@@ -92,7 +104,7 @@ impl Setting for Option<Level> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         let word = match value {
             TreeValue::Text(text) if text.is_empty() => return Ok(None),
-            TreeValue::Text(text) => text.clone(),
+            TreeValue::Text(text) => text.trim().to_owned(),
             TreeValue::Integer(number) => number.to_string(),
             _ => String::new(),
         };
@@ -107,7 +119,7 @@ impl Setting for Option<Level> {
 impl Setting for Option<Address> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
-            TreeValue::Text(text) if text.eq_ignore_ascii_case("off") => Ok(None),
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("off") => Ok(None),
             value => Address::read(value).map(Some),
         }
     }
@@ -119,7 +131,7 @@ impl Setting for Option<Address> {
 impl Setting for Digest {
     fn read(value: &TreeValue) -> Result<Self, String> {
         let TreeValue::Text(text) = value else { return Err(not_a(value, "the 40 hexadecimal digits of a SHA1")) };
-        digest_of(text.as_bytes()).map(Digest).ok_or_else(|| not_a(value, "the 40 hexadecimal digits of a SHA1"))
+        digest_of(text.trim().as_bytes()).map(Digest).ok_or_else(|| not_a(value, "the 40 hexadecimal digits of a SHA1"))
     }
     fn show(&self) -> String {
         quoted(&self.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
@@ -130,8 +142,8 @@ impl Setting for Saying {
     fn read(value: &TreeValue) -> Result<Self, String> {
         let says = match value {
             TreeValue::Integer(number) => Some(ScriptSays::Integer(*number)),
-            TreeValue::Text(text) if text.eq_ignore_ascii_case("ok") => Some(ScriptSays::Ok),
-            TreeValue::Text(text) if text.eq_ignore_ascii_case("nil") => Some(ScriptSays::Nil),
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("ok") => Some(ScriptSays::Ok),
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("nil") => Some(ScriptSays::Nil),
             TreeValue::Text(text) => text.parse().ok().map(ScriptSays::Integer),
             _ => None,
         };
@@ -163,8 +175,8 @@ impl Setting for bool {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
             TreeValue::Bool(flag) => Ok(*flag),
-            TreeValue::Text(text) if text.eq_ignore_ascii_case("true") => Ok(true),
-            TreeValue::Text(text) if text.eq_ignore_ascii_case("false") => Ok(false),
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("true") => Ok(true),
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("false") => Ok(false),
             _ => Err(not_a(value, "true or false")),
         }
     }
@@ -231,7 +243,7 @@ impl Setting for u32 {
 impl Setting for Replicas {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
-            TreeValue::Text(text) if text.eq_ignore_ascii_case("majority") => Ok(Replicas::Majority),
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("majority") => Ok(Replicas::Majority),
             value => match u32::read(value).map_err(|_| not_a(value, "a number of replicas, or \"majority\""))? {
                 0 => Ok(Replicas::NotAsked),
                 count => Ok(Replicas::AtLeast(count)),
@@ -310,8 +322,8 @@ impl Setting for Option<FileMode> {
         let write = "permissions in octal such as \"0660\"";
         match value {
             TreeValue::Text(text) if text.is_empty() => Ok(None),
-            TreeValue::Text(text) => match u32::from_str_radix(text, 8) {
-                Ok(mode) if mode <= 0o777 && !text.starts_with('+') => Ok(Some(FileMode(mode))),
+            TreeValue::Text(text) => match u32::from_str_radix(text.trim(), 8) {
+                Ok(mode) if mode <= 0o777 && !text.contains('+') => Ok(Some(FileMode(mode))),
                 _ => Err(not_a(value, write)),
             },
             _ => Err(not_a(value, write)),
@@ -325,6 +337,8 @@ impl Setting for Option<FileMode> {
 impl Setting for Option<PathBuf> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
+            // Errors quote paths, and this may be a private key.
+            TreeValue::Text(text) if is_pem(text) => Err(PEM_INSTEAD_OF_PATH.to_owned()),
             TreeValue::Text(text) if text.contains('\0') => {
                 Err("contains a zero byte, which is not allowed in a path".to_owned())
             }
@@ -347,9 +361,11 @@ impl Setting for Vec<String> {
                 Ok(_) => Err(not_a(value, write)),
                 Err(problem) => Err(problem.says),
             },
+            TreeValue::Text(text) if is_pem(text) => Err(PEM_INSTEAD_OF_PATH.to_owned()),
             TreeValue::List(items) => items
                 .iter()
                 .map(|item| match &item.value {
+                    TreeValue::Text(text) if is_pem(text) => Err(PEM_INSTEAD_OF_PATH.to_owned()),
                     TreeValue::Text(text) => Ok(text.clone()),
                     other => Err(format!("contains {}; use {write}", other.kind())),
                 })
@@ -388,7 +404,11 @@ impl Setting for Address {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
             TreeValue::Text(text) if text.is_empty() => Err(not_a(value, "host:port or unix:///path")),
-            TreeValue::Text(text) => Address::parse(text).map_err(|error| format!("'{text}' {error}")),
+            TreeValue::Text(text) => Address::parse(text).map_err(|error| match text.contains(['@', '=']) {
+                // It may be a URL with a password.
+                true => error.to_string(),
+                false => format!("'{text}' {error}"),
+            }),
             _ => Err(not_a(value, "an address such as \"127.0.0.1:7379\"")),
         }
     }

@@ -298,6 +298,12 @@ fn explain_syntax(message: &str, line: &str) -> String {
     let value = line.split_once('=').map(|(_, value)| value.trim()).unwrap_or("");
     let hint = if message.contains("duplicate") {
         "duplicate key or table; keep one of them"
+    } else if line.contains(['“', '”', '„', '‘', '’']) && !value.starts_with(['"', '\'']) {
+        "it has typographic quotes; use plain double quotes (\")"
+    } else if line.chars().any(|c| !c.is_ascii() && (c.is_whitespace() || matches!(c, '\u{200b}' | '\u{feff}'))) {
+        "it has an invisible character, such as a non-breaking space; type the line again"
+    } else if value.starts_with('"') && message.contains("escape") {
+        "a backslash starts an escape in double quotes; use single quotes, or write \\\\"
     } else if !line.contains('=') && !line.trim_start().starts_with('[') {
         "a line is `key = value`, `[table]` or `# comment`"
     } else if line.contains('=') && value.is_empty() {

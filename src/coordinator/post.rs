@@ -21,7 +21,7 @@ const STATUS_LINE: usize = 12;
 
 /// Tells `webhook` that; why that failed otherwise.
 pub(super) async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
-    let (request, webhook) = (webhook.request(body), webhook.clone());
+    let (request, hint, webhook) = (webhook.request(body), webhook.rejection_hint, webhook.clone());
     let (tell, told) = oneshot::channel();
     // None of the runtime's own threads, for which its end would wait.
     let thread = std::thread::Builder::new().name("webhook".to_owned());
@@ -29,7 +29,10 @@ pub(super) async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
     let answered = tokio::time::timeout(ANSWER_MAX, told).await;
     match answered.map_err(|_| io::ErrorKind::TimedOut.into()).and_then(|told| told.map_err(io::Error::other)?) {
         Ok(200..300) => Ok(()),
-        Ok(status) => Err(format!("it answered {status}")),
+        Ok(status) => Err(match hint.filter(|_| matches!(status, 401 | 403)) {
+            Some(hint) => format!("it answered {status}; {hint}"),
+            None => format!("it answered {status}"),
+        }),
         Err(error) => Err(error.to_string()),
     }
 }

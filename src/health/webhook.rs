@@ -9,9 +9,11 @@ impl Webhook {
     /// What is sent to tell it `body`.
     pub fn request(&self, body: &str) -> Vec<u8> {
         let Webhook { place, path, .. } = self;
+        let authorization = self.authorization.as_ref().map(|value| format!("authorization: {}\r\n", value.0));
+        let authorization = authorization.unwrap_or_default();
         let request = format!(
             "POST {path} HTTP/1.1\r\nhost: {place}\r\ncontent-type: application/json\r\nuser-agent: lockgate/{}\r\n\
-             content-length: {}\r\nconnection: close\r\n\r\n{body}",
+             {authorization}content-length: {}\r\nconnection: close\r\n\r\n{body}",
             env!("CARGO_PKG_VERSION"),
             body.len(),
         );

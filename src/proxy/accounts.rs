@@ -14,7 +14,7 @@ use super::registry::{Registry, Wish};
 use crate::access::{
     self, AclAnswer, AclAsker, Catalog, Context, Dialect, Log, PasswordHash, Product, Reason, User, Users,
 };
-use crate::config::{Acl, Config, UpstreamAuth};
+use crate::config::{Acl, Config, UpstreamAuth, read_acl, read_acl_source};
 use crate::domain::WallClock;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame;
@@ -227,7 +227,7 @@ impl Accounts {
         let UserSource::File(path) = &self.source else {
             return Err("no ACL file is configured; set acl.file, or change acl.users and send SIGHUP".into());
         };
-        let text = std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        let text = read_acl(path).map_err(|error| error.to_string())?;
         self.load(text, id)
     }
 
@@ -250,6 +250,7 @@ impl Accounts {
         };
         let unread = |why| format!("nothing was written because the file could not be loaded again: {why}");
         let text = self.users().save().map_err(unread)?;
+        let text = access::keep_acl_comments(&read_acl_source(path).unwrap_or_default(), &text);
         write_whole(path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
@@ -337,9 +338,7 @@ impl UserSource {
 
 fn read(source: &UserSource, acl: &Acl) -> Result<Vec<u8>, String> {
     match source {
-        UserSource::File(path) => {
-            std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
-        }
+        UserSource::File(path) => read_acl(path).map_err(|error| error.to_string()),
         UserSource::Lines => Ok(acl.users.text().into_bytes()),
     }
 }

@@ -525,13 +525,7 @@ fn lock_settings(config: &Config, address: &str) -> LockSettings {
 
 /// What nodes of one upstream have in common, and others have not.
 fn node_secret(config: &Config) -> Option<&str> {
-    let password = match &config.upstream {
-        Upstream::Standalone(endpoint) => endpoint.password.as_deref(),
-        Upstream::Sentinel(sentinels) => sentinels.master.password.as_deref(),
-        Upstream::Quorum(members) => members.first().password.as_deref(),
-        Upstream::Cluster(seeds) => seeds.like.password.as_deref(),
-        Upstream::Embedded => None,
-    };
+    let password = config.upstream.password();
     config.nodes.secret.as_ref().map(|secret| secret.0.as_str()).or(password).filter(|secret| !secret.is_empty())
 }
 

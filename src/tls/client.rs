@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::pki_types::ServerName;
+use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-use super::files::{Looks, authorities, certificates, private_key, provider};
+use super::files::{Looks, authorities, certificates, certified_key, provider};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use crate::config::{Config, UpstreamTls};
 
@@ -105,10 +106,9 @@ fn read(wanted: &UpstreamTls) -> Result<(Arc<ClientConfig>, Vec<ValidityPeriod>)
     let config = match (&wanted.cert, &wanted.key) {
         (None, None) => builder.with_no_client_auth(),
         (Some(cert), Some(key)) => {
-            let pair = |source| TlsError::Pair { cert: cert.clone(), key: key.clone(), source };
-            let chain = certificates(cert)?;
-            periods.extend(ValidityPeriod::all(TlsRole::UpstreamClient, "upstream_tls.cert", cert, &chain));
-            builder.with_client_auth_cert(chain, private_key(key)?).map_err(pair)?
+            let certified = certified_key(cert, key)?;
+            periods.extend(ValidityPeriod::all(TlsRole::UpstreamClient, "upstream_tls.cert", cert, &certified.cert));
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
         }
         (Some(_), None) => {
             return Err(TlsError::Half { given: "upstream_tls.cert", missing: "upstream_tls.key" });

@@ -8,12 +8,15 @@ use std::sync::Arc;
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 
 use super::TlsError;
+use super::pem::{self, PemKind};
+use crate::text;
 
 /// A longer file holds no certificates.
-const FILE_MAX: u64 = 1 << 20;
+const FILE_MAX_MB: u64 = 1;
 
 /// The ciphers and key exchanges of TLS 1.2 and 1.3 that are taken.
 pub(super) fn provider() -> Arc<CryptoProvider> {
@@ -35,44 +38,44 @@ impl Looks {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let unreadable = |source| TlsError::Unreadable { path: path.to_owned(), source };
-    let length = fs::metadata(path).map_err(unreadable)?.len();
-    if length > FILE_MAX {
-        return Err(TlsError::Broken { path: path.to_owned(), why: format!("it has {length} bytes") });
-    }
-    fs::read(path).map_err(unreadable)
+/// The items of a file, at least one.
+fn read<T: PemObject>(path: &Path, kind: PemKind) -> Result<Vec<T>, TlsError> {
+    let content = text::read(path, FILE_MAX_MB)?;
+    pem::parse(&content, kind, path).map_err(|why| TlsError::Empty { path: path.to_owned(), what: kind.name(), why })
 }
 
 /// All certificates of a file, at least one.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read(path)?;
-    let all: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&text).collect();
-    let all = all.map_err(|error| TlsError::Broken { path: path.to_owned(), why: error.to_string() })?;
-    if all.is_empty() {
-        return Err(TlsError::Empty { path: path.to_owned(), what: "certificate" });
-    }
-    Ok(all)
+    read(path, PemKind::Certificate)
 }
 
 /// The private key of a file.
 pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read(path)?;
-    PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
-        pem::Error::NoItemsFound => TlsError::Empty { path: path.to_owned(), what: "private key without a passphrase" },
-        error => TlsError::Broken { path: path.to_owned(), why: error.to_string() },
-    })
+    read(path, PemKind::PrivateKey).map(|mut keys| keys.swap_remove(0))
 }
 
 /// The lists of revoked certificates of a file, at least one.
 pub(super) fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let text = read(path)?;
-    let all: Result<Vec<_>, pem::Error> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
-    let all = all.map_err(|error| TlsError::Broken { path: path.to_owned(), why: error.to_string() })?;
-    if all.is_empty() {
-        return Err(TlsError::Empty { path: path.to_owned(), what: "list of revoked certificates" });
-    }
-    Ok(all)
+    read(path, PemKind::RevocationList)
+}
+
+/// A certificate chain with its key, from two files or one.
+pub(super) fn certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
+    CertifiedKey::from_der(certificates(cert)?, private_key(key)?, &provider()).map_err(|error| {
+        let (cert_file, key_file) = (cert.display(), key.display());
+        let why = match error {
+            rustls::Error::InconsistentKeys(_) => format!(
+                "the key does not match the file's first certificate, which must come before its CAs; compare \
+                 `openssl x509 -noout -pubkey -in {cert_file}` with `openssl pkey -pubout -in {key_file}`"
+            ),
+            rustls::Error::InvalidCertificate(why) => format!(
+                "the certificate is damaged or not X.509 version 3 ({why}); inspect it with \
+                 `openssl x509 -noout -text -in {cert_file}`"
+            ),
+            error => format!("{error}; use an RSA key of 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519"),
+        };
+        TlsError::Pair { cert: cert.to_owned(), key: key.to_owned(), why }
+    })
 }
 
 /// The authorities of a file.

@@ -1,14 +1,17 @@
 //! TLS: what is read from files, and a connection that is encrypted by it. Clients and upstreams use the same kind of connection.
 
 mod certificate;
+mod check;
 mod client;
 mod files;
 mod names;
+mod pem;
 mod server;
 mod stream;
 mod validity;
 
 pub use certificate::CertificateUser;
+pub use check::{TlsFindings, check_files};
 pub use client::ClientTls;
 pub use server::{ServerTls, follow};
 pub use stream::{Handshake, Secured};
@@ -16,24 +19,23 @@ pub use validity::{TlsInUse, TlsRole, ValidityPeriod, deciding_periods};
 
 use std::path::PathBuf;
 
+use crate::text::TextFileError;
+
 /// Why TLS cannot be spoken.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file that cannot be read.
-    #[error("cannot read {path} ({source}); check the path and its permissions", path = .path.display())]
-    Unreadable {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    Unreadable(#[from] TextFileError),
     /// A file without what it should hold.
-    #[error("{path} contains no {what} in PEM format; configs/make-certs.sh creates a working set", path = .path.display())]
+    #[error("{path} contains no {what} in PEM format: {why}", path = .path.display())]
     Empty {
         /// Which.
         path: PathBuf,
         /// What was looked for.
         what: &'static str,
+        /// The cause and the fix.
+        why: String,
     },
     /// A file with something in it that makes no sense.
     #[error("{path} is invalid: {why}", path = .path.display())]
@@ -44,14 +46,14 @@ pub enum TlsError {
         why: String,
     },
     /// Certificate and key that do not belong together, or that cannot be used.
-    #[error("{cert} and {key} cannot be used together: {source}", cert = .cert.display(), key = .key.display())]
+    #[error("{cert} and {key} cannot be used together: {why}", cert = .cert.display(), key = .key.display())]
     Pair {
         /// The certificate's file.
         cert: PathBuf,
         /// The key's file.
         key: PathBuf,
-        /// Why.
-        source: rustls::Error,
+        /// The cause and the fix.
+        why: String,
     },
     /// One of two files that go together.
     #[error("{given} is set, but {missing} is not; set both or neither")]

@@ -5,11 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
-use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, ServerConnection};
 
 use super::certificate::CertificateUser;
-use super::files::{Looks, authorities, certificates, private_key, provider, revocations};
+use super::files::{Looks, authorities, certificates, certified_key, provider, revocations};
 use super::names::{NamedCertificate, ShownCertificates};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use crate::config::{ClientAuth, ClientUser, Tls};
@@ -132,9 +131,9 @@ fn read(wanted: &Tls) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsErr
             builder.with_client_cert_verifier(verifier)
         }
     };
-    let usual = pair(cert, key)?;
+    let usual = certified_key(cert, key)?;
     let more = wanted.more_certs.iter().map(Path::new);
-    let more = more.map(|both| pair(both, both)).collect::<Result<Vec<_>, _>>()?;
+    let more = more.map(|both| certified_key(both, both)).collect::<Result<Vec<_>, _>>()?;
     periods.extend(ValidityPeriod::all(TlsRole::Listener, "tls.cert", cert, &usual.cert));
     for (path, shown) in wanted.more_certs.iter().zip(&more) {
         periods.extend(ValidityPeriod::all(TlsRole::Listener, "tls.more_certs", Path::new(path), &shown.cert));
@@ -144,10 +143,4 @@ fn read(wanted: &Tls) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsErr
     // Of its own for each reading: nobody resumes a session that other authorities let in.
     config.ticketer = rustls::crypto::ring::Ticketer::new()?;
     Ok((Arc::new(config), periods))
-}
-
-/// A certificate with its key, from two files or one.
-fn pair(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
-    let broken = |source| TlsError::Pair { cert: cert.to_owned(), key: key.to_owned(), source };
-    CertifiedKey::from_der(certificates(cert)?, private_key(key)?, &provider()).map_err(broken)
 }

@@ -274,7 +274,19 @@ pub async fn dial(
         }
         Ok(dialled)
     };
-    tokio::time::timeout(terms.answer, dialling).await.map_err(|_| too_late(terms.answer))?
+    let dialled = tokio::time::timeout(terms.answer, dialling).await.map_err(|_| too_late(terms.answer))?;
+    dialled.map_err(|error| with_rejection_hint(error, endpoint, key))
+}
+
+/// Adds the likely cause to a rejection of the URL's password, for every message that quotes it.
+fn with_rejection_hint(error: DialError, endpoint: &Endpoint, key: &LinkKey) -> DialError {
+    match (&error, &key.identity) {
+        (DialError::Refused(line), Identity::Service) => match endpoint.rejection_hint(line) {
+            Some(hint) => DialError::Refused([line, &b" Note: "[..], hint.as_bytes()].concat().into()),
+            None => error,
+        },
+        _ => error,
+    }
 }
 
 async fn greet_barely(endpoint: &Endpoint, key: &LinkKey, socket: Socket) -> Result<Dialled, DialError> {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Address, DEFAULT_PORT, Endpoint, UrlError, database, listed, split_credentials};
+use super::{Endpoint, UrlError};
 
 /// Three or five masters that know nothing of one another. A lock is held by whoever holds it on most of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,33 +14,12 @@ pub struct Members {
 }
 
 impl Members {
-    /// What follows `redis-quorum://`.
-    pub(super) fn parse(rest: &str, is_tls: bool) -> Result<Members, UrlError> {
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (credentials, places) = split_credentials(authority);
-        let mut like = Endpoint { is_tls, ..Endpoint::at(Address::Nowhere("a member of a quorum".into())) };
-        like.take_credentials(credentials)?;
-        let path = path.trim_end_matches('/');
-        if !path.is_empty() {
-            like.db = database(path)?;
-        }
-        let mut are_persistent = false;
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            match pair.split_once('=') {
-                Some(("db", db)) => like.db = database(db)?,
-                Some(("persistent", answer @ ("0" | "1" | "false" | "true"))) => {
-                    are_persistent = matches!(answer, "1" | "true");
-                }
-                _ => return Err(UrlError::QuorumQuery),
+    /// Checks that `endpoints` are three or five different masters.
+    pub(super) fn new(endpoints: Vec<Endpoint>, are_persistent: bool) -> Result<Members, UrlError> {
+        for (at, endpoint) in endpoints.iter().enumerate() {
+            if endpoints[..at].iter().any(|other| other.address == endpoint.address) {
+                return Err(UrlError::MemberTwice(endpoint.address.to_string()));
             }
-        }
-        let mut endpoints: Vec<Endpoint> = Vec::new();
-        for address in listed(places, DEFAULT_PORT, || UrlError::NoMember)? {
-            if endpoints.iter().any(|other| other.address == address) {
-                return Err(UrlError::MemberTwice(address.to_string()));
-            }
-            endpoints.push(Endpoint { address, ..like.clone() });
         }
         match endpoints.len() {
             3 | 5 => Ok(Members { endpoints, are_persistent }),
@@ -90,7 +69,7 @@ mod tests {
             ("redis-quorum://a,b,c,d", "lists 4 masters"),
             ("redis-quorum://a,,c", "empty master address"),
             ("redis-quorum://a,b,a:6379", "a:6379 twice"),
-            ("redis-quorum://a,b,c?persistent=maybe", "persistent=1"),
+            ("redis-quorum://a,b,c?persistent=maybe", "persistent; use true or false"),
             ("redis-quorum://a,b,c/x", "database number"),
         ] {
             let error = Upstream::parse(url).expect_err(url).to_string();

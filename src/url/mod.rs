@@ -1,6 +1,11 @@
 //! Where the upstream is, as a URL says it (SPEC 6).
 
+mod credentials;
+mod error;
 mod members;
+mod options;
+mod parse;
+mod scheme;
 mod seeds;
 pub mod webhook;
 
@@ -10,6 +15,8 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
+pub use self::credentials::secret_oddity;
+pub use self::error::UrlError;
 pub use self::members::Members;
 pub use self::seeds::Seeds;
 
@@ -40,10 +47,12 @@ pub enum Address {
 impl Address {
     /// Reads `host:port`, `[ipv6]:port` or `unix:///path`, as `listen` takes it.
     pub fn parse(text: &str) -> Result<Self, AddressError> {
-        if let Some(path) = text.strip_prefix("unix://") {
+        let text = without_quotes(text.trim());
+        if let Some(path) = strip_prefix_ignoring_case(text, "unix://") {
             return socket_path(path).map(Address::Unix);
         }
-        if text.contains("://") || text.starts_with('/') {
+        let text = strip_prefix_ignoring_case(text, "tcp://").unwrap_or(text);
+        if text.contains(['/', '@', '=']) {
             return Err(AddressError::Shape);
         }
         match split_port(text)? {
@@ -69,7 +78,7 @@ impl fmt::Display for Address {
 }
 
 /// Why a text is no address.
-#[derive(Debug, Error, PartialEq, Eq)]
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AddressError {
     /// A bare port, or `:port`.
     #[error("has no host; use \"127.0.0.1:{port}\" for this machine only, or \"0.0.0.0:{port}\" for all interfaces")]
@@ -119,47 +128,27 @@ pub enum Upstream {
 }
 
 impl Upstream {
-    /// Reads a URL of SPEC 6. Empty and `embedded` mean the embedded server.
+    /// Reads a URL, a bare address or a .NET connection string. Empty and `embedded` mean the embedded server.
     pub fn parse(url: &str) -> Result<Upstream, UrlError> {
-        Upstream::read(url).map_err(|error| match error {
-            // What is repeated may be a password that was not escaped.
-            UrlError::Address(AddressError::Port(_)) | UrlError::Database(_) if has_open_password(url) => {
-                UrlError::Encoding { what: "password" }
-            }
-            error => error,
-        })
+        parse::parse(url).map(|(upstream, _)| upstream)
     }
 
-    fn read(url: &str) -> Result<Upstream, UrlError> {
-        if url.is_empty() || url == "embedded" {
-            return Ok(Upstream::Embedded);
-        }
-        let Some((scheme, rest)) = url.split_once("://") else {
-            return Err(UrlError::NoScheme);
-        };
-        match scheme.to_ascii_lowercase().as_str() {
-            "redis" | "valkey" => Endpoint::parse_tcp(rest).map(Upstream::Standalone),
-            "unix" | "redis+unix" | "valkey+unix" => Endpoint::parse_unix(rest).map(Upstream::Standalone),
-            "rediss" | "valkeys" => {
-                let endpoint = Endpoint::parse_tcp(rest)?;
-                Ok(Upstream::Standalone(Endpoint { is_tls: true, ..endpoint }))
-            }
-            "redis-sentinel" | "valkey-sentinel" => Sentinels::parse(rest, false).map(Upstream::Sentinel),
-            "rediss-sentinel" | "valkeys-sentinel" => Sentinels::parse(rest, true).map(Upstream::Sentinel),
-            "redis-cluster" | "valkey-cluster" => Seeds::parse(rest, false).map(Upstream::Cluster),
-            "rediss-cluster" | "valkeys-cluster" => Seeds::parse(rest, true).map(Upstream::Cluster),
-            "redis-quorum" | "valkey-quorum" => Members::parse(rest, false).map(Upstream::Quorum),
-            "rediss-quorum" | "valkeys-quorum" => Members::parse(rest, true).map(Upstream::Quorum),
-            // Only a plain word is repeated: anything else may be a password that stands in the wrong place.
-            other if other.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b)) => {
-                Err(UrlError::Scheme(other.to_owned()))
-            }
-            _ => Err(UrlError::NoScheme),
+    /// The options in `url` that only tune a client library, and have no effect here.
+    pub fn ignored_options(url: &str) -> Vec<&'static str> {
+        parse::parse(url).map(|(_, ignored)| ignored).unwrap_or_default()
+    }
+
+    /// The password for the servers that hold the data.
+    pub fn password(&self) -> Option<&str> {
+        match self {
+            Upstream::Embedded => None,
+            Upstream::Standalone(endpoint) => endpoint.password.as_deref(),
+            Upstream::Sentinel(sentinels) => sentinels.master.password.as_deref(),
+            Upstream::Quorum(members) => members.first().password.as_deref(),
+            Upstream::Cluster(seeds) => seeds.like.password.as_deref(),
         }
     }
-}
 
-impl Upstream {
     /// Whether any of it is reached by TLS.
     pub fn speaks_tls(&self) -> bool {
         match self {
@@ -195,6 +184,8 @@ pub struct Sentinels {
     pub user: Option<String>,
     /// A secret: `Display` does not show it.
     pub password: Option<Secret>,
+    /// Percent-decoding changed `password`.
+    pub is_password_decoded: bool,
     /// They speak TLS; whether the master does, `master` says.
     pub is_tls: bool,
     /// Who Lockgate is to the master; its address is what the Sentinels say.
@@ -211,51 +202,12 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The servers of a list with commas; `nameless` is what to say where one has no host.
-fn listed(places: &str, usual_port: u16, nameless: impl Fn() -> UrlError) -> Result<Vec<Address>, UrlError> {
-    let address = |place| match split_port(place)? {
-        (host, _) if host.is_empty() => Err(nameless()),
-        (host, port) => Ok(Address::Tcp { host, port: port.unwrap_or(usual_port) }),
-    };
-    places.split(',').map(address).collect()
-}
-
 impl Sentinels {
     /// How to connect to the Sentinel at `address`.
     pub fn endpoint(&self, address: Address) -> Endpoint {
         let password = self.password.as_ref().map(|secret| secret.0.clone());
-        Endpoint { user: self.user.clone(), password, is_tls: self.is_tls, ..Endpoint::at(address) }
-    }
-
-    fn parse(rest: &str, is_tls: bool) -> Result<Self, UrlError> {
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (credentials, places) = split_credentials(authority);
-        let addresses = listed(places, DEFAULT_SENTINEL_PORT, || UrlError::NoSentinel)?;
-        let (name, db) = path.trim_end_matches('/').split_once('/').unwrap_or((path.trim_end_matches('/'), ""));
-        let name = decode(name).ok_or(UrlError::Encoding { what: "name" })?;
-        if name.is_empty() {
-            return Err(UrlError::NoName);
-        }
-        let mut master = Endpoint { is_tls, ..Endpoint::at(Address::Nowhere("no Sentinel was asked yet".into())) };
-        master.take_credentials(credentials)?;
-        if !db.is_empty() {
-            master.db = database(db)?;
-        }
-        let mut sentinels = Sentinels { addresses, name, user: None, password: None, is_tls, master };
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let decoded = |text, what| decode(text).ok_or(UrlError::Encoding { what });
-            match pair.split_once('=') {
-                Some(("db", db)) => sentinels.master.db = database(db)?,
-                Some(("sentinel_user", user)) => sentinels.user = Some(decoded(user, "user")?),
-                Some(("sentinel_password", password)) => {
-                    sentinels.password = Some(Secret(decoded(password, "password")?));
-                }
-                Some(("sentinel_tls", answer @ ("true" | "false"))) => sentinels.is_tls = answer == "true",
-                _ => return Err(UrlError::SentinelQuery),
-            }
-        }
-        Ok(sentinels)
+        let Sentinels { is_password_decoded, is_tls, .. } = *self;
+        Endpoint { user: self.user.clone(), password, is_password_decoded, is_tls, ..Endpoint::at(address) }
     }
 }
 
@@ -288,6 +240,8 @@ pub struct Endpoint {
     pub user: Option<String>,
     /// A secret: neither `Debug` nor `Display` shows it.
     pub password: Option<String>,
+    /// Percent-decoding changed `password`.
+    pub is_password_decoded: bool,
     /// The logical database that connections begin with.
     pub db: u32,
     /// It speaks TLS.
@@ -297,56 +251,21 @@ pub struct Endpoint {
 impl Endpoint {
     /// The server at `address`, with no credentials and database 0.
     pub fn at(address: Address) -> Self {
-        Endpoint { address, user: None, password: None, db: 0, is_tls: false }
+        Endpoint { address, user: None, password: None, is_password_decoded: false, db: 0, is_tls: false }
     }
 
-    fn parse_tcp(rest: &str) -> Result<Self, UrlError> {
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (credentials, place) = split_credentials(authority);
-        let (host, port) = split_port(place)?;
-        if host.is_empty() {
-            return Err(UrlError::NoHost);
+    /// Why the password may not be the intended one, if `error` is a server's rejection of it.
+    pub fn rejection_hint(&self, error: &[u8]) -> Option<&'static str> {
+        let error = error.strip_prefix(b"-").unwrap_or(error);
+        match &self.password {
+            Some(password) if error.starts_with(b"WRONGPASS") || error.starts_with(b"ERR invalid password") => {
+                credentials::rejection_hint(password, self.is_password_decoded)
+            }
+            None if self.user.is_some() && error.starts_with(b"NOAUTH") => {
+                Some("the URL has a user but no password; a password follows a colon, as in redis://:password@host")
+            }
+            _ => None,
         }
-        let mut endpoint = Endpoint::at(Address::Tcp { host, port: port.unwrap_or(DEFAULT_PORT) });
-        endpoint.take_credentials(credentials)?;
-        let path = path.trim_end_matches('/');
-        if !path.is_empty() {
-            endpoint.db = database(path)?;
-        }
-        endpoint.take_query(query)?;
-        Ok(endpoint)
-    }
-
-    fn parse_unix(rest: &str) -> Result<Self, UrlError> {
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let slash = rest.find('/').ok_or(AddressError::SocketPath)?;
-        // A path may hold an '@', so only what stands before its first slash can be credentials.
-        let (authority, path) = rest.split_at(slash);
-        let (credentials, place) = split_credentials(authority);
-        if !place.is_empty() {
-            return Err(AddressError::SocketPath.into());
-        }
-        let path = decode(path).ok_or(UrlError::Encoding { what: "path" })?;
-        let mut endpoint = Endpoint::at(Address::Unix(socket_path(&path)?));
-        endpoint.take_credentials(credentials)?;
-        endpoint.take_query(query)?;
-        Ok(endpoint)
-    }
-
-    fn take_credentials(&mut self, credentials: Option<&str>) -> Result<(), UrlError> {
-        let Some(credentials) = credentials else { return Ok(()) };
-        let (user, password) = match credentials.split_once(':') {
-            Some((user, password)) => (user, Some(password)),
-            None => (credentials, None),
-        };
-        if !user.is_empty() {
-            self.user = Some(decode(user).ok_or(UrlError::Encoding { what: "user" })?);
-        }
-        if let Some(password) = password {
-            self.password = Some(decode(password).ok_or(UrlError::Encoding { what: "password" })?);
-        }
-        Ok(())
     }
 
     fn show_credentials(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -355,16 +274,6 @@ impl Endpoint {
             (user, None) => write!(f, "{}@", user.as_deref().unwrap_or_default()),
             (user, Some(_)) => write!(f, "{}:***@", user.as_deref().unwrap_or_default()),
         }
-    }
-
-    fn take_query(&mut self, query: &str) -> Result<(), UrlError> {
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            match pair.split_once('=') {
-                Some(("db", db)) => self.db = database(db)?,
-                _ => return Err(UrlError::Query),
-            }
-        }
-        Ok(())
     }
 }
 
@@ -393,76 +302,13 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// Why a URL does not name an upstream. Never repeats what may be a secret.
-#[derive(Debug, Error, PartialEq, Eq)]
-pub enum UrlError {
-    /// No `scheme://` at its front.
-    #[error("is not an upstream URL; use redis://host:port, unix:///path/to.sock, or embedded")]
-    NoScheme,
-    /// A scheme that no version knows.
-    #[error(
-        "has the unknown scheme '{0}://'; use redis://host:port, rediss://host:port, unix:///path/to.sock, or \
-         embedded"
-    )]
-    Scheme(String),
-    /// `redis://` and no host.
-    #[error("has no host; use redis://host:port")]
-    NoHost,
-    /// `%` without two hexadecimal digits, or bytes that are no UTF-8.
-    #[error("has a {what} with an invalid %-escape; write % itself as %25, @ as %40, : as %3A, / as %2F, ? as %3F")]
-    Encoding {
-        /// Which part of the URL.
-        what: &'static str,
-    },
-    /// Neither a number after the host nor one after `db=`.
-    #[error("has '{0}' where the database number should be; use a number such as /0")]
-    Database(String),
-    /// `redis-sentinel://` and no host, or an empty one between commas.
-    #[error("has an empty Sentinel address; use redis-sentinel://host:port,host:port/master-name")]
-    NoSentinel,
-    /// `redis-sentinel://` without what the master is called.
-    #[error("has no master name; use redis-sentinel://host:port,host:port/master-name")]
-    NoName,
-    /// Anything that a Sentinel's URL does not know after the `?`.
-    #[error(
-        "has an unknown option after '?'; only db, sentinel_user, sentinel_password and sentinel_tls=true|false are known"
-    )]
-    SentinelQuery,
-    /// `redis-quorum://` and no host, or an empty one between commas.
-    #[error("has an empty master address; use redis-quorum://host:port,host:port,host:port")]
-    NoMember,
-    /// The same master in two places.
-    #[error("lists {0} twice; the masters of a quorum must be independent")]
-    MemberTwice(String),
-    /// Neither three nor five masters.
-    #[error("lists {0} masters; a quorum needs 3 (tolerates one failure) or 5 (tolerates two)")]
-    MemberCount(usize),
-    /// Anything that the URL of a quorum does not know after the `?`.
-    #[error("has an unknown option after '?'; only db=NUMBER and persistent=1 are known")]
-    QuorumQuery,
-    /// `redis-cluster://` and no host, or an empty one between commas.
-    #[error("has an empty node address; use redis-cluster://host:port,host:port")]
-    NoNode,
-    /// Anything but `db=` after the `?`.
-    #[error("has an unknown option after '?'; only db=NUMBER is known")]
-    Query,
-    /// The part that says where.
-    #[error(transparent)]
-    Address(#[from] AddressError),
+/// `text` without the quotes that `docker --env-file` and similar tools leave around a value.
+fn without_quotes(text: &str) -> &str {
+    ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote)).unwrap_or(text)
 }
 
-/// The `@` that ends the credentials stands behind what ends the host: there is a `/` or a `?` in them.
-fn has_open_password(url: &str) -> bool {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.rfind('@').is_some_and(|at| rest[..at].contains(['/', '?']))
-}
-
-/// Credentials end at the last `@`: a password that was not escaped may hold one.
-fn split_credentials(authority: &str) -> (Option<&str>, &str) {
-    match authority.rsplit_once('@') {
-        Some((credentials, place)) => (Some(credentials), place),
-        None => (None, authority),
-    }
+fn strip_prefix_ignoring_case<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
+    text.split_at_checked(prefix.len()).filter(|(head, _)| head.eq_ignore_ascii_case(prefix)).map(|(_, rest)| rest)
 }
 
 /// `host[:port]`, the brackets of an IPv6 address taken off.
@@ -494,28 +340,6 @@ fn socket_path(path: &str) -> Result<PathBuf, AddressError> {
         length if length < 2 || !path.starts_with('/') => Err(AddressError::SocketPath),
         _ => Ok(PathBuf::from(path)),
     }
-}
-
-fn database(digits: &str) -> Result<u32, UrlError> {
-    digits.parse().map_err(|_| UrlError::Database(digits.to_owned()))
-}
-
-/// Undoes percent-encoding; `None` where an escape is wrong or the bytes are no UTF-8.
-fn decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, after @ ..] = rest {
-        if *first != b'%' {
-            bytes.push(*first);
-            rest = after;
-            continue;
-        }
-        let [high, low, after @ ..] = after else { return None };
-        let digit = |b: &u8| char::from(*b).to_digit(16);
-        bytes.push(u8::try_from(digit(high)? * 16 + digit(low)?).ok()?);
-        rest = after;
-    }
-    String::from_utf8(bytes).ok()
 }
 
 #[cfg(test)]
@@ -573,7 +397,7 @@ mod tests {
             ("redis-sentinel:///m", "empty Sentinel address"),
             ("redis-sentinel://s1/m?x=1", "sentinel_password"),
             ("redis-sentinel://s1/m/x", "database number"),
-            ("redis-sentinel://s1:x/m", "'x' where the port"),
+            ("redis-sentinel://s1:x/m", "port that is not a number"),
         ] {
             let error = Upstream::parse(url).expect_err(url).to_string();
             assert!(error.contains(says), "{url}: {error}");
@@ -610,15 +434,12 @@ mod tests {
     #[test]
     fn wrong_urls_say_what_to_write_and_never_repeat_a_secret() {
         for (url, says) in [
-            ("127.0.0.1:6379", "redis://host:port"),
+            ("6379", "redis://host:port"),
             ("http://h", "unknown scheme 'http://'"),
             ("redis://", "has no host"),
-            ("redis://h:port", "'port' where the port should be"),
-            ("redis://h:70000", "'70000'"),
+            ("redis://h:port", "port that is not a number"),
+            ("redis://h:70000", "0 to 65535"),
             ("redis://h/x", "database number"),
-            ("redis://h?ssl=1", "only db=NUMBER"),
-            ("redis://u:%zz@h", "%25"),
-            ("redis://u:%ff@h", "%25"),
             ("redis://::1:6379", "brackets"),
             ("redis://[::1", "brackets"),
             ("unix://relative", "absolute path"),

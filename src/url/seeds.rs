@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Address, DEFAULT_PORT, Endpoint, UrlError, database, listed, split_credentials};
+use super::{Address, Endpoint};
 
 /// Where a cluster is asked who belongs to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,30 +11,6 @@ pub struct Seeds {
     pub addresses: Vec<Address>,
     /// Who Lockgate is to every node; its address is the first of them.
     pub like: Endpoint,
-}
-
-impl Seeds {
-    /// What follows `redis-cluster://`.
-    pub(super) fn parse(rest: &str, is_tls: bool) -> Result<Seeds, UrlError> {
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (credentials, places) = split_credentials(authority);
-        let addresses = listed(places, DEFAULT_PORT, || UrlError::NoNode)?;
-        let Some(first) = addresses.first().cloned() else { return Err(UrlError::NoNode) };
-        let mut like = Endpoint { is_tls, ..Endpoint::at(first) };
-        like.take_credentials(credentials)?;
-        let path = path.trim_end_matches('/');
-        if !path.is_empty() {
-            like.db = database(path)?;
-        }
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            match pair.split_once('=') {
-                Some(("db", db)) => like.db = database(db)?,
-                _ => return Err(UrlError::Query),
-            }
-        }
-        Ok(Seeds { addresses, like })
-    }
 }
 
 impl fmt::Display for Seeds {
@@ -71,8 +47,8 @@ mod tests {
         for (url, says) in [
             ("redis-cluster://", "empty node address"),
             ("redis-cluster://a,,b", "empty node address"),
-            ("redis-cluster://a:x", "'x' where the port"),
-            ("redis-cluster://a?persistent=1", "only db=NUMBER"),
+            ("redis-cluster://a:x", "port that is not a number"),
+            ("redis-cluster://a?persistent=1", "needs redis-quorum://"),
         ] {
             let error = Upstream::parse(url).expect_err(url).to_string();
             assert!(error.contains(says), "{url}: {error}");

@@ -1,10 +1,18 @@
 //! Where alerts go, as the configuration writes it.
 
+use base64::Engine;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+use super::credentials::{self, UrlPassword, decode};
+use super::{Secret, strip_prefix_ignoring_case, without_quotes};
+
 /// What an address has to be.
-const FORM: &str = "http:// or https://host[:port]/path, without a user, spaces or non-ASCII characters";
+const FORM: &str = "http:// or https://host[:port]/path, optionally with user:password@ before the host";
+/// Encoded in a path, along with everything that is not ASCII.
+const PATH_ESCAPES: &AsciiSet = &CONTROLS.add(b' ');
 
 /// Where alerts go: `http://host[:port]/path`, or `https://…`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Webhook {
     /// The whole address.
     pub url: String,
@@ -18,29 +26,68 @@ pub struct Webhook {
     pub place: String,
     /// From its first slash on.
     pub path: String,
+    /// The value of the `Authorization` header, if the URL has credentials.
+    pub authorization: Option<Secret>,
+    /// Why the password may not be the intended one, should the server reject it.
+    pub rejection_hint: Option<&'static str>,
+}
+
+impl std::fmt::Debug for Webhook {
+    /// Without the credentials and the path, which often contains a token.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Webhook({})", self.place)
+    }
 }
 
 impl Webhook {
     /// Reads an address; what is wrong with it otherwise.
     pub fn parse(url: &str) -> Result<Webhook, &'static str> {
-        let (is_tls, rest) = match (url.strip_prefix("http://"), url.strip_prefix("https://")) {
-            (Some(rest), _) => (false, rest),
-            (_, Some(rest)) => (true, rest),
-            _ => return Err(FORM),
-        };
-        let at = rest.find(['/', '?']).unwrap_or(rest.len());
-        let (place, path) = rest.split_at(at);
-        let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
+        let url = without_quotes(url.trim());
+        let https = strip_prefix_ignoring_case(url, "https://");
+        let rest = https.or_else(|| strip_prefix_ignoring_case(url, "http://")).ok_or(FORM)?;
+        let mut readings = credentials::splits(rest).filter_map(|(credentials, location)| {
+            Some((credentials, Webhook::at(url, https.is_some(), location).ok()?))
+        });
+        match (readings.next().ok_or(FORM)?, readings.next()) {
+            ((None, webhook), _) => Ok(webhook),
+            ((Some(credentials), webhook), None) => Ok(webhook.with_credentials(credentials)),
+            // A second '@' may end the password or be part of the path. A wrong guess would post to another host.
+            (_, Some(_)) => Err("%40 for each @ in the password or the path"),
+        }
+    }
+
+    fn with_credentials(self, credentials: &str) -> Webhook {
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        let UrlPassword { text, was_decoded } = UrlPassword::decode(password);
+        let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{}:{text}", decode(user)));
+        let rejection_hint = credentials::rejection_hint(&text, was_decoded);
+        Webhook { authorization: Some(Secret(format!("Basic {encoded}"))), rejection_hint, ..self }
+    }
+
+    /// Reads `host[:port][/path]`.
+    fn at(url: &str, is_tls: bool, location: &str) -> Result<Webhook, &'static str> {
+        let (place, path) = location.split_at(location.find(['/', '?']).unwrap_or(location.len()));
+        let slash = if path.starts_with('/') { "" } else { "/" };
+        let path = format!("{slash}{}", utf8_percent_encode(path, PATH_ESCAPES));
         let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
         let (host, port) = match place.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
             Some((host, port)) => (host, port.parse().map_err(|_| FORM)?),
             None => (place, if is_tls { 443 } else { 80 }),
         };
-        if host.is_empty() || place.contains('@') || !is_plain(place) || !is_plain(&path) {
+        if host.is_empty() || place.contains('@') || !is_plain(place) || location.contains(char::is_control) {
             return Err(FORM);
         }
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        Ok(Webhook { url: url.to_owned(), is_tls, host, port, place: place.to_owned(), path })
+        Ok(Webhook {
+            url: url.to_owned(),
+            is_tls,
+            host,
+            port,
+            place: place.to_owned(),
+            path,
+            authorization: None,
+            rejection_hint: None,
+        })
     }
 }
 
@@ -55,22 +102,17 @@ mod tests {
         for (url, is_tls, host, port, path) in [
             ("http://alerts.example", false, "alerts.example", 80, "/"),
             ("https://alerts.example?x=a:b", true, "alerts.example", 443, "/?x=a:b"),
+            (" HTTP://u:a/b?c@x/ä b\n", false, "x", 80, "/%C3%A4%20b"),
+            ("https://x:1/a@b/c@d", true, "x", 1, "/a@b/c@d"),
             ("https://[::1]/x", true, "::1", 443, "/x"),
             ("http://[::1]:8080", false, "::1", 8080, "/"),
         ] {
             let webhook = Webhook::parse(url).expect("an address");
             assert_eq!((webhook.is_tls, &*webhook.host, webhook.port, &*webhook.path), (is_tls, host, port, path));
         }
-        for wrong in [
-            "",
-            "ftp://x/",
-            "http://",
-            "https:///x",
-            "http://u:p@x/",
-            "http://x/a b",
-            "http://x:y/",
-            "http://x/\r\nhost: y",
-        ] {
+        for wrong in
+            ["", "ftp://x/", "http://", "https:///x", "http://u:p@ss/word@x/", "http://x:y/", "http://x/\r\nhost: y"]
+        {
             assert!(Webhook::parse(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -114,6 +114,11 @@ pub fn start(options: &EmbeddedOptions) -> Result<Embedded, EmbeddedError> {
     Ok(Embedded { supervisor, folder })
 }
 
+/// Checks that a server program of a supported version is installed.
+pub fn check_program() -> Result<(), EmbeddedError> {
+    Program::find().map(drop)
+}
+
 impl Embedded {
     /// Where it listens.
     pub fn endpoint(&self) -> Endpoint {

@@ -112,13 +112,7 @@ async fn connect(
     seat: &Seat,
     settings: &LinkSettings,
 ) -> Result<WatchLink<SentinelReply>, DialError> {
-    let endpoint = Endpoint {
-        address: seat.address.clone(),
-        user: sentinels.user.clone(),
-        password: sentinels.password.as_ref().map(|secret| secret.0.clone()),
-        db: 0,
-        is_tls: sentinels.is_tls,
-    };
+    let endpoint = sentinels.endpoint(seat.address.clone());
     let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
     let key = LinkKey { identity, db: 0, resp: Resp::V3 };
     let limit = settings.connect_timeout.min(ANSWER_MAX);

@@ -1,0 +1,37 @@
+//! The files that a configuration consists of: the TOML file, the password file and the ACL file.
+
+use std::path::Path;
+
+use crate::access::normalize_acl;
+use crate::text::{self, TextFileError};
+
+const CONFIG_MAX_MB: u64 = 4;
+/// `ACL SAVE` can write more than anybody types.
+const ACL_MAX_MB: u64 = 256;
+
+pub(super) fn read_toml(path: &Path) -> Result<String, TextFileError> {
+    text::to_utf8(path, text::with_line_feeds(text::read(path, CONFIG_MAX_MB)?))
+}
+
+/// The password in a file, without the blank lines around it. Spaces on its own line are part of it.
+pub(super) fn read_password(path: &Path) -> Result<String, String> {
+    let text = text::read_utf8(path, CONFIG_MAX_MB).map_err(|error| error.to_string())?;
+    let line_breaks = ['\r', '\n'];
+    let (content_start, content_end) = (text.len() - text.trim_start().len(), text.trim_end().len());
+    let start = text[..content_start].rfind(line_breaks).map_or(0, |at| at + 1);
+    let end = text[content_end..].find(line_breaks).map_or(text.len(), |at| content_end + at);
+    match text.get(start..end).unwrap_or_default() {
+        "" => Err(format!("{} is empty; write the password into it", path.display())),
+        password => Ok(password.to_owned()),
+    }
+}
+
+/// The ACL file as it is written, with its comments.
+pub fn read_acl_source(path: &Path) -> Result<Vec<u8>, TextFileError> {
+    text::read(path, ACL_MAX_MB)
+}
+
+/// The ACL file in Redis' syntax.
+pub fn read_acl(path: &Path) -> Result<Vec<u8>, TextFileError> {
+    Ok(normalize_acl(&read_acl_source(path)?))
+}

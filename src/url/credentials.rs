@@ -1,0 +1,68 @@
+//! The `user:password@` part of a URL. People and shells put passwords there without percent-encoding them.
+
+use percent_encoding::percent_decode_str;
+
+/// A password from a URL.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct UrlPassword {
+    pub text: String,
+    /// Percent-decoding changed it.
+    pub was_decoded: bool,
+}
+
+impl UrlPassword {
+    pub(super) fn decode(written: &str) -> UrlPassword {
+        let text = decode(written);
+        UrlPassword { was_decoded: text != written, text }
+    }
+}
+
+/// Undoes percent-encoding. A text that no encoder can have written, such as one with a lone `%`, is taken literally.
+pub(super) fn decode(text: &str) -> String {
+    let begins_with_hex =
+        |rest: &str| rest.as_bytes().get(..2).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) if text.split('%').skip(1).all(begins_with_hex) => decoded.into_owned(),
+        _ => text.to_owned(),
+    }
+}
+
+/// The ways to divide `rest`, the text after `://`, into credentials and location. The standard one comes first: credentials end at the
+/// last `@` before any `/` or `?`. The others end them at a later `@`, for a password that contains these characters.
+pub(super) fn splits(rest: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
+    let authority_end = rest.find(['/', '?']).unwrap_or(rest.len());
+    let split_at = |at: usize| (Some(&rest[..at]), &rest[at + 1..]);
+    let standard = rest[..authority_end].rfind('@').map_or((None, rest), split_at);
+    let later = rest.match_indices('@').map(|(at, _)| at).filter(move |at| *at > authority_end);
+    std::iter::once(standard).chain(later.filter(|at| is_plausible(&rest[..*at])).map(split_at))
+}
+
+/// Whether `credentials` is `user:password`, rather than the beginning of `host:6379?name=a@b`.
+pub(super) fn is_plausible(credentials: &str) -> bool {
+    let Some((user, password)) = credentials.split_once(':') else { return false };
+    let after_port = password.trim_start_matches(|c: char| c.is_ascii_digit() || c == '/');
+    let has_port = password.starts_with(|c: char| c.is_ascii_digit());
+    let has_options = after_port.starts_with(['?', ',', ';', ' ']) && after_port.contains('=');
+    !user.contains(['/', '?', ',', ';', '=', ' ', '[', '"', '\'']) && (user.is_empty() || !has_port || !has_options)
+}
+
+/// What may have made a password differ from the intended one, for the message that reports its rejection.
+pub(super) fn rejection_hint(password: &str, was_decoded: bool) -> Option<&'static str> {
+    if was_decoded {
+        return Some("the password in the URL was percent-decoded; if % is part of the password, write it as %25");
+    }
+    secret_oddity(password)
+}
+
+/// Something in a secret that is allowed, but usually comes from an editor or a shell. The text reveals none of its characters.
+pub fn secret_oddity(secret: &str) -> Option<&'static str> {
+    if secret.trim().contains(['\n', '\r']) {
+        Some("the secret has several lines, and all of them count, including comments; keep only the secret")
+    } else if secret.trim() != secret {
+        Some("the secret begins or ends with whitespace, which counts as part of it; remove it if that is unintended")
+    } else if super::without_quotes(secret) != secret {
+        Some("the secret is enclosed in quotes, which count as part of it; remove them if that is unintended")
+    } else {
+        None
+    }
+}

@@ -1,0 +1,128 @@
+//! Why a URL does not name an upstream.
+
+use thiserror::Error;
+
+use super::AddressError;
+
+/// Why a URL does not name an upstream. Never repeats what may be a secret.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum UrlError {
+    /// Neither a URL nor an address.
+    #[error(
+        "is not an upstream URL; use redis://host:port, redis://:password@host:port, unix:///path/to.sock, or embedded"
+    )]
+    NoScheme,
+    /// A scheme that no version knows.
+    #[error(
+        "has the unknown scheme '{0}://'; use redis://, rediss://, redis-sentinel://, redis-cluster://, \
+         redis-quorum://, unix:///path/to.sock, or embedded"
+    )]
+    Scheme(String),
+    /// `redis://` and no host.
+    #[error("has no host; use redis://host:port, or redis://:password@host:port")]
+    NoHost,
+    /// A character that no host name has.
+    #[error("has an invalid host name; use redis://[user:password@]host:port, and commas between several hosts")]
+    Host,
+    /// Something else in the port's place.
+    #[error("has a port that is not a number from 0 to 65535; use redis://[user:password@]host:port")]
+    Port,
+    /// A list of hosts under a scheme for one server.
+    #[error(
+        "lists several hosts; say what they are with redis-sentinel://host,host/master-name (Sentinels), \
+         redis-cluster:// (nodes of a cluster) or redis-quorum:// (independent masters)"
+    )]
+    SeveralHosts,
+    /// Something else in the database number's place; `None` if it may be a secret.
+    #[error(
+        "has {} where the database number should be; use a number such as /0",
+        .0.as_ref().map_or_else(|| "something else".to_owned(), |text| format!("'{text}'"))
+    )]
+    Database(Option<String>),
+    /// It is invalid wherever its password is taken to end.
+    #[error("{0}; if the password contains special characters, write % as %25, @ as %40, / as %2F and ? as %3F")]
+    Ambiguous(Box<UrlError>),
+    /// `redis-sentinel://` and no host, or an empty one between commas.
+    #[error("has an empty Sentinel address; use redis-sentinel://host:port,host:port/master-name")]
+    NoSentinel,
+    /// `redis-sentinel://` without what the master is called.
+    #[error("has no master name; use redis-sentinel://host:port,host:port/master-name")]
+    NoName,
+    /// `redis-quorum://` and no host, or an empty one between commas.
+    #[error("has an empty master address; use redis-quorum://host:port,host:port,host:port")]
+    NoMember,
+    /// The same master in two places.
+    #[error("lists {0} twice; the masters of a quorum must be independent")]
+    MemberTwice(String),
+    /// Neither three nor five masters.
+    #[error("lists {0} masters; a quorum needs 3 (tolerates one failure) or 5 (tolerates two)")]
+    MemberCount(usize),
+    /// `redis-cluster://` and no host, or an empty one between commas.
+    #[error("has an empty node address; use redis-cluster://host:port,host:port")]
+    NoNode,
+    /// An option that is not known; `None` if its name may be a secret.
+    #[error(
+        "has an unknown option{}; remove it, or use db=NUMBER, ssl=true, user, password, sentinel_user, \
+         sentinel_password, sentinel_tls or persistent=1",
+        .0.as_ref().map(|name| format!(" '{name}'")).unwrap_or_default()
+    )]
+    UnknownOption(Option<String>),
+    /// An unknown option, or the rest of a password that contains the separator.
+    #[error(
+        "has an unknown option after the password; remove it, or if it is part of the password, use a redis:// URL \
+         and write & as %26"
+    )]
+    OptionAfterPassword,
+    /// An option with a value of the wrong kind.
+    #[error("has an invalid value for the option {name}; use {wanted}")]
+    OptionValue {
+        /// The option.
+        name: &'static str,
+        /// What it takes.
+        wanted: &'static str,
+    },
+    /// An option for another kind of URL.
+    #[error("has the option {name}, which needs {url}; change the scheme, or remove the option")]
+    OptionNeeds {
+        /// The option.
+        name: &'static str,
+        /// The URL that takes it.
+        url: &'static str,
+    },
+    /// An option that is a setting in Lockgate.
+    #[error("has the option {name}; remove it, and use rediss:// with the setting {setting}")]
+    OptionIsSetting {
+        /// The option.
+        name: &'static str,
+        /// The setting.
+        setting: &'static str,
+    },
+    /// An option that disables certificate verification.
+    #[error(
+        "disables certificate verification with {0}, which Lockgate does not support; remove it, and set \
+         upstream_tls.ca (or --connect-ca) to the server's CA certificate"
+    )]
+    Unverified(&'static str),
+    /// Scheme, credentials and options contradict one another.
+    #[error("has two different {0}; keep one of them")]
+    Conflict(&'static str),
+    /// TLS on a unix socket.
+    #[error("asks for TLS on a unix socket; use rediss://host:port, or unix:///path without TLS")]
+    UnixTls,
+    /// The part that says where.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+}
+
+impl UrlError {
+    /// The same error for a URL in which any piece may belong to the password.
+    pub(super) fn without_quotation(self) -> UrlError {
+        let error = match self {
+            UrlError::Database(_) => UrlError::Database(None),
+            UrlError::UnknownOption(_) => UrlError::UnknownOption(None),
+            UrlError::MemberTwice(_) => UrlError::MemberTwice("a master".to_owned()),
+            error => error,
+        };
+        UrlError::Ambiguous(Box::new(error))
+    }
+}

@@ -1,0 +1,212 @@
+//! Turns an upstream URL, a bare address or a .NET connection string into an [`Upstream`].
+
+use super::credentials::{self, UrlPassword, decode};
+use super::options::{self, UrlOptions, is_option};
+use super::scheme::{Scheme, UpstreamKind};
+use super::{
+    Address, AddressError, DEFAULT_PORT, DEFAULT_SENTINEL_PORT, Endpoint, Members, Secret, Seeds, Sentinels, Upstream,
+    UrlError, socket_path, split_port, without_quotes,
+};
+
+/// The port of a .NET connection string that has `ssl=True` and no port.
+const DOTNET_TLS_PORT: u16 = 6380;
+
+/// An upstream, and the names of the options that were ignored.
+pub(super) type ParsedUrl = (Upstream, Vec<&'static str>);
+
+/// The pieces of a URL, for one choice of where its credentials end.
+struct UrlParts<'a> {
+    scheme: Scheme,
+    credentials: Option<&'a str>,
+    hosts: &'a str,
+    /// Empty, or with its leading slash.
+    path: &'a str,
+    default_port: u16,
+    options: UrlOptions,
+}
+
+pub(super) fn parse(text: &str) -> Result<ParsedUrl, UrlError> {
+    let trimmed = without_quotes(text.trim_start_matches('\u{feff}').trim());
+    if text.is_empty() || trimmed.eq_ignore_ascii_case("embedded") {
+        return Ok((Upstream::Embedded, Vec::new()));
+    }
+    // These would be valid host names, but nobody means them as such.
+    let is_keyword = ["off", "none", "true", "false", "embed", "embeded"].contains(&&*trimmed.to_ascii_lowercase());
+    if is_keyword || trimmed.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(UrlError::NoScheme);
+    }
+    let keeps_end = options::ends_with_password(text) && trimmed == text.trim();
+    let (scheme, rest) = Scheme::split(if keeps_end { text.trim_start() } else { trimmed })?;
+    if let Some((hosts, options)) = split_connection_string(scheme, rest) {
+        let options = UrlOptions::from_connection_string(options, scheme.kind)?;
+        let default_port = match options.tls {
+            Some(true) if !scheme.is_explicit => DOTNET_TLS_PORT,
+            _ => default_port(scheme),
+        };
+        return UrlParts { scheme, credentials: None, hosts, path: "", default_port, options }.build();
+    }
+    let mut error = UrlError::NoScheme;
+    for (credentials, location) in credentials::splits(rest) {
+        if !scheme.is_explicit && credentials.is_some_and(|text| !credentials::is_plausible(text)) {
+            return Err(UrlError::NoScheme);
+        }
+        match UrlParts::of(scheme, credentials, location).and_then(UrlParts::build) {
+            Ok(parsed) => return Ok(parsed),
+            Err(latest) => error = latest,
+        }
+        if has_address_and_options(location) {
+            // Any later '@' is in the value of an option. To split there would send a password to another host.
+            break;
+        }
+    }
+    // With an '@' after a '/' or '?', any piece of the URL may be part of the password.
+    let is_ambiguous = rest.rfind('@').is_some_and(|at| rest[..at].contains(['/', '?']));
+    Err(if is_ambiguous { error.without_quotation() } else { error })
+}
+
+fn default_port(scheme: Scheme) -> u16 {
+    if scheme.kind == UpstreamKind::Sentinel { DEFAULT_SENTINEL_PORT } else { DEFAULT_PORT }
+}
+
+/// Divides `host:port,name=value,…` into hosts and options.
+fn split_connection_string(scheme: Scheme, text: &str) -> Option<(&str, &str)> {
+    let comma = text[..text.find('=')?].rfind(',')?;
+    let (hosts, options) = (&text[..comma], &text[comma + 1..]);
+    let has_options = match text.contains('@') {
+        true => !scheme.is_explicit && options.split(',').any(is_option),
+        false => !options.split('=').next()?.contains(['/', '?']),
+    };
+    (has_options && are_hosts(hosts)).then_some((hosts, options))
+}
+
+fn has_address_and_options(location: &str) -> bool {
+    let Some((address, query)) = location.split_once('?') else { return false };
+    let hosts = address.split('/').next().unwrap_or_default();
+    let before_at = query.split('@').next().unwrap_or_default();
+    (address.starts_with('/') || are_hosts(hosts)) && !address.contains('@') && before_at.split('&').any(is_option)
+}
+
+fn are_hosts(hosts: &str) -> bool {
+    addresses(hosts, DEFAULT_PORT, &UrlError::NoHost).is_ok()
+}
+
+/// The addresses of a comma-separated list; `if_empty` is the error for an entry without a host.
+fn addresses(hosts: &str, default_port: u16, if_empty: &UrlError) -> Result<Vec<Address>, UrlError> {
+    let is_host_char = |c: char| c.is_alphanumeric() || "-._:%".contains(c);
+    let address = |text: &str| match split_port(text) {
+        _ if text.starts_with(':') && !text.starts_with("::") => Err(if_empty.clone()),
+        Ok((host, _)) if host.is_empty() => Err(if_empty.clone()),
+        Ok((host, _)) if !host.chars().all(is_host_char) => Err(UrlError::Host),
+        Ok((host, port)) => Ok(Address::Tcp { host, port: port.unwrap_or(default_port) }),
+        Err(AddressError::NeedsBrackets) if !text.chars().all(|c| c.is_ascii_hexdigit() || ":.".contains(c)) => {
+            Err(UrlError::Host)
+        }
+        // Not quoted: in a URL that was cut off before its '@', this is the password.
+        Err(AddressError::Port(_)) => Err(UrlError::Port),
+        Err(error) => Err(error.into()),
+    };
+    hosts.split(',').map(str::trim).map(address).collect()
+}
+
+fn database(text: &str) -> Result<Option<u32>, UrlError> {
+    let is_quotable = text.len() <= 10 && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    match text.trim_end_matches('/') {
+        "" => Ok(None),
+        digits => digits.parse().map(Some).map_err(|_| UrlError::Database(is_quotable.then(|| text.to_owned()))),
+    }
+}
+
+/// A value that an option, another part of the URL, or both may give.
+fn either<T: PartialEq>(first: Option<T>, second: Option<T>, what: &'static str) -> Result<Option<T>, UrlError> {
+    match (first, second) {
+        (Some(first), Some(second)) if first != second => Err(UrlError::Conflict(what)),
+        (first, second) => Ok(first.or(second)),
+    }
+}
+
+impl<'a> UrlParts<'a> {
+    fn of(scheme: Scheme, credentials: Option<&'a str>, location: &'a str) -> Result<Self, UrlError> {
+        let (address, query) = location.split_once('?').unwrap_or((location, ""));
+        if scheme.is_tls && address.ends_with("#insecure") {
+            return Err(UrlError::Unverified("#insecure"));
+        }
+        let path_starts: &[char] = if scheme.kind == UpstreamKind::Sentinel { &['/', '#'] } else { &['/'] };
+        let (hosts, path) = address.split_at(address.find(path_starts).unwrap_or(address.len()));
+        let options = UrlOptions::from_query(query, scheme.kind)?;
+        Ok(UrlParts { scheme, credentials, hosts, path, default_port: default_port(scheme), options })
+    }
+
+    fn build(self) -> Result<ParsedUrl, UrlError> {
+        let list = |if_empty| addresses(self.hosts, self.default_port, &if_empty);
+        let path_db = || database(self.path.strip_prefix('/').unwrap_or_default());
+        let upstream = match self.scheme.kind {
+            UpstreamKind::Standalone => match &list(UrlError::NoHost)?[..] {
+                [address] => Upstream::Standalone(self.endpoint(address.clone(), path_db()?)?),
+                _ => return Err(UrlError::SeveralHosts),
+            },
+            UpstreamKind::Unix if !self.hosts.is_empty() => return Err(AddressError::SocketPath.into()),
+            UpstreamKind::Unix => match self.endpoint(Address::Unix(socket_path(&decode(self.path))?), None)? {
+                endpoint if endpoint.is_tls => return Err(UrlError::UnixTls),
+                endpoint => Upstream::Standalone(endpoint),
+            },
+            UpstreamKind::Sentinel => Upstream::Sentinel(self.sentinels(list(UrlError::NoSentinel)?)?),
+            UpstreamKind::Cluster => {
+                let addresses = list(UrlError::NoNode)?;
+                let first = addresses.first().cloned().ok_or(UrlError::NoNode)?;
+                Upstream::Cluster(Seeds { like: self.endpoint(first, path_db()?)?, addresses })
+            }
+            UpstreamKind::Quorum => {
+                let endpoints = list(UrlError::NoMember)?.into_iter().map(|address| self.endpoint(address, path_db()?));
+                Upstream::Quorum(Members::new(endpoints.collect::<Result<_, _>>()?, self.options.is_persistent)?)
+            }
+        };
+        match self.options.presumes_tls {
+            Some(name) if !upstream.speaks_tls() => Err(UrlError::OptionNeeds { name, url: "rediss://" }),
+            _ => Ok((upstream, self.options.ignored)),
+        }
+    }
+
+    fn endpoint(&self, address: Address, path_db: Option<u32>) -> Result<Endpoint, UrlError> {
+        let credentials = self.credentials.unwrap_or_default();
+        let (user, password) = match credentials.split_once(':') {
+            Some((user, password)) => (user, Some(UrlPassword::decode(password))),
+            None => (credentials, None),
+        };
+        let user = either((!user.is_empty()).then(|| decode(user)), self.options.user.clone(), "users")?;
+        let password = either(password, self.options.password.clone(), "passwords")?;
+        let is_tls = either(self.scheme.is_tls.then_some(true), self.options.tls, "TLS settings")?;
+        Ok(Endpoint {
+            address,
+            user: user.filter(|user| !user.is_empty()),
+            is_password_decoded: password.as_ref().is_some_and(|password| password.was_decoded),
+            password: password.map(|password| password.text),
+            db: self.options.db.or(path_db).unwrap_or(0),
+            is_tls: is_tls.unwrap_or(false),
+        })
+    }
+
+    fn sentinels(&self, addresses: Vec<Address>) -> Result<Sentinels, UrlError> {
+        let path = self.path.strip_prefix('/').unwrap_or(self.path).trim_end_matches('/');
+        let (name, db) = match (&self.options.master_name, path.split_once('#')) {
+            (Some(name), _) => (name.clone(), path),
+            // Lettuce writes /db#name.
+            (None, Some((db, name))) if database(db).is_ok() && !name.contains(['@', '/']) => (decode(name), db),
+            (None, _) if self.path.starts_with('#') => return Err(UrlError::NoName),
+            (None, _) => path.split_once('/').map_or_else(|| (decode(path), ""), |(name, db)| (decode(name), db)),
+        };
+        if name.is_empty() {
+            return Err(UrlError::NoName);
+        }
+        let master = self.endpoint(Address::Nowhere("no Sentinel was asked yet".into()), database(db)?)?;
+        let password = self.options.sentinel_password.as_ref();
+        Ok(Sentinels {
+            addresses,
+            name,
+            user: self.options.sentinel_user.clone(),
+            password: password.map(|password| Secret(password.text.clone())),
+            is_password_decoded: password.is_some_and(|password| password.was_decoded),
+            is_tls: self.options.sentinel_tls.unwrap_or(master.is_tls),
+            master,
+        })
+    }
+}

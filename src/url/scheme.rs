@@ -1,0 +1,70 @@
+//! The scheme of an upstream URL, in the spellings that client libraries use.
+
+use super::UrlError;
+
+/// The kind of upstream that a scheme selects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UpstreamKind {
+    Standalone,
+    Unix,
+    Sentinel,
+    Cluster,
+    Quorum,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scheme {
+    pub kind: UpstreamKind,
+    pub is_tls: bool,
+    /// `false` if the text had no scheme.
+    pub is_explicit: bool,
+}
+
+impl Scheme {
+    /// The scheme of `url` and the text after it. Without a scheme, a path is a unix socket and anything else is one server.
+    pub(super) fn split(url: &str) -> Result<(Scheme, &str), UrlError> {
+        let is_scheme_char = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
+        let (name, rest) = url.split_at(url.find(|c| !is_scheme_char(c)).unwrap_or(url.len()));
+        let scheme = Scheme::named(name);
+        if let Some(rest) = rest.strip_prefix("://") {
+            return Ok((scheme.ok_or_else(|| UrlError::Scheme(name.to_ascii_lowercase()))?, rest));
+        }
+        if let Some(scheme) = scheme {
+            if scheme.kind == UpstreamKind::Unix && rest.starts_with(":/") {
+                return Ok((scheme, &rest[1..]));
+            }
+            // "redis:6379" is a host called redis, but a mistyped "rediss://" must not become a user name on a plain connection.
+            if rest.starts_with(":/") || rest.starts_with("//") || (scheme.is_tls && rest.contains('@')) {
+                return Err(UrlError::NoScheme);
+            }
+        }
+        // Such as a variable's name or a command that was pasted along with the URL.
+        if url.split_once(':').is_some_and(|(_, rest)| rest.starts_with("//")) && !url.starts_with(':') {
+            return Err(UrlError::NoScheme);
+        }
+        let kind = if url.starts_with('/') { UpstreamKind::Unix } else { UpstreamKind::Standalone };
+        Ok((Scheme { kind, is_tls: false, is_explicit: false }, url))
+    }
+
+    fn named(name: &str) -> Option<Scheme> {
+        let name = name.to_ascii_lowercase();
+        let mut words = name.split(['+', '-']);
+        let (mut kind, mut is_tls) = match words.next()? {
+            "redis" | "valkey" | "tcp" => (UpstreamKind::Standalone, false),
+            "rediss" | "valkeys" | "tls" | "ssl" => (UpstreamKind::Standalone, true),
+            "unix" => (UpstreamKind::Unix, false),
+            _ => return None,
+        };
+        for word in words {
+            match (word, kind) {
+                ("tls" | "ssl", _) => is_tls = true,
+                ("unix" | "socket", UpstreamKind::Standalone) => kind = UpstreamKind::Unix,
+                ("sentinel", UpstreamKind::Standalone) => kind = UpstreamKind::Sentinel,
+                ("cluster", UpstreamKind::Standalone) => kind = UpstreamKind::Cluster,
+                ("quorum", UpstreamKind::Standalone) => kind = UpstreamKind::Quorum,
+                _ => return None,
+            }
+        }
+        Some(Scheme { kind, is_tls, is_explicit: true })
+    }
+}
