@@ -2,7 +2,11 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
+#[path = "health/certificates.rs"]
+mod certificates;
 mod common;
+#[path = "health/ping.rs"]
+mod ping;
 
 use common::{Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use std::io::{Read, Write};
@@ -58,6 +62,23 @@ fn each_trouble_of_the_upstream_shows_and_passes() {
             (health(&mut wire).2 == ["slow_commands"]).then_some(())
         });
     }
+}
+
+#[test]
+fn a_backup_is_not_counted_as_a_replica() {
+    // The delay keeps the backup waiting, and listed as a replica.
+    let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync-delay", "600"]);
+    let lockgate = Lockgate::before_with(&server, OFTEN);
+    let (mut wire, mut backup, mut direct) = (lockgate.wire3(), server.wire(), server.wire());
+    backup.run("REPLCONF capa eof");
+    backup.run("REPLCONF rdb-only 1");
+    backup.ask_line("SYNC");
+    eventually("the server lists it", || direct.run("INFO replication").text().contains("slaves:1").then_some(()));
+    direct.run("CONFIG SET maxmemory 10gb");
+    eventually("health has read INFO since", || (wire.run("LOCK.HEALTH").field("memory_max").int() > 0).then_some(()));
+    assert_eq!(wire.run("LOCK.HEALTH").field("replicas").int(), 0);
+    drop(backup);
+    comes_to(&mut wire, "ok", &[]);
 }
 
 #[test]

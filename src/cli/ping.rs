@@ -106,7 +106,7 @@ fn failure(place: &ServerPlace, error: &io::Error) -> String {
     if is_unanswered(error) {
         let why = reason_from_node(place).unwrap_or_else(|| format!("PING got no reply ({text})"));
         format!("{place}: {UPSTREAM_DOWN}: {why}")
-    } else if text.trim_start_matches('-').starts_with("UNAVAILABLE") && text.contains("upstream") {
+    } else if text.trim_start_matches('-').starts_with("UNAVAILABLE") && !text.contains("shutting down") {
         format!("{place}: {UPSTREAM_DOWN}: {text}")
     } else if text.starts_with("health is") {
         format!("{place}: Lockgate answers, but {text}")

@@ -24,7 +24,7 @@ impl Webhook {
 /// An alert as the webhook is told.
 pub fn told(alert: &Alert, node: &str, at_ms: u64) -> Value {
     let Report { status, score, reasons, .. } = &alert.report;
-    let says = reasons.first().map_or("The upstream has recovered", |reason| &reason.says);
+    let says = reasons.first().map_or("Health has recovered", |reason| &reason.says);
     json!({
         "alert": status.name(),
         "before": alert.before.name(),

@@ -56,12 +56,14 @@ impl HttpServer {
         last.filter(|sample| sample[0] == end_s).map(|sample| sample[1].as_str().unwrap().parse().unwrap()).collect()
     }
 
-    /// Waits until all three targets have been scraped after this call, and returns a time by which they were.
+    /// Waits until all three targets have been scraped, and were ready, after this call, and returns a time by which they were.
     fn await_scrapes(&self) -> u64 {
         let since = now_s() + 1;
         eventually("all targets are scraped", || {
             let now = now_s();
-            (self.query(&format!("count(timestamp(up) > {since} and up == 1)"), now) == [3.0]).then_some(now)
+            let scraped =
+                format!("count(timestamp(up) > {since} and up == 1 unless lockgate_backend_health_status == 0)");
+            (self.query(&scraped, now) == [3.0]).then_some(now)
         })
     }
 }
@@ -168,7 +170,8 @@ fn alert_expressions() -> Vec<(String, String)> {
 fn every_dashboard_query_and_alert_matches_a_known_load() {
     let (folder, certificates) = (tempfile::tempdir().unwrap(), Certificates::make(&[]));
     let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync-delay", "0"]);
-    let health = "[health]\ncheck_interval = '500ms'\n";
+    // The long timeouts keep a stall of the test machine from counting as a failed link.
+    let health = "[health]\ncheck_interval = '500ms'\n[nodes]\ntimeout = '60s'\n[links]\nreply_timeout = '60s'\n";
     let nodes = [certificates.tls_table(health), health.to_owned()]
         .map(|config| Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config)));
     let pushgateway = HttpServer::start(Command::new("prometheus-pushgateway").arg("--persistence.file="));
