@@ -55,17 +55,16 @@ impl Line {
         self.end(id, Stage::Gone { keeps_place: true }, now);
     }
 
-    /// Ends a deadlock victim, unless it is about to get the lock.
+    /// Ends a deadlock victim, unless it is about to get the lock. For a `SET NX` that is an early end of its wait: a ticket blocks nobody.
     pub(super) fn on_abort(&mut self, id: CallId, line: Arc<str>, now: Moment, out: &mut Vec<Action>) {
-        if self.is_waiting(id) {
-            self.fail_waiter(id, line, now, out);
+        if !self.is_waiting(id) {
+            return;
         }
-    }
-
-    /// Ends a queued call with an error of the queue. A `SET NX` gets nil instead, as it would from Redis while the key exists.
-    pub(super) fn fail_waiter(&mut self, id: CallId, line: Arc<str>, now: Moment, out: &mut Vec<Action>) {
-        let answer = if self.calls[id].is_set_nx() { Answer::NotGranted } else { Answer::Failed(line) };
-        self.reject(id, answer, now, out);
+        if self.calls[id].is_set_nx() {
+            self.end_wait(id, now, out);
+        } else {
+            self.reject(id, Answer::Failed(line), now, out);
+        }
     }
 
     pub(super) fn on_cancel(&mut self, owner: &[u8], now: Moment, out: &mut Vec<Action>) {

@@ -128,7 +128,10 @@ impl Line {
         match (&failure, job) {
             (Handing::Failed { line, is_final: true }, _) => {
                 for id in self.queue.in_order() {
-                    self.fail_waiter(id, line.clone(), now, out);
+                    // Redis refuses a SET NX on any existing key with nil, whatever its type.
+                    let answer =
+                        if self.calls[id].is_set_nx() { Answer::NotGranted } else { Answer::Failed(line.clone()) };
+                    self.reject(id, answer, now, out);
                 }
                 self.registration.script_failed(!sent.offered.is_empty());
             }

@@ -1142,6 +1142,15 @@ fn a_poller_whose_wait_runs_out_keeps_its_position() {
 }
 
 #[test]
+fn a_poller_that_is_a_deadlock_victim_keeps_its_position() {
+    let mut story = Story::new();
+    story.sets("x", true, 500);
+    story.refused("x");
+    assert_eq!(story.step(Event::Aborts { call: story.id("x"), line: "DEADLOCK".into() }), ["x gets nil"]);
+    assert_eq!(story.line.position(b"x"), Some(1));
+}
+
+#[test]
 fn a_poller_whose_wait_runs_out_during_a_failed_confirmation_keeps_its_position() {
     let mut story = Story::new();
     story.sets("x", true, 500);

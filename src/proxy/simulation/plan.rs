@@ -139,7 +139,9 @@ impl Plan {
         let keys: Vec<Vec<u8>> = KEYS[..plan.keys.len().max(least)].iter().map(|key| key.as_bytes().to_vec()).collect();
         // Two keys at a time need two keys.
         let has_family = plan.has_family && keys.len() > 1;
-        Plan { has_family, has_data, keys, ..plan }
+        // Half of the days with tickets also have waits.
+        let set_nx_waits = plan.set_nx_waits && (!plan.tickets || plan.day_ms.is_multiple_of(2));
+        Plan { has_family, has_data, keys, set_nx_waits, ..plan }
     }
 
     /// Whom the upstream takes that person for.
@@ -166,7 +168,7 @@ impl Plan {
 
     /// How long it waits.
     pub fn plain_wait_ms(&self, key: &[u8], person: Person) -> u64 {
-        self.rule(key, person).filter(|_| !self.tickets && self.set_nx_waits).map_or(0, |rule| rule.wait_ms)
+        self.rule(key, person).filter(|_| self.set_nx_waits).map_or(0, |rule| rule.wait_ms)
     }
 
     /// How long its place is kept when it is refused.
@@ -216,7 +218,7 @@ impl Plan {
         let ticket = self.tickets.then(|| Duration::from_millis(TICKET_MS));
         RuleConfig {
             users: rule.users.iter().map(|user| (*user).into()).collect(),
-            wait: (!self.tickets && self.set_nx_waits).then(|| Duration::from_millis(rule.wait_ms)),
+            wait: self.set_nx_waits.then(|| Duration::from_millis(rule.wait_ms)),
             poll_ticket: ticket,
             wait_while_holding: true,
             max_ttl: rule.max_ttl_ms.map(Duration::from_millis),

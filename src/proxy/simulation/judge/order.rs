@@ -20,7 +20,7 @@ pub struct Ticket {
     earliest_us: u64,
     /// Since when he certainly has one.
     certain_us: u64,
-    /// When he sent his last try.
+    /// The earliest time at which the ticket began: when the last try was sent, plus its wait.
     sent_us: u64,
 }
 
@@ -59,7 +59,10 @@ impl Judge {
         // In a full queue he has none, and is told what Redis would say. One whose absolute time is over when the lock that was kept for
         // him comes gives it up, and his place with it (day 1736).
         let is_over = call.asked.over_ms.is_some_and(|over_ms| self.may_be_over(over_ms));
-        let has_none = is_over || self.plan.is_narrow(&known.0, call.asked.person);
+        let waited_until_us = call.since_us + call.asked.wait_us;
+        // A wait that ended early may have been cancelled, which leaves no ticket.
+        let may_be_cancelled = call.asked.wait_us > 0 && (self.now_us < waited_until_us || call.may_end);
+        let has_none = is_over || may_be_cancelled || self.plan.is_narrow(&known.0, call.asked.person);
         let ticket = Ticket {
             connection: *connection,
             level: *level,
@@ -69,7 +72,7 @@ impl Judge {
                 true => u64::MAX,
                 false => before.filter(goes_on).map_or(self.now_us, |before| before.certain_us.min(self.now_us)),
             },
-            sent_us: call.since_us,
+            sent_us: waited_until_us,
         };
         self.tickets.insert(known, ticket);
     }
