@@ -82,7 +82,9 @@ fn normalize_rules(line: &[u8]) -> Vec<u8> {
         }
         _ => false,
     };
-    let mut words: Vec<&[u8]> = line.split(is_blank).filter(|word| !word.is_empty()).collect();
+    // Text that is copied from a web page has non-breaking spaces.
+    let spaced = str::from_utf8(line).map_or_else(|_| line.to_vec(), |text| text.replace('\u{a0}', " ").into_bytes());
+    let mut words: Vec<&[u8]> = spaced.split(is_blank).filter(|word| !word.is_empty()).collect();
     match &mut words[..] {
         // Without a name, the password would become one, and names are not secret.
         [keyword, name, ..] if !is_redis_syntax && keyword.eq_ignore_ascii_case(b"user") && name[0] != b'>' => {
@@ -104,7 +106,7 @@ mod tests {
     #[test]
     fn comments_and_columns_are_removed_and_line_numbers_kept() {
         let text =
-            "# roles\r\n  #user old on\r\n\u{feff}USER\tapp\ton\t>a#b\t~*   # the shop\r\nuser   ops  on ## x\r\n";
+            "# roles\r\n  #user old on\r\n\u{feff}USER\tapp\ton\t>a#b\t~*   # the shop\r\nuser\u{a0}  ops  on ## x\r\n";
         assert_eq!(normalized(text), "\n\nuser app on >a#b ~*\nuser ops on\n");
     }
 

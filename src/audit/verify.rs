@@ -59,15 +59,13 @@ pub fn verify(paths: &[PathBuf]) -> Result<ChainVerdict, (PathBuf, io::Error)> {
     Ok(last.map_or(ChainVerdict::Empty, |last| ChainVerdict::Whole { lines, first, last: last.hash }))
 }
 
-/// The lines that are not blank, with their numbers. Encoding and line ends are not part of a record, so a copy that passed through
-/// Windows still verifies.
+/// The lines that are not blank, with their numbers. Encoding, line ends and indentation are not part of a record, so a copy that
+/// passed through Windows still verifies.
 fn lines_of(path: &Path) -> io::Result<impl Iterator<Item = io::Result<(u64, Vec<u8>)>>> {
-    let lines = (1..).zip(text::decode(File::open(path)?)?.split(b'\n')).map(|(number, line)| {
-        let line = line?;
-        let line = text::strip_bom(&line);
-        Ok((number, line.strip_suffix(b"\r").unwrap_or(line).to_vec()))
-    });
-    Ok(lines.filter(|line| !matches!(line, Ok((_, line)) if line.trim_ascii().is_empty())))
+    let lines = (1..)
+        .zip(text::decode(File::open(path)?)?.split(b'\n'))
+        .map(|(number, line)| Ok((number, text::strip_bom(&line?).trim_ascii().to_vec())));
+    Ok(lines.filter(|line| !matches!(line, Ok((_, line)) if line.is_empty())))
 }
 
 fn first_number(path: &Path) -> io::Result<Option<u64>> {

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use super::{FAILURE, print};
 use crate::audit::{self, ChainVerdict};
+use crate::text::print_error;
 
 pub(super) fn verify(files: &[PathBuf]) -> ExitCode {
     match audit::verify(files) {
@@ -13,11 +14,11 @@ pub(super) fn verify(files: &[PathBuf]) -> ExitCode {
         }
         Ok(ChainVerdict::Empty) => print("no lines\n"),
         Ok(ChainVerdict::Broken { file, line, why }) => {
-            eprintln!("lockgate: {}:{line}: {why}", file.display());
+            print_error(format_args!("{}:{line}: {why}", file.display()));
             ExitCode::from(FAILURE)
         }
         Err((file, error)) => {
-            eprintln!("lockgate: cannot read {} ({error}); check the path and its permissions", file.display());
+            print_error(format_args!("cannot read {} ({error}); check the path and its permissions", file.display()));
             ExitCode::from(FAILURE)
         }
     }

@@ -14,6 +14,7 @@ use super::client::{Client, ServerPlace};
 use super::table::table;
 use super::{FAILURE, print};
 use crate::protocol::frame::{Value, decode};
+use crate::text::print_error;
 
 /// Connecting, and an answer that needs no wait, may take so long.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -91,7 +92,7 @@ pub(super) fn bench(bench: &Bench) -> ExitCode {
         match measured(bench, part) {
             Ok(measured) => all.push((part, measured)),
             Err(error) => {
-                eprintln!("lockgate: {}: {}", bench.place, bench.place.explain(error));
+                print_error(format_args!("{}: {}", bench.place, bench.place.explain(error)));
                 return ExitCode::from(FAILURE);
             }
         }

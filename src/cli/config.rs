@@ -1,21 +1,39 @@
 //! `lockgate config check` and `lockgate config dump`.
 
+use std::io;
+use std::path::Path;
 use std::process::ExitCode;
 
-use super::{print, refuse};
-use crate::config::{self, Sources};
+use nix::unistd::{AccessFlags, access};
 
+use super::{print, refuse};
+use crate::config::{self, Loaded, Problem, Sources};
+use crate::domain::WallClock;
+use crate::text::{escape, print_error};
+use crate::upstream::embedded;
+use crate::url::Upstream;
+use crate::{audit, tls};
+
+/// The name that people expect to be read without `--config`.
+const USUAL_FILE: &str = "lockgate.toml";
+
+/// Loads everything that `serve` loads before it listens, and changes nothing.
 pub(super) fn check(sources: &Sources) -> ExitCode {
-    match config::load(sources) {
-        Ok(loaded) => {
-            for note in &loaded.notes {
-                eprintln!("lockgate: note: {note}");
-            }
-            let read = loaded.file.map(|file| format!(" ({})", file.display())).unwrap_or_default();
-            print(&format!("the configuration is valid{read}\n"))
+    let (mut loaded, mut problems) = config::load_partial(sources);
+    check_resources(&mut loaded, &mut problems);
+    note_missing_file(&loaded);
+    if !problems.is_empty() {
+        let code = refuse(&problems);
+        if let Some(file) = &loaded.file {
+            print_error(format_args!("the configuration is not valid ({})", file.display()));
         }
-        Err(problems) => refuse(&problems),
+        return code;
     }
+    for note in &loaded.notes {
+        print_error(format_args!("note: {note}"));
+    }
+    let read = loaded.file.map(|file| format!(" ({})", file.display())).unwrap_or_default();
+    print(&format!("the configuration is valid{}\n", escape(read)))
 }
 
 pub(super) fn dump(sources: &Sources, defaults: bool) -> ExitCode {
@@ -26,4 +44,48 @@ pub(super) fn dump(sources: &Sources, defaults: bool) -> ExitCode {
         Ok(loaded) => print(&config::dump(&loaded)),
         Err(problems) => refuse(&problems),
     }
+}
+
+fn note_missing_file(loaded: &Loaded) {
+    if loaded.file.is_some() {
+        return;
+    }
+    print_error("note: no configuration file was read; only the defaults, the environment and the flags were checked");
+    if Path::new(USUAL_FILE).is_file() {
+        print_error(format_args!("note: ./{USUAL_FILE} is not read by default; add --config {USUAL_FILE}"));
+    }
+}
+
+/// Checks the files and programs that the configuration names.
+fn check_resources(loaded: &mut Loaded, problems: &mut Vec<Problem>) {
+    let config = &loaded.config;
+    let now_s = (WallClock::default().unix_us() / 1_000_000).cast_signed();
+    let tls::TlsFindings { problems: mut found, mut notes } = tls::check_files(config, now_s);
+    if let Some(Err(error)) = config.audit.file.as_deref().map(audit::check_writable) {
+        found.push(("audit.file", error.to_string()));
+    }
+    // An upstream that could not be read has its default value.
+    let is_upstream_known = problems.iter().all(|problem| problem.key.as_deref().is_some_and(|key| key != "upstream"));
+    if config.upstream == Upstream::Embedded && is_upstream_known {
+        if let Some(folder) = &config.data_dir
+            && let Err(error) = check_data_dir(folder)
+        {
+            let says = format!("cannot write to {} ({error}); check the path and its permissions", folder.display());
+            found.push(("data_dir", says));
+        }
+        // Only a note: it is not a fault of the configuration, which may be meant for another machine.
+        notes.extend(embedded::check_program().err().map(|error| ("upstream", error.to_string())));
+    }
+    problems.extend(found.into_iter().map(|(key, says)| loaded.problem(key, says)));
+    let notes: Vec<String> = notes.into_iter().map(|(key, says)| loaded.problem(key, says).to_string()).collect();
+    loaded.notes.extend(notes);
+}
+
+/// The folder is created with its parents, so the nearest one that exists decides.
+fn check_data_dir(folder: &Path) -> io::Result<()> {
+    let existing = folder.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    if !existing.is_dir() {
+        return Err(io::ErrorKind::NotADirectory.into());
+    }
+    Ok(access(existing, AccessFlags::W_OK | AccessFlags::X_OK)?)
 }

@@ -13,6 +13,7 @@ use super::outage::{UPSTREAM_DOWN, is_unanswered};
 use super::{FAILURE, print, refuse};
 use crate::config::{self, Sources};
 use crate::protocol::frame::{Value, decode};
+use crate::text::print_error;
 use crate::tls::ClientTls;
 use crate::upstream::cluster::Seeds;
 use crate::upstream::dial::Connector;
@@ -90,7 +91,7 @@ fn finish(outcome: Result<String, String>) -> ExitCode {
     match outcome {
         Ok(reply) => print(&format!("{reply}\n")),
         Err(why) => {
-            eprintln!("lockgate: {why}");
+            print_error(why);
             ExitCode::from(FAILURE)
         }
     }

@@ -8,6 +8,7 @@ use clap_complete::Shell;
 
 use super::args::Arguments;
 use super::{FAILURE, print};
+use crate::text::print_error;
 
 /// Prints completions.
 pub(super) fn completions(shell: Shell) -> ExitCode {
@@ -22,7 +23,7 @@ pub(super) fn man_pages(folder: &Path) -> ExitCode {
     match written {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("lockgate: cannot write to {}: {error}", folder.display());
+            print_error(format_args!("cannot write to {}: {error}", folder.display()));
             ExitCode::from(FAILURE)
         }
     }

@@ -14,6 +14,7 @@ use crate::config::{self, Config, Sources};
 use crate::domain::Db;
 use crate::protocol::frame::{Value, decode};
 use crate::store::companion::Layout;
+use crate::text::print_error;
 use crate::tls::ClientTls;
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::cluster::Seeds;
@@ -52,7 +53,7 @@ impl LockMasters {
         match LockMasters::connect(&config) {
             Ok(masters) => Ok((config, masters)),
             Err(why) => {
-                eprintln!("lockgate: could not query the upstream: {why}");
+                print_error(format_args!("could not query the upstream: {why}"));
                 Err(ExitCode::from(FAILURE))
             }
         }

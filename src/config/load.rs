@@ -486,6 +486,10 @@ impl ConfigReader {
         if !acl.has_users() {
             return;
         }
+        if let Some((before, _)) = text.split_once('\0') {
+            let line = before.split('\n').count();
+            self.notes.push(format!("{name}:{line} has a zero byte, and all that follows it is ignored; remove it"));
+        }
         let catalog = std::sync::Arc::new(Catalog::builtin());
         match Users::load(text.as_bytes(), &name, catalog, Dialect::NEWEST) {
             Err(errors) => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::victim::{Candidate, VictimPolicy, victim};
 use super::wait::{HeldBy, Hold, Told, Via, Wait, WaitId, WaitLink};
 use crate::domain::{FastMap, FastSet};
+use crate::text::escape;
 
 /// The description of a cycle cuts names to this many bytes …
 const NAME_MAX: usize = 128;
@@ -172,9 +173,5 @@ impl Cycle {
 fn name(bytes: &[u8]) -> Arc<str> {
     let cut = &bytes[..bytes.len().min(NAME_MAX)];
     let more = if cut.len() < bytes.len() { "…" } else { "" };
-    // What is text stays text; control characters and broken text are escaped.
-    match std::str::from_utf8(cut) {
-        Ok(text) if !text.chars().any(char::is_control) => format!("{text}{more}").into(),
-        _ => format!("{}{more}", cut.escape_ascii()).into(),
-    }
+    format!("{}{more}", escape(cut)).into()
 }

@@ -3,5 +3,13 @@
 mod escape;
 mod file;
 
+use std::fmt::Display;
+use std::io::{self, Write};
+
 pub use escape::{escape, escape_json, escape_lines};
 pub use file::{TextFileError, decode, read, read_utf8, strip_bom, to_utf8, with_line_feeds};
+
+/// Writes `message`, escaped, as one line to standard error. Unlike `eprintln!`, does not panic if that is closed.
+pub fn print_error(message: impl Display) {
+    let _ = io::stderr().write_all(format!("lockgate: {}\n", escape(message.to_string())).as_bytes());
+}

@@ -180,6 +180,8 @@ fn secrets_keep_their_bytes_unless_they_cannot_work() {
         ("token".into(), "s\n".into())
     );
     assert!(notes[0].starts_with("nodes.secret: the secret begins or ends with whitespace"), "{notes:?}");
+    let cut_short = file("[acl]\nusers = ['user a on', \"user b on\\u0000\", 'user default off']").loads();
+    assert!(cut_short.notes[0].starts_with("acl.users:2 has a zero byte"), "{:?}", cut_short.notes);
     let users = file("[acl]\nusers = ['# was S3cret', \"user\\tapp\\ton\\t>S3cret # or S3cret\"]").loads();
     assert!(config::dump(&users).contains("users = [\"user app on >***\"]"), "{}", config::dump(&users));
 }

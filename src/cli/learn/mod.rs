@@ -17,6 +17,7 @@ use super::table::{table, text, time};
 use super::{FAILURE, print};
 use crate::coordinator::Rules;
 use crate::events::shown;
+use crate::text::{escape_json, print_error};
 use line::SentLine;
 use study::{Family, Study};
 
@@ -33,10 +34,10 @@ const WAIT_ADVICE: &str =
 /// Watches for `length`. `rules` are those in force, so that what they match already is said to be.
 pub(super) fn learn(place: &ServerPlace, length: Duration, rules: &Rules, as_json: bool) -> ExitCode {
     match watched(place, length) {
-        Ok(study) if as_json => print(&format!("{}\n", as_array(&study, rules))),
+        Ok(study) if as_json => print(&escape_json(&format!("{}\n", as_array(&study, rules)))),
         Ok(study) => print(&report(&study, rules)),
         Err(error) => {
-            eprintln!("lockgate: {place}: {}", place.explain(error));
+            print_error(format_args!("{place}: {}", place.explain(error)));
             ExitCode::from(FAILURE)
         }
     }
@@ -125,7 +126,9 @@ fn report(study: &Study, rules: &Rules) -> String {
     let proposed: String = locks
         .iter()
         .filter(|family| !family.is_queued && matched(family, rules).is_none())
-        .map(|family| format!("\n[[lock_keys]]\nmatch = {}\nwait = \"{WAIT}\"\n", json!(family.pattern)))
+        .map(|family| {
+            format!("\n[[lock_keys]]\nmatch = {}\nwait = \"{WAIT}\"\n", escape_json(&json!(family.pattern).to_string()))
+        })
         .collect();
     if !proposed.is_empty() {
         out.push_str("\nThese rules would queue them (add mode = \"shadow\" to only count at first):\n");

@@ -18,6 +18,7 @@ use crate::domain::{LockKey, OwnerId, WallClock};
 use crate::protocol::frame::{Value, decode};
 use crate::store::import::{Import, Imported};
 use crate::store::{Outcome, Store, Times, companion};
+use crate::text::{self, escape, escape_json, print_error};
 use crate::upstream::url::Upstream;
 use record::{LockKind, Record};
 
@@ -68,7 +69,7 @@ pub(super) fn list(sources: &Sources, wanted: &LockFilter, as_json: bool) -> Exi
 /// `locks export`: a line of JSON for each.
 pub(super) fn export(sources: &Sources, wanted: &LockFilter) -> ExitCode {
     let mut out = io::BufWriter::new(io::stdout().lock());
-    let told = each(sources, wanted, |record, _| writeln!(out, "{}", record.to_json()));
+    let told = each(sources, wanted, |record, _| writeln!(out, "{}", escape_json(&record.to_json().to_string())));
     match out.flush() {
         Ok(()) => told,
         Err(error) => failed(&error),
@@ -83,14 +84,19 @@ pub(super) fn import(sources: &Sources) -> ExitCode {
     };
     let store = store(&masters);
     let (mut written, mut skipped, mut wrong) = (0, 0, 0);
-    for (at, line) in io::stdin().lock().split(b'\n').enumerate() {
-        let line = match line {
-            Ok(line) if line.trim_ascii().is_empty() => continue,
-            Ok(line) => String::from_utf8(line),
-            Err(error) => return failed(&error),
+    let input = match text::decode(io::stdin().lock()) {
+        Ok(input) => input,
+        Err(error) => return failed(&io::Error::other(format!("cannot read standard input: {error}"))),
+    };
+    for (at, line) in input.split(b'\n').enumerate() {
+        let line = match line.as_deref().map(|line| text::strip_bom(line).trim_ascii()) {
+            Ok([] | [b'#', ..] | [b'/', b'/', ..]) => continue,
+            Ok(line) => str::from_utf8(line),
+            Err(error) => return failed(error),
         };
-        let line = line.map_err(|_| "is not UTF-8; write other bytes as {\"base64\": …}".to_owned());
-        let outcome = line.and_then(|line| Record::of_json(&line)).and_then(|record| {
+        let line = line
+            .map_err(|_| "is not UTF-8; save the file as UTF-8, and write other bytes as {\"base64\": …}".to_owned());
+        let outcome = line.and_then(Record::of_json).and_then(|record| {
             let done = written_by(&store, masters.of(&record.key), &record)?;
             Ok((record, done))
         });
@@ -98,11 +104,11 @@ pub(super) fn import(sources: &Sources) -> ExitCode {
             Ok((_, Imported::Written(_))) => written += 1,
             Ok((record, Imported::Taken)) => {
                 skipped += 1;
-                eprintln!("lockgate: line {}: '{}' already exists; skipped", at + 1, text(&record.key, CELL));
+                print_error(format_args!("line {}: '{}' already exists; skipped", at + 1, text(&record.key, CELL)));
             }
             Err(why) => {
                 wrong += 1;
-                eprintln!("lockgate: line {}: {why}", at + 1);
+                print_error(format_args!("line {}: {why}", at + 1));
             }
         }
     }
@@ -151,12 +157,12 @@ pub(super) fn force(sources: &Sources, keys: &[String]) -> ExitCode {
                 let owner = freed.taken.and_then(|value| Some(Record::of_value(name.as_bytes(), &value, None)?.owner));
                 let owner = owner.map_or_else(|| "a pending grant".to_owned(), |owner| text(&owner, CELL));
                 let next = if freed.handed.is_some() { "; the next waiter has it" } else { "" };
-                print(&format!("{name}: freed; {owner} held it{next}\n"));
+                print(&format!("{}: freed; {owner} held it{next}\n", escape(name)));
             }
-            Ok(_) => drop(print(&format!("{name}: not held\n"))),
+            Ok(_) => drop(print(&format!("{}: not held\n", escape(name)))),
             Err(why) => {
                 is_fine = false;
-                eprintln!("lockgate: {name}: {why}");
+                print_error(format_args!("{name}: {why}"));
             }
         }
     }
@@ -167,7 +173,7 @@ pub(super) fn force(sources: &Sources, keys: &[String]) -> ExitCode {
 fn writable(sources: &Sources) -> Result<(Config, LockMasters), ExitCode> {
     let (config, masters) = LockMasters::open(sources)?;
     if matches!(config.upstream, Upstream::Quorum(_)) {
-        eprintln!("lockgate: not supported on a quorum; send LOCK.FORCE or LOCK.ACQUIRE to a running Lockgate");
+        print_error("not supported on a quorum; send LOCK.FORCE or LOCK.ACQUIRE to a running Lockgate");
         return Err(ExitCode::from(FAILURE));
     }
     Ok((config, masters))
@@ -282,6 +288,6 @@ fn failed(error: &io::Error) -> ExitCode {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return ExitCode::SUCCESS;
     }
-    eprintln!("lockgate: {error}");
+    print_error(error);
     ExitCode::from(FAILURE)
 }

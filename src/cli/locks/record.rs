@@ -60,8 +60,10 @@ impl Record {
     pub(super) fn of_json(line: &str) -> Result<Record, String> {
         let object = match serde_json::from_str(line) {
             Ok(Value::Object(object)) => object,
-            Ok(_) => return Err("is not a JSON object".into()),
-            Err(error) => return Err(format!("is not valid JSON: {error}")),
+            Ok(_) => return Err("is not a JSON object; `jq -c '.[]'` turns an array into one object per line".into()),
+            Err(error) => {
+                return Err(format!("is not valid JSON ({error}); write one object per line, as `jq -c` does"));
+            }
         };
         const KNOWN: [&str; 7] = ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at"];
         if let Some(unknown) = object.keys().find(|name| !KNOWN.contains(&name.as_str())) {
@@ -80,7 +82,7 @@ impl Record {
         } else {
             let level = match object.get("priority") {
                 None | Some(Value::Null) => Level::default(),
-                Some(Value::String(name)) => Level::parse(name.as_bytes())
+                Some(Value::String(name)) => Level::parse(name.trim().as_bytes())
                     .ok_or_else(|| format!("has an unknown priority '{name}'; use low, normal, high or critical"))?,
                 Some(_) => return Err("has a priority that is not a string".into()),
             };
@@ -117,7 +119,15 @@ fn number(object: &Map<String, Value>, name: &str) -> Result<Option<u64>, String
     match object.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(value) => {
-            value.as_u64().map(Some).ok_or_else(|| format!("has a {name} that is not a non-negative integer"))
+            // Exports of SQL databases and spreadsheets quote large numbers, or write 60000.0.
+            let digits = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().to_owned());
+            digits
+                .strip_suffix(".0")
+                .unwrap_or(&digits)
+                .parse()
+                .ok()
+                .map(Some)
+                .ok_or_else(|| format!("has a {name} that is not a non-negative integer"))
         }
     }
 }
@@ -146,7 +156,7 @@ mod tests {
     #[test]
     fn a_wrong_line_says_what_is_wrong() {
         for (line, why) in [
-            ("[]", "is not a JSON object"),
+            ("[]", "is not a JSON object; `jq -c '.[]'` turns an array into one object per line"),
             (r#"{"owner": "a"}"#, "has no key"),
             (r#"{"key": "a", "owner": ""}"#, "has no owner"),
             (r#"{"key": "a", "owner": "b", "ttl_ms": -1}"#, "has a ttl_ms that is not a non-negative integer"),

@@ -15,6 +15,7 @@ use super::table::table;
 use super::{FAILURE, print};
 use crate::domain::WallClock;
 use crate::events::shown;
+use crate::text::{escape_json, print_error};
 use snapshot::{LockRow, Snapshot, look};
 use view::{LOCK_HEAD, Press, TopView, lock_cells};
 
@@ -30,7 +31,7 @@ pub(super) fn top(place: &ServerPlace, every: Duration, as_json: bool) -> ExitCo
     match done {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("lockgate: {place}: {}", place.explain(error));
+            print_error(format_args!("{place}: {}", place.explain(error)));
             ExitCode::from(FAILURE)
         }
     }
@@ -47,7 +48,7 @@ fn once(place: &ServerPlace, as_json: bool) -> io::Result<ExitCode> {
         return Err(io::Error::other(error));
     }
     if view.snapshot.is_cut {
-        eprintln!("lockgate: the list is truncated; 'lockgate locks list' prints all locks");
+        print_error("the list is truncated; 'lockgate locks list' prints all locks");
     }
     if as_json {
         let locks = view.locks().into_iter().map(|lock| {
@@ -57,7 +58,7 @@ fn once(place: &ServerPlace, as_json: bool) -> io::Result<ExitCode> {
                 "ttl_ms": ttl_ms, "held_ms": held_ms, "meta": shown(meta),
             })
         });
-        return Ok(print(&format!("{}\n", serde_json::Value::Array(locks.collect()))));
+        return Ok(print(&escape_json(&format!("{}\n", serde_json::Value::Array(locks.collect())))));
     }
     let rows: Vec<Vec<String>> = view.locks().into_iter().map(|lock| lock_cells(lock).to_vec()).collect();
     Ok(print(&table(&LOCK_HEAD, &[2, 6], &rows)))

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use crate::cli::client::Client;
 use crate::cli::ping::trouble_in;
 use crate::protocol::frame::{Value, decode};
+use crate::text::escape;
 
 /// An answer may take so long.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -209,7 +210,7 @@ fn text(map: &Value<'_>, name: &str) -> String {
     match field(map, name) {
         Some(Value::Double(digits)) => String::from_utf8_lossy(digits).into_owned(),
         Some(Value::Integer(number)) => number.to_string(),
-        Some(value) => value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned()).unwrap_or_default(),
+        Some(value) => value.as_bytes().map(escape).unwrap_or_default(),
         None => String::new(),
     }
 }

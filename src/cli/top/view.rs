@@ -8,6 +8,7 @@ use ratatui::widgets::{Block, Cell, Paragraph, Row, Table, TableState};
 
 use super::snapshot::{LockRow, Snapshot, WaitRow};
 use crate::cli::table::{text, time};
+use crate::text::escape;
 
 /// By what the locks are ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -164,11 +165,15 @@ impl TopView {
             if self.snapshot.is_cut { "+" } else { "" },
         );
         let health = match self.snapshot.health.as_ref().or(self.snapshot.list_error.as_ref()) {
-            Some(problem) => Line::from(problem.clone()).style(Style::new().add_modifier(Modifier::REVERSED)),
+            Some(problem) => Line::from(escape(problem)).style(Style::new().add_modifier(Modifier::REVERSED)),
             None if self.trouble.is_some() => Line::default(),
             None => Line::from("the upstream is healthy"),
         };
-        vec![Line::from(first).style(Style::new().add_modifier(Modifier::BOLD)), Line::from(second), health]
+        vec![
+            Line::from(escape(first)).style(Style::new().add_modifier(Modifier::BOLD)),
+            Line::from(escape(second)),
+            health,
+        ]
     }
 
     fn draw_locks(&self, frame: &mut Frame<'_>, area: Rect) {
