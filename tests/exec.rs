@@ -3,16 +3,30 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod common;
+#[path = "exec/leases.rs"]
+mod leases;
+#[path = "exec/processes.rs"]
+mod processes;
+#[path = "exec/terminal.rs"]
+mod terminal;
 
 use common::{Reply, Stage, eventually, tools, within};
 use nix::sys::signal::Signal;
 use std::io::Read;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+fn binary() -> String {
+    std::env::var("LOCKGATE_BINARY").unwrap_or(env!("CARGO_BIN_EXE_lockgate").into())
+}
+
 fn exec(stage: &Stage, options: &[&str], command: &[&str]) -> Command {
-    let mut exec = Command::new(env!("CARGO_BIN_EXE_lockgate"));
-    let url = format!("redis://{}", stage.lockgate.addr());
+    exec_at(&format!("redis://{}", stage.lockgate.addr()), options, command)
+}
+
+fn exec_at(url: &str, options: &[&str], command: &[&str]) -> Command {
+    let mut exec = Command::new(binary());
     exec.env("LOCKGATE_CONNECT", url).args(["exec", "deploy"]).args(options).arg("--").args(command);
     exec.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     exec
@@ -27,6 +41,54 @@ fn running(stage: &Stage, options: &[&str], script: &str) -> Child {
     let child = exec(stage, options, &["sh", "-c", &script]).spawn().unwrap();
     eventually("the command runs", || ready.exists().then_some(()));
     child
+}
+
+/// A folder in which a job's processes record their IDs. Those that are left are killed when it is dropped.
+struct JobFolder(tempfile::TempDir);
+
+impl JobFolder {
+    /// `sh work NAME` records its ID and sleeps; `sh stubborn NAME` also ignores the signals that ask it to exit.
+    fn new() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let work = "echo $$ > $1.new; mv $1.new $1.pid; exec sleep 600 </dev/null >/dev/null 2>&1";
+        std::fs::write(folder.path().join("work"), work).unwrap();
+        std::fs::write(folder.path().join("stubborn"), format!("trap '' TERM HUP INT QUIT; {work}")).unwrap();
+        JobFolder(folder)
+    }
+
+    /// Starts `exec` in this folder, in a process group of its own.
+    fn spawn(&self, mut exec: Command) -> Child {
+        exec.current_dir(self.0.path()).process_group(0).spawn().unwrap()
+    }
+
+    /// Waits until the process has recorded its ID.
+    #[track_caller]
+    fn pid(&self, name: &str) -> u32 {
+        let file = self.0.path().join(format!("{name}.pid"));
+        eventually(&format!("'{name}' runs"), || std::fs::read_to_string(&file).ok()?.trim().parse().ok())
+    }
+
+    fn touch(&self, name: &str) {
+        std::fs::write(self.0.path().join(name), "").unwrap();
+    }
+}
+
+impl Drop for JobFolder {
+    fn drop(&mut self) {
+        let files = std::fs::read_dir(self.0.path()).into_iter().flatten().flatten();
+        let pids = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()?.trim().parse().ok());
+        for pid in
+            pids.filter(|pid| std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == self.0.path()))
+        {
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}
+
+/// The state letter in `/proc`; `None` once the process has exited.
+fn state(pid: u32) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.chars().next().filter(|state| !matches!(state, 'Z' | 'X'))
 }
 
 /// Waits for its end; its exit code and what it wrote.
@@ -212,8 +274,7 @@ fn on_a_terminal_the_position_and_the_holder_are_shown() {
     let mut ann = stage.client();
     ann.run("LOCK.ACQUIRE deploy ann TTL 600000");
     let screen = tempfile::NamedTempFile::new().unwrap();
-    let line =
-        format!("{} exec deploy --connect redis://{} -- true", env!("CARGO_BIN_EXE_lockgate"), stage.lockgate.addr());
+    let line = format!("{} exec deploy --connect redis://{} -- true", binary(), stage.lockgate.addr());
     let mut script = Command::new("script");
     script.args(["-qefc", &line]).arg(screen.path());
     let child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -222,4 +283,37 @@ fn on_a_terminal_the_position_and_the_holder_are_shown() {
     });
     ann.run("LOCK.RELEASE deploy ann");
     assert_eq!(ends(child).0, Some(0));
+}
+
+#[test]
+fn an_empty_key_is_a_usage_error() {
+    let stage = Stage::new();
+    let url = format!("redis://{}", stage.lockgate.addr());
+    let output = Command::new(binary()).args(["exec", "", "--connect", &url, "--", "echo", "ran"]).output().unwrap();
+    assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(2), &b""[..]), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the key is empty"), "{output:?}");
+}
+
+#[test]
+fn control_characters_are_never_echoed() {
+    let stage = Stage::new();
+    let (url, key) = (format!("redis://{}", stage.lockgate.addr()), "a\x1b[2J\u{9b}b");
+    let run = |options: &[&str], command: &[&str]| {
+        let mut exec = Command::new(binary());
+        let output =
+            exec.args(["exec", key, "--connect", &url]).args(options).arg("--").args(command).output().unwrap();
+        let wrote = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(wrote.contains("x1b[2J") && !wrote.trim_end().contains(char::is_control), "{wrote:?}");
+    };
+    run(&[], &[key]);
+    let lose = format!("redis-cli -p {} del \"$LOCKGATE_KEY\"; exec sleep 600", stage.server.port());
+    run(&[], &["sh", "-c", &lose]);
+    stage.client().call(&["LOCK.ACQUIRE", key, "ann"]);
+    run(&["--wait", "0s"], &["true"]);
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let refused = exec_at(&format!("redis://{}", server.local_addr().unwrap()), &[], &["true"]).spawn().unwrap();
+    let (mut connection, _) = server.accept().unwrap();
+    std::io::Write::write_all(&mut connection, b"-ERR \x1b[2J\r\n").unwrap();
+    let (_, wrote) = ends(refused);
+    assert!(wrote.ends_with("ERR \\x1b[2J\n"), "{wrote:?}");
 }

@@ -55,8 +55,9 @@ pub(super) enum CliCommand {
     },
     /// Wait for a lock, run a command while holding it, then release it
     ///
-    /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. If the lock
-    /// is lost, the command gets SIGTERM, then SIGKILL after the grace period.
+    /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. The lock is
+    /// held until the command and everything it started have exited. If it is lost or cannot be renewed, they get SIGTERM,
+    /// then SIGKILL after the grace period.
     Exec {
         /// The lock
         key: String,
@@ -66,10 +67,10 @@ pub(super) enum CliCommand {
         /// low, normal, high or critical
         #[arg(long, value_name = "LEVEL")]
         priority: Option<String>,
-        /// The lease; it is renewed while this process is connected
+        /// The lease; it is renewed while the command runs
         #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
         ttl: Duration,
-        /// Time between SIGTERM and SIGKILL if the lock is lost
+        /// Time between SIGTERM and SIGKILL; shortened if the lease would end first
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration_or_none)]
         grace: Duration,
         #[command(flatten)]

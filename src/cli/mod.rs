@@ -87,10 +87,8 @@ pub fn run() -> ExitCode {
             }
         }
         CliCommand::Exec { key, wait, priority, ttl, grace, connect, command } => {
-            match running_lockgate(&sources, connect) {
-                Ok(place) => exec::exec(&exec::Exec { place, key, wait, ttl, grace, priority, command }),
-                Err(code) => code,
-            }
+            let exec = exec::Exec { key, wait, ttl, grace, priority, command };
+            exec::exec(exec, || running_lockgate(&sources, connect))
         }
     }
 }

@@ -1,85 +1,72 @@
 //! All processes that a command has started, whoever is their parent by now: a shell that ends leaves behind what it has started, and that must
 //! not work on without the lock either.
 
-use std::time::{Duration, Instant};
+use std::io;
+use std::time::Duration;
 
 use nix::sys::prctl;
-use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::{Pid, getpid};
+use rustix::io::Errno;
+use rustix::process::{WaitId, WaitIdOptions, WaitOptions, WaitStatus, wait, waitid};
 
-/// How often is looked whether all have ended.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// The pause between two scans of `/proc` while processes are being stopped.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// A process, as `/proc` tells of it.
+/// A process, as `/proc` tells of it. A zombie counts, because its other threads may still run.
 #[derive(Clone, Copy)]
-struct Relative {
-    pid: Pid,
-    parent: Pid,
-    /// It has ended, and its parent has yet to be told.
-    has_ended: bool,
+pub(super) struct Relative {
+    pub pid: Pid,
+    pub parent: Pid,
+}
+
+/// The result of [`reap`].
+pub(super) struct Reaped {
+    /// The exit status of the child that was asked about, if it has exited.
+    pub status: Option<WaitStatus>,
+    /// A subreaper without children has no descendants. Unlike a scan of `/proc`, this cannot miss a process that is forking.
+    pub has_children: bool,
 }
 
 /// From here on whoever is left behind by its parent becomes a child of this process.
-pub(super) fn adopts() {
-    // Without it those that are left behind are not found, as before.
-    let _ = prctl::set_child_subreaper(true);
+pub(super) fn adopts() -> io::Result<()> {
+    Ok(prctl::set_child_subreaper(true)?)
 }
 
-/// What this process has become ends with the one that has started it, however that ends.
-pub(super) fn ends_with_parent() {
-    let _ = prctl::set_pdeathsig(Some(Signal::SIGTERM));
-}
-
-/// Sends `signal` to all that descend from this process.
-pub(super) fn tell_all(signal: Signal) {
-    for relative in living() {
-        let _ = kill(relative.pid, signal);
-    }
-}
-
-/// Waits until all have ended; whoever has not by then is killed.
-pub(super) fn all_end(by: Instant) {
+/// Reaps every child that has exited, and keeps the status of `child`.
+pub(super) fn reap(child: Pid) -> Reaped {
+    let mut status = None;
     loop {
-        reap(None);
-        if living().next().is_none() {
-            return;
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some((pid, exited))) if pid.as_raw_nonzero().get() == child.as_raw() => status = Some(exited),
+            Ok(Some(_)) => {}
+            other => return Reaped { status, has_children: !matches!(other, Err(Errno::CHILD)) },
         }
-        if by <= Instant::now() {
-            tell_all(Signal::SIGKILL);
-        }
-        std::thread::sleep(LOOK_EVERY);
     }
 }
 
-/// Takes leave of children that have ended, but for `command`, whose status somebody else wants.
-pub(super) fn reap(command: Option<Pid>) {
-    let me = getpid();
-    for relative in relatives().filter(|one| one.has_ended && one.parent == me && Some(one.pid) != command) {
-        let _ = waitpid(relative.pid, Some(WaitPidFlag::WNOHANG));
+/// The children of this process.
+pub(super) fn children() -> Vec<Pid> {
+    if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_err() {
+        return Vec::new();
     }
+    relatives(&[]).filter(|relative| relative.parent == getpid()).map(|child| child.pid).collect()
 }
 
-fn living() -> impl Iterator<Item = Relative> {
-    relatives().filter(|relative| !relative.has_ended)
-}
-
-/// Everybody who descends from this process.
-fn relatives() -> impl Iterator<Item = Relative> {
+/// Everybody who descends from this process, parents first, without `except` and their descendants.
+pub(super) fn relatives(except: &[Pid]) -> impl Iterator<Item = Relative> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    descendants(pids.filter_map(relative).collect(), getpid())
+    descendants(pids.filter_map(relative).filter(|one| !except.contains(&one.pid)).collect(), getpid())
 }
 
 fn relative(pid: i32) -> Option<Relative> {
-    read(pid, &std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    read(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// A name may hold anything, brackets and blanks as well; what follows it does not.
-fn read(pid: i32, stat: &str) -> Option<Relative> {
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let (state, parent) = (fields.next()?, fields.next()?.parse().ok()?);
-    Some(Relative { pid: Pid::from_raw(pid), parent: Pid::from_raw(parent), has_ended: matches!(state, "Z" | "X") })
+/// A name may hold any bytes, brackets and blanks as well; what follows it does not.
+fn read(pid: i32, stat: &[u8]) -> Option<Relative> {
+    let parent = String::from_utf8_lossy(stat).rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?;
+    Some(Relative { pid: Pid::from_raw(pid), parent: Pid::from_raw(parent) })
 }
 
 fn descendants(mut others: Vec<Relative>, of: Pid) -> impl Iterator<Item = Relative> {
@@ -98,10 +85,10 @@ mod tests {
 
     #[test]
     fn all_who_descend_are_found_whatever_they_are_called() {
-        let all = [(1, "(init) S 0 1"), (5, "(a) b) Z 9 1"), (7, "(me) S 1 1"), (9, "(sh) S 7 1"), (10, "(x) S 1 1")];
+        let all: [(i32, &[u8]); 5] =
+            [(1, b"(init) S 0 1"), (5, b"(a) b) Z 9 1"), (7, b"(me) S 1 1"), (9, b"(\xff) S 7 1"), (10, b"(x) S 1 1")];
         let all: Vec<Relative> = all.iter().filter_map(|(pid, stat)| read(*pid, stat)).collect();
-        let found: Vec<(i32, bool)> =
-            descendants(all, Pid::from_raw(7)).map(|one| (one.pid.as_raw(), one.has_ended)).collect();
-        assert_eq!(found, [(9, false), (5, true)]);
+        let found: Vec<i32> = descendants(all, Pid::from_raw(7)).map(|one| one.pid.as_raw()).collect();
+        assert_eq!(found, [9, 5]);
     }
 }

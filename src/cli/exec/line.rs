@@ -1,4 +1,4 @@
-//! How `lockgate exec` comes to its lock, and keeps it while Lockgate nodes are replaced.
+//! How `lockgate exec` comes to its lock, keeps it while Lockgate nodes are replaced, and releases it.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use nix::unistd::gethostname;
 
 use super::super::client::{Client, ServerPlace};
 use super::super::table::{text, time};
-use super::Exec;
+use super::{Exec, escaped};
 use crate::config::units::parse_duration;
 use crate::domain::WallClock;
 use crate::protocol::frame::{Value, decode};
@@ -23,7 +23,7 @@ const HOLDER_SHOWN: usize = 40;
 const PLACE_EVERY: Duration = Duration::from_secs(1);
 /// The pause before a node that has gone is asked again. Places in line are kept in mind for five seconds.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
-/// Where the connection ends, the lock may be another's after so long.
+/// How long `exec` tries to reach a node again while the command runs.
 const MOVES_WITHIN: Duration = Duration::from_secs(1);
 
 /// Why the lock was not got.
@@ -34,34 +34,85 @@ pub(super) enum NoLock {
     Cut(String),
 }
 
-/// A lock that is kept for as long as its connection stands.
+/// Which lock is wanted, where, and under which owner.
+pub(super) struct LockTarget {
+    pub exec: Exec,
+    pub place: ServerPlace,
+    pub owner: String,
+}
+
+/// A lock that is renewed for as long as its connection stands. It is `KEEPALIVE` and not `EPHEMERAL`, so that a broken connection leaves
+/// the rest of the lease for stopping the job.
 pub(super) struct ExecLock {
     pub client: Client,
-    pub owner: String,
     pub fence: i64,
-    /// Its lease, which may be shorter than what was asked for.
-    pub ttl: Duration,
+}
+
+/// The result of [`LockTarget::release`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReleaseOutcome {
+    Released,
+    /// The lock had been lost before.
+    NotHeld,
+    /// It may stay until its lease ends.
+    Failed,
+}
+
+impl LockTarget {
+    /// Releases the lock, or ends the wait for it. Uses `client` if there is one, and retries on new connections until `until`.
+    pub fn release(&self, mut client: Option<Client>, until: Instant) -> ReleaseOutcome {
+        let mut is_retry = false;
+        loop {
+            let release = |mut client: Client| {
+                client.send(&[b"LOCK.RELEASE", self.exec.key.as_bytes(), self.owner.as_bytes()])?;
+                client.reply(until)
+            };
+            let reply = client.take().map_or_else(|| self.place.connect(MOVES_WITHIN), Ok).and_then(release);
+            match reply.as_deref().map(decode) {
+                // An earlier attempt may have succeeded without a reply.
+                Ok(Ok(Value::Integer(..=0))) if !is_retry => return ReleaseOutcome::NotHeld,
+                Ok(Ok(Value::Integer(_))) => return ReleaseOutcome::Released,
+                Ok(Ok(Value::Error(line))) if line.starts_with(b"NOPERM") => return self.release_by_disconnect(),
+                _ if Instant::now() + AGAIN_AFTER >= until => return ReleaseOutcome::Failed,
+                _ => std::thread::sleep(AGAIN_AFTER),
+            }
+            is_retry = true;
+        }
+    }
+
+    /// For a user who may not run `LOCK.RELEASE`: repeats the call as `EPHEMERAL`, and closes the connection.
+    fn release_by_disconnect(&self) -> ReleaseOutcome {
+        let repeat = |mut client: Client| {
+            client.send(&[b"LOCK.ACQUIRE", self.exec.key.as_bytes(), self.owner.as_bytes(), b"EPHEMERAL"])?;
+            client.reply(Instant::now() + MOVES_WITHIN)
+        };
+        match self.place.connect(MOVES_WITHIN).and_then(repeat).as_deref().map(decode) {
+            Ok(Ok(Value::Integer(_))) => ReleaseOutcome::Released,
+            Ok(Ok(Value::Null)) => ReleaseOutcome::NotHeld,
+            _ => ReleaseOutcome::Failed,
+        }
+    }
 }
 
 /// Nobody else goes by that name, and a person can tell whose it is.
-fn owner() -> String {
+pub(super) fn owner() -> String {
     let host = gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
     format!("exec@{host}:{}:{:08x}", std::process::id(), fastrand::u32(..))
 }
 
 /// Stands in line until the lock is had, or the time is over.
-pub(super) fn acquire(exec: &Exec) -> Result<ExecLock, NoLock> {
-    let (owner, until) = (owner(), Instant::now() + exec.wait);
+pub(super) fn acquire(target: &LockTarget) -> Result<ExecLock, NoLock> {
+    let until = Instant::now() + target.exec.wait;
     let mut client =
-        exec.place.connect(ANSWER_MAX).map_err(|error| NoLock::Refused(format!("{}: {error}", exec.place)))?;
+        target.place.connect(ANSWER_MAX).map_err(|error| NoLock::Refused(format!("{}: {error}", target.place)))?;
     loop {
         let asked_at = Instant::now();
         let left = until.saturating_duration_since(asked_at);
-        let why = match ask(exec, client, &owner, left, ANSWER_MAX) {
+        let why = match ask(target, client, left, ANSWER_MAX) {
             Err(NoLock::Cut(why)) => why,
             Err(NoLock::InTime) if Instant::now() < until => {
                 let waited = asked_at.elapsed();
-                client = exec.place.connect(ANSWER_MAX).map_err(|_| NoLock::InTime)?;
+                client = target.place.connect(ANSWER_MAX).map_err(|_| NoLock::InTime)?;
                 if !is_cut(&mut client, waited) {
                     return Err(NoLock::InTime);
                 }
@@ -74,7 +125,7 @@ pub(super) fn acquire(exec: &Exec) -> Result<ExecLock, NoLock> {
                 return Err(NoLock::Refused(why));
             }
             std::thread::sleep(AGAIN_AFTER);
-            if let Ok(client) = exec.place.connect(ANSWER_MAX) {
+            if let Ok(client) = target.place.connect(ANSWER_MAX) {
                 break client;
             }
         };
@@ -95,35 +146,25 @@ fn is_cut(client: &mut Client, waited: Duration) -> bool {
     most.is_some_and(|most| waited + Duration::from_millis(1) >= most)
 }
 
-/// The lease that the lock was given for, where it can be told.
-fn lease(client: &mut Client, exec: &Exec, answer_max: Duration) -> Option<Duration> {
-    client.send(&[b"LOCK.INFO", exec.key.as_bytes()]).ok()?;
-    let reply = client.reply(Instant::now() + answer_max).ok()?;
-    let left_ms = decode(&reply).ok()?.get("ttl")?.as_integer()?;
-    u64::try_from(left_ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis)
-}
-
 /// Asks once; beyond `wait` the answer may take `answer_max`.
-fn ask(exec: &Exec, mut client: Client, owner: &str, wait: Duration, answer_max: Duration) -> Result<ExecLock, NoLock> {
-    let cut = |error: io::Error| NoLock::Cut(format!("{}: {error}", exec.place));
+fn ask(target: &LockTarget, mut client: Client, wait: Duration, answer_max: Duration) -> Result<ExecLock, NoLock> {
+    let LockTarget { exec, owner, .. } = target;
+    let cut = |error: io::Error| NoLock::Cut(format!("{}: {error}", target.place));
     // Refused by name, and kept in mind: see `proxy/session/moving.rs`.
     client.send(&[b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"]).map_err(cut)?;
     client.reply(Instant::now() + answer_max).map_err(cut)?;
     let (ttl, wait_ms) = (exec.ttl.as_millis().to_string(), wait.as_millis().to_string());
     let mut words: Vec<&[u8]> = vec![b"LOCK.ACQUIRE", exec.key.as_bytes(), owner.as_bytes(), b"TTL", ttl.as_bytes()];
-    words.extend([b"WAIT", wait_ms.as_bytes(), b"EPHEMERAL"]);
+    words.extend([b"WAIT", wait_ms.as_bytes(), b"KEEPALIVE"]);
     if let Some(priority) = &exec.priority {
         words.extend([b"PRIORITY", priority.as_bytes()]);
     }
     client.send(&words).map_err(cut)?;
-    let place = (!wait.is_zero() && io::stderr().is_terminal()).then(|| PlaceTeller::told_of(exec, owner));
+    let place = (!wait.is_zero() && io::stderr().is_terminal()).then(|| PlaceTeller::told_of(target));
     let reply = client.reply(Instant::now() + wait + answer_max).map_err(cut)?;
     drop(place);
     match decode(&reply) {
-        Ok(Value::Integer(fence)) => {
-            let ttl = lease(&mut client, exec, answer_max).map_or(exec.ttl, |left| left.min(exec.ttl));
-            Ok(ExecLock { client, owner: owner.to_owned(), fence, ttl })
-        }
+        Ok(Value::Integer(fence)) => Ok(ExecLock { client, fence }),
         Ok(Value::Null) => Err(NoLock::InTime),
         Ok(Value::Error(line)) if line.starts_with(b"UNAVAILABLE shutting down") => {
             Err(NoLock::Cut(String::from_utf8_lossy(line).into_owned()))
@@ -133,36 +174,41 @@ fn ask(exec: &Exec, mut client: Client, owner: &str, wait: Duration, answer_max:
     }
 }
 
+/// Why a hold could not be continued on another connection.
+pub(super) enum MoveError {
+    NotHeld,
+    Unreachable,
+}
+
 impl ExecLock {
-    /// The node ends, or has ended: the same hold goes on over a connection to another one, which is `to` where the node has named it. `false`
-    /// where that cannot be: the lock is lost then.
-    pub(super) fn moves(&mut self, exec: &Exec, to: Option<&str>) -> bool {
-        let until = Instant::now() + MOVES_WITHIN.min(self.ttl / 2);
+    /// The node ends, or has ended: the same hold goes on over a connection to another one, which is `to` where the node has named it.
+    pub(super) fn moves(&mut self, target: &LockTarget, to: Option<&str>) -> Result<(), MoveError> {
+        let until = Instant::now() + MOVES_WITHIN;
         let named = to.and_then(|to| to.rsplit_once(':')).and_then(|(host, port)| {
             let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
             let address = Address::Tcp { host, port: port.parse().ok()? };
             Some(ServerPlace {
-                endpoint: Endpoint { address, ..exec.place.endpoint.clone() },
-                tls: exec.place.tls.clone(),
+                endpoint: Endpoint { address, ..target.place.endpoint.clone() },
+                tls: target.place.tls.clone(),
             })
         });
-        let places: Vec<&ServerPlace> = named.iter().chain([&exec.place]).collect();
+        let places: Vec<&ServerPlace> = named.iter().chain([&target.place]).collect();
         while Instant::now() < until {
             for place in &places {
                 let Ok(client) = place.connect(MOVES_WITHIN) else { continue };
-                match ask(exec, client, &self.owner, Duration::ZERO, MOVES_WITHIN) {
+                match ask(target, client, Duration::ZERO, MOVES_WITHIN) {
                     Ok(kept) if kept.fence == self.fence => {
                         *self = kept;
-                        return true;
+                        return Ok(());
                     }
-                    // It was free, or another's, in between; a grant ends with its connection.
-                    Ok(_) | Err(NoLock::InTime) => return false,
+                    // It was free, or another's, in between. A new grant is released like the old one, after the job.
+                    Ok(_) | Err(NoLock::InTime) => return Err(MoveError::NotHeld),
                     Err(_) => {}
                 }
             }
-            std::thread::sleep(AGAIN_AFTER.min(self.ttl / 8));
+            std::thread::sleep(AGAIN_AFTER.min(target.exec.ttl / 8));
         }
-        false
+        Err(MoveError::Unreachable)
     }
 }
 
@@ -170,9 +216,10 @@ impl ExecLock {
 struct PlaceTeller(Arc<AtomicBool>, Option<std::thread::JoinHandle<()>>);
 
 impl PlaceTeller {
-    fn told_of(exec: &Exec, owner: &str) -> PlaceTeller {
+    fn told_of(target: &LockTarget) -> PlaceTeller {
+        let LockTarget { exec, owner, .. } = target;
         let is_over = Arc::new(AtomicBool::new(false));
-        let (over, server, key, owner) = (is_over.clone(), exec.place.clone(), exec.key.clone(), owner.to_owned());
+        let (over, server, key, owner) = (is_over.clone(), target.place.clone(), exec.key.clone(), owner.to_owned());
         let thread = std::thread::spawn(move || {
             let mut told = false;
             let Ok(mut client) = server.connect(ANSWER_MAX) else { return };
@@ -185,14 +232,14 @@ impl PlaceTeller {
                 if let Ok(Value::Integer(place @ 1..)) = decode(&reply) {
                     let Ok(info) = ask(&[b"LOCK.INFO", key.as_bytes()]) else { break };
                     let holder = holder_in(&info, WallClock::default().unix_us() / 1000).unwrap_or_default();
-                    eprint!("\r\x1b[Klockgate: waiting for '{key}', position {place}{holder}");
-                    let _ = io::stderr().flush();
+                    let line = format!("\r\x1b[Klockgate: waiting for '{}', position {place}{holder}", escaped(&key));
+                    let _ = io::stderr().write_all(line.as_bytes());
                     told = true;
                 }
                 std::thread::park_timeout(PLACE_EVERY);
             }
             if told {
-                eprint!("\r\x1b[K");
+                let _ = io::stderr().write_all(b"\r\x1b[K");
             }
         });
         PlaceTeller(is_over, Some(thread))

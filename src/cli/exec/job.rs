@@ -1,0 +1,142 @@
+//! The command and all its descendants, as the supervisor starts, signals and reaps them.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
+
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal, kill, killpg};
+use nix::unistd::{Pid, getpgid, getpgrp, getpid, getppid, setsid};
+
+use super::line::LockTarget;
+use super::signals::{ReceivedSignal, shell_status};
+use super::wrapper::Handoff;
+use super::{escaped, failure, family, report};
+use crate::cli::USAGE;
+
+/// The hidden command that becomes the one to be run: signals are blocked in whatever this process starts, and cannot be unblocked there
+/// from outside.
+pub(in crate::cli) const TRAMPOLINE: &str = "exec-command";
+/// Lets the trampoline run the command. The supervisor blocks it, so that the trampoline starts with it blocked.
+pub(super) const START_SIGNAL: Signal = Signal::SIGURG;
+/// Tells the trampoline the supervisor's process ID.
+const SUPERVISOR_VARIABLE: &str = "_LOCKGATE_EXEC_SUPERVISOR";
+
+/// A job that has been spawned.
+pub(super) struct SupervisedJob {
+    command: Pid,
+    /// The wrapper's process group, in which the command starts.
+    group: Pid,
+    /// The command's exit status, once it has been reaped.
+    status: Option<u8>,
+    /// The processes that have been sent SIGTERM.
+    terminated: HashSet<Pid>,
+}
+
+impl SupervisedJob {
+    /// Spawns the trampoline, and moves this process to a new session. The command runs only after [`SupervisedJob::start`], when a signal
+    /// to the wrapper's process group can no longer stop or kill the supervisor.
+    pub fn spawn(target: &LockTarget, fence: i64) -> io::Result<SupervisedJob> {
+        family::adopts()?;
+        let group = getpgrp();
+        let child = Command::new("/proc/self/exe")
+            .args([TRAMPOLINE, "--"])
+            .args(&target.exec.command)
+            .env_remove(Handoff::VARIABLE)
+            .env(SUPERVISOR_VARIABLE, getpid().to_string())
+            .env("LOCKGATE_FENCE", fence.to_string())
+            .env("LOCKGATE_KEY", &target.exec.key)
+            .env("LOCKGATE_OWNER", &target.owner)
+            .spawn()?;
+        setsid()?;
+        let command = Pid::from_raw(child.id().cast_signed());
+        Ok(SupervisedJob { command, group, status: None, terminated: HashSet::new() })
+    }
+
+    pub fn start(&self) {
+        let _ = kill(self.command, START_SIGNAL);
+    }
+
+    /// The command's exit status as a shell reports it. Its descendants may still run.
+    pub fn status(&self) -> Option<u8> {
+        self.status
+    }
+
+    /// Reaps what has exited, and returns whether any process is left.
+    pub fn reap(&mut self) -> bool {
+        let reaped = family::reap(self.command);
+        self.status = self.status.or(reaped.status.map(shell_status));
+        reaped.has_children
+    }
+
+    /// Sends a signal to the command, unless it has received it from the terminal.
+    pub fn forward(&self, ReceivedSignal { signal, is_from_terminal }: ReceivedSignal) {
+        if self.status.is_some() {
+            return;
+        }
+        if is_from_terminal {
+            // Programs such as `timeout` leave the foreground process group.
+            if let Some(group) = getpgid(Some(self.command)).ok().filter(|group| *group != self.group) {
+                let _ = killpg(group, signal);
+            }
+            return;
+        }
+        let _ = kill(self.command, signal);
+        if !matches!(signal, Signal::SIGUSR1 | Signal::SIGUSR2) {
+            let _ = kill(self.command, Signal::SIGCONT);
+        }
+    }
+
+    /// Sends SIGTERM to every process, and continues those that are stopped. Later calls reach only new orphans: the first scan may have
+    /// missed a fork, but the children that a process starts in order to clean up are left alone.
+    pub fn terminate(&mut self) {
+        let (is_first, me) = (self.terminated.is_empty(), getpid());
+        for process in family::relatives(&[]).filter(|process| is_first || process.parent == me) {
+            if self.terminated.insert(process.pid) {
+                let _ = kill(process.pid, Signal::SIGTERM);
+                let _ = kill(process.pid, Signal::SIGCONT);
+            }
+        }
+    }
+
+    /// Sends SIGKILL to every process. Must be repeated until [`SupervisedJob::reap`] finds none.
+    pub fn kill(&self) {
+        // The scan takes a while on a busy host, so known processes come first.
+        let command = self.status.is_none().then_some(self.command);
+        command.into_iter().for_each(send_sigkill);
+        family::relatives(&[]).map(|process| process.pid).for_each(send_sigkill);
+    }
+}
+
+impl Drop for SupervisedJob {
+    /// Leaves nothing behind even after a panic.
+    fn drop(&mut self) {
+        while self.reap() {
+            self.kill();
+            std::thread::sleep(family::LOOK_EVERY);
+        }
+    }
+}
+
+fn send_sigkill(pid: Pid) {
+    let _ = kill(pid, Signal::SIGKILL);
+}
+
+/// What `exec` starts, in a process of its own: with no signal blocked, it becomes the command.
+pub(in crate::cli) fn become_command(command: &[OsString]) -> ExitCode {
+    let Some((program, arguments)) = command.split_first() else { return ExitCode::from(USAGE) };
+    // The last resort if the wrapper and the supervisor are both killed.
+    let _ = prctl::set_pdeathsig(Some(Signal::SIGKILL));
+    if std::env::var(SUPERVISOR_VARIABLE) != Ok(getppid().to_string()) {
+        return failure("the supervisor is gone; the command was not started");
+    }
+    if let Err(error) = SigSet::from(START_SIGNAL).wait().and_then(|_| SigSet::all().thread_unblock()) {
+        return failure(&format!("cannot unblock signals: {error}"));
+    }
+    let error = Command::new(program).args(arguments).env_remove(SUPERVISOR_VARIABLE).exec();
+    report(&format!("cannot run {}: {error}", escaped(&program.to_string_lossy())));
+    // As a shell says it.
+    ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
+}

@@ -1,0 +1,182 @@
+//! When the job must be stopped, by this host's clock. No I/O: the time is passed in.
+
+use std::time::{Duration, Instant};
+
+/// The margin before the end of a lease is a tenth of it, but short leases get more (up to this) for scheduling delays.
+const SHORT_LEASE_MARGIN: Duration = Duration::from_millis(250);
+
+/// A lease that the upstream has confirmed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ConfirmedLease {
+    /// The full length, which a limit on the server may have made shorter than `--ttl`.
+    pub length: Duration,
+    /// Its earliest end: the time left, counted from when the request was sent.
+    pub ends_at: Instant,
+}
+
+impl ConfirmedLease {
+    /// When the job gets SIGKILL. The margin covers clock drift and the time that killing takes.
+    fn kill_at(&self) -> Instant {
+        self.before_end(self.margin())
+    }
+
+    /// When the job gets SIGTERM. The grace period takes at most a fifth of the lease, so that most of it is left for outages.
+    pub fn terminate_at(&self, grace: Duration) -> Instant {
+        self.before_end(self.margin() + grace.min(self.length / 5))
+    }
+
+    fn margin(&self) -> Duration {
+        (self.length / 10).max(SHORT_LEASE_MARGIN.min(self.length / 6))
+    }
+
+    fn before_end(&self, time: Duration) -> Instant {
+        self.ends_at.checked_sub(time).unwrap_or(self.ends_at)
+    }
+}
+
+/// Why the lock can no longer be relied on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum LockLoss {
+    /// It was freed or taken, for this reason. Its lease no longer matters.
+    Revoked(String),
+    /// Its lease ends now, for this reason.
+    Expired(String),
+    /// It cannot be renewed, for this reason. It lasts until its lease ends.
+    Unrenewed(String),
+}
+
+impl LockLoss {
+    pub fn reason(&self) -> &str {
+        let (LockLoss::Revoked(reason) | LockLoss::Expired(reason) | LockLoss::Unrenewed(reason)) = self;
+        reason
+    }
+}
+
+/// What the supervisor has to do about the job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobAction {
+    Run,
+    Terminate,
+    Kill,
+}
+
+/// Decides when the job gets SIGTERM and SIGKILL.
+#[derive(Debug)]
+pub(super) struct StopSchedule {
+    grace: Duration,
+    lease: ConfirmedLease,
+    /// Since when the job is being stopped.
+    stopping_since: Option<Instant>,
+    /// The first loss. It is final, even if the lease is confirmed again.
+    loss: Option<LockLoss>,
+}
+
+impl StopSchedule {
+    pub fn new(lease: ConfirmedLease, grace: Duration) -> Self {
+        StopSchedule { grace, lease, stopping_since: None, loss: None }
+    }
+
+    pub fn loss(&self) -> Option<&LockLoss> {
+        self.loss.as_ref()
+    }
+
+    pub fn confirm(&mut self, lease: ConfirmedLease) {
+        self.lease = lease;
+    }
+
+    /// Starts the grace period, unless it has started.
+    pub fn stop(&mut self, now: Instant) {
+        self.stopping_since.get_or_insert(now);
+    }
+
+    pub fn lose(&mut self, loss: LockLoss, now: Instant) {
+        // A lock that is found missing after its lease has ended was not revoked.
+        self.check_lease(now);
+        if matches!(loss, LockLoss::Expired(_)) {
+            self.lease.ends_at = self.lease.ends_at.min(now);
+        }
+        self.loss.get_or_insert(loss);
+        self.stop(now);
+    }
+
+    /// What is due now, and when that changes unless something else happens first.
+    pub fn poll(&mut self, now: Instant) -> (JobAction, Option<Instant>) {
+        self.check_lease(now);
+        let Some(since) = self.stopping_since else {
+            return (JobAction::Run, Some(self.lease.terminate_at(self.grace)));
+        };
+        let by_lease = (!matches!(self.loss, Some(LockLoss::Revoked(_)))).then(|| self.lease.kill_at());
+        match since.checked_add(self.grace).into_iter().chain(by_lease).min() {
+            Some(kill_at) if kill_at <= now => (JobAction::Kill, None),
+            kill_at => (JobAction::Terminate, kill_at),
+        }
+    }
+
+    fn check_lease(&mut self, now: Instant) {
+        if self.loss.is_none() && self.lease.terminate_at(self.grace) <= now {
+            let reason = "its lease is about to end: Lockgate or its upstream does not answer, or max_hold is reached";
+            self.loss = Some(LockLoss::Unrenewed(reason.to_owned()));
+            self.stop(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A 30 s lease that starts at second 0, and a clock in seconds.
+    fn schedule(grace_s: u64) -> (StopSchedule, impl Fn(u64) -> Instant) {
+        let start = Instant::now();
+        let at = move |seconds| start + Duration::from_secs(seconds);
+        (StopSchedule::new(lease_until(at(30)), Duration::from_secs(grace_s)), at)
+    }
+
+    fn lease_until(ends_at: Instant) -> ConfirmedLease {
+        ConfirmedLease { length: Duration::from_secs(30), ends_at }
+    }
+
+    #[test]
+    fn the_job_is_killed_before_the_lease_ends_whatever_the_grace_period() {
+        for (grace_s, terminate_s) in [(1, 26), (10, 21), (u64::MAX, 21)] {
+            let (mut schedule, at) = schedule(grace_s);
+            assert_eq!(schedule.poll(at(20)), (JobAction::Run, Some(at(terminate_s))));
+            assert_eq!(schedule.poll(at(terminate_s)), (JobAction::Terminate, Some(at(27))));
+            assert_eq!(schedule.poll(at(27)).0, JobAction::Kill);
+        }
+    }
+
+    #[test]
+    fn a_renewal_moves_the_deadlines_but_does_not_undo_a_loss() {
+        let (mut schedule, at) = schedule(10);
+        schedule.confirm(lease_until(at(50)));
+        assert_eq!(schedule.poll(at(40)), (JobAction::Run, Some(at(41))));
+        assert_eq!(schedule.poll(at(41)), (JobAction::Terminate, Some(at(47))));
+        schedule.confirm(lease_until(at(72)));
+        assert_eq!(schedule.poll(at(47)), (JobAction::Terminate, Some(at(51))));
+        assert!(schedule.loss().is_some());
+    }
+
+    #[test]
+    fn the_kind_of_loss_decides_how_much_of_the_grace_period_is_left() {
+        let losses = [
+            (LockLoss::Revoked(String::new()), 5, Some(65)),
+            (LockLoss::Revoked(String::new()), 31, None),
+            (LockLoss::Unrenewed(String::new()), 5, Some(27)),
+            (LockLoss::Expired(String::new()), 5, None),
+        ];
+        for (loss, lost_s, kill_s) in losses {
+            let (mut schedule, at) = schedule(60);
+            schedule.lose(loss.clone(), at(lost_s));
+            assert_eq!(schedule.poll(at(lost_s)).1, kill_s.map(at), "{loss:?}");
+        }
+    }
+
+    #[test]
+    fn stopping_under_a_held_lock_is_no_loss() {
+        let (mut schedule, at) = schedule(10);
+        schedule.stop(at(1));
+        assert_eq!(schedule.poll(at(2)), (JobAction::Terminate, Some(at(11))));
+        assert_eq!((schedule.poll(at(11)).0, schedule.loss()), (JobAction::Kill, None));
+    }
+}

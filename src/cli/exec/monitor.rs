@@ -1,0 +1,182 @@
+//! The supervisor's connection thread: it acquires the lock, confirms its lease again and again, and releases it. It may block for any
+//! time, because the deadlines are kept by another thread.
+
+use std::collections::VecDeque;
+use std::io::{self, PipeReader};
+use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::lease::{ConfirmedLease, LockLoss};
+use super::line::{self, ANSWER_MAX, ExecLock, LockTarget, MoveError};
+use super::supervisor::SupervisorEvent;
+use crate::protocol::frame::{Value, decode};
+
+/// How often Lockgate is asked, at least, whether the lock is still held: a command must not run on for long without it.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The shortest pause between two requests.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// The node renews at half of the lease. Extending this often leaves nearly a whole lease for any outage.
+const EXTENSIONS_PER_LEASE: u32 = 10;
+
+/// Runs until the lock is released, which closing the other end of `job_running` asks for.
+pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_running: &PipeReader) {
+    let send = |event| drop(events.send(event));
+    let lock = match line::acquire(target) {
+        Ok(lock) => lock,
+        Err(why) => return send(SupervisorEvent::NotAcquired(why)),
+    };
+    send(SupervisorEvent::Acquired { fence: lock.fence });
+    let mut monitor = LeaseMonitor::new(target, lock);
+    let client = match monitor.watch(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
+        // With replies outstanding, the next one would not be that of the release.
+        Ok(()) => monitor.skip_replies().ok().map(|()| monitor.lock.client),
+        Err(loss) => {
+            send(SupervisorEvent::Lost(loss));
+            let _ = io::copy(&mut &*job_running, &mut io::sink());
+            None
+        }
+    };
+    send(SupervisorEvent::Released(target.release(client, Instant::now() + ANSWER_MAX)));
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaseRequest {
+    /// `LOCK.POSITION`: whether the lock is still held.
+    Position,
+    /// `LOCK.EXTEND`. Its reply does not say how long the lease is, so `Info` follows.
+    Extend,
+    /// `LOCK.INFO`: how much of the lease is left.
+    Info,
+}
+
+struct LeaseMonitor<'a> {
+    target: &'a LockTarget,
+    lock: ExecLock,
+    /// The requests without a reply, and when they were sent.
+    pending: VecDeque<(LeaseRequest, Instant)>,
+    /// The longest lease that was confirmed, up to `--ttl`.
+    length: Option<Duration>,
+    next_request_at: Instant,
+    next_extension_at: Instant,
+}
+
+impl<'a> LeaseMonitor<'a> {
+    fn new(target: &'a LockTarget, lock: ExecLock) -> Self {
+        let now = Instant::now();
+        let pending = VecDeque::new();
+        LeaseMonitor { target, lock, pending, length: None, next_request_at: now, next_extension_at: now }
+    }
+
+    /// Returns when the job has ended or the lock is lost.
+    fn watch(&mut self, job_running: &PipeReader, confirm: impl Fn(ConfirmedLease)) -> Result<(), LockLoss> {
+        loop {
+            if self.pending.is_empty()
+                && self.next_request_at <= Instant::now()
+                && let Err(error) = self.send_requests()
+            {
+                self.reconnect(error.to_string(), None)?;
+            }
+            // TLS and the client buffer input, so the socket is polled only after a read has timed out.
+            match self.lock.client.frame(Instant::now() + Duration::from_millis(1)) {
+                Ok(frame) => self.handle_frame(&frame)?.into_iter().for_each(&confirm),
+                Err(error) if error.kind() != io::ErrorKind::TimedOut => self.reconnect(error.to_string(), None)?,
+                Err(_) if self.wait_for_input(job_running) => {}
+                Err(_) => return Ok(()),
+            }
+        }
+    }
+
+    /// Waits until there is input or a request is due. Returns `false` once the job has ended.
+    fn wait_for_input(&self, job_running: &PipeReader) -> bool {
+        let left = self.next_request_at.saturating_duration_since(Instant::now());
+        let timeout = Timespec::try_from(left).ok().filter(|_| self.pending.is_empty());
+        let mut fds = [PollFd::new(job_running, PollFlags::IN), PollFd::new(&self.lock.client, PollFlags::IN)];
+        let _ = poll(&mut fds, timeout.as_ref());
+        fds[0].revents().is_empty()
+    }
+
+    fn send_requests(&mut self) -> io::Result<()> {
+        let LockTarget { exec, owner, .. } = self.target;
+        let (key, owner, now) = (exec.key.as_bytes(), owner.as_bytes(), Instant::now());
+        self.next_request_at = now + self.extension_interval().min(LOOK_EVERY);
+        if now < self.next_extension_at {
+            self.pending.push_back((LeaseRequest::Position, now));
+            return self.lock.client.send(&[b"LOCK.POSITION", key, owner]);
+        }
+        let (ttl, fence) = (exec.ttl.as_millis().to_string(), self.lock.fence.to_string());
+        self.pending.extend([(LeaseRequest::Extend, now), (LeaseRequest::Info, now)]);
+        self.lock.client.send(&[b"LOCK.EXTEND", key, owner, ttl.as_bytes(), b"FENCE", fence.as_bytes()])?;
+        self.lock.client.send(&[b"LOCK.INFO", key])
+    }
+
+    fn extension_interval(&self) -> Duration {
+        (self.length.unwrap_or(self.target.exec.ttl) / EXTENSIONS_PER_LEASE).max(PAUSE_MIN)
+    }
+
+    /// Returns the lease if the frame confirms it.
+    fn handle_frame(&mut self, frame: &[u8]) -> Result<Option<ConfirmedLease>, LockLoss> {
+        let reply = decode(frame).unwrap_or(Value::Error(b"ERR invalid reply"));
+        if let Value::Push(parts) = &reply {
+            return self.handle_push(parts).map(|()| None);
+        }
+        let Some((request, sent_at)) = self.pending.pop_front() else { return Ok(None) };
+        let ttl = self.target.exec.ttl;
+        let left = match (request, &reply) {
+            (LeaseRequest::Position, Value::Null | Value::Integer(1..)) => return Err(revoked()),
+            // The user may not read the lease. The node is alive, renews at half of it, and pushes `lock.lost` if it cannot.
+            (LeaseRequest::Info, Value::Error(line)) if line.starts_with(b"NOPERM") => {
+                self.length = Some(ttl);
+                ttl / 2
+            }
+            // The lease runs on, and the request is repeated.
+            (LeaseRequest::Position | LeaseRequest::Extend, _) | (_, Value::Error(_)) => return Ok(None),
+            (LeaseRequest::Info, info) => {
+                if info.get("fence").and_then(Value::as_integer) != Some(self.lock.fence) {
+                    return Err(revoked());
+                }
+                // A lock without expiry has a `ttl` of -1.
+                let left_ms = info.get("ttl").and_then(Value::as_integer).unwrap_or(0);
+                u64::try_from(left_ms).map_or(ttl, Duration::from_millis).min(ttl)
+            }
+        };
+        let length = self.length.unwrap_or_default().max(left);
+        self.length = Some(length);
+        // If reads work and writes do not, the next request tries again.
+        let was_extended = left >= length - length / EXTENSIONS_PER_LEASE;
+        self.next_extension_at = if was_extended { sent_at + self.extension_interval() } else { sent_at };
+        self.next_request_at = self.next_request_at.min(sent_at + self.extension_interval());
+        Ok(Some(ConfirmedLease { length, ends_at: sent_at + left }))
+    }
+
+    fn handle_push(&mut self, parts: &[Value<'_>]) -> Result<(), LockLoss> {
+        let detail = parts.get(3).and_then(Value::as_bytes).map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+        match parts.first().and_then(Value::as_bytes) {
+            Some(b"lock.lost") => Err(match detail {
+                Some(reason) if reason == "expired" || reason == "max_hold" => LockLoss::Expired(reason),
+                reason => reason.map_or_else(revoked, LockLoss::Revoked),
+            }),
+            Some(b"MOVING") => self.reconnect("Lockgate is shutting down".to_owned(), detail.as_deref()),
+            _ => Ok(()),
+        }
+    }
+
+    fn reconnect(&mut self, why: String, to: Option<&str>) -> Result<(), LockLoss> {
+        self.lock.moves(self.target, to).map_err(|error| match error {
+            MoveError::NotHeld => revoked(),
+            MoveError::Unreachable => LockLoss::Unrenewed(why),
+        })?;
+        self.pending.clear();
+        Ok(())
+    }
+
+    fn skip_replies(&mut self) -> io::Result<()> {
+        let until = Instant::now() + LOOK_EVERY;
+        self.pending.drain(..).try_for_each(|_| self.lock.client.reply(until).map(drop))
+    }
+}
+
+fn revoked() -> LockLoss {
+    LockLoss::Revoked("it was taken or freed".to_owned())
+}

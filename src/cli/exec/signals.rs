@@ -1,0 +1,93 @@
+//! Signal handling that the wrapper and the supervisor share.
+
+use std::io;
+use std::process::ExitCode;
+
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal, raise};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::process::WaitStatus;
+
+use crate::cli::FAILURE;
+
+/// The signals that are forwarded to the command.
+pub(super) const FORWARDED: [Signal; 6] =
+    [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2];
+
+/// A signal that this process has received.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ReceivedSignal {
+    pub signal: Signal,
+    /// The terminal sent it to the whole foreground process group.
+    pub is_from_terminal: bool,
+}
+
+impl ReceivedSignal {
+    const TERMINAL_BIT: u8 = 0x80;
+
+    /// Its form on the pipe from the wrapper to the supervisor.
+    pub fn to_byte(self) -> u8 {
+        self.signal as u8 | if self.is_from_terminal { Self::TERMINAL_BIT } else { 0 }
+    }
+
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        let signal = Signal::try_from(i32::from(byte & !Self::TERMINAL_BIT)).ok()?;
+        Some(ReceivedSignal { signal, is_from_terminal: byte & Self::TERMINAL_BIT != 0 })
+    }
+}
+
+/// Receives [`FORWARDED`] and SIGCHLD.
+pub(super) struct SignalReader(SignalFd);
+
+impl SignalReader {
+    /// Blocks the signals. Threads and processes that are started afterwards inherit that.
+    pub fn new() -> io::Result<Self> {
+        let signals = SigSet::from_iter(FORWARDED.into_iter().chain([Signal::SIGCHLD]));
+        signals.thread_block()?;
+        Ok(SignalReader(SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?))
+    }
+
+    /// Waits for the next one. Of those that are pending, the lowest number comes first.
+    pub fn receive(&self) -> ReceivedSignal {
+        const SI_KERNEL: i32 = 0x80;
+        loop {
+            if let Ok(Some(info)) = self.0.read_signal()
+                && let Ok(signal) = Signal::try_from(info.ssi_signo.cast_signed())
+            {
+                return ReceivedSignal { signal, is_from_terminal: info.ssi_code == SI_KERNEL };
+            }
+        }
+    }
+}
+
+/// Whether this process was started with the signal ignored, as SIGHUP is under `nohup`. A blocked signal is received all the same.
+pub(super) fn is_ignored(signal: Signal) -> bool {
+    let status = std::fs::read("/proc/self/status").unwrap_or_default();
+    let status = String::from_utf8_lossy(&status);
+    let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
+}
+
+/// The kernel discards the exit status of children while SIGCHLD is ignored. Any handler ends that, also for programs started later.
+pub(super) fn stop_ignoring_sigchld() -> io::Result<()> {
+    if is_ignored(Signal::SIGCHLD) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+        let _context = runtime.enter();
+        drop(tokio::signal::unix::signal(tokio::signal::unix::SignalKind::child())?);
+    }
+    Ok(())
+}
+
+/// Terminates this process by `signal`, without a core dump. Returns only where the signal has no effect, as for process 1.
+pub(super) fn die_of(signal: Signal) -> ExitCode {
+    let _ = prctl::set_dumpable(false);
+    let _ = raise(signal);
+    let _ = SigSet::from(signal).thread_unblock();
+    ExitCode::from(128 + signal as u8)
+}
+
+/// An exit status as a shell reports it.
+pub(super) fn shell_status(status: WaitStatus) -> u8 {
+    let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(FAILURE)
+}

@@ -1,0 +1,240 @@
+//! The process that holds the lock until the job's last process is gone, and stops the job before the lease can end. Its main thread
+//! keeps the deadlines and never blocks on anything else: other threads read signals, talk to Lockgate and write messages.
+
+use std::fs::File;
+use std::io::{self, BufReader, PipeWriter, Read};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal};
+
+use super::job::{START_SIGNAL, SupervisedJob};
+use super::lease::{ConfirmedLease, JobAction, LockLoss, StopSchedule};
+use super::line::{ANSWER_MAX, LockTarget, NoLock, ReleaseOutcome};
+use super::signals::{self, ReceivedSignal, SignalReader};
+use super::wrapper::{Handoff, SUPERVISOR_NAME};
+use super::{Exec, escaped, failure, family, monitor, report};
+use crate::cli::FAILURE;
+use crate::cli::client::ServerPlace;
+use crate::config::units::show_duration;
+
+/// The lock was not got in time; `sysexits.h` calls it a temporary failure.
+const NOT_IN_TIME: u8 = 75;
+/// How long a release may delay the exit after a loss or an interrupted wait.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What the other threads report to the main thread.
+pub(super) enum SupervisorEvent {
+    Signal(ReceivedSignal),
+    ChildExited,
+    WrapperDied,
+    NotAcquired(NoLock),
+    Acquired { fence: i64 },
+    Confirmed(ConfirmedLease),
+    Lost(LockLoss),
+    Released(ReleaseOutcome),
+}
+
+struct JobSupervisor {
+    target: Arc<LockTarget>,
+    events: Receiver<SupervisorEvent>,
+    sender: Sender<SupervisorEvent>,
+    /// Dropping it makes the connection thread release the lock.
+    job_running: Option<PipeWriter>,
+    /// The thread that reports a loss. Standard error may block.
+    reporter: Option<JoinHandle<()>>,
+}
+
+pub(super) fn run(exec: Exec, place: ServerPlace, handoff: &Handoff) -> io::Result<ExitCode> {
+    let _ = prctl::set_name(SUPERVISOR_NAME);
+    let reader = SignalReader::new()?;
+    SigSet::from(START_SIGNAL).thread_block()?;
+    // Reopened, because the job must not inherit it.
+    let wrapper = File::open(format!("/proc/self/fd/{}", handoff.pipe))?;
+    nix::unistd::close(handoff.pipe)?;
+    let target = Arc::new(LockTarget { exec, place, owner: handoff.owner.clone() });
+    let ((sender, events), (job_ended, job_running)) = (mpsc::channel(), io::pipe()?);
+    let mut supervisor = JobSupervisor { target, events, sender, job_running: Some(job_running), reporter: None };
+    supervisor.spawn(move |_, events| relay_own_signals(&reader, events))?;
+    supervisor.spawn(move |_, events| relay_wrapper_signals(wrapper, events))?;
+    supervisor.spawn(move |target, events| monitor::run(target, events, &job_ended))?;
+    match supervisor.await_lock() {
+        Ok((fence, lease)) => supervisor.run_job(fence, lease),
+        Err(code) => Ok(code),
+    }
+}
+
+fn relay_own_signals(reader: &SignalReader, events: &Sender<SupervisorEvent>) {
+    loop {
+        let _ = events.send(match reader.receive().signal {
+            Signal::SIGCHLD => SupervisorEvent::ChildExited,
+            // The terminal reaches this process only before the command runs, which therefore has not received the signal.
+            signal => SupervisorEvent::Signal(ReceivedSignal { signal, is_from_terminal: false }),
+        });
+    }
+}
+
+fn relay_wrapper_signals(pipe: File, events: &Sender<SupervisorEvent>) {
+    for received in BufReader::new(pipe).bytes().map_while(Result::ok).filter_map(ReceivedSignal::from_byte) {
+        let _ = events.send(SupervisorEvent::Signal(received));
+    }
+    let _ = events.send(SupervisorEvent::WrapperDied);
+}
+
+impl JobSupervisor {
+    fn spawn(&self, work: impl FnOnce(&LockTarget, &Sender<SupervisorEvent>) + Send + 'static) -> io::Result<()> {
+        let (target, sender) = (self.target.clone(), self.sender.clone());
+        thread::Builder::new().spawn(move || work(&target, &sender)).map(drop)
+    }
+
+    /// `None` at the deadline.
+    fn next_event(&self, deadline: Option<Instant>) -> Option<SupervisorEvent> {
+        match deadline {
+            Some(deadline) => self.events.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok(),
+            None => self.events.recv().ok(),
+        }
+    }
+
+    fn key(&self) -> String {
+        escaped(&self.target.exec.key)
+    }
+
+    /// Waits for the lock and for a confirmed lease that is long enough to start the job.
+    fn await_lock(&mut self) -> Result<(i64, ConfirmedLease), ExitCode> {
+        let Exec { wait, ttl, grace, .. } = self.target.exec;
+        let (mut fence, mut deadline) = (0, None);
+        let why = loop {
+            match self.next_event(deadline) {
+                Some(SupervisorEvent::Acquired { fence: granted }) => {
+                    (fence, deadline) = (granted, Instant::now().checked_add(ttl));
+                }
+                Some(SupervisorEvent::Confirmed(lease)) if Instant::now() < lease.terminate_at(grace) => {
+                    return Ok((fence, lease));
+                }
+                Some(SupervisorEvent::NotAcquired(NoLock::InTime)) => {
+                    let within =
+                        if wait.is_zero() { String::new() } else { format!(" within {}", show_duration(wait)) };
+                    report(&format!("'{}' was not free{within}", self.key()));
+                    return Err(ExitCode::from(NOT_IN_TIME));
+                }
+                Some(SupervisorEvent::NotAcquired(NoLock::Refused(why) | NoLock::Cut(why))) => {
+                    return Err(failure(&escaped(&why)));
+                }
+                Some(SupervisorEvent::Signal(ReceivedSignal { signal, .. })) if !signals::is_ignored(signal) => {
+                    self.cancel();
+                    return Err(signals::die_of(signal));
+                }
+                Some(SupervisorEvent::WrapperDied) => {
+                    self.cancel();
+                    return Err(ExitCode::from(FAILURE));
+                }
+                Some(SupervisorEvent::Lost(loss)) => break escaped(loss.reason()),
+                None => break "its lease could not be confirmed in time; check Lockgate, or raise --ttl".to_owned(),
+                Some(_) => {}
+            }
+        };
+        self.release(CLEANUP_TIMEOUT);
+        Err(failure(&format!("the lock '{}' is lost ({why}); the command was not started", self.key())))
+    }
+
+    /// Ends the wait. It takes a release on another connection, because a grant may be on its way.
+    fn cancel(&self) {
+        let release = |target: &LockTarget, events: &Sender<SupervisorEvent>| {
+            let _ = events.send(SupervisorEvent::Released(target.release(None, Instant::now() + CLEANUP_TIMEOUT)));
+        };
+        if self.spawn(release).is_ok() {
+            self.await_release(CLEANUP_TIMEOUT);
+        }
+    }
+
+    fn release(&mut self, timeout: Duration) -> ReleaseOutcome {
+        self.job_running = None;
+        self.await_release(timeout)
+    }
+
+    fn await_release(&self, timeout: Duration) -> ReleaseOutcome {
+        let deadline = Instant::now() + timeout;
+        loop {
+            match self.next_event(Some(deadline)) {
+                Some(SupervisorEvent::Released(outcome)) => return outcome,
+                Some(_) => {}
+                None => return ReleaseOutcome::Failed,
+            }
+        }
+    }
+
+    fn run_job(&mut self, fence: i64, lease: ConfirmedLease) -> io::Result<ExitCode> {
+        let mut schedule = StopSchedule::new(lease, self.target.exec.grace);
+        let status = SupervisedJob::spawn(&self.target, fence).map(|job| self.supervise(job, &mut schedule));
+        let mut is_lost = schedule.loss().is_some();
+        match self.release(if is_lost { CLEANUP_TIMEOUT } else { ANSWER_MAX }) {
+            ReleaseOutcome::NotHeld if !is_lost => {
+                report(&format!("the lock '{}' was lost before the command ended", self.key()));
+                is_lost = true;
+            }
+            ReleaseOutcome::Failed if !is_lost => {
+                report(&format!("could not release '{}'; it stays locked until its lease ends", self.key()));
+            }
+            _ => {}
+        }
+        if let Some(reporter) = self.reporter.take() {
+            let _ = reporter.join();
+        }
+        // A lock that was lost is no success.
+        status.map(|status| ExitCode::from(if is_lost && status == 0 { FAILURE } else { status }))
+    }
+
+    /// Returns the command's status when the job's last process is gone.
+    fn supervise(&mut self, mut job: SupervisedJob, schedule: &mut StopSchedule) -> u8 {
+        if schedule.poll(Instant::now()).0 == JobAction::Run {
+            job.start();
+        }
+        let (mut last_action, mut next_scan_at) = (JobAction::Run, Instant::now());
+        while job.reap() {
+            let now = Instant::now();
+            if job.status().is_some() {
+                schedule.stop(now);
+            }
+            let (action, mut wake_at) = schedule.poll(now);
+            if let Some(loss) = schedule.loss() {
+                self.report_loss(loss);
+            }
+            if action != JobAction::Run {
+                if action != last_action || next_scan_at <= now {
+                    if action == JobAction::Kill {
+                        job.kill()
+                    } else {
+                        job.terminate()
+                    }
+                    (last_action, next_scan_at) = (action, Instant::now() + family::LOOK_EVERY);
+                }
+                wake_at = Some(wake_at.map_or(next_scan_at, |at| at.min(next_scan_at)));
+            }
+            for event in self.next_event(wake_at).into_iter().chain(self.events.try_iter()) {
+                match event {
+                    SupervisorEvent::Signal(received) => job.forward(received),
+                    SupervisorEvent::WrapperDied => schedule.stop(Instant::now()),
+                    SupervisorEvent::Confirmed(lease) => schedule.confirm(lease),
+                    SupervisorEvent::Lost(loss) => schedule.lose(loss, Instant::now()),
+                    _ => {}
+                }
+            }
+        }
+        if let Some(loss) = schedule.loss() {
+            self.report_loss(loss);
+        }
+        job.status().unwrap_or(FAILURE)
+    }
+
+    fn report_loss(&mut self, loss: &LockLoss) {
+        if self.reporter.is_none() {
+            let message =
+                format!("the lock '{}' is lost ({}); stopping the command", self.key(), escaped(loss.reason()));
+            self.reporter = thread::Builder::new().spawn(move || report(&message)).ok();
+        }
+    }
+}
