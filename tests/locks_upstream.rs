@@ -3,6 +3,8 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod common;
+#[path = "locks_upstream/lease_loss.rs"]
+mod lease_loss;
 
 use common::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, eventually, within};
 use std::time::{Duration, Instant};

@@ -10,7 +10,7 @@ use super::deadlock::Waiting;
 use super::detached::Detached;
 use super::hand_over::FaultWatch;
 use super::hurry::Hurry;
-use super::keepalive::Granted;
+use super::keepalive::{FirstLease, Granted, LeaseOutcome};
 use super::shards::{CallWord, Entered, Fed, Next};
 use super::{Asker, Coordinator, LockReply, seen};
 use crate::commands::lock_args::{AcquireArgs, Bond};
@@ -55,6 +55,8 @@ pub(super) struct Stay<C: Caller> {
     /// `None` while it passes.
     bell: Option<Arc<Notify>>,
     is_answered: bool,
+    /// A new grant that goes back if the call ends before its lease is renewed.
+    undelivered: Option<Arc<[u8]>>,
     /// While it is known to wait.
     waiting: Option<Waiting>,
 }
@@ -63,6 +65,9 @@ impl<C: Caller> Drop for Stay<C> {
     fn drop(&mut self) {
         // In this order: the line must know of a give-back before it hears of a repeat.
         self.leave();
+        if let Some(value) = self.undelivered.take() {
+            self.give_back(value);
+        }
         if self.asked.may_wait
             && let Some(fed) = self.coordinator.shards.end_delivery(&self.key, self.asked.call, self.coordinator.now())
         {
@@ -75,7 +80,7 @@ impl<C: Caller> Stay<C> {
     /// Of a call that has entered its key without a line.
     pub(super) fn passing(coordinator: &Arc<Coordinator>, key: &LockKey, asked: AskedFor, service: &C) -> Self {
         let (coordinator, key, service) = (coordinator.clone(), key.clone(), service.clone());
-        Stay { coordinator, key, asked, service, bell: None, is_answered: false, waiting: None }
+        Stay { coordinator, key, asked, service, bell: None, is_answered: false, undelivered: None, waiting: None }
     }
 
     fn leave(&self) {
@@ -86,6 +91,12 @@ impl<C: Caller> Stay<C> {
         if let Some(fed) = self.coordinator.shards.leave(&self.key, self.asked.call, kept_ms(&self.asked.form), now) {
             self.coordinator.carry_out(fed, &self.key, &self.service);
         }
+    }
+
+    fn give_back(&self, value: Arc<[u8]>) {
+        let Stay { coordinator, key, asked, service, .. } = self;
+        let event = Event::GivesBack { value, lease_ms: kept_ms(&asked.form) };
+        coordinator.carry_out(coordinator.shards.feed_always(key, event, coordinator.now()), key, service);
     }
 
     /// Feeds an event of this call; what concerns others is carried out, what concerns the call returned.
@@ -130,13 +141,22 @@ impl<C: Caller> Stay<C> {
         asker: &Asker<C>,
         next: &mut Option<Next>,
         hurry: Option<&Hurry>,
+        lease: Option<&FirstLease>,
         is_there: impl Fn() -> bool,
     ) -> Option<Answer> {
         let answer = self.goes_on(asker, next, hurry).await;
         self.is_answered = true;
         self.waiting = None;
-        let Stay { coordinator, key, asked, service, .. } = &*self;
+        let (coordinator, key, asked, service) = (&self.coordinator, &self.key, &self.asked, &self.service);
         let Answer::Granted { grant, is_new } = &answer else { return Some(answer) };
+        if let Some(lease) = lease.filter(|lease| lease.needs_renewal(coordinator)) {
+            self.undelivered = is_new.then(|| grant.value.clone());
+            let renewal = lease.renew(coordinator, (service, &asker.user), (key, &grant.value), asked.deadline);
+            if !Box::pin(renewal).await {
+                return Some(Answer::Unavailable("the upstream did not confirm the lease in time".into()));
+            }
+            self.undelivered = None;
+        }
         if coordinator.is_told_later()
             && let Err(line) =
                 Box::pin(coordinator.confirmed_by_replicas(key, (grant, *is_new), &asked.form, service)).await
@@ -145,8 +165,7 @@ impl<C: Caller> Stay<C> {
         }
         if !is_there() {
             if *is_new && grant.fence.0 > 0 {
-                let event = Event::GivesBack { value: grant.value.clone(), lease_ms: kept_ms(&asked.form) };
-                coordinator.carry_out(coordinator.shards.feed_always(key, event, coordinator.now()), key, service);
+                self.give_back(grant.value.clone());
             }
             return None;
         }
@@ -239,14 +258,15 @@ impl Coordinator {
             Ok(counted) => counted,
             Err(line) => return (LockReply::Error(line), 0),
         };
-        let lease_ms = kept_ms(&asked.form);
-        let answer = self.wait_for(asker, key, asked, None, is_there).await;
-        (self.acquire_ends(asker, key, args, lease_ms, answer).await, lease_ms)
+        let lease = FirstLease::new(kept_ms(&asked.form), args.bond, self.now());
+        let answer = self.wait_for(asker, key, asked, None, Some(&lease), is_there).await;
+        (self.acquire_ends(asker, key, args, &lease, answer).await, lease.lease_ms)
     }
 
     /// Whether `answer` can go to its client as it is: neither [`Stay::answer`] nor [`Coordinator::acquire_ends`] would await anything.
-    pub(super) fn is_final(&self, answer: &Answer) -> bool {
-        !matches!(answer, Answer::Granted { is_new, .. } if !is_new || self.is_told_later())
+    pub(super) fn is_final(&self, answer: &Answer, lease: Option<&FirstLease>) -> bool {
+        let Answer::Granted { is_new, .. } = answer else { return true };
+        *is_new && !self.is_told_later() && !lease.is_some_and(|lease| lease.needs_renewal(self))
     }
 
     /// The reply for `answer`, which is `None` where the client had left.
@@ -255,14 +275,14 @@ impl Coordinator {
         asker: &Asker<C>,
         key: &LockKey,
         args: &AcquireArgs,
-        lease_ms: u64,
+        lease: &FirstLease,
         answer: Option<Answer>,
     ) -> LockReply {
         let Some(answer) = answer else { return LockReply::Nil };
         if let Answer::Granted { grant, is_new: false } = &answer {
-            Box::pin(self.ends_in_time(asker, key, &args.owner, lease_ms, &grant.value)).await;
+            Box::pin(self.ends_in_time(asker, key, &args.owner, lease.lease_ms, &grant.value)).await;
         }
-        self.acquire_reply(asker, key, args, lease_ms, answer)
+        self.acquire_reply(asker, key, args, lease, answer)
     }
 
     /// The holder has asked again, and has a fresh lease: it ends with the time for which the lock may be held.
@@ -277,7 +297,7 @@ impl Coordinator {
         let Some(left_ms) = self.left_to_hold(key, &asker.user, value) else { return };
         let fence = Fields::read(value).map(|fields| fields.fence);
         if left_ms < lease_ms {
-            let extended = self.store.extend(&asker.service, key, owner.as_bytes(), fence, left_ms.max(1), true).await;
+            let extended = self.set_lease(&asker.service, key, owner.as_bytes(), fence, left_ms.max(1), true).await;
             if let Err(error) = extended {
                 tracing::warn!(%key, %error, "a lock may exceed max_hold until its lease expires");
             }
@@ -291,6 +311,7 @@ impl Coordinator {
         key: &LockKey,
         mut asked: AskedFor,
         hurry: Option<&Hurry>,
+        lease: Option<&FirstLease>,
         is_there: impl Fn() -> bool,
     ) -> Option<Answer> {
         // Where too many of its user wait, the call has what its try brings.
@@ -311,7 +332,7 @@ impl Coordinator {
             let next = stay.sort_out(fed);
             (stay, next, is_crowded_out)
         };
-        let answer = stay.answer(asker, &mut next, hurry, is_there).await?;
+        let answer = stay.answer(asker, &mut next, hurry, lease, is_there).await?;
         if let Some(line) = too_many.filter(|_| answer == Answer::NotGranted) {
             return Some(Answer::Failed(line.into()));
         }
@@ -350,11 +371,12 @@ impl Coordinator {
         asker: &Asker<C>,
         key: &LockKey,
         args: &AcquireArgs,
-        lease_ms: u64,
+        lease: &FirstLease,
         answer: Answer,
     ) -> LockReply {
         match answer {
             Answer::Granted { grant, .. } => {
+                let (lease_ms, start) = (lease.lease_ms, lease.start());
                 self.record_grant(asker, key, (&args.owner, grant.fence), lease_ms, self.now());
                 let fence = grant.fence.0;
                 if args.bond == Bond::None {
@@ -366,7 +388,7 @@ impl Coordinator {
                     let left_ms = self.left_to_hold(&key, &asker.user, &grant.value);
                     let ends = left_ms.map(|left_ms| self.now().plus_ms(left_ms));
                     let (value, bond) = (grant.value, args.bond);
-                    asker.keepalives.begins(self, Granted { key, owner, value, lease_ms, bond, ends, service });
+                    asker.keepalives.begins(self, Granted { key, owner, value, lease_ms, start, bond, ends, service });
                 }
                 LockReply::Integer(i64::try_from(fence).unwrap_or(i64::MAX))
             }
@@ -424,7 +446,21 @@ fn attempt_once<C: Caller>(
         let times = Times { stands: coordinator.standing_fence(&key), ..coordinator.times(&turn) };
         let ask = Ask { call: asked.call, form: asked.form, level: asked.level, standing };
         let is_rule_key = coordinator.settings.lock_keys.matches(&key.name);
+        // If the owner holds the lock, this replaces its lease.
+        let ticket = match &ask.form {
+            Form::Lock { owner, lease_ms, .. } => {
+                Some(coordinator.keepalives.begin_extension(&key, owner.as_bytes(), *lease_ms, || coordinator.now()))
+            }
+            Form::Plain { .. } => None,
+        };
         let acquired = coordinator.store.acquire(&caller, &key, &ask, &turn.offers, times, is_rule_key).await;
+        if let Some(ticket) = ticket {
+            ticket.finish(match &acquired {
+                // The script leaves the lease alone for `ACQUIREALL`, and sets it for a call that is sent again.
+                Ok(Acquired::Repeated(grant, before)) if grant.value == *before => LeaseOutcome::Unknown,
+                acquired => LeaseOutcome::of(acquired, |acquired| matches!(acquired, Acquired::Repeated(..))),
+            });
+        }
         coordinator.has_tried(&key, ask.call, &turn, acquired, &service)
     }
 }

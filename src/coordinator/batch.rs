@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::acquire::{Stay, kept_ms};
 use super::detached::Errand;
 use super::hand_over::FaultWatch;
+use super::keepalive::FirstLease;
 use super::release::HoldToEnd;
 use super::set_nx::is_about_rights;
 use super::shards::Next;
@@ -154,7 +155,10 @@ impl Coordinator {
     }
 
     fn can_renew(&self, key: &LockKey, args: &AcquireArgs) -> bool {
-        args.bond == Bond::None || (self.fit.misfit().is_none() && self.keepalives.has_room(key, args.owner.as_bytes()))
+        // A repeat of a renewed lock moves its deadline, which only a call of its own does.
+        let owner = args.owner.as_bytes();
+        !self.keepalives.is_renewed(key, owner)
+            && (args.bond == Bond::None || (self.fit.misfit().is_none() && self.keepalives.has_room(key, owner)))
     }
 
     /// `None` where the call needs a line, the other nodes' count of its user's locks, or a script context of its own.
@@ -239,7 +243,12 @@ enum AfterTry<C: Caller> {
 }
 
 impl<C: Caller> BatchEnd<'_, C> {
-    fn after(&self, first: FirstTry, reply: Result<ScriptReply, StoreError>) -> AfterTry<C> {
+    fn after(
+        &self,
+        first: FirstTry,
+        lease: Option<&FirstLease>,
+        reply: Result<ScriptReply, StoreError>,
+    ) -> AfterTry<C> {
         let BatchEnd { coordinator, asker, key, .. } = self;
         let (FirstTry { asked, ask, line }, store) = (first, &coordinator.store);
         let _fault = FaultWatch::watch(coordinator, key, line);
@@ -255,14 +264,15 @@ impl<C: Caller> BatchEnd<'_, C> {
             return AfterTry::Abandoned;
         }
         match tried() {
-            Some(Next::Answer(answer)) if coordinator.is_final(&answer) => AfterTry::Answered(answer),
+            Some(Next::Answer(answer)) if coordinator.is_final(&answer, lease) => AfterTry::Answered(answer),
             next => AfterTry::GoesOn(Box::new((stay(asked), next))),
         }
     }
 
     fn of_acquire(self, args: AcquireArgs, first: FirstTry, reply: Result<ScriptReply, StoreError>) -> Concluded {
         let lease_ms = kept_ms(&first.asked.form);
-        let after = self.after(first, reply);
+        let lease = FirstLease::new(lease_ms, args.bond, self.span.since);
+        let after = self.after(first, Some(&lease), reply);
         let BatchEnd { coordinator, asker, by, key, span, .. } = self;
         let asking = || coordinator.asks_since(slice::from_ref(&key), args.owner.as_bytes(), by, 0, span.since);
         let (mut stay, mut next) = match after {
@@ -272,7 +282,7 @@ impl<C: Caller> BatchEnd<'_, C> {
                 return Concluded::Abandoned;
             }
             AfterTry::Answered(answer) => {
-                let reply = coordinator.acquire_reply(asker, &key, &args, lease_ms, answer);
+                let reply = coordinator.acquire_reply(asker, &key, &args, &lease, answer);
                 asking().ends_at(&reply, lease_ms, span.now);
                 coordinator.note_refusal(asker, Some(&key), &reply);
                 return Concluded::Lock(Eventually::Now(reply));
@@ -281,8 +291,8 @@ impl<C: Caller> BatchEnd<'_, C> {
         let (coordinator, asker, by) = (coordinator.clone(), asker.clone(), by.clone());
         Concluded::Lock(Eventually::Later(Box::pin(async move {
             let asking = coordinator.asks_since(slice::from_ref(&key), args.owner.as_bytes(), &by, 0, span.since);
-            let answer = stay.answer(&asker, &mut next, None, || true).await;
-            let reply = coordinator.acquire_ends(&asker, &key, &args, lease_ms, answer).await;
+            let answer = stay.answer(&asker, &mut next, None, Some(&lease), || true).await;
+            let reply = coordinator.acquire_ends(&asker, &key, &args, &lease, answer).await;
             asking.ends(&reply, lease_ms);
             coordinator.note_refusal(&asker, Some(&key), &reply);
             reply
@@ -290,7 +300,7 @@ impl<C: Caller> BatchEnd<'_, C> {
     }
 
     fn of_set_nx(self, ask: SetNx, first: FirstTry, reply: Result<ScriptReply, StoreError>) -> Concluded {
-        let after = self.after(first, reply);
+        let after = self.after(first, None, reply);
         let BatchEnd { coordinator, asker, by, key, span, .. } = self;
         let answer = match after {
             AfterTry::Abandoned => {
@@ -302,7 +312,7 @@ impl<C: Caller> BatchEnd<'_, C> {
                 let (coordinator, asker, ask, (mut stay, mut next)) =
                     (coordinator.clone(), asker.clone(), ask.clone(), *rest);
                 Eventually::Later(Box::pin(async move {
-                    let answer = stay.answer(&asker, &mut next, None, || true).await;
+                    let answer = stay.answer(&asker, &mut next, None, None, || true).await;
                     coordinator.set_nx_answer(&asker, &key, &ask, answer)
                 }))
             }

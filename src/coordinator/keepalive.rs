@@ -3,6 +3,8 @@
 
 mod all;
 mod bell;
+mod deadline;
+mod first_lease;
 mod kept;
 mod news;
 mod renewal;
@@ -14,10 +16,13 @@ use std::task::Waker;
 
 pub(super) use self::all::AllKeepalives;
 use self::bell::RenewalBell;
+pub(super) use self::deadline::LeaseOutcome;
+use self::deadline::deadline_of;
+pub(super) use self::first_lease::FirstLease;
 use self::kept::{KeptLock, KeptLocks};
 pub use self::news::LostLock;
 use self::news::LostNews;
-use self::renewal::{RenewalWay, Service};
+use self::renewal::{EXPIRED, RenewalWay, Service};
 use super::{Coordinator, holder};
 use crate::commands::lock_args::Bond;
 use crate::domain::{Db, LockKey, Moment, OwnerId};
@@ -27,6 +32,8 @@ use crate::upstream::call::Caller;
 
 /// So many ephemeral locks are released in one go when their connection closes; then others have their turn.
 const RELEASED_AT_ONCE: usize = 64;
+/// The shortest pause between renewals shortly before the deadline, in ms.
+const LAST_RETRY_MS: u64 = 20;
 
 /// The locks that are renewed over one connection. The session makes one, and gives a clone to each command; when it drops the last of them,
 /// renewals stop and ephemeral locks are released.
@@ -52,6 +59,8 @@ pub(super) struct Granted<C> {
     pub owner: OwnerId,
     pub value: Arc<[u8]>,
     pub lease_ms: u64,
+    /// The lease began no earlier than this.
+    pub start: Moment,
     pub bond: Bond,
     /// It may not be held for longer.
     pub ends: Option<Moment>,
@@ -84,7 +93,7 @@ impl Keepalives {
         let is_its = |lock: &KeptLock| holder(&lock.value) == owner.as_bytes();
         let has_ended = self.0.kept.borrow_mut().take(key, is_its).is_some();
         if has_ended {
-            coordinator.keepalives.ends(key, owner.as_bytes());
+            coordinator.keepalives.ends(key, owner.as_bytes(), self.0.bell());
         }
         has_ended
     }
@@ -103,20 +112,21 @@ impl Keepalives {
 
     /// A lock that was granted just now is renewed from here on.
     pub(super) fn begins<C: Caller>(&self, coordinator: &Arc<Coordinator>, granted: Granted<C>) {
-        let Granted { key, owner, value, lease_ms, bond, ends, service } = granted;
-        let now = coordinator.now();
-        let (until, due) = (now.plus_ms(lease_ms), now.plus_ms((lease_ms / 2).max(1)));
-        let lock = KeptLock { value, lease_ms, bond, until, ends: ends.unwrap_or(Moment(u64::MAX)), due };
-        coordinator.keepalives.begins(&key, owner.as_bytes(), self.0.bell.get_or_init(Arc::default));
+        let Granted { key, owner, value, lease_ms, start, bond, ends, service } = granted;
+        let (now, ends) = (coordinator.now(), ends.unwrap_or(Moment(u64::MAX)));
+        let first_lease_ms = lease_ms.min(ends.since_us(start) / 1000);
+        let lock = KeptLock { value, lease_ms, bond, ends, due: start.plus_ms(first_lease_ms / 2) };
+        coordinator.keepalives.begins(&key, owner.as_bytes(), self.0.bell(), deadline_of(start, first_lease_ms));
         let (before, is_sooner) = self.0.kept.borrow_mut().keep(&key, lock);
         if let Some(before) = before {
             let older = holder(&before.value);
             // Another has it now: whoever had it over this connection has lost it, unless he let go of it over another one.
             if older != owner.as_bytes() && !coordinator.keepalives.has_let_go(&key, older) {
-                let reason = if now >= before.until { "expired" } else { "taken" };
+                let is_expired = coordinator.keepalives.check_deadline(&key, older, now) <= now;
+                let reason = if is_expired { EXPIRED } else { "taken" };
                 self.0.has_lost(coordinator, &key, &before, reason);
             }
-            coordinator.keepalives.ends(&key, older);
+            coordinator.keepalives.ends(&key, older, self.0.bell());
         }
         let mut ways = self.0.ways.borrow_mut();
         if !ways.iter().any(|(db, _)| *db == key.db) {
@@ -166,15 +176,28 @@ impl KeepaliveConnection {
         self.ways.borrow().iter().find(|(known, _)| *known == db).map(|(_, way)| way.clone())
     }
 
-    /// A lock is to be renewed again so much later.
+    fn bell(&self) -> &Arc<RenewalBell> {
+        self.bell.get_or_init(Arc::default)
+    }
+
+    /// A lock is to be renewed again so much later, or sooner if its deadline is near.
     fn is_due_in(self: &Rc<Self>, coordinator: &Arc<Coordinator>, key: &LockKey, pause_ms: u64) {
-        let is_sooner = self.kept.borrow_mut().is_due(key, coordinator.now().plus_ms(pause_ms));
+        let (now, mut kept) = (coordinator.now(), self.kept.borrow_mut());
+        let Some(lock) = kept.get_mut(key) else { return };
+        let deadline = coordinator.keepalives.check_deadline(key, holder(&lock.value), now);
+        let mut due = now.plus_ms(pause_ms);
+        if deadline < lock.ends {
+            let left_ms = deadline.since_us(now) / 1000;
+            due = due.min(now.plus_ms((left_ms / 3 * 2).max(LAST_RETRY_MS))).min(deadline);
+        }
+        let is_sooner = kept.is_due(key, due);
+        drop(kept);
         self.is_minded(coordinator, is_sooner);
     }
 
     /// There is something to renew, before all else where it `is_sooner`.
     fn is_minded(self: &Rc<Self>, coordinator: &Arc<Coordinator>, is_sooner: bool) {
-        let bell = self.bell.get_or_init(Arc::default);
+        let bell = self.bell();
         if self.is_minded.replace(true) {
             if is_sooner {
                 bell.rings();
@@ -191,6 +214,7 @@ impl KeepaliveConnection {
     fn has_lost(&self, coordinator: &Coordinator, key: &LockKey, lock: &KeptLock, reason: &'static str) {
         let Some(owner) = OwnerId::new(holder(&lock.value)) else { return };
         coordinator.note_loss(key, &owner, &lock.value, reason);
+        self.news.reserve(self.kept.borrow().len());
         self.news.add(LostLock { key: key.name.clone(), owner, reason });
     }
 }
@@ -206,12 +230,12 @@ impl Drop for KeepaliveConnection {
             return;
         }
         // The releases count as under way from this moment.
-        let errand = way.errand();
+        let (errand, bell) = (way.errand(), self.bell().clone());
         tokio::task::spawn_local(async move {
             let _errand = errand;
             for (at, (key, lock)) in locks.into_iter().enumerate() {
                 if let Some((_, way)) = ways.iter().find(|(db, _)| *db == key.db) {
-                    way.connection_has_closed(&key, &lock);
+                    way.connection_has_closed(&key, &lock, &bell);
                 }
                 if at % RELEASED_AT_ONCE == RELEASED_AT_ONCE - 1 {
                     tokio::task::yield_now().await;

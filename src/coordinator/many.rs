@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use super::detached::Detached;
+use super::keepalive::{FirstLease, LeaseOutcome};
 use super::{Asker, Coordinator, LockReply, integer};
 use crate::commands::lock_args::{AcquireAllArgs, AcquireArgs, Bond};
 use crate::domain::{CallId, Level, LockKey, Moment, OwnerId, Replicas};
@@ -291,7 +292,8 @@ impl Coordinator {
             bond: Bond::None,
         };
         let asked = self.asked_for(&for_one, key, &asker.user);
-        match self.wait_for(asker, key, asked, None, is_there).await {
+        let lease = FirstLease::new(IN_THE_WAY_MS, Bond::None, self.now());
+        match self.wait_for(asker, key, asked, None, None, is_there).await {
             None => Err(LockReply::Nil),
             Some(Answer::Granted { grant, is_new }) => Ok(is_new.then(|| Bridge {
                 coordinator: self.clone(),
@@ -301,7 +303,7 @@ impl Coordinator {
                 since: self.now(),
                 is_kept: false,
             })),
-            Some(answer) => Err(self.acquire_reply(asker, key, &for_one, IN_THE_WAY_MS, answer)),
+            Some(answer) => Err(self.acquire_reply(asker, key, &for_one, &lease, answer)),
         }
     }
 
@@ -355,7 +357,7 @@ impl Coordinator {
         let is_rule_key = |key: &LockKey| self.settings.lock_keys.matches(&key.name);
         let mut groups = self.store.groups(keys);
         if groups.len() < 2 {
-            return self.store.acquire_all(caller, keys, asked, is_rule_key).await;
+            return self.take_group(caller, keys, asked).await;
         }
         let mut all: Vec<Option<Taken>> = vec![None; keys.len()];
         for is_last_pass in [false, true] {
@@ -367,7 +369,7 @@ impl Coordinator {
                 let group: Vec<LockKey> = places.iter().map(|place| keys[*place].clone()).collect();
                 let outcome = match is_last_pass {
                     false => self.store.take_for_now(caller, &group, asked, is_rule_key).await,
-                    true => self.store.acquire_all(caller, &group, asked, is_rule_key).await,
+                    true => self.take_group(caller, &group, asked).await,
                 };
                 let why = match outcome {
                     Ok(AllAcquired::Granted(taken)) => {
@@ -393,6 +395,23 @@ impl Coordinator {
             }
         }
         Ok(AllAcquired::Granted(all.into_iter().flatten().collect()))
+    }
+
+    /// Takes the keys of one slot. Those that the owner holds get a new lease, which moves the deadline of a renewed lock.
+    async fn take_group<C: Caller>(
+        &self,
+        caller: &C,
+        keys: &[LockKey],
+        asked: &AllAsked<'_>,
+    ) -> Result<AllAcquired, StoreError> {
+        let renewed = keys.iter().filter(|key| self.keepalives.is_renewed(key, asked.owner));
+        let tickets: Vec<_> = renewed
+            .map(|key| self.keepalives.begin_extension(key, asked.owner, asked.lease_ms, || self.now()))
+            .collect();
+        let taken = self.store.acquire_all(caller, keys, asked, |key| self.settings.lock_keys.matches(&key.name)).await;
+        let outcome = LeaseOutcome::of(&taken, |taken| matches!(taken, AllAcquired::Granted(_)));
+        tickets.into_iter().for_each(|ticket| ticket.finish(outcome));
+        taken
     }
 
     /// Whether the owner held the lock before this call. A bridge does not count, nor does a grant that is being given back.

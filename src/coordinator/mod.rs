@@ -547,7 +547,7 @@ impl Coordinator {
             let extended = loop {
                 let owner = owner.as_bytes();
                 tries += 1;
-                match coordinator.store.extend(&caller, &key, owner, fence, lease_ms, is_rule_key).await {
+                match coordinator.set_lease(&caller, &key, owner, fence, lease_ms, is_rule_key).await {
                     Err(StoreError::Call(CallError::Lost(_))) if tries < EXTEND_TRIES_MAX => {}
                     extended => break extended,
                 }

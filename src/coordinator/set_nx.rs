@@ -87,7 +87,7 @@ impl Coordinator {
         };
         let answer = tokio::select! {
             biased;
-            answer = self.wait_for(asker, &key, asked, Some(hurry), is_there) => answer,
+            answer = self.wait_for(asker, &key, asked, Some(hurry), None, is_there) => answer,
             () = is_hurried => unreachable!("it only hurries the call"),
         };
         self.set_nx_answer(asker, &key, &ask, answer)

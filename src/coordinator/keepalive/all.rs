@@ -1,5 +1,5 @@
 //! Which owners have locks renewed over connections of this node, so that a release over one connection is not taken for a loss on
-//! another. Costs nothing while none is.
+//! another, and a lease that is set over one connection counts on all. Costs nothing while none is.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use dashmap::DashMap;
 
 use super::bell::RenewalBell;
-use crate::domain::{Hashing, LockKey};
+use super::deadline::{HoldDeadline, LeaseOutcome, deadline_of};
+use crate::domain::{Hashing, LockKey, Moment};
 
 /// What a renewed lock costs beside its names, in bytes, at most: three entries in lists, and the rest of its value.
 const COST: u64 = 512;
@@ -20,12 +21,47 @@ fn cost(key: &LockKey, owner: &[u8]) -> u64 {
 
 #[derive(Debug, Default)]
 struct Renewed {
-    /// Connections that renew this owner's lock.
-    connections: u32,
+    /// One for each connection that renews this owner's lock, the newest last.
+    bells: Box<[Arc<RenewalBell>]>,
     /// The owner has let go of it since the last of them began.
     has_let_go: bool,
-    /// Rings for the last of them.
-    bell: Option<Arc<RenewalBell>>,
+    deadline: HoldDeadline,
+}
+
+impl Renewed {
+    /// If the deadline moves closer, every connection renews at once, which also restarts its timer.
+    fn change_deadline(&mut self, key: &LockKey, change: impl FnOnce(&mut HoldDeadline)) {
+        let before = self.deadline.get();
+        change(&mut self.deadline);
+        if self.deadline.get() < before {
+            self.bells.iter().for_each(|bell| bell.rings_for(key));
+        }
+    }
+}
+
+/// A request in flight that sets the lease of a lock. It does nothing unless the lock is renewed. If it is dropped, its outcome is unknown.
+pub(in crate::coordinator) struct LeaseTicket<'a> {
+    all: &'a AllKeepalives,
+    key: &'a LockKey,
+    /// The lock's number and the request's ID.
+    request: Option<(u64, u64)>,
+    outcome: LeaseOutcome,
+}
+
+impl LeaseTicket<'_> {
+    pub fn finish(mut self, outcome: LeaseOutcome) {
+        self.outcome = outcome;
+    }
+}
+
+impl Drop for LeaseTicket<'_> {
+    fn drop(&mut self) {
+        if let Some((number, id)) = self.request
+            && let Some(mut lock) = self.all.locks.get_mut(&number)
+        {
+            lock.change_deadline(self.key, |deadline| deadline.end(id, self.outcome));
+        }
+    }
 }
 
 /// All of the process.
@@ -38,6 +74,7 @@ pub struct AllKeepalives {
     bytes: AtomicU64,
     /// Beyond it no lock is renewed that is not renewed already.
     bytes_max: AtomicU64,
+    next_request_id: AtomicU64,
 }
 
 impl AllKeepalives {
@@ -58,13 +95,14 @@ impl AllKeepalives {
     }
 
     /// A lock was granted, and is renewed over a connection, which has this `bell`.
-    pub fn begins(&self, key: &LockKey, owner: &[u8], bell: &Arc<RenewalBell>) {
+    pub fn begins(&self, key: &LockKey, owner: &[u8], bell: &Arc<RenewalBell>, deadline: Moment) {
         self.count.fetch_add(1, Ordering::SeqCst);
         self.bytes.fetch_add(cost(key, owner), Ordering::Relaxed);
         let mut lock = self.locks.entry(self.number(key, owner)).or_default();
-        lock.connections += 1;
         lock.has_let_go = false;
-        let older = lock.bell.replace(bell.clone()).filter(|older| !Arc::ptr_eq(older, bell));
+        lock.change_deadline(key, |known| known.reset(deadline));
+        let older = lock.bells.last().filter(|older| !Arc::ptr_eq(older, bell)).cloned();
+        lock.bells = lock.bells.iter().chain([bell]).cloned().collect();
         drop(lock);
         // The lock has another value now, and perhaps a shorter lease than the other connection reckons with.
         if let Some(older) = older {
@@ -73,13 +111,67 @@ impl AllKeepalives {
     }
 
     /// It is renewed over that connection no more.
-    pub fn ends(&self, key: &LockKey, owner: &[u8]) {
+    pub fn ends(&self, key: &LockKey, owner: &[u8], bell: &Arc<RenewalBell>) {
         self.locks.remove_if_mut(&self.number(key, owner), |_, lock| {
-            lock.connections -= 1;
-            lock.connections == 0
+            let mut bells = std::mem::take(&mut lock.bells).into_vec();
+            if let Some(at) = bells.iter().position(|known| Arc::ptr_eq(known, bell)) {
+                bells.remove(at);
+            }
+            lock.bells = bells.into();
+            lock.bells.is_empty()
         });
         self.count.fetch_sub(1, Ordering::SeqCst);
         self.bytes.fetch_sub(cost(key, owner), Ordering::Relaxed);
+    }
+
+    /// When the holder has to be told that the lock is lost. Once that time has come, no reply changes it.
+    pub(super) fn check_deadline(&self, key: &LockKey, owner: &[u8], now: Moment) -> Moment {
+        let Some(mut lock) = self.locks.get_mut(&self.number(key, owner)) else { return now };
+        let deadline = lock.deadline.get();
+        if deadline <= now {
+            lock.deadline.expire();
+        }
+        deadline
+    }
+
+    /// To be called before an extension or a repeat is sent, which replaces the lease with `lease_ms`.
+    pub(in crate::coordinator) fn begin_extension<'a>(
+        &'a self,
+        key: &'a LockKey,
+        owner: &[u8],
+        lease_ms: u64,
+        now: impl FnOnce() -> Moment,
+    ) -> LeaseTicket<'a> {
+        self.begin_request(key, owner, |deadline, id| {
+            let now = now();
+            deadline.begin(id, now, deadline_of(now, lease_ms), true);
+        })
+    }
+
+    /// To be called before a renewal is sent, whose success makes `proves` the deadline.
+    pub(super) fn begin_renewal<'a>(
+        &'a self,
+        key: &'a LockKey,
+        owner: &[u8],
+        now: Moment,
+        proves: Moment,
+    ) -> LeaseTicket<'a> {
+        self.begin_request(key, owner, |deadline, id| deadline.begin(id, now, proves, false))
+    }
+
+    fn begin_request<'a>(
+        &'a self,
+        key: &'a LockKey,
+        owner: &[u8],
+        begin: impl FnOnce(&mut HoldDeadline, u64),
+    ) -> LeaseTicket<'a> {
+        let lock = (self.count() > 0).then(|| self.locks.get_mut(&self.number(key, owner))).flatten();
+        let request = lock.map(|mut lock| {
+            let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+            lock.change_deadline(key, |deadline| begin(deadline, id));
+            (*lock.key(), id)
+        });
+        LeaseTicket { all: self, key, request, outcome: LeaseOutcome::Unknown }
     }
 
     /// The owner has released the lock, or given it away.
@@ -98,7 +190,7 @@ impl AllKeepalives {
         if self.count() == 0 {
             return;
         }
-        if let Some(bell) = self.locks.get(&self.number(key, owner)).and_then(|lock| lock.bell.clone()) {
+        if let Some(bell) = self.locks.get(&self.number(key, owner)).and_then(|lock| lock.bells.last().cloned()) {
             bell.rings_for(key);
         }
     }
@@ -130,17 +222,17 @@ mod tests {
     #[test]
     fn a_release_over_one_connection_is_known_to_the_other() {
         let (all, key, bell) = (AllKeepalives::default(), LockKey::new(0, b"k"), Arc::default());
-        all.begins(&key, b"ann", &bell);
-        all.begins(&key, b"ann", &bell);
+        all.begins(&key, b"ann", &bell, Moment(1));
+        all.begins(&key, b"ann", &bell, Moment(1));
         all.lets_go(&key, b"bob");
         assert!(!all.has_let_go(&key, b"ann"));
         all.lets_go(&key, b"ann");
-        all.ends(&key, b"ann");
+        all.ends(&key, b"ann", &bell);
         assert!(all.has_let_go(&key, b"ann"));
-        all.begins(&key, b"ann", &bell);
+        all.begins(&key, b"ann", &bell, Moment(1));
         assert!(!all.has_let_go(&key, b"ann"), "a new grant is a new hold");
-        all.ends(&key, b"ann");
-        all.ends(&key, b"ann");
+        all.ends(&key, b"ann", &bell);
+        all.ends(&key, b"ann", &bell);
         assert_eq!((all.count(), all.locks.len()), (0, 0));
     }
 
@@ -148,7 +240,7 @@ mod tests {
     fn who_renews_a_lock_is_told_that_it_was_taken() {
         let (all, key, bell) = (AllKeepalives::default(), LockKey::new(0, b"k"), Arc::<RenewalBell>::default());
         all.is_to_be_looked_at(&key, b"ann");
-        all.begins(&key, b"ann", &bell);
+        all.begins(&key, b"ann", &bell, Moment(1));
         all.is_to_be_looked_at(&key, b"bob");
         assert_eq!(bell.take_looks(), []);
         all.is_to_be_looked_at(&key, b"ann");
@@ -159,17 +251,17 @@ mod tests {
     #[test]
     fn one_more_has_room_while_all_together_keep_less_than_they_may() {
         let key = |name: &str| LockKey::new(0, name.as_bytes());
-        let all = AllKeepalives::new(2 * cost(&key("a"), b"ann"));
+        let (all, bell) = (AllKeepalives::new(2 * cost(&key("a"), b"ann")), Arc::default());
         for name in ["a", "b"] {
             assert!(all.has_room(&key(name), b"ann"));
-            all.begins(&key(name), b"ann", &Arc::default());
+            all.begins(&key(name), b"ann", &bell, Moment(1));
         }
         assert!(!all.has_room(&key("c"), b"ann"));
         assert!(all.has_room(&key("a"), b"ann"), "it is renewed already");
-        all.ends(&key("b"), b"ann");
+        all.ends(&key("b"), b"ann", &bell);
         assert!(all.has_room(&key("c"), b"ann"));
         assert!(!all.has_room(&key("long"), b"ann"));
-        all.ends(&key("a"), b"ann");
+        all.ends(&key("a"), b"ann", &bell);
         assert_eq!(all.bytes.load(Ordering::Relaxed), 0);
     }
 }

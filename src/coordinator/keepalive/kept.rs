@@ -14,8 +14,6 @@ pub(super) struct KeptLock {
     pub value: Arc<[u8]>,
     pub lease_ms: u64,
     pub bond: Bond,
-    /// When its lease ends, as far as is known.
-    pub until: Moment,
     /// It may not be held for longer.
     pub ends: Moment,
     /// When it is renewed next, or ends; [`IN_FLIGHT`] while that is under way.
@@ -140,7 +138,7 @@ mod tests {
 
     fn lock(due_ms: u64) -> KeptLock {
         let value = b"ann"[..].into();
-        KeptLock { value, lease_ms: 10, bond: Bond::KeepAlive, until: at(due_ms + 5), ends: at(1000), due: at(due_ms) }
+        KeptLock { value, lease_ms: 10, bond: Bond::KeepAlive, ends: at(1000), due: at(due_ms) }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::task::Waker;
 
 use crate::domain::OwnerId;
 
-/// Losses that a connection is still to be told of; beyond that the oldest are left out.
+/// Losses that a connection is still to be told of, besides one for each lock that it held; beyond that the oldest are left out.
 const NEWS_MAX: usize = 1024;
 
 /// A renewed lock that its holder lost all the same.
@@ -17,7 +17,7 @@ pub struct LostLock {
     pub key: Arc<[u8]>,
     /// Who held it.
     pub owner: OwnerId,
-    /// `expired`: its lease ran out before it could be renewed; `taken`: another holds it; `freed`: somebody freed it; `max_hold`: it was
+    /// `expired`: its lease could not be renewed, and is about to end; `taken`: another holds it; `freed`: somebody freed it; `max_hold`: it was
     /// held for as long as it may be.
     pub reason: &'static str,
 }
@@ -27,6 +27,8 @@ pub struct LostLock {
 pub(super) struct LostNews {
     lost: RefCell<VecDeque<LostLock>>,
     are_there: Cell<bool>,
+    /// The most locks that the connection has had since it was last told of everything.
+    held_max: Cell<usize>,
     task: RefCell<Option<Waker>>,
 }
 
@@ -46,13 +48,22 @@ impl LostNews {
         let mut all = self.lost.borrow_mut();
         let next = all.pop_front();
         self.are_there.set(!all.is_empty());
+        if all.is_empty() {
+            self.held_max.set(0);
+            all.shrink_to(NEWS_MAX);
+        }
         next
+    }
+
+    /// The connection still has this many locks. An outage loses all of them before the session can push any.
+    pub fn reserve(&self, held: usize) {
+        self.held_max.set(self.held_max.get().max(held));
     }
 
     /// One more lock was lost.
     pub fn add(&self, lost: LostLock) {
         let mut all = self.lost.borrow_mut();
-        if all.len() == NEWS_MAX {
+        if all.len() >= NEWS_MAX + self.held_max.get() {
             all.pop_front();
         }
         all.push_back(lost);

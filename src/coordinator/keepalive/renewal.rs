@@ -7,28 +7,32 @@ use super::super::detached::Errand;
 use super::super::holds::HoldEnd;
 use super::super::{Coordinator, holder};
 use super::KeepaliveConnection;
+use super::bell::RenewalBell;
+use super::deadline::{LeaseOutcome, deadline_of};
 use super::kept::KeptLock;
 use crate::commands::lock_args::Bond;
-use crate::domain::{LockKey, Moment, OwnerId};
+use crate::domain::{Fence, LockKey, Moment, OwnerId};
 use crate::events::What;
 use crate::locks::Event;
 use crate::observe::fault::{Fault, caught};
-use crate::store::StoreError;
 use crate::store::value::{Fields, is_same_hold};
-use crate::upstream::call::Caller;
+use crate::store::{Outcome, StoreError};
+use crate::upstream::call::{CallError, Caller};
 
-/// The last lease outlasts the time for which a lock may be held by so much.
-const LAST_MARGIN_MS: u64 = 50;
+/// The last lease outlasts the time for which a lock may be held by so much, and by 1 % for clock drift.
+pub(super) const LAST_MARGIN_MS: u64 = 50;
 
 /// Why a lock was lost that could have been renewed.
 const HELD_TOO_LONG: &str = "max_hold";
+/// Why a lock was lost whose deadline came before a renewal was confirmed.
+pub(super) const EXPIRED: &str = "expired";
 
 /// How the locks of one database are renewed and released, whatever leads there.
 pub(super) trait RenewalWay {
     /// Renews the lock of `key` once; `connection` is told when it is due again.
     fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>);
     /// Its connection has closed: an ephemeral lock is released.
-    fn connection_has_closed(&self, key: &LockKey, lock: &KeptLock);
+    fn connection_has_closed(&self, key: &LockKey, lock: &KeptLock, bell: &Arc<RenewalBell>);
     /// Something is under way that nobody waits for.
     fn errand(&self) -> Errand;
 }
@@ -52,7 +56,7 @@ enum FoundInstead {
 impl<C: Caller> RenewalWay for Service<C> {
     fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>) {
         tokio::task::spawn_local(async move {
-            let pause_ms = match caught(self.renewed(&key, &connection)).await {
+            let pause_ms = match caught(self.renew_before_deadline(&key, &connection)).await {
                 Ok(pause_ms) => pause_ms,
                 Err(Fault) => Some(1),
             };
@@ -62,9 +66,9 @@ impl<C: Caller> RenewalWay for Service<C> {
         });
     }
 
-    fn connection_has_closed(&self, key: &LockKey, lock: &KeptLock) {
+    fn connection_has_closed(&self, key: &LockKey, lock: &KeptLock, bell: &Arc<RenewalBell>) {
         let (coordinator, owner) = (&self.coordinator, holder(&lock.value));
-        coordinator.keepalives.ends(key, owner);
+        coordinator.keepalives.ends(key, owner, bell);
         if lock.bond != Bond::Ephemeral {
             return;
         }
@@ -82,6 +86,42 @@ impl<C: Caller> RenewalWay for Service<C> {
 }
 
 impl<C: Caller> Service<C> {
+    /// As [`Service::renewed`], but gives the lock up at its deadline, however long the upstream takes to answer.
+    async fn renew_before_deadline(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
+        let mut renewal = std::pin::pin!(self.renewed(key, connection));
+        loop {
+            let deadline = self.enforce_deadline(key, connection)?;
+            tokio::select! {
+                biased;
+                pause_ms = &mut renewal => return pause_ms,
+                () = self.coordinator.sleep_until(deadline) => {}
+            }
+        }
+    }
+
+    /// Returns the lock's deadline. If that has come, it stops renewing the lock, tells the holder, and returns `None`.
+    fn enforce_deadline(&self, key: &LockKey, weak: &Weak<KeepaliveConnection>) -> Option<Moment> {
+        let (coordinator, connection, now) = (&self.coordinator, weak.upgrade()?, self.coordinator.now());
+        let (value, ends) = connection.kept.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.ends))?;
+        let owner = holder(&value);
+        let deadline = coordinator.keepalives.check_deadline(key, owner, now).min(ends);
+        if now < deadline {
+            return Some(deadline);
+        }
+        if ends <= now.plus_ms(LAST_MARGIN_MS) {
+            self.is_held_no_longer(key, &value, weak);
+            return None;
+        }
+        // The key is left to expire, so that the holder has the margin to stop.
+        let lock = connection.kept.borrow_mut().take(key, |_| true)?;
+        let has_let_go = coordinator.keepalives.has_let_go(key, owner);
+        coordinator.keepalives.ends(key, owner, connection.bell());
+        if !has_let_go {
+            connection.has_lost(coordinator, key, &lock, EXPIRED);
+        }
+        None
+    }
+
     /// Renews once. After how many ms it is due again; `None` where there is nothing left to renew.
     async fn renewed(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
         let (value, ends, lease_ms) = {
@@ -91,22 +131,26 @@ impl<C: Caller> Service<C> {
             (lock.value.clone(), lock.ends, lock.lease_ms)
         };
         let coordinator = &self.coordinator;
-        let left_ms = ends.since_us(coordinator.now()) / 1000;
+        let sent_at = coordinator.now();
+        let left_ms = ends.since_us(sent_at) / 1000;
         if left_ms == 0 {
             self.is_held_no_longer(key, &value, connection);
             return None;
         }
         // It ends by this node's hand; should the process be gone by then, soon afterwards.
-        let last_ms = left_ms.saturating_add(LAST_MARGIN_MS);
+        let last_ms = left_ms.saturating_add(LAST_MARGIN_MS + left_ms / 100);
         let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);
-        match coordinator.store.renew(&self.caller, key, &value, lease_ms).await {
+        let proves = if is_last { ends } else { deadline_of(sent_at, lease_ms) };
+        let ticket = coordinator.keepalives.begin_renewal(key, holder(&value), sent_at, proves);
+        let renewed = coordinator.store.renew(&self.caller, key, &value, lease_ms).await;
+        ticket.finish(if matches!(renewed, Ok(true)) { LeaseOutcome::Applied } else { LeaseOutcome::NotApplied });
+        match renewed {
             Ok(true) => {
                 let now = coordinator.now();
                 coordinator.holds.by_key.extended(key, lease_ms, now);
                 coordinator.fed(key, Event::Extended { lease_ms }, &self.caller);
-                let connection = connection.upgrade()?;
-                connection.kept.borrow_mut().get_mut(key)?.until = now.plus_ms(lease_ms);
-                Some(if is_last { lease_ms } else { (lease_ms / 2).max(1) })
+                let pause_ms = if is_last { lease_ms } else { lease_ms / 2 };
+                Some(pause_ms.saturating_sub(now.since_us(sent_at) / 1000).max(1))
             }
             // Whichever way, this grant is over.
             Ok(false) => self.look_what_became(key, &value, connection).await,
@@ -125,7 +169,7 @@ impl<C: Caller> Service<C> {
         let Some(connection) = connection.upgrade() else { return };
         let lock = connection.kept.borrow_mut().take(key, |lock| Arc::ptr_eq(&lock.value, value));
         let Some(lock) = lock else { return };
-        coordinator.keepalives.ends(key, holder(value));
+        coordinator.keepalives.ends(key, holder(value), connection.bell());
         coordinator.holds.unindex(key, None);
         connection.has_lost(coordinator, key, &lock, HELD_TOO_LONG);
         let event = Event::GivesBack { value: value.clone(), lease_ms: lock.lease_ms };
@@ -143,17 +187,17 @@ impl<C: Caller> Service<C> {
         let (coordinator, owner) = (&self.coordinator, OwnerId::new(holder(value))?);
         // Renamed, or taken anew over this connection, while the renewal was on its way.
         let is_this = |lock: &KeptLock| Arc::ptr_eq(&lock.value, value);
-        let (until, lease_ms) = {
+        let lease_ms = {
             let connection = connection.upgrade()?;
             let mut kept = connection.kept.borrow_mut();
             match kept.get_mut(key)? {
-                lock if is_this(lock) => (lock.until, lock.lease_ms),
+                lock if is_this(lock) => lock.lease_ms,
                 _ => return Some(1),
             }
         };
         let found = match coordinator.keepalives.has_let_go(key, owner.as_bytes()) {
             true => Ok(FoundInstead::Let),
-            false => coordinator.found_instead(&self.caller, key, &owner, value, until).await,
+            false => coordinator.found_instead(&self.caller, key, &owner, value).await,
         };
         let Ok(found) = found else { return Some(retry_pause_ms(lease_ms)) };
         let connection = connection.upgrade()?;
@@ -172,7 +216,7 @@ impl<C: Caller> Service<C> {
         drop(kept);
         // It may have been let go of over another connection while that was found out.
         let has_let_go = coordinator.keepalives.has_let_go(key, owner.as_bytes());
-        coordinator.keepalives.ends(key, owner.as_bytes());
+        coordinator.keepalives.ends(key, owner.as_bytes(), connection.bell());
         if let (false, FoundInstead::Lost(reason)) = (has_let_go, found) {
             connection.has_lost(coordinator, key, &lock, reason);
         }
@@ -180,22 +224,31 @@ impl<C: Caller> Service<C> {
     }
 }
 
+impl LeaseOutcome {
+    /// From the result of a script; `is_applied` judges its reply.
+    pub(in crate::coordinator) fn of<T>(result: &Result<T, StoreError>, is_applied: impl FnOnce(&T) -> bool) -> Self {
+        match result {
+            Ok(reply) if is_applied(reply) => LeaseOutcome::Applied,
+            Err(StoreError::Call(CallError::Lost(_)) | StoreError::NoMajority(_)) => LeaseOutcome::Unknown,
+            _ => LeaseOutcome::NotApplied,
+        }
+    }
+}
+
 /// The pause after a renewal of which nothing was heard.
-fn retry_pause_ms(lease_ms: u64) -> u64 {
-    (lease_ms / 8).clamp(1, 1000)
+pub(super) fn retry_pause_ms(lease_ms: u64) -> u64 {
+    (lease_ms / 16).clamp(1, 1000)
 }
 
 impl Coordinator {
-    /// What has become of the grant `value` that was renewed until `until`.
+    /// What has become of the grant `value`, whose deadline has not come.
     async fn found_instead<C: Caller>(
         &self,
         service: &C,
         key: &LockKey,
         owner: &OwnerId,
         value: &[u8],
-        until: Moment,
     ) -> Result<FoundInstead, StoreError> {
-        let now = self.now();
         let held = match self.store.look(service, key, true).await {
             Ok(held) => held,
             Err(error) if error.is_wrong_type() => return Ok(FoundInstead::Lost("taken")),
@@ -204,10 +257,25 @@ impl Coordinator {
         Ok(match held {
             Some(held) if is_same_hold(&held.value, value) => FoundInstead::Repeated(held.value),
             Some(held) if holder(&held.value) == owner.as_bytes() => FoundInstead::Let,
-            _ if now >= until => FoundInstead::Lost("expired"),
             Some(_) => FoundInstead::Lost("taken"),
             None => FoundInstead::Lost("freed"),
         })
+    }
+
+    /// [`Store::extend`](crate::store::Store::extend), which also moves the deadline of a renewed lock.
+    pub(in crate::coordinator) async fn set_lease<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        owner: &[u8],
+        fence: Option<Fence>,
+        lease_ms: u64,
+        is_rule_key: bool,
+    ) -> Result<Outcome, StoreError> {
+        let ticket = self.keepalives.begin_extension(key, owner, lease_ms, || self.now());
+        let extended = self.store.extend(caller, key, owner, fence, lease_ms, is_rule_key).await;
+        ticket.finish(LeaseOutcome::of(&extended, |outcome| *outcome == Outcome::Released));
+        extended
     }
 
     pub(super) fn note_loss(&self, key: &LockKey, owner: &OwnerId, value: &[u8], reason: &str) {

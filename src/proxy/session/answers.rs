@@ -32,6 +32,11 @@ impl Answers {
         self.parts.is_empty()
     }
 
+    /// Whether an answer that may be a fence is waiting for its turn.
+    pub fn holds_fence(&self) -> bool {
+        self.parts.iter().any(|part| matches!(part, Part::Answer(Some(answer)) if answer.starts_with(b":")))
+    }
+
     /// Bytes that came before their turn.
     pub fn early(&self) -> usize {
         self.early

@@ -130,6 +130,7 @@ impl Session {
     /// As [`Session::submit`], for a command that runs alone; its reply goes by way of `sink`, where there is one.
     pub(super) async fn submit_alone(&mut self, command: &[u8], sink: Option<Rc<dyn Sink>>) -> Result<(), Gone> {
         std::future::poll_fn(|cx| {
+            self.tell_lost();
             if self.has_to_go(cx) {
                 return Poll::Ready(Err(Gone));
             }

@@ -194,7 +194,7 @@ impl Session {
             if !ONE.starts_with(&talk.came[..talk.came.len().min(ONE.len())]) {
                 return self.frame(talk).await.map(Some);
             }
-            self.more(talk).await?;
+            self.more(talk, false).await?;
         }
         talk.link.scanner.next(ONE).map_err(io::Error::other).map_err(Broken::Link)?;
         talk.came.drain(..ONE.len());
@@ -214,7 +214,7 @@ impl Session {
                     return Ok(None);
                 }
             }
-            match self.more(talk).await {
+            match self.more(talk, has_begun).await {
                 // Half a reply is out: nothing that follows could be read.
                 Err(Broken::Link(_)) if has_begun && is_heard => return Err(Broken::Gone(Gone)),
                 more => more?,
@@ -238,14 +238,17 @@ impl Session {
                 }
                 continue;
             }
-            self.more(talk).await?;
+            self.more(talk, false).await?;
         }
     }
 
     /// Sends what waits and reads more, as long as the client takes what it gets.
-    async fn more(&mut self, talk: &mut GuardTalk) -> Result<(), Broken> {
+    async fn more(&mut self, talk: &mut GuardTalk, is_mid_reply: bool) -> Result<(), Broken> {
         let scratch = self.worker.router().scratch().clone();
         std::future::poll_fn(|cx| {
+            if !is_mid_reply {
+                self.tell_lost();
+            }
             self.io.poll_flush(cx);
             if self.io.is_broken() || self.card().wished() == Wish::Kill {
                 return Poll::Ready(Err(Broken::Gone(Gone)));

@@ -48,6 +48,10 @@ pub struct ClientIo {
     link_waiting_for_room: RefCell<Option<Waker>>,
     /// Bytes of the reply that is coming over a shared link.
     frame_bytes: Cell<u64>,
+    /// The last bytes from a shared link may have ended within a reply.
+    is_mid_reply: Cell<bool>,
+    /// The session has a push to send once more replies have come.
+    has_waiting_push: Cell<bool>,
     had_big_reply: Cell<bool>,
     /// Replies over shared links since this was last asked, and their bytes.
     came: Cell<(u64, u64)>,
@@ -67,6 +71,8 @@ impl ClientIo {
             task: RefCell::new(None),
             link_waiting_for_room: RefCell::new(None),
             frame_bytes: Cell::new(0),
+            is_mid_reply: Cell::new(false),
+            has_waiting_push: Cell::new(false),
             had_big_reply: Cell::new(false),
             came: Cell::new((0, 0)),
         }
@@ -96,6 +102,16 @@ impl ClientIo {
     /// Replies and answers that this client is owed.
     pub fn owed(&self) -> u64 {
         self.owed.get()
+    }
+
+    /// Whether `lock.lost` can go out ahead of the outstanding replies. It must neither split a reply nor overtake its own grant.
+    pub fn can_push_ahead(&self) -> bool {
+        self.owed.get() == 0 || !(self.is_mid_reply.get() || self.answers.borrow().holds_fence())
+    }
+
+    /// Wakes the session when more replies have come.
+    pub fn wake_for_push(&self) {
+        self.has_waiting_push.set(true);
     }
 
     /// More replies are owed now.
@@ -265,6 +281,7 @@ impl ClientIo {
 impl Sink for ClientIo {
     fn deliver(&self, bytes: &[u8], ended: u32) {
         self.replies(bytes, u64::from(ended));
+        self.is_mid_reply.set(self.owed.get() > u64::from(ended));
         if ended == 0 {
             self.frame_bytes.set(self.frame_bytes.get() + bytes.len() as u64);
         } else if self.frame_bytes.replace(0) > BIG_REPLY {
@@ -282,7 +299,7 @@ impl Sink for ClientIo {
             self.wake_at.set(None);
         }
         // The session's task waits for the socket, and closes what is broken.
-        if !is_done || is_awaited || self.state.get() != ClientState::Stands {
+        if self.has_waiting_push.take() || !is_done || is_awaited || self.state.get() != ClientState::Stands {
             self.wake();
         }
     }

@@ -149,10 +149,14 @@ impl Session {
         self.answer(&out);
     }
 
-    /// Tells of renewed locks that were lost, unless a frame is half out. Only RESP3 has frames that nobody asked for.
-    pub(super) fn tell_lost(&mut self) {
-        if !self.keepalives.has_lost() || !self.is_between_frames() {
+    /// Tells of renewed locks that were lost, unless a frame is half out. It does not wait for outstanding replies, which a silent upstream
+    /// never sends. Only RESP3 has frames that nobody asked for.
+    pub(super) fn tell_lost(&self) {
+        if !self.keepalives.has_lost() || !self.is_own_link_between_frames() {
             return;
+        }
+        if !self.io.can_push_ahead() {
+            return self.io.wake_for_push();
         }
         while let Some(LostLock { key, owner, reason }) = self.keepalives.take_lost() {
             if self.resp() == Resp::V3 {
@@ -173,8 +177,12 @@ impl Session {
     }
 
     pub(super) fn is_between_frames(&self) -> bool {
+        self.io.owed() == 0 && self.is_own_link_between_frames()
+    }
+
+    fn is_own_link_between_frames(&self) -> bool {
         let own_is = |own: &OwnMode| own.talk.is_between_replies() && own.link.scanner.is_at_boundary();
-        self.io.owed() == 0 && self.own.as_deref().is_none_or(own_is)
+        self.own.as_deref().is_none_or(own_is)
     }
 
     /// Waits for the answer, for the client to leave, or for somebody to unblock it; `hurry` is given when anything arrives behind the

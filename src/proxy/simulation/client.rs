@@ -26,7 +26,7 @@ impl Said {
             Value::Integer(number) => Said::Number(*number),
             Value::Null => Said::Nil,
             Value::Error(line) => Said::Error(String::from_utf8_lossy(line).into_owned()),
-            Value::Array(items) => Said::List(items.iter().map(Said::of).collect()),
+            Value::Array(items) | Value::Push(items) => Said::List(items.iter().map(Said::of).collect()),
             other => Said::Word(other.as_bytes().unwrap_or_default().to_vec()),
         }
     }

@@ -12,6 +12,7 @@ mod client;
 mod coverage;
 mod faults;
 mod judge;
+mod lease_loss;
 mod panics;
 mod people;
 mod plan;

@@ -28,21 +28,21 @@ fn in_calm<F: Future<Output = ()>>(nodes: usize, set: impl Fn(&mut Config), work
 
 fn as_it_is(_: &mut Config) {}
 
-async fn sleep_ms(ms: u64) {
+pub(super) async fn sleep_ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-fn connects(world: &World, place: usize) -> Wire {
+pub(super) fn connects(world: &World, place: usize) -> Wire {
     world.processes.borrow()[place].as_ref().and_then(Process::connect).expect("it listens")
 }
 
-async fn run(wire: &mut Wire, line: &str) -> Said {
+pub(super) async fn run(wire: &mut Wire, line: &str) -> Said {
     let words: Vec<&str> = line.split(' ').collect();
     wire.ask(&words).await.expect("the connection stands")
 }
 
 /// Sends a command that waits, and lets it take its place.
-async fn waits(wire: &Wire, line: &str) {
+pub(super) async fn waits(wire: &Wire, line: &str) {
     let words: Vec<&str> = line.split(' ').collect();
     assert!(wire.send(&words));
     sleep_ms(100).await;
@@ -65,7 +65,7 @@ fn number(map: &Said, name: &str) -> i64 {
     *number
 }
 
-fn text(text: &str) -> Said {
+pub(super) fn text(text: &str) -> Said {
     Said::Word(text.as_bytes().to_vec())
 }
 

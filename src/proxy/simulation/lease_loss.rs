@@ -1,0 +1,185 @@
+//! The timing of `lock.lost`: for every way to get a renewed lock, every kind of outage and seeded moments, the push comes while the
+//! upstream still has the lock, and a short outage causes none.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::client::{Said, Wire};
+use super::told::{connects, run, sleep_ms, text, waits};
+use super::{World, in_world};
+use crate::config::Config;
+
+const LEASE_MS: u64 = 4000;
+/// The lease that some cases change to.
+const SHORT_LEASE_MS: u64 = 1000;
+const SEEDS: u64 = 3;
+
+/// How the holder got its present lease.
+#[derive(Debug, Clone, Copy)]
+enum LeaseSource {
+    FreeLock,
+    /// From a holder on that node, after a wait that is longer than the lease.
+    HandOver(usize),
+    Expiry,
+    Transfer,
+    /// The reply to the grant is delayed for that many ms.
+    SlowReply(u64),
+    /// This command with a short lease, on another connection. The outage starts while its reply is on the way.
+    Shortened(&'static str),
+}
+
+const SOURCES: [LeaseSource; 11] = [
+    LeaseSource::FreeLock,
+    LeaseSource::HandOver(0),
+    LeaseSource::HandOver(1),
+    LeaseSource::Expiry,
+    LeaseSource::Transfer,
+    LeaseSource::SlowReply(800),
+    LeaseSource::SlowReply(2500),
+    LeaseSource::Shortened("LOCK.EXTEND k ann"),
+    LeaseSource::Shortened("LOCK.ACQUIRE k ann TTL"),
+    LeaseSource::Shortened("LOCK.ACQUIRE k ann KEEPALIVE TTL"),
+    LeaseSource::Shortened("LOCK.ACQUIREALL 2 k other ann TTL"),
+];
+
+#[derive(Debug, Clone, Copy)]
+enum OutageKind {
+    BlackHole,
+    Refused,
+    Frozen,
+}
+
+const OUTAGES: [OutageKind; 3] = [OutageKind::BlackHole, OutageKind::Refused, OutageKind::Frozen];
+
+impl OutageKind {
+    fn set(self, world: &World, is_on: bool) {
+        match self {
+            OutageKind::BlackHole => world.net.holds(0, is_on),
+            OutageKind::Frozen => world.net.stops(is_on),
+            OutageKind::Refused => {
+                world.net.closes(is_on);
+                if is_on {
+                    world.net.cuts(Some(0), 100);
+                }
+            }
+        }
+    }
+}
+
+/// Two nodes, and a RESP3 client of the first.
+fn with_holder<F: Future<Output = ()>>(seed: u64, work: impl FnOnce(Rc<World>, Wire) -> F) {
+    in_world(seed, false, |world| async move {
+        for place in 0..2 {
+            let mut config = Config::default();
+            config.nodes.id = Some(format!("n{place}"));
+            world.begins_with(place, config, 0);
+            world.net.takes_up_to(place, 10);
+        }
+        sleep_ms(2000).await;
+        let mut ann = connects(&world, 0);
+        run(&mut ann, "HELLO 3").await;
+        run(&mut ann, "LOCK.ACQUIRE warm-up ann TTL 1").await;
+        sleep_ms(100).await;
+        work(world, ann).await;
+    });
+}
+
+async fn acquire(world: &World, ann: &mut Wire, source: LeaseSource, bond: &str) {
+    let request = format!("LOCK.ACQUIRE k ann TTL {LEASE_MS} {bond}");
+    let mut bob = connects(world, if let LeaseSource::HandOver(place) = source { place } else { 0 });
+    match source {
+        LeaseSource::HandOver(_) | LeaseSource::Expiry | LeaseSource::Transfer => {
+            run(&mut bob, &format!("LOCK.ACQUIRE k bob TTL {}", 2 * LEASE_MS)).await;
+            waits(ann, &format!("{request} WAIT 60000")).await;
+            sleep_ms(LEASE_MS + 500).await;
+            match source {
+                LeaseSource::HandOver(_) => drop(run(&mut bob, "LOCK.RELEASE k bob").await),
+                LeaseSource::Transfer => drop(run(&mut bob, "LOCK.TRANSFER k bob ann").await),
+                _ => {}
+            }
+        }
+        LeaseSource::SlowReply(delay_ms) => {
+            send_and_await_change(world, ann, &request).await;
+            world.net.holds(0, true);
+            sleep_ms(delay_ms).await;
+            world.net.holds(0, false);
+        }
+        LeaseSource::FreeLock | LeaseSource::Shortened(_) => waits(ann, &request).await,
+    }
+    let granted = ann.hear().await;
+    assert!(matches!(granted, Some(Said::Number(_))), "{source:?}: {granted:?}");
+}
+
+/// Returns when the upstream has run the command, and before the node has the reply.
+async fn send_and_await_change(world: &World, wire: &Wire, line: &str) {
+    let changed = world.changes.notified();
+    assert!(wire.send(&line.split(' ').collect::<Vec<_>>()));
+    changed.await;
+}
+
+fn is_held(world: &World) -> bool {
+    world.net.serve(|server| {
+        server.expires();
+        server.keys().iter().any(|(_, key)| key == b"k")
+    })
+}
+
+#[test]
+fn the_holder_is_told_shortly_before_its_lease_ends() {
+    let cases = SOURCES.into_iter().flat_map(|source| OUTAGES.map(|outage| (source, outage)));
+    for ((source, outage), seed) in cases.flat_map(|case| (0..SEEDS).map(move |_| case)).zip(0..) {
+        with_holder(seed, |world, mut ann| async move {
+            let (case, mut dice) = (format!("seed {seed}: {source:?}, {outage:?}"), fastrand::Rng::with_seed(seed));
+            acquire(&world, &mut ann, source, if dice.bool() { "KEEPALIVE" } else { "EPHEMERAL" }).await;
+            let other = connects(&world, 0);
+            if let LeaseSource::Shortened(command) = source {
+                send_and_await_change(&world, &other, &format!("{command} {SHORT_LEASE_MS}")).await;
+            } else if seed % SEEDS > 0 {
+                sleep_ms(dice.u64(..2 * LEASE_MS)).await;
+            }
+            outage.set(&world, true);
+            let began = Instant::now();
+            let push = timeout(Duration::from_millis(LEASE_MS), ann.hear()).await;
+            let expected = Said::List(["lock.lost", "k", "ann", "expired"].map(text).into());
+            assert_eq!(push, Ok(Some(expected)), "{case}");
+            assert!(began.elapsed() > Duration::from_millis(SHORT_LEASE_MS / 2), "{case}: too early");
+            sleep_ms(SHORT_LEASE_MS / 20).await;
+            assert!(is_held(&world), "{case}: too late");
+            // A renewal that was sent before the push may still arrive, but no later one is sent.
+            drop(other);
+            outage.set(&world, false);
+            sleep_ms(LEASE_MS + 500).await;
+            assert!(!is_held(&world), "{case}: renewed after the push");
+        });
+    }
+}
+
+#[test]
+fn an_outage_that_ends_well_within_the_lease_loses_nothing() {
+    for (source, outage) in SOURCES[..7].iter().flat_map(|source| OUTAGES.map(|outage| (*source, outage))) {
+        with_holder(0, |world, mut ann| async move {
+            acquire(&world, &mut ann, source, "KEEPALIVE").await;
+            for _ in 0..4 {
+                outage.set(&world, true);
+                sleep_ms(LEASE_MS / 5).await;
+                outage.set(&world, false);
+                let push = timeout(Duration::from_millis(LEASE_MS + 100), ann.hear()).await;
+                assert!(push.is_err() && is_held(&world), "{source:?}, {outage:?}: {push:?}");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_confirmed_extension_postpones_the_push_and_a_refused_one_does_not_cause_it() {
+    with_holder(0, |world, mut ann| async move {
+        acquire(&world, &mut ann, LeaseSource::FreeLock, "KEEPALIVE").await;
+        assert_eq!(run(&mut ann, "LOCK.EXTEND k ann 1 FENCE 1").await, Said::Number(0));
+        assert_eq!(run(&mut ann, "LOCK.EXTEND k ann 60000").await, Said::Number(1));
+        OutageKind::BlackHole.set(&world, true);
+        assert!(timeout(Duration::from_secs(50), ann.hear()).await.is_err());
+        assert!(matches!(ann.hear().await, Some(Said::List(_))) && is_held(&world));
+    });
+}
