@@ -100,4 +100,5 @@ fn other_subcommands_blame_the_upstream_too() {
     for command in ["ping --strict", "top", "bench", "learn"] {
         assert_blames_upstream(&format!("{command} --connect redis://:pw@{}", lockgate.addr()));
     }
+    assert_blames_upstream(&format!("exec k --connect redis://:pw@{} -- true", lockgate.addr()));
 }

@@ -103,8 +103,10 @@ pub(super) fn owner() -> String {
 /// Stands in line until the lock is had, or the time is over.
 pub(super) fn acquire(target: &LockTarget) -> Result<ExecLock, NoLock> {
     let until = Instant::now() + target.exec.wait;
-    let mut client =
-        target.place.connect(ANSWER_MAX).map_err(|error| NoLock::Refused(format!("{}: {error}", target.place)))?;
+    let mut client = target
+        .place
+        .connect(ANSWER_MAX)
+        .map_err(|error| NoLock::Refused(format!("{}: {}", target.place, target.place.explain(error))))?;
     loop {
         let asked_at = Instant::now();
         let left = until.saturating_duration_since(asked_at);
