@@ -3,6 +3,8 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod common;
+#[path = "check_cli/input.rs"]
+mod input;
 
 use common::server::{RedisServer, ServerKind};
 use std::process::{Command, Output, Stdio};

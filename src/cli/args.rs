@@ -260,11 +260,11 @@ fn connections(text: &str) -> Result<usize, &'static str> {
     text.parse().ok().filter(|count| (1..=1000).contains(count)).ok_or("use a number from 1 to 1000")
 }
 
-fn duration_or_none(text: &str) -> Result<Duration, &'static str> {
-    units::parse_duration(text).ok_or("use a duration such as \"500ms\" or \"3s\", or \"0s\" for none")
+fn duration_or_none(text: &str) -> Result<Duration, String> {
+    units::read_duration(text).map_err(|cause| format!("{cause}; use a duration such as \"500ms\" or \"3s\""))
 }
 
-fn duration(text: &str) -> Result<Duration, &'static str> {
-    let duration = units::parse_duration(text).filter(|duration| !duration.is_zero());
-    duration.ok_or("use a duration such as \"500ms\" or \"3s\"")
+fn duration(text: &str) -> Result<Duration, String> {
+    let duration = Some(duration_or_none(text)?).filter(|duration| !duration.is_zero());
+    duration.ok_or_else(|| "it must be longer than zero; use a duration such as \"500ms\" or \"3s\"".to_owned())
 }

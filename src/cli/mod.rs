@@ -15,6 +15,7 @@ mod shell;
 mod table;
 mod top;
 mod upstream;
+mod usage;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -25,6 +26,7 @@ use clap::Parser;
 use crate::app::{self, Serve, ServeError};
 use crate::config::{CONNECT_VARIABLE, Config, Origin, Problem, Sources, UpstreamTls};
 use crate::coordinator::Rules;
+use crate::text::{escape_lines, print_error};
 use crate::tls::ClientTls;
 use crate::upstream::url::{Endpoint, Upstream};
 use args::{Arguments, AuditCommand, CliCommand, ConfigCommand, Connect, LocksCommand};
@@ -40,11 +42,15 @@ pub fn run() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
+            let given: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
+            let error = usage::sanitize(error, &given);
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { USAGE } else { 0 });
         }
     };
-    let sources = Sources::of_process(arguments.sources.into());
+    let mut sources = Sources::of_process(arguments.sources.into());
+    // Like every other variable, it counts as unset if it is empty.
+    sources.environment.retain(|name, value| name != CONNECT_VARIABLE || !value.is_empty());
     match arguments.command.unwrap_or_default() {
         CliCommand::Serve { hint, take_over } => serve(&Serve { sources, hint, takes_over: take_over }),
         CliCommand::Config { command: ConfigCommand::Check } => config::check(&sources),
@@ -98,7 +104,7 @@ fn serve(wanted: &Serve) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(ServeError::Config(problems)) => refuse(&problems),
         Err(error) => {
-            eprintln!("lockgate: {error}");
+            print_error(error);
             ExitCode::from(FAILURE)
         }
     }
@@ -110,13 +116,13 @@ fn running_lockgate(sources: &Sources, connect: Connect) -> Result<ServerPlace, 
         Some(url) => match Upstream::parse(&url) {
             Ok(Upstream::Standalone(endpoint)) => with_tls(endpoint, connect.ca),
             Ok(_) => {
-                eprintln!(
-                    "lockgate: --connect must point to one Lockgate node; use redis://[user:password@]host:port, rediss:// or unix:///path"
+                print_error(
+                    "--connect must point to one Lockgate node; use redis://[user:password@]host:port, rediss:// or unix:///path",
                 );
                 Err(ExitCode::from(USAGE))
             }
             Err(error) => {
-                eprintln!("lockgate: the URL of --connect {error}");
+                print_error(format_args!("the URL of --connect {error}"));
                 Err(ExitCode::from(USAGE))
             }
         },
@@ -133,18 +139,18 @@ fn with_tls(endpoint: Endpoint, ca: Option<PathBuf>) -> Result<ServerPlace, Exit
     match endpoint.is_tls.then(|| ClientTls::load(&wanted)).transpose() {
         Ok(tls) => Ok(ServerPlace { endpoint, tls }),
         Err(error) => {
-            eprintln!("lockgate: {error}");
+            print_error(error);
             Err(ExitCode::from(FAILURE))
         }
     }
 }
 
-/// Prints `text`. A reader that has seen enough, as `head` has, is no failure.
+/// Prints `text` with its control characters escaped. A reader that has seen enough, as `head` has, is no failure.
 fn print(text: &str) -> ExitCode {
     let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            eprintln!("lockgate: cannot write to standard output: {error}");
+            print_error(format_args!("cannot write to standard output: {error}"));
             ExitCode::from(FAILURE)
         }
         _ => ExitCode::SUCCESS,
@@ -154,7 +160,7 @@ fn print(text: &str) -> ExitCode {
 /// Every problem on a line of its own, its place first.
 fn refuse(problems: &[Problem]) -> ExitCode {
     for problem in problems {
-        eprintln!("lockgate: {problem}");
+        print_error(problem);
     }
     let is_usage = problems.iter().any(|problem| matches!(problem.origin, Origin::Flag(_)));
     ExitCode::from(if is_usage { USAGE } else { FAILURE })
