@@ -1,6 +1,6 @@
 //! The specification of one master's vote, after docs/quorum.md and the header of `lua/ballot.lua`.
 
-use super::keyspace::{CommandFailure, Expected, KeyExpiry, KeyspaceModel, decimal};
+use super::keyspace::{CommandFailure, ExpectedReply, KeyExpiry, KeyspaceModel, decimal};
 
 pub const LOCK: &str = "job";
 pub const COUNTER: &str = "lockgate:fence:3";
@@ -164,18 +164,18 @@ enum TargetState {
 }
 
 /// The reply of the master, and its effect on `model`.
-pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<Expected, CommandFailure> {
+pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<ExpectedReply, CommandFailure> {
     let before = model.get(LOCK).inspect_err(|_| model.cover("key: unreadable"))?;
     let (state, time_left) = match &before {
         Some(value) => {
             model.permit("pttl", LOCK)?;
             let (state, branch) = match_target(model, call, value);
             model.cover(branch);
-            (state, Expected::TimeLeft(model.keys[LOCK].1))
+            (state, ExpectedReply::TimeLeft(model.keys[LOCK].1))
         }
         None => {
             model.cover("key: free");
-            (TargetState::Free, Expected::Integer(-2))
+            (TargetState::Free, ExpectedReply::Integer(-2))
         }
     };
     let (mut counter_before, mut guard_ms, mut new_run) = (None, 0, String::new());
@@ -198,14 +198,14 @@ pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<Expected, Co
             }
         }
     }
-    Ok(Expected::Array(vec![
-        Expected::Integer(state as i64),
-        Expected::Text(before.unwrap_or_default()),
+    Ok(ExpectedReply::Array(vec![
+        ExpectedReply::Integer(state as i64),
+        ExpectedReply::Text(before.unwrap_or_default()),
         time_left,
         u64::from(counter_before.is_some()).into(),
         counter_before.unwrap_or(0).into(),
         guard_ms.into(),
-        Expected::Text(new_run),
+        ExpectedReply::Text(new_run),
     ]))
 }
 

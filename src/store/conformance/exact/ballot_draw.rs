@@ -92,7 +92,8 @@ fn disturb_lock(model: &mut KeyspaceModel, rng: &mut Rng) {
         9..=11 => model.put(LOCK, odd_value(rng, any_fence), any_expiry(rng)),
         12..=14 => {
             let fence = model.text(LOCK).and_then(leading_fence).and_then(decimal).unwrap_or(any_fence);
-            model.put(LOW, near(rng, fence).to_string(), any_expiry(rng));
+            let marker = if rng.u8(..5) == 0 { String::new() } else { near(rng, fence).to_string() };
+            model.put(LOW, marker, any_expiry(rng));
         }
         _ => {}
     }
@@ -173,6 +174,7 @@ fn draw_write(model: &KeyspaceModel, target: &BallotTarget, rng: &mut Rng) -> Ba
         // A repeat, or a copy for a master that lacks the lock.
         1 => (model.text(LOCK).unwrap_or_default().into(), None),
         2 | 3 => (lock_value(rng, marked), None),
+        4 if rng.u8(..4) == 0 => (lock_value(rng, 5).replacen("\x1f5", "\x1f", 1), None),
         4 => (odd_value(rng, marked), None),
         _ => (lock_value(rng, new_fence), Some(new_fence)),
     };

@@ -6,14 +6,14 @@ use super::super::draw::one_of;
 use super::ballot::LIFE;
 use super::ballot_draw::damage_record;
 use super::harness::ScriptHarness;
-use super::keyspace::{CommandFailure, Expected, KeyExpiry, KeyspaceModel, decimal};
+use super::keyspace::{CommandFailure, ExpectedReply, KeyExpiry, KeyspaceModel, decimal};
 
 /// Each of these must be drawn.
 pub const BRANCHES: &[&str] =
     &["no record", "founder", "restarted", "restarted, seen earlier", "not new", "cannot be written"];
 
 /// A founder counts at once. Any other new master has restarted, and its guard runs from when the node first saw its run.
-fn found(model: &mut KeyspaceModel, founders: &str, guard_left_ms: u64) -> Result<Expected, CommandFailure> {
+fn found(model: &mut KeyspaceModel, founders: &str, guard_left_ms: u64) -> Result<ExpectedReply, CommandFailure> {
     let text = model.get(LIFE).ok().flatten().unwrap_or_default();
     let record = match text.splitn(3, ' ').collect::<Vec<_>>()[..] {
         [run_id, end, rest] if !run_id.is_empty() => decimal(end).map(|end_ms| (run_id, end_ms, rest)),
@@ -21,7 +21,7 @@ fn found(model: &mut KeyspaceModel, founders: &str, guard_left_ms: u64) -> Resul
     };
     let Some((run_id, end_ms, rest)) = record else {
         model.cover("no record");
-        return Ok(Expected::Integer(-1));
+        return Ok(ExpectedReply::Integer(-1));
     };
     model.permit("time", "")?;
     let latest_ms = model.now_ms() + guard_left_ms;

@@ -11,7 +11,8 @@ use fastrand::Rng;
 use super::super::draw::one_of;
 use super::super::server::{Server, now};
 use super::keyspace::{
-    CallFaults, CommandFailure, Expected, FAR_FUTURE_MS, IMPLAUSIBLE_US, KeyContent, KeyExpiry, Keys, KeyspaceModel,
+    CallFaults, CommandFailure, ExpectedReply, FAR_FUTURE_MS, IMPLAUSIBLE_US, KeyContent, KeyExpiry, KeyspaceModel,
+    StoredKeys,
 };
 use crate::protocol::args::{args, encode_command};
 use crate::protocol::reply::ReplyScanner;
@@ -53,9 +54,9 @@ pub struct ScriptHarness {
     script_digest: String,
     dump_digest: String,
     /// What the server held after the last call. Whatever is changed in the model before the next call is copied to the server.
-    on_server: Keys,
+    on_server: StoredKeys,
     /// What a draw has saved, to restart from later.
-    pub snapshot: Keys,
+    pub snapshot: StoredKeys,
     pub model: KeyspaceModel,
 }
 
@@ -71,8 +72,8 @@ impl ScriptHarness {
             _server: server,
             script_digest,
             dump_digest,
-            on_server: Keys::new(),
-            snapshot: Keys::new(),
+            on_server: StoredKeys::new(),
+            snapshot: StoredKeys::new(),
             model: KeyspaceModel::default(),
         };
         // Without a password, `AUTH default` would be an error.
@@ -134,7 +135,7 @@ impl ScriptHarness {
         &mut self,
         keys: &[&str],
         arguments: &[String],
-        specification: impl FnOnce(&mut KeyspaceModel) -> Result<Expected, CommandFailure>,
+        specification: impl FnOnce(&mut KeyspaceModel) -> Result<ExpectedReply, CommandFailure>,
     ) {
         let (now_us, before) = (self.model.now_us, self.model.keys.clone());
         let mut call = words(&[&["EVALSHA", &self.script_digest, &keys.len().to_string()], keys].concat());
@@ -240,7 +241,7 @@ fn time_ms(reply: &Reply) -> Option<u64> {
     Some(seconds * 1000 + us / 1000)
 }
 
-fn read_dump(dump: &Reply) -> Keys {
+fn read_dump(dump: &Reply) -> StoredKeys {
     let Reply::Array(entries) = dump else { panic!("{dump:?}") };
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let read = |entry: &Reply| {
@@ -263,15 +264,15 @@ fn is_failure(failure: CommandFailure, line: &str) -> bool {
 }
 
 /// The call ran between `from_ms` and `to_ms` of the real clock. These are mostly equal, so an error of 1 ms is noticed.
-fn is_expected(expected: &Expected, reply: &Reply, (from_ms, to_ms): (u64, u64)) -> bool {
+fn is_expected(expected: &ExpectedReply, reply: &Reply, (from_ms, to_ms): (u64, u64)) -> bool {
     match (expected, reply) {
-        (Expected::Integer(expected), Reply::Integer(number)) => expected == number,
-        (Expected::Text(expected), Reply::Text(text)) => expected.as_bytes() == text,
-        (Expected::TimeLeft(KeyExpiry::Never), Reply::Integer(left)) => *left == -1,
-        (Expected::TimeLeft(KeyExpiry::At(end)), Reply::Integer(left @ 0..)) => {
+        (ExpectedReply::Integer(expected), Reply::Integer(number)) => expected == number,
+        (ExpectedReply::Text(expected), Reply::Text(text)) => expected.as_bytes() == text,
+        (ExpectedReply::TimeLeft(KeyExpiry::Never), Reply::Integer(left)) => *left == -1,
+        (ExpectedReply::TimeLeft(KeyExpiry::At(end)), Reply::Integer(left @ 0..)) => {
             (end - to_ms..=end - from_ms).contains(&left.unsigned_abs())
         }
-        (Expected::Array(expected), Reply::Array(parts)) => {
+        (ExpectedReply::Array(expected), Reply::Array(parts)) => {
             expected.len() == parts.len()
                 && expected.iter().zip(parts).all(|(expected, part)| is_expected(expected, part, (from_ms, to_ms)))
         }
@@ -279,7 +280,7 @@ fn is_expected(expected: &Expected, reply: &Reply, (from_ms, to_ms): (u64, u64))
     }
 }
 
-fn is_same_keyspace(modelled: &Keys, real: &Keys, (from_ms, to_ms): (u64, u64)) -> bool {
+fn is_same_keyspace(modelled: &StoredKeys, real: &StoredKeys, (from_ms, to_ms): (u64, u64)) -> bool {
     modelled.keys().eq(real.keys())
         && modelled.values().zip(real.values()).all(|(modelled, real)| match (modelled.1, real.1) {
             (KeyExpiry::After(ms), KeyExpiry::At(end)) => {

@@ -4,7 +4,7 @@ use fastrand::Rng;
 
 use super::super::draw::one_of;
 use super::harness::{LEASES_MS, ScriptHarness, any_expiry};
-use super::keyspace::{CommandFailure, Expected, IMPLAUSIBLE_US, KeyContent, KeyExpiry, KeyspaceModel, decimal};
+use super::keyspace::{CommandFailure, ExpectedReply, IMPLAUSIBLE_US, KeyContent, KeyExpiry, KeyspaceModel, decimal};
 
 const LOCK: &str = "job";
 const COUNTER: &str = "lockgate:fence";
@@ -53,11 +53,11 @@ struct ImportCall {
     expiry: KeyExpiry,
 }
 
-fn import(model: &mut KeyspaceModel, call: ImportCall) -> Result<Expected, CommandFailure> {
+fn import(model: &mut KeyspaceModel, call: ImportCall) -> Result<ExpectedReply, CommandFailure> {
     model.permit("exists", LOCK)?;
     if model.keys.contains_key(LOCK) {
         model.cover(if model.text(LOCK).is_some() { "key: taken" } else { "key: of another type" });
-        return Ok(Expected::Integer(-1));
+        return Ok(ExpectedReply::Integer(-1));
     }
     let fence = match call.fence {
         ImportedFence::None => {
@@ -73,7 +73,7 @@ fn import(model: &mut KeyspaceModel, call: ImportCall) -> Result<Expected, Comma
             let limit = model.now_us + IMPLAUSIBLE_US;
             if fence >= limit {
                 model.cover(if fence == limit { "own fence: just implausible" } else { "own fence: implausible" });
-                return Ok(Expected::Integer(-2));
+                return Ok(ExpectedReply::Integer(-2));
             }
             model.cover(if fence == limit - 1 { "own fence: just plausible" } else { "own fence" });
             advance_counter(model, fence)?;

@@ -25,7 +25,7 @@ pub enum KeyExpiry {
 /// An absolute expiry below this has passed, and one above it never comes during a test.
 pub const FAR_FUTURE_MS: u64 = 4_000_000_000_000;
 
-pub type Keys = BTreeMap<String, (KeyContent, KeyExpiry)>;
+pub type StoredKeys = BTreeMap<String, (KeyContent, KeyExpiry)>;
 
 /// Why a command fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,17 +38,17 @@ pub enum CommandFailure {
 
 /// An element of an expected reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Expected {
+pub enum ExpectedReply {
     Integer(i64),
     Text(String),
     /// The `PTTL` of a key with this expiry.
     TimeLeft(KeyExpiry),
-    Array(Vec<Expected>),
+    Array(Vec<ExpectedReply>),
 }
 
-impl From<u64> for Expected {
+impl From<u64> for ExpectedReply {
     fn from(number: u64) -> Self {
-        Expected::Integer(i64::try_from(number).unwrap())
+        ExpectedReply::Integer(i64::try_from(number).unwrap())
     }
 }
 
@@ -63,7 +63,7 @@ pub struct CallFaults {
 /// The model of one server.
 #[derive(Debug, Default)]
 pub struct KeyspaceModel {
-    pub keys: Keys,
+    pub keys: StoredKeys,
     /// What `TIME` returns.
     pub now_us: u64,
     pub run_id: String,

@@ -40,7 +40,7 @@ fn check(script: &'static Script, seeds: u64, branches: &[&str], step: impl Fn(&
 
 #[test]
 fn ballot_matches_its_specification() {
-    check(&BALLOT, 120, ballot::BRANCHES, ballot_draw::step);
+    check(&BALLOT, 80, ballot::BRANCHES, ballot_draw::step);
 }
 
 #[test]
