@@ -7,12 +7,13 @@ use std::process::ExitCode;
 use nix::unistd::{AccessFlags, access};
 
 use super::{print, refuse};
+use crate::audit::check_writable;
 use crate::config::{self, Loaded, Problem, Sources};
 use crate::domain::WallClock;
 use crate::text::{escape, print_error};
+use crate::tls::{TlsFindings, check_files};
 use crate::upstream::embedded;
 use crate::url::Upstream;
-use crate::{audit, tls};
 
 /// The name that people expect to be read without `--config`.
 const USUAL_FILE: &str = "lockgate.toml";
@@ -60,8 +61,8 @@ fn note_missing_file(loaded: &Loaded) {
 fn check_resources(loaded: &mut Loaded, problems: &mut Vec<Problem>) {
     let config = &loaded.config;
     let now_s = (WallClock::default().unix_us() / 1_000_000).cast_signed();
-    let tls::TlsFindings { problems: mut found, mut notes } = tls::check_files(config, now_s);
-    if let Some(Err(error)) = config.audit.file.as_deref().map(audit::check_writable) {
+    let TlsFindings { problems: mut found, mut notes } = check_files(config, now_s);
+    if let Some(Err(error)) = config.audit.file.as_deref().map(check_writable) {
         found.push(("audit.file", error.to_string()));
     }
     // An upstream that could not be read has its default value.
