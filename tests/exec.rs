@@ -156,17 +156,13 @@ fn those_who_come_later_stand_in_line_and_who_waits_too_long_is_told() {
 #[test]
 fn a_short_lease_is_kept_for_as_long_as_the_command_runs() {
     let stage = Stage::new();
-    let child = exec(&stage, &["--ttl", "300ms"], &["sleep", "1.2"]).spawn().unwrap();
-    let mut look = stage.client();
-    let fence = eventually("the lock is held", || match look.run("LOCK.INFO deploy").field("fence") {
-        Reply::Int(fence) => Some(fence),
-        _ => None,
-    });
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(900) {
-        assert_eq!(look.run("LOCK.INFO deploy").field("fence"), Reply::Int(fence));
-    }
-    assert_eq!(ends(child).0, Some(0));
+    let folder = JobFolder::new();
+    let script = "echo $$ > job.pid; while [ ! -e finish ]; do sleep 0.02; done";
+    let child = folder.spawn(exec(&stage, &["--ttl", "10ms"], &["sh", "-c", script]));
+    folder.pid("job");
+    assert_eq!(stage.client().run("LOCK.ACQUIRE deploy next WAIT 1500"), Reply::Nil);
+    folder.touch("finish");
+    assert_eq!(ends(child), (Some(0), String::new()));
 }
 
 #[test]

@@ -67,7 +67,7 @@ pub(super) enum CliCommand {
         /// low, normal, high or critical
         #[arg(long, value_name = "LEVEL")]
         priority: Option<String>,
-        /// The lease; it is renewed while the command runs
+        /// The lease, at least 1s; it is renewed while the command runs
         #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
         ttl: Duration,
         /// Time between SIGTERM and SIGKILL; shortened if the lease would end first

@@ -27,6 +27,9 @@ use super::client::ServerPlace;
 use super::table::text;
 use super::{FAILURE, USAGE};
 
+/// With a shorter lease, an ordinary scheduling delay would be enough to stop the job.
+const TTL_MIN: Duration = Duration::from_secs(1);
+
 /// What `exec` was asked for.
 #[derive(Clone)]
 pub(super) struct Exec {
@@ -44,6 +47,7 @@ pub(super) fn exec(exec: Exec, place: impl FnOnce() -> Result<ServerPlace, ExitC
         report("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
         return ExitCode::from(USAGE);
     }
+    let exec = Exec { ttl: exec.ttl.max(TTL_MIN), ..exec };
     let outcome = match wrapper::Handoff::from_environment() {
         None => wrapper::run(&exec, place),
         Some(handoff) => match place() {

@@ -105,6 +105,19 @@ fn a_signal_ends_the_wait_and_leaves_no_waiter() {
 }
 
 #[test]
+fn a_signal_at_any_moment_of_the_start_leaves_the_lock_free() {
+    let stage = Stage::new();
+    for round in 0..40 {
+        let wrapper = exec(&stage, &["--ttl", "10m"], &["sleep", "600"]).spawn().unwrap();
+        // Only varies the moment; the result must be the same for all.
+        std::thread::sleep(std::time::Duration::from_millis(round));
+        tools::signal(wrapper.id(), if round % 2 == 0 { Signal::SIGTERM } else { Signal::SIGKILL });
+        ends(wrapper);
+        stage.await_free("deploy");
+    }
+}
+
+#[test]
 fn ignored_signals_do_not_disturb_exec() {
     let stage = Stage::new();
     let mut ann = stage.client();

@@ -1,11 +1,13 @@
 //! How `lockgate exec` comes to its lock, keeps it while Lockgate nodes are replaced, and releases it.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal, PipeReader, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::unistd::gethostname;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{Shutdown, shutdown};
 
 use super::super::client::{Client, ServerPlace};
 use super::super::table::{text, time};
@@ -17,6 +19,8 @@ use crate::upstream::url::{Address, Endpoint};
 
 /// Connecting, and an answer that needs no wait, may take so long.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// For a read that should only take what has already arrived.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_millis(1);
 /// So much of the holder's name fits beside the place, on a terminal.
 const HOLDER_SHOWN: usize = 40;
 /// How often the place in line is told on a terminal.
@@ -32,6 +36,8 @@ pub(super) enum NoLock {
     Refused(String),
     /// The node went away meanwhile; another one, or the next process, may know the place in line.
     Cut(String),
+    /// The supervisor no longer wants it. It may have been granted all the same.
+    Cancelled,
 }
 
 /// Which lock is wanted, where, and under which owner.
@@ -100,8 +106,8 @@ pub(super) fn owner() -> String {
     format!("exec@{host}:{}:{:08x}", std::process::id(), fastrand::u32(..))
 }
 
-/// Stands in line until the lock is had, or the time is over.
-pub(super) fn acquire(target: &LockTarget) -> Result<ExecLock, NoLock> {
+/// Stands in line until the lock is had, the time is over, or the other end of `cancel` is closed.
+pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLock, NoLock> {
     let until = Instant::now() + target.exec.wait;
     let mut client = target
         .place
@@ -110,7 +116,7 @@ pub(super) fn acquire(target: &LockTarget) -> Result<ExecLock, NoLock> {
     loop {
         let asked_at = Instant::now();
         let left = until.saturating_duration_since(asked_at);
-        let why = match ask(target, client, left, ANSWER_MAX) {
+        let why = match ask(target, client, left, ANSWER_MAX, Some(cancel)) {
             Err(NoLock::Cut(why)) => why,
             Err(NoLock::InTime) if Instant::now() < until => {
                 let waited = asked_at.elapsed();
@@ -149,7 +155,13 @@ fn is_cut(client: &mut Client, waited: Duration) -> bool {
 }
 
 /// Asks once; beyond `wait` the answer may take `answer_max`.
-fn ask(target: &LockTarget, mut client: Client, wait: Duration, answer_max: Duration) -> Result<ExecLock, NoLock> {
+fn ask(
+    target: &LockTarget,
+    mut client: Client,
+    wait: Duration,
+    answer_max: Duration,
+    cancel: Option<&PipeReader>,
+) -> Result<ExecLock, NoLock> {
     let LockTarget { exec, owner, .. } = target;
     let cut = |error: io::Error| NoLock::Cut(format!("{}: {error}", target.place));
     // Refused by name, and kept in mind: see `proxy/session/moving.rs`.
@@ -163,7 +175,11 @@ fn ask(target: &LockTarget, mut client: Client, wait: Duration, answer_max: Dura
     }
     client.send(&words).map_err(cut)?;
     let place = (!wait.is_zero() && io::stderr().is_terminal()).then(|| PlaceTeller::told_of(target));
-    let reply = client.reply(Instant::now() + wait + answer_max).map_err(cut)?;
+    let until = Instant::now() + wait + answer_max;
+    let reply = match cancel {
+        Some(cancel) => reply_unless_cancelled(&mut client, cancel, until).map_err(cut)?.ok_or(NoLock::Cancelled)?,
+        None => client.reply(until).map_err(cut)?,
+    };
     drop(place);
     match decode(&reply) {
         Ok(Value::Integer(fence)) => Ok(ExecLock { client, fence }),
@@ -174,6 +190,31 @@ fn ask(target: &LockTarget, mut client: Client, wait: Duration, answer_max: Dura
         Ok(Value::Error(line)) => Err(NoLock::Refused(String::from_utf8_lossy(line).into_owned())),
         _ => Err(NoLock::Refused("unexpected reply; is this a Lockgate server?".to_owned())),
     }
+}
+
+/// `None` if it was cancelled. The node has then ended the call, so a release cannot overtake its grant.
+fn reply_unless_cancelled(client: &mut Client, cancel: &PipeReader, until: Instant) -> io::Result<Option<Vec<u8>>> {
+    loop {
+        let now = Instant::now();
+        match client.reply(now + READ_TIMEOUT) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && now < until => {}
+            reply => return reply.map(Some),
+        }
+        if !wait_for_input(client, cancel, Some(until)) {
+            let _ = shutdown(&*client, Shutdown::Write);
+            let _ = client.reply(Instant::now() + MOVES_WITHIN);
+            return Ok(None);
+        }
+    }
+}
+
+/// Waits until `client` has input or `until` has come. Returns `false` once the other end of `cancel` is closed. The client buffers input,
+/// so this must follow a read that has timed out.
+pub(super) fn wait_for_input(client: &Client, cancel: &PipeReader, until: Option<Instant>) -> bool {
+    let timeout = until.and_then(|until| Timespec::try_from(until.saturating_duration_since(Instant::now())).ok());
+    let mut fds = [PollFd::new(cancel, PollFlags::IN), PollFd::new(client, PollFlags::IN)];
+    let _ = poll(&mut fds, timeout.as_ref());
+    fds[0].revents().is_empty()
 }
 
 /// Why a hold could not be continued on another connection.
@@ -198,7 +239,7 @@ impl ExecLock {
         while Instant::now() < until {
             for place in &places {
                 let Ok(client) = place.connect(MOVES_WITHIN) else { continue };
-                match ask(target, client, Duration::ZERO, MOVES_WITHIN) {
+                match ask(target, client, Duration::ZERO, MOVES_WITHIN, None) {
                     Ok(kept) if kept.fence == self.fence => {
                         *self = kept;
                         return Ok(());

@@ -6,10 +6,8 @@ use std::io::{self, PipeReader};
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-
 use super::lease::{ConfirmedLease, LockLoss};
-use super::line::{self, ANSWER_MAX, ExecLock, LockTarget, MoveError};
+use super::line::{self, ANSWER_MAX, ExecLock, LockTarget, MoveError, NoLock, READ_TIMEOUT};
 use super::supervisor::SupervisorEvent;
 use crate::protocol::frame::{Value, decode};
 
@@ -23,8 +21,10 @@ const EXTENSIONS_PER_LEASE: u32 = 10;
 /// Runs until the lock is released, which closing the other end of `job_running` asks for.
 pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_running: &PipeReader) {
     let send = |event| drop(events.send(event));
-    let lock = match line::acquire(target) {
+    let release = |client| send(SupervisorEvent::Released(target.release(client, Instant::now() + ANSWER_MAX)));
+    let lock = match line::acquire(target, job_running) {
         Ok(lock) => lock,
+        Err(NoLock::Cancelled) => return release(None),
         Err(why) => return send(SupervisorEvent::NotAcquired(why)),
     };
     send(SupervisorEvent::Acquired { fence: lock.fence });
@@ -38,7 +38,7 @@ pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_run
             None
         }
     };
-    send(SupervisorEvent::Released(target.release(client, Instant::now() + ANSWER_MAX)));
+    release(client);
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,8 +78,7 @@ impl<'a> LeaseMonitor<'a> {
             {
                 self.reconnect(error.to_string(), None)?;
             }
-            // TLS and the client buffer input, so the socket is polled only after a read has timed out.
-            match self.lock.client.frame(Instant::now() + Duration::from_millis(1)) {
+            match self.lock.client.frame(Instant::now() + READ_TIMEOUT) {
                 Ok(frame) => self.handle_frame(&frame)?.into_iter().for_each(&confirm),
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => self.reconnect(error.to_string(), None)?,
                 Err(_) if self.wait_for_input(job_running) => {}
@@ -90,11 +89,7 @@ impl<'a> LeaseMonitor<'a> {
 
     /// Waits until there is input or a request is due. Returns `false` once the job has ended.
     fn wait_for_input(&self, job_running: &PipeReader) -> bool {
-        let left = self.next_request_at.saturating_duration_since(Instant::now());
-        let timeout = Timespec::try_from(left).ok().filter(|_| self.pending.is_empty());
-        let mut fds = [PollFd::new(job_running, PollFlags::IN), PollFd::new(&self.lock.client, PollFlags::IN)];
-        let _ = poll(&mut fds, timeout.as_ref());
-        fds[0].revents().is_empty()
+        line::wait_for_input(&self.lock.client, job_running, self.pending.is_empty().then_some(self.next_request_at))
     }
 
     fn send_requests(&mut self) -> io::Result<()> {

@@ -25,7 +25,7 @@ use crate::config::units::show_duration;
 /// The lock was not got in time; `sysexits.h` calls it a temporary failure.
 const NOT_IN_TIME: u8 = 75;
 /// How long a release may delay the exit after a loss or an interrupted wait.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the other threads report to the main thread.
 pub(super) enum SupervisorEvent {
@@ -125,11 +125,11 @@ impl JobSupervisor {
                     return Err(failure(&escaped(&why)));
                 }
                 Some(SupervisorEvent::Signal(ReceivedSignal { signal, .. })) if !signals::is_ignored(signal) => {
-                    self.cancel();
+                    self.release(CLEANUP_TIMEOUT);
                     return Err(signals::die_of(signal));
                 }
                 Some(SupervisorEvent::WrapperDied) => {
-                    self.cancel();
+                    self.release(CLEANUP_TIMEOUT);
                     return Err(ExitCode::from(FAILURE));
                 }
                 Some(SupervisorEvent::Lost(loss)) => break escaped(loss.reason()),
@@ -141,26 +141,14 @@ impl JobSupervisor {
         Err(failure(&format!("the lock '{}' is lost ({why}); the command was not started", self.key())))
     }
 
-    /// Ends the wait. It takes a release on another connection, because a grant may be on its way.
-    fn cancel(&self) {
-        let release = |target: &LockTarget, events: &Sender<SupervisorEvent>| {
-            let _ = events.send(SupervisorEvent::Released(target.release(None, Instant::now() + CLEANUP_TIMEOUT)));
-        };
-        if self.spawn(release).is_ok() {
-            self.await_release(CLEANUP_TIMEOUT);
-        }
-    }
-
+    /// Releases the lock, or ends the wait for it.
     fn release(&mut self, timeout: Duration) -> ReleaseOutcome {
         self.job_running = None;
-        self.await_release(timeout)
-    }
-
-    fn await_release(&self, timeout: Duration) -> ReleaseOutcome {
         let deadline = Instant::now() + timeout;
         loop {
             match self.next_event(Some(deadline)) {
                 Some(SupervisorEvent::Released(outcome)) => return outcome,
+                Some(SupervisorEvent::NotAcquired(_)) => return ReleaseOutcome::NotHeld,
                 Some(_) => {}
                 None => return ReleaseOutcome::Failed,
             }
