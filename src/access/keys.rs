@@ -178,7 +178,8 @@ impl KeyFinder {
         let by_hand = ByHand::of(name);
         let has_spec = specs.iter().any(|spec| !spec.is_not_key);
         KeyFinder {
-            prefers_specs: has_spec && !specs.iter().any(|spec| spec.is_variable),
+            // Variable flags do not move the keys, so the specifications also serve a command without code of its own, such as `DELEX`.
+            prefers_specs: has_spec && (by_hand.is_none() || !specs.iter().any(|spec| spec.is_variable)),
             has_keys: has_spec || by_hand.is_some(),
             by_hand,
             specs: specs.into(),
@@ -232,6 +233,15 @@ impl KeyFinder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_with_variable_flags_is_found() {
+        let (begin, find) = (Begin::Index(1), Find::Range { last: 0, step: 1, limit: 0 });
+        let spec =
+            KeySpec { touch: Touch::WRITE, is_not_key: false, is_incomplete: false, is_variable: true, begin, find };
+        let keys = KeyFinder::new("delex", vec![spec]).find(&[b"DELEX", b"key"]);
+        assert_eq!(keys.as_slice(), [KeyRef { at: 1, touch: Touch::WRITE }]);
+    }
 
     #[test]
     fn more_keys_than_fit_are_kept_all_the_same() {
