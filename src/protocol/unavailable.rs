@@ -50,5 +50,10 @@ pub fn because(why: impl Display, upshot: Upshot) -> String {
 
 /// The same where `says` tells everything.
 pub fn line(says: impl Display) -> String {
-    format!("UNAVAILABLE {says}")
+    format!("UNAVAILABLE {}", cause(&says.to_string()))
+}
+
+/// `text` without the code word. A cause can be a finished error line, such as the last failure of a call that waited.
+pub fn cause(text: &str) -> &str {
+    text.strip_prefix("UNAVAILABLE ").unwrap_or(text)
 }

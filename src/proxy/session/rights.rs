@@ -7,6 +7,7 @@ use crate::protocol::args::encode_command;
 use crate::protocol::frame;
 use crate::protocol::unavailable::{self, Upshot};
 use crate::upstream::call::CallError;
+use crate::upstream::links::OwnError;
 
 impl Session {
     /// Asks the upstream for what the command `name` needs; `false` where it may not be carried out, and the client has been told.
@@ -54,7 +55,8 @@ impl Session {
         let key = self.key.clone();
         let mut link = match self.guard(links.take_own_now(&key)).await? {
             Ok(link) => link,
-            Err(error) => return Ok(Err(CallError::Unavailable(error.to_string()))),
+            Err(OwnError::Unavailable(away)) => return Ok(Err(CallError::Unavailable(away.0.to_string()))),
+            Err(error) => return Ok(Err(CallError::Unavailable(unavailable::cause(&error.to_string()).to_owned()))),
         };
         let judged = self.guard(async {
             let opened = link.ask(b"*1\r\n$5\r\nMULTI\r\n").await?;
