@@ -2,7 +2,11 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
+#[path = "redlock/commands.rs"]
+mod commands;
 mod common;
+#[path = "redlock/health.rs"]
+mod health;
 #[path = "redlock/objections.rs"]
 mod objections;
 #[path = "redlock/traps.rs"]

@@ -25,6 +25,7 @@ pub(super) async fn scrape(State(shared): State<Shared>, headers: HeaderMap) -> 
     const OPEN: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
     let handle = &shared.0.handle;
+    handle.coordinator().refresh_votes().await;
     let report = handle.coordinator().upstream_report();
     let scrape = metrics::Scrape {
         figures: handle.coordinator().figures(),

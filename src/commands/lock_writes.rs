@@ -1,84 +1,150 @@
-//! Which keys a command writes to. Where most of several masters decide about locks, what writes to locks alone runs on all of them.
+//! What a command can do to lock keys. A quorum needs this to decide on which masters it runs.
 
-use super::table::{CommandTable, Flags};
-use super::{Treatment, Why};
-use crate::protocol::args::args;
+/// What a command does to its keys. The writes on strings are ordered by how much they can do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyAccess {
+    /// Reads strings, or keys of any type.
+    Read,
+    /// Deletes existing keys or changes their expiry.
+    Update,
+    /// Writes strings whatever they held.
+    Overwrite,
+    /// Runs a script or a function.
+    Script,
+    /// Can create a string, and its reply shows whether the key was free.
+    Create,
+    /// Works on a hash, a list or another type that plain locks do not use.
+    Collection {
+        /// It can change the collection.
+        is_write: bool,
+    },
+    /// Waits for a collection to change.
+    Blocking,
+}
+
+impl KeyAccess {
+    /// The access of a command that writes strings or keys of any type.
+    pub fn of_write(words: &[&[u8]]) -> KeyAccess {
+        const UPDATES: [&str; 13] = [
+            "del",
+            "unlink",
+            "getdel",
+            "delex",
+            "delifeq",
+            "expire",
+            "pexpire",
+            "expireat",
+            "pexpireat",
+            "persist",
+            "getex",
+            "move",
+            "migrate",
+        ];
+        let name = words.first().copied().unwrap_or_default();
+        let is_unconditional_set = is_one_of(name, &["set"])
+            && !words.iter().skip(3).any(|option| is_one_of(option, &["nx", "get", "ifeq", "ifne", "ifdeq", "ifdne"]));
+        if is_one_of(name, &UPDATES) {
+            KeyAccess::Update
+        } else if is_unconditional_set || is_one_of(name, &["setex", "psetex", "mset"]) {
+            KeyAccess::Overwrite
+        } else {
+            KeyAccess::Create
+        }
+    }
+
+    /// Whether it can change a key.
+    pub fn is_write(self) -> bool {
+        !matches!(self, KeyAccess::Read | KeyAccess::Collection { is_write: false })
+    }
+
+    /// Whether it can change a string.
+    pub fn writes_strings(self) -> bool {
+        (KeyAccess::Update..=KeyAccess::Create).contains(&self)
+    }
+
+    /// Whether a client can take its reply for a grant.
+    pub fn may_acquire(self) -> bool {
+        matches!(self, KeyAccess::Script | KeyAccess::Create)
+    }
+}
+
+/// How a command uses its lock keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockKeyUse {
+    /// What it does to them.
+    pub access: KeyAccess,
+    /// It can only run on the first master, because it uses data or the state of its connection.
+    pub needs_first: bool,
+    /// It also names a [signal key](is_signal_key).
+    pub has_signal: bool,
+    /// It is the `EXEC` of a transaction that writes them.
+    pub is_exec: bool,
+}
+
+impl LockKeyUse {
+    /// A command that uses nothing but lock keys.
+    pub fn of(access: KeyAccess) -> LockKeyUse {
+        LockKeyUse { access, needs_first: false, has_signal: false, is_exec: false }
+    }
+}
 
 /// Whether a command of this name runs a script: its keys are counted, and it answers as it likes.
 pub fn is_script(name: &[u8]) -> bool {
-    const SCRIPTS: [&[u8]; 6] = [b"eval", b"evalsha", b"fcall", b"eval_ro", b"evalsha_ro", b"fcall_ro"];
-    SCRIPTS.iter().any(|known| name.eq_ignore_ascii_case(known))
+    is_one_of(name, &["eval", "evalsha", "fcall", "eval_ro", "evalsha_ro", "fcall_ro"])
 }
 
-/// The keys that `command` writes to, where its words tell them; `None` for everything else. What is about scripts alone writes to no key, and
-/// belongs on every master that is to run them.
-pub fn written_keys<'a>(table: &CommandTable, command: &'a [u8]) -> Option<Vec<&'a [u8]>> {
-    let words: Vec<&[u8]> = args(command).collect();
-    let name = words.first()?.to_ascii_lowercase();
-    let counted = |at: usize, step: usize| {
-        let count: usize = std::str::from_utf8(words.get(at)?).ok()?.parse().ok()?;
-        let keys: Vec<&[u8]> = words.iter().skip(at + 1).step_by(step).take(count).copied().collect();
-        (count > 0 && keys.len() == count).then_some(keys)
-    };
-    match name.as_slice() {
-        b"eval" | b"evalsha" | b"fcall" => return counted(2, 1),
-        b"msetex" => return counted(1, 2),
-        b"script" => return is_one_of(words.get(1)?, &["load", "flush"]),
-        b"function" => return is_one_of(words.get(1)?, &["load", "delete", "flush", "restore"]),
-        _ => {}
-    }
-    let entry = table.find(&name)?;
-    let odd = Flags::BLOCKING.and(Flags::MOVABLE_KEYS).and(Flags::NO_SCRIPT);
-    let is_odd = entry.flags.has_any(odd) || entry.treatment == Treatment::Own(Why::Blocking);
-    if !entry.is_write() || is_odd || !entry.takes(words.len()) {
-        return None;
-    }
-    let first = usize::try_from(entry.first_key).ok().filter(|first| *first > 0)?;
-    let last = match usize::try_from(entry.last_key) {
-        Ok(last) => last,
-        Err(_) => words.len().checked_sub(entry.last_key.unsigned_abs() as usize)?,
-    };
-    let step = usize::try_from(entry.step).ok().filter(|step| *step > 0)?;
-    Some(words.get(first..=last)?.iter().step_by(step).copied().collect())
+/// Whether the command loads or removes scripts, which every master needs.
+pub fn manages_scripts(name: &[u8], subcommand: &[u8]) -> bool {
+    (is_one_of(name, &["script"]) && is_one_of(subcommand, &["load", "flush"]))
+        || (is_one_of(name, &["function"]) && is_one_of(subcommand, &["load", "delete", "flush", "restore"]))
 }
 
-fn is_one_of<'a>(word: &[u8], names: &[&str]) -> Option<Vec<&'a [u8]>> {
-    names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())).then(Vec::new)
+/// Whether the key is the short-lived list with which python-redis-lock wakes its waiters. It is not data, so a release that names it
+/// does not depend on the first master.
+pub fn is_signal_key(key: &[u8]) -> bool {
+    key.starts_with(b"lock-signal:")
+}
+
+/// Whether a script visibly passes a key to Redis that is not one of its `KEYS`: a literal, an argument, or a name built from a key.
+pub fn uses_undeclared_keys(script: &[u8]) -> bool {
+    const KEYLESS: [&str; 5] = ["publish", "spublish", "info", "echo", "pubsub"];
+    let is_undeclared = |call: &[u8]| {
+        let end = call.iter().position(|byte| *byte == b')').unwrap_or(call.len());
+        let mut arguments = call[..end].split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+        let (Some([_, command @ .., _]), Some(key)) = (arguments.next(), arguments.next()) else { return false };
+        let is_built = memchr::memmem::find(key, b"..").is_some();
+        !is_one_of(command, &KEYLESS) && (is_built || matches!(key, [b'\'' | b'"', ..] | [b'A', b'R', b'G', b'V', ..]))
+    };
+    memchr::memmem::find_iter(script, b"call(").any(|at| is_undeclared(&script[at + b"call(".len()..]))
+}
+
+fn is_one_of(word: &[u8], names: &[&str]) -> bool {
+    names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::args::encode_command;
 
     #[test]
-    fn the_keys_of_what_writes_are_told_and_nothing_of_what_reads() {
-        let table = CommandTable::builtin();
-        let keys = |line: &str| {
-            let mut command = Vec::new();
-            encode_command(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &mut command);
-            let keys = written_keys(&table, &command)?;
-            Some(keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect::<Vec<_>>().join(" "))
-        };
-        for (line, told) in [
-            ("DEL a b", "a b"),
-            ("unlink a", "a"),
-            ("GETDEL a", "a"),
-            ("SET a v XX PX 5", "a"),
-            ("PEXPIRE a 5", "a"),
-            ("PERSIST a", "a"),
-            ("EVAL text 2 a b c", "a b"),
-            ("EVALSHA x 1 a", "a"),
-            ("FCALL f 1 a", "a"),
-            ("MSETEX 2 a 1 b 2 NX", "a b"),
-            ("SCRIPT LOAD x", ""),
+    fn a_write_can_acquire_only_if_its_reply_shows_that_the_key_was_free() {
+        let access = |line: &str| KeyAccess::of_write(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        assert_eq!(["DEL a", "pexpire a 5", "GETEX a"].map(access), [KeyAccess::Update; 3]);
+        assert_eq!(["SET a nx", "SET a v PX 5", "MSET a 1"].map(access), [KeyAccess::Overwrite; 3]);
+        assert_eq!(["SET a v NX GET", "GETSET a v", "MSETNX a 1", "INCR a"].map(access), [KeyAccess::Create; 4]);
+    }
+
+    #[test]
+    fn undeclared_keys_are_found_in_the_text_of_a_script() {
+        for (script, expected) in [
+            ("if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call(\"del\",KEYS[1]) end", false),
+            ("for _, key in ipairs(KEYS) do redis.pcall('set', key, ARGV[1]) end redis.call('time')", false),
+            ("redis.call('publish', ARGV[2], 1)", false),
+            ("redis.call('decrby', ARGV[1], 10)", true),
+            ("redis.call('incr', 'balance')", true),
+            ("redis.call('incr', KEYS[1] .. ':count')", true),
         ] {
-            assert_eq!(keys(line).as_deref(), Some(told), "{line}");
-        }
-        for line in
-            ["GET a", "EVAL text 0", "EVAL text 3 a", "EVAL_RO text 1 a", "BLPOP a 0", "PING", "SCRIPT EXISTS x", "DEL"]
-        {
-            assert_eq!(keys(line), None, "{line}");
+            assert_eq!(uses_undeclared_keys(script.as_bytes()), expected, "{script}");
         }
     }
 }

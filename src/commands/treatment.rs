@@ -162,7 +162,7 @@ pub enum Look {
     Info,
     /// `EVAL`, `EVALSHA` of a library's acquire script: on a lock key it queues.
     LockScript,
-    /// A write to lock keys alone: on a quorum it runs on every master.
+    /// A command on lock keys: on a quorum the masters that have them decide where it runs.
     LockWrite,
     /// `PING`, `ECHO`: on a quorum whichever master is there may answer.
     Anybody,

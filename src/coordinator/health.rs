@@ -10,7 +10,7 @@ use super::post::post;
 use super::{Coordinator, LockReply, integer};
 use crate::events::Notice;
 use crate::health::webhook::{self, Webhook};
-use crate::health::{Alerts, Health, HealthReason, Prober, Report, combine};
+use crate::health::{Alerts, Health, HealthReason, LockSharing, Prober, Report, combine};
 use crate::observe::seldom::Seldom;
 use crate::tls::deciding_periods;
 use crate::upstream::links::LinkSettings;
@@ -42,7 +42,8 @@ impl Coordinator {
             let server = servers.iter().find(|server| server.server == *address);
             (address.clone(), health.report(server.and_then(|server| server.rejection.clone()), now))
         });
-        combine(list.sharing, masters.collect(), self.misfit(), self.health.pool())
+        self.probed.votes().request_if_older(self.health.limits().check_interval_ms, now);
+        combine(list.sharing, masters.collect(), &self.probed.votes().problems(now), self.misfit(), self.health.pool())
     }
 
     /// Why a single master cannot grant locks although it replies.
@@ -71,10 +72,20 @@ impl Coordinator {
     /// The same, with what the upstream tells of itself as new as `health.check_interval` asks for.
     pub async fn fresh_health_report(&self) -> Report {
         match self.probed.get() {
-            Some(list) => drop(join_all(list.masters.iter().map(|(_, health)| health.is_fresh(self.now()))).await),
+            Some(list) => {
+                let details = join_all(list.masters.iter().map(|(_, health)| health.is_fresh(self.now())));
+                tokio::join!(details, self.refresh_votes());
+            }
             None => self.health.is_fresh(self.now()).await,
         }
         self.health_report()
+    }
+
+    /// On a quorum, checks which masters can vote, so that the next report is current.
+    pub async fn refresh_votes(&self) {
+        if self.probed.get().is_some_and(|list| list.sharing == LockSharing::Quorum) {
+            self.probed.votes().refresh(self.now()).await;
+        }
     }
 
     /// The breaker of an upstream server stands otherwise: those who listen are told, as soon as the upstream can tell them.
@@ -105,6 +116,7 @@ impl Coordinator {
         let mut alerts = Alerts::default();
         loop {
             tokio::time::sleep(every).await;
+            self.refresh_votes().await;
             let Some(alert) = alerts.look(&self.health_report(), self.health.limits()) else { continue };
             let at_ms = self.unix_us_at(self.now()) / 1000;
             if let Err(why) = post(&webhook, &webhook::told(&alert, self.store.node(), at_ms).to_string()).await {

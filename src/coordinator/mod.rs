@@ -34,6 +34,7 @@ mod post;
 mod presence;
 mod queue;
 mod queues;
+mod quorum;
 mod release;
 mod replicas;
 mod reply;
@@ -445,22 +446,6 @@ impl Coordinator {
     /// `true` where a rule takes the key for a lock by its name.
     pub fn is_lock_key(&self, key: &LockKey) -> bool {
         self.settings.lock_keys.matches(&key.name)
-    }
-
-    /// Runs `command`, a client's own write to the locks `keys` and nothing else, on every master of `caller`: the whole reply, or an error line.
-    pub async fn write_locks<C: Caller>(
-        &self,
-        caller: &C,
-        keys: &[LockKey],
-        command: &[u8],
-    ) -> Result<Vec<u8>, String> {
-        if self.cannot_be_audited() {
-            return Err(UNAUDITED.into());
-        }
-        let reply = self.store.everywhere(caller, keys, command).await;
-        // Whoever waits for one of them need not wait until somebody tells of the change.
-        keys.iter().for_each(|key| self.hint(key));
-        reply.map_err(StoreError::into_line)
     }
 
     /// What `key` holds, for its asker; `None` where nobody holds it, or nobody can tell.

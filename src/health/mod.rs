@@ -7,6 +7,7 @@ mod details;
 mod masters;
 mod probe;
 mod score;
+mod votes;
 pub mod webhook;
 
 use std::collections::VecDeque;
@@ -21,6 +22,7 @@ pub use details::Details;
 pub use masters::{LockSharing, MasterList, ProbedMasters, combine};
 pub use probe::Prober;
 pub use score::{HealthReason, Report, Status, judge};
+pub use votes::{VoteChecks, VoteProblem};
 
 use crate::domain::Moment;
 use crate::protocol::frame::Value;

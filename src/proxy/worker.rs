@@ -24,6 +24,7 @@ use crate::domain::Resp;
 use crate::health::webhook::Webhook;
 use crate::observe::fault::kept_up;
 use crate::observe::memory;
+use crate::upstream::call::Caller;
 use crate::upstream::cluster::announced::Announced;
 use crate::upstream::dial::{Credentials, Identity, LinkKey};
 use crate::upstream::links::{LinkSettings, Links};
@@ -347,7 +348,7 @@ pub fn run(
             }));
         }
         if keeps_watch {
-            start_monitoring(&worker.shared);
+            start_monitoring(&worker.shared, worker.router());
             tokio::task::spawn_local(kept_up("following the topology", async move || {
                 following.topology.keep_up(following.links.clone()).await;
             }));
@@ -373,7 +374,15 @@ pub fn run(
 }
 
 /// Starts the tasks that probe the masters and post events.
-fn start_monitoring(shared: &Arc<AllWorkers>) {
+fn start_monitoring(shared: &Arc<AllWorkers>, router: &Rc<Router>) {
+    if router.is_quorum() {
+        let (all, db, caller) = (shared.clone(), router.default_db(), router.service(router.default_db()));
+        let endpoints = std::iter::once(shared.topology.endpoint()).chain(shared.topology.others());
+        let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
+        tokio::task::spawn_local(kept_up("checking the quorum's votes", async move || {
+            all.coordinator.check_votes(caller.masters().unwrap_or_default(), &addresses, db).await;
+        }));
+    }
     let all = shared.clone();
     tokio::task::spawn_local(kept_up("probing the masters", async move || {
         all.coordinator.probe_masters(&all.topology, all.links.clone(), all.servers.clone()).await;

@@ -1,6 +1,7 @@
 //! `lockgate check`: whether this upstream, set up as it is, is good for locks; what to change, and why.
 
 mod facts;
+mod quorum;
 mod verdict;
 
 use std::process::ExitCode;
@@ -64,8 +65,14 @@ fn all_found(config: &Config, until: Instant) -> Vec<OfServer> {
         Upstream::Quorum(members) => {
             let places =
                 members.endpoints.iter().map(|endpoint| ServerPlace { endpoint: endpoint.clone(), tls: tls.clone() });
-            let mut all = of_each(places.collect(), rules, until);
+            let places: Vec<ServerPlace> = places.collect();
+            let start = |place: ServerPlace| in_background(until, move || quorum::read_vote(&place).ok());
+            let votes: Vec<_> = places.iter().cloned().map(start).collect();
+            let mut all = of_each(places.clone(), rules, until);
             minority_may_be_away(&mut all);
+            let votes = places.iter().zip(votes).map(|(place, vote)| (place.to_string(), vote().ok().flatten()));
+            let guard = if members.are_persistent { Duration::ZERO } else { config.max_ttl };
+            all.insert(0, (None, vec![quorum::majority_finding(&votes.collect::<Vec<_>>(), guard)]));
             all
         }
         Upstream::Cluster(seeds) => match slots_from_any(seeds, &tls, until) {

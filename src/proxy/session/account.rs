@@ -535,8 +535,9 @@ impl Session {
             return Ok(AccountTakes::No);
         };
         let own = self.own.as_ref();
-        // Watches would end with the transaction that is begun anew, and a client that hears nothing would hear of it.
-        if own.is_none_or(|own| own.talk.is_watching() || !own.talk.is_heard()) {
+        // Watches would end with the transaction that is begun anew, and a client that hears nothing would hear of it. Snapshots of lock
+        // keys would be lost.
+        if own.is_none_or(|own| own.talk.is_watching() || !own.talk.is_heard() || own.talk.snapshots().is_some()) {
             let why = first.at_exec.clone();
             return self.discards(&why);
         }

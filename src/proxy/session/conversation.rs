@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use super::doubt::Doubt;
 use super::handshake::is_wrong_password;
+use super::lock_transaction::QueuedSnapshots;
 use super::transaction::{Change, Entry, Queue, Reading, Replies, SessionChange};
 use crate::commands::Channel;
 use crate::domain::Resp;
@@ -190,6 +191,15 @@ impl Conversation {
     /// Commands queued between MULTI and EXEC.
     pub(super) fn queued(&self) -> u32 {
         self.queue.len()
+    }
+
+    /// The snapshots of lock keys in the open transaction.
+    pub(super) fn snapshots(&self) -> Option<&QueuedSnapshots> {
+        self.queue.snapshots.as_ref()
+    }
+
+    pub(super) fn snapshots_mut(&mut self) -> &mut Option<QueuedSnapshots> {
+        &mut self.queue.snapshots
     }
 
     /// Commands queued that had to be noted.
@@ -840,7 +850,7 @@ impl Conversation {
         }
     }
 
-    fn transaction_ended(&mut self) {
+    pub(super) fn transaction_ended(&mut self) {
         self.is_multi = false;
         self.is_watching = false;
         self.queue = Queue::default();

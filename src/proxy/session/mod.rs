@@ -24,6 +24,8 @@ mod io;
 mod kept;
 mod lock_command;
 mod lock_help;
+mod lock_keys;
+mod lock_transaction;
 mod lock_writes;
 mod moving;
 mod outbox;
@@ -851,7 +853,7 @@ fn judge_big(
 /// How the whole command `command` is treated by a session in its default state.
 fn treatment(table: &CommandTable, gate: &Gate, command: &[u8], frame: &RequestFrame) -> Treatment {
     match alone(table, gate, command, frame) {
-        Treatment::Share | Treatment::Script if gate.locks_written(table, command).is_some() => {
+        Treatment::Share | Treatment::Script if gate.needs_quorum(command) => {
             Treatment::Look(commands::Look::LockWrite)
         }
         Treatment::Share if gate.is_quorum && is_for_anybody(&command[frame.name.clone()]) => {

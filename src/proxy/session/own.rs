@@ -8,6 +8,7 @@ use super::client_command::TrackingRedirect;
 use super::conversation::{Conversation, Grade};
 use super::handshake::{canonical_number, credentials_in};
 use super::kept::Kept;
+use super::lock_keys::StreamedKeys;
 use super::queued::{marker, refused};
 use super::set_nx::{Gate, GateVerdict};
 use super::transaction::{Change, ChannelCommand, Entry};
@@ -46,6 +47,8 @@ pub(super) struct OwnMode {
     ears: Ears,
     /// How the big command that is streaming will count once it is whole.
     streaming: Option<(OwnPlan, PermittedBeginning)>,
+    /// On a quorum, checks that the command that is streaming names no lock key.
+    streamed_keys: Option<StreamedKeys>,
     /// What may have to be judged again, where Lockgate has users of its own.
     pub(super) kept: Option<Box<Kept>>,
 }
@@ -252,10 +255,9 @@ impl Session {
                 || if rest.len() > HELD_REQUEST_MAX { Progress::Pause(Pause::TooLong) } else { Progress::Used };
             let name = self.scanner.pending_name().and_then(|range| rest.get(range)).unwrap_or_default();
             let count = self.scanner.pending_args();
-            if (own.may_intercept() || !own.talk.is_certain())
-                && rest.len() <= HELD_REQUEST_MAX
-                && terms.gate.may_take(terms.table, name, count, rest)
-            {
+            let may_be_taken =
+                (own.may_intercept() || !own.talk.is_certain()) && terms.gate.may_take(terms.table, name, count, rest);
+            if rest.len() <= HELD_REQUEST_MAX && (may_be_taken || terms.gate.may_need_quorum(terms.table, name, rest)) {
                 // Whether NX follows is told behind the value.
                 return (0, Progress::Used);
             }
@@ -264,10 +266,16 @@ impl Session {
                 return (0, too_long());
             }
             match judge_big(&terms.judge, &mut self.big, rest, count, own.db(self.key.db)) {
-                Some(Begun::Permitted(permit)) => own.streaming = Some((plan, permit)),
+                Some(Begun::Permitted(permit)) => {
+                    own.streaming = Some((plan, permit));
+                    own.streamed_keys = terms.gate.quorum_rules().and_then(|_| StreamedKeys::new(terms.table, name));
+                }
                 Some(Begun::Refused(_)) => {}
                 _ => return (0, too_long()),
             }
+        }
+        if own.scan_for_lock_key(&terms.gate, rest) {
+            return (0, Progress::Pause(Pause::TooLong));
         }
         // What is not going to run is read, and not kept.
         if !is_refused(&self.big) {
@@ -284,7 +292,11 @@ impl Session {
             own.refuse(&refusal, command);
             return None;
         }
+        if own.scan_for_lock_key(&terms.gate, command) {
+            return Some(Pause::TooLong);
+        }
         if let Some((plan, _)) = own.streaming.take() {
+            own.streamed_keys = None;
             if let Some(kept) = &mut own.kept {
                 kept.queues_too_much();
             }
@@ -402,7 +414,17 @@ impl OwnMode {
             kept.rights_change(account.version());
             kept
         });
-        Box::new(OwnMode { is_relay, link, talk, incoming: Default::default(), client_id, ears, streaming: None, kept })
+        Box::new(OwnMode {
+            is_relay,
+            link,
+            talk,
+            incoming: Default::default(),
+            client_id,
+            ears,
+            streaming: None,
+            streamed_keys: None,
+            kept,
+        })
     }
 
     /// The database that the next command reaches, where that of the connection is `db`: a transaction may have been told of another one.
@@ -424,6 +446,12 @@ impl OwnMode {
     /// Lockgate may ask the upstream something of its own on this link.
     pub(super) fn may_ask(&self) -> bool {
         !self.talk.is_multi() && !self.talk.is_opaque()
+    }
+
+    /// Scans the next part of a streaming command, and returns whether it names a lock key of a quorum. Such a command must stay incomplete,
+    /// because it would run on one master.
+    fn scan_for_lock_key(&mut self, gate: &Gate, part: &[u8]) -> bool {
+        self.streamed_keys.as_mut().zip(gate.quorum_rules()).is_some_and(|(keys, rules)| keys.scan(part, rules))
     }
 
     /// Nothing is on its way on the link, in either direction.
@@ -450,7 +478,8 @@ impl OwnMode {
         }
         !self.is_relay
             && (((may_be_ours || self.talk.is_multi()) && tells_addresses(name))
-                || (may_be_ours && terms.gate.locks_written(terms.table, command).is_some()))
+                || terms.gate.needs_quorum(command)
+                || self.ends_lock_transaction(command))
     }
 
     /// The session has to look at a command of that name: it is about who the client is, or ends a transaction that is to be judged again.
@@ -488,6 +517,14 @@ impl OwnMode {
         }
         self.link.push(b"*1\r\n$7\r\nDISCARD\r\n");
         self.talk.sent_discarded(line);
+    }
+
+    /// Lockgate has sent the client's `EXEC` itself and has read the reply.
+    pub(super) fn record_own_exec(&mut self) {
+        if let Some(kept) = &mut self.kept {
+            kept.closes();
+        }
+        self.talk.transaction_ended();
     }
 
     /// Begins one.

@@ -18,6 +18,7 @@ use crate::protocol::frame::decode;
 use crate::protocol::request::RequestFrame;
 use crate::upstream::call::Caller;
 use crate::upstream::dial::{Identity, LinkKey};
+use crate::upstream::facts::Facts;
 use crate::upstream::links::Links;
 use crate::upstream::pools::Lane;
 
@@ -44,6 +45,8 @@ pub(super) struct Gate {
     rights: Option<Rc<Rights>>,
     /// Most of several masters decide about locks.
     pub(super) is_quorum: bool,
+    /// Where commands have their keys; only on a quorum.
+    pub(super) quorum_facts: Option<Rc<Facts>>,
 }
 
 impl Gate {
@@ -75,7 +78,6 @@ impl Gate {
     pub(super) fn may_take(&self, table: &CommandTable, name: &[u8], count: u32, bytes: &[u8]) -> bool {
         let rule = look(table, name).and_then(|look| self.rule(look, count, bytes));
         rule.is_some_and(|(rule, key)| self.standing(rule, key) == RuleStanding::Acts)
-            || self.may_write_locks(table, name, bytes)
     }
 
     /// What `command` is that passes only because its rule is in the shadow, and that rule.
@@ -110,9 +112,9 @@ impl Gate {
         if self.is_quorum { RuleStanding::Acts } else { rule.standing(key) }
     }
 
-    /// A rule takes the key for a lock.
-    pub(super) fn is_lock_key(&self, key: &[u8]) -> bool {
-        self.find(key).is_some()
+    /// The rules, if a quorum decides about their keys. It does so for every user, because any of them can name another's lock.
+    pub(super) fn quorum_rules(&self) -> Option<&Rules> {
+        self.rules.as_deref().filter(|_| self.is_quorum)
     }
 
     /// The `SET NX` that `command` is, and its rule, where the gate takes it.
@@ -173,11 +175,13 @@ impl Session {
     /// The rules for what this client sends now.
     pub(super) fn gate(&self) -> Gate {
         let rules = (!self.must_authenticate()).then(|| self.worker.rules());
+        let is_quorum = self.worker.router().is_quorum();
         Gate {
             rules,
             identity: self.key.identity.clone(),
             rights: self.account.as_ref().map(|account| account.rights().clone()),
-            is_quorum: self.worker.router().is_quorum(),
+            is_quorum,
+            quorum_facts: is_quorum.then(|| self.worker.links().facts()),
         }
     }
 
@@ -204,6 +208,10 @@ impl Session {
             return Ok(false);
         }
         if Box::pin(self.waits_out_pause(command)).await? {
+            return Ok(true);
+        }
+        if gate.is_quorum && Box::pin(self.is_taken_by_data(call.key, call.value)).await? {
+            self.refuse_set_nx(call.form);
             return Ok(true);
         }
         self.set_nx(rule, &call).await?;

@@ -182,6 +182,16 @@ impl Session {
         Ok(out)
     }
 
+    /// Answers that the key exists.
+    pub(super) fn refuse_set_nx(&mut self, form: PlainForm) {
+        let mut reply = Vec::new();
+        self.says_set(form, false, &mut reply);
+        if let Some(own) = self.own.as_mut() {
+            own.uses_caching_up();
+        }
+        self.answer(&reply);
+    }
+
     /// Whether the key was set, in the words of the command that asked for it.
     fn says_set(&self, form: PlainForm, is_set: bool, out: &mut Vec<u8>) {
         match form {

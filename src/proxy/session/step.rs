@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use super::account::AccountTakes;
 use super::set_nx::GateVerdict;
 use super::transaction::Entry;
-use super::{ARGS_MAX_BEFORE_AUTH, BULK_MAX_BEFORE_AUTH, Gone, HELD_REQUEST_MAX, Session, treatment};
+use super::{ARGS_MAX_BEFORE_AUTH, BULK_MAX_BEFORE_AUTH, Gone, HELD_REQUEST_MAX, Session, alone, treatment};
 use crate::access::Permitted;
 use crate::commands::{Here, Look, Plan, Treatment, Why, plan};
 use crate::protocol::args::{args, encode_command};
@@ -113,7 +113,11 @@ impl Session {
         if self.own.is_some() && Box::pin(self.forward_own(&command, &frame)).await? {
             return Ok(());
         }
-        let treatment = treatment(&facts.table, &gate, &command, &frame);
+        let treatment = match treatment(&facts.table, &gate, &command, &frame) {
+            // The quorum has left it to the first master.
+            Treatment::Look(Look::LockWrite) => alone(&facts.table, &gate, &command, &frame),
+            treatment => treatment,
+        };
         if self.is_held_back(treatment, &command, &frame) {
             return Box::pin(self.run_on_own(Why::Blocking, &command, &frame)).await;
         }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::handshake::HelloOption;
+use super::lock_transaction::QueuedSnapshots;
 use crate::commands::{Channel, CommandMerge};
 use crate::domain::{Db, Resp};
 use crate::upstream::dial::Credentials;
@@ -142,6 +143,8 @@ pub(super) struct Queue {
     noted: usize,
     markers: u64,
     is_aborted: bool,
+    /// Only on a quorum, if the transaction writes lock keys.
+    pub(super) snapshots: Option<QueuedSnapshots>,
 }
 
 enum QueuedRun {

@@ -7,10 +7,11 @@ use sha1_smol::Sha1;
 
 use super::round::{ALL, Outstanding, Quorum, gather};
 use super::votes::{Votes, Word};
+use crate::commands::lock_writes::uses_undeclared_keys;
 use crate::domain::LockKey;
 use crate::protocol::args::{args, encode_command};
 use crate::store::{Store, StoreError};
-use crate::upstream::call::Caller;
+use crate::upstream::call::{CallError, Caller};
 
 /// Scripts of clients that are kept in mind, for masters that have lost theirs …
 const SCRIPTS_MAX: usize = 64;
@@ -18,31 +19,34 @@ const SCRIPTS_MAX: usize = 64;
 const SCRIPT_LENGTH_MAX: usize = 64 << 10;
 
 impl Store {
-    /// Runs `command`, which writes to `keys` alone, on every master of `caller`; the whole raw reply.
+    /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
+    pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
+        let in_full = self.quorum.knows_script(command);
+        let mut words = args(in_full.as_deref().unwrap_or(command));
+        words.next().is_some_and(|name| name.eq_ignore_ascii_case(b"eval"))
+            && words.next().is_some_and(uses_undeclared_keys)
+    }
+
+    /// Runs `command`, which writes to `keys` alone, on every master of `caller`; the whole raw reply. The replies of `ignored` do not count.
     pub async fn everywhere<C: Caller>(
         &self,
         caller: &C,
         keys: &[LockKey],
         command: &[u8],
+        ignored: &[usize],
     ) -> Result<Vec<u8>, StoreError> {
         let Some(masters) = caller.masters() else { return Ok(caller.call(command.to_vec()).await?) };
-        let mut sorted: Vec<&LockKey> = keys.iter().collect();
-        sorted.sort();
-        sorted.dedup();
-        let mut places = Vec::with_capacity(sorted.len());
-        for key in sorted {
-            places.push(self.quorum.enter(key).await?);
-        }
+        let mut places = self.enter_all(keys).await?;
         let in_full = self.quorum.knows_script(command);
         let command: Arc<[u8]> = command.into();
-        let mut asked = self.quorum.each((masters, ALL), |master| {
-            let (command, in_full) = (command.clone(), in_full.clone());
+        let mut asked = self.quorum.each_numbered((masters, ALL), |at, master| {
+            let (command, in_full, is_ignored) = (command.clone(), in_full.clone(), ignored.contains(&at));
             async move {
-                let reply = master.call(command.to_vec()).await?;
-                match in_full {
-                    Some(in_full) if reply.starts_with(b"-NOSCRIPT") => master.call(in_full.to_vec()).await,
-                    _ => Ok(reply),
+                let mut reply = master.call(command.to_vec()).await?;
+                if let Some(in_full) = in_full.filter(|_| reply.starts_with(b"-NOSCRIPT")) {
+                    reply = master.call(in_full.to_vec()).await?;
                 }
+                if is_ignored { Err(CallError::Unavailable("its vote does not count".into())) } else { Ok(reply) }
             }
         });
         let mut replies: Vec<Vec<u8>> = Vec::new();

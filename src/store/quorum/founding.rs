@@ -117,6 +117,11 @@ impl Quorum {
         }
     }
 
+    /// Whether masters that all report the new runs `newborn` were in use before they restarted.
+    pub async fn was_in_use<C: Caller>(&self, masters: &[C], db: Db, newborn: &[Option<Arc<str>>]) -> bool {
+        have_restarted(&self.runs_in_use((masters, ALL), db).await, newborn)
+    }
+
     /// The runs that this node has seen in use, and those of `whom` that another node has.
     async fn runs_in_use<C: Caller>(&self, (masters, whom): (&[C], &[usize]), db: Db) -> RunIds {
         let asked = self.each_numbered((masters, whom), |at, master| {

@@ -2,6 +2,7 @@
 //! (`round.rs`), and what they say is counted (`votes.rs`). Who waits is known in this process only (`turn.rs`). What comes out is what a
 //! single master would have answered, so that nothing above the store knows the difference.
 
+mod client_keys;
 mod everywhere;
 mod founding;
 mod hold;
@@ -29,6 +30,9 @@ use round::{ALL, Ends, Step, StepPlace};
 use turn::Draft;
 use votes::{EndedHold, Verdict, Votes};
 
+pub use client_keys::{
+    CommandRoute, Eligibility, KeyChange, MasterCallers, PendingReplication, snapshot_request, split_snapshots,
+};
 pub use round::Quorum;
 
 /// How far clocks may run apart while a lease lasts: a hundredth of it, and so many ms.

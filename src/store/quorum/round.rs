@@ -14,6 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
+use super::client_keys::RoutingState;
 use super::runs::{SeenInUse, guard_left_ms, on_current_run, run_id};
 use super::turn::NodeWaiter;
 use super::votes::{EndedHold, Vote, Votes, Word};
@@ -47,6 +48,7 @@ pub struct Quorum {
     untold: Mutex<FastMap<LockKey, Vec<UntoldValue>>>,
     /// Texts of clients' scripts, by their digests.
     pub(super) scripts: Mutex<HashMap<Vec<u8>, Arc<[u8]>>>,
+    pub(super) routing: RoutingState,
 }
 
 /// A value that nobody was told of, and when it is over; never for one without expiry.

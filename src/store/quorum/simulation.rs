@@ -668,7 +668,7 @@ fn what_a_client_writes_to_a_lock_key_reaches_every_master_and_is_answered_as_by
         let asks = async |words: &[&str]| {
             let mut request = Vec::new();
             encode_command(words, &mut request);
-            store.everywhere(&all, std::slice::from_ref(&key), &request).await.expect("all answer")
+            store.everywhere(&all, std::slice::from_ref(&key), &request, &[]).await.expect("all answer")
         };
         assert_eq!(asks(&["SET", "job", "v"]).await, b"+OK\r\n");
         tokio::time::sleep(Duration::from_secs(1)).await;

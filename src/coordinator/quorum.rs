@@ -1,0 +1,97 @@
+//! What only a quorum needs: routing a client's own commands on lock keys, and checking that a majority can grant locks.
+
+use std::sync::Arc;
+
+use super::{Coordinator, UNAUDITED};
+use crate::commands::lock_writes::LockKeyUse;
+use crate::domain::{Db, LockKey};
+use crate::health::VoteProblem;
+use crate::store::StoreError;
+use crate::store::quorum::{CommandRoute, Eligibility, KeyChange, MasterCallers, PendingReplication};
+use crate::upstream::call::Caller;
+
+impl Coordinator {
+    /// Where a command on the lock keys `keys` runs, or the error line for its client.
+    pub async fn route<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        usage: LockKeyUse,
+    ) -> Result<CommandRoute, String> {
+        match self.store.route(masters, keys, usage).await.map_err(StoreError::into_line)? {
+            CommandRoute::Replicated(pending) if self.cannot_be_audited() && !pending.is_data_only() => {
+                Err(UNAUDITED.into())
+            }
+            route => Ok(route),
+        }
+    }
+
+    /// Runs a client's write to the lock keys `keys` on every master: the majority's reply, or an error line.
+    pub async fn write_everywhere<C: Caller>(
+        &self,
+        caller: &C,
+        keys: &[LockKey],
+        command: &[u8],
+        ignored: &[usize],
+    ) -> Result<Vec<u8>, String> {
+        if self.cannot_be_audited() {
+            return Err(UNAUDITED.into());
+        }
+        let reply = self.store.everywhere(caller, keys, command, ignored).await;
+        // Waiters need not wait for a change notification.
+        keys.iter().for_each(|key| self.hint(key));
+        reply.map_err(StoreError::into_line)
+    }
+
+    /// Copies the effect of a command that ran on the first master to the others.
+    pub async fn replicate<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        pending: PendingReplication,
+        changes: Vec<KeyChange>,
+    ) -> Result<(), String> {
+        let keys = pending.keys().to_vec();
+        let outcome = self.store.replicate(masters, pending, changes).await;
+        keys.iter().for_each(|key| self.hint(key));
+        outcome.map_err(StoreError::into_line)
+    }
+
+    /// See [`Store::observe`](crate::store::Store::observe).
+    pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
+        self.store.observe(masters, keys).await;
+    }
+
+    /// See [`Store::prepare_set_nx`](crate::store::Store::prepare_set_nx).
+    pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
+        self.store.prepare_set_nx(masters, key, value).await
+    }
+
+    /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
+    pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
+        self.store.script_uses_undeclared_keys(command)
+    }
+
+    /// Checks the votes of `masters` whenever health is requested, until dropped. `addresses` are in the same order.
+    pub async fn check_votes<C: Caller>(self: &Arc<Self>, masters: &[C], addresses: &[String], db: Db) {
+        let checks = self.probed.votes();
+        loop {
+            checks.requested().await;
+            let started = self.now();
+            let votes = self.store.eligibility(masters, db).await;
+            let problems =
+                addresses.iter().zip(votes).filter_map(|(address, vote)| Some((address.clone(), problem(vote)?)));
+            checks.publish(problems.collect(), started);
+        }
+    }
+}
+
+fn problem(vote: Eligibility) -> Option<VoteProblem> {
+    match vote {
+        Eligibility::Guarded { left_ms, new_run } => Some(VoteProblem::Guarded { left_ms, is_new: new_run.is_some() }),
+        // Without credentials in the URL, locks are taken as the clients' users.
+        Eligibility::Refusing(line) if line.starts_with("NOAUTH") => None,
+        Eligibility::Refusing(line) => Some(VoteProblem::Refusing(line)),
+        // The health probe of each master reports whether it answers.
+        Eligibility::Eligible | Eligibility::Silent => None,
+    }
+}

@@ -1,0 +1,86 @@
+//! The latest check of which masters of a quorum can vote for a new holder. A check runs only when health is requested.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::domain::Moment;
+
+/// A check that started this recently is fresh, in ms.
+const FRESH_MS: u64 = 200;
+/// How long a health request waits for a fresh check.
+const WAIT_MAX: Duration = Duration::from_millis(800);
+
+/// Why a reachable master's vote does not count.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VoteProblem {
+    /// The restart guard excludes it.
+    Guarded {
+        /// For how much longer.
+        left_ms: u64,
+        /// It has never counted, so the quorum may be new.
+        is_new: bool,
+    },
+    /// It refuses lock scripts with this error.
+    Refusing(String),
+}
+
+/// The masters with a problem, by address.
+pub type VoteProblems = Vec<(String, VoteProblem)>;
+
+/// Shared by the task that checks and by all who report.
+#[derive(Debug, Default)]
+pub struct VoteChecks {
+    latest: Mutex<Option<(Moment, VoteProblems)>>,
+    requests: Notify,
+    results: Notify,
+}
+
+impl VoteChecks {
+    /// Resolves when a check is wanted.
+    pub async fn requested(&self) {
+        self.requests.notified().await;
+    }
+
+    /// Stores the result of the check that began at `started`.
+    pub fn publish(&self, problems: VoteProblems, started: Moment) {
+        *self.latest() = Some((started, problems));
+        self.results.notify_waiters();
+    }
+
+    /// Requests a check unless the latest is fresh, and waits briefly for it.
+    pub async fn refresh(&self, now: Moment) {
+        let result = self.results.notified();
+        if self.request_if_older(FRESH_MS, now) {
+            // A late result serves the next request.
+            let _ = tokio::time::timeout(WAIT_MAX, result).await;
+        }
+    }
+
+    /// Requests a check if the latest is older than `age_ms`, and returns whether it did.
+    pub fn request_if_older(&self, age_ms: u64, now: Moment) -> bool {
+        let is_old = self.latest().as_ref().is_none_or(|(at, _)| now.since_us(*at) / 1000 >= age_ms);
+        if is_old {
+            self.requests.notify_one();
+        }
+        is_old
+    }
+
+    /// The latest problems, with the guards counted down to `now`.
+    pub fn problems(&self, now: Moment) -> VoteProblems {
+        let Some((at, mut problems)) = self.latest().clone() else { return Vec::new() };
+        problems.retain_mut(|(_, problem)| match problem {
+            VoteProblem::Guarded { left_ms, .. } => {
+                *left_ms = left_ms.saturating_sub(now.since_us(at) / 1000);
+                *left_ms > 0
+            }
+            VoteProblem::Refusing(_) => true,
+        });
+        problems
+    }
+
+    fn latest(&self) -> MutexGuard<'_, Option<(Moment, VoteProblems)>> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

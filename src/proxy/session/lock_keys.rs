@@ -1,0 +1,205 @@
+//! Finds the lock keys in a client's command, on a quorum. No I/O.
+
+use std::sync::Arc;
+
+use crate::access::{Categories, Found};
+use crate::commands::lock_writes::{KeyAccess, LockKeyUse, is_script, is_signal_key};
+use crate::commands::{CommandEntry, CommandTable, Flags, Treatment, Why, resolve};
+use crate::coordinator::Rules;
+use crate::protocol::args::args;
+use crate::upstream::facts::Facts;
+
+/// The longest argument of a streamed command that is compared with the rules, in bytes.
+const STREAMED_KEY_MAX: usize = 64 << 10;
+
+/// The lock keys of a command, and how it uses them.
+pub(super) struct NamedLocks {
+    /// Sorted and distinct.
+    pub(super) names: Vec<Arc<[u8]>>,
+    pub(super) usage: LockKeyUse,
+    /// They are only arguments of a script, and may not be keys at all.
+    pub(super) are_undeclared: bool,
+}
+
+/// `None` if `command` names no key that matches a rule, or if the server will reject it anyway.
+pub(super) fn named_locks(facts: &Facts, rules: &Rules, command: &[u8]) -> Option<NamedLocks> {
+    if !args(command).skip(1).any(|word| rules.matches(word)) {
+        return None;
+    }
+    let words: Vec<&[u8]> = args(command).collect();
+    let entry = facts.table.find(words[0]).filter(|entry| entry.takes(words.len()))?;
+    let treatment = if let Treatment::Look(look) = entry.treatment { resolve(look, &words).0 } else { entry.treatment };
+    if matches!(treatment, Treatment::Here(_)) {
+        return None;
+    }
+    let (positions, categories): (Vec<usize>, _) = match facts.catalog.find(&words) {
+        Found::Command(id) => {
+            let command = facts.catalog.command(id);
+            (command.keys(&words).as_slice().iter().map(|key| key.at).collect(), command.categories)
+        }
+        _ => (usize::try_from(entry.first_key).into_iter().filter(|at| *at > 0).collect(), Categories::KEYSPACE),
+    };
+    let keys = positions.iter().filter_map(|at| words.get(*at).copied());
+    let (mut locks, others): (Vec<&[u8]>, Vec<&[u8]>) = keys.partition(|key| rules.matches(key));
+    let is_script = is_script(words[0]);
+    let has_signal = is_script && others.iter().any(|key| is_signal_key(key));
+    let has_data = others.iter().any(|key| !(is_script && is_signal_key(key)));
+    let are_undeclared = locks.is_empty();
+    if is_script && (has_data || are_undeclared) {
+        locks.extend(words.iter().skip(3 + positions.len()).filter(|word| rules.matches(word)));
+    }
+    let strings = facts.catalog.categories().find(b"string").unwrap_or_default().and(Categories::KEYSPACE);
+    let is_watch = &*entry.name == "watch";
+    let access = match () {
+        () if is_script && entry.name.ends_with("_ro") => KeyAccess::Read,
+        () if is_script => KeyAccess::Script,
+        () if is_watch => KeyAccess::Read,
+        () if treatment == Treatment::Own(Why::Blocking) && !categories.has_any(strings) => KeyAccess::Blocking,
+        () if !categories.has_any(strings) => KeyAccess::Collection { is_write: entry.is_write() },
+        () if entry.is_write() => KeyAccess::of_write(&words),
+        () => KeyAccess::Read,
+    };
+    locks.sort_unstable();
+    locks.dedup();
+    let needs_first = has_data || are_undeclared || is_watch || &*entry.name == "migrate";
+    let usage = LockKeyUse { needs_first, has_signal, ..LockKeyUse::of(access) };
+    (!locks.is_empty()).then(|| NamedLocks { names: locks.into_iter().map(Arc::from).collect(), usage, are_undeclared })
+}
+
+/// The arguments of a command that can be keys.
+#[derive(Clone, Copy)]
+struct KeyPositions {
+    first: usize,
+    last: usize,
+    step: usize,
+}
+
+impl KeyPositions {
+    fn of(entry: &CommandEntry) -> Option<KeyPositions> {
+        if is_script(entry.name.as_bytes()) {
+            return Some(KeyPositions { first: 3, last: usize::MAX, step: 1 });
+        }
+        if entry.flags.has(Flags::MOVABLE_KEYS) {
+            return Some(KeyPositions { first: 1, last: usize::MAX, step: 1 });
+        }
+        let first = usize::try_from(entry.first_key).ok().filter(|first| *first > 0)?;
+        let (last, step) = (usize::try_from(entry.last_key).unwrap_or(usize::MAX), usize::try_from(entry.step).ok()?);
+        Some(KeyPositions { first, last, step: step.max(1) })
+    }
+
+    fn contains(self, at: usize) -> bool {
+        (self.first..=self.last).contains(&at) && (at - self.first).is_multiple_of(self.step)
+    }
+}
+
+/// Whether a command that begins with `bytes` can turn out to name a lock key.
+pub(super) fn may_name_locks(table: &CommandTable, rules: &Rules, name: &[u8], bytes: &[u8]) -> bool {
+    let Some(positions) = table.find(name).and_then(KeyPositions::of) else {
+        return name.eq_ignore_ascii_case(b"script") || name.eq_ignore_ascii_case(b"function");
+    };
+    positions.first != positions.last || args(bytes).nth(positions.first).is_none_or(|key| rules.matches(key))
+}
+
+/// Looks for lock keys in a command that is too long to be buffered.
+pub(super) struct StreamedKeys {
+    positions: KeyPositions,
+    /// Length lines seen so far. The first is that of the array.
+    lines: usize,
+    /// Bytes left of the current argument, including its line end; 0 within a length line.
+    left: usize,
+    /// The current length line, or the current argument if it can be a key.
+    buffer: Vec<u8>,
+    is_key: bool,
+}
+
+impl StreamedKeys {
+    /// `None` for a command without keys.
+    pub(super) fn new(table: &CommandTable, name: &[u8]) -> Option<StreamedKeys> {
+        let positions = table.find(name).and_then(KeyPositions::of)?;
+        Some(StreamedKeys { positions, lines: 0, left: 0, buffer: Vec::new(), is_key: false })
+    }
+
+    /// Reads the next bytes, which the request scanner has validated. Returns whether they complete a lock key.
+    pub(super) fn scan(&mut self, mut bytes: &[u8], rules: &Rules) -> bool {
+        while !bytes.is_empty() {
+            if self.left == 0 {
+                bytes = self.scan_length(bytes);
+                continue;
+            }
+            let (part, rest) = bytes.split_at(self.left.min(bytes.len()));
+            (bytes, self.left) = (rest, self.left - part.len());
+            if !self.is_key {
+                continue;
+            }
+            self.buffer.extend_from_slice(part);
+            if self.left == 0 {
+                if rules.matches(&self.buffer[..self.buffer.len() - 2]) {
+                    return true;
+                }
+                self.buffer.clear();
+            }
+        }
+        false
+    }
+
+    fn scan_length<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+        self.buffer.push(bytes[0]);
+        if let [_, digits @ .., b'\r', _] = &self.buffer[..] {
+            let length = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(0_usize);
+            if self.lines > 0 {
+                self.left = length.saturating_add(2);
+                self.is_key = length <= STREAMED_KEY_MAX && self.positions.contains(self.lines - 1);
+            }
+            self.lines += 1;
+            self.buffer.clear();
+        }
+        &bytes[1..]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::RuleConfig;
+    use crate::protocol::args::encode_command;
+
+    fn encoded(line: &str) -> Vec<u8> {
+        let mut command = Vec::new();
+        encode_command(&line.split(' ').collect::<Vec<_>>(), &mut command);
+        command
+    }
+
+    #[test]
+    fn lock_keys_are_found_wherever_a_command_has_keys() {
+        let (facts, rules) = (Facts::before_contact(), Rules::of(&[RuleConfig::matching("lock:*")]));
+        for (line, expected) in [
+            ("SET data lock:a", None),
+            ("PUBLISH lock:a x", None),
+            ("LOCK.RELEASE lock:a ann", None),
+            ("GET lock:a", Some((KeyAccess::Read, false))),
+            ("WATCH lock:a", Some((KeyAccess::Read, true))),
+            ("DELEX lock:a IFEQ x", Some((KeyAccess::Update, false))),
+            ("MSET data 1 lock:a 2", Some((KeyAccess::Overwrite, true))),
+            ("EVAL text 2 lock:a lock-signal:a", Some((KeyAccess::Script, false))),
+            ("EVAL text 2 data lock:a", Some((KeyAccess::Script, true))),
+            ("EVAL text 0 lock:a", Some((KeyAccess::Script, true))),
+            ("EVAL_RO text 1 lock:a", Some((KeyAccess::Read, false))),
+            ("ZUNIONSTORE out 1 lock:a", Some((KeyAccess::Collection { is_write: true }, true))),
+            ("BLPOP lock:a 0", Some((KeyAccess::Blocking, false))),
+        ] {
+            let locks = named_locks(&facts, &rules, &encoded(line));
+            assert_eq!(locks.map(|locks| (locks.usage.access, locks.usage.needs_first)), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_streamed_lock_key_is_found_however_the_bytes_are_split() {
+        let (table, rules) = (CommandTable::builtin(), Rules::of(&[RuleConfig::matching("lock:*")]));
+        for (line, expected) in [("MSET a 1 lock:a 2", true), ("MSET a lock:a b 2", false)] {
+            for size in 1..20 {
+                let mut keys = StreamedKeys::new(&table, b"mset").unwrap();
+                assert_eq!(encoded(line).chunks(size).any(|part| keys.scan(part, &rules)), expected, "{line}");
+            }
+        }
+    }
+}

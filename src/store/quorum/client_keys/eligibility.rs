@@ -1,0 +1,139 @@
+//! Which masters can vote for a new holder. Each gets a real ballot for a key that expires at once, so the answer covers everything that
+//! would stop a grant: the restart guard, a read-only or full server, denied scripts.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::MasterCallers;
+use super::locate::is_denied;
+use crate::domain::{Db, LockKey};
+use crate::store::quorum::round::{ALL, Ends, Step};
+use crate::store::quorum::turn::Draft;
+use crate::store::reply::Reply;
+use crate::store::{Store, StoreError};
+use crate::upstream::call::{CallError, Caller};
+
+const PROBE_KEY: &[u8] = b"lockgate:probe";
+/// A lease that ended in 1970.
+const EXPIRED_LEASE: &str = "A1";
+
+/// Whether a master's vote for a new holder counts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Eligibility {
+    /// It counts.
+    Eligible,
+    /// The restart guard excludes it.
+    Guarded {
+        /// For how much longer.
+        left_ms: u64,
+        /// Its run ID, if it has never counted.
+        new_run: Option<Arc<str>>,
+    },
+    /// It refuses lock scripts with this error.
+    Refusing(String),
+    /// It has not answered.
+    Silent,
+}
+
+impl Eligibility {
+    fn of(reply: Option<Result<Vec<u8>, CallError>>) -> Eligibility {
+        match reply.and_then(Result::ok).as_deref().and_then(Reply::read) {
+            Some(Reply::Error(line)) => Eligibility::Refusing(line),
+            Some(Reply::Array(vote)) => match vote.get(5..7) {
+                Some([Reply::Integer(left_ms @ 1..), Reply::Text(run)]) => Eligibility::Guarded {
+                    left_ms: left_ms.unsigned_abs(),
+                    new_run: (!run.is_empty()).then(|| String::from_utf8_lossy(run).into()),
+                },
+                _ => Eligibility::Eligible,
+            },
+            _ => Eligibility::Silent,
+        }
+    }
+
+    fn new_run(&self) -> Option<Arc<str>> {
+        if let Eligibility::Guarded { new_run, .. } = self { new_run.clone() } else { None }
+    }
+}
+
+impl fmt::Display for Eligibility {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Eligibility::Eligible => f.write_str("is ready"),
+            Eligibility::Guarded { left_ms, new_run: None } => {
+                write!(f, "has restarted and is excluded for {} s", left_ms.div_ceil(1000))
+            }
+            Eligibility::Guarded { left_ms, .. } => {
+                write!(
+                    f,
+                    "is new or restarted: the first lock needs every master, or {} s from now",
+                    left_ms.div_ceil(1000)
+                )
+            }
+            Eligibility::Refusing(line) => write!(f, "refuses locks ({line})"),
+            Eligibility::Silent => f.write_str("is not answering"),
+        }
+    }
+}
+
+impl Store {
+    /// What each master would contribute to a grant in `db`. It starts the guard of a restarted master, as a lock request would. A new
+    /// quorum is left for its first lock to initialize.
+    pub async fn eligibility<C: Caller>(&self, masters: &[C], db: Db) -> Vec<Eligibility> {
+        let key = LockKey::new(db, PROBE_KEY);
+        let (votes, _) = self.probe(masters, &key).await;
+        let new_runs: Vec<_> = votes.iter().map(Eligibility::new_run).collect();
+        if new_runs.iter().all(Option::is_some) && !self.quorum.was_in_use(masters, db, &new_runs).await {
+            return vec![Eligibility::Eligible; votes.len()];
+        }
+        self.initialize_new_masters(masters, &key, votes).await
+    }
+
+    /// The masters that cannot vote for a new holder of `lock`; an error if the others are no majority.
+    pub(super) async fn ineligible_masters<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        lock: &LockKey,
+    ) -> Result<Vec<usize>, StoreError> {
+        let key = LockKey::new(lock.db, PROBE_KEY);
+        let (votes, callers) = match self.probe(&masters.service, &key).await {
+            (_, true) => (self.probe(&masters.client, &key).await.0, &masters.client),
+            (votes, false) => (votes, &masters.service),
+        };
+        let votes = self.initialize_new_masters(callers, &key, votes).await;
+        let ignored: Vec<usize> = (0..votes.len()).filter(|at| votes[*at] != Eligibility::Eligible).collect();
+        if ignored.len() <= (votes.len() - 1) / 2 {
+            return Ok(ignored);
+        }
+        let reasons: Vec<String> = ignored.iter().map(|at| format!("master {} {}", at + 1, votes[*at])).collect();
+        Err(StoreError::NoMajority(format!("too few masters of the quorum can grant '{lock}': {}", reasons.join(", "))))
+    }
+
+    /// Lets a full round decide about masters that have never counted, and returns the votes after it.
+    async fn initialize_new_masters<C: Caller>(
+        &self,
+        masters: &[C],
+        key: &LockKey,
+        votes: Vec<Eligibility>,
+    ) -> Vec<Eligibility> {
+        let new = votes.iter().filter_map(Eligibility::new_run).count();
+        let is_established =
+            |vote: &Eligibility| matches!(vote, Eligibility::Eligible | Eligibility::Guarded { new_run: None, .. });
+        if new == 0 || (new < votes.len() && !votes.iter().any(is_established)) {
+            return votes;
+        }
+        let Ok(mut place) = self.quorum.enter(key).await else { return votes };
+        let draft = Draft::plain(b"probe", EXPIRED_LEASE.to_owned());
+        self.step(&mut place, masters, (Ends::Nothing, true), Some(&draft), false).await;
+        drop(place);
+        self.probe(masters, key).await.0
+    }
+
+    /// The votes, and whether a master has denied the caller's identity.
+    async fn probe<C: Caller>(&self, masters: &[C], key: &LockKey) -> (Vec<Eligibility>, bool) {
+        let step = Step { next: Some((b"probe", EXPIRED_LEASE, 0)), ..Step::ending(Ends::Nothing, true) };
+        let asked = self.quorum.ask_step((masters, ALL), key, step);
+        let replies = self.collect(asked, masters.len(), false, |_| false).await;
+        let was_denied = replies.iter().flatten().flatten().any(|reply| is_denied(reply));
+        (replies.into_iter().map(Eligibility::of).collect(), was_denied)
+    }
+}

@@ -1,0 +1,161 @@
+//! Routes a client's own commands on lock keys.
+//!
+//! A key that matches a lock rule is either a quorum key, which a majority of masters has, or data, which only the first master has: a
+//! script can create one without naming it. The masters are therefore asked where the keys are (`locate.rs`), and `plan.rs` chooses where
+//! the command runs. One that also uses data runs on the first master, and its effect on the quorum keys is copied (`replicate.rs`).
+
+mod eligibility;
+mod history;
+mod locate;
+mod plan;
+mod replicate;
+mod state;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::history::KeyHistory;
+use self::locate::StalledMasters;
+use self::plan::{KeyLocation, RoutePlan};
+use super::round::StepPlace;
+use crate::commands::lock_writes::{KeyAccess, LockKeyUse};
+use crate::domain::LockKey;
+use crate::store::{Store, StoreError};
+use crate::upstream::call::Caller;
+
+pub use self::eligibility::Eligibility;
+pub use self::replicate::PendingReplication;
+pub use self::state::{KeyChange, snapshot_request, split_snapshots};
+
+/// How often the keys are located while the masters disagree. Another node's request may be in flight.
+const ATTEMPTS_MAX: u32 = 5;
+/// The pause before the second attempt. It doubles.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// What a node remembers between commands.
+#[derive(Debug, Default)]
+pub struct RoutingState {
+    history: KeyHistory,
+    stalled: Arc<StalledMasters>,
+}
+
+/// The masters, reached under the two identities that may have permission for Lockgate's own requests.
+#[derive(Clone)]
+pub struct MasterCallers<C> {
+    /// As Lockgate's own user, which is tried first.
+    pub service: Vec<C>,
+    /// As the client's user.
+    pub client: Vec<C>,
+}
+
+/// Where a command runs.
+pub enum CommandRoute {
+    /// On the first master, like any other command.
+    First,
+    /// On this master, which has what the majority has.
+    Master(usize),
+    /// On every master. The replies of `ignored` do not count.
+    Everywhere {
+        /// Masters that may have lost a lock.
+        ignored: Vec<usize>,
+    },
+    /// On the first master, between two snapshots whose difference is then copied to the others.
+    Replicated(PendingReplication),
+}
+
+impl Store {
+    /// Chooses where a command on `keys` runs, or says why it cannot be decided.
+    pub async fn route<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        usage: LockKeyUse,
+    ) -> Result<CommandRoute, StoreError> {
+        let mut places = Vec::new();
+        if usage.needs_first && usage.access.writes_strings() {
+            places = self.enter_all(keys).await?;
+        }
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            let locations = self.locate(masters, keys, usage).await?;
+            let at = match plan::choose(usage, &locations) {
+                RoutePlan::First => return Ok(CommandRoute::First),
+                RoutePlan::Master(at) => return Ok(CommandRoute::Master(at)),
+                RoutePlan::Everywhere => {
+                    let ignored = self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
+                    return Ok(CommandRoute::Everywhere { ignored });
+                }
+                RoutePlan::Replicated => {
+                    // A script may only be checking that the lock is free, so its effect is awaited before the guard applies.
+                    if usage.access == KeyAccess::Create {
+                        self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
+                    }
+                    if places.is_empty() {
+                        places = self.enter_all(keys).await?;
+                    }
+                    return Ok(CommandRoute::Replicated(PendingReplication::new(keys, locations, usage, places)));
+                }
+                RoutePlan::Refused(refusal) => return Err(refusal.into_error(keys)),
+                RoutePlan::FirstDiffers(at) => at,
+            };
+            if attempt == ATTEMPTS_MAX {
+                return Err(StoreError::NoMajority(format!(
+                    "the first master and the majority of the quorum differ on '{}'; the command has not run, try again",
+                    keys[at]
+                )));
+            }
+            if !self.restore_on_first(masters, keys, &locations).await {
+                tokio::time::sleep(RETRY_PAUSE * (1 << (attempt - 1))).await;
+            }
+        }
+    }
+
+    /// Records a `SET NX`, and returns whether its key is taken by data that a majority would not see.
+    pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
+        let is_data = self.quorum.routing.history.is_data(key) && {
+            let located = self.locate(masters, std::slice::from_ref(key), LockKeyUse::of(KeyAccess::Read)).await;
+            located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_data))
+        };
+        if !is_data {
+            self.quorum
+                .routing
+                .history
+                .record_replicated(key, sha1_smol::Sha1::from(value).digest().to_string().as_bytes());
+        }
+        is_data
+    }
+
+    /// Records which values a write has left on several masters.
+    pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
+        // Only the history matters, and a failure leaves it as it was.
+        let _ = self.locate(masters, keys, LockKeyUse::of(KeyAccess::Read)).await;
+    }
+
+    /// The masters whose word that a lock is free does not count; an error if too few remain.
+    async fn masters_to_ignore<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        access: KeyAccess,
+        locations: &[KeyLocation],
+    ) -> Result<Vec<usize>, StoreError> {
+        let may_be_free = locations.iter().position(|location| !location.is_data() && !location.is_held());
+        match may_be_free.filter(|_| access.may_acquire()) {
+            Some(at) => self.ineligible_masters(masters, &keys[at]).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Waits until this node has no other request in flight on any of `keys`.
+    pub(super) async fn enter_all(&self, keys: &[LockKey]) -> Result<Vec<StepPlace>, StoreError> {
+        let mut sorted: Vec<&LockKey> = keys.iter().collect();
+        sorted.sort();
+        sorted.dedup();
+        let mut places = Vec::with_capacity(sorted.len());
+        for key in sorted {
+            places.push(self.quorum.enter(key).await?);
+        }
+        Ok(places)
+    }
+}

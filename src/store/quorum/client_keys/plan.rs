@@ -1,0 +1,251 @@
+//! Decides where each key lives, and from that where a command runs. No I/O.
+
+use super::state::KeyState;
+use crate::commands::lock_writes::{KeyAccess, LockKeyUse};
+use crate::domain::LockKey;
+use crate::store::StoreError;
+
+/// Where a key lives.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Placement {
+    /// Only on the first master.
+    Data,
+    /// On a majority, if the masters that did not answer are counted.
+    Quorum(KeyState),
+    /// No majority has it.
+    Absent,
+    /// Too few masters answered.
+    Unknown,
+}
+
+/// What the node's history says about a key.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KeyHints {
+    /// The first master's value was on other masters too.
+    pub was_replicated: bool,
+    /// The key was data when it was last seen.
+    pub was_data: bool,
+}
+
+/// A key on all masters.
+#[derive(Debug, Clone)]
+pub struct KeyLocation {
+    /// In the order of the URL; `None` for a master that has not answered.
+    pub states: Vec<Option<KeyState>>,
+    pub placement: Placement,
+}
+
+impl KeyLocation {
+    pub fn new(states: Vec<Option<KeyState>>, hints: KeyHints, usage: LockKeyUse) -> KeyLocation {
+        let mut location = KeyLocation { states, placement: Placement::Unknown };
+        location.placement = location.place(hints, usage);
+        location
+    }
+
+    fn place(&self, hints: KeyHints, usage: LockKeyUse) -> Placement {
+        let silent = self.states.len() - self.answers().count();
+        let has_majority = self.answers().count() >= self.majority();
+        let may_be_held = |state: &&KeyState| state.exists() && self.copies(state) + silent >= self.majority();
+        if let Some(first) = self.first().filter(|first| first.exists() && self.copies(first) == 1) {
+            let is_leftover = hints.was_replicated || first.is_lockgate_value();
+            let has_rival = self.answers().filter(may_be_held).any(|state| state != first);
+            // A master that has not answered may have the string too. Other data in the command suggests that it does not.
+            let is_unambiguous =
+                !first.is_string() || hints.was_data || !may_be_held(&first) || (usage.needs_first && has_majority);
+            if is_unambiguous && !is_leftover && !has_rival {
+                return Placement::Data;
+            }
+        }
+        if !has_majority {
+            return Placement::Unknown;
+        }
+        let exact_copies = |state: &KeyState| self.answers().filter(|other| other.digest == state.digest).count();
+        match self.answers().filter(may_be_held).max_by_key(|state| (self.copies(state), exact_copies(state))) {
+            Some(state) => Placement::Quorum(state.clone()),
+            None if hints.was_data && self.first().is_none() && usage.access != KeyAccess::Script => Placement::Unknown,
+            None => Placement::Absent,
+        }
+    }
+
+    pub fn first(&self) -> Option<&KeyState> {
+        self.states.first()?.as_ref()
+    }
+
+    pub fn is_data(&self) -> bool {
+        self.placement == Placement::Data
+    }
+
+    /// Whether a majority has reported the same value.
+    pub fn is_held(&self) -> bool {
+        matches!(&self.placement, Placement::Quorum(state) if self.copies(state) >= self.majority())
+    }
+
+    /// Whether further answers can no longer change where a command runs.
+    pub fn is_settled(&self, hints: KeyHints) -> bool {
+        let missing = self.answers().filter(|state| !state.exists()).count();
+        match self.placement {
+            Placement::Data => missing >= self.majority() || (hints.was_data && missing > 0),
+            Placement::Quorum(_) => self.is_held(),
+            Placement::Absent => missing >= self.majority() && self.first().is_some(),
+            Placement::Unknown => false,
+        }
+    }
+
+    /// Whether the master `at` has the key's true state.
+    pub fn is_current_on(&self, at: usize) -> bool {
+        self.states[at].as_ref().is_some_and(|state| match &self.placement {
+            Placement::Data => at == 0,
+            Placement::Quorum(held) => state.kind == held.kind && state.digest == held.digest,
+            Placement::Absent => !state.exists(),
+            Placement::Unknown => false,
+        })
+    }
+
+    pub fn copies(&self, state: &KeyState) -> usize {
+        self.answers().filter(|other| other.matches(state)).count()
+    }
+
+    fn answers(&self) -> impl Iterator<Item = &KeyState> {
+        self.states.iter().flatten()
+    }
+
+    fn majority(&self) -> usize {
+        self.states.len() / 2 + 1
+    }
+}
+
+/// Where a command should run.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RoutePlan {
+    First,
+    Master(usize),
+    Everywhere,
+    Replicated,
+    /// The first master is needed, but it does not have the true state of this key.
+    FirstDiffers(usize),
+    Refused(RouteRefusal),
+}
+
+/// Why a command cannot run. `key` is an index.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RouteRefusal {
+    TooFewAnswers { key: usize, silent: usize, all: usize },
+    FirstUnavailable { key: usize },
+    Blocking { key: usize },
+}
+
+impl RouteRefusal {
+    pub fn into_error(self, keys: &[LockKey]) -> StoreError {
+        match self {
+            RouteRefusal::TooFewAnswers { key, silent, all } => StoreError::NoMajority(format!(
+                "too few masters of the quorum agree on '{}': {silent} of {all} not answering; the command has not run",
+                keys[key]
+            )),
+            RouteRefusal::FirstUnavailable { key } => StoreError::NoMajority(format!(
+                "this command on '{}' needs the data on the first master of the quorum, which does not answer; it has \
+                 not run",
+                keys[key]
+            )),
+            RouteRefusal::Blocking { key } => StoreError::Refused(format!(
+                "ERR '{}' is a lock key on the masters of a quorum, where a command cannot block; use a non-blocking \
+                 command, or a key that matches no lock rule",
+                keys[key]
+            )),
+        }
+    }
+}
+
+/// Chooses the route of a command whose lock keys are at `locations`.
+pub fn choose(usage: LockKeyUse, locations: &[KeyLocation]) -> RoutePlan {
+    let quorum_key = locations.iter().position(|location| matches!(location.placement, Placement::Quorum(_)));
+    match (usage.access, quorum_key) {
+        (KeyAccess::Collection { .. } | KeyAccess::Blocking, None) => return RoutePlan::First,
+        (KeyAccess::Blocking, Some(key)) => return RoutePlan::Refused(RouteRefusal::Blocking { key }),
+        _ => {}
+    }
+    if let Some(key) = locations.iter().position(|location| location.placement == Placement::Unknown) {
+        let (all, answers) = (locations[key].states.len(), locations[key].answers().count());
+        return RoutePlan::Refused(match answers >= locations[key].majority() {
+            true => RouteRefusal::FirstUnavailable { key },
+            false => RouteRefusal::TooFewAnswers { key, silent: all - answers, all },
+        });
+    }
+    let is_current_on = |at: usize| locations.iter().all(|location| location.is_current_on(at));
+    if !usage.needs_first && !locations.iter().any(KeyLocation::is_data) {
+        if usage.access.is_write() {
+            let can_signal = usage.has_signal && is_current_on(0) && locations.iter().all(KeyLocation::is_held);
+            return if can_signal { RoutePlan::Replicated } else { RoutePlan::Everywhere };
+        }
+        let masters = locations.first().map_or(0, |location| location.states.len());
+        if let Some(at) = (0..masters).find(|at| is_current_on(*at)) {
+            return RoutePlan::Master(at);
+        }
+    }
+    if let Some(key) = locations.iter().position(|location| !location.is_current_on(0)) {
+        return match locations[key].first() {
+            Some(_) => RoutePlan::FirstDiffers(key),
+            None => RoutePlan::Refused(RouteRefusal::FirstUnavailable { key }),
+        };
+    }
+    // A command that can create a key is always watched, because data may expire before it runs.
+    let is_data_only = match usage.access {
+        KeyAccess::Update => quorum_key.is_none(),
+        KeyAccess::Overwrite => locations.iter().all(KeyLocation::is_data),
+        access => !access.is_write(),
+    };
+    if is_data_only && !usage.is_exec { RoutePlan::First } else { RoutePlan::Replicated }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One character for each master: `?` no answer, `-` no key, `H` a hash, otherwise a string with that value.
+    fn route(masters: &str, hints: KeyHints, usage: LockKeyUse) -> RoutePlan {
+        let state = |kind: &[u8], digest| KeyState { kind: kind.into(), digest: vec![digest], ..KeyState::absent() };
+        let states = masters.bytes().map(|master| match master {
+            b'?' => None,
+            b'-' => Some(KeyState::absent()),
+            b'H' => Some(state(b"hash", master)),
+            _ => Some(state(b"string", master)),
+        });
+        choose(usage, &[KeyLocation::new(states.collect(), hints, usage)])
+    }
+
+    #[test]
+    fn a_command_runs_where_its_keys_live() {
+        use RoutePlan::{Everywhere, First, FirstDiffers, Master, Refused, Replicated};
+        let [read, script] = [KeyAccess::Read, KeyAccess::Script].map(LockKeyUse::of);
+        let (mixed, hset) =
+            (LockKeyUse { needs_first: true, ..script }, LockKeyUse::of(KeyAccess::Collection { is_write: true }));
+        for (masters, usage, expected) in [
+            ("-aa", read, Master(1)),
+            ("baa", read, Master(1)),
+            ("--a", read, Master(0)),
+            ("a--", read, First),
+            ("a??", read, Refused(RouteRefusal::TooFewAnswers { key: 0, silent: 2, all: 3 })),
+            ("?aa", script, Everywhere),
+            ("?--", script, Everywhere),
+            ("a--", script, Replicated),
+            ("a-?", script, Everywhere),
+            ("a-?", mixed, Replicated),
+            ("aaa", mixed, Replicated),
+            ("-aa", mixed, FirstDiffers(0)),
+            ("?aa", mixed, Refused(RouteRefusal::FirstUnavailable { key: 0 })),
+            ("---", hset, First),
+            ("H??", hset, First),
+            ("?--", hset, First),
+            ("-aa", hset, Everywhere),
+            ("HHH", LockKeyUse::of(KeyAccess::Blocking), Refused(RouteRefusal::Blocking { key: 0 })),
+        ] {
+            assert_eq!(route(masters, KeyHints::default(), usage), expected, "{masters} {usage:?}");
+        }
+        let leftover = KeyHints { was_replicated: true, was_data: false };
+        assert_eq!(
+            [read, script, mixed].map(|usage| route("a--", leftover, usage)),
+            [Master(1), Everywhere, FirstDiffers(0)]
+        );
+        let data = KeyHints { was_replicated: false, was_data: true };
+        assert_eq!(route("?--", data, read), Refused(RouteRefusal::FirstUnavailable { key: 0 }));
+    }
+}

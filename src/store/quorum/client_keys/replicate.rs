@@ -1,0 +1,196 @@
+//! Copies what a command did to quorum keys on the first master to the other masters, by compare-and-set.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::MasterCallers;
+use super::locate::MasterReplies;
+use super::plan::{KeyLocation, Placement};
+use super::state::{KeyChange, KeyState};
+use crate::commands::lock_writes::{KeyAccess, LockKeyUse};
+use crate::domain::LockKey;
+use crate::store::quorum::round::{ALL, StepPlace, Whom};
+use crate::store::{Store, StoreError};
+use crate::upstream::call::Caller;
+
+/// How long the command may keep this node's other requests on its keys waiting. The first master may be frozen.
+const EXCLUSIVE_MAX: Duration = Duration::from_secs(1);
+/// Keys that are copied concurrently.
+const KEYS_AT_ONCE: usize = 256;
+
+/// A command that is about to run on the first master, which has the true state of its keys.
+pub struct PendingReplication {
+    keys: Vec<LockKey>,
+    locations: Vec<KeyLocation>,
+    usage: LockKeyUse,
+    places: Vec<StepPlace>,
+}
+
+impl PendingReplication {
+    pub(super) fn new(
+        keys: &[LockKey],
+        locations: Vec<KeyLocation>,
+        usage: LockKeyUse,
+        places: Vec<StepPlace>,
+    ) -> Self {
+        PendingReplication { keys: keys.to_vec(), locations, usage, places }
+    }
+
+    /// The lock keys of the command.
+    pub fn keys(&self) -> &[LockKey] {
+        &self.keys
+    }
+
+    /// Whether only the first master has any of the keys.
+    pub fn is_data_only(&self) -> bool {
+        self.locations.iter().all(KeyLocation::is_data)
+    }
+
+    /// Awaits `command`, which runs on the first master.
+    pub async fn run<F: Future>(&mut self, command: F) -> F::Output {
+        let mut command = pin!(command);
+        if let Ok(output) = tokio::time::timeout(EXCLUSIVE_MAX, &mut command).await {
+            return output;
+        }
+        self.places.clear();
+        command.await
+    }
+}
+
+/// The change that the other masters need, if any.
+fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -> Option<KeyChange> {
+    if change.is_empty() {
+        return None;
+    }
+    let KeyChange { before, after } = change;
+    if !before.exists() {
+        // A collection is data, unless a script that uses nothing else builds its lock from it.
+        let is_lock = after.is_string() || (after.is_copyable() && !usage.needs_first);
+        return is_lock.then_some(KeyChange { before, after });
+    }
+    if *placement == Placement::Data || (*placement == Placement::Absent && !before.is_string()) {
+        return None;
+    }
+    // A collection that is too large to copy becomes data.
+    Some(KeyChange { before, after: if after.is_copyable() { after } else { KeyState::absent() } })
+}
+
+impl Store {
+    /// Copies `changes`, one for each key. After an error the command has run, but a majority has not confirmed its effect on a lock.
+    pub async fn replicate<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        pending: PendingReplication,
+        changes: Vec<KeyChange>,
+    ) -> Result<(), StoreError> {
+        let PendingReplication { keys, locations, usage, mut places } = pending;
+        let mut copies = Vec::new();
+        for ((key, location), change) in keys.iter().zip(&locations).zip(changes) {
+            let (exists, was_quorum) = (change.after.exists(), matches!(location.placement, Placement::Quorum(_)));
+            match change_to_copy(change, &location.placement, usage) {
+                Some(change) => copies.push((key, change)),
+                None => self.quorum.routing.history.set_data(key, exists && !was_quorum),
+            }
+        }
+        for place in &mut places {
+            if copies.iter().any(|(key, change)| **key == place.key && change.before.digest != change.after.digest) {
+                place.spot().stands = None;
+            }
+        }
+        let created = copies.iter().find(|(_, change)| !change.before.exists());
+        let (ignored, cause) = match created.filter(|_| usage.access != KeyAccess::Overwrite) {
+            Some((key, _)) => match self.ineligible_masters(masters, key).await {
+                Ok(ignored) => (ignored, None),
+                Err(StoreError::NoMajority(why)) => (ALL.to_vec(), Some(why)),
+                Err(other) => (ALL.to_vec(), Some(other.to_string())),
+            },
+            None => (Vec::new(), None),
+        };
+        let mut unconfirmed = None;
+        for batch in copies.chunks(KEYS_AT_ONCE) {
+            let confirmed = join_all(batch.iter().map(|(key, change)| self.copy(masters, key, change, &ignored))).await;
+            unconfirmed = unconfirmed.or(confirmed.iter().position(|is_confirmed| !is_confirmed).map(|at| batch[at].0));
+        }
+        let Some(key) = unconfirmed else { return Ok(()) };
+        let cause = cause.unwrap_or_else(|| format!("no majority of the quorum confirmed its change to '{key}'"));
+        Err(StoreError::NoMajority(format!(
+            "the command has run on the first master, but {cause}; do not rely on the lock, and check the data before retrying"
+        )))
+    }
+
+    /// Returns whether a majority has the change. A key that was created on too few masters is removed again.
+    async fn copy<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        key: &LockKey,
+        change: &KeyChange,
+        ignored: &[usize],
+    ) -> bool {
+        let (KeyChange { before, after }, count) = (change, masters.service.len());
+        if after.exists() {
+            self.quorum.routing.history.record_replicated(key, &after.digest);
+            self.quorum.routing.history.set_data(key, false);
+        }
+        let mut replies = self.replace((masters, &ALL[1..]), key, before, after).await;
+        replies[0] = Some(Ok(b":1\r\n".to_vec()));
+        let reply = |at: usize| replies[at].as_ref().and_then(|reply| reply.as_deref().ok());
+        let confirms = |at: &usize| match reply(*at) {
+            // A master that lacks a deleted value needs no change.
+            Some(b":0\r\n") => !after.exists(),
+            Some(b":1\r\n") => before.exists() || !ignored.contains(at),
+            _ => false,
+        };
+        let is_confirmed = (0..count).filter(confirms).count() > count / 2;
+        if !is_confirmed && !before.exists() {
+            let written: Vec<usize> = (0..count).filter(|at| reply(*at) != Some(b":0\r\n")).collect();
+            self.replace((masters, &written), key, after, before).await;
+        }
+        is_confirmed
+    }
+
+    /// Copies the keys that a majority has and the first master lacks to that one. Returns whether any was copied.
+    pub(super) async fn restore_on_first<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        locations: &[KeyLocation],
+    ) -> bool {
+        let mut has_copied = false;
+        for (key, location) in keys.iter().zip(locations) {
+            let is_missing = location.is_held() && location.first().is_some_and(|first| !first.exists());
+            let Some(source) = (1..location.states.len()).find(|at| is_missing && location.is_current_on(*at)) else {
+                continue;
+            };
+            let asked =
+                self.run_key_script((masters, &[source]), std::slice::from_ref(key), vec![b"snapshot".to_vec()]);
+            let reply = self.collect(asked, location.states.len(), false, |_| false).await.swap_remove(source);
+            let snapshot = reply.and_then(|reply| KeyState::read_all(&reply.ok()?)?.pop());
+            let is_held = |state: &KeyState| state.is_copyable() && location.copies(state) > location.states.len() / 2;
+            if let Some(state) = snapshot.filter(is_held) {
+                let replies = self.replace((masters, &[0]), key, &KeyState::absent(), &state).await;
+                has_copied |= matches!(&replies[0], Some(Ok(reply)) if reply == b":1\r\n");
+            }
+        }
+        has_copied
+    }
+
+    async fn replace<C: Caller>(
+        &self,
+        (masters, whom): (&MasterCallers<C>, Whom<'_>),
+        key: &LockKey,
+        expected: &KeyState,
+        new: &KeyState,
+    ) -> MasterReplies {
+        let (kind, digest, pttl) = (expected.kind.clone(), expected.digest.clone(), new.pttl.to_string().into_bytes());
+        let mut args = vec![b"replace".to_vec(), kind, digest, new.kind.clone(), pttl];
+        args.extend(new.elements.iter().cloned());
+        let asked = self.run_key_script((masters, whom), std::slice::from_ref(key), args);
+        // The first master has run the command, so it counts towards the majority that `collect` waits for.
+        if !whom.contains(&0) {
+            asked.push(Box::pin(std::future::ready((0, Ok(Vec::new())))));
+        }
+        self.collect(asked, masters.service.len(), false, |_| false).await
+    }
+}

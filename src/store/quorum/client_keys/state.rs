@@ -1,0 +1,116 @@
+//! The state of a key on one master, as `lua/key_state.lua` reports it. No I/O.
+
+use crate::commands::wire::{Cursor, Token};
+use crate::domain::LockKey;
+use crate::protocol::args::encode_command;
+use crate::store::reply::Reply;
+
+/// The text of `lua/key_state.lua`.
+pub const SCRIPT: &[u8] = include_bytes!("../../../../lua/key_state.lua");
+/// Two snapshots in one transaction can differ by this much without a change of the expiry, in ms.
+const CLOCK_TICK_MS: i64 = 2;
+
+/// A key on one master.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyState {
+    /// The Redis type, or `lock` for a value that Lockgate wrote.
+    pub kind: Vec<u8>,
+    /// Of the content; empty for a missing key and for a collection that is too large to copy.
+    pub digest: Vec<u8>,
+    /// As `PTTL` reports it.
+    pub pttl: i64,
+    /// The content. Only snapshots have it.
+    pub elements: Vec<Vec<u8>>,
+}
+
+impl KeyState {
+    pub fn absent() -> KeyState {
+        KeyState { kind: b"none".to_vec(), digest: Vec::new(), pttl: -2, elements: Vec::new() }
+    }
+
+    /// Reads the script's reply, which has one state for each key.
+    pub fn read_all(reply: &[u8]) -> Option<Vec<KeyState>> {
+        let Reply::Array(states) = Reply::read(reply)? else { return None };
+        states.into_iter().map(KeyState::read).collect()
+    }
+
+    fn read(state: Reply) -> Option<KeyState> {
+        let Reply::Array(parts) = state else { return None };
+        let text = |part| if let Reply::Text(text) = part { Some(text) } else { None };
+        let mut parts = parts.into_iter();
+        let (kind, digest) = (text(parts.next()?)?, text(parts.next()?)?);
+        let Reply::Integer(pttl) = parts.next()? else { return None };
+        Some(KeyState { kind, digest, pttl, elements: parts.map(text).collect::<Option<_>>()? })
+    }
+
+    pub fn exists(&self) -> bool {
+        self.kind != b"none"
+    }
+
+    pub fn is_lockgate_value(&self) -> bool {
+        self.kind == b"lock"
+    }
+
+    pub fn is_string(&self) -> bool {
+        self.kind == b"string" || self.is_lockgate_value()
+    }
+
+    pub fn is_copyable(&self) -> bool {
+        !self.digest.is_empty()
+    }
+
+    /// Whether both are copies of one key. Collections are compared by type, because scripts store each master's own clock in them.
+    pub fn matches(&self, other: &KeyState) -> bool {
+        self.kind == other.kind && (!self.is_string() || self.digest == other.digest)
+    }
+}
+
+/// A key on the first master before and after a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyChange {
+    pub(super) before: KeyState,
+    pub(super) after: KeyState,
+}
+
+impl KeyChange {
+    pub(super) fn is_empty(&self) -> bool {
+        let KeyChange { before, after } = self;
+        let same_expiry =
+            (before.pttl < 0) == (after.pttl < 0) && (0..=CLOCK_TICK_MS).contains(&(before.pttl - after.pttl));
+        let same_content = before.kind == after.kind && before.digest == after.digest && after.is_copyable();
+        (!before.exists() && !after.exists()) || (same_content && same_expiry)
+    }
+}
+
+/// The command that takes a snapshot of `keys`. It carries the script's text, because a transaction cannot retry after `NOSCRIPT`.
+pub fn snapshot_request(keys: &[LockKey]) -> Vec<u8> {
+    script_request([b"EVAL", SCRIPT], keys, &[b"snapshot".to_vec()])
+}
+
+/// `command` is `EVAL` with the text, or `EVALSHA` with the digest.
+pub fn script_request(command: [&[u8]; 2], keys: &[LockKey], args: &[Vec<u8>]) -> Vec<u8> {
+    let count = keys.len().to_string();
+    let rest = keys.iter().map(|key| &*key.name).chain(args.iter().map(Vec::as_slice));
+    let words: Vec<&[u8]> = command.into_iter().chain([count.as_bytes()]).chain(rest).collect();
+    let mut request = Vec::new();
+    encode_command(&words, &mut request);
+    request
+}
+
+/// Splits the reply to an `EXEC` into the client's elements and the changes of the keys. The elements at `positions` are snapshots of some
+/// keys each, taken before their first use. The last element is a snapshot of all keys, in the same order.
+pub fn split_snapshots<'a>(reply: &'a [u8], positions: &[usize]) -> Option<(Vec<&'a [u8]>, Vec<KeyChange>)> {
+    let mut cursor = Cursor::new(reply);
+    let Token::Array(count) = cursor.next().ok()? else { return None };
+    let (mut elements, mut before) = (Vec::new(), Vec::new());
+    for position in 0..count.checked_sub(1)? {
+        let element = cursor.slice().ok()?;
+        if positions.contains(&position) {
+            before.extend(KeyState::read_all(element)?);
+        } else {
+            elements.push(element);
+        }
+    }
+    let after = KeyState::read_all(cursor.slice().ok()?).filter(|after| after.len() == before.len())?;
+    Some((elements, before.into_iter().zip(after).map(|(before, after)| KeyChange { before, after }).collect()))
+}

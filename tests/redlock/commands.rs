@@ -1,0 +1,273 @@
+//! A client's own commands on lock keys: decided by a majority or refused, while data stays on the first master.
+
+use super::*;
+
+const RENEW: &str =
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], 900000) end return 0";
+const ACQUIRE: &str = "return redis.call('set', KEYS[1], ARGV[1], 'NX', 'PX', 600000)";
+
+fn eval(wire: &mut Wire, script: &str, rest: &str) -> Reply {
+    Reply::parse(&wire.call(&["EVAL", script].into_iter().chain(rest.split(' ')).collect::<Vec<_>>()))
+}
+
+#[track_caller]
+fn take(quorum: &Quorum, key: &str) {
+    assert_eq!(quorum.lockgate.wire().run(&format!("SET {key} ann NX PX 600000")), OK());
+    await_holder(quorum, key, Some("ann"));
+}
+
+fn first_only(value: &str) -> Vec<Option<String>> {
+    vec![Some(value.to_owned()), None, None]
+}
+
+fn key_counts(quorum: &Quorum, key: &str) -> Vec<i64> {
+    quorum.masters.iter().map(|master| master.side_wire().run(&format!("EXISTS {key}")).int()).collect()
+}
+
+/// Runs a file of `tests/clients` against the quorum's node, and requires success.
+#[track_caller]
+fn run_client(quorum: &Quorum, interpreter: impl AsRef<std::ffi::OsStr>, file: &str, arguments: &[&str]) {
+    let (file, port) = (tools::source_dir().join("tests/clients").join(file), quorum.lockgate.port().to_string());
+    let output = Command::new(interpreter).arg(file).arg(port).args(arguments).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Sends `lines` in one write, and returns the last reply.
+fn pipeline(wire: &mut Wire, lines: &[&str]) -> Reply {
+    wire.send(&lines.iter().flat_map(|line| common::command(&line.split(' ').collect::<Vec<_>>())).collect::<Vec<_>>());
+    lines.iter().map(|_| wire.reply()).last().unwrap()
+}
+
+#[test]
+fn a_script_with_a_lock_and_data_changes_the_data_once_and_the_lock_everywhere() {
+    for kind in ServerKind::ALL {
+        let quorum = Quorum::with(kind, "", "");
+        for mut wire in [quorum.lockgate.wire(), quorum.lockgate.wire3()] {
+            for (lock, data, keys) in [
+                ("KEYS[1]", "KEYS[2]", "2 lock:a balance"),
+                ("KEYS[2]", "KEYS[1]", "2 balance lock:a"),
+                ("ARGV[1]", "KEYS[1]", "1 balance lock:a"),
+                ("KEYS[1]", "ARGV[1]", "1 lock:a balance"),
+                ("ARGV[1]", "ARGV[2]", "0 lock:a balance"),
+            ] {
+                wire.run("SET balance 100");
+                take(&quorum, "lock:a");
+                let script = format!("assert(redis.call('del', {lock}) == 1) return redis.call('decrby', {data}, 10)");
+                assert_eq!(eval(&mut wire, &script, keys), Reply::Int(90), "{kind:?} {keys}");
+                assert_eq!(quorum.holders("balance"), first_only("90"), "{kind:?} {keys}");
+                await_holder(&quorum, "lock:a", None);
+            }
+        }
+    }
+}
+
+#[test]
+fn commands_with_several_keys_keep_locks_everywhere_and_data_on_the_first_master() {
+    let quorum = founded();
+    let mut wire = quorum.lockgate.wire();
+    for (line, reply, lock, data) in [
+        ("DEL data lock:a", Reply::Int(2), None, None),
+        ("UNLINK lock:a data", Reply::Int(2), None, None),
+        ("MSET data 2 lock:a bob", OK(), Some("bob"), Some("2")),
+        ("MSETNX other 2 lock:a bob", Reply::Int(0), Some("ann"), Some("1")),
+        ("RENAME lock:a data", OK(), None, Some("ann")),
+        ("RENAME data lock:a", OK(), Some("1"), None),
+        ("COPY data lock:a REPLACE", Reply::Int(1), Some("1"), Some("1")),
+        ("APPEND lock:a e", Reply::Int(4), Some("anne"), Some("1")),
+        ("GETSET lock:a bob", Reply::bulk("ann"), Some("bob"), Some("1")),
+        ("MOVE lock:a 1", Reply::Int(1), None, Some("1")),
+    ] {
+        pipeline(&mut wire, &["DEL lock:a", "SET data 1"]);
+        take(&quorum, "lock:a");
+        assert_eq!(wire.run(line), reply, "{line}");
+        await_holder(&quorum, "lock:a", lock);
+        assert_eq!(quorum.holders("data"), [data.map(str::to_owned), None, None], "{line}");
+    }
+}
+
+#[test]
+fn a_transaction_takes_renews_and_releases_a_lock_on_every_master() {
+    let quorum = founded();
+    for (mut ann, db) in [(quorum.lockgate.wire(), 0), (quorum.lockgate.wire3(), 3)] {
+        let (mut bob, select) = (quorum.lockgate.wire(), format!("SELECT {db}"));
+        ann.run(&select);
+        bob.run(&select);
+        let on_all = |line: &str, is_right: fn(i64) -> bool| {
+            let is_right = |master: &RedisServer| is_right(pipeline(&mut master.side_wire(), &[&select, line]).int());
+            eventually(line, || quorum.masters.iter().all(is_right).then_some(()));
+        };
+        let taken = pipeline(&mut ann, &["MULTI", "INCR count", "SET lock:n a NX EX 300", "GET lock:n", "EXEC"]);
+        assert_eq!(taken.items(), [Reply::Int(1), OK(), Reply::bulk("a")]);
+        assert_eq!(bob.run("SET lock:n b NX EX 300"), Reply::Nil);
+        assert_eq!(pipeline(&mut bob, &["MULTI", "SETNX lock:n b", "EXEC"]).items(), [Reply::Int(0)]);
+        pipeline(&mut bob, &["MULTI", "DEL lock:n", "DISCARD", "MULTI", "PING", "EXEC"]);
+        assert!(pipeline(&mut bob, &["MULTI", "DEL lock:n", "SELECT 1", "EXEC"]).is_error("EXECABORT"));
+        assert!(pipeline(&mut bob, &["MULTI", "SELECT 1", "DEL lock:n", "EXEC"]).is_error("EXECABORT"));
+        ann.run("WATCH lock:n");
+        assert_eq!(bob.run("PEXPIRE lock:n 400000"), Reply::Int(1));
+        on_all("PTTL lock:n", |ms| ms > 300_000);
+        assert_eq!(pipeline(&mut ann, &["MULTI", "DEL lock:n", "EXEC"]), Reply::Nil, "the watched key has changed");
+        // As StackExchange.Redis does it.
+        for (write, line, is_right) in [
+            ("PEXPIRE lock:n 900000", "PTTL lock:n", (|ms| ms > 400_000) as fn(i64) -> bool),
+            ("DEL lock:n", "EXISTS lock:n", |count| count == 0),
+        ] {
+            assert_eq!(pipeline(&mut ann, &["WATCH lock:n", "GET lock:n"]), Reply::bulk("a"));
+            assert_eq!(pipeline(&mut ann, &["MULTI", write, "EXEC"]).items(), [Reply::Int(1)]);
+            on_all(line, is_right);
+        }
+    }
+    assert_eq!(quorum.holders("count"), first_only("1"));
+}
+
+#[test]
+fn a_lock_that_the_first_master_has_missed_is_read_and_respected() {
+    let quorum = founded();
+    take(&quorum, "lock:a");
+    let mut wire = quorum.lockgate.wire();
+    for (lines, expected) in [
+        (&["GET lock:a"][..], Reply::bulk("ann")),
+        (&["EXISTS lock:a"], Reply::Int(1)),
+        (&["MGET data lock:a"], Reply::Array(vec![Reply::Nil, Reply::bulk("ann")])),
+        (&["MSETNX data 1 lock:a bob"], Reply::Int(0)),
+        (&["MULTI", "GET lock:a", "EXEC"], Reply::Array(vec![Reply::bulk("ann")])),
+        (&["MULTI", "SETNX lock:a bob", "EXEC"], Reply::Array(vec![Reply::Int(0)])),
+    ] {
+        quorum.masters[0].side_wire().run("DEL lock:a");
+        assert_eq!(pipeline(&mut wire, lines), expected, "{lines:?}");
+    }
+    quorum.masters[0].side_wire().run("SET lock:a stale PX 600000");
+    assert_eq!(wire.run("GET lock:a"), Reply::bulk("ann"));
+    assert!(wire.run("MSET data 1 lock:a bob").is_error("UNAVAILABLE"));
+    assert!(pipeline(&mut wire, &["MULTI", "INCR data", "DEL lock:a", "EXEC"]).is_error("EXECABORT"));
+    assert_eq!(quorum.holders("data"), everywhere(None));
+}
+
+#[test]
+fn a_lock_that_only_the_first_master_still_has_is_lost() {
+    let quorum = founded();
+    take(&quorum, "lock:a");
+    for master in &quorum.masters[1..] {
+        master.side_wire().run("DEL lock:a");
+    }
+    let mut wire = quorum.lockgate.wire();
+    assert_eq!(wire.run("GET lock:a"), Reply::Nil);
+    assert_eq!(eval(&mut wire, RENEW, "1 lock:a ann"), Reply::Int(0));
+    assert!(eval(&mut wire, RENEW, "2 lock:a data ann").is_error("UNAVAILABLE"));
+}
+
+#[test]
+fn restarted_masters_grant_nothing_to_a_script_or_a_transaction() {
+    let mut quorum = founded();
+    take(&quorum, "lock:a");
+    quorum.masters[..2].iter_mut().for_each(RedisServer::restart_empty);
+    let mut bob = eventually("the guards are reported", || {
+        let mut bob = quorum.lockgate.wire();
+        let reply = eval(&mut bob, ACQUIRE, "1 lock:a bob");
+        assert_ne!(reply, OK());
+        format!("{reply:?}").contains("restarted").then_some(bob)
+    });
+    assert!(bob.run("SET lock:a bob NX GET").is_error("UNAVAILABLE"));
+    assert!(pipeline(&mut bob, &["MULTI", "SET lock:a bob NX", "EXEC"]).is_error("EXECABORT"));
+    assert!(eval(&mut bob, ACQUIRE, "2 lock:a data bob").is_error("UNAVAILABLE"));
+    assert!(!quorum.holders("lock:a").contains(&Some("bob".to_owned())));
+}
+
+#[test]
+fn data_whose_name_matches_a_rule_stays_on_the_first_master() {
+    let quorum = founded();
+    let mut wire = quorum.lockgate.wire();
+    wire.run("RPUSH jobs:lock a b c");
+    assert_eq!(wire.run("SET jobs:lock x NX"), Reply::Nil);
+    assert_eq!(wire.run("BLPOP jobs:lock 0").items()[1], Reply::bulk("a"));
+    assert_eq!(
+        pipeline(&mut wire, &["MULTI", "RPOPLPUSH jobs:lock done", "EXPIRE jobs:lock 600", "EXEC"]).items().len(),
+        2
+    );
+    assert_eq!(eval(&mut wire, "return redis.call('rpush', KEYS[1], 'd')", "1 jobs:lock"), Reply::Int(2));
+    assert_eq!(key_counts(&quorum, "jobs:lock"), [1, 0, 0]);
+    assert_eq!(wire.run("DEL jobs:lock"), Reply::Int(1));
+    // A script creates a lock beside its data without naming it, and another script renews it by name.
+    eval(&mut wire, "redis.call('set', KEYS[1] .. ':lock', 'ann', 'PX', 600000)", "1 job");
+    assert_eq!(eval(&mut wire, RENEW, "1 job:lock ann"), Reply::Int(1));
+    assert_eq!(wire.run("SET job:lock bob NX"), Reply::Nil);
+    assert_eq!(quorum.holders("job:lock"), first_only("ann"));
+}
+
+#[test]
+fn a_lock_in_a_hash_is_released_everywhere_by_a_script_with_other_keys() {
+    let quorum = founded();
+    let mut wire = quorum.lockgate.wire();
+    let count = "local n = redis.call('hincrby', KEYS[1], 'ann', ARGV[1]) if n == 0 then redis.call('del', KEYS[1]) end return n";
+    assert_eq!(eval(&mut wire, count, "1 lock:a 2"), Reply::Int(2));
+    eventually("all have it", || (key_counts(&quorum, "lock:a") == [1; 3]).then_some(()));
+    assert_eq!(eval(&mut wire, count, "2 lock:a latch -1"), Reply::Int(1));
+    let is_one = |master: &RedisServer| master.side_wire().run("HGET lock:a ann") == Reply::bulk("1");
+    eventually("all have the count", || quorum.masters.iter().all(is_one).then_some(()));
+    assert_eq!(eval(&mut wire, count, "2 lock:a latch -1"), Reply::Int(0));
+    eventually("nobody has it", || (key_counts(&quorum, "lock:a") == [0; 3]).then_some(()));
+}
+
+#[test]
+fn every_way_to_send_a_command_reaches_the_quorum() {
+    let quorum = Quorum::with(ServerKind::Redis70, "", "mode = 'off'");
+    let large = "x".repeat(200_000);
+    let ways: [&dyn Fn(&mut Wire); 6] = [
+        &|wire| wire.send(b"DEL data lock:a\r\n"),
+        &|wire| ["CLIENT REPLY OFF", "MULTI", "DEL lock:a", "EXEC"].into_iter().for_each(|line| wire.ask_line(line)),
+        &|wire| ["CLIENT TRACKING ON", "DEL data lock:a"].into_iter().for_each(|line| wire.ask_line(line)),
+        &|wire| ["SUBSCRIBE news", "DEL data lock:a"].into_iter().for_each(|line| wire.ask_line(line)),
+        &|wire| wire.ask(&["DEL", &large, "lock:a"]),
+        &|wire| {
+            wire.ask_line("MULTI");
+            wire.ask(&["DEL", &large, "lock:a"]);
+            wire.ask_line("EXEC");
+        },
+    ];
+    for send in ways {
+        take(&quorum, "lock:a");
+        let mut wire = quorum.lockgate.wire3();
+        send(&mut wire);
+        await_holder(&quorum, "lock:a", None);
+    }
+    let (mut wire, too_large) = (quorum.lockgate.wire(), "x".repeat(9 << 20));
+    assert_eq!(wire.call(&["MSET", "data", &too_large, "other", "lock:a"]), b"+OK\r\n");
+    wire.ask(&["MSET", "data", &too_large, "lock:a", "bob"]);
+    assert!(wire.reply().is_error("ERR this command is longer"));
+    assert_eq!(quorum.holders("lock:a"), everywhere(None));
+}
+
+#[test]
+fn without_the_first_master_libraries_work_and_commands_with_data_are_refused() {
+    let mut quorum = founded();
+    take(&quorum, "lock:a");
+    quorum.masters[0].kill();
+    run_client(&quorum, tools::target_dir().join("test-venv/bin/python"), "python/locks_without_data.py", &[]);
+    let mut wire = quorum.lockgate.wire();
+    assert!(eval(&mut wire, "return redis.call('decrby', KEYS[2], 10)", "2 lock:a balance").is_error("UNAVAILABLE"));
+    assert_eq!(quorum.masters[1].side_wire().run("GET balance"), Reply::Nil);
+    assert_eq!(eval(&mut wire, ACQUIRE, "1 lock:b bob"), OK());
+    assert_eq!(eval(&mut wire, RENEW, "1 lock:b bob"), Reply::Int(1));
+}
+
+#[test]
+fn bull_and_bullmq_renew_their_locks_and_run_a_job_once() {
+    let quorum = Quorum::start();
+    for library in ["bull", "bullmq"] {
+        run_client(&quorum, "node", "node/bull.mjs", &[library]);
+    }
+}
+
+#[test]
+fn a_wait_that_ends_without_a_majority_has_one_error_code() {
+    let config = "when_away = 'error'\n[links]\nhold = '100ms'\n[[lock_keys]]\nmatch = 'lock:*'\nwait = '100ms'";
+    let mut quorum = Quorum::with(ServerKind::Redis70, "", config);
+    let mut wire = quorum.lockgate.wire();
+    wire.acquires("first", "ann");
+    quorum.masters[1..].iter_mut().for_each(RedisServer::kill);
+    for line in ["LOCK.ACQUIRE a ann WAIT 100", "SET lock:a ann NX", "LOCK.ACQUIREALL 2 a b ann WAIT 100", "DEL lock:a"]
+    {
+        let reply = wire.run(line);
+        assert_eq!(format!("{reply:?}").matches("UNAVAILABLE").count(), 1, "{line}: {reply:?}");
+    }
+}
