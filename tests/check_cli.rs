@@ -72,6 +72,9 @@ fn each_master_of_a_quorum_is_judged_and_a_minority_may_be_away() {
         |third: u16| format!("redis-quorum://127.0.0.1:{},127.0.0.1:{},127.0.0.1:{third}", one.port(), two.port());
     two.wire().run("CONFIG SET maxmemory-policy allkeys-lru");
     let (code, told) = report(&url(1));
+    assert!(code == Some(1) && told.contains("the first lock needs every master"), "{told}");
+    // Persistent masters count at once.
+    let (code, told) = report(&(url(1) + "?persistent=1"));
     assert_eq!(code, Some(0), "{told}");
     assert_eq!(told.matches("ok        scripts: allowed").count(), 2, "{told}");
     assert!(told.contains("WARNING   upstream: check failed: 127.0.0.1:1"), "{told}");

@@ -16,10 +16,11 @@ use super::{FAILURE, print, refuse};
 use crate::config::{self, Config, Sources};
 use crate::coordinator::Rules;
 use crate::protocol::frame::{Value, decode};
+use crate::text::{escape, escape_json};
 use crate::tls::ClientTls;
 use crate::upstream::cluster::Seeds;
 use crate::upstream::cluster::map::SlotMap;
-use crate::upstream::url::{Endpoint, Sentinels, Upstream};
+use crate::upstream::url::{Sentinels, Upstream};
 use verdict::{Finding, Weight, findings};
 
 /// A Sentinel, and the server itself, may take so long to connect.
@@ -41,7 +42,7 @@ pub(super) fn check(sources: &Sources, as_json: bool) -> ExitCode {
                 json!({"level": level, "about": about, "says": says, "advice": advice, "server": server})
             })
         });
-        format!("{}\n", serde_json::Value::Array(told.collect()))
+        escape_json(&format!("{}\n", serde_json::Value::Array(told.collect())))
     } else {
         let of_server = |(server, all): &OfServer| {
             let head = server.as_ref().map(|server| format!("\n{server}\n")).unwrap_or_default();
@@ -191,18 +192,13 @@ fn minority_may_be_away(all: &mut [OfServer]) {
 fn line(finding: &Finding) -> String {
     let Finding { weight, about, says, advice } = finding;
     let advice = if advice.is_empty() { String::new() } else { format!("\n          {advice}") };
-    format!("{:<8}  {about}: {says}{advice}\n", weight.name())
+    format!("{:<8}  {about}: {}{advice}\n", weight.name(), escape(says))
 }
 
 /// Whether enough of them answer and know the master.
 fn sentinels_found(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>, until: Instant) -> Finding {
     let knows = |address| {
-        let endpoint = Endpoint {
-            user: sentinels.user.clone(),
-            password: sentinels.password.as_ref().map(|secret| secret.0.clone()),
-            is_tls: sentinels.is_tls,
-            ..Endpoint::at(address)
-        };
+        let endpoint = sentinels.endpoint(address);
         let (place, name) = (ServerPlace { endpoint, tls: tls.clone() }, sentinels.name.clone());
         in_background(until, move || {
             let mut client = place.connect(CONNECT_MAX).ok()?;
