@@ -45,13 +45,23 @@ fn a_holder_is_told_while_the_servers_behind_sentinel_are_silent() {
 
 #[test]
 fn a_holder_is_told_ahead_of_the_replies_that_it_waits_for() {
-    let stage = Stage::with("[links]\nreply_timeout = \"60s\"");
-    let requests = ["GET data", "LOCK.EXTEND other ann 3000", "LOCK.INFO other", "BLPOP list 0"];
+    let stage = Stage::with("[links]\nreply_timeout = \"60s\"\nconnect_timeout = \"60s\"");
+    let requests = [
+        "GET data",
+        "LOCK.EXTEND other ann 3000",
+        "LOCK.INFO other",
+        "BLPOP list 0",
+        "SELECT 1",
+        "LOCK.GUARD other 1 GET data",
+        "GET data\nLOCK.INFO other",
+    ];
     let mut holders: Vec<Wire> =
         (0..requests.len()).map(|n| holder(&stage.lockgate, &format!("k{n}"), "KEEPALIVE")).collect();
     stage.server.freeze();
-    holders.iter_mut().zip(requests).for_each(|(ann, request)| ann.ask_line(request));
-    for (n, ann) in holders.iter_mut().enumerate().take(3) {
+    for (ann, request) in holders.iter_mut().zip(requests) {
+        request.lines().for_each(|line| ann.ask_line(line));
+    }
+    for (n, ann) in holders.iter_mut().enumerate() {
         assert_eq!(ann.reply(), expired(&format!("k{n}")), "{}", requests[n]);
     }
     stage.server.thaw();

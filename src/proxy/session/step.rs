@@ -377,6 +377,7 @@ impl Session {
                 return Poll::Ready(Err(Gone));
             }
             if self.io.owed() > 0 {
+                self.tell_lost();
                 self.io.wake_when_owed(0);
                 return Poll::Pending;
             }
@@ -390,6 +391,7 @@ impl Session {
             if own.talk.is_blocking() && (self.has_ended_behind(cx)? || closed.as_mut().poll(cx).is_ready()) {
                 return Poll::Ready(Err(Gone));
             }
+            self.tell_lost();
             Poll::Pending
         })
         .await
@@ -412,6 +414,7 @@ impl Session {
     pub(super) async fn guard<F: Future>(&self, work: F) -> Result<F::Output, Gone> {
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {
+            self.tell_lost();
             self.io.poll_flush(cx);
             if self.io.is_broken() || self.card().wished() == Wish::Kill {
                 return Poll::Ready(Err(Gone));
