@@ -5,6 +5,7 @@
 -- ARGV: fence floor, context (see turn.lua), one letter for each call (A acquire, S SET NX, R release), one line for each call (its
 --   ARGV 6; empty for a release), then for each call its ARGV 3 and 4, and for an acquire its ARGV 5
 -- Returns: an array with the reply of each call; an error ends only its own call.
+local redis = redis
 local function acquire(KEYS, ARGV)
 -- include acquire.lua
 end
@@ -90,6 +91,24 @@ end
 
 -- Calls that do not wait create no queue, so this holds to the end of the batch.
 local has_no_queues = command('EXISTS', unpack(keys, count + 1, 2 * count)) == 0
+
+-- Redis ignores maxmemory once a script has written, so a release would let later calls take locks that they are refused alone. A SET
+-- that changes nothing finds out beforehand, and if it is refused, so is every write that needs memory.
+local function enforce_maxmemory()
+  local queue = keys[count + 1]
+  local exists = has_no_queues and 0 or command('EXISTS', queue)
+  if type(exists) == 'table' then return end
+  local refusal = command('SET', queue, '', exists == 0 and 'XX' or 'NX')
+  if not refusal or not refusal.err or refusal.err:sub(1, 4) ~= 'OOM ' then return end
+  local unchecked = command
+  command = function(name, ...)
+    if name == 'SET' or name == 'HSET' then return refusal end
+    return unchecked(name, ...)
+  end
+  redis = {call = redis.call, pcall = command}
+end
+if args[3]:find('R[AS]') then enforce_maxmemory() end
+
 local replies, at = {}, 5
 for call = 1, count do
   local kind, reply = kinds[call], nil

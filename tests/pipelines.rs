@@ -4,6 +4,8 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod common;
+#[path = "pipelines/missing_scripts.rs"]
+mod missing_scripts;
 
 use common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 
@@ -17,7 +19,7 @@ fn draw(dice: &mut fastrand::Rng) -> Vec<Vec<String>> {
 fn draw_one(dice: &mut fastrand::Rng) -> String {
     let key = ["lock:a", "lock:b", "lock:c", "d"][dice.usize(..4)];
     let owner = ["ann", "bob"][dice.usize(..2)];
-    match dice.u8(..22) {
+    match dice.u8(..24) {
         0..=4 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000"),
         5 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000 META note EPHEMERAL"),
         6 => format!("LOCK.ACQUIRE {key} {owner} WAIT 1"),
@@ -31,6 +33,7 @@ fn draw_one(dice: &mut fastrand::Rng) -> String {
         18 => format!("DEL {key}"),
         19 => format!("SELECT {}", dice.u8(..2)),
         20 => format!("LOCK.INFO {key}"),
+        21..=22 => "SCRIPT FLUSH".into(),
         _ => ["MULTI", "EXEC", "EXEC", "DISCARD", "LOCK.ACQUIRE lock:a", "EVAL return{1,2} 0"][dice.usize(..6)].into(),
     }
 }
@@ -93,11 +96,32 @@ fn await_unbound(stage: &Stage) {
 
 #[test]
 fn a_pipeline_of_locks_and_data_is_as_its_commands_one_by_one() {
-    let (one, other) = (Stage::with(RULES), Stage::with(RULES));
+    compare_pipelines(ServerKind::Redis70, 0..150);
+}
+
+#[test]
+fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted_and_on_redis_62() {
+    compare_pipelines(ServerKind::Valkey91, 150..190);
+    if ServerKind::Redis62.is_installed() {
+        compare_pipelines(ServerKind::Redis62, 190..230);
+    }
+}
+
+/// Pipelines flush the scripts themselves, and other clients flush or evict them before some.
+fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
+    let [one, other] = [0, 1].map(|_| {
+        let server = RedisServer::start_with(kind, &[]);
+        Stage { lockgate: Lockgate::before_with(&server, RULES), server }
+    });
     let first = std::env::var("LOCKGATE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seeds = first.map_or(0..150, |seed: u64| seed..seed + 1);
+    let seeds = first.map_or(seeds, |seed: u64| seed..seed + 1);
     for seed in seeds {
         let pipeline = draw(&mut fastrand::Rng::with_seed(seed));
+        match seed % 4 {
+            0 => drop(other.bypass().run("SCRIPT FLUSH")),
+            1 if kind == ServerKind::Valkey91 => missing_scripts::evict_scripts(&mut other.bypass()),
+            _ => {}
+        }
         let (slow, fast) = (answers(&pipeline, false, &one), answers(&pipeline, true, &other));
         for (at, words) in pipeline.iter().enumerate() {
             assert_eq!(fast[at], slow[at], "seed {seed}, number {at}, {words:?} of {pipeline:?}");

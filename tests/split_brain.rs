@@ -2,6 +2,8 @@
 //! then, as they may on any Redis; the fence tells the present one from the one of the past.
 
 mod common;
+#[path = "split_brain/refused_writes.rs"]
+mod refused_writes;
 
 use common::network::{HERE, THERE, on_the_other_machine, plug_in, plug_in_again, pull_out, with_a_network};
 use common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, eventually};

@@ -9,4 +9,5 @@ pub mod number;
 pub mod proxy_header;
 pub mod reply;
 pub mod request;
+pub mod script_error;
 pub mod unavailable;

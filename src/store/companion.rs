@@ -85,6 +85,11 @@ const SHARED_COUNTERS: [&[u8]; 16] = [
     b"lockgate:fence:15",
 ];
 
+/// A key in the slot of `key` that is never created, for writes that must change nothing.
+pub fn absent(key: &[u8]) -> Vec<u8> {
+    [b"lockgate:absent:{", Slot::of(key).tag().as_bytes(), b"}"].concat()
+}
+
 /// Where a master of a quorum notes that the fence in `key` was not above its counter. It ends with the lock.
 pub fn low_fence(key: &LockKey) -> Vec<u8> {
     [b"lockgate:low:", &key.name[..]].concat()

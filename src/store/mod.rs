@@ -7,6 +7,7 @@ pub mod companion;
 #[cfg(test)]
 mod conformance;
 pub mod import;
+mod min_replicas;
 pub mod nodes;
 pub mod quorum;
 mod reply;

@@ -1,6 +1,7 @@
 //! Reads the replies of our own scripts: integers, strings, errors, and arrays of those.
 
 use crate::protocol::number::plain_line;
+use crate::protocol::script_error;
 
 /// A reply of the upstream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,7 +10,7 @@ pub enum Reply {
     Integer(i64),
     /// A bulk or a simple string.
     Text(Vec<u8>),
-    /// The error line, without its `-`.
+    /// The error line as the failed command gives it outside a script, without its `-`.
     Error(String),
     /// An array.
     Array(Vec<Reply>),
@@ -41,7 +42,7 @@ fn read(rest: &mut &[u8], depth: usize) -> Option<Reply> {
     match kind {
         b':' => Some(Reply::Integer(number(text)?)),
         b'+' => Some(Reply::Text(text.to_vec())),
-        b'-' => Some(Reply::Error(String::from_utf8_lossy(text).into_owned())),
+        b'-' => Some(Reply::Error(script_error::normalize(&String::from_utf8_lossy(text)).into_owned())),
         b'_' => Some(Reply::Nil),
         b'$' | b'*' if text == b"-1" => Some(Reply::Nil),
         b'$' => {

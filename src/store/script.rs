@@ -1,16 +1,53 @@
-//! Lua on the upstream: by its digest, and once more in full where the upstream does not know it (yet, or any more).
+//! Lua on the upstream. The server may lose a script at any time (eviction, `SCRIPT FLUSH`, a restart, a failover), so a call by digest
+//! may need a retry with the full text. A call that other commands follow cannot be retried in order, and carries the text at once.
 
 use std::sync::LazyLock;
 
+use super::min_replicas::{self, OLD_SERVER, VERSION_CHECK};
 use crate::protocol::number;
 use crate::upstream::call::{CallError, Caller};
+use crate::upstream::scripts::{Permission, PipelinePosition, ScriptSupport};
 
 /// One transition of a lock.
 pub struct Script {
+    /// With [`VERSION_CHECK`], unless it only reads.
+    source: ScriptSource,
+    /// Without it, for [`min_replicas::run`].
+    unchecked: ScriptSource,
+    effect: ScriptEffect,
+}
+
+/// What a script may do to the data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScriptEffect {
+    Reads,
+    /// It takes a lock, which a server without memory refuses.
+    Grants,
+    /// It may also delete or extend, which a server without memory accepts.
+    Writes,
+}
+
+/// The text of a script as it is sent.
+pub(super) struct ScriptSource {
     text: String,
+    #[cfg(test)]
     digest: String,
     /// The first words of a command that runs it by its digest.
     by_digest: Vec<u8>,
+}
+
+/// `KEYS` and `ARGV` of one call.
+#[derive(Clone, Copy)]
+pub(super) struct Invocation<'a> {
+    keys: &'a [&'a [u8]],
+    args: &'a [&'a [u8]],
+}
+
+impl<'a> Invocation<'a> {
+    /// The key that decides the node of a cluster.
+    pub(super) fn key(self) -> &'a [u8] {
+        self.keys.first().copied().unwrap_or_default()
+    }
 }
 
 /// What scripts share, by the line in their text that asks for it. What is included may ask for what stands below it.
@@ -40,42 +77,97 @@ fn text_of(name: &str, built_in: &str) -> String {
 }
 
 impl Script {
-    fn new(name: &str, built_in: &str) -> Self {
+    fn new(name: &str, built_in: &str, effect: ScriptEffect) -> Self {
         let include = |text: String, (line, name, built_in): &(&str, &str, &str)| match text.contains(line) {
             true => text.replace(line, &text_of(name, built_in)),
             false => text,
         };
-        let text = INCLUDES.iter().fold(text_of(name, built_in), include);
-        let digest = sha1_smol::Sha1::from(&text).digest().to_string();
-        let by_digest = named(b"EVALSHA", &digest);
-        Script { text, digest, by_digest }
+        let text = minify(&INCLUDES.iter().fold(text_of(name, built_in), include));
+        let check = if effect == ScriptEffect::Reads { "" } else { VERSION_CHECK };
+        Script { source: ScriptSource::new(format!("{check}{text}")), unchecked: ScriptSource::new(text), effect }
     }
 
-    /// Runs the script and returns its raw reply. Any upstream may have lost its scripts at any time (SCRIPT FLUSH, a failover),
-    /// hence NOSCRIPT is not an error but the way to learn that.
+    /// Runs the script and returns its raw reply.
     pub async fn run<C: Caller>(
         &'static self,
         caller: &C,
         keys: &[&[u8]],
         args: &[&[u8]],
     ) -> Result<Vec<u8>, CallError> {
-        let key = keys.first().copied().unwrap_or_default();
-        let in_full = || request(&named(b"EVAL", &self.text), keys, args);
-        if !caller.has_script(&self.digest, key) {
-            let reply = caller.call(in_full()).await?;
-            caller.notes_script(&self.digest, key, !reply.starts_with(b"-"));
-            // A user may be allowed the one and not the other.
-            if !reply.starts_with(b"-NOPERM") {
+        let call = Invocation { keys, args };
+        let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for(call.key())).flatten();
+        let support = link.as_ref().map(|link| link.scripts());
+        if !support.is_some_and(|support| support.is_redis_6.get()) {
+            let send = async |request| caller.call(request).await;
+            let reply = self.source.run(call, support, caller.position().as_deref(), true, send).await?;
+            if reply != OLD_SERVER {
                 return Ok(reply);
             }
+            support.inspect(|support| support.is_redis_6.set(true));
         }
-        let reply = caller.call(request(&self.by_digest, keys, args)).await?;
+        Box::pin(min_replicas::run(&self.unchecked, caller, call, self.effect == ScriptEffect::Grants)).await
+    }
+}
+
+impl ScriptSource {
+    fn new(text: String) -> ScriptSource {
+        let digest = sha1_smol::Sha1::from(&text).digest().to_string();
+        ScriptSource {
+            text,
+            by_digest: named(b"EVALSHA", &digest),
+            #[cfg(test)]
+            digest,
+        }
+    }
+
+    /// Runs the script through `send`, which uses the link that `support` describes. Without `may_be_final`, the caller may retry for
+    /// reasons of its own, and nothing may follow at `position`.
+    pub(super) async fn run<E>(
+        &self,
+        Invocation { keys, args }: Invocation<'_>,
+        support: Option<&ScriptSupport>,
+        position: Option<&PipelinePosition>,
+        may_be_final: bool,
+        send: impl AsyncFn(Vec<u8>) -> Result<Vec<u8>, E>,
+    ) -> Result<Vec<u8>, E> {
+        let in_full = || request(&named(b"EVAL", &self.text), keys, args);
+        if let Some((support, position)) = support.zip(position) {
+            let is_final = may_be_final && position.is_followed() && support.eval.get() == Permission::Allowed;
+            if is_final {
+                position.mark_final();
+            }
+            // The first call on a link finds out whether its user may send the text.
+            if is_final || support.eval.get() == Permission::Unknown {
+                let reply = send(in_full()).await?;
+                if !reply.starts_with(b"-") {
+                    support.eval.set(Permission::Allowed);
+                }
+                let is_denied = reply.starts_with(b"-NOPERM");
+                if is_denied && memchr::memmem::find(&reply, b"'eval'").is_some() {
+                    support.eval.set(Permission::Denied);
+                } else if !is_denied || is_final {
+                    return Ok(reply);
+                }
+            }
+        }
+        let reply = send(request(&self.by_digest, keys, args)).await?;
         if !reply.starts_with(b"-NOSCRIPT") {
             return Ok(reply);
         }
-        caller.notes_script(&self.digest, key, false);
-        caller.call(in_full()).await
+        send(in_full()).await
     }
+
+    /// Whether `word` of a command names this script.
+    #[cfg(test)]
+    fn is_named_by(&self, word: &[u8]) -> bool {
+        word == self.digest.as_bytes() || word == self.text.as_bytes()
+    }
+}
+
+/// Removes comment lines and indentation, because the server hashes the whole text of every `EVAL`. Line numbers stay.
+fn minify(text: &str) -> String {
+    let is_comment = |line: &str| line.starts_with("--") && !line.starts_with("-- include");
+    text.lines().map(str::trim).flat_map(|line| [if is_comment(line) { "" } else { line }, "\n"]).collect()
 }
 
 /// `command` and the script that it names, as RESP writes them.
@@ -121,38 +213,36 @@ fn push_length(out: &mut Vec<u8>, kind: u8, length: usize) {
 }
 
 macro_rules! script {
-    ($doc:literal, $name:ident, $file:literal) => {
+    ($doc:literal, $name:ident, $file:literal, $effect:ident) => {
         #[doc = $doc]
         pub static $name: LazyLock<Script> =
-            LazyLock::new(|| Script::new($file, include_str!(concat!("../../lua/", $file))));
+            LazyLock::new(|| Script::new($file, include_str!(concat!("../../lua/", $file)), ScriptEffect::$effect));
     };
 }
 
-script!("Asks for a lock.", ACQUIRE, "acquire.lua");
-script!("SET NX on a lock key.", SET_NX, "set_nx.lua");
-script!("A node's own turn at a lock.", HAND_OVER, "hand_over.lua");
-script!("Ends a hold and hands over in the same step.", RELEASE, "release.lua");
-script!("Several acquires and releases that do not wait.", BATCH, "batch.lua");
-script!("Whether a connection may run batches.", MAY_BATCH, "may_batch.lua");
-script!("Sets the lease of the owner who holds the lock.", EXTEND, "extend.lua");
-script!("Renews the lease of one grant.", RENEW, "renew.lua");
-script!("Gives a lock to another owner.", TRANSFER, "transfer.lua");
-script!("Takes several locks, all or none.", ACQUIRE_ALL, "acquire_all.lua");
-script!("Takes back what a SET NX has just written.", UNDO, "undo.lua");
-script!("Who holds a lock, and for how long.", LOOK, "look.lua");
-script!("The same, for a user that may change the queue.", MAY_CHANGE, "may_change.lua");
-script!("Takes, keeps or lays down the lead among nodes.", LEAD, "lead.lua");
-script!("Writes a lock as it stood elsewhere.", IMPORT, "import.lua");
-script!("Removes registrations that have no waiter.", CLEAN, "clean.lua");
-script!("One master's part in a step on a lock that several decide about.", BALLOT, "ballot.lua");
-script!("Records the other masters' run IDs on a new master.", FOUND, "found.lua");
+script!("Asks for a lock.", ACQUIRE, "acquire.lua", Grants);
+script!("SET NX on a lock key.", SET_NX, "set_nx.lua", Grants);
+script!("A node's own turn at a lock.", HAND_OVER, "hand_over.lua", Writes);
+script!("Ends a hold and hands over in the same step.", RELEASE, "release.lua", Writes);
+script!("Several acquires and releases that do not wait.", BATCH, "batch.lua", Writes);
+script!("Whether a connection may run batches.", MAY_BATCH, "may_batch.lua", Reads);
+script!("Sets the lease of the owner who holds the lock.", EXTEND, "extend.lua", Writes);
+script!("Renews the lease of one grant.", RENEW, "renew.lua", Writes);
+script!("Gives a lock to another owner.", TRANSFER, "transfer.lua", Writes);
+script!("Takes several locks, all or none.", ACQUIRE_ALL, "acquire_all.lua", Writes);
+script!("Takes back what a SET NX has just written.", UNDO, "undo.lua", Writes);
+script!("Who holds a lock, and for how long.", LOOK, "look.lua", Reads);
+script!("The same, for a user that may change the queue.", MAY_CHANGE, "may_change.lua", Writes);
+script!("Takes, keeps or lays down the lead among nodes.", LEAD, "lead.lua", Writes);
+script!("Writes a lock as it stood elsewhere.", IMPORT, "import.lua", Writes);
+script!("Removes registrations that have no waiter.", CLEAN, "clean.lua", Writes);
+script!("One master's part in a step on a lock that several decide about.", BALLOT, "ballot.lua", Writes);
+script!("Records the other masters' run IDs on a new master.", FOUND, "found.lua", Writes);
 
 /// The owner (`None` for `LOCK.FORCE`) and fence of each release of `key` among the calls that `words` stand for.
 #[cfg(test)]
 pub fn releases_of<'a>(words: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
-    let runs = |script: &Script| {
-        words.get(1).is_some_and(|word| [&script.digest, &script.text].iter().any(|name| name.as_bytes() == *word))
-    };
+    let runs = |script: &Script| words.get(1).is_some_and(|word| script.source.is_named_by(word));
     let release = |at: usize| {
         let terms: Vec<&str> = std::str::from_utf8(words[at + 1]).unwrap().split('\x1f').collect();
         ((terms[2] != "1").then_some(words[at]), terms[0].parse().ok())
@@ -172,13 +262,13 @@ pub fn releases_of<'a>(words: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>,
 /// Whether these words ask for a renewal.
 #[cfg(test)]
 pub fn is_renewal(words: &[&[u8]]) -> bool {
-    words.get(1).is_some_and(|script| *script == RENEW.digest.as_bytes() || *script == RENEW.text.as_bytes())
+    words.get(1).is_some_and(|script| RENEW.source.is_named_by(script))
 }
 
 /// Whether they give a lock to another owner.
 #[cfg(test)]
 pub fn is_transfer(words: &[&[u8]]) -> bool {
-    words.get(1).is_some_and(|script| *script == TRANSFER.digest.as_bytes() || *script == TRANSFER.text.as_bytes())
+    words.get(1).is_some_and(|script| TRANSFER.source.is_named_by(script))
 }
 
 #[cfg(test)]
@@ -205,7 +295,7 @@ mod tests {
             &BALLOT,
             &FOUND,
         ] {
-            assert!(!script.text.contains("-- include"), "{}", script.text);
+            assert!(!script.source.text.contains("-- include"), "{}", script.source.text);
         }
     }
 }

@@ -4,6 +4,8 @@ use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::link::Link;
+use super::scripts::PipelinePosition;
 use crate::domain::Replicas;
 
 /// Why a command brought no reply.
@@ -65,14 +67,21 @@ pub trait Caller: Clone + 'static {
     /// Sends `request`, one whole RESP command, and resolves to its whole reply.
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static;
 
-    /// Whether the server is known to have the script of this digest, where the next command has its place among others: what is asked
-    /// for once more in full runs later than what was sent behind it. `key` is one that the script works on.
-    fn has_script(&self, _digest: &'static str, _key: &[u8]) -> bool {
-        true
+    /// The position of the next command, if commands of clients may be sent behind it before its reply.
+    fn position(&self) -> Option<Rc<PipelinePosition>> {
+        None
     }
 
-    /// The server has that script now, or (`false`) has lost what it had.
-    fn notes_script(&self, _digest: &'static str, _key: &[u8], _is_there: bool) {}
+    /// The connection that the next command on `key` would use. In a cluster it leads to the key's node.
+    fn link_for(&self, _key: &[u8]) -> Option<Rc<Link>> {
+        None
+    }
+
+    /// A caller that sends every command over that connection and follows no redirects, as a transaction needs. `None` if there is no
+    /// connection, or if its commands could overtake earlier ones.
+    fn on_link_for(&self, _key: &[u8]) -> Option<Self> {
+        None
+    }
 
     /// The same caller, bound anew to the link that its next command would use. Once that link is lost or retired, calls fail as
     /// [`CallError::Unavailable`]: another link may lead to another master. A cluster's commands still follow its redirects.

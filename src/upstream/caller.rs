@@ -12,6 +12,7 @@ use super::link::{Link, Loss, Sink};
 use super::links::{Links, Unavailable};
 use super::pools::{Lane, Pool};
 use super::router::Router;
+use super::scripts::PipelinePosition;
 use crate::domain::Replicas;
 
 /// Longest reply that is collected, in bytes; the longest that Lockgate asks for is that of `COMMAND DOCS`.
@@ -27,6 +28,9 @@ pub struct LinkCaller {
     only: Option<Rc<Link>>,
     /// One for each master of a quorum.
     masters: Option<Rc<[LinkCaller]>>,
+    /// It leads to the first master of a quorum. A majority can answer a lock call without that master, and the client's next command
+    /// runs there, so every script counts as followed.
+    is_first_master: bool,
 }
 
 /// Where commands go.
@@ -66,12 +70,12 @@ impl Way {
 #[derive(Clone)]
 struct InPlace {
     link: Rc<Link>,
-    is_sent: Rc<Cell<bool>>,
+    position: Rc<PipelinePosition>,
 }
 
 impl LinkCaller {
     pub(super) fn new(links: Rc<Links>, pool: Rc<Pool>) -> LinkCaller {
-        LinkCaller { way: Way::To(links, pool), place: None, only: None, masters: None }
+        LinkCaller { way: Way::To(links, pool), place: None, only: None, masters: None, is_first_master: false }
     }
 
     pub(super) fn following(router: Rc<Router>, key: LinkKey, lane: Lane) -> LinkCaller {
@@ -82,8 +86,10 @@ impl LinkCaller {
             router.others().iter().map(|links| LinkCaller::new(links.clone(), links.pool(key.clone()).lane(lane)));
         let others: Vec<LinkCaller> = others.collect();
         let following = Following { router, key, lane, last };
-        let first = LinkCaller { way: Way::Following(Rc::new(following)), place: None, only: None, masters: None };
-        let masters = (!others.is_empty()).then(|| std::iter::once(first.clone()).chain(others).collect());
+        let way = Way::Following(Rc::new(following));
+        let first = LinkCaller { way, place: None, only: None, masters: None, is_first_master: false };
+        let masters = (!others.is_empty())
+            .then(|| std::iter::once(LinkCaller { is_first_master: true, ..first.clone() }).chain(others).collect());
         LinkCaller { masters, ..first }
     }
 
@@ -93,16 +99,16 @@ impl LinkCaller {
         LinkCaller::new(links, pool)
     }
 
-    /// The same, but that the first command goes over `link`. The flag tells when it has been sent.
-    pub fn in_place(self, link: &Rc<Link>) -> (LinkCaller, Rc<Cell<bool>>) {
-        let is_sent = Rc::new(Cell::new(false));
-        let place = Some(InPlace { link: link.clone(), is_sent: is_sent.clone() });
-        (LinkCaller { place, ..self }, is_sent)
+    /// The same, but that the first command goes over `link`, at the returned position.
+    pub fn in_place(self, link: &Rc<Link>) -> (LinkCaller, Rc<PipelinePosition>) {
+        let position = Rc::<PipelinePosition>::default();
+        let place = Some(InPlace { link: link.clone(), position: position.clone() });
+        (LinkCaller { place, ..self }, position)
     }
 
     /// The link that the next command goes over where it has a place.
     fn next_place(&self) -> Option<&InPlace> {
-        self.place.as_ref().filter(|place| !place.is_sent.get() && place.link.is_open())
+        self.place.as_ref().filter(|place| !place.position.is_sent() && place.link.is_open())
     }
 
     /// The link that the next command goes over; it may still be connecting.
@@ -179,6 +185,7 @@ impl Caller for LinkCaller {
 
     fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
         let (links, pool) = self.way.now();
+        let is_first_master = self.is_first_master;
         async move {
             // A link that was opened while the server was busy has no run ID, and is replaced once.
             for _ in 0..2 {
@@ -194,7 +201,7 @@ impl Caller for LinkCaller {
                 if link.is_open() {
                     let id = link.run_id();
                     let observed_for = id.as_deref().map(|id| links.server().observed_for(id)).unwrap_or_default();
-                    let bound = LinkCaller { only: Some(link), ..LinkCaller::new(links, pool) };
+                    let bound = LinkCaller { only: Some(link), is_first_master, ..LinkCaller::new(links, pool) };
                     return Ok((bound, ServerRun { id, observed_for }));
                 }
             }
@@ -202,14 +209,38 @@ impl Caller for LinkCaller {
         }
     }
 
-    fn has_script(&self, digest: &'static str, key: &[u8]) -> bool {
-        self.next_place().is_none_or(|place| place.link.towards(key).is_none_or(|link| link.has_script(digest)))
+    fn position(&self) -> Option<Rc<PipelinePosition>> {
+        if self.is_first_master {
+            let position = Rc::<PipelinePosition>::default();
+            position.mark_followed();
+            return Some(position);
+        }
+        self.next_place().map(|place| place.position.clone())
     }
 
-    fn notes_script(&self, digest: &'static str, key: &[u8], is_there: bool) {
-        if let Some(link) = self.place.as_ref().and_then(|place| place.link.towards(key)) {
-            link.notes_script(digest, is_there);
+    fn link_for(&self, key: &[u8]) -> Option<Rc<Link>> {
+        if let Some(place) = self.next_place() {
+            return place.link.towards(key);
         }
+        let (links, pool) = self.way.now();
+        match links.cluster() {
+            Some(cluster) => cluster.towards(key, &pool).and_then(|(node, pool)| node.links.pick(&pool).ok()),
+            None => self.next_link(&links, &pool).ok(),
+        }
+    }
+
+    fn on_link_for(&self, key: &[u8]) -> Option<Self> {
+        let (links, pool) = self.way.now();
+        let Some(cluster) = links.cluster() else {
+            let only = Some(self.next_link(&links, &pool).ok()?);
+            return Some(LinkCaller { way: Way::To(links, pool), only, ..self.clone() });
+        };
+        if self.next_place().is_some_and(|place| place.link.owed_replies() > 0) {
+            return None;
+        }
+        let (node, pool) = cluster.towards(key, &pool)?;
+        let only = Some(node.links.pick(&pool).ok()?);
+        Some(LinkCaller { only, ..LinkCaller::new(node.links.clone(), pool) })
     }
 
     fn on_one_link(&self) -> Self {
@@ -218,7 +249,7 @@ impl Caller for LinkCaller {
             return self.clone();
         }
         let only = self.next_place().map(|place| place.link.clone()).or_else(|| links.pick(&pool).ok());
-        LinkCaller { way: Way::To(links, pool), place: self.place.clone(), only, masters: self.masters.clone() }
+        LinkCaller { way: Way::To(links, pool), only, ..self.clone() }
     }
 
     fn has_lost_link(&self) -> bool {
@@ -244,7 +275,7 @@ impl Caller for LinkCaller {
         let (links, pool) = self.way.now();
         let link = self.next_link(&links, &pool);
         if let Some(place) = self.next_place() {
-            place.is_sent.set(true);
+            place.position.mark_sent();
         }
         call_over(links, link, &request)
     }

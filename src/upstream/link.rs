@@ -16,12 +16,14 @@ use super::cluster::stream::{LentStream, Stream};
 use super::deferred::{Batching, Deferred};
 use super::dial::{DialError, Dialled};
 use super::lost::Trail;
-use super::replaced::{DEMOTED, READ_ONLY, may_refuse_writes};
+use super::replaced::{DEMOTED, may_refuse_writes};
+use super::scripts::ScriptSupport;
 use super::socket::{Reader, Writer};
 use super::stuck::{Alarm, Silence};
 use super::turn::gives_way;
 use crate::observe::fault::{Fault, caught};
 use crate::protocol::reply::ReplyScanner;
+use crate::protocol::script_error::is_read_only;
 
 /// Requests not yet written, in bytes, at which sessions stop adding more to a link.
 pub const BACKLOG_MAX: usize = 1 << 20;
@@ -120,8 +122,7 @@ pub struct Link {
     is_stopgap: Cell<bool>,
     /// Who its master is has been asked over it.
     has_met_master: Cell<bool>,
-    /// Scripts that were run over it, by the addresses of their digests.
-    scripts: RefCell<Vec<usize>>,
+    scripts: ScriptSupport,
     /// How often something was read.
     heard: Cell<u64>,
     trail: RefCell<Option<Rc<Trail>>>,
@@ -173,7 +174,7 @@ impl Link {
             held: Cell::new(None),
             heard: Cell::new(0),
             has_met_master: Cell::new(false),
-            scripts: RefCell::default(),
+            scripts: ScriptSupport::default(),
             alarm: alarm.clone(),
             silence: Silence::default(),
             is_stuck: Cell::new(false),
@@ -286,19 +287,9 @@ impl Link {
         self.has_met_master.set(true);
     }
 
-    /// Whether the script of that digest was run over it.
-    pub fn has_script(&self, digest: &'static str) -> bool {
-        self.scripts.borrow().contains(&digest.as_ptr().addr())
-    }
-
-    /// It was, or (`false`) the server has lost its scripts.
-    pub fn notes_script(&self, digest: &'static str, is_there: bool) {
-        let mut scripts = self.scripts.borrow_mut();
-        if !is_there {
-            scripts.clear();
-        } else if !scripts.contains(&digest.as_ptr().addr()) {
-            scripts.push(digest.as_ptr().addr());
-        }
+    /// What is known about running lock scripts over it.
+    pub fn scripts(&self) -> &ScriptSupport {
+        &self.scripts
     }
 
     /// How often something has come: where that has not changed, nothing has.
@@ -412,7 +403,8 @@ impl Link {
         (request as Box<dyn Any>).downcast().ok()
     }
 
-    fn send_deferred(&self) {
+    /// Sends the deferred request, if there is one.
+    pub fn send_deferred(&self) {
         if let Some(request) = self.deferred.take() {
             request.send();
         }
@@ -638,7 +630,7 @@ impl Link {
                 return Err("the upstream sent an unexpected reply".into());
             };
             // A push may stand between two replies.
-            let is_refused = may_be_demoted && wire.scanner.is_at_boundary() && bytes.starts_with(READ_ONLY);
+            let is_refused = may_be_demoted && wire.scanner.is_at_boundary() && is_read_only(bytes);
             let most = if self.hears.is_some() || may_be_demoted { 1 } else { front.replies };
             let scan = wire
                 .scanner
@@ -647,7 +639,7 @@ impl Link {
             let (reply, rest) = bytes.split_at(scan.consumed);
             #[cfg(test)]
             crate::observe::fault::failpoint::pass("a shared link");
-            if reply.starts_with(READ_ONLY) {
+            if is_read_only(reply) {
                 self.was_read_only.set(true);
             }
             if is_refused && scan.frames == 1 {

@@ -28,6 +28,7 @@ pub mod reach;
 mod replaced;
 mod replicas;
 pub mod router;
+pub mod scripts;
 pub mod sentinel;
 pub mod servers;
 mod service_login;

@@ -9,9 +9,10 @@ use super::idle::OwnPermit;
 use super::links::Links;
 use super::lost::Trail;
 use super::outgoing::Outgoing;
-use super::replaced::{READ_ONLY, may_refuse_writes};
+use super::replaced::may_refuse_writes;
 use super::socket::{Reader, Writer};
 use crate::protocol::reply::ReplyScanner;
+use crate::protocol::script_error::is_read_only;
 
 /// Longest reply that is collected before a session uses a link, in bytes.
 const FRAME_MAX: usize = 16 << 20;
@@ -70,7 +71,7 @@ impl OwnLink {
 
     /// Whether `reply` is a replica's refusal of a write. If so, no link to that server is used again.
     pub fn heeds_demotion(&self, reply: &[u8]) -> bool {
-        let Some(home) = self.home.upgrade().filter(|_| reply.starts_with(READ_ONLY)) else { return false };
+        let Some(home) = self.home.upgrade().filter(|_| is_read_only(reply)) else { return false };
         home.was_read_only.set(true);
         home.heed_refused_writes();
         true
@@ -140,8 +141,7 @@ impl OwnLink {
     pub fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let outcome = self.reader.poll_read(cx, buffer);
         self.is_broken |= matches!(&outcome, Poll::Ready(Ok(0) | Err(_)));
-        if buffer.starts_with(READ_ONLY)
-            && matches!(&outcome, Poll::Ready(Ok(n)) if *n >= READ_ONLY.len())
+        if matches!(&outcome, Poll::Ready(Ok(n)) if is_read_only(&buffer[..*n]))
             && let Some(home) = self.home.upgrade()
         {
             home.was_read_only.set(true);

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::links::{Leads, Links};
 
-/// What a replica answers to writes begins so.
-pub(super) const READ_ONLY: &[u8] = b"-READONLY ";
+/// Every refusal of a write by a replica contains this, also inside a script.
+const READ_ONLY: &[u8] = b"-READONLY ";
 /// Why a write was not run.
 pub(super) const DEMOTED: &str = "the master has become a replica";
 /// Between two such connections to what stays a replica.

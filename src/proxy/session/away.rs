@@ -25,7 +25,7 @@ pub(super) type Reaching = Pin<Box<dyn Future<Output = Result<Rc<Link>, NoLink>>
 pub(super) enum Submitted {
     /// They were sent, or answered here.
     Done,
-    /// No link stands yet; the session is woken to try again.
+    /// No link stands yet, or a lock call has to be answered first; the session is woken to try again.
     Held,
     /// The connection is to end.
     Ends,
@@ -71,6 +71,9 @@ impl Session {
 
     /// Sends whole commands that owe `replies` over a shared link.
     pub(super) fn submit(&mut self, cx: &mut Context<'_>, commands: &[u8], replies: u32) -> Submitted {
+        if !self.clear_way() {
+            return Submitted::Held;
+        }
         self.submit_to(cx, commands, replies, None)
     }
 

@@ -1,7 +1,6 @@
 //! Lock commands that follow one another on a shared link, from one session or from many, leave as one script. The link holds the open
 //! batch until it writes or is given another request, so batching adds no delay and keeps the order of all requests.
 
-use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use crate::domain::LockKey;
 use crate::upstream::caller::LinkCaller;
 use crate::upstream::deferred::{Batching, Deferred};
 use crate::upstream::link::Link;
+use crate::upstream::scripts::PipelinePosition;
 
 /// Where the answer to a batched call goes.
 #[derive(Clone)]
@@ -31,60 +31,96 @@ struct OpenBatch {
     coordinator: Arc<Coordinator>,
     link: Rc<Link>,
     caller: LinkCaller,
-    is_sent: Rc<Cell<bool>>,
+    position: Rc<PipelinePosition>,
     batch: Batch,
     recipients: Vec<Recipient>,
 }
 
-/// What became of a call that was offered to a batch.
-pub(super) enum Joined {
-    /// It goes out before anything that is given to the link later.
-    InOrder,
-    /// It goes out once the link's master is known.
-    Delayed,
-    /// It needs a future of its own.
-    No(Brief, Recipient),
+/// A call that is offered to a batch.
+pub(super) struct OfferedCall<'a> {
+    pub in_line: &'a InLine,
+    pub callers: &'a Callers,
+    pub key: &'a LockKey,
+    pub brief: Brief,
+    /// Another command is likely to follow it.
+    pub is_followed: bool,
 }
 
-/// Adds `brief` to the open batch of `link`, or opens one.
-pub(super) fn join(coordinator: &Arc<Coordinator>, link: &Rc<Link>, brief: Brief, recipient: Recipient) -> Joined {
-    let mut open = open_batch(coordinator, link, &recipient.callers);
-    let (user, key) = (&recipient.callers.by.user, &recipient.key);
+/// What became of a call that was offered to a batch.
+pub(super) enum Joined {
+    /// It is part of a batch.
+    Yes,
+    /// It has to wait for the reply to the session's previous call.
+    Held,
+    /// It needs a future of its own.
+    No(Brief),
+}
+
+/// Adds `call` to the open batch of `link`, or opens one. `begin` reserves its answer, given the position of its script.
+pub(super) fn join(
+    coordinator: &Arc<Coordinator>,
+    link: &Rc<Link>,
+    call: OfferedCall<'_>,
+    begin: impl FnOnce(&Rc<PipelinePosition>) -> Recipient,
+) -> Joined {
+    let OfferedCall { in_line, callers, key, brief, is_followed } = call;
+    let open = take_open_batch(coordinator, link, in_line, callers);
+    if !open.as_ref().is_some_and(|open| in_line.is_newest_at(&open.position)) && in_line.must_wait() {
+        if let Some(open) = open {
+            link.defer(open, false);
+        }
+        in_line.wake_on_answer();
+        return Joined::Held;
+    }
+    let mut open = open.unwrap_or_else(|| new_batch(coordinator, link, callers));
+    let user = &callers.by.user;
     let declined = match brief {
         Brief::Lock(command) => coordinator.admit(&mut open.batch, user, key, command).map(Brief::Lock),
         Brief::SetNx(ask) => coordinator.admit_set_nx(&mut open.batch, user, key, ask).map(Brief::SetNx),
     };
     if let Some(brief) = declined {
+        in_line.mark_followed();
         open.send();
-        return Joined::No(brief, recipient);
+        return if in_line.clear_way(link) { Joined::No(brief) } else { Joined::Held };
     }
-    open.recipients.push(recipient);
+    open.recipients.push(begin(&open.position));
     // In a cluster the keys of a script have to share a slot, so each call goes alone.
-    if link.stream().is_none() && link.has_met_master() && !open.batch.is_full() {
+    if link.stream().is_none() && link.has_met_master() {
         let is_new = open.recipients.len() == 1;
         link.defer(open, is_new);
-        return Joined::InOrder;
+        return Joined::Yes;
     }
-    let is_sent = open.is_sent.clone();
+    if is_followed {
+        open.position.mark_followed();
+    }
     open.send();
-    if is_sent.get() { Joined::InOrder } else { Joined::Delayed }
+    Joined::Yes
 }
 
-/// The batch of `link` that takes the next call.
-fn open_batch(coordinator: &Arc<Coordinator>, link: &Rc<Link>, callers: &Callers) -> Box<OpenBatch> {
-    if let Some(open) = link.take_deferred::<OpenBatch>() {
-        if link.batching() == Batching::Allowed {
-            return open;
-        }
-        open.send();
-        if link.batching() == Batching::Unknown {
-            ask_whether_allowed(coordinator.clone(), link.clone(), &callers.own);
-        }
+/// The open batch of `link` if it takes the next call of `in_line`. If it does not, it is sent.
+fn take_open_batch(
+    coordinator: &Arc<Coordinator>,
+    link: &Rc<Link>,
+    in_line: &InLine,
+    callers: &Callers,
+) -> Option<Box<OpenBatch>> {
+    let open = link.take_deferred::<OpenBatch>()?;
+    if link.batching() == Batching::Allowed && !open.batch.is_full() {
+        return Some(open);
     }
+    in_line.mark_followed();
+    open.send();
+    if link.batching() == Batching::Unknown {
+        ask_whether_allowed(coordinator.clone(), link.clone(), &callers.own);
+    }
+    None
+}
+
+fn new_batch(coordinator: &Arc<Coordinator>, link: &Rc<Link>, callers: &Callers) -> Box<OpenBatch> {
     // The batch may be sent while the router changes masters, and must not ask it then.
-    let (caller, is_sent) = callers.own.to_present_master().in_place(link);
+    let (caller, position) = callers.own.to_present_master().in_place(link);
     let (batch, coordinator, link) = (coordinator.new_batch(), coordinator.clone(), link.clone());
-    Box::new(OpenBatch { coordinator, link, caller, is_sent, batch, recipients: Vec::new() })
+    Box::new(OpenBatch { coordinator, link, caller, position, batch, recipients: Vec::new() })
 }
 
 /// Asked once for each link, when two calls first meet on it. Until the answer comes each call is a script of its own.

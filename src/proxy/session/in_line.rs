@@ -4,6 +4,9 @@
 //!
 //! What such a command could not be in order with runs as a step: a call that may wait, one that is not sent at once, and a second
 //! one on the same key while the first is under way, which the lock engine would take for the owner's newer call.
+//!
+//! A script that goes by its digest may have to be sent again, so nothing is sent behind it until it is answered. If the session already
+//! has the next command, the script carries its text instead ([`PipelinePosition`]).
 
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
@@ -16,7 +19,7 @@ use smallvec::SmallVec;
 
 use super::Session;
 use super::answers::AnswerPlace;
-use super::batch::{self, Joined, Recipient};
+use super::batch::{self, Joined, OfferedCall, Recipient};
 use super::grants::TakenKey;
 use super::io::ClientIo;
 use super::set_nx::Gate;
@@ -37,8 +40,9 @@ use crate::proxy::registry::Path;
 use crate::proxy::worker::Worker;
 use crate::upstream::caller::LinkCaller;
 use crate::upstream::dial::{Identity, LinkKey};
-use crate::upstream::link::Sink;
+use crate::upstream::link::{Link, Sink};
 use crate::upstream::pools::Lane;
+use crate::upstream::scripts::PipelinePosition;
 
 /// What became of a lock command at the front of the input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,8 +72,10 @@ pub(super) struct InLine {
     calls: RefCell<FuturesUnordered<Work>>,
     /// The hashes of the keys of all of them. A collision only makes a command wait for an earlier one.
     keys: RefCell<FastSet<u64>>,
-    /// A call that was not sent at once: nothing goes on before it has ended.
-    holds_back: Cell<Option<AnswerPlace>>,
+    /// The newest call, until it is answered. Each earlier one shares its script or will not be sent again.
+    newest: RefCell<Option<(AnswerPlace, Rc<PipelinePosition>)>>,
+    /// A command has had to wait behind the newest call, answered or not.
+    had_to_wait: Cell<bool>,
     /// The session has to be woken when a batch has been answered.
     needs_session: Cell<bool>,
     /// What `SET NX` calls have taken since the session last looked.
@@ -88,8 +94,46 @@ impl InLine {
         has_room
     }
 
-    fn hold_back_for(&self, place: AnswerPlace) {
-        self.holds_back.set(Some(place));
+    /// Reserves the answer to a call on `key` whose script stands at `position`.
+    fn begin_call(self: &Rc<Self>, callers: &Rc<Callers>, key: &LockKey, position: &Rc<PipelinePosition>) -> Recipient {
+        self.keys.borrow_mut().insert(key.cached_hash());
+        let place = self.io.owe_answer();
+        self.newest.replace(Some((place, position.clone())));
+        self.had_to_wait.set(false);
+        Recipient { in_line: Rc::downgrade(self), callers: callers.clone(), place, key: key.clone() }
+    }
+
+    /// Whether the newest call is part of the script at `position`.
+    pub fn is_newest_at(&self, position: &Rc<PipelinePosition>) -> bool {
+        self.newest.borrow().as_ref().is_some_and(|(_, newest)| Rc::ptr_eq(newest, position))
+    }
+
+    /// A command is about to follow the newest call.
+    pub fn mark_followed(&self) {
+        self.newest.borrow().as_ref().inspect(|(_, position)| position.mark_followed());
+    }
+
+    /// Whether a command that is sent now could run before the newest call.
+    pub fn must_wait(&self) -> bool {
+        self.newest.borrow().as_ref().is_some_and(|(_, position)| !position.is_final())
+    }
+
+    /// A command waits behind the newest call, whose answer has to wake the session.
+    pub fn wake_on_answer(&self) {
+        self.had_to_wait.set(true);
+    }
+
+    /// Sends the newest call if `link` still holds it. `false` if the next command has to wait for its answer, which wakes the session.
+    pub fn clear_way(&self, link: &Link) -> bool {
+        if self.must_wait() {
+            self.mark_followed();
+            link.send_deferred();
+        }
+        let must_wait = self.must_wait();
+        if must_wait {
+            self.wake_on_answer();
+        }
+        !must_wait
     }
 
     /// Goes on with a batched call that has its reply.
@@ -171,8 +215,7 @@ impl InLine {
     /// Puts the answer to a call in its place; `out` is room to write it in.
     fn answer(&self, to: &Recipient, outcome: CallOutcome, out: &mut Vec<u8>) {
         self.keys.borrow_mut().remove(&to.key.cached_hash());
-        if self.holds_back.get() == Some(to.place) {
-            self.holds_back.set(None);
+        if self.newest.borrow_mut().take_if(|(place, _)| *place == to.place).is_some() && self.had_to_wait.get() {
             self.needs_session.set(true);
         }
         out.clear();
@@ -269,9 +312,14 @@ impl Session {
         matches!(treatment, Treatment::Here(Here::Lock) | Treatment::Look(commands::Look::Set | commands::Look::SetNx))
     }
 
-    /// Nothing goes on before the newest call has come to its end.
+    /// The next command is known to wait for the newest call, so the input need not be scanned again.
     pub(super) fn is_held_in_line(&self) -> bool {
-        self.in_line.as_ref().is_some_and(|in_line| in_line.holds_back.get().is_some())
+        self.in_line.as_ref().is_some_and(|in_line| in_line.had_to_wait.get() && in_line.must_wait())
+    }
+
+    /// Prepares for plain commands behind the calls in flight; see [`InLine::clear_way`].
+    pub(super) fn clear_way(&self) -> bool {
+        self.in_line.as_ref().zip(self.link.as_ref()).is_none_or(|(in_line, link)| in_line.clear_way(link))
     }
 
     /// Begins the lock command `command`, before which nothing is left to be sent, if it need not wait.
@@ -292,26 +340,30 @@ impl Session {
             return Queued::Held;
         }
         let Some(link) = self.standing_link() else { return Queued::Alone };
+        let callers = self.callers().clone();
+        // A script that is sent at once cannot wait to see what follows it. A client that has been pipelining is expected to go on.
+        let is_followed = self.io.owed() > 0 || in_line.had_to_wait.get();
+        let call = OfferedCall { in_line: &in_line, callers: &callers, key: &key, brief, is_followed };
+        let begin = |position: &Rc<PipelinePosition>| in_line.begin_call(&callers, &key, position);
+        let alone = match batch::join(self.worker.coordinator(), &link, call, begin) {
+            Joined::Held => return Queued::Held,
+            Joined::Yes => None,
+            Joined::No(brief) => Some(brief),
+        };
         if let Some(counts) = counts {
             RuleCounts::note(&counts.taken);
         }
         self.card().counts(Path::Single, 1);
-        in_line.keys.borrow_mut().insert(key.cached_hash());
-        let place = self.io.owe_answer();
-        let to = Recipient { in_line: Rc::downgrade(&in_line), callers: self.callers().clone(), place, key };
-        match batch::join(self.worker.coordinator(), &link, brief, to) {
-            Joined::InOrder => {}
-            Joined::Delayed => in_line.hold_back_for(place),
-            Joined::No(brief, to) => {
-                let asker = self.asker();
-                let (caller, is_sent) = asker.caller.in_place(&link);
-                if !in_line.begin(in_line.work(to, Asker { caller, ..asker }, brief)) {
-                    self.io.poll_flush(cx);
-                } else if !is_sent.get() {
-                    in_line.hold_back_for(place);
-                }
-                self.poll_in_line(cx);
+        if let Some(brief) = alone {
+            let asker = self.asker();
+            let (caller, position) = asker.caller.in_place(&link);
+            if is_followed {
+                position.mark_followed();
             }
+            if !in_line.begin(in_line.work(begin(&position), Asker { caller, ..asker }, brief)) {
+                self.io.poll_flush(cx);
+            }
+            self.poll_in_line(cx);
         }
         Queued::UnderWay
     }
@@ -323,7 +375,8 @@ impl Session {
             keepalives: self.keepalives.clone(),
             calls: RefCell::default(),
             keys: RefCell::default(),
-            holds_back: Cell::new(None),
+            newest: RefCell::default(),
+            had_to_wait: Cell::new(false),
             needs_session: Cell::new(false),
             taken: RefCell::default(),
         };

@@ -1,0 +1,110 @@
+//! The error of a command inside a script, without what the server adds to it there.
+//!
+//! | Server | `redis.pcall` | `redis.call` |
+//! |---|---|---|
+//! | Redis 6.2 | `@user_script: 3: -OOM …` | `ERR Error running script (call to f_SHA): @user_script:3: @user_script: 3: -OOM …` |
+//! | Redis 7 and 8 | `OOM …` | `OOM … script: SHA, on @user_script:3.` |
+//! | Valkey 9 | `OOM …` | `OOM … script: on @user_script:3.` |
+
+use std::borrow::Cow;
+
+/// How a script is told that the cluster is down and takes no writes; the server uses no error code for that.
+const CLUSTER_IS_READ_ONLY: &str = "attempted to execute a write command while the cluster is down and readonly";
+
+/// The error line that the failed command gives outside a script. Both lines are without `-` and line end.
+pub fn normalize(line: &str) -> Cow<'_, str> {
+    if line.contains(CLUSTER_IS_READ_ONLY) {
+        return "CLUSTERDOWN The cluster is down and only accepts read commands".into();
+    }
+    let inner = strip_suffix(strip_prefixes(line)).trim_end();
+    if inner.len() == line.len() {
+        return line.into();
+    }
+    let code = inner.split(' ').next().unwrap_or_default();
+    let has_code = code.len() > 1 && code.bytes().all(|byte| byte.is_ascii_uppercase());
+    if has_code { inner.into() } else { format!("ERR {inner}").into() }
+}
+
+/// Whether the first reply in `replies` is a replica's refusal of a write, inside a script or not.
+#[inline]
+pub fn is_read_only(replies: &[u8]) -> bool {
+    let Some(error) = replies.strip_prefix(b"-") else { return false };
+    let line = &error[..memchr::memchr(b'\r', error).unwrap_or(error.len())];
+    strip_prefixes(&String::from_utf8_lossy(line)).starts_with("READONLY ")
+}
+
+fn strip_prefixes(line: &str) -> &str {
+    let raised = line.strip_prefix("ERR Error running script (").and_then(|rest| rest.split_once("): "));
+    let mut rest = raised.map_or(line, |(_, rest)| rest);
+    while let Some((_, inner)) = rest.strip_prefix("@user_script:").and_then(|rest| rest.split_once(": ")) {
+        rest = inner.strip_prefix('-').unwrap_or(inner);
+    }
+    rest
+}
+
+fn strip_suffix(line: &str) -> &str {
+    match line.rsplit_once(" script: ") {
+        Some((inner, location)) if is_location(location) => inner,
+        _ => line,
+    }
+}
+
+/// `SHA, on @user_script:3.`, or the same without the digest.
+fn is_location(text: &str) -> bool {
+    text.split_once("on @user_script:")
+        .is_some_and(|(digest, _)| digest.trim_end_matches(", ").bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHA: &str = "a5df90b484682a08cdc69c29c2aaff5871448a37";
+    const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
+
+    /// `plain` as each server reports it from a script.
+    fn wrapped(plain: &str) -> [String; 7] {
+        [
+            plain.to_owned(),
+            format!("@user_script: 14: -{plain}"),
+            format!("@user_script: 14: -{plain}  "),
+            format!("ERR Error running script (call to f_{SHA}): @user_script:14: @user_script: 14: -{plain}"),
+            format!("ERR Error running script (call to f_{SHA}): @user_script:14: {plain}"),
+            format!("{plain} script: {SHA}, on @user_script:14."),
+            format!("{plain} script: on @user_script:14."),
+        ]
+    }
+
+    #[test]
+    fn every_server_gives_the_error_of_the_plain_command() {
+        for plain in [
+            READ_ONLY,
+            "OOM command not allowed when used memory > 'maxmemory'.",
+            "MISCONF Errors writing to the AOF file: No space left on device",
+            "WRONGTYPE Operation against a key holding the wrong kind of value",
+            "ERR ACL failure in script: No permissions to access a key",
+        ] {
+            for line in wrapped(plain) {
+                assert_eq!(normalize(&line), plain, "{line}");
+                assert_eq!(is_read_only(format!("-{line}\r\n:1\r\n").as_bytes()), plain == READ_ONLY, "{line}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_error_without_a_code_gets_one() {
+        let denied = "The user executing the script can't run this command or subcommand";
+        assert_eq!(normalize(&format!("@user_script: 1: {denied}")), format!("ERR {denied}"));
+        let bug = "user_script:1: attempt to perform arithmetic on a nil value";
+        let raised = format!("ERR Error running script (call to f_{SHA}): @user_script:1: {bug}");
+        assert_eq!(normalize(&raised), format!("ERR {bug}"));
+        assert!(normalize(&format!("ERR Script {CLUSTER_IS_READ_ONLY}")).starts_with("CLUSTERDOWN "));
+    }
+
+    #[test]
+    fn only_the_first_reply_counts_as_a_refusal() {
+        for replies in [format!("-ERR no\r\n-{READ_ONLY}\r\n"), format!("+{READ_ONLY}\r\n"), String::new()] {
+            assert!(!is_read_only(replies.as_bytes()), "{replies}");
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The upstream may lose a script at any moment. Commands still run in the order of their pipeline.
+
+use super::{await_batching, numbered, pipelined};
+use crate::common::{Cluster, Quorum, Reply, ServerKind, Stage, Wire, command, eventually};
+
+/// Makes a server that keeps 500 scripts of `EVAL` drop all that it has.
+pub fn evict_scripts(direct: &mut Wire) {
+    let salt = fastrand::u32(..);
+    let scripts = (0..600).flat_map(|number| command(&["EVAL", &format!("return {number}--{salt}"), "0"]));
+    direct.send(&scripts.collect::<Vec<u8>>());
+    direct.frames(600);
+}
+
+/// Commands and their replies, in which each shows whether the one before it has run. A fence is `fence`.
+fn steps() -> Vec<Vec<(String, &'static str)>> {
+    let many = |pattern: &str, reply| numbered(pattern, 70).into_iter().map(move |line| (line, reply));
+    let exists = format!("EXISTS {}", numbered("lock:{a}:#", 70).join(" "));
+    let few = |steps: &[(&str, &'static str)]| steps.iter().map(|(line, reply)| ((*line).to_owned(), *reply)).collect();
+    vec![
+        few(&[("SET lock:{a} t NX PX 600000", "OK"), ("GET lock:{a}", "t"), ("DEL lock:{a}", "1")]),
+        few(&[("SETNX lock:{a} t", "1"), ("DEL lock:{a}", "1")]),
+        few(&[("LOCK.ACQUIRE lock:{a} ann TTL 600000", "fence"), ("PERSIST lock:{a}", "1")]),
+        few(&[("LOCK.EXTEND lock:{a} ann 600000", "1"), ("PERSIST lock:{a}", "1")]),
+        few(&[("LOCK.RELEASE lock:{a} ann", "1"), ("EXISTS lock:{a}", "0")]),
+        many("LOCK.ACQUIRE lock:{a}:# ann TTL 600000", "fence").chain([(exists.clone(), "70")]).collect(),
+        many("LOCK.RELEASE lock:{a}:# ann", "1").chain([(exists, "0")]).collect(),
+    ]
+}
+
+fn shown(reply: &Reply) -> String {
+    match reply {
+        Reply::Int(1_000_000..) => "fence".into(),
+        Reply::Int(number) => number.to_string(),
+        Reply::Simple(_) | Reply::Bulk(_) => reply.text(),
+        other => format!("{other:?}"),
+    }
+}
+
+/// Runs every pipeline of [`steps`] twice while the scripts are there, and then after `lose_scripts`.
+#[track_caller]
+fn assert_in_order(client: &mut Wire, mut lose_scripts: impl FnMut()) {
+    for round in 0..3 {
+        for pipeline in steps() {
+            if round == 2 {
+                lose_scripts();
+            }
+            let (lines, expected): (Vec<String>, Vec<&str>) = pipeline.into_iter().unzip();
+            let replies: Vec<String> = pipelined(client, &lines).iter().map(shown).collect();
+            assert_eq!(replies, expected, "round {round}: {} …", lines[0]);
+        }
+    }
+}
+
+#[test]
+fn an_evicted_script_reorders_nothing() {
+    for kind in [ServerKind::Redis82, ServerKind::Valkey91] {
+        let stage = Stage::on(kind);
+        assert_in_order(&mut stage.client(), || evict_scripts(&mut stage.bypass()));
+    }
+}
+
+#[test]
+fn a_flushed_script_reorders_nothing() {
+    for kind in [ServerKind::Redis62, ServerKind::Redis70].into_iter().filter(|kind| kind.is_installed()) {
+        let stage = Stage::on(kind);
+        assert_in_order(&mut stage.client3(), || drop(stage.bypass().run("SCRIPT FLUSH")));
+        // Without SCRIPT, and with calls that are not batched.
+        stage.bypass().run("ACL SETUSER few on >pw ~lock:* ~lockgate:* +@all -script");
+        let mut client = stage.client();
+        client.run("AUTH few pw");
+        assert_in_order(&mut client, || drop(stage.bypass().run("SCRIPT FLUSH")));
+    }
+}
+
+#[test]
+fn a_user_without_eval_keeps_its_order() {
+    let stage = Stage::new();
+    // Another user's calls load the scripts.
+    assert_in_order(&mut stage.client(), || ());
+    stage.bypass().run("ACL SETUSER digests on >pw ~lock:* ~lockgate:* +@all -eval -script");
+    let mut client = stage.client();
+    client.run("AUTH digests pw");
+    stage.client().acquires("lock:b", "ann");
+    stage.client().releases("lock:b", "ann");
+    assert_in_order(&mut client, || ());
+    stage.bypass().run("SCRIPT FLUSH");
+    let lines = ["SET lock:a t NX PX 600000", "GET lock:a", "DEL lock:a"].map(str::to_owned);
+    assert_eq!(pipelined(&mut client, &lines).iter().map(shown).collect::<Vec<_>>(), ["OK", "t", "1"]);
+}
+
+#[test]
+fn a_cluster_keeps_the_order_after_a_flush_and_after_a_slot_has_moved() {
+    let cluster = Cluster::with(ServerKind::Valkey91, 2, false, &[]);
+    let lockgate = cluster.lockgate();
+    let mut client = lockgate.wire();
+    let flush = || cluster.servers.iter().for_each(|server| drop(server.side_wire().run("SCRIPT FLUSH")));
+    assert_in_order(&mut client, flush);
+    assert_in_order(&mut client, || {
+        flush();
+        cluster.moves("a", 1 - cluster.master_of("a"));
+    });
+}
+
+#[test]
+fn a_command_that_arrives_while_a_script_is_in_flight_runs_behind_it() {
+    let stage = Stage::new();
+    let (mut client, mut direct) = (stage.client(), stage.bypass());
+    assert_in_order(&mut client, || ());
+    await_batching(&mut client, &mut direct);
+    direct.run("SCRIPT FLUSH");
+    direct.run("CLIENT PAUSE 600000 WRITE");
+    client.ask_line("SET lock:a t NX PX 600000");
+    stage.server.await_blocked(1);
+    client.send(&[command(&["GET", "lock:a"]), command(&["DEL", "lock:a"])].concat());
+    client.still_waits();
+    direct.run("CLIENT UNPAUSE");
+    assert_eq!([client.reply(), client.reply(), client.reply()].each_ref().map(shown), ["OK", "t", "1"]);
+}
+
+/// The other masters are a majority, and a client's next command goes to the first.
+#[test]
+fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
+    let quorum = Quorum::with(ServerKind::Redis70, "", "workers = 1\n");
+    let (mut client, mut first) = (quorum.lockgate.wire(), quorum.masters[0].side_wire());
+    for (key, is_flushed) in [("lock:a", false), ("lock:b", true)] {
+        if is_flushed {
+            first.run("SCRIPT FLUSH");
+            first.run("CONFIG RESETSTAT");
+        }
+        assert_eq!(client.run(&format!("SET {key} t NX PX 600000")).text(), "OK");
+        eventually("all have it", || quorum.holders(key).iter().all(Option::is_some).then_some(()));
+    }
+    let errors = first.run("INFO errorstats").text();
+    assert!(!errors.contains("NOSCRIPT"), "{errors}");
+}
+
+#[test]
+fn lock_commands_with_nothing_behind_them_go_by_digest() {
+    let stage = Stage::new();
+    let (mut client, mut direct) = (stage.client(), stage.bypass());
+    let mut lock_and_release = || {
+        pipelined(&mut client, &numbered("LOCK.ACQUIRE lock:# ann", 16));
+        pipelined(&mut client, &["LOCK.ACQUIRE a ann", "LOCK.RELEASE a ann"].map(str::to_owned));
+        pipelined(&mut client, &numbered("LOCK.RELEASE lock:# ann", 16));
+    };
+    eventually("a round sends no script text", || {
+        direct.run("CONFIG RESETSTAT");
+        lock_and_release();
+        (!direct.run("INFO commandstats").text().contains("cmdstat_eval:")).then_some(())
+    });
+}
