@@ -122,6 +122,7 @@ fn a_command_that_arrives_while_a_script_is_in_flight_runs_behind_it() {
 fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
     let quorum = Quorum::with(ServerKind::Redis70, "", "workers = 1\n");
     let (mut client, mut first) = (quorum.lockgate.wire(), quorum.masters[0].side_wire());
+    let release = Reply::parse(&client.call(&["SCRIPT", "LOAD", "return redis.call('DEL', KEYS[1])"])).text();
     for (key, is_flushed) in [("lock:a", false), ("lock:b", true)] {
         if is_flushed {
             first.run("SCRIPT FLUSH");
@@ -129,9 +130,14 @@ fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
         }
         assert_eq!(client.run(&format!("SET {key} t NX PX 600000")).text(), "OK");
         eventually("all have it", || quorum.holders(key).iter().all(Option::is_some).then_some(()));
+        let errors = first.run("INFO errorstats").text();
+        assert!(!is_flushed || !errors.contains("NOSCRIPT"), "{errors}");
+        first.run("CONFIG SET slowlog-log-slower-than 0");
+        assert_eq!(client.run(&format!("EVALSHA {release} 1 {key}")), Reply::Int(1));
+        eventually("none has it", || quorum.holders(key).iter().all(Option::is_none).then_some(()));
     }
-    let errors = first.run("INFO errorstats").text();
-    assert!(!errors.contains("NOSCRIPT"), "{errors}");
+    let commands = String::from_utf8_lossy(&first.call(&["SLOWLOG", "GET", "128"])).into_owned();
+    assert!(commands.contains("redis.call('DEL', KEYS[1])") && !commands.contains(&release), "{commands}");
 }
 
 #[test]

@@ -42,7 +42,12 @@ impl Store {
         let mut asked = self.quorum.each_numbered((masters, ALL), |at, master| {
             let (command, in_full, is_ignored) = (command.clone(), in_full.clone(), ignored.contains(&at));
             async move {
-                let mut reply = master.call(command.to_vec()).await?;
+                // The client's next command could overtake a retry there, so that master gets the text at once.
+                let text_first = in_full.as_ref().filter(|_| master.position().is_some());
+                let mut reply = master.call(text_first.unwrap_or(&command).to_vec()).await?;
+                if text_first.is_some() && reply.starts_with(b"-NOPERM") {
+                    reply = master.call(command.to_vec()).await?;
+                }
                 if let Some(in_full) = in_full.filter(|_| reply.starts_with(b"-NOSCRIPT")) {
                     reply = master.call(in_full.to_vec()).await?;
                 }
