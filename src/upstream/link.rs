@@ -40,6 +40,8 @@ const READS_PER_TURN: usize = 4;
 pub trait Sink {
     /// `bytes` continue the replies owed to this sink; `ended` of them end within. Must not send on a link.
     fn deliver(&self, bytes: &[u8], ended: u32);
+    /// The bytes that were just delivered end within a reply.
+    fn note_partial_reply(&self) {}
     /// No more for now: what was delivered may go on its way.
     fn flush(&self);
     /// Whether there is room for more of a big reply.
@@ -648,6 +650,9 @@ impl Link {
                 self.retired.set(true);
             } else {
                 front.sink.deliver(reply, scan.frames);
+                if !wire.scanner.is_at_boundary() {
+                    front.sink.note_partial_reply();
+                }
             }
             front.replies -= scan.frames;
             self.owed_replies.set(self.owed_replies.get() - u64::from(scan.frames));

@@ -97,3 +97,12 @@ fn a_holder_of_thousands_of_locks_is_told_of_each() {
     let keys: std::collections::HashSet<String> = (0..LOCKS).map(|_| ann.reply().items()[1].text()).collect();
     assert_eq!(keys.len(), LOCKS);
 }
+
+#[test]
+fn a_holder_is_told_in_the_middle_of_a_stalled_pipeline() {
+    let stage = Stage::with("[links]\nreply_timeout = \"60s\"");
+    let mut ann = holder(&stage.lockgate, "k", "KEEPALIVE");
+    stage.bypass().run("CLIENT PAUSE 60000 WRITE");
+    ann.send(&[command(&["GET", "data"]), command(&["SET", "data", "1"])].concat());
+    assert_eq!((ann.reply(), ann.reply()), (Reply::Nil, expired("k")));
+}

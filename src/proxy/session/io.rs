@@ -48,7 +48,7 @@ pub struct ClientIo {
     link_waiting_for_room: RefCell<Option<Waker>>,
     /// Bytes of the reply that is coming over a shared link.
     frame_bytes: Cell<u64>,
-    /// The last bytes from a shared link may have ended within a reply.
+    /// The last bytes from a shared link ended within a reply.
     is_mid_reply: Cell<bool>,
     /// The session has a push to send once more replies have come.
     has_waiting_push: Cell<bool>,
@@ -281,7 +281,7 @@ impl ClientIo {
 impl Sink for ClientIo {
     fn deliver(&self, bytes: &[u8], ended: u32) {
         self.replies(bytes, u64::from(ended));
-        self.is_mid_reply.set(self.owed.get() > u64::from(ended));
+        self.is_mid_reply.set(ended == 0);
         if ended == 0 {
             self.frame_bytes.set(self.frame_bytes.get() + bytes.len() as u64);
         } else if self.frame_bytes.replace(0) > BIG_REPLY {
@@ -290,6 +290,10 @@ impl Sink for ClientIo {
         self.owed.set(self.owed.get() - u64::from(ended));
         let (replies, came) = self.came.get();
         self.came.set((replies + u64::from(ended), came + bytes.len() as u64));
+    }
+
+    fn note_partial_reply(&self) {
+        self.is_mid_reply.set(true);
     }
 
     fn flush(&self) {
@@ -345,6 +349,10 @@ pub struct Behind(pub Rc<ClientIo>);
 impl Sink for Behind {
     fn deliver(&self, bytes: &[u8], ended: u32) {
         self.0.deliver(bytes, ended);
+    }
+
+    fn note_partial_reply(&self) {
+        self.0.note_partial_reply();
     }
 
     fn flush(&self) {
