@@ -69,12 +69,12 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 		tests/suites/compare.sh target/suites/relay target/release/lockgate
 	UNITS=redis-py-cluster EXPECTED=tests/suites/expected-cluster.txt \
 		tests/suites/compare.sh target/suites/cluster target/release/lockgate
-	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test differential through_lockgate
+	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test proxy through_lockgate
 	LOCKGATE_SEEDS=$(LIVES) $(CARGO) test --release --locked --lib no_life_of_a_lock
 	LOCKGATE_SEEDS=$(TOPOLOGY_LIVES) $(CARGO) test --release --locked --lib -- no_life_with no_short_life
 	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked --lib proxy::simulation
-	LOCKGATE_PAIRS=2000000 $(CARGO) test --release --locked --test locks_residue
-	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test tls handshakes_leave
+	LOCKGATE_PAIRS=2000000 $(CARGO) test --release --locked --test locks residue::
+	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test security handshakes_leave
 	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories
 	tests/mutants/run lua --sample $(MUTANTS) --seed $(MUTANTS_SEED)
 	tests/mutants/run rust --sample $(MUTANTS) --seed $(MUTANTS_SEED)
@@ -83,7 +83,7 @@ RUNS ?= 10
 
 test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky ones
 	@scripts/setup-tests.sh
-	tests/run --runs $(RUNS) --jobs 4 --beside-build --quiet
+	tests/run --beside-build --stress-count $(RUNS) --test-threads 8 --status-level fail
 
 lint: ## rustfmt and clippy, warnings as errors; ruff, mypy, ESLint and luacheck for other languages
 	@scripts/setup-rust.sh

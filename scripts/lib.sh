@@ -83,3 +83,15 @@ need_node_modules() {
     (cd "$folder" && npm ci --no-audit --no-fund --loglevel=error >&2)
     cp "$folder/package-lock.json" "$folder/node_modules/.installed-lock.json"
 }
+
+# cargo-nextest comes from conda-forge if micromamba is there, and is compiled otherwise.
+need_nextest() {
+    need_rust
+    local prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/test-servers/nextest")
+    PATH="$PATH:$prefix/bin"
+    have cargo-nextest && return
+    say "installing cargo-nextest …"
+    have micromamba && micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge cargo-nextest >&2 && return
+    cargo install --locked --root "$prefix" --target-dir "$prefix.build" cargo-nextest
+}

@@ -1,4 +1,4 @@
-//! What must hold for any bytes, target by target. `cargo fuzz` looks for bytes for which it does not, with `fuzz_targets/`; `tests/fuzz.rs` tries
+//! What must hold for any bytes, target by target. `cargo fuzz` looks for bytes for which it does not, with `fuzz_targets/`; `tests/parsers/fuzz.rs` tries
 //! variations of the corpus with the stable compiler.
 
 mod live;

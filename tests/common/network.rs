@@ -10,8 +10,7 @@ pub const HERE: &str = "10.77.0.1";
 /// The address of the other one.
 pub const THERE: &str = "10.77.0.2";
 
-/// Runs `story` in a process whose network is its own, or goes without where the system allows none, and says so. `test` is the name
-/// of the test that calls this.
+/// Runs `story` in a process with a network of its own. `test` is the name of the test that calls this, without its module.
 pub fn with_a_network(test: &str, story: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         ip("link set lo up");
@@ -22,15 +21,11 @@ pub fn with_a_network(test: &str, story: impl FnOnce()) {
         unshare.arg("--map-root-user");
     }
     unshare.arg("--net");
-    let is_allowed =
-        Command::new(unshare.get_program()).args(unshare.get_args()).arg("true").stderr(Stdio::null()).status();
-    if !is_allowed.is_ok_and(|status| status.success()) {
-        eprintln!("{test}: this system allows no network namespaces; the test was left out");
-        return;
-    }
     let own = std::env::current_exe().unwrap();
-    let status = unshare.arg(own).args(["--exact", test, "--nocapture"]).env(INSIDE, "1").status().unwrap();
-    assert!(status.success(), "{test} failed in its network, see above");
+    let output =
+        unshare.arg(own).args([test, "--nocapture"]).env(INSIDE, "1").stderr(Stdio::inherit()).output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("ok. 1 passed"), "{test} failed in its network, see above\n{report}");
 }
 
 /// Runs `there` on a thread that lives on the other machine; the cable is plugged in.

@@ -63,35 +63,35 @@ def for_rust(file, is_brief):
 
 
 # Tests of the whole program on real servers, by what they are about.
-OF_ALL = ("locks_family", "locks_queue", "locks_release")
+OF_ALL = ("locks/family", "locks/queue", "locks/release")
 WITH_SERVERS = {
-    "src/store/quorum": ("quorum",),
-    "src/store/nodes": ("locks_nodes", "locks_crash"),
-    "src/coordinator/acquire": (*OF_ALL, "users", "wait_replicas"),
-    "src/coordinator/deadlock": ("deadlocks",),
-    "src/coordinator/keepalive": ("locks_family", "locks_heal", "locks_upstream", "doors"),
-    "src/coordinator/leases": ("events",),
-    "src/locks/wait_graph": ("deadlocks",),
-    "src/coordinator/list": ("locks_family", "locks_cli", "quorum"),
-    "src/coordinator/replicas": ("wait_replicas",),
-    "src/coordinator/section": ("config", "health", "admin"),
-    "src/coordinator/shadow": ("modes", "set_nx"),
-    "src/coordinator/stats": ("events", "admin", "locks_family"),
-    "src/coordinator/mod": (*OF_ALL, "locks_engine"),
-    "src/coordinator/nodes": ("locks_nodes", "locks_order"),
-    "src/coordinator/peers": ("locks_nodes", "locks_order"),
-    "src/coordinator/queue": ("locks_queue", "locks_nodes", "locks_family"),
-    "src/coordinator/watch": ("locks_hints", "locks_nodes", "upstream_misfit", "health"),
-    "src/coordinator/bound": ("locks_upstream", "locks_family"),
-    "src/coordinator/set_nx": ("set_nx", "set_nx_queue"),
-    "src/coordinator/house": ("locks_nodes", "locks_crash"),
+    "src/store/quorum": ("upstream/quorum",),
+    "src/store/nodes": ("locks/nodes", "locks/crash"),
+    "src/coordinator/acquire": (*OF_ALL, "security/users", "locks/wait_replicas"),
+    "src/coordinator/deadlock": ("locks/deadlocks",),
+    "src/coordinator/keepalive": ("locks/family", "locks/heal", "locks/upstream", "proxy/doors"),
+    "src/coordinator/leases": ("operations/events",),
+    "src/locks/wait_graph": ("locks/deadlocks",),
+    "src/coordinator/list": ("locks/family", "operations/locks_cli", "upstream/quorum"),
+    "src/coordinator/replicas": ("locks/wait_replicas",),
+    "src/coordinator/section": ("operations/config", "operations/health", "operations/admin"),
+    "src/coordinator/shadow": ("locks/modes", "locks/set_nx"),
+    "src/coordinator/stats": ("operations/events", "operations/admin", "locks/family"),
+    "src/coordinator/mod": (*OF_ALL, "locks/engine"),
+    "src/coordinator/nodes": ("locks/nodes", "locks/order"),
+    "src/coordinator/peers": ("locks/nodes", "locks/order"),
+    "src/coordinator/queue": ("locks/queue", "locks/nodes", "locks/family"),
+    "src/coordinator/watch": ("locks/hints", "locks/nodes", "upstream/upstream_misfit", "operations/health"),
+    "src/coordinator/bound": ("locks/upstream", "locks/family"),
+    "src/coordinator/set_nx": ("locks/set_nx", "locks/set_nx_queue"),
+    "src/coordinator/house": ("locks/nodes", "locks/crash"),
 }
 
 
 def with_servers(file):
     """What a change of that file is shown that no fast proof notices."""
     programs = next((programs for place, programs in WITH_SERVERS.items() if file.startswith(place)), OF_ALL)
-    return [Proof(program, (), program=program, cpu_s=300) for program in programs]
+    return [Proof(name, (name.split("/")[1] + "::",), program=name.split("/")[0], cpu_s=300) for name in programs]
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Takes part in a history (tests/histories.rs): redis-py, unmodified, with LOCK.* and with SET NX, on one connection. Writes each
+"""Takes part in a history (tests/histories/main.rs): redis-py, unmodified, with LOCK.* and with SET NX, on one connection. Writes each
 call as a JSON line, with the times of the machine's monotonic clock in µs.
 argv: seed, how long in ms, the ports of two nodes, the keys."""
 

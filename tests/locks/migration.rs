@@ -1,0 +1,111 @@
+//! docs/migration.md, phase by phase and back again: programs that speak to Redis itself and programs that speak to Lockgate work on one
+//! counter all the while, under one lock.
+
+use crate::common;
+use crate::common::{Lockgate, RedisServer, Reply, Wire, eventually, tools, within};
+use nix::sys::signal::Signal;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+/// How redis-py's Lock and others let go.
+const RELEASE: &str = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
+
+/// The configuration of each phase, out of the page itself: what stands in its first `toml` block.
+fn phases() -> Vec<(String, String)> {
+    let page = std::fs::read_to_string(tools::source_dir().join("docs/migration.md")).expect("the page is there");
+    let sections = page.split("\n## ").filter(|section| section.starts_with(|first: char| first.is_ascii_digit()));
+    let phase = |section: &str| {
+        let config = section.split("```toml\n").nth(1)?.split("```").next()?;
+        Some((section.lines().next()?.to_owned(), config.to_owned()))
+    };
+    sections.map(|section| phase(section).expect("a phase has a configuration")).collect()
+}
+
+/// A program as there are many: it polls with `SET NX` under a token of its own.
+fn old_program(addr: SocketAddr, name: &str, is_over: &AtomicBool) -> i64 {
+    let (mut client, mut done) = (Wire::connect(addr), 0);
+    while !is_over.load(Ordering::Relaxed) {
+        let token = format!("{name}-with-a-token-of-its-own-{done}");
+        match client.run(&format!("SET lock:orders:1 {token} NX PX 60000")) {
+            Reply::Nil => {
+                thread::sleep(Duration::from_millis(2));
+                continue;
+            }
+            taken => assert_eq!(taken, Reply::Simple("OK".into()), "{name}"),
+        }
+        add_one(&mut client);
+        done += 1;
+        assert_eq!(
+            Reply::parse(&client.call(&["EVAL", RELEASE, "1", "lock:orders:1", &token])),
+            Reply::Int(1),
+            "{name}"
+        );
+    }
+    done
+}
+
+/// A new one, where Lockgate gives out locks of its own.
+fn new_program(addr: SocketAddr, name: &str, is_over: &AtomicBool) -> i64 {
+    let (mut client, mut done) = (Wire::connect(addr), 0);
+    while !is_over.load(Ordering::Relaxed) {
+        match client.run(&format!("LOCK.ACQUIRE lock:orders:1 {name} TTL 60000 WAIT 1000")) {
+            Reply::Nil => continue,
+            fence => assert!(fence.int() > 0, "{name}"),
+        }
+        add_one(&mut client);
+        done += 1;
+        assert_eq!(client.run(&format!("LOCK.RELEASE lock:orders:1 {name}")), Reply::Int(1));
+    }
+    done
+}
+
+fn add_one(client: &mut Wire) {
+    let count = match client.run("GET count") {
+        Reply::Nil => 0,
+        count => count.text().parse::<i64>().expect("a whole number"),
+    };
+    client.run(&format!("SET count {}", count + 1));
+}
+
+#[test]
+fn old_and_new_programs_exclude_one_another_in_every_phase_and_on_the_way_back() {
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let file = folder.path().join("lockgate.toml");
+    let phases = phases();
+    assert_eq!(phases.len(), 6, "{phases:?}");
+    // Where things are is the test's business; the rest of each phase counts as it stands.
+    let config = |text: &str| {
+        let is_place = |line: &&str| !["upstream =", "listen =", "webhook ="].iter().any(|key| line.starts_with(key));
+        text.lines().filter(is_place).collect::<Vec<_>>().join("\n")
+    };
+    std::fs::write(&file, config(&phases[0].1)).unwrap();
+    let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--config", file.to_str().unwrap()], None);
+    let (direct, through) = (server.addr(), lockgate.addr());
+    let is_over = &AtomicBool::new(false);
+    let done: i64 = thread::scope(|scope| {
+        let programs = [
+            scope.spawn(move || old_program(direct, "old-direct", is_over)),
+            scope.spawn(move || old_program(through, "old-moved", is_over)),
+            scope.spawn(move || old_program(through, "old-moved-too", is_over)),
+            scope.spawn(move || new_program(through, "new", is_over)),
+        ];
+        let mut look = server.wire();
+        let there_and_back = phases.iter().chain(phases.iter().rev().skip(1));
+        for (number, (name, text)) in there_and_back.enumerate() {
+            std::fs::write(&file, config(text)).unwrap();
+            tools::signal(lockgate.pid(), Signal::SIGHUP);
+            eventually(&format!("phase '{name}' is read"), || {
+                (lockgate.wrote().matches("reloaded the configuration").count() > number).then_some(())
+            });
+            let before = look.run("GET count");
+            let goes_on = within(common::PATIENCE, || (look.run("GET count") != before).then_some(()));
+            assert!(goes_on.is_some(), "nobody gets a lock in phase '{name}'");
+        }
+        is_over.store(true, Ordering::Relaxed);
+        programs.into_iter().map(|program| program.join().expect("a program")).sum()
+    });
+    assert_eq!(server.wire().run("GET count").text(), done.to_string());
+    assert!(!lockgate.wrote().contains("was not reloaded"), "{}", lockgate.wrote());
+}

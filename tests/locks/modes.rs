@@ -1,0 +1,217 @@
+//! `mode = on | shadow | off`: what each does to those who wait, hold, come and poll; switched while clients work, on one node and on all.
+
+use crate::common;
+use crate::common::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually, tools};
+use nix::sys::signal::Signal;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+const QUEUED: &str = "[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\n";
+
+fn ok() -> Reply {
+    Reply::Simple("OK".into())
+}
+
+#[test]
+fn off_sends_those_home_who_wait_and_takes_nothing_from_those_who_hold() {
+    let stage = Stage::with(QUEUED);
+    let [mut ann, mut bob, mut cat, mut operator] = [(); 4].map(|()| stage.client());
+    let fence = ann.run("LOCK.ACQUIRE lock:1 ann TTL 2000 KEEPALIVE").int();
+    bob.waits_for("lock:1", "bob");
+    cat.ask_line("SET lock:1 cat NX PX 60000");
+    stage.await_waiters("lock:1", 2);
+    assert_eq!(operator.run("LOCK.CONFIG SET mode off"), ok());
+    assert_eq!((bob.reply(), cat.reply()), (Reply::Nil, Reply::Nil));
+    assert_eq!(operator.run("LOCK.HEALTH").field("mode"), Reply::bulk("off"));
+    assert_eq!(operator.run("LOCK.CONFIG GET mode").field("mode"), Reply::bulk("off"));
+    // Nobody waits, and a free lock is free.
+    assert_eq!(bob.run("LOCK.ACQUIRE lock:1 bob WAIT 60000"), Reply::Nil);
+    assert_eq!(cat.run("SET lock:1 cat NX PX 60000"), Reply::Nil);
+    assert_eq!(bob.run("LOCK.ACQUIREALL 2 lock:1 lock:2 bob WAIT 60000"), Reply::Nil);
+    let other = bob.acquires("lock:2", "bob");
+    assert!(other > fence);
+    assert_eq!(bob.run("LOCK.EXTEND lock:2 bob 50000"), Reply::Int(1));
+    assert!(!bob.run(&format!("LOCK.GUARD lock:2 {other} SET data:{{x}} 1")).is_error("UNAVAILABLE"));
+    bob.releases("lock:2", "bob");
+    // The renewal goes on: the lease grows again, twice.
+    let mut bypass = stage.bypass();
+    for _ in 0..2 {
+        let low = eventually("the lease runs", || Some(bypass.run("PTTL lock:1").int()).filter(|left| *left < 1500));
+        eventually("the lease is renewed", || (bypass.run("PTTL lock:1").int() > low + 100).then_some(()));
+    }
+    assert_eq!(stage.holder("lock:1").as_deref(), Some("ann"));
+    // And back: queues form as before.
+    assert_eq!(operator.run("LOCK.CONFIG SET mode on"), ok());
+    bob.waits_for("lock:1", "bob");
+    stage.await_waiters("lock:1", 1);
+    ann.releases("lock:1", "ann");
+    assert!(bob.is_granted() > fence);
+    stage.lockgate.await_log("the mode has changed");
+}
+
+#[test]
+fn a_node_that_begins_off_is_a_proxy_until_it_is_switched_on() {
+    let stage = Stage::with(&format!("mode = 'off'\n{QUEUED}"));
+    let (mut ann, mut bob) = (stage.client(), stage.client());
+    assert_eq!(ann.run("SET lock:1 ann NX"), ok());
+    assert_eq!(bob.run("SET lock:1 bob NX"), Reply::Nil);
+    assert_eq!(ann.run("LOCK.CONFIG SET mode on"), ok());
+    bob.ask_line("SET lock:1 bob NX");
+    stage.await_waiters("lock:1", 1);
+    ann.run("DEL lock:1");
+    assert_eq!(bob.reply(), ok());
+}
+
+#[test]
+fn one_word_switches_all_nodes_and_names_those_that_do_not_answer() {
+    let circle = Circle::with(ServerKind::Redis70, 3, QUEUED);
+    let mut ann = circle.client(0);
+    ann.acquires("lock:1", "ann");
+    let mut waiting: Vec<Wire> = (0..3).map(|node| circle.waits(node, "lock:1", &format!("w{node}"), "")).collect();
+    assert_eq!(ann.run("LOCK.CONFIG SETALL mode off"), ok());
+    for waiter in &mut waiting {
+        assert_eq!(waiter.reply(), Reply::Nil);
+    }
+    for node in 0..3 {
+        assert_eq!(circle.client(node).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"), "{node}");
+    }
+    circle.nodes[2].await_log("LOCK.CONFIG SETALL on another node");
+    assert!(ann.run("LOCK.CONFIG SETALL mode maybe").is_error("ERR mode: invalid value 'maybe'"));
+    assert!(ann.run("LOCK.CONFIG SETALL mode").is_error("ERR wrong number of arguments for 'lock.config|setall'"));
+    assert_eq!(ann.run("LOCK.CONFIG SETALL mode on max_wait 5m"), ok());
+    assert_eq!(circle.client(1).run("LOCK.CONFIG GET max_wait").field("max_wait"), Reply::bulk("5m"));
+    tools::signal(circle.nodes[1].pid(), Signal::SIGSTOP);
+    let told = ann.run("LOCK.CONFIG SETALL mode off");
+    tools::signal(circle.nodes[1].pid(), Signal::SIGCONT);
+    assert!(told.is_error("ERR set here, but not on n1 (no reply)"), "{told:?}");
+    assert_eq!(circle.client(2).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"));
+}
+
+#[test]
+fn switched_off_by_the_environment_every_command_is_the_upstreams() {
+    let (alone, server) = (RedisServer::start(), RedisServer::start());
+    let url = server.url();
+    let lockgate =
+        Lockgate::serve_as("127.0.0.1:0", &["--upstream", &url], Some(QUEUED), &[("DISABLE_ENHANCED_LOCKING", "true")]);
+    let (mut direct, mut through) = (alone.wire(), lockgate.wire());
+    for line in [
+        "LOCK.ACQUIRE lock:1 ann",
+        "LOCK.CONFIG GET *",
+        "LOCK.HELP",
+        "COMMAND COUNT",
+        "COMMAND INFO lock.acquire get",
+        "COMMAND GETKEYS lock.acquire a b",
+        "SET lock:1 a NX PX 60000",
+        "SET lock:1 b NX PX 60000",
+        "SETNX lock:1 b",
+        "MULTI",
+        "LOCK.RELEASE lock:1 a",
+        "EXEC",
+    ] {
+        let words: Vec<&str> = line.split(' ').collect();
+        assert_eq!(
+            String::from_utf8_lossy(&through.call(&words)),
+            String::from_utf8_lossy(&direct.call(&words)),
+            "{line}"
+        );
+    }
+    lockgate.await_log("DISABLE_ENHANCED_LOCKING is set");
+}
+
+/// The figures of `LOCK.STATS` about the shadow.
+fn shadow(client: &mut Wire, names: &[&str]) -> Vec<i64> {
+    let told = client.run("LOCK.STATS").field("shadow");
+    names.iter().map(|name| told.field(name).int()).collect()
+}
+
+#[test]
+fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
+    let stage = Stage::with(&format!("mode = 'shadow'\n{QUEUED}"));
+    let [mut ann, mut bob, mut cat] = [(); 3].map(|()| stage.client());
+    assert_eq!(ann.run("SET lock:1 a NX PX 60000"), ok());
+    for _ in 0..3 {
+        assert_eq!(bob.run("SET lock:1 b NX PX 60000"), Reply::Nil);
+    }
+    assert_eq!(cat.run("SETNX lock:1 c"), Reply::Int(0));
+    ann.run("DEL lock:1");
+    // Whoever came later is luckier.
+    assert_eq!(cat.run("SETNX lock:1 c"), Reply::Int(1));
+    assert_eq!(
+        shadow(&mut ann, &["calls", "would_wait", "polls_saved", "overtaken", "deadlocks"]),
+        [6, 2, 3, 1, 0],
+        "{:?}",
+        ann.run("LOCK.STATS")
+    );
+    // Each wants what the other one has.
+    assert_eq!(bob.run("SET lock:2 b NX PX 60000"), ok());
+    assert_eq!(cat.run("SET lock:2 c NX PX 60000"), Reply::Nil);
+    assert_eq!(bob.run("SET lock:1 b NX PX 60000"), Reply::Nil);
+    assert_eq!(shadow(&mut ann, &["deadlocks"]), [1]);
+    let rules = ann.run("LOCK.STATS").field("shadow").field("rules");
+    assert_eq!(rules.items()[0].field("match"), Reply::bulk("lock:*"));
+    // In a pipeline, and by a library's script.
+    ann.send(b"*5\r\n$3\r\nSET\r\n$6\r\nlock:9\r\n$1\r\nx\r\n$2\r\nNX\r\n$2\r\nPX\r\n");
+    ann.send(b"PING\r\n");
+    assert_eq!(ann.frames(2), b"-ERR syntax error\r\n+PONG\r\n");
+    // Locks of Lockgate's own work as ever.
+    let fence = ann.acquires("orders:1", "ann");
+    bob.waits_for("orders:1", "bob");
+    stage.await_waiters("orders:1", 1);
+    ann.releases("orders:1", "ann");
+    assert!(bob.is_granted() > fence);
+}
+
+/// Takes a lock, adds one to a number that nothing else guards, and lets go, until `is_over`. How often it did.
+fn count_under_lock(addr: SocketAddr, name: &str, by_set_nx: bool, is_over: &AtomicBool) -> i64 {
+    let mut client = Wire::connect(addr);
+    let mut done = 0;
+    while !is_over.load(Ordering::Relaxed) {
+        let taken = match by_set_nx {
+            true => client.run(&format!("SET lock:1 {name} NX PX 60000")),
+            false => client.run(&format!("LOCK.ACQUIRE lock:1 {name} WAIT 1000")),
+        };
+        match taken {
+            Reply::Nil => continue,
+            Reply::Simple(_) | Reply::Int(1..) => {}
+            other => panic!("{name} was refused: {other:?}"),
+        }
+        let count: i64 = match client.run("GET count") {
+            Reply::Nil => 0,
+            count => count.text().parse().expect("a number"),
+        };
+        client.run(&format!("SET count {}", count + 1));
+        done += 1;
+        let freed = match by_set_nx {
+            true => client.run("DEL lock:1"),
+            false => client.run(&format!("LOCK.RELEASE lock:1 {name}")),
+        };
+        assert_eq!(freed, Reply::Int(1), "{name}");
+    }
+    done
+}
+
+#[test]
+fn switching_back_and_forth_under_load_refuses_nobody_and_loses_no_update() {
+    let stage = Stage::with(QUEUED);
+    let addr = stage.lockgate.addr();
+    let is_over = AtomicBool::new(false);
+    let is_over = &is_over;
+    let done: i64 = thread::scope(|scope| {
+        let workers: Vec<_> = (0..6)
+            .map(|number| scope.spawn(move || count_under_lock(addr, &format!("w{number}"), number % 2 == 0, is_over)))
+            .collect();
+        let mut operator = stage.client();
+        for round in 0..24 {
+            let mode = ["shadow", "on", "off", "on"][round % 4];
+            assert_eq!(operator.run(&format!("LOCK.CONFIG SET mode {mode}")), ok());
+            let before = operator.run("GET count");
+            let moves = common::within(Duration::from_secs(10), || (operator.run("GET count") != before).then_some(()));
+            assert!(moves.is_some(), "nothing goes on in mode {mode}");
+        }
+        is_over.store(true, Ordering::Relaxed);
+        workers.into_iter().map(|worker| worker.join().expect("a worker")).sum()
+    });
+    assert_eq!(stage.client().run("GET count").text(), done.to_string());
+}

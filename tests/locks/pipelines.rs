@@ -1,0 +1,286 @@
+//! Lock commands in pipelines: they do not stop what is behind them, and everything has the effect and the answer that it has where each
+//! command waits for the answer to the one before.
+
+mod missing_scripts;
+
+use crate::common;
+use crate::common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+
+const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
+
+/// A pipeline, as its words.
+fn draw(dice: &mut fastrand::Rng) -> Vec<Vec<String>> {
+    (0..dice.usize(2..40)).map(|_| draw_one(dice).split(' ').map(str::to_owned).collect()).collect()
+}
+
+fn draw_one(dice: &mut fastrand::Rng) -> String {
+    let key = ["lock:a", "lock:b", "lock:c", "d"][dice.usize(..4)];
+    let owner = ["ann", "bob"][dice.usize(..2)];
+    match dice.u8(..24) {
+        0..=4 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000"),
+        5 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000 META note EPHEMERAL"),
+        6 => format!("LOCK.ACQUIRE {key} {owner} WAIT 1"),
+        7..=9 => format!("LOCK.RELEASE {key} {owner}"),
+        10 => format!("LOCK.EXTEND {key} {owner} 50000"),
+        11 => format!("LOCK.GUARD {key} 1 SET data:{key} x"),
+        12..=13 => format!("SET {key} {owner} NX PX 60000"),
+        14 => format!("SETNX {key} {owner}"),
+        15 => format!("SET {key} plain"),
+        16..=17 => format!("GET {key}"),
+        18 => format!("DEL {key}"),
+        19 => format!("SELECT {}", dice.u8(..2)),
+        20 => format!("LOCK.INFO {key}"),
+        21..=22 => "SCRIPT FLUSH".into(),
+        _ => ["MULTI", "EXEC", "EXEC", "DISCARD", "LOCK.ACQUIRE lock:a", "EVAL return{1,2} 0"][dice.usize(..6)].into(),
+    }
+}
+
+/// What differs from one run to the next is left out: fences, times, and the numbers of calls.
+fn same(frame: &[u8]) -> String {
+    let text = String::from_utf8_lossy(frame);
+    let is_number = |word: &str| word.len() >= 9 && word.bytes().all(|byte| byte.is_ascii_digit());
+    let field = |word: &str| {
+        let (node_and_call, mark) = match word.strip_suffix('+') {
+            Some(word) => (word, "+"),
+            None => (word, ""),
+        };
+        match node_and_call.split_once(':') {
+            Some((_, call)) if call.len() >= 8 && call.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
+                format!("node:call{mark}")
+            }
+            _ if is_number(word.trim_start_matches(':')) => "number".into(),
+            _ => word.to_owned(),
+        }
+    };
+    let lines = text.split("\r\n").map(|line| line.split('\x1f').map(field).collect::<Vec<_>>().join("|"));
+    // What is left of a lease, and lengths, differ as well.
+    lines.filter(|line| !line.starts_with('$') && line.parse::<u64>().is_err()).map(ttl).collect::<Vec<_>>().join("\n")
+}
+
+fn ttl(line: String) -> String {
+    match line.strip_prefix(':').and_then(|number| number.parse::<u64>().ok()) {
+        Some(number) if number > 1000 => ":some".into(),
+        _ => line,
+    }
+}
+
+fn answers(pipeline: &[Vec<String>], at_once: bool, stage: &Stage) -> Vec<String> {
+    let mut client = stage.client();
+    if at_once {
+        client.send(&pipeline.iter().flat_map(|words| command(words)).collect::<Vec<u8>>());
+        return pipeline.iter().map(|_| same(&client.frame())).collect();
+    }
+    pipeline.iter().map(|words| same(&client.call(words))).collect()
+}
+
+fn left(stage: &Stage) -> Vec<String> {
+    let mut direct = stage.bypass();
+    let mut left = Vec::new();
+    for db in 0..2 {
+        direct.run(&format!("SELECT {db}"));
+        for key in ["lock:a", "lock:b", "lock:c", "d", "data:lock:a", "data:d"] {
+            left.push(format!("{db} {key} {}", same(&direct.call(&["GET", key]))));
+        }
+    }
+    left
+}
+
+/// Waits until no lock is bound to a connection. The release of an ephemeral one may still be on its way.
+fn await_unbound(stage: &Stage) {
+    let mut client = stage.client3();
+    eventually("no lock is bound", || (client.run("LOCK.NODES").items()[0].field("locks").int() == 0).then_some(()));
+}
+
+#[test]
+fn a_pipeline_of_locks_and_data_is_as_its_commands_one_by_one() {
+    compare_pipelines(ServerKind::Redis70, 0..150);
+}
+
+#[test]
+fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted_and_on_redis_62() {
+    compare_pipelines(ServerKind::Valkey91, 150..190);
+    if ServerKind::Redis62.is_installed() {
+        compare_pipelines(ServerKind::Redis62, 190..230);
+    }
+}
+
+/// Pipelines flush the scripts themselves, and other clients flush or evict them before some.
+fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
+    let [one, other] = [0, 1].map(|_| {
+        let server = RedisServer::start_with(kind, &[]);
+        Stage { lockgate: Lockgate::before_with(&server, RULES), server }
+    });
+    let first = std::env::var("LOCKGATE_SEED").ok().and_then(|seed| seed.parse().ok());
+    let seeds = first.map_or(seeds, |seed: u64| seed..seed + 1);
+    for seed in seeds {
+        let pipeline = draw(&mut fastrand::Rng::with_seed(seed));
+        match seed % 4 {
+            0 => drop(other.bypass().run("SCRIPT FLUSH")),
+            1 if kind == ServerKind::Valkey91 => missing_scripts::evict_scripts(&mut other.bypass()),
+            _ => {}
+        }
+        let (slow, fast) = (answers(&pipeline, false, &one), answers(&pipeline, true, &other));
+        for (at, words) in pipeline.iter().enumerate() {
+            assert_eq!(fast[at], slow[at], "seed {seed}, number {at}, {words:?} of {pipeline:?}");
+        }
+        // Ephemeral locks end with their connections.
+        await_unbound(&one);
+        await_unbound(&other);
+        let mut last = (Vec::new(), Vec::new());
+        let are_alike = common::within(common::PATIENCE, || {
+            last = (left(&one), left(&other));
+            (last.0 == last.1).then_some(())
+        });
+        assert!(are_alike.is_some(), "seed {seed}: {pipeline:?} leaves {last:?}");
+        for stage in [&one, &other] {
+            stage.bypass().run("FLUSHALL");
+        }
+    }
+}
+
+/// The first command is held upstream; a client's commands behind its locks have gone out all the same.
+#[test]
+fn locks_do_not_stop_the_pipeline() {
+    let stage = Stage::with(RULES);
+    let mut client = stage.client();
+    // The first dials the link, over the second its master is asked: these two are waited for.
+    for number in 0..3 {
+        client.acquires(&format!("warm:{number}"), "up");
+    }
+    // Whether a connection's user may run what a SET NX takes is known when the first was answered.
+    assert_eq!(client.run("SET lock:warm up NX PX 60000"), Reply::Simple("OK".into()));
+    let mut direct = stage.bypass();
+    direct.run("CLIENT PAUSE 60000 WRITE");
+    let mut pipeline = Vec::new();
+    for number in 0..5 {
+        pipeline.extend(command(&["LOCK.ACQUIRE", &format!("k{number}"), "ann"]));
+        pipeline.extend(command(&["SET", &format!("lock:{number}"), "x", "NX", "PX", "60000"]));
+        pipeline.extend(command(&["INCR", "count"]));
+    }
+    client.send(&pipeline);
+    // The first script is held back there, and what is behind it lies in its connection.
+    common::eventually("all of it is sent", || {
+        let list = direct.run("CLIENT LIST").text();
+        let buffered: usize = list
+            .lines()
+            .filter_map(|line| line.split(' ').find_map(|field| field.strip_prefix("qbuf=")))
+            .filter_map(|bytes| bytes.parse::<usize>().ok())
+            .sum();
+        (buffered > 2000).then_some(())
+    });
+    direct.run("CLIENT UNPAUSE");
+    for number in 0..5 {
+        assert!(client.reply().int() > 0);
+        assert_eq!(client.frame(), b"+OK\r\n");
+        assert_eq!(client.frame(), format!(":{}\r\n", number + 1).as_bytes());
+    }
+}
+
+/// Sends `lines` in one write, and returns their replies.
+fn pipelined(client: &mut Wire, lines: &[String]) -> Vec<Reply> {
+    client.send(&lines.iter().flat_map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect::<Vec<u8>>());
+    lines.iter().map(|_| client.reply()).collect()
+}
+
+/// `pattern` for each number below `count`, which takes the place of `#`.
+fn numbered(pattern: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| pattern.replace('#', &number.to_string())).collect()
+}
+
+fn scripts_run(direct: &mut Wire) -> u64 {
+    let stats = direct.run("INFO commandstats").text();
+    let calls = |line: &str| line.split(['=', ',']).nth(1).unwrap().parse::<u64>().unwrap();
+    stats.lines().filter(|line| line.starts_with("cmdstat_eval")).map(calls).sum()
+}
+
+/// Until the client's link has found out that it may batch.
+fn await_batching(client: &mut Wire, direct: &mut Wire) {
+    eventually("forty releases take a few scripts", || {
+        let before = scripts_run(direct);
+        pipelined(client, &numbered("LOCK.RELEASE lock:warm:# ann", 40));
+        (scripts_run(direct) - before < 10).then_some(())
+    });
+}
+
+#[test]
+fn lock_commands_that_follow_one_another_share_a_script() {
+    for kind in ServerKind::ALL {
+        let stage = Stage::on(kind);
+        let (mut client, mut direct) = (stage.client3(), stage.bypass());
+        client.run("SET lock:first x NX PX 600000");
+        await_batching(&mut client, &mut direct);
+        direct.run("SET lock:a:7 other PX 600000");
+        direct.run("HSET lock:a:8 field data");
+        let before = scripts_run(&mut direct);
+        let lines = [numbered("LOCK.ACQUIRE lock:a:# ann", 30), numbered("SET lock:b:# ann NX PX 600000", 30)].concat();
+        let mut replies = pipelined(&mut client, &lines);
+        assert!(scripts_run(&mut direct) - before < 10, "{kind:?}");
+        assert!(replies.drain(30..).all(|reply| reply.text() == "OK"));
+        assert!(matches!(replies.remove(8), Reply::Error(line) if line.starts_with("WRONGTYPE")));
+        assert_eq!(replies.remove(7), Reply::Nil);
+        assert!(replies.iter().map(Reply::int).is_sorted_by(|one, next| one < next), "{replies:?}");
+        let release = |at: usize, fence: usize| format!("LOCK.RELEASE lock:a:{at} ann FENCE {}", replies[fence].int());
+        let released = pipelined(&mut client, &[release(0, 0), release(1, 0), release(2, 2), release(99, 0)]);
+        assert_eq!(released.iter().map(Reply::int).collect::<Vec<_>>(), [1, 0, 1, -1]);
+    }
+}
+
+#[test]
+fn a_forbidden_key_fails_only_its_own_call() {
+    for kind in ServerKind::ALL {
+        let stage = Stage::on(kind);
+        let mut direct = stage.bypass();
+        for (user, is_restricted_late) in [("early", false), ("late", true)] {
+            let mut client = stage.client();
+            direct.run(&format!("ACL SETUSER {user} on >pw ~* +@all"));
+            client.run(&format!("AUTH {user} pw"));
+            if is_restricted_late {
+                await_batching(&mut client, &mut direct);
+            }
+            direct.run(&format!("ACL SETUSER {user} resetkeys ~lock:* ~lockgate:*"));
+            for round in 0..8 {
+                let key = format!("lock:{user}:{round}");
+                let lines =
+                    [format!("LOCK.ACQUIRE {key} ann"), "LOCK.ACQUIRE secret ann".into(), format!("EXISTS {key}")];
+                let replies = pipelined(&mut client, &lines);
+                assert!(replies[0].int() > 0);
+                assert!(matches!(&replies[1], Reply::Error(line) if line.starts_with("NOPERM")), "{replies:?}");
+                // The batch that meets the change of rights is sent again, behind what followed it.
+                assert!(replies[2].int() == 1 || (is_restricted_late && round == 0), "{kind:?} {user} {round}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
+    let server = RedisServer::start();
+    let lockgate = Lockgate::before(&server);
+    let (mut client, mut direct) = (lockgate.wire(), server.side_wire());
+    await_batching(&mut client, &mut direct);
+    let id = client.run("CLIENT ID").int();
+    direct.run("CLIENT PAUSE 600000 WRITE");
+    let acquire = |key| command(&["LOCK.ACQUIRE", key, "doomed", "TTL", "600000"]);
+    client.send(&[acquire("a"), acquire("b"), acquire("c")].concat());
+    server.await_blocked(1);
+    // RESP3 has links of its own, which the paused script does not block.
+    assert_eq!(lockgate.wire3().run(&format!("CLIENT KILL ID {id}")).int(), 1);
+    assert_eq!(client.until_closed(common::PATIENCE), Ok(Vec::new()));
+    direct.run("CLIENT UNPAUSE");
+    eventually("the batch has run", || (direct.run("EXISTS lockgate:fence").int() == 1).then_some(()));
+    eventually("its locks are free", || (direct.run("EXISTS a b c").int() == 0).then_some(()));
+}
+
+#[test]
+fn a_burst_of_grants_longer_than_the_event_buffer_loses_no_event() {
+    let stage = Stage::with("workers = 1\n");
+    let (mut client, mut listener) = (stage.client(), stage.client());
+    listener.run("SUBSCRIBE lockgate:events");
+    client.acquires("first", "ann");
+    listener.frame();
+    pipelined(&mut client, &numbered("LOCK.ACQUIRE k# ann TTL 600000", 3000));
+    for _ in 0..3000 {
+        let event = String::from_utf8(listener.frame()).unwrap();
+        assert!(event.contains("acquired"), "{event}");
+    }
+}

@@ -1,0 +1,124 @@
+//! `lockgate check`, and what shells and `man` get of the command line.
+
+mod input;
+
+use crate::common::server::{RedisServer, ServerKind};
+use std::process::{Command, Output, Stdio};
+
+fn lockgate(arguments: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_lockgate")).args(arguments).output().unwrap()
+}
+
+fn report(url: &str) -> (Option<i32>, String) {
+    let output = lockgate(&["check", "--upstream", url]);
+    (output.status.code(), String::from_utf8(output.stdout).unwrap())
+}
+
+#[test]
+fn a_server_is_judged_by_how_it_is_set_up() {
+    for kind in [ServerKind::Redis70, ServerKind::Redis82, ServerKind::Valkey91] {
+        let server = RedisServer::start_with(kind, &[]);
+        let mut client = server.wire();
+        client.run("CONFIG SET appendonly yes");
+        let (code, good) = report(&server.url());
+        assert_eq!(code, Some(0), "{good}");
+        assert!(good.contains("ok        scripts: allowed"), "{good}");
+        assert!(good.contains("ok        hints: tracking and pub/sub are allowed"), "{good}");
+        client.run("CONFIG SET maxmemory 100mb");
+        client.run("CONFIG SET maxmemory-policy allkeys-lru");
+        client.run("SET job:lock w");
+        let (code, bad) = report(&server.url());
+        assert_eq!(code, Some(1), "{bad}");
+        assert!(bad.contains("BLOCKER   memory: maxmemory 104857600 with maxmemory-policy allkeys-lru"), "{bad}");
+        assert!(bad.contains("WARNING   expiry: 1 without expiry: job:lock"), "{bad}");
+        client.run("ACL SETUSER mean on >pw ~* &* +@all -eval -evalsha -config -subscribe -client|tracking");
+        let (code, mean) = report(&server.url().replace("redis://", "redis://mean:pw@"));
+        assert_eq!(code, Some(1), "{mean}");
+        for line in [
+            "BLOCKER   scripts: NOPERM",
+            "WARNING   tracking: NOPERM",
+            "WARNING   pub/sub: NOPERM",
+            "note      settings: CONFIG GET is refused",
+        ] {
+            assert!(mean.contains(line), "{line} in {mean}");
+        }
+    }
+}
+
+#[test]
+fn the_report_is_json_for_programs_too() {
+    let server = RedisServer::start();
+    let output = lockgate(&["check", "--json", "--upstream", &server.url()]);
+    let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let levels: Vec<&str> = told.as_array().unwrap().iter().filter_map(|one| one["level"].as_str()).collect();
+    assert!(levels.contains(&"ok") && levels.iter().all(|level| ["ok", "note", "warning"].contains(level)), "{told}");
+}
+
+#[test]
+fn where_nobody_answers_that_is_the_report() {
+    let (code, told) = report("redis://127.0.0.1:1");
+    assert_eq!(code, Some(1));
+    assert!(told.contains("BLOCKER   upstream: check failed: 127.0.0.1:1: Connection refused"), "{told}");
+}
+
+#[test]
+fn each_master_of_a_quorum_is_judged_and_a_minority_may_be_away() {
+    let [one, two] = [(); 2].map(|()| RedisServer::start());
+    let url =
+        |third: u16| format!("redis-quorum://127.0.0.1:{},127.0.0.1:{},127.0.0.1:{third}", one.port(), two.port());
+    two.wire().run("CONFIG SET maxmemory-policy allkeys-lru");
+    let (code, told) = report(&url(1));
+    assert!(code == Some(1) && told.contains("the first lock needs every master"), "{told}");
+    // Persistent masters count at once.
+    let (code, told) = report(&(url(1) + "?persistent=1"));
+    assert_eq!(code, Some(0), "{told}");
+    assert_eq!(told.matches("ok        scripts: allowed").count(), 2, "{told}");
+    assert!(told.contains("WARNING   upstream: check failed: 127.0.0.1:1"), "{told}");
+    two.wire().run("CONFIG SET maxmemory 100mb");
+    let (code, told) = report(&url(1));
+    assert!(code == Some(1) && told.contains("BLOCKER   memory"), "{told}");
+}
+
+#[test]
+fn a_reader_that_has_seen_enough_is_no_failure() {
+    for arguments in [&["completions", "bash"][..], &["config", "dump", "--defaults"]] {
+        let mut child = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+        let mut child = child.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        drop(child.stdout.take());
+        let output = child.wait_with_output().unwrap();
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_lockgate")).args(["completions", "zsh"]).stdout(full).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn completions_and_man_pages_know_every_command() {
+    for (shell, sign) in [("bash", "_lockgate()"), ("zsh", "#compdef lockgate"), ("fish", "complete -c lockgate")] {
+        let output = lockgate(&["completions", shell]);
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(output.status.success() && text.contains(sign) && text.contains("exec"), "{shell}");
+    }
+    let folder = tempfile::tempdir().unwrap();
+    assert!(lockgate(&["man", folder.path().to_str().unwrap()]).status.success());
+    for page in ["lockgate.1", "lockgate-exec.1", "lockgate-locks-import.1"] {
+        assert!(folder.path().join(page).exists(), "{page}");
+    }
+    assert!(!folder.path().join("lockgate-exec-command.1").exists(), "what is hidden has no page");
+}
+
+#[test]
+fn the_check_has_one_deadline_however_many_servers_hang() {
+    let hanging = [(); 12].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = hanging.each_ref().map(|listener| listener.local_addr().unwrap().to_string()).join(",");
+    for url in [format!("redis-cluster://{addresses}"), format!("redis-sentinel://{addresses}/mymaster")] {
+        let started = std::time::Instant::now();
+        let (code, text) = report(&url);
+        println!("{:?}", started.elapsed());
+        assert!(code == Some(1) && text.contains("BLOCKER"), "{text}");
+        // The deadline is 4 s; one server after the other would take 12 s.
+        assert!(started.elapsed().as_secs() < 10);
+    }
+}

@@ -1,0 +1,77 @@
+//! What Lockgate is made of: packages of the public registry alone, under licences that let it be given away under its own.
+
+use std::iter::Peekable;
+use std::process::Command;
+
+use serde_json::Value;
+
+/// All of them ask for no more than that their text goes along.
+const LICENCES: [&str; 10] = [
+    "MIT",
+    "Apache-2.0",
+    "Apache-2.0 WITH LLVM-exception",
+    "BSD-2-Clause",
+    "BSD-3-Clause",
+    "BSL-1.0",
+    "ISC",
+    "Unicode-3.0",
+    "Unlicense",
+    "Zlib",
+];
+const REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
+
+/// An expression of SPDX: names with AND, OR (older ones write a slash) and brackets; AND holds more tightly.
+fn lets_in(expression: &str) -> bool {
+    let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ").replace(" WITH ", "_WITH_");
+    any(&mut spaced.split_whitespace().peekable())
+}
+
+fn any<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
+    let mut is_any = all(words);
+    while words.next_if_eq(&"OR").is_some() {
+        is_any |= all(words);
+    }
+    is_any
+}
+
+fn all<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
+    let mut are_all = one(words);
+    while words.next_if_eq(&"AND").is_some() {
+        are_all &= one(words);
+    }
+    are_all
+}
+
+fn one<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
+    match words.next() {
+        Some("(") => {
+            let is_any = any(words);
+            words.next() == Some(")") && is_any
+        }
+        Some(name) => LICENCES.contains(&name.replace("_WITH_", " WITH ").as_str()),
+        None => false,
+    }
+}
+
+#[test]
+fn an_expression_is_read_as_it_is_meant() {
+    assert!(lets_in("GPL-3.0 OR MIT") && lets_in("MIT/GPL-3.0") && lets_in("(MIT OR GPL-3.0) AND Unicode-3.0"));
+    assert!(!lets_in("GPL-3.0") && !lets_in("MIT AND GPL-3.0") && !lets_in("") && !lets_in("(ISC"));
+    assert!(lets_in("MIT OR GPL-3.0 AND LGPL-3.0") && !lets_in("GPL-3.0 OR MIT AND LGPL-3.0"));
+}
+
+#[test]
+fn every_package_is_public_and_free_to_give_away() {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["metadata", "--locked", "--offline", "--format-version", "1", "--filter-platform"]);
+    let output = cargo.arg("x86_64-unknown-linux-gnu").current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let told: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let packages = told["packages"].as_array().unwrap();
+    assert!(packages.len() > 100, "{} packages", packages.len());
+    for package in packages.iter().filter(|package| !package["source"].is_null()) {
+        let (name, licence) = (&package["name"], package["license"].as_str().unwrap_or_default());
+        assert_eq!(package["source"], REGISTRY, "{name}");
+        assert!(lets_in(licence), "{name} is under '{licence}'");
+    }
+}

@@ -1,0 +1,441 @@
+//! The pages: they are all in the book, their links lead somewhere, and what they tell a reader to type works.
+
+use crate::common;
+use crate::common::{Admin, Lockgate, RedisServer, tools};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+fn read(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// All pages below `folder`.
+fn pages(folder: &Path) -> Vec<PathBuf> {
+    files(folder, "md")
+}
+
+/// All files below `folder` whose names end so.
+fn files(folder: &Path, end: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            found.extend(files(&path, end));
+        } else if path.extension().is_some_and(|is| is == end) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// The lines outside of code.
+fn prose(text: &str) -> String {
+    let mut is_code = false;
+    let outside = text.lines().filter(|line| {
+        let is_fence = line.trim_start().starts_with("```");
+        is_code ^= is_fence;
+        !is_code && !is_fence
+    });
+    outside.collect::<Vec<_>>().join("\n")
+}
+
+/// Where the links of a page lead.
+fn links(text: &str) -> Vec<String> {
+    let prose = prose(text);
+    let after = prose.split("](").skip(1);
+    after.filter_map(|rest| rest.split_once(')')).map(|(link, _)| link.to_owned()).collect()
+}
+
+/// What a heading can be reached by, as GitHub and mdBook make it.
+fn anchors(text: &str) -> BTreeSet<String> {
+    let headings = prose(text)
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix('#')?.trim_start_matches('#').to_owned()))
+        .collect::<Vec<_>>();
+    let anchor = |heading: &String| -> String {
+        let kept = heading.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
+        kept.map(|letter| if letter == ' ' { '-' } else { letter.to_ascii_lowercase() }).collect()
+    };
+    headings.iter().map(anchor).collect()
+}
+
+#[test]
+fn every_link_leads_somewhere_and_every_page_is_in_the_book() {
+    let root = tools::source_dir();
+    let mut wrong = Vec::new();
+    let mut all = pages(&root.join("docs"));
+    all.push(root.join("README.md"));
+    for page in &all {
+        let text = read(page);
+        for link in links(&text) {
+            if link.contains("://") || link.starts_with("mailto:") {
+                continue;
+            }
+            let (file, anchor) = link.split_once('#').map_or((link.as_str(), None), |(file, at)| (file, Some(at)));
+            let target = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
+            let is_there = match anchor {
+                _ if !target.exists() => false,
+                Some(anchor) if target.extension().is_some_and(|end| end == "md") => {
+                    anchors(&read(&target)).contains(anchor)
+                }
+                _ => true,
+            };
+            if !is_there {
+                wrong.push(format!("{}: {link}", page.strip_prefix(&root).unwrap().display()));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "these lead nowhere:\n{}", wrong.join("\n"));
+
+    let summary = read(&root.join("docs/SUMMARY.md"));
+    let named: BTreeSet<PathBuf> = links(&summary).iter().map(|link| root.join("docs").join(link)).collect();
+    let left_out: Vec<_> = all
+        .iter()
+        .filter(|page| page.starts_with(root.join("docs")) && !page.ends_with("SUMMARY.md") && !named.contains(*page))
+        .collect();
+    assert!(left_out.is_empty(), "docs/SUMMARY.md leaves out {left_out:?}");
+}
+
+#[test]
+fn the_book_can_be_made_and_read() {
+    let program = tools::target_dir().join("test-venv/bin/mdbook");
+    let program = if program.exists() { program } else { "mdbook".into() };
+    let folder = tempfile::tempdir().unwrap();
+    let book = folder.path();
+    let output = Command::new(program).arg("build").arg(tools::source_dir()).arg("-d").arg(book).output();
+    let output = output.expect("scripts/setup-tests.sh installs mdbook");
+    let wrote = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success() && !wrote.contains("WARN") && !wrote.contains("ERROR"), "{wrote}");
+    let mut wrong = Vec::new();
+    for page in files(book, "html") {
+        let text = read(&page);
+        for link in text.split("href=\"").skip(1).filter_map(|rest| rest.split('"').next()) {
+            let file = link.split('#').next().unwrap_or_default();
+            // Files of the repository that are no pages stay where they are.
+            let is_outside = file.contains("../configs") || file.contains("../CHANGELOG");
+            if file.is_empty() || file.contains(':') || is_outside || page.parent().unwrap().join(file).exists() {
+                continue;
+            }
+            wrong.push(format!("{}: {link}", page.strip_prefix(book).unwrap().display()));
+        }
+    }
+    assert!(wrong.is_empty(), "these lead nowhere:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_reference_has_each_setting_with_its_default() {
+    let output = Command::new(env!("CARGO_BIN_EXE_lockgate")).args(["config", "dump", "--defaults"]).output().unwrap();
+    let defaults: toml::Table = String::from_utf8(output.stdout).unwrap().parse().unwrap();
+    let page = read(&tools::source_dir().join("docs/configuration.md"));
+    let mut told = BTreeMap::new();
+    for line in page.lines().filter_map(|line| line.strip_prefix("| `")) {
+        if let Some((name, rest)) = line.split_once('`') {
+            let default = rest.split('|').nth(1).unwrap_or_default().trim().trim_matches('`').to_owned();
+            told.entry(name.to_owned()).or_insert(default);
+        }
+    }
+    let mut wrong = Vec::new();
+    let mut compare = |name: String, value: &toml::Value| {
+        let is = value.to_string();
+        let is = if is == "\"\"" { String::new() } else { is };
+        match told.get(&name) {
+            None => wrong.push(format!("{name} is missing")),
+            Some(says) if *says != is && !(says == "\"\"" && is.is_empty()) => {
+                wrong.push(format!("{name} is {is}, and the page says {says}"))
+            }
+            Some(_) => {}
+        }
+    };
+    for (name, value) in &defaults {
+        match value {
+            toml::Value::Table(table) => table.iter().for_each(|(key, value)| compare(format!("{name}.{key}"), value)),
+            // Rules have a table of their own.
+            toml::Value::Array(_) => {}
+            value => compare(name.clone(), value),
+        }
+    }
+    assert!(wrong.is_empty(), "docs/configuration.md:\n{}", wrong.join("\n"));
+}
+
+/// What is typed in the sessions of a page, a line each.
+fn typed(text: &str) -> Vec<String> {
+    text.lines().filter_map(|line| line.trim_start().strip_prefix("$ ")).map(str::to_owned).collect()
+}
+
+#[test]
+fn every_alert_has_a_runbook_whose_commands_exist() {
+    let root = tools::source_dir();
+    let alerts = read(&root.join("configs/prometheus/alerts.yml"));
+    let index = read(&root.join("docs/runbooks/README.md"));
+    let mut name = "";
+    for line in alerts.lines().map(str::trim) {
+        if let Some(alert) = line.strip_prefix("- alert: ") {
+            name = alert;
+        } else if let Some(page) = line.strip_prefix("runbook: ") {
+            assert!(read(&root.join(page)).contains(&format!("`{name}`")), "{page} does not tell of {name}");
+            let row = index
+                .lines()
+                .find(|row| row.contains(&format!("`{name}`")))
+                .unwrap_or_else(|| panic!("{name} is not in the index"));
+            assert!(row.contains(page.rsplit('/').next().unwrap()), "{row} leads elsewhere than {page}");
+        }
+    }
+
+    let server = RedisServer::start();
+    let lockgate = Lockgate::before(&server);
+    let mut wire = lockgate.wire();
+    let known: BTreeSet<String> =
+        wire.run("COMMAND LIST").items().iter().map(|name| name.text().to_ascii_uppercase()).collect();
+    let backup = read(&root.join("configs/backup/lockgate-backup"));
+    for page in pages(&root.join("docs/runbooks")) {
+        for line in typed(&read(&page)) {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            let exists = match words.as_slice() {
+                ["redis-cli", rest @ ..] => {
+                    // The first word that is no option, nor the value of one.
+                    let mut rest = rest.iter().peekable();
+                    while let Some(word) = rest.next_if(|word| word.starts_with('-')) {
+                        if !word.starts_with("--") {
+                            rest.next();
+                        }
+                    }
+                    rest.next()
+                        .is_none_or(|command| *command == "SENTINEL" || known.contains(&command.to_ascii_uppercase()))
+                }
+                ["lockgate", command, rest @ ..] => {
+                    let mut help = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+                    help.arg(command);
+                    if matches!(*command, "locks" | "audit" | "config") {
+                        help.args(rest.first());
+                    }
+                    help.arg("--help").output().unwrap().status.success()
+                }
+                ["lockgate-backup", command, ..] => backup.contains(&format!("    {command})")),
+                [script, ..] if script.starts_with("configs/") => root.join(script).exists(),
+                [program, ..] => ["curl", "grep", "systemctl", "journalctl", "openssl"].contains(program),
+                [] => false,
+            };
+            assert!(exists, "{}: there is no such command: {line}", page.display());
+        }
+    }
+}
+
+/// One fenced block of a page: what stands behind its fence, the file that the line above names, and the text.
+struct Block {
+    kind: String,
+    file: Option<String>,
+    text: String,
+}
+
+fn blocks(text: &str) -> Vec<Block> {
+    let (mut found, mut open, mut above) = (Vec::new(), None::<Block>, "");
+    for line in text.lines() {
+        match (&mut open, line.strip_prefix("```")) {
+            (Some(_), Some(_)) => {
+                found.extend(open.take());
+                above = "";
+            }
+            (Some(block), None) => block.text += &format!("{line}\n"),
+            (None, Some(kind)) => {
+                let file = above.strip_prefix('`').and_then(|name| name.strip_suffix("`:")).map(str::to_owned);
+                open = Some(Block { kind: kind.to_owned(), file, text: String::new() });
+            }
+            (None, None) if !line.is_empty() => above = line,
+            (None, None) => {}
+        }
+    }
+    found
+}
+
+/// Numbers differ from one day to the next; long ones only, so that an exit code still counts.
+fn masked(text: &str) -> String {
+    let mut masked = String::new();
+    for word in text.split_inclusive(|letter: char| !letter.is_ascii_digit()) {
+        let digits = word.chars().take_while(char::is_ascii_digit).count();
+        masked += if digits > 9 { "#" } else { &word[..digits] };
+        masked += &word[digits..];
+    }
+    masked
+}
+
+/// Does what a tutorial says, in a folder of its own and before a Lockgate of its own, and compares what is written.
+fn follow(name: &str, sessions: usize, more: &[(&str, &str)]) {
+    let page = read(&tools::source_dir().join("docs/tutorials").join(name));
+    let blocks = blocks(&page);
+    let config =
+        blocks.iter().find(|block| block.file.as_deref() == Some("lockgate.toml")).map_or("", |block| &*block.text);
+    let server = RedisServer::start();
+    let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(config));
+    let ports = [("7379", lockgate.port().to_string()), ("7380", Admin::of(&lockgate).0.port().to_string())];
+    let as_here = |text: &str| {
+        let text = ports.iter().fold(text.to_owned(), |text, (port, here)| text.replace(port, here));
+        more.iter().fold(text, |text, (there, here)| text.replace(there, here))
+    };
+    let folder = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(
+        tools::source_dir().join("tests/clients/node/node_modules"),
+        folder.path().join("node_modules"),
+    )
+    .unwrap();
+    for block in &blocks {
+        if let Some(file) = &block.file {
+            // Two versions are installed, under names of their own.
+            std::fs::write(folder.path().join(file), as_here(&block.text).replace("\"ioredis\"", "\"ioredis6\""))
+                .unwrap();
+        }
+    }
+    let programs =
+        [tools::target_dir().join("test-venv/bin"), Path::new(env!("CARGO_BIN_EXE_lockgate")).parent().unwrap().into()];
+    let path = programs.iter().map(|folder| folder.display().to_string() + ":").collect::<String>()
+        + &std::env::var("PATH").unwrap();
+    let mut followed = 0;
+    for block in blocks.iter().filter(|block| block.kind == "console" && block.text.starts_with("$ ")) {
+        let script = typed(&block.text).iter().map(|line| as_here(line) + "\n").collect::<String>();
+        let output = Command::new("bash")
+            .args(["-c", &format!("exec 2>&1\n{script}")])
+            .current_dir(folder.path())
+            .env_remove("TF_CLI_CONFIG_FILE")
+            .env("PATH", &path)
+            .env("LOCKGATE_CONNECT", format!("redis://{}", lockgate.addr()))
+            .output()
+            .unwrap();
+        let wrote = String::from_utf8_lossy(&output.stdout).into_owned();
+        let told: String =
+            block.text.lines().filter(|line| !line.starts_with("$ ")).map(|line| format!("{line}\n")).collect();
+        assert_eq!(masked(&wrote), masked(&told), "{name}:\n{script}");
+        followed += 1;
+    }
+    assert_eq!(followed, sessions, "{name} has another number of sessions");
+}
+
+#[test]
+fn the_tutorials_do_what_they_say() {
+    follow("redis-py.md", 4, &[]);
+    follow("ioredis.md", 1, &[]);
+    follow("shell.md", 3, &[]);
+}
+
+#[test]
+fn the_examples_of_the_readme_work_on_a_held_lock() {
+    const TRY_LOCK: &str = "import sys, redis\n\
+                            print(redis.Redis(port=int(sys.argv[1])).lock('lock:a', timeout=30).acquire(blocking=False))";
+    let readme = read(&tools::source_dir().join("README.md"));
+    let config = blocks(&readme).into_iter().find(|block| block.kind == "toml").unwrap().text;
+    let server = RedisServer::start();
+    let lockgate = Lockgate::serve(&[], Some(&config.replace("redis://10.0.0.5:6379", &server.url())));
+    let (mut wire, port) = (lockgate.wire3(), lockgate.port().to_string());
+
+    server.wire().run("SET lock:a carol EX 600");
+    let python = Command::new(tools::target_dir().join("test-venv/bin/python")).args(["-c", TRY_LOCK, &port]).output();
+    assert_eq!(python.as_ref().unwrap().stdout, b"False\n", "{python:?}");
+    assert!(wire.run("LOCK.STATS").field("timeouts").int() > 0, "the wait ran out before the client gave up");
+
+    let lines: Vec<_> = typed(&readme).into_iter().filter(|line| line.starts_with("redis-cli")).collect();
+    let start = |line: &str| {
+        let line = line.split(['&', '#']).next().unwrap().replace("7379", &port);
+        Command::new("sh").args(["-c", &line]).stdout(std::process::Stdio::piped()).spawn().unwrap()
+    };
+    let number = |child: std::process::Child| -> u64 {
+        String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap().trim().parse().unwrap()
+    };
+    let (ann, bob) = (number(start(&lines[0])), start(&lines[1]));
+    common::eventually("bob waits", || (wire.run("LOCK.POSITION orders:1 bob") == common::Reply::Int(1)).then_some(()));
+    assert_eq!(number(start(&lines[2])), 1);
+    assert!(number(bob) > ann);
+}
+
+#[test]
+fn every_example_rule_waits_less_than_common_read_timeouts() {
+    let root = tools::source_dir();
+    let examples = [pages(&root.join("docs")), files(&root.join("configs"), "toml"), vec![root.join("README.md")]];
+    for file in examples.concat() {
+        let text = read(&file);
+        for (at, _) in text.match_indices("wait = \"").filter(|(at, _)| !text[..*at].ends_with('_')) {
+            let wait = text[at..].split('"').nth(1).unwrap();
+            let seconds = |unit, scale| Some(wait.strip_suffix(unit)?.parse::<f64>().ok()? * scale);
+            // go-redis gives up after 3 s.
+            let works = seconds("ms", 0.001).or(seconds("s", 1.0)).is_some_and(|seconds| seconds < 3.0);
+            assert!(works, "{}: wait = {wait:?}", file.display());
+        }
+    }
+}
+
+/// Keeps Terraform's state for as long as it lives: what is posted is given back.
+fn state_server() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let state = Arc::new(Mutex::new(Vec::new()));
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let (mut head, mut byte) = (Vec::new(), [0]);
+            while !head.ends_with(b"\r\n\r\n") && stream.read(&mut byte).is_ok_and(|count| count == 1) {
+                head.push(byte[0]);
+            }
+            let head = String::from_utf8_lossy(&head).to_ascii_lowercase();
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
+            let mut body = vec![0; length];
+            if stream.read_exact(&mut body).is_err() {
+                continue;
+            }
+            let mut state = state.lock().unwrap();
+            if head.starts_with("post") {
+                *state = body;
+            }
+            let status = if state.is_empty() { "404 Not Found" } else { "200 OK" };
+            let answer = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", state.len());
+            let _ = stream.write_all(&[answer.as_bytes(), &state].concat());
+        }
+    });
+    format!("http://{address}/prod")
+}
+
+#[test]
+fn terraform_runs_as_its_tutorial_says() {
+    Command::new("terraform").arg("version").output().expect("terraform is installed");
+    follow("terraform.md", 1, &[("https://state.example/prod", &state_server())]);
+}
+
+/// The code of the product below `folder`, by its path there: without tests, and without what only they use.
+fn code(folder: &Path) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_name().unwrap().to_string_lossy().into_owned();
+        let is_for_tests = ["simulation", "simulated", "conformance"].iter().any(|word| name.starts_with(word));
+        if is_for_tests || name.ends_with("tests.rs") {
+            continue;
+        }
+        if path.is_dir() {
+            found.extend(code(&path).into_iter().map(|(below, text)| (format!("{name}/{below}"), text)));
+        } else if name.ends_with(".rs") {
+            let text = read(&path);
+            let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            let lines = product.lines().filter(|line| !line.trim_start().starts_with("//"));
+            found.push((name, lines.collect::<Vec<_>>().join("\n")));
+        }
+    }
+    found
+}
+
+#[test]
+fn no_folder_of_the_tree_needs_itself_by_way_of_others() {
+    let mut needs: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (path, text) in code(Path::new("src")) {
+        let folder = path.split(['/', '.']).next().unwrap_or_default().to_owned();
+        let named = text.split("crate::").skip(1).map(|rest| {
+            rest.split(|letter: char| !letter.is_alphanumeric() && letter != '_').next().unwrap_or_default().to_owned()
+        });
+        needs.entry(folder.clone()).or_default().extend(named.filter(|other| *other != folder));
+    }
+    // Whoever needs nothing that is left stands below the others.
+    while let Some(lowest) = needs.iter().find(|(_, others)| others.is_empty()).map(|(folder, _)| folder.clone()) {
+        needs.remove(&lowest);
+        needs.values_mut().for_each(|others| _ = others.remove(&lowest));
+    }
+    assert!(needs.is_empty(), "these folders stand in a circle, or need one that does: {needs:#?}");
+}

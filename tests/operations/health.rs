@@ -1,0 +1,417 @@
+//! How the upstream is, as `LOCK.HEALTH`, the admin server and a webhook tell it.
+
+mod certificates;
+mod ping;
+
+use crate::common;
+use crate::common::{Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::sync::{Arc, mpsc};
+
+fn health(wire: &mut Wire) -> (String, i64, Vec<String>) {
+    let told = wire.run("LOCK.HEALTH");
+    let reasons = told.field("reasons").items().iter().map(|reason| reason.field("code").text()).collect();
+    (told.field("status").text(), told.field("health_score").int(), reasons)
+}
+
+/// Waits until the only reason is that one.
+#[track_caller]
+fn comes_to(wire: &mut Wire, status: &str, reasons: &[&str]) -> i64 {
+    let mut last = None;
+    let score = common::within(std::time::Duration::from_secs(20), || {
+        let (is, score, codes) = health(wire);
+        let fits = is == status && codes == reasons;
+        last = Some((is, score, codes));
+        fits.then_some(score)
+    });
+    score.unwrap_or_else(|| panic!("{status} {reasons:?} never came; it was {last:?}"))
+}
+
+const OFTEN: &str = "[health]\ncheck_interval = '100ms'\n";
+
+#[test]
+fn each_trouble_of_the_upstream_shows_and_passes() {
+    for kind in [ServerKind::Redis70, ServerKind::Redis82, ServerKind::Valkey91] {
+        let server = RedisServer::start_with(kind, &[]);
+        let lockgate = Lockgate::before_with(&server, &format!("{OFTEN}[nodes]\nheartbeat = '100ms'\n"));
+        let (mut wire, mut direct) = (lockgate.wire3(), server.wire());
+        assert_eq!(comes_to(&mut wire, "ok", &[]), 100);
+        let told = wire.run("LOCK.HEALTH");
+        assert_eq!(told.field("role").text(), "master");
+        assert!(told.field("memory_used").int() > 100_000 && told.field("memory_max").int() == 0);
+        let name = if kind == ServerKind::Valkey91 { "Valkey 9.1" } else { "Redis " };
+        assert!(told.field("server").text().starts_with(name), "{told:?}");
+        direct.run("CONFIG SET maxmemory 1mb");
+        assert_eq!(comes_to(&mut wire, "degraded", &["memory"]), 60);
+        direct.run("CONFIG SET maxmemory 10gb");
+        direct.run("CONFIG SET maxmemory-policy allkeys-lru");
+        assert_eq!(comes_to(&mut wire, "ok", &["evicts"]), 90);
+        direct.run("CONFIG SET maxmemory 0");
+        comes_to(&mut wire, "ok", &[]);
+        direct.run("CONFIG SET slowlog-log-slower-than 0");
+        comes_to(&mut wire, "ok", &[]);
+        eventually("slow commands are seen", || {
+            for _ in 0..200 {
+                direct.run("PING");
+            }
+            (health(&mut wire).2 == ["slow_commands"]).then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_backup_is_not_counted_as_a_replica() {
+    // The delay keeps the backup waiting, and listed as a replica.
+    let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync-delay", "600"]);
+    let lockgate = Lockgate::before_with(&server, OFTEN);
+    let (mut wire, mut backup, mut direct) = (lockgate.wire3(), server.wire(), server.wire());
+    backup.run("REPLCONF capa eof");
+    backup.run("REPLCONF rdb-only 1");
+    backup.ask_line("SYNC");
+    eventually("the server lists it", || direct.run("INFO replication").text().contains("slaves:1").then_some(()));
+    direct.run("CONFIG SET maxmemory 10gb");
+    eventually("health has read INFO since", || (wire.run("LOCK.HEALTH").field("memory_max").int() > 0).then_some(()));
+    assert_eq!(wire.run("LOCK.HEALTH").field("replicas").int(), 0);
+    drop(backup);
+    comes_to(&mut wire, "ok", &[]);
+}
+
+#[test]
+fn a_lost_replica_costs_points() {
+    let server = RedisServer::start();
+    let of_master = format!("127.0.0.1 {}", server.port());
+    let lockgate = Lockgate::before_with(&server, OFTEN);
+    let mut wire = lockgate.wire3();
+    let mut replica = RedisServer::start_with(ServerKind::Redis70, &["--replicaof", &of_master]);
+    eventually("the replica is known", || (wire.run("LOCK.HEALTH").field("replicas").int() == 1).then_some(()));
+    replica.kill();
+    assert_eq!(comes_to(&mut wire, "ok", &["replicas"]), 85);
+}
+
+/// `/api/health/detailed`, which answers also while the upstream, whose rights decide about `LOCK.HEALTH`, does not.
+fn told(lockgate: &Lockgate) -> serde_json::Value {
+    Admin::of(lockgate).ask("GET", "/api/health/detailed").json()
+}
+
+fn with_admin(url: &str, config: &str) -> Lockgate {
+    Lockgate::serve(&["--upstream", url, "--admin", "127.0.0.1:0"], Some(config))
+}
+
+#[test]
+fn an_upstream_that_is_away_is_down_and_the_answer_still_comes() {
+    let mut server = RedisServer::start();
+    let lockgate = with_admin(&server.url(), "[links]\nhold = '100ms'\n");
+    eventually("it is well", || (told(&lockgate)["health_score"] == 100).then_some(()));
+    server.kill();
+    let down = eventually("it is down", || Some(told(&lockgate)).filter(|told| told["status"] == "down"));
+    assert_eq!(down["health_score"], 0);
+    assert!(down["reasons"][0]["says"].as_str().unwrap().contains("cannot be reached"), "{down}");
+    server.restart();
+    eventually("it is up, and the failures are not forgotten at once", || {
+        let told = told(&lockgate);
+        let score = told["health_score"].as_u64().unwrap();
+        (told["status"] != "down" && score < 100 && told["reasons"][0]["code"] == "failures").then_some(())
+    });
+    let score = lockgate.wire3().run("LOCK.STATS").field("health_score").int();
+    assert!((70..100).contains(&score), "{score}");
+}
+
+#[test]
+fn an_upstream_that_stands_still_is_noticed() {
+    let server = RedisServer::start();
+    let config = "[health]\ntimeout_threshold = '300ms'\n[nodes]\nheartbeat = '100ms'\n";
+    let lockgate = with_admin(&server.url(), config);
+    eventually("it is well", || (told(&lockgate)["health_score"] == 100).then_some(()));
+    server.freeze();
+    eventually("an answer is owed", || (told(&lockgate)["health_score"].as_u64()? <= 60).then_some(()));
+    server.thaw();
+    eventually("it is of use again", || (told(&lockgate)["health_score"].as_u64()? > 60).then_some(()));
+}
+
+/// How often the upstream was asked each of these.
+fn asked(direct: &mut Wire) -> Vec<(String, u64)> {
+    let told = direct.run("INFO commandstats").text();
+    let counts = told.lines().filter_map(|line| {
+        let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
+        Some((name.to_owned(), rest.split(',').next()?.parse().ok()?))
+    });
+    counts.filter(|(name, _)| !["info", "config|resetstat"].contains(&name.as_str())).collect()
+}
+
+#[test]
+fn nothing_but_a_ping_is_sent_while_nobody_asks() {
+    let server = RedisServer::start();
+    let lockgate = Lockgate::before(&server);
+    let mut direct = server.wire();
+    let count =
+        |direct: &mut Wire, name: &str| asked(direct).iter().find(|(is, _)| is == name).map_or(0, |(_, count)| *count);
+    // What belongs to the start may still come the first time.
+    eventually("two heartbeats bring nothing but a PING each", || {
+        direct.run("CONFIG RESETSTAT");
+        eventually("it pings", || (count(&mut direct, "ping") >= 2).then_some(()));
+        (asked(&mut direct).len() == 1).then_some(())
+    });
+    lockgate.wire().run("LOCK.HEALTH");
+    assert_eq!(count(&mut direct, "slowlog|get"), 1, "it is asked once somebody wants to know");
+}
+
+#[test]
+fn what_the_upstream_refuses_to_tell_is_not_asked_again_and_again() {
+    let server = RedisServer::start();
+    let mut direct = server.wire();
+    direct.run("ACL SETUSER gate on >pw ~* &* +@all -slowlog -info");
+    let url = format!("redis://gate:pw@127.0.0.1:{}", server.port());
+    let lockgate = with_admin(&url, OFTEN);
+    let refusals = |direct: &mut Wire| {
+        let log = direct.run("ACL LOG 128");
+        let count = |entry: &Reply| entry.items().get(1).map_or(0, Reply::int);
+        log.items().iter().filter(|entry| entry.items()[7].text() == "slowlog|get").map(count).sum::<i64>()
+    };
+    eventually("it was asked", || {
+        assert_eq!(told(&lockgate)["status"], "ok");
+        (refusals(&mut direct) == 1).then_some(())
+    });
+    // The next looks are due.
+    let before = told(&lockgate)["upstream"]["round_trip_ms"].clone();
+    eventually("it goes on looking", || (told(&lockgate)["upstream"]["round_trip_ms"] != before).then_some(()));
+    assert_eq!(told(&lockgate)["upstream"]["server"], serde_json::Value::Null, "INFO was refused too");
+    assert_eq!(refusals(&mut direct), 1);
+}
+
+/// A webhook, behind TLS where it has a certificate; each body that it gets. The first one is not taken.
+fn webhook(tls: Option<Arc<rustls::ServerConfig>>) -> (String, mpsc::Receiver<serde_json::Value>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let url = format!("{scheme}://{}/alerts", listener.local_addr().unwrap());
+    let (tell, told) = mpsc::channel();
+    std::thread::spawn(move || {
+        'next: for (number, stream) in listener.incoming().enumerate() {
+            let stream = stream.unwrap();
+            let mut stream: Box<dyn Speaks> = match &tls {
+                Some(tls) => {
+                    Box::new(rustls::StreamOwned::new(rustls::ServerConnection::new(tls.clone()).unwrap(), stream))
+                }
+                None => Box::new(stream),
+            };
+            let mut request = Vec::new();
+            let body = loop {
+                let mut some = [0; 4096];
+                // Who does not trust the certificate hangs up.
+                let Some(count) = stream.read(&mut some).ok().filter(|count| *count > 0) else { continue 'next };
+                request.extend(&some[..count]);
+                let text = String::from_utf8_lossy(&request).into_owned();
+                let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
+                let length: usize =
+                    head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap().parse().unwrap();
+                if body.len() == length {
+                    assert!(head.starts_with("POST /alerts HTTP/1.1\r\n"), "{head}");
+                    break body.to_owned();
+                }
+            };
+            let status = if number == 0 { "500 Not Now" } else { "204 No Content" };
+            let _ = stream.write_all(format!("HTTP/1.1 {status}\r\nconnection: close\r\n\r\n").as_bytes());
+            if number > 0 && tell.send(serde_json::from_str(&body).unwrap()).is_err() {
+                return;
+            }
+        }
+    });
+    (url, told)
+}
+
+/// A connection, encrypted or not.
+trait Speaks: Read + Write {}
+impl<T: Read + Write> Speaks for T {}
+
+#[test]
+fn a_webhook_behind_tls_is_told_if_somebody_vouches_for_it() {
+    let certificates = Certificates::make(&[]);
+    let (url, told) = webhook(Some(certificates.server()));
+    let config = format!("upstream = 'redis://127.0.0.1:1'\n{OFTEN}error_threshold = 1\nwebhook = '{url}'\n");
+    let ca = certificates.path("ca.crt").display().to_string();
+    let stranger = Lockgate::serve(&[], Some(&config));
+    eventually("it does not trust the webhook", || stranger.wrote().contains("could not deliver").then_some(()));
+    assert!(told.try_recv().is_err());
+    let _lockgate = Lockgate::serve_as("127.0.0.1:0", &[], Some(&config), &[("SSL_CERT_FILE", &ca)]);
+    let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
+    assert_eq!(alert["alert"], "down");
+}
+
+#[test]
+fn a_webhook_is_told_once_of_a_trouble_and_once_of_its_end() {
+    let (url, told) = webhook(None);
+    let mut server = RedisServer::start();
+    let config =
+        format!("{OFTEN}error_threshold = 3\nrecovery_threshold = 3\nwebhook = '{url}'\n[nodes]\nid = 'one'\n");
+    let lockgate = Lockgate::before_with(&server, &config);
+    let mut wire = lockgate.wire3();
+    comes_to(&mut wire, "ok", &[]);
+    server.kill();
+    let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
+    assert_eq!((&alert["alert"], &alert["node"], &alert["health_score"]), (&"down".into(), &"one".into(), &0.into()));
+    assert!(alert["text"].as_str().unwrap().contains("Lockgate one: down"), "{alert}");
+    // Many looks later nothing more was told.
+    assert!(told.recv_timeout(std::time::Duration::from_millis(1500)).is_err());
+    server.restart();
+    let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
+    assert!(["ok", "degraded"].contains(&alert["alert"].as_str().unwrap()), "{alert}");
+    assert_eq!(alert["before"], "down");
+    assert!(!lockgate.wrote().contains(&url), "the address may be a secret");
+}
+
+#[test]
+fn info_has_a_section_about_lockgate() {
+    let server = RedisServer::start();
+    let lockgate = Lockgate::before_with(&server, "[nodes]\nid = 'n1'\n");
+    let mut wire = lockgate.wire();
+    assert!(wire.run("LOCK.ACQUIRE orders:1 ann").int() > 0);
+    let told = wire.run("INFO lockgate").text();
+    let line = |name: &str| {
+        let start = format!("lockgate_{name}:");
+        told.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_else(|| panic!("no {name} in {told}"))
+    };
+    assert!(line("uptime_in_seconds").parse::<u64>().unwrap() < 600, "{told}");
+    assert_eq!((line("node"), line("mode"), line("active_locks"), line("queue_depth")), ("n1", "on", "1", "0"));
+    assert_eq!((line("total_requests"), line("requests_granted")), ("1", "1"), "{told}");
+}
+
+/// Waits until the upstream has `status` and each listed master has its own; returns the report.
+#[track_caller]
+fn masters_become(lockgate: &Lockgate, status: &str, masters: &[RedisServer], each: [&str; 3]) -> serde_json::Value {
+    eventually(&format!("{status} with masters {each:?}"), || {
+        let report = told(lockgate);
+        let has = |(master, status): (&RedisServer, &str)| {
+            let mut listed = report["upstreams"].as_array().unwrap().iter();
+            listed.any(|one| one["upstream"] == master.addr().to_string() && one["status"] == status)
+        };
+        (report["status"] == status && masters.iter().zip(each).all(has)).then_some(report)
+    })
+}
+
+#[test]
+fn a_quorum_is_scored_by_master_and_is_ready_with_any_majority() {
+    let mut masters = [(); 3].map(|()| RedisServer::start());
+    let addresses = masters.each_ref().map(|master| master.addr().to_string());
+    let lockgate = with_admin(&format!("redis-quorum://{}", addresses.join(",")), OFTEN);
+    let (admin, mut wire) = (Admin::of(&lockgate), lockgate.wire3());
+    masters_become(&lockgate, "ok", &masters, ["ok"; 3]);
+    eventually("a lock is granted", || {
+        matches!(wire.run("LOCK.ACQUIRE k ann TTL 600000"), Reply::Int(_)).then_some(())
+    });
+    masters[2].wire().run("CONFIG SET maxmemory 1kb");
+    masters_become(&lockgate, "degraded", &masters, ["ok", "ok", "degraded"]);
+    let line = format!("lockgate_upstream_memory_max_bytes{{upstream=\"{}\"}} 1024", addresses[2]);
+    eventually("the metric names the master", || admin.ask("GET", "/metrics").body.contains(&line).then_some(()));
+    masters[2].wire().run("CONFIG SET maxmemory 0");
+    masters[0].kill();
+    masters_become(&lockgate, "degraded", &masters, ["down", "ok", "ok"]);
+    assert_eq!(admin.ask("GET", "/readyz").status, 200);
+    eventually("an operator can still force a lock", || {
+        matches!(wire.run("LOCK.FORCE k"), Reply::Int(_)).then_some(())
+    });
+    assert_eq!(comes_to(&mut wire, "degraded", &["master_down"]), 70);
+    assert_eq!(wire.run("INFO lockgate").text().matches("health=down").count(), 1);
+    masters[1].wire().run("REPLICAOF 127.0.0.1 1");
+    masters_become(&lockgate, "down", &masters, ["down", "down", "ok"]);
+    let ready = admin.ask("GET", "/readyz");
+    assert!(ready.status == 503 && ready.body.contains("only 1 of 3"), "{}", ready.body);
+    masters[0].restart();
+    eventually("the restarted master does not count yet", || {
+        let ready = admin.ask("GET", "/readyz");
+        (ready.status == 503 && ready.body.contains("restarted")).then_some(())
+    });
+    masters[1].wire().run("REPLICAOF NO ONE");
+    eventually("it is ready again", || (admin.ask("GET", "/readyz").status == 200).then_some(()));
+}
+
+#[test]
+fn a_cluster_is_scored_by_master_and_listed_in_one_page() {
+    let mut cluster = Cluster::with(ServerKind::Redis70, 3, false, &["--cluster-require-full-coverage", "no"]);
+    let lockgate = with_admin(&cluster.url(), OFTEN);
+    let admin = Admin::of(&lockgate);
+    masters_become(&lockgate, "ok", &cluster.servers, ["ok"; 3]);
+    for master in 0..3 {
+        assert!(lockgate.wire().run(&format!("LOCK.ACQUIRE {} ann", cluster.key_on(master, "k"))).int() > 0);
+    }
+    assert_eq!(admin.get("/api/locks")["locks"].as_array().unwrap().len(), 3);
+    cluster.servers[2].kill();
+    let report = masters_become(&lockgate, "degraded", &cluster.servers, ["ok", "ok", "down"]);
+    assert!(report["reasons"].to_string().contains(&cluster.servers[2].addr().to_string()), "{report}");
+    assert_eq!(admin.ask("GET", "/readyz").status, 200);
+    // The last master still replies, but without a majority it serves no keys.
+    cluster.servers[1].kill();
+    masters_become(&lockgate, "down", &cluster.servers, ["down"; 3]);
+    assert_eq!(admin.ask("GET", "/readyz").status, 503);
+}
+
+#[test]
+fn a_changed_service_password_ends_readiness_although_old_links_stay_open() {
+    let server = RedisServer::start();
+    let mut direct = server.wire();
+    direct.run("ACL SETUSER gate on >pw ~* &* +@all");
+    let lockgate = with_admin(&format!("redis://gate:pw@{}", server.addr()), "");
+    let admin = Admin::of(&lockgate);
+    let is_ready = || (admin.ask("GET", "/readyz").status == 200 && told(&lockgate)["status"] != "down").then_some(());
+    eventually("it is ready", is_ready);
+    direct.run("ACL SETUSER gate resetpass >other");
+    assert_eq!(admin.ask("GET", "/api/locks/k?db=5").status, 503, "another database needs a new link");
+    let ready = admin.ask("GET", "/readyz");
+    assert!(ready.status == 503 && ready.body.contains("WRONGPASS"), "{}", ready.body);
+    assert_eq!(told(&lockgate)["status"], "down");
+    direct.run("ACL SETUSER gate >pw");
+    eventually("it recovers without traffic", is_ready);
+}
+
+#[test]
+fn resp3_clients_and_the_command_line_get_the_reason_for_an_outage() {
+    for kind in [ServerKind::Redis70, ServerKind::Valkey91] {
+        let mut server = RedisServer::start_with(kind, &[]);
+        let lockgate = with_admin(&server.url(), "workers = 1\n[links]\nhold = '100ms'\n");
+        let mut direct = server.wire();
+        let real = lockgate.wire().run("HELLO 3");
+        eventually("Lockgate knows the server", || {
+            asked(&mut direct).iter().find(|(name, _)| name == "command").map(drop)
+        });
+        eventually("and has read its reply", || {
+            (lockgate.wire().run("LOCK.RELEASE k ann") == Reply::Int(-1)).then_some(())
+        });
+        server.kill();
+        eventually("the breaker opens", || (told(&lockgate)["upstreams"][0]["breaker"] == "open").then_some(()));
+        let mut wire = lockgate.wire();
+        let hello = wire.run("HELLO 3");
+        for field in ["server", "version", "proto", "mode", "role"] {
+            assert_eq!(hello.field(field), real.field(field), "{field}");
+        }
+        assert_eq!(health(&mut wire).0, "down");
+        assert!(wire.run("INFO lockgate").text().contains("lockgate_health:down"));
+        assert_eq!(Admin::of(&lockgate).ask("GET", "/api/events").status, 503);
+        for arguments in [&["top"][..], &["ping", "--strict", "--timeout", "20s"]] {
+            let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_lockgate"));
+            let output =
+                command.args(arguments).args(["--connect", &format!("redis://{}", lockgate.addr())]).output().unwrap();
+            assert!(String::from_utf8_lossy(&output.stderr).contains("Connection refused"), "{output:?}");
+        }
+    }
+}
+
+#[test]
+fn the_events_webhook_gets_every_event_in_order_or_a_count_of_dropped_ones() {
+    const LOCKS: u64 = 300;
+    let (url, batches) = webhook(None);
+    let server = RedisServer::start();
+    let lockgate = Lockgate::before_with(&server, &format!("[events]\nbuffer = 4\nwebhook = '{url}'\n"));
+    let mut wire = lockgate.wire();
+    for number in 0..LOCKS {
+        wire.run(&format!("LOCK.ACQUIRE k{number} ann TTL 600000"));
+    }
+    // The webhook rejects the first request, so that batch must come again.
+    let mut next = 0;
+    while next < LOCKS {
+        for event in batches.recv_timeout(common::PATIENCE).unwrap().as_array().unwrap() {
+            assert!(event["event"] == "dropped" || event["key"] == format!("k{next}"), "{event} in place of k{next}");
+            next += event["count"].as_u64().unwrap_or(1);
+        }
+    }
+    assert_eq!(next, LOCKS);
+    assert!(!lockgate.wrote().contains(&url), "the URL may be a secret");
+}

@@ -1,0 +1,374 @@
+//! `configs/`, the kit: each file before its own tool's checker, and all of it at work.
+
+mod dashboards;
+mod node_alerts;
+
+use crate::common;
+use crate::common::{Admin, Certificates, Lockgate, RedisServer, eventually, tools};
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+fn configs() -> PathBuf {
+    tools::source_dir().join("configs")
+}
+
+/// A program of the tests' Python environment.
+fn python(name: &str) -> Command {
+    Command::new(tools::target_dir().join("test-venv/bin").join(name))
+}
+
+/// Runs to a good end; returns what was written.
+#[track_caller]
+fn run(command: &mut Command) -> String {
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .unwrap_or_else(|error| panic!("{command:?}: {error}; scripts/setup-tests.sh installs what is missing"));
+    let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}:\n{said}");
+    said.trim_end().to_owned()
+}
+
+/// All files below `folder` whose name ends so.
+fn files(folder: &Path, end: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            found.extend(files(&path, end));
+        } else if path.to_string_lossy().ends_with(end) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// The names that begin with `lockgate_` in a text, a histogram's without their last part.
+fn metrics_in(text: &str) -> BTreeSet<String> {
+    let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    let ours = words.filter(|word| word.starts_with("lockgate_"));
+    ours.map(|name| name.trim_end_matches("_bucket").to_owned()).collect()
+}
+
+#[test]
+fn prometheus_and_alertmanager_take_their_files() {
+    run(Command::new("promtool").args(["check", "rules"]).arg(configs().join("prometheus/alerts.yml")));
+    run(Command::new("promtool").args(["test", "rules"]).arg(tools::source_dir().join("tests/kit/alerts.yml")));
+    run(Command::new("amtool").arg("check-config").arg(configs().join("alertmanager/alertmanager.yml")));
+    // The token's file is there in the container only.
+    let folder = tempfile::tempdir().unwrap();
+    let token = folder.path().join("token");
+    std::fs::write(&token, "x").unwrap();
+    std::fs::copy(configs().join("prometheus/alerts.yml"), folder.path().join("alerts.yml")).unwrap();
+    let config = std::fs::read_to_string(configs().join("prometheus/prometheus.yml")).unwrap();
+    let config = config.replace("/run/secrets/admin-token", token.to_str().unwrap());
+    std::fs::write(folder.path().join("prometheus.yml"), config).unwrap();
+    run(Command::new("promtool").args(["check", "config"]).arg(folder.path().join("prometheus.yml")));
+}
+
+#[test]
+fn compose_and_kubernetes_take_theirs() {
+    let check = ["--builtin-schema", "vendor.compose-spec"];
+    run(python("check-jsonschema").args(check).arg(configs().join("compose.yaml")));
+    let whole = run(Command::new("kubectl").arg("kustomize").arg(configs()));
+    let folder = tempfile::tempdir().unwrap();
+    let rendered = folder.path().join("all.yaml");
+    std::fs::write(&rendered, whole).unwrap();
+    let mut check = python("kubernetes-validate");
+    run(check.arg("--strict").arg(rendered).args(files(&configs().join("kubernetes/examples"), ".yaml")));
+}
+
+/// What the chart makes of these values, or what it says against them.
+fn chart(values: &[&str]) -> Result<String, String> {
+    let helm = tools::target_dir().join("test-servers/helm");
+    assert!(helm.exists(), "{} is missing; tests/setup/fetch-servers.sh installs it with micromamba", helm.display());
+    let values = values.iter().flat_map(|value| ["--set", value]);
+    let output = Command::new(helm)
+        .args(["template", "jobs"])
+        .arg(configs().join("helm/lockgate"))
+        .args(values)
+        .output()
+        .unwrap();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+#[test]
+fn the_helm_chart_makes_what_kubernetes_and_lockgate_take() {
+    let folder = tempfile::tempdir().unwrap();
+    let all = "users.secret=people,tls.secret=certificate,admin.secret=token,service.type=LoadBalancer";
+    for (at, values) in
+        [["upstream=redis://redis:6379", "replicas=1"], ["upstreamSecret=redis", all]].iter().enumerate()
+    {
+        let rendered = chart(values).unwrap();
+        let file = folder.path().join(format!("{at}.yaml"));
+        std::fs::write(&file, &rendered).unwrap();
+        run(python("kubernetes-validate").arg("--strict").arg(file));
+        let settings = rendered.lines().skip_while(|line| !line.contains("lockgate.toml: |")).skip(1);
+        let settings: Vec<&str> = settings.map_while(|line| line.strip_prefix("    ")).collect();
+        assert!(settings.contains(&"[links]"), "{rendered}");
+        let file = folder.path().join("lockgate.toml");
+        std::fs::write(&file, settings.join("\n")).unwrap();
+        let mut check = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+        check.args(["config", "check", "--config"]).arg(file);
+        // Those that come from secrets and the pod have no value here.
+        for line in rendered.lines().filter_map(|line| line.trim().strip_prefix("- { name: LOCKGATE_")) {
+            if let Some((name, value)) = line.trim_end_matches(" }").split_once(", value: ") {
+                check.env(format!("LOCKGATE_{name}"), value.trim_matches('"'));
+            }
+        }
+        for file in ["tls.crt", "tls.key", "users.acl"] {
+            assert_eq!(rendered.contains(file), at == 1, "{file} in:\n{rendered}");
+        }
+        if at == 0 {
+            run(check.env("LOCKGATE_ADMIN_TOKEN", "from a secret"));
+        }
+    }
+}
+
+#[test]
+fn the_helm_chart_says_what_is_wrong_with_its_values() {
+    for (value, said) in [
+        ("replicas=2", "say where Redis is"),
+        ("upstream=redis://:secret@redis", "name it in upstreamSecret"),
+        ("upstream=redis-sentinel://a/main?sentinel_password=secret", "name it in upstreamSecret"),
+        ("upstrem=redis://redis", "'upstrem' not allowed"),
+        ("service.port=0", "/service/port"),
+    ] {
+        let made = chart(&[value]);
+        let error = made.expect_err(value);
+        assert!(error.contains(said), "{value}: {error}");
+    }
+}
+
+#[test]
+fn scripts_and_images_have_nothing_that_their_linters_mind() {
+    let root = tools::source_dir();
+    let mut scripts = files(&root.join("scripts"), ".sh");
+    scripts.extend(files(&configs(), ".sh"));
+    scripts.push(configs().join("backup/lockgate-backup"));
+    run(Command::new("shellcheck").arg("-x").args(scripts).current_dir(&root));
+    run(python("hadolint").arg(root.join("Dockerfile")).arg(configs().join("backup/Dockerfile")));
+}
+
+#[test]
+fn every_image_installs_ca_certificates() {
+    // The default image builds on the stage `bare`.
+    for (file, stage) in [("Dockerfile", " AS bare"), ("configs/backup/Dockerfile", "")] {
+        let text = std::fs::read_to_string(tools::source_dir().join(file)).unwrap();
+        let stage = text.split("\nFROM ").skip(1).find(|text| text.lines().next().unwrap().ends_with(stage)).unwrap();
+        assert!(
+            stage.lines().any(|line| line.contains("apt-get install") && line.contains(" ca-certificates")),
+            "{file}"
+        );
+    }
+}
+
+#[test]
+fn probes_that_restart_a_node_do_not_depend_on_the_upstream() {
+    let mut manifests = files(&configs(), ".yaml");
+    manifests.push(tools::source_dir().join("Dockerfile"));
+    let mut probes = 0;
+    for file in manifests {
+        for line in std::fs::read_to_string(&file).unwrap().lines() {
+            let restarts = ["HEALTHCHECK", "healthcheck:", "livenessProbe:", "startupProbe:"];
+            if restarts.iter().any(|kind| line.contains(kind))
+                && (line.contains("lockgate") || line.contains("port: admin"))
+            {
+                assert!(line.contains("--live") || line.contains("/healthz"), "{}: {line}", file.display());
+                probes += 1;
+            }
+        }
+    }
+    assert_eq!(probes, 4);
+}
+
+#[test]
+fn alerts_and_dashboards_ask_for_figures_that_there_are() {
+    let server = RedisServer::start();
+    let certificates = Certificates::make(&[]);
+    let config = certificates.tls_table("[health]\ncheck_interval = '100ms'");
+    let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config));
+    let admin = Admin::of(&lockgate);
+    let mut told = eventually("all figures are told", || {
+        let body = admin.ask("GET", "/metrics").body;
+        (body.contains("lockgate_upstream_slow_commands") && body.contains("lockgate_upstream_memory")).then_some(body)
+    });
+    told += &std::fs::read_to_string(configs().join("backup/lockgate-backup")).unwrap();
+    let told = metrics_in(&told);
+
+    let mut queries = vec![std::fs::read_to_string(configs().join("prometheus/alerts.yml")).unwrap()];
+    let boards = files(&configs().join("grafana/dashboards"), ".json");
+    assert_eq!(boards.len(), 4);
+    let mut rules = String::from("groups:\n- name: dashboards\n  rules:\n");
+    for board in boards {
+        let text = std::fs::read_to_string(&board).unwrap();
+        let board: serde_json::Value = serde_json::from_str(&text).unwrap();
+        for target in board["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array().unwrap())
+        {
+            let query = target["expr"].as_str().unwrap().replace("$__rate_interval", "1m");
+            rules += &format!("  - record: a:b\n    labels: {{ n: '{}' }}\n    expr: {query:?}\n", queries.len());
+            queries.push(query);
+        }
+    }
+    for query in &queries {
+        let missing: Vec<String> = metrics_in(query).difference(&told).cloned().collect();
+        assert!(missing.is_empty(), "nobody tells {missing:?}, for which this asks: {query}");
+    }
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("rules.yml"), rules).unwrap();
+    run(Command::new("promtool").args(["check", "rules"]).arg(folder.path().join("rules.yml")));
+}
+
+#[test]
+fn redis_with_the_settings_for_tls_serves_lockgate() {
+    let certificates = Certificates::make(&["lockgate"]);
+    let folder = certificates.folder().display().to_string();
+    let port = common::server::free_port().to_string();
+    let settings = std::fs::read_to_string(configs().join("redis/tls.conf")).unwrap();
+    let settings = settings.replace("/etc/redis/tls", &folder).replace("tls-port 6379", &format!("tls-port {port}"));
+    std::fs::write(certificates.path("tls.conf"), settings).unwrap();
+    let include = certificates.path("tls.conf").display().to_string();
+    let _server = RedisServer::start_with(common::ServerKind::Redis70, &["--include", &include]);
+    let config = format!(
+        "[upstream_tls]\nca = '{folder}/ca.crt'\ncert = '{folder}/lockgate.crt'\nkey = '{folder}/lockgate.key'\n"
+    );
+    let lockgate = Lockgate::serve(&["--upstream", &format!("rediss://localhost:{port}")], Some(&config));
+    eventually("a lock over TLS", || {
+        lockgate.wire().call(&["LOCK.ACQUIRE", "orders:1", "ann"]).starts_with(b":").then_some(())
+    });
+}
+
+/// The compose file, in networks and file systems that the test makes (`tests/kit/stage.py`).
+#[test]
+fn the_compose_file_works_as_it_lies_there() {
+    let mut story = Command::new("unshare");
+    story.args(["--net", "--mount"]).arg(tools::target_dir().join("test-venv/bin/python"));
+    story.arg(tools::source_dir().join("tests/kit/story.py")).arg(env!("CARGO_BIN_EXE_lockgate"));
+    let told = run(&mut story);
+    println!("{told}");
+    assert!(told.ends_with("all of it works"), "{told}");
+}
+
+/// A bucket that takes signed requests only. It ends with this.
+struct Bucket {
+    process: Child,
+    url: String,
+}
+
+impl Bucket {
+    fn open(folder: &Path) -> Self {
+        let mut python = python("python");
+        python.arg(tools::source_dir().join("tests/kit/s3.py")).arg(folder).args(["key", "secret"]);
+        let mut process = python.stdout(Stdio::piped()).spawn().unwrap();
+        let mut port = String::new();
+        BufReader::new(process.stdout.take().unwrap()).read_line(&mut port).unwrap();
+        Bucket { process, url: format!("http://127.0.0.1:{}/bucket/some/where", port.trim()) }
+    }
+}
+
+impl Drop for Bucket {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn backups_are_kept_encrypted_sent_away_and_come_back() {
+    let server = RedisServer::start_with(common::ServerKind::Redis70, &["--repl-diskless-sync-delay", "0"]);
+    server.wire().run("SET fruit apple");
+    server.wire().run("SET lock:1 ann PX 600000");
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name: &str| folder.path().join(name);
+    run(Command::new("age-keygen").arg("-o").arg(at("key")));
+    let public = run(Command::new("age-keygen").arg("-y").arg(at("key")));
+    let bucket = Bucket::open(&at("s3"));
+    let backup = |secret: &str| {
+        let mut backup = Command::new(configs().join("backup/lockgate-backup"));
+        backup.env("BACKUP_SERVER", server.addr().to_string()).env("BACKUP_FOLDER", at("backups"));
+        backup.env("BACKUP_CONFIG", "/dev/null").env("BACKUP_METRICS", folder.path()).env("BACKUP_KEEP_HOURLY", "2");
+        backup.env("BACKUP_RECIPIENT", &public).env("BACKUP_IDENTITY", at("key"));
+        backup.env("BACKUP_S3", &bucket.url).env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", secret);
+        backup
+    };
+    for round in 1..=3 {
+        let said = run(backup("secret").arg("run"));
+        assert!(said.contains("2 keys"), "round {round}: {said}");
+        // A name has the second in it.
+        let second = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
+        let before = second();
+        eventually("the next second", || (second() > before).then_some(()));
+    }
+    let names = run(backup("secret").arg("list"));
+    let of = |tier: &str| names.lines().filter(|name| name.starts_with(tier) && name.ends_with(".rdb.zst.age")).count();
+    assert_eq!((of("hourly/"), of("daily/"), of("weekly/")), (2, 1, 1), "{names}");
+    assert!(std::fs::read_to_string(at("lockgate_backup_run.prom")).unwrap().contains("lockgate_backup_keys 2\n"));
+
+    // The machine is lost, and what was sent away is left.
+    std::fs::remove_dir_all(at("backups")).unwrap();
+    assert_eq!(run(backup("secret").arg("list")).lines().count(), 4);
+    assert!(!backup("wrong").arg("drill").output().unwrap().status.success());
+    let drill = run(backup("secret").arg("drill"));
+    assert!(drill.contains("can be restored: 2 keys"), "{drill}");
+    run(backup("secret").arg("restore").arg(at("data")));
+    // With and without an append-only file the server finds them.
+    for appendonly in ["yes", "no"] {
+        let data = at("data").display().to_string();
+        let server =
+            RedisServer::start_with(common::ServerKind::Redis70, &["--dir", &data, "--appendonly", appendonly]);
+        assert_eq!(server.wire().run("GET fruit").text(), "apple", "appendonly {appendonly}");
+        let refused = backup("secret").arg("restore").arg(at("data")).output().unwrap();
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("stop it first"), "{refused:?}");
+    }
+    let again = run(backup("secret").arg("restore").arg(at("data")));
+    assert!(again.contains("before-restore-"), "what was there stays: {again}");
+}
+
+#[test]
+fn it_is_installed_as_a_package_and_removed() {
+    let folder = tempfile::tempdir().unwrap();
+    let (root, binary) = (folder.path().join("root"), env!("CARGO_BIN_EXE_lockgate"));
+    let install = || {
+        let mut install = Command::new(tools::source_dir().join("scripts/install.sh"));
+        install.env("DESTDIR", &root).env("PREFIX", "/usr/local");
+        install
+    };
+    run(install().arg(binary));
+    let version = run(Command::new(root.join("usr/local/bin/lockgate")).arg("--version"));
+    assert!(version.starts_with(concat!("lockgate ", env!("CARGO_PKG_VERSION"), " (")), "{version}");
+    for file in ["share/man/man1/lockgate-exec.1", "share/bash-completion/completions/lockgate"] {
+        assert!(root.join("usr/local").join(file).metadata().unwrap().len() > 0, "{file}");
+    }
+    let unit = std::fs::read_to_string(root.join("usr/local/lib/systemd/system/lockgate.service")).unwrap();
+    assert!(unit.contains("ExecStart=/usr/local/bin/lockgate serve --config /etc/lockgate/lockgate.toml"), "{unit}");
+    run(Command::new(binary).args(["config", "check", "--config"]).arg(root.join("etc/lockgate/lockgate.toml")));
+    run(install().arg("--remove"));
+    assert!(!root.join("usr/local/bin/lockgate").exists() && root.join("etc/lockgate/lockgate.toml").exists());
+
+    let make = tools::source_dir().join("scripts/make-deb.sh");
+    let quickly = [("DPKG_DEB_COMPRESSOR_TYPE", "gzip"), ("DPKG_DEB_COMPRESSOR_LEVEL", "1")];
+    let package = run(Command::new(make).arg(binary).arg(folder.path()).envs(quickly));
+    let depends = run(Command::new("dpkg-deb").arg("--field").arg(&package).arg("Depends"));
+    assert!(depends.contains("ca-certificates") && depends.contains("libc6"), "{depends}");
+    let contents = run(Command::new("dpkg-deb").arg("--contents").arg(&package));
+    for file in
+        ["./usr/bin/lockgate\n", "./usr/share/man/man1/lockgate.1.gz\n", "./usr/lib/systemd/system/lockgate.service\n"]
+    {
+        assert!((contents.clone() + "\n").contains(file), "{file} in {contents}");
+    }
+    let unpacked = folder.path().join("unpacked");
+    run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&unpacked));
+    // The units as systemd reads them, with the programs where they were unpacked.
+    let (there, units) = (unpacked.join("usr/bin/lockgate"), files(&unpacked.join("usr/lib/systemd/system"), ""));
+    assert_eq!(units.len(), 3);
+    for unit in &units {
+        let text = std::fs::read_to_string(unit).unwrap();
+        std::fs::write(unit, text.replace("/usr/bin/lockgate", there.to_str().unwrap())).unwrap();
+    }
+    let said = run(Command::new("systemd-analyze").args(["verify", "--man=no"]).args(units));
+    assert!(!said.contains("lockgate"), "{said}");
+}

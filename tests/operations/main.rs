@@ -1,0 +1,22 @@
+//! The command line, configuration, monitoring, the deployment kit and the docs.
+
+#![allow(missing_docs, clippy::unwrap_used)]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod admin;
+mod bench_cli;
+mod check_cli;
+mod config;
+mod dependencies;
+mod docs;
+mod events;
+mod exec;
+mod health;
+mod house;
+mod kit;
+mod locks_cli;
+mod openapi;
+mod page;
+mod take_over;

@@ -1,0 +1,8 @@
+//! The RESP scanners, and malformed input to every parser.
+
+#![allow(missing_docs, clippy::unwrap_used)]
+
+mod fuzz;
+mod scanner;
+mod scanner_common;
+mod scanner_redis;

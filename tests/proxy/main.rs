@@ -1,0 +1,22 @@
+//! Forwarding, compared with direct connections, and the limits on what clients can do.
+
+#![allow(missing_docs, clippy::unwrap_used)]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod admission;
+mod bad_input;
+mod bounds;
+mod clients;
+mod commands_table;
+mod connection_state;
+mod differential;
+mod doors;
+mod passthrough;
+mod passthrough_bad_upstream;
+mod passthrough_recorder;
+mod recorder;
+mod relay;
+mod turns;
+mod vanished_peers;

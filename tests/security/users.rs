@@ -1,0 +1,821 @@
+//! Users of Lockgate's own: who comes in, what each may do on every path, and what the upstream sees of it. A plain Redis with the same users is
+//! the oracle.
+
+use crate::common;
+use std::io::Write;
+
+use crate::access_oracle::draw::Draw;
+use lockgate::access::Catalog;
+
+use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
+
+/// The roles that come with Lockgate.
+const ROLES: &str = include_str!("../../configs/users.acl");
+
+fn password(user: &str) -> String {
+    format!("change-me-{user}")
+}
+
+/// The configuration for these lines of users, with more of it behind them.
+fn users(lines: &str, more: &str) -> String {
+    let lines: Vec<String> = lines.lines().map(|line| format!("{line:?}")).collect();
+    format!("[acl]\nusers = [{}]\n{more}", lines.join(", "))
+}
+
+fn login(mut wire: Wire, user: &str) -> Wire {
+    assert_eq!(wire.call(&["AUTH", user, &password(user)]), b"+OK\r\n", "{user}");
+    wire
+}
+
+fn error(text: &str) -> Reply {
+    Reply::Error(text.into())
+}
+
+/// A server with the roles, and Lockgate before another one.
+struct Pair {
+    oracle: RedisServer,
+    lockgate: Lockgate,
+    upstream: RedisServer,
+}
+
+impl Pair {
+    fn start(kind: ServerKind, roles: &str) -> Pair {
+        let oracle = RedisServer::start_with(kind, &[]);
+        let mut admin = oracle.wire();
+        // The default user last, as whom this is done.
+        let (own, others): (Vec<&str>, Vec<&str>) = roles.lines().partition(|line| line.starts_with("user default"));
+        for line in others.into_iter().chain(own) {
+            let words: Vec<&str> = line.split(' ').skip(1).collect();
+            assert_eq!(admin.call(&[&["ACL", "SETUSER"], words.as_slice()].concat()), b"+OK\r\n", "{line}");
+        }
+        let upstream = RedisServer::start_with(kind, &[]);
+        let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
+        Pair { oracle, lockgate, upstream }
+    }
+
+    /// The same user on both sides: of Lockgate first.
+    fn both(&self, user: &str) -> [Wire; 2] {
+        [login(self.lockgate.wire(), user), login(self.oracle.wire(), user)]
+    }
+}
+
+#[test]
+fn the_four_roles_work_as_they_are_written() {
+    let upstream = RedisServer::start();
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    file.write_all(ROLES.as_bytes()).unwrap();
+    let config = format!("[acl]\nfile = {:?}", file.path().display().to_string());
+    let lockgate = Lockgate::before_with(&upstream, &config);
+
+    let mut admin = login(lockgate.wire(), "admin");
+    assert_eq!(admin.run("ACL WHOAMI"), Reply::bulk("admin"));
+    assert_eq!(admin.run("CONFIG SET maxmemory-samples 6"), Reply::Simple("OK".into()));
+
+    let mut app = login(lockgate.wire(), "app");
+    assert_eq!(app.run("SET app:a 1"), Reply::Simple("OK".into()));
+    assert_eq!(app.run("LPUSH tasks:1 x"), Reply::Int(1));
+    let no_key = error("NOPERM this user has no permissions to access one of the keys used as arguments");
+    assert_eq!(app.run("SET other 1"), no_key);
+    assert_eq!(app.run("FLUSHALL"), error("NOPERM this user has no permissions to run the 'flushall' command"));
+
+    let mut locks = login(lockgate.wire(), "lockservice");
+    assert!(matches!(locks.run("LOCK.ACQUIRE locks:a me"), Reply::Int(_)));
+    assert_eq!(locks.run("SET locks:b me NX PX 5000"), Reply::Simple("OK".into()));
+    assert_eq!(locks.run("LOCK.ACQUIRE app:a me"), no_key);
+    assert_eq!(locks.run("LOCK.RELEASE locks:a me"), Reply::Int(1));
+
+    let mut monitor = login(lockgate.wire(), "monitor");
+    assert!(monitor.call(&["INFO", "server"]).starts_with(b"$"));
+    assert_eq!(monitor.run("GET app:a"), Reply::bulk("1"));
+    assert!(monitor.call(&["LOCK.STATS"]).starts_with(b"*"));
+    assert!(monitor.call(&["LOCK.FORCE", "locks:b"]).starts_with(b"-NOPERM"));
+    assert!(monitor.call(&["SET", "a", "b"]).starts_with(b"-NOPERM"));
+}
+
+#[test]
+fn what_a_script_does_is_judged_as_the_user_who_runs_it() {
+    let pair = Pair::start(ServerKind::Redis70, ROLES);
+    let [mut ours, mut theirs] = pair.both("lockservice");
+    for script in [
+        "return redis.call('SET', KEYS[1], 'x')",
+        "return redis.call('GET', 'app:secret')",
+        "return redis.call('CONFIG', 'GET', 'save')",
+        "return redis.call('GET', KEYS[1])",
+    ] {
+        let words = ["EVAL", script, "1", "locks:a"];
+        assert_eq!(Reply::parse(&ours.call(&words)), Reply::parse(&theirs.call(&words)), "{script}");
+    }
+    // Who may run no scripts has no user there.
+    login(pair.lockgate.wire(), "app");
+    let known = Reply::parse(&pair.upstream.wire().call(&["ACL", "USERS"]));
+    let names: Vec<String> = known.items().iter().map(Reply::text).collect();
+    assert_eq!((names.len(), &names[0]), (2, &"default".to_owned()));
+    assert!(names[1].starts_with("lockgate:lockservice:"), "its rules are in the name: {names:?}");
+}
+
+/// Each server lists its commands in another order.
+#[test]
+fn a_user_has_the_same_name_on_every_upstream_with_the_same_commands() {
+    let [one, other] = [(); 2].map(|()| {
+        let upstream = RedisServer::start();
+        let lockgate = Lockgate::before_with(&upstream, &users(ROLES, ""));
+        assert_eq!(login(lockgate.wire(), "lockservice").run("EVAL return(1) 0"), Reply::Int(1));
+        upstream.wire().run("ACL USERS")
+    });
+    assert_eq!(one, other);
+}
+
+#[test]
+fn a_user_of_one_script_and_a_guarded_command_reach_no_more_than_they_may() {
+    let script = "return redis.call('GET', 'secret')";
+    let digest = sha1(script);
+    let roles = format!(
+        "{ROLES}\nuser one on >change-me-one ~app:* +@read +@connection +evalsha|{digest}\n\
+         user sorts on >change-me-sorts ~app:* +@read +@write +@connection +@lock +sort"
+    );
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &users(&roles, ""));
+    let mut admin = login(lockgate.wire(), "admin");
+    admin.run("SET secret topsecret");
+    admin.run("RPUSH app:l secret");
+    assert_eq!(Reply::parse(&admin.call(&["SCRIPT", "LOAD", script])), Reply::bulk(&digest));
+    let refused = login(lockgate.wire(), "one").run(&format!("EVALSHA {digest} 0"));
+    assert!(refused.text().contains("NOPERM") || refused.is_error("ERR"), "{refused:?}");
+    let mut sorts = login(lockgate.wire(), "sorts");
+    let fence = sorts.run("LOCK.ACQUIRE app:lock me TTL 60000").int();
+    for command in
+        ["SORT app:l BY nosort GET *".to_owned(), format!("LOCK.GUARD app:lock {fence} SORT app:l BY nosort GET *")]
+    {
+        let refused = sorts.run(&command);
+        assert!(refused.is_error("ERR GET option of SORT denied"), "{command}: {refused:?}");
+    }
+}
+
+fn sha1(text: &str) -> String {
+    let mut sum = std::process::Command::new("sha1sum");
+    let mut sum = sum.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped()).spawn().unwrap();
+    sum.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
+    let told = String::from_utf8(sum.wait_with_output().unwrap().stdout).unwrap();
+    told.split(' ').next().unwrap().to_owned()
+}
+
+#[test]
+fn nodes_with_other_rules_for_a_user_do_not_take_each_others() {
+    let upstream = RedisServer::start();
+    let node = |keys: &str| {
+        let roles = format!(
+            "user admin on >change-me-admin ~* &* +@all\nuser default off\nuser app on >change-me-app {keys} +@all -@admin"
+        );
+        Lockgate::before_with(&upstream, &users(&roles, ""))
+    };
+    let (strict, lax) = (node("~app:*"), node("~app:* ~secret"));
+    upstream.wire().run("SET secret topsecret");
+    let script = ["EVAL", "return redis.call('GET', 'secret')", "0"];
+    let mut of_strict = login(strict.wire(), "app");
+    assert!(of_strict.call(&script).starts_with(b"-"));
+    let mut of_lax = login(lax.wire(), "app");
+    assert_eq!(of_lax.call(&script), b"$9\r\ntopsecret\r\n");
+    assert!(of_strict.call(&script).starts_with(b"-"), "the other node has made a user with more rights");
+    assert!(login(strict.wire(), "app").call(&script).starts_with(b"-"));
+    assert_eq!(of_lax.call(&script), b"$9\r\ntopsecret\r\n");
+}
+
+#[test]
+fn rights_in_databases_hold_within_transactions() {
+    let roles = "user default off\nuser app on >change-me-app +select +multi +exec (+@read +@write db=0 ~a:*) (+@read +@write db=1 ~b:*)";
+    let pair = Pair::start(ServerKind::Valkey91, roles);
+    for wire in &mut pair.both("app") {
+        for (line, says) in [
+            ("MULTI", "OK"),
+            ("SELECT 1", "QUEUED"),
+            ("SET b:1 v", "QUEUED"),
+            ("EXEC", ""),
+            ("SELECT 0", "OK"),
+            ("MULTI", "OK"),
+            ("SELECT 1", "QUEUED"),
+            ("SET a:1 v", "NOPERM"),
+            ("EXEC", "EXECABORT"),
+        ] {
+            let reply = wire.run(line);
+            assert!(says.is_empty() || reply.text().starts_with(says), "{line}: {reply:?}");
+        }
+    }
+}
+
+#[test]
+fn what_a_transaction_holds_keeps_its_place_when_rights_change() {
+    let roles = "user default off\nuser admin on >change-me-admin ~* &* +@all\nuser app on >change-me-app ~* &* +@all -flushall";
+    let pair = Pair::start(ServerKind::Redis82, roles);
+    let mut told = Vec::new();
+    for (mut wire, mut admin) in pair.both("app").into_iter().zip(pair.both("admin")) {
+        for line in ["MULTI", "SET a 1", "SUBSCRIBE ch", "GET a", "INCR n"] {
+            wire.run(line);
+        }
+        admin.run("ACL SETUSER app -get");
+        told.push(wire.run("EXEC").items().len());
+        let mut other = admin;
+        other.run("MULTI");
+        other.call(&["SET", "big", &"x".repeat(2 << 20)]);
+        other.run("ACL SETUSER somebody on");
+        assert_eq!(other.run("EXEC").items().len(), 2, "somebody else's rights have changed");
+    }
+    assert_eq!(told[0], told[1], "each reply belongs to its command");
+}
+
+#[test]
+fn where_the_upstream_makes_no_users_scripts_are_refused_and_locks_are_not() {
+    let upstream = RedisServer::start();
+    let rules = ["ACL", "SETUSER", "gate", "on", ">pw", "~*", "&*", "+@all", "-acl|setuser"];
+    assert_eq!(upstream.wire().call(&rules), b"+OK\r\n");
+    let url = format!("redis://gate:pw@{}", upstream.addr());
+    let lockgate = Lockgate::serve(&["--upstream", &url], Some(&users(ROLES, "")));
+    let mut locks = login(lockgate.wire(), "lockservice");
+    assert!(matches!(locks.run("LOCK.ACQUIRE locks:a me"), Reply::Int(_)));
+    let refused = locks.run("EVAL return(1) 0").text();
+    assert!(refused.starts_with("NOPERM this user's scripts are refused"), "{refused}");
+    assert!(login(lockgate.wire(), "admin").run("EVAL return(1) 0") == Reply::Int(1));
+}
+
+/// Every command of the server, subcommands as they are called, with as many arguments as it takes.
+fn every_command(server: &RedisServer) -> Vec<Vec<String>> {
+    let told = Reply::parse(&server.wire().call(&["COMMAND"]));
+    let mut all = Vec::new();
+    let mut add = |told: &Reply| {
+        let name = told.items()[0].text();
+        let arity: i64 = told.items()[1].int();
+        let mut words: Vec<String> = name.split('|').map(str::to_owned).collect();
+        while words.len() < usize::try_from(arity.abs()).expect("a small number") {
+            words.push("1".into());
+        }
+        all.push(words);
+    };
+    for command in told.items() {
+        add(command);
+        if let Some(subcommands) = command.items().get(9) {
+            subcommands.items().iter().for_each(&mut add);
+        }
+    }
+    all
+}
+
+/// What the server has run or refused for anybody but Lockgate itself, by command.
+fn calls(server: &RedisServer, links_before: usize) -> Vec<String> {
+    let own = [
+        "info",
+        "config|get",
+        "command",
+        "client|id",
+        "ping",
+        "hello",
+        "auth",
+        "select",
+        "config|resetstat",
+        "time",
+        "client|setinfo",
+    ];
+    let mut side = server.side_wire();
+    side.send(b"INFO commandstats\r\nCLIENT LIST\r\n");
+    let stats = side.reply().text();
+    // Lockgate names each link that it opens, whenever that is.
+    let naming = format!("cmdstat_client|setname:calls={},", named_links(&side.reply()) - links_before);
+    let named = |line: &&str| {
+        !line.starts_with(&naming) && !own.iter().any(|name| line.starts_with(&format!("cmdstat_{name}:")))
+    };
+    stats.lines().filter(|line| line.starts_with("cmdstat_")).filter(named).map(str::to_owned).collect()
+}
+
+/// How many of Lockgate's links a reply to `CLIENT LIST` shows.
+fn named_links(list: &Reply) -> usize {
+    list.text().matches(" name=lockgate").count()
+}
+
+#[test]
+fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
+    let upstream = RedisServer::start();
+    let roles = "user default reset off\nuser none on >change-me-none\nuser admin on >change-me-admin ~* &* +@all";
+    let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
+    // By now Lockgate has asked what it wants to know.
+    let mut admin = login(lockgate.wire(), "admin");
+    assert_eq!(admin.run("GET a"), Reply::Nil);
+    let mut commands = every_command(&upstream);
+    let ours = [
+        "LOCK.ACQUIRE k o",
+        "LOCK.GUARD k 1 GET x",
+        "LOCK.LIST 0",
+        "LOCK.STATS",
+        "LOCK.CONFIG GET *",
+        "SET lock:a v NX",
+        "SETNX lock:a v",
+        "NOSUCH x",
+    ];
+    commands.extend(ours.map(|line| line.split(' ').map(str::to_owned).collect()));
+    // In one write, so that no link is named in between.
+    let mut side = upstream.side_wire();
+    side.send(b"CLIENT LIST\r\nCONFIG RESETSTAT\r\n");
+    let links = named_links(&side.reply());
+    assert_eq!(side.frame(), b"+OK\r\n");
+    let free = ["auth", "hello", "reset", "quit"];
+    let mut refused = 0;
+    for words in commands.iter().filter(|words| !free.contains(&words[0].to_ascii_lowercase().as_str())) {
+        let mut none = login(lockgate.wire(), "none");
+        let line = words.join(" ");
+        // Alone, inline, behind MULTI, in a pipeline, and big.
+        let mut all = command(words);
+        all.extend(format!("{line}\r\n").into_bytes());
+        all.extend(command(&["MULTI"]));
+        all.extend(command(words));
+        all.extend(command(&["EXEC"]));
+        all.extend([command(words), command(words)].concat());
+        let mut big = words.clone();
+        big.push("x".repeat(100_000));
+        all.extend(command(&big));
+        none.send(&all);
+        for path in 0..8 {
+            let reply = none.reply();
+            assert!(matches!(&reply, Reply::Error(_)), "{line}, path {path}: {reply:?}");
+            refused += 1;
+        }
+    }
+    assert!(refused > 2500, "{refused}");
+    assert_eq!(calls(&upstream, links), [""; 0]);
+}
+
+#[test]
+fn whoever_has_not_authenticated_hears_what_redis_says() {
+    for kind in ServerKind::ALL {
+        let pair = Pair::start(kind, "user default reset off\nuser app on >change-me-app ~* +@all");
+        let (mut ours, mut theirs) = (pair.lockgate.wire(), pair.oracle.wire());
+        for line in [
+            "PING",
+            "GET a",
+            "GET",
+            "NOSUCH a b",
+            "CONFIG NOSUCH",
+            "HELLO",
+            "HELLO 3",
+            "HELLO 4",
+            "HELLO 3 NOPE",
+            "AUTH",
+            "AUTH pw",
+            "AUTH app wrong",
+            "AUTH app change-me-app more",
+            "ACL WHOAMI",
+            "HELLO 2 AUTH app wrong",
+            "AUTH app change-me-app",
+            "ACL WHOAMI",
+            "RESET",
+            "ACL WHOAMI",
+            "GET a",
+        ] {
+            assert_eq!(ours.run(line), theirs.run(line), "{line} on {}", kind.name());
+        }
+        let hello = ["HELLO", "3", "AUTH", "app", "change-me-app", "SETNAME", "me"];
+        assert!(ours.call(&hello).starts_with(b"%") && theirs.call(&hello).starts_with(b"%"));
+        for line in ["CLIENT GETNAME", "ACL WHOAMI", "GET a"] {
+            assert_eq!(ours.run(line), theirs.run(line), "{line} on {}", kind.name());
+        }
+    }
+}
+
+/// What would block, end the connection or the server, or change how the test speaks.
+fn is_fit(name: &str) -> bool {
+    const UNFIT: &[&str] = &[
+        "auth",
+        "hello",
+        "quit",
+        "reset",
+        "multi",
+        "exec",
+        "discard",
+        "monitor",
+        "sync",
+        "psync",
+        "replconf",
+        "shutdown",
+        "debug",
+        "wait",
+        "waitaof",
+        "xread",
+        "xreadgroup",
+        "client",
+        "failover",
+        "replicaof",
+        "slaveof",
+        "script",
+        "function",
+        "acl",
+        "save",
+        "bgsave",
+        "bgrewriteaof",
+        "migrate",
+        "restore-asking",
+        "module",
+        "cluster",
+        "config",
+        "subscribe",
+        "psubscribe",
+        "ssubscribe",
+        "brpoplpush",
+        "select",
+        "asking",
+        "readonly",
+        "readwrite",
+    ];
+    let name = name.split('|').next().unwrap_or_default();
+    !UNFIT.contains(&name)
+        && !name.starts_with("bl")
+        && !name.starts_with("br")
+        && !name.starts_with("bz")
+        && !name.starts_with("sentinel")
+}
+
+#[test]
+fn in_a_random_conversation_every_role_hears_what_redis_says() {
+    let number =
+        |name: &str, other| std::env::var(name).ok().map_or(other, |text| text.parse::<u64>().expect("a number"));
+    let (seed, rounds) = (number("ACL_SEED", 1), number("ACL_ROUNDS", 400));
+    for kind in ServerKind::ALL {
+        let pair = Pair::start(kind, ROLES);
+        let catalog = Catalog::learn_bare(&pair.oracle.wire().call(&["COMMAND"])).unwrap();
+        let commands: Vec<_> =
+            catalog.iter().map(|(_, command)| command).filter(|command| is_fit(&command.name)).collect();
+        let (mut draw, mut refused) = (Draw::new(seed), 0);
+        for role in ["app", "lockservice", "monitor"] {
+            let [mut ours, mut theirs] = pair.both(role);
+            for _ in 0..rounds {
+                let at = draw.below(commands.len());
+                let words = draw.arguments(commands[at]);
+                let (ours, theirs) = (ours.call(&words), theirs.call(&words));
+                let is_verdict =
+                    |reply: &[u8]| reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR wrong number");
+                if is_verdict(&ours) || is_verdict(&theirs) {
+                    let line: Vec<_> = words.iter().map(|word| String::from_utf8_lossy(word)).collect();
+                    let text = String::from_utf8_lossy;
+                    assert_eq!(text(&ours), text(&theirs), "{role} on {}, ACL_SEED={seed}: {line:?}", kind.name());
+                    refused += 1;
+                }
+            }
+        }
+        assert!(refused > rounds, "{refused}");
+    }
+}
+
+#[test]
+fn a_refusal_spoils_a_transaction_and_what_was_queued_is_judged_again() {
+    let roles = "user default reset off\nuser app on >change-me-app ~app:* +@all -@dangerous\nuser admin on >change-me-admin ~* &* +@all";
+    let pair = Pair::start(ServerKind::Redis70, roles);
+    let [mut ours, mut theirs] = pair.both("app");
+    let mut both = |lines: &[&str]| {
+        for line in lines {
+            assert_eq!(ours.run(line), theirs.run(line), "{line}");
+        }
+    };
+    both(&["MULTI", "SET app:a 1", "SET other 1", "GET app:a", "EXEC", "GET app:a"]);
+    both(&["MULTI", "SET app:a 1", "FLUSHALL", "EXEC", "DISCARD"]);
+    both(&["MULTI", "SET app:a 2", "ACL WHOAMI", "INCR app:a", "GET app:a"]);
+    let [mut admin, mut other_admin] = pair.both("admin");
+    for admin in [&mut admin, &mut other_admin] {
+        assert_eq!(admin.run("ACL SETUSER app -incr"), Reply::Simple("OK".into()));
+    }
+    both(&["EXEC", "GET app:a", "INCR app:a"]);
+    // With a watched key all of it is discarded.
+    assert_eq!(ours.run("WATCH app:a"), Reply::Simple("OK".into()));
+    assert_eq!(ours.run("MULTI"), Reply::Simple("OK".into()));
+    assert_eq!(ours.run("APPEND app:a x"), Reply::Simple("QUEUED".into()));
+    assert_eq!(admin.run("ACL SETUSER app -append"), Reply::Simple("OK".into()));
+    assert!(
+        ours.run("EXEC").text().starts_with("EXECABORT Transaction discarded because of: NOPERM ACLs rules changed")
+    );
+    assert_eq!(ours.run("GET app:a"), Reply::bulk("2"));
+}
+
+/// `LIST` is also a subcommand of `CLIENT`, which Lockgate answers in transactions too.
+#[test]
+fn acl_list_in_a_transaction_lists_the_users() {
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &users(ROLES, ""));
+    let mut admin = login(lockgate.wire(), "admin");
+    let listed = admin.run("ACL LIST");
+    assert!(listed.items().len() > 1);
+    admin.run("MULTI");
+    admin.run("ACL LIST");
+    assert_eq!(admin.run("EXEC").items()[0], listed);
+}
+
+#[test]
+fn a_user_that_is_gone_is_closed_and_its_waiters_leave_the_queue() {
+    let roles = "user default reset off\nuser admin on >change-me-admin ~* &* +@all\nuser a on >change-me-a ~* &* +@all\nuser b on >change-me-b ~* &news +@all";
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
+    let mut admin = login(lockgate.wire(), "admin");
+    assert!(matches!(admin.run("LOCK.ACQUIRE k admin TTL 60000"), Reply::Int(_)));
+    let (mut gone, mut narrowed) = (login(lockgate.wire(), "a"), login(lockgate.wire(), "b"));
+    gone.ask_line("LOCK.ACQUIRE k a WAIT 60000");
+    narrowed.ask_line("LOCK.ACQUIRE k b WAIT 60000");
+    let waiters = |admin: &mut Wire, count: usize| {
+        eventually(&format!("{count} waiters"), || (admin.run("LOCK.QUEUE k").items().len() == count).then_some(()));
+    };
+    waiters(&mut admin, 2);
+    assert_eq!(admin.run("ACL DELUSER a"), Reply::Int(1));
+    assert_eq!(gone.until_closed(PATIENCE), Ok(Vec::new()));
+    waiters(&mut admin, 1);
+    assert_eq!(admin.run("ACL SETUSER b resetkeys ~b:*"), Reply::Simple("OK".into()));
+    assert!(narrowed.reply().text().starts_with("NOPERM"));
+    waiters(&mut admin, 0);
+    assert_eq!(narrowed.run("PING"), Reply::Simple("PONG".into()));
+
+    // A subscriber goes with its channel, and stays where others go.
+    assert_eq!(narrowed.run("SUBSCRIBE news").items().len(), 3);
+    assert_eq!(admin.run("ACL SETUSER b &more"), Reply::Simple("OK".into()));
+    assert_eq!(admin.run("PUBLISH news x"), Reply::Int(1));
+    assert_eq!(narrowed.reply().items().len(), 3);
+    assert_eq!(admin.run("ACL SETUSER b resetchannels &more"), Reply::Simple("OK".into()));
+    assert_eq!(narrowed.until_closed(PATIENCE), Ok(Vec::new()));
+}
+
+#[test]
+fn users_are_loaded_and_saved_and_no_password_is_told() {
+    let upstream = RedisServer::start();
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    file.write_all(b"user default reset off\nuser admin on >change-me-admin ~* &* +@all\n").unwrap();
+    let config = format!("[acl]\nfile = {:?}\n[log]\nlevel = \"trace\"", file.path().display().to_string());
+    let lockgate = Lockgate::before_with(&upstream, &config);
+    let mut admin = login(lockgate.wire(), "admin");
+    assert_eq!(admin.run("ACL SETUSER new on >change-me-new ~* +@all"), Reply::Simple("OK".into()));
+    assert_eq!(admin.run("ACL SAVE"), Reply::Simple("OK".into()));
+    let saved = std::fs::read_to_string(file.path()).unwrap();
+    assert!(saved.contains("user new on #") && !saved.contains("change-me"), "{saved}");
+    std::fs::write(file.path(), "user default reset off\nuser admin on >change-me-admin ~* &* +@all\nuser x +nosuch\n")
+        .unwrap();
+    assert!(admin.run("ACL LOAD").text().contains("Unknown command or category name in ACL"));
+    let mut new = login(lockgate.wire(), "new");
+    std::fs::write(file.path(), "user default reset off\nuser admin on >change-me-admin ~* &* +@all\n").unwrap();
+    common::tools::signal(lockgate.pid(), nix::sys::signal::Signal::SIGHUP);
+    assert_eq!(new.until_closed(PATIENCE), Ok(Vec::new()));
+    lockgate.wire().call(&["AUTH", "admin", "change-me-wrong"]);
+    assert_eq!(admin.run("ACL LOG").items()[0].field("reason"), Reply::bulk("auth"));
+    let wrote = lockgate.wrote();
+    assert!(!wrote.contains("change-me"), "{wrote}");
+}
+
+#[test]
+fn with_passthrough_each_user_is_itself_upstream() {
+    let upstream = RedisServer::start();
+    let rules = ["ACL", "SETUSER", "app", "on", ">change-me-app", "~app:*", "+@all"];
+    assert_eq!(upstream.wire().call(&rules), b"+OK\r\n");
+    let roles = "user app on >change-me-app ~* +@all -get\nuser other on >change-me-other ~* +@all";
+    let lockgate = Lockgate::before_with(&upstream, &users(roles, "upstream_auth = \"passthrough\""));
+    let mut app = login(lockgate.wire(), "app");
+    assert_eq!(app.run("SET app:a 1"), Reply::Simple("OK".into()));
+    assert!(app.run("GET app:a").text().starts_with("NOPERM"), "Lockgate does not allow it");
+    assert!(app.run("SET other 1").text().starts_with("NOPERM"), "the upstream does not");
+    // The link stays after RESET where the upstream goes on knowing it.
+    assert_eq!(app.run("CLIENT NO-EVICT ON").text(), "OK");
+    assert_eq!(app.run("RESET").text(), "RESET");
+    assert_eq!(app.run("GET app:a"), Reply::bulk("1"), "it is the default user again, who may");
+    let unknown = lockgate.wire().call(&["AUTH", "other", "change-me-other"]);
+    assert!(unknown.starts_with(b"-WRONGPASS"), "{}", String::from_utf8_lossy(&unknown));
+}
+
+#[test]
+fn only_locks_that_a_user_may_read_are_listed_for_it() {
+    let upstream = RedisServer::start();
+    let more = "user ann on >change-me-ann ~a:* +@lock +@read +@connection";
+    let lockgate = Lockgate::before_with(&upstream, &users(&format!("{ROLES}\n{more}"), ""));
+    let mut admin = login(lockgate.wire(), "admin");
+    for key in ["a:1", "b:1", "lock:c"] {
+        assert!(matches!(Reply::parse(&admin.call(&["LOCK.ACQUIRE", key, "me", "META", "secret"])), Reply::Int(_)));
+    }
+    let listed = |user: &str| {
+        let page = login(lockgate.wire(), user).run("LOCK.LIST 0 COUNT 1000");
+        let mut names: Vec<String> = page.items()[1].items().iter().map(|lock| lock.items()[1].text()).collect();
+        names.sort();
+        names
+    };
+    assert_eq!(listed("admin"), ["a:1", "b:1", "lock:c"]);
+    assert_eq!(listed("ann"), ["a:1"]);
+}
+
+#[test]
+fn a_big_value_streams_where_its_key_is_allowed_and_is_dropped_where_not() {
+    let roles = "user default reset off\nuser app on >change-me-app ~app:* +@all";
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
+    let mut app = login(lockgate.wire(), "app");
+    let value = "x".repeat(20 << 20);
+    for _ in 0..2 {
+        app.send(
+            &[command(&["SET", "app:big", &value]), command(&["SET", "other", &value]), command(&["PING"])].concat(),
+        );
+        assert_eq!(app.reply(), Reply::Simple("OK".into()));
+        assert!(app.reply().text().starts_with("NOPERM"));
+        assert_eq!(app.reply(), Reply::Simple("PONG".into()));
+    }
+    assert_eq!(app.run("STRLEN app:big"), Reply::Int(20 << 20));
+    assert_eq!(upstream.wire().run("EXISTS other"), Reply::Int(0));
+    // Keys behind values are seen before anything is sent.
+    let half = "x".repeat(1 << 20);
+    assert_eq!(Reply::parse(&app.call(&["MSET", "app:a", &half, "app:b", &half])), Reply::Simple("OK".into()));
+    assert!(app.call(&["MSET", "app:a", &half, "other", &half]).starts_with(b"-NOPERM"));
+}
+
+/// What the user `app` may take, in a configuration whose users the upstream judges.
+fn limits(of_app: &str) -> String {
+    format!(
+        "[[lock_keys]]\nmatch = \"lock:*\"\n[[lock_keys]]\nmatch = \"short:*\"\nmax_hold = \"700ms\"\n[acl.limits.default]\n{of_app}"
+    )
+}
+
+#[test]
+fn levels_and_leases_of_a_user_have_an_end() {
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &limits("max_priority = \"normal\"\nmax_ttl = \"5s\""));
+    let mut app = lockgate.wire();
+    let refused = app.run("LOCK.ACQUIRE k me PRIORITY high").text();
+    assert_eq!(refused, "LIMIT the highest priority of user 'default' is normal (acl.limits.default.max_priority)");
+    assert!(app.run("LOCK.PROMOTE k me critical").is_error("LIMIT"));
+    assert!(matches!(app.run("LOCK.ACQUIRE k me TTL 60000 PRIORITY low"), Reply::Int(_)));
+    assert_eq!(app.run("SET lock:a v NX PX 60000"), Reply::Simple("OK".into()));
+    assert_eq!(app.run("SET lock:b v NX"), Reply::Simple("OK".into()));
+    for key in ["k", "lock:a", "lock:b"] {
+        let left = app.call(&["PTTL", key]);
+        let left: u64 = std::str::from_utf8(&left[1..left.len() - 2]).unwrap().parse().unwrap();
+        assert!((1..=5000).contains(&left), "{key}: {left}");
+    }
+    assert_eq!(app.run("LOCK.EXTEND k me 60000"), Reply::Int(1));
+    assert!(app.run("PTTL k").int() <= 5000);
+}
+
+#[test]
+fn no_call_holds_a_lock_for_longer_than_max_hold() {
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &limits(""));
+    let mut app = lockgate.wire();
+    let calls = [
+        ("LOCK.ACQUIRE short:a me TTL 500", "LOCK.ACQUIRE short:a me TTL 60000"),
+        ("LOCK.ACQUIRE short:b me TTL 500", "LOCK.ACQUIREALL 1 short:b me TTL 60000"),
+        ("LOCK.ACQUIRE short:c me TTL 500", "LOCK.EXTEND short:c me 60000"),
+        ("SET short:d me NX PX 500", "LOCK.EXTEND short:d me 60000"),
+    ];
+    for (first, then) in calls {
+        app.run(first);
+        app.run(then);
+        let key = first.split(' ').nth(1).unwrap();
+        let left = app.run(&format!("PTTL {key}")).int();
+        assert!((-2..=700).contains(&left), "{then}: {left}");
+    }
+    let begun = |reply: Reply| reply.field("acquired_at").int();
+    app.run("LOCK.ACQUIRE own me TTL 60000");
+    let before = begun(app.run("LOCK.INFO own"));
+    assert!(matches!(app.run("LOCK.TRANSFER own me me"), Reply::Int(_)));
+    assert_eq!(begun(app.run("LOCK.INFO own")), before, "who gives it to himself holds it on");
+}
+
+#[test]
+fn a_user_holds_so_many_locks_over_all_nodes_and_no_more() {
+    let upstream = RedisServer::start();
+    let config = limits("max_locks = 3");
+    let nodes = [Lockgate::before_with(&upstream, &config), Lockgate::before_with(&upstream, &config)];
+    let [mut a, mut b] = [nodes[0].wire(), nodes[1].wire()];
+    eventually("two nodes", || {
+        [&mut a, &mut b].into_iter().all(|wire| wire.run("LOCK.NODES").items().len() == 2).then_some(())
+    });
+    assert!(matches!(a.run("LOCK.ACQUIRE one me"), Reply::Int(_)));
+    assert_eq!(a.run("SET lock:two me NX PX 60000"), Reply::Simple("OK".into()));
+    assert!(matches!(b.run("LOCK.ACQUIRE three me"), Reply::Int(_)));
+    for wire in [&mut a, &mut b] {
+        assert!(wire.run("LOCK.ACQUIRE four me").is_error("LIMIT user 'default' has reached the limit of 3 held"));
+        assert!(wire.run("SET lock:four me NX PX 60000").is_error("LIMIT"));
+    }
+    assert!(matches!(a.run("LOCK.ACQUIRE one me"), Reply::Int(_)), "it is no other lock");
+    // However one ends, there is room again.
+    upstream.wire().call(&["DEL", "lock:two"]);
+    assert!(matches!(b.run("LOCK.ACQUIRE four me"), Reply::Int(_)));
+    assert!(b.run("LOCK.ACQUIREALL 1 five me").is_error("LIMIT"));
+    assert_eq!(a.run("LOCK.RELEASE three me"), Reply::Int(1));
+    assert_eq!(b.run("LOCK.ACQUIREALL 1 five me").items().len(), 1);
+}
+
+#[test]
+fn a_lock_that_is_given_away_counts_until_it_ends() {
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &limits("max_locks = 2"));
+    let mut app = lockgate.wire();
+    for number in 0..2 {
+        assert!(app.run(&format!("LOCK.ACQUIRE t{number} o TTL 60000")).int() > 0);
+        assert!(app.run(&format!("LOCK.TRANSFER t{number} o p")).int() > 0);
+    }
+    assert!(app.run("LOCK.ACQUIRE t2 o TTL 60000").is_error("LIMIT"));
+    assert_eq!(app.run("LOCK.RELEASE t0 p"), Reply::Int(1));
+    assert!(app.run("LOCK.ACQUIRE t2 o TTL 60000").int() > 0);
+}
+
+#[test]
+fn so_many_calls_of_a_user_wait_and_no_more() {
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &limits("max_waiting = 1"));
+    let mut admin = lockgate.wire();
+    assert!(matches!(admin.run("LOCK.ACQUIRE k holder TTL 60000"), Reply::Int(_)));
+    let (mut first, mut second) = (lockgate.wire(), lockgate.wire());
+    first.ask_line("LOCK.ACQUIRE k first WAIT 60000");
+    eventually("one waits", || (admin.run("LOCK.QUEUE k").items().len() == 1).then_some(()));
+    assert!(
+        second
+            .run("LOCK.ACQUIRE k second WAIT 60000")
+            .is_error("LIMIT user 'default' has reached the limit of 1 waiting")
+    );
+    assert!(matches!(second.run("LOCK.ACQUIRE free second WAIT 60000"), Reply::Int(_)), "what is free needs no wait");
+    assert_eq!(admin.run("LOCK.RELEASE k holder"), Reply::Int(1));
+    assert!(matches!(first.reply(), Reply::Int(_)));
+}
+
+#[test]
+fn a_user_has_so_many_connections_and_no_more() {
+    let upstream = RedisServer::start();
+    assert_eq!(upstream.wire().call(&["ACL", "SETUSER", "ann", "on", ">pw", "~*", "&*", "+@all"]), b"+OK\r\n");
+    let limits = "[acl.limits.ann]\nmax_connections = 2\n";
+    // Lockgate's own users, and those of the upstream.
+    for config in [users("user ann on >pw ~* &* +@all", limits), limits.to_owned()] {
+        let lockgate = Lockgate::before_with(&upstream, &config);
+        let comes = || {
+            let mut wire = lockgate.wire();
+            (wire.call(&["AUTH", "ann", "pw"]), wire)
+        };
+        let (first, second) = (comes(), comes());
+        assert_eq!((&first.0[..], &second.0[..]), (&b"+OK\r\n"[..], &b"+OK\r\n"[..]));
+        let (answer, mut third) = comes();
+        assert!(
+            answer.starts_with(b"-LIMIT user 'ann' has reached the limit of 2 connections"),
+            "{}",
+            answer.escape_ascii()
+        );
+        assert!(third.until_closed(PATIENCE).is_ok());
+        // It is no other one that it is already, and a link of its own is no way around.
+        let mut again = second.1;
+        assert_eq!(again.call(&["AUTH", "ann", "pw"]), b"+OK\r\n");
+        let mut other = lockgate.wire();
+        assert_eq!(other.call(&["WATCH", "k"]), b"+OK\r\n");
+        other.ask(&["AUTH", "ann", "pw"]);
+        assert!(other.until_closed(PATIENCE).is_ok());
+        drop(first);
+        eventually("there is room again", || (comes().0 == b"+OK\r\n").then_some(()));
+    }
+}
+
+#[test]
+fn no_lock_is_held_for_longer_than_it_may_be() {
+    let upstream = RedisServer::start();
+    let lockgate = Lockgate::before_with(&upstream, &limits(""));
+    let mut holder = lockgate.wire3();
+    let mut next = lockgate.wire();
+    let begun = std::time::Instant::now();
+    assert!(matches!(holder.run("LOCK.ACQUIRE short:a hung TTL 400 KEEPALIVE"), Reply::Int(_)));
+    assert!(matches!(next.run("LOCK.ACQUIRE short:a next WAIT 60000"), Reply::Int(_)));
+    let held = begun.elapsed();
+    let told = holder.reply();
+    let words: Vec<String> = told.items().iter().map(Reply::text).collect();
+    assert_eq!(words, ["lock.lost", "short:a", "hung", "max_hold"]);
+    assert!(held >= std::time::Duration::from_millis(650), "{held:?}");
+    // Whoever asks again, or extends, does not begin anew.
+    assert!(matches!(next.run("LOCK.ACQUIRE short:b me TTL 60000"), Reply::Int(_)));
+    assert!(next.run("PTTL short:b").int() <= 700);
+    eventually("a part of it is over", || (next.run("PTTL short:b").int() <= 400).then_some(()));
+    next.run("LOCK.ACQUIRE short:b me TTL 60000");
+    next.run("LOCK.EXTEND short:b me 60000");
+    let left = next.run("PTTL short:b").int();
+    assert!(left <= 400, "{left} ms");
+}
+
+#[test]
+fn refusals_keep_their_place_in_a_pipeline() {
+    let pair = Pair::start(ServerKind::Redis70, ROLES);
+    let [mut ours, mut theirs] = pair.both("app");
+    let mut draw = Draw::new(7);
+    for round in 0..40 {
+        let lines: Vec<String> = (0..1 + draw.below(200))
+            .map(|_| {
+                let key = draw.pick(&["app:a", "app:b", "other", "tasks:a"]);
+                draw.pick(&[
+                    "INCR K",
+                    "GET K",
+                    "CONFIG GET save",
+                    "SET K 5",
+                    "LPUSH K x",
+                    "NOSUCH",
+                    "GET",
+                    "SET locks:x v NX",
+                    "DEL K",
+                ])
+                .replace('K', key)
+            })
+            .collect();
+        let all: Vec<u8> = lines.iter().flat_map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect();
+        for wire in [&mut ours, &mut theirs] {
+            // Cut anywhere, so that what stands before a refusal has been sent or has not.
+            all.chunks(1 + all.len() / (1 + round % 4)).for_each(|part| wire.send(part));
+        }
+        for (place, line) in lines.iter().enumerate() {
+            assert_eq!(ours.reply(), theirs.reply(), "round {round}, place {place}: {line}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! What Lockgate knows of the servers behind it: the breaker of each, who is told of it, and how much time a slow one gets.
+
+use crate::common::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
+use serde_json::Value;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+fn with_admin(url: &str, config: &str) -> (Lockgate, Admin) {
+    let lockgate = Lockgate::serve(&["--upstream", url, "--admin", "127.0.0.1:0"], Some(config));
+    let admin = Admin::of(&lockgate);
+    (lockgate, admin)
+}
+
+/// How the breaker of the only server stands, and how often it has opened.
+fn breaker(admin: &Admin) -> (String, u64) {
+    let told = admin.ask("GET", "/api/health/detailed").json();
+    let servers = told["upstreams"].as_array().unwrap();
+    assert_eq!(servers.len(), 1, "{told}");
+    (servers[0]["breaker"].as_str().unwrap().to_owned(), servers[0]["openings"].as_u64().unwrap())
+}
+
+fn comes_to(admin: &Admin, state: &str) -> u64 {
+    eventually(&format!("the breaker is {state}"), || {
+        let (is, openings) = breaker(admin);
+        (is == state).then_some(openings)
+    })
+}
+
+/// A subscriber of all events, once it is one.
+fn listener(lockgate: &Lockgate) -> Wire {
+    eventually("somebody can listen", || {
+        let mut wire = lockgate.wire();
+        wire.ask_line("SUBSCRIBE lockgate:events");
+        wire.try_frame(Duration::from_secs(5)).ok().filter(|frame| frame.starts_with(b"*3")).map(|_| wire)
+    })
+}
+
+#[test]
+fn a_server_that_goes_away_opens_its_breaker_and_has_to_show_that_it_is_back() {
+    let mut server = RedisServer::start();
+    let (lockgate, admin) = with_admin(&server.url(), "[links]\nhold = '100ms'\n[nodes]\nheartbeat = '100ms'\n");
+    assert!(lockgate.wire().run("LOCK.ACQUIRE k ann TTL 600000").int() > 0);
+    assert_eq!(comes_to(&admin, "closed"), 0);
+    let told = lockgate.wire3().run("LOCK.HEALTH");
+    assert_eq!(told.field("upstreams").items()[0].field("breaker").text(), "closed");
+    let _before = listener(&lockgate);
+    server.kill();
+    assert_eq!(comes_to(&admin, "open"), 1);
+    let metrics = admin.ask("GET", "/metrics").body;
+    let address = format!("127.0.0.1:{}", server.port());
+    assert!(metrics.contains(&format!("lockgate_upstream_breaker{{upstream=\"{address}\"}} 2\n")), "{metrics}");
+    server.restart();
+    let mut listener = listener(&lockgate);
+    let mut states = Vec::new();
+    eventually("those who listened are told, though they were cut off", || {
+        let Reply::Array(parts) = Reply::parse(&listener.try_frame(Duration::from_secs(5)).ok()?) else { return None };
+        let told: Value = serde_json::from_str(&parts.last()?.text()).unwrap();
+        if told["event"] == "breaker" {
+            assert_eq!((&told["upstream"], &told["key"]), (&Value::from(address.as_str()), &Value::Null), "{told}");
+            assert!(!told["why"].as_str().unwrap().is_empty(), "{told}");
+            states.push(told["state"].as_str().unwrap().to_owned());
+        }
+        (states.last().is_some_and(|state| state == "closed")).then_some(())
+    });
+    assert_eq!(states, ["open", "half_open", "closed"]);
+    assert_eq!(comes_to(&admin, "closed"), 1);
+    let away = lockgate.await_log("the upstream is down");
+    assert_eq!(away, 1, "the log tells it once, whatever the number of workers:\n{}", lockgate.wrote());
+}
+
+#[test]
+fn all_who_have_links_of_their_own_get_them_again_when_the_server_is_back() {
+    let mut server = RedisServer::start();
+    let (lockgate, admin) = with_admin(&server.url(), "[links]\nhold = '10s'\n");
+    let connect = || {
+        let mut wire = lockgate.wire();
+        assert_eq!(wire.run("PING"), Reply::Simple("PONG".into()));
+        wire
+    };
+    let mut clients: Vec<Wire> = (0..60).map(|_| connect()).collect();
+    server.kill();
+    comes_to(&admin, "open");
+    clients.iter_mut().for_each(|client| client.ask_line("WATCH k"));
+    server.restart();
+    for client in &mut clients {
+        assert_eq!(client.reply(), Reply::Simple("OK".into()));
+    }
+}
+
+/// In front of a server that takes its time: whatever it says comes `late`.
+struct Slow {
+    address: SocketAddr,
+    connections: Arc<AtomicUsize>,
+}
+
+impl Slow {
+    fn before(server: &RedisServer, late: Duration) -> Slow {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (address, connections) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
+        let (port, counting) = (server.port(), connections.clone());
+        std::thread::spawn(move || {
+            for client in listener.incoming() {
+                let (Ok(client), Ok(server)) = (client, TcpStream::connect(("127.0.0.1", port))) else { return };
+                counting.fetch_add(1, Ordering::SeqCst);
+                pass(client.try_clone().unwrap(), server.try_clone().unwrap(), Duration::ZERO);
+                pass(server, client, late);
+            }
+        });
+        Slow { address, connections }
+    }
+}
+
+fn pass(mut from: TcpStream, mut to: TcpStream, late: Duration) {
+    std::thread::spawn(move || {
+        let mut bytes = vec![0; 64 << 10];
+        while let Ok(count @ 1..) = from.read(&mut bytes) {
+            std::thread::sleep(late);
+            if to.write_all(&bytes[..count]).is_err() {
+                break;
+            }
+        }
+        let _ = to.shutdown(std::net::Shutdown::Both);
+    });
+}
+
+#[test]
+fn a_server_that_is_slow_and_not_away_gets_the_time_that_it_needs() {
+    let server = RedisServer::start();
+    let slow = Slow::before(&server, Duration::from_millis(300));
+    let config = "[links]\nreply_timeout = '200ms'\n[nodes]\nheartbeat = '100ms'\n";
+    let (lockgate, _) = with_admin(&format!("redis://{}", slow.address), config);
+    let mut wire = lockgate.wire();
+    // Each answer takes longer than reply_timeout: without more patience every link would be given up and dialled anew.
+    eventually("the links stay", || {
+        let before = slow.connections.load(Ordering::SeqCst);
+        for _ in 0..8 {
+            wire.run("LOCK.ACQUIRE k ann TTL 60000").int();
+        }
+        (slow.connections.load(Ordering::SeqCst) == before).then_some(())
+    });
+}

@@ -1,0 +1,139 @@
+//! Clients that know clusters, pointed at Lockgate: they stay with it, whatever is behind it; and the command line before a cluster.
+
+use crate::common::{Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, eventually, tools};
+use std::io::Write;
+use std::process::{Command, Output, Stdio};
+
+#[track_caller]
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
+    assert!(output.status.success(), "{command:?}:\n{said}");
+    said
+}
+
+fn stay_with(lockgate: &Lockgate) {
+    let (port, scripts) = (lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
+    for library in ["ioredis5", "ioredis6", "redis"] {
+        let said = run(Command::new("node").arg(scripts.join("node/cluster.mjs")).args([&*port, library]));
+        assert!(said.contains("holds it"), "{said}");
+    }
+    let python = tools::target_dir().join("test-venv/bin/python");
+    for protocol in ["2", "3"] {
+        let said = run(Command::new(&python).arg(scripts.join("python/cluster.py")).args([&*port, protocol]));
+        assert!(said.contains("holds it"), "{said}");
+    }
+    let said = run(Command::new("redis-cli").args(["-c", "-p", &port, "SET", "k", "v"]));
+    assert_eq!(said.trim(), "OK");
+    let client = redis::cluster::ClusterClient::new([format!("redis://{}", lockgate.addr())]).unwrap();
+    let mut connection = client.get_connection().unwrap();
+    for key in ["rs:a", "rs:b", "rs:c"] {
+        // Only Lockgate knows this command.
+        assert!(redis::cmd("LOCK.ACQUIRE").arg(key).arg("ann").query::<u64>(&mut connection).unwrap() > 0);
+    }
+    assert_eq!(redis::cmd("EXISTS").arg(&["rs:a", "rs:b", "rs:c"]).query::<u64>(&mut connection).unwrap(), 3);
+}
+
+#[test]
+fn cluster_clients_stay_with_lockgate_before_a_cluster_and_before_one_server() {
+    stay_with(&Cluster::with(ServerKind::Redis70, 3, false, &[]).lockgate());
+    let server = RedisServer::start();
+    stay_with(&Lockgate::before(&server));
+}
+
+#[test]
+fn redis_benchmark_uses_two_nodes_and_a_lost_node_is_left_out() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let (a, mut b) = (cluster.lockgate(), cluster.lockgate());
+    eventually("both are told", || (a.wire().run("CLUSTER SLOTS").items().len() == 2).then_some(()));
+    let port = a.port().to_string();
+    let words = ["--cluster", "-p", &port, "-t", "set,get,mset", "-n", "300", "-c", "4", "-P", "4", "-q"];
+    let said = run(Command::new("redis-benchmark").args(words));
+    assert!(said.contains("Cluster has 2 master nodes") && said.contains("MSET (10 keys)"), "{said}");
+    assert!(said.contains(&b.port().to_string()), "{said}");
+    b.kill();
+    eventually("one node has all slots", || (a.wire().run("CLUSTER SLOTS").items().len() == 1).then_some(()));
+}
+
+#[test]
+fn a_client_that_looks_for_clusters_by_their_nodes_finds_a_single_server() {
+    let server = RedisServer::start();
+    let lockgate = Lockgate::before(&server);
+    let mut wire = lockgate.wire();
+    assert_eq!(wire.run("CLUSTER NODES"), Reply::Error("ERR This instance has cluster support disabled".into()));
+    assert!(wire.run("CLUSTER INFO").text().starts_with("cluster_state:ok"));
+    assert!(!wire.run("CLUSTER SLOTS").items().is_empty());
+}
+
+#[test]
+fn what_is_asked_behind_a_command_that_takes_a_link_tells_no_address_either() {
+    let server = RedisServer::start();
+    let replica =
+        RedisServer::start_with(ServerKind::Redis70, &["--replicaof", "127.0.0.1", &server.port().to_string()]);
+    let lockgate = Lockgate::before(&server);
+    eventually("the replica is there", || {
+        server.side_wire().run("INFO replication").text().contains("state=online").then_some(())
+    });
+    let mut wire = lockgate.wire3();
+    wire.send(b"CLIENT TRACKING ON\r\nROLE\r\nINFO replication\r\n");
+    assert_eq!(wire.reply(), Reply::Simple("OK".into()));
+    let told = format!("{:?} {:?}", wire.reply(), wire.reply());
+    assert!(told.contains("master") && !told.contains(&replica.port().to_string()), "{told}");
+}
+
+fn lockgate(url: &str, words: &[&str], input: &[u8]) -> Output {
+    let mut child = Command::new(env!("CARGO_BIN_EXE_lockgate"))
+        .args(words)
+        .args(["--upstream", url])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child.wait_with_output().unwrap()
+}
+
+#[track_caller]
+fn told(output: &Output) -> String {
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout.clone()).unwrap()
+}
+
+#[test]
+fn the_command_line_sees_the_locks_of_all_masters() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let (url, gate) = (cluster.url(), cluster.lockgate());
+    let mut wire = gate.wire();
+    let keys: Vec<String> = (0..3).map(|at| cluster.key_on(at, "job")).collect();
+    let fences: Vec<i64> =
+        keys.iter().map(|key| wire.run(&format!("LOCK.ACQUIRE {key} ann TTL 600000")).int()).collect();
+    let report = told(&lockgate(&url, &["check"], b""));
+    assert!(report.contains("cluster: 3 masters serve all slots"), "{report}");
+    assert_eq!(report.matches("ok        scripts: allowed").count(), 3, "{report}");
+    assert_eq!(told(&lockgate(&url, &["locks", "list"], b"")).lines().count(), 4);
+    let exported = lockgate(&url, &["locks", "export"], b"");
+    assert_eq!(told(&exported).lines().count(), 3);
+    let freed = told(&lockgate(&url, &["locks", "force", &keys[1], &keys[2]], b""));
+    assert_eq!(freed.matches("freed; ann held it").count(), 2, "{freed}");
+    assert_eq!(wire.run("FLUSHALL"), Reply::Simple("OK".into()));
+    told(&lockgate(&url, &["locks", "import"], &exported.stdout));
+    for (key, fence) in keys.iter().zip(fences) {
+        assert_eq!(wire.run(&format!("LOCK.RELEASE {key} ann FENCE {fence}")), Reply::Int(1));
+    }
+}
+
+#[test]
+fn the_command_line_lists_what_is_held_on_most_masters_of_a_quorum() {
+    let mut quorum = Quorum::start();
+    let places: Vec<String> = quorum.masters.iter().map(|master| master.addr().to_string()).collect();
+    let url = format!("redis-quorum://{}", places.join(","));
+    assert!(quorum.lockgate.wire().run("LOCK.ACQUIRE job ann TTL 600000").int() > 0);
+    // One master alone says so.
+    quorum.masters[0].side_wire().run("SET lock:stray w PX 600000");
+    for _ in 0..2 {
+        let list = told(&lockgate(&url, &["locks", "list"], b""));
+        assert!(list.lines().count() == 2 && list.contains("ann"), "{list}");
+        quorum.masters[0].kill();
+    }
+}

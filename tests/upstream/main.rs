@@ -1,0 +1,18 @@
+//! Sentinel, Cluster and quorum upstreams, and upstreams that are down, busy or misconfigured.
+
+#![allow(missing_docs, clippy::unwrap_used)]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod breaker;
+mod busy_upstream;
+mod cluster;
+mod cluster_clients;
+mod lost_links;
+mod quorum;
+mod sentinel;
+mod sentinel_clients;
+mod split_brain;
+mod upstream_away;
+mod upstream_misfit;

@@ -1,0 +1,417 @@
+//! Locks by majority of three independent masters.
+
+mod commands;
+mod health;
+mod objections;
+mod traps;
+
+use crate::common;
+use crate::common::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, tools, within};
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+const OK: fn() -> Reply = || Reply::Simple("OK".into());
+
+/// The three masters say the same.
+fn everywhere(who: Option<&str>) -> Vec<Option<String>> {
+    vec![who.map(str::to_owned); 3]
+}
+
+#[test]
+fn a_lock_stands_on_every_master_and_goes_from_all_of_them() {
+    for kind in ServerKind::ALL {
+        let quorum = Quorum::with(kind, "", "");
+        let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+        let first = ann.acquires("job", "ann");
+        eventually("all have it", || (quorum.holders("job") == everywhere(Some("ann"))).then_some(()));
+        assert_eq!(bob.run("LOCK.ACQUIRE job bob"), Reply::Nil, "{kind:?}");
+        assert_eq!(ann.acquires("job", "ann"), first, "the holder that asks again keeps the fence");
+        assert_eq!(bob.run("LOCK.RELEASE job bob"), Reply::Int(0));
+        let info = bob.run("LOCK.INFO job");
+        assert_eq!((info.field("owner"), info.field("fence")), (Reply::bulk("ann"), Reply::Int(first)));
+        assert_eq!(ann.run("LOCK.EXTEND job ann 60000"), Reply::Int(1));
+        let moved = ann.run("LOCK.TRANSFER job ann cat").int();
+        assert!(moved > first);
+        assert_eq!(ann.run("LOCK.RELEASE job ann"), Reply::Int(0));
+        assert_eq!(ann.run("LOCK.RELEASE job cat"), Reply::Int(1), "{kind:?}");
+        assert_eq!(ann.run("LOCK.RELEASE job cat"), Reply::Int(-1));
+        eventually("nobody has it", || (quorum.holders("job") == everywhere(None)).then_some(()));
+        assert!(bob.acquires("job", "bob") > moved);
+        assert_eq!(bob.run("LOCK.FORCE job"), Reply::Int(1));
+        eventually("nobody has it", || (quorum.holders("job") == everywhere(None)).then_some(()));
+    }
+}
+
+#[test]
+fn waiters_get_it_in_order_and_by_priority() {
+    let quorum = Quorum::start();
+    let mut holder = quorum.lockgate.wire();
+    holder.acquires("job", "holder");
+    let mut look = quorum.lockgate.wire();
+    let mut waiters: Vec<Wire> = Vec::new();
+    for (place, (name, level)) in [("a", "normal"), ("b", "normal"), ("c", "high")].into_iter().enumerate() {
+        let mut wire = quorum.lockgate.wire();
+        wire.ask_line(&format!("LOCK.ACQUIRE job {name} PRIORITY {level} WAIT 60000"));
+        eventually("it waits", || (look.run("LOCK.QUEUE job").items().len() == place + 1).then_some(()));
+        waiters.push(wire);
+    }
+    let mut fence = 0;
+    let mut last = "holder";
+    for (number, name) in [(2, "c"), (0, "a"), (1, "b")] {
+        holder.releases("job", last);
+        let granted = waiters[number].is_granted();
+        assert!(granted > fence, "fences grow");
+        (fence, last) = (granted, name);
+    }
+    holder.releases("job", "b");
+}
+
+#[test]
+fn one_of_three_may_be_killed() {
+    for dead in 0..3 {
+        let mut quorum = Quorum::start();
+        let mut ann = quorum.lockgate.wire();
+        let before = ann.acquires("old", "ann");
+        quorum.masters[dead].kill();
+        // Whoever comes now, and whoever was there.
+        for mut wire in [quorum.lockgate.wire(), ann] {
+            assert!(wire.acquires("job", "bob") > before, "without {dead}");
+            assert_eq!(wire.run("LOCK.ACQUIRE job cat"), Reply::Nil);
+            wire.releases("job", "bob");
+            assert_eq!(wire.run("LOCK.EXTEND old ann 60000"), Reply::Int(1), "without {dead}");
+        }
+        let mut wire = quorum.lockgate.wire();
+        wire.releases("old", "ann");
+        quorum.masters[(dead + 1) % 3].kill();
+        let refused = wire.run("LOCK.ACQUIRE job dan");
+        assert!(refused.is_error("UNAVAILABLE"), "{refused:?}");
+        let Reply::Error(line) = refused else { unreachable!() };
+        assert!(line.contains("2 of 3 not answering"), "{line}");
+    }
+}
+
+#[test]
+fn one_that_stands_still_holds_up_nobody() {
+    let quorum = Quorum::start();
+    let mut ann = quorum.lockgate.wire();
+    ann.acquires("warm", "ann");
+    for frozen in 0..3 {
+        quorum.masters[frozen].freeze();
+        let begun = std::time::Instant::now();
+        for round in 0..50 {
+            ann.acquires("job", &format!("w{round}"));
+            ann.releases("job", &format!("w{round}"));
+        }
+        println!("100 steps without master {frozen}: {:?}", begun.elapsed());
+        quorum.masters[frozen].thaw();
+        // What it does late stands for nobody.
+        eventually("nothing is left there", || (quorum.holders("job") == everywhere(None)).then_some(()));
+    }
+}
+
+#[test]
+fn a_master_that_comes_back_empty_does_not_say_that_a_lock_is_free() {
+    let mut quorum = Quorum::with(ServerKind::Redis70, "", "max_ttl = \"4s\"\ndefault_ttl = \"4s\"");
+    let mut ann = quorum.lockgate.wire();
+    // It stands on the first two only.
+    ann.acquires("other", "ann");
+    quorum.masters[2].kill();
+    ann.acquires("job", "ann");
+    quorum.masters[1].restart_empty();
+    quorum.masters[2].restart();
+    // Two masters know nothing of it; one of them is not asked.
+    let refused = ann.run("LOCK.ACQUIRE job bob");
+    assert!(!matches!(refused, Reply::Int(_)), "{refused:?}");
+    eventually("it counts again", || matches!(ann.run("LOCK.ACQUIRE job bob"), Reply::Int(_)).then_some(()));
+}
+
+#[test]
+fn writes_to_lock_keys_reach_every_master_and_others_the_first() {
+    let quorum = Quorum::start();
+    let mut ann = quorum.lockgate.wire();
+    assert_eq!(ann.run("SET lock:1 ann NX PX 60000"), OK());
+    eventually("all have it", || (quorum.holders("lock:1") == everywhere(Some("ann"))).then_some(()));
+    assert_eq!(ann.run("SET lock:1 bob NX PX 60000"), Reply::Nil);
+    assert_eq!(ann.run("PEXPIRE lock:1 90000"), Reply::Int(1));
+    let is_longer = |master: &RedisServer| master.side_wire().run("PTTL lock:1").int() > 60_000;
+    eventually("all have it for longer", || quorum.masters.iter().all(is_longer).then_some(()));
+    let release = "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
+    assert_eq!(ann.call(&["EVAL", release, "1", "lock:1", "bob"]), b":0\r\n");
+    assert_eq!(ann.call(&["EVAL", release, "1", "lock:1", "ann"]), b":1\r\n");
+    eventually("nobody has it", || (quorum.holders("lock:1") == everywhere(None)).then_some(()));
+    assert_eq!(ann.run("SET data 1"), OK());
+    assert_eq!(quorum.holders("data"), [Some("1".to_owned()), None, None]);
+    let refused = ann.run("LOCK.GUARD lock:1 1 SET data 2");
+    assert!(refused.is_error("ERR LOCK.GUARD"), "{refused:?}");
+}
+
+#[test]
+fn who_writes_the_same_value_frees_nobodys_lock() {
+    let quorum = Quorum::start();
+    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    assert_eq!(ann.run("SET lock:1 1 NX PX 60000"), OK());
+    for _ in 0..20 {
+        assert_eq!(bob.run("SET lock:1 1 NX PX 60000"), Reply::Nil);
+        assert_eq!(ann.run("SET lock:1 1 NX PX 60000"), Reply::Nil);
+    }
+    eventually("all have it", || (quorum.holders("lock:1") == everywhere(Some("1"))).then_some(()));
+    assert_eq!(ann.run("SET lock:2 1 NX PXAT 1000"), Reply::Nil, "it would be over");
+}
+
+#[test]
+fn who_does_not_answer_grants_nothing() {
+    let mut quorum = Quorum::start();
+    let acquire = "if redis.call('exists',KEYS[1]) == 0 then return redis.call('set',KEYS[1],ARGV[1],'PX',60000) end";
+    let take = |wire: &mut Wire, who: &str| Reply::parse(&wire.call(&["EVAL", acquire, "1", "lock:1", who]));
+    let mut ann = quorum.lockgate.wire();
+    assert_eq!(take(&mut ann, "ann"), OK());
+    eventually("all have it", || (quorum.holders("lock:1") == everywhere(Some("ann"))).then_some(()));
+    // One has forgotten it, and one is away.
+    quorum.masters[1].side_wire().run("DEL lock:1");
+    quorum.masters[2].kill();
+    let mut bob = quorum.lockgate.wire();
+    let refused = take(&mut bob, "bob");
+    assert!(refused.is_error("UNAVAILABLE"), "{refused:?}");
+}
+
+#[test]
+fn a_library_that_signals_beside_its_lock_frees_it_everywhere() {
+    let quorum = Quorum::start();
+    let mut ann = quorum.lockgate.wire();
+    assert_eq!(ann.run("SET lock:job ann NX"), OK());
+    let release = "redis.call('del',KEYS[2]) redis.call('lpush',KEYS[2],1) redis.call('del',KEYS[1]) return 1";
+    assert_eq!(ann.call(&["EVAL", release, "2", "lock:job", "lock-signal:job"]), b":1\r\n");
+    eventually("nobody has it", || (quorum.holders("lock:job") == everywhere(None)).then_some(()));
+    // More than is read at once.
+    let keys: Vec<String> = (0..3000).map(|number| format!("lock:{number:030}")).collect();
+    assert_eq!(ann.call(&["SET", &keys[2999], "ann", "NX"]), b"+OK\r\n");
+    let names: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+    assert_eq!(ann.call(&names), b":1\r\n");
+    eventually("nobody has it", || (quorum.holders(&keys[2999]) == everywhere(None)).then_some(()));
+}
+
+#[test]
+fn clients_that_come_while_the_first_master_is_away_are_served() {
+    let mut quorum = Quorum::with(ServerKind::Redis82, "", "");
+    assert_eq!(quorum.lockgate.wire().run("SET lock:0 a NX PX 60000"), OK());
+    quorum.masters[0].kill();
+    for (number, line) in
+        ["HELLO 3", "CLIENT SETINFO LIB-NAME x", "CLIENT SETNAME x", "CLIENT ID", "PING", "INFO server", "SELECT 0"]
+            .into_iter()
+            .enumerate()
+    {
+        let mut wire = quorum.lockgate.wire();
+        let said = wire.run(line);
+        assert!(!said.is_error(""), "{line}: {said:?}");
+        assert_eq!(wire.run(&format!("SET lock:new{number} a NX PX 60000")), OK(), "{line}");
+    }
+}
+
+#[test]
+fn a_shutdown_while_the_first_master_is_away_stops_no_other_master() {
+    let mut quorum = Quorum::with(ServerKind::Redis82, "", "when_away = 'error'\n[links]\nhold = '100ms'\n");
+    let mut ann = quorum.lockgate.wire();
+    ann.acquires("job", "ann");
+    quorum.masters[0].kill();
+    eventually("the first master is missed", || {
+        quorum.lockgate.wire().run("GET k").is_error("UNAVAILABLE").then_some(())
+    });
+    assert!(quorum.lockgate.wire().run("SHUTDOWN NOSAVE").is_error("UNAVAILABLE"));
+    for master in &quorum.masters[1..] {
+        assert_eq!(master.wire().run("PING"), Reply::Simple("PONG".into()));
+    }
+}
+
+/// A script of `tests/clients`, to its good end.
+#[track_caller]
+fn counts(command: &mut Command) {
+    let output = command.output().unwrap();
+    let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
+    assert!(output.status.success() && said.contains("counted to 96"), "{command:?}:\n{said}");
+}
+
+#[test]
+fn lock_libraries_lose_no_update() {
+    let quorum = Quorum::start();
+    let (port, scripts) = (quorum.lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
+    let python = tools::target_dir().join("test-venv/bin/python");
+    counts(Command::new(python).arg(scripts.join("python/redis_py_lock.py")).args([&*port, "py", "2"]));
+    counts(Command::new("node").arg(scripts.join("node/redlock.mjs")).args([&*port, "node", "ioredis5"]));
+}
+
+#[test]
+fn twenty_clients_of_two_nodes_never_hold_it_together() {
+    let quorum = Quorum::start();
+    let other = quorum.another("");
+    let (inside, rounds) = (AtomicUsize::new(0), 10);
+    std::thread::scope(|scope| {
+        for number in 0..20 {
+            let (node, inside) = (if number % 2 == 0 { &quorum.lockgate } else { &other }, &inside);
+            scope.spawn(move || {
+                let mut wire = node.wire();
+                let owner = format!("w{number}");
+                for _ in 0..rounds {
+                    let fence = wire.run(&format!("LOCK.ACQUIRE job {owner} TTL 30000 WAIT 60000"));
+                    assert!(matches!(fence, Reply::Int(_)), "{fence:?}");
+                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "somebody else is inside");
+                    std::thread::yield_now();
+                    inside.fetch_sub(1, Ordering::SeqCst);
+                    assert_eq!(wire.run(&format!("LOCK.RELEASE job {owner}")), Reply::Int(1));
+                }
+            });
+        }
+    });
+    eventually("nothing is left", || (quorum.holders("job") == everywhere(None)).then_some(()));
+}
+
+#[test]
+fn locks_are_listed_once_each() {
+    let quorum = Quorum::start();
+    let mut wire = quorum.lockgate.wire();
+    for number in 0..30 {
+        wire.acquires(&format!("job:{number}"), "ann");
+    }
+    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    loop {
+        let page = wire.run(&format!("LOCK.LIST {cursor} COUNT 7"));
+        keys.extend(page.items()[1].items().iter().map(|lock| lock.field("key").text().to_owned()));
+        cursor = page.items()[0].text().to_owned();
+        if cursor == "0" {
+            break;
+        }
+    }
+    keys.sort();
+    keys.dedup_by(|a, b| a == b && panic!("{a} is told twice"));
+    assert_eq!(keys.len(), 30);
+}
+
+/// A quorum that has given its first lock, so that all masters count.
+fn founded() -> Quorum {
+    let quorum = Quorum::start();
+    holds_everywhere(&quorum, "first", "first");
+    quorum
+}
+
+/// Takes a lock that every master has under its final fence. A grant needs only a majority: a master whose link is still being opened can get the
+/// round that raises the fence before the first one, and then ends up without the lock.
+fn holds_everywhere(quorum: &Quorum, key: &str, owner: &str) -> i64 {
+    let mut wire = quorum.lockgate.wire();
+    eventually("all have it", || {
+        let fence = wire.acquires(key, owner);
+        let has_it = |master: &RedisServer| {
+            format!("{:?}", master.side_wire().run(&format!("GET {key}"))).contains(&fence.to_string())
+        };
+        let held = within(Duration::from_secs(3), || quorum.masters.iter().all(has_it).then_some(fence));
+        if held.is_none() {
+            wire.releases(key, owner);
+        }
+        held
+    })
+}
+
+#[track_caller]
+fn await_holder(quorum: &Quorum, key: &str, owner: Option<&str>) {
+    eventually("the masters agree", || {
+        quorum.holders(key).iter().all(|holder| holder.as_deref() == owner).then_some(())
+    });
+}
+
+/// The commands that clients send to `server` about the key `job` while `acts`, without those that scripts run.
+fn requests_about_job(server: &RedisServer, acts: impl FnOnce()) -> usize {
+    let mut monitor = server.side_wire();
+    monitor.run("MONITOR");
+    acts();
+    server.side_wire().run("ECHO counted");
+    let lines = std::iter::repeat_with(|| monitor.reply().text()).take_while(|line| !line.ends_with("\"counted\""));
+    lines.filter(|line| line.contains("\"job\"") && !line.contains(" lua] ")).count()
+}
+
+#[test]
+fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
+    let costs = |server: &RedisServer, wire: &mut Wire| {
+        [
+            requests_about_job(server, || _ = wire.acquires("job", "ann")),
+            requests_about_job(server, || wire.releases("job", "ann")),
+        ]
+    };
+    let server = RedisServer::start();
+    let single = common::Lockgate::before(&server);
+    let mut wire = single.wire();
+    // The first call also loads its script.
+    costs(&server, &mut wire);
+    assert_eq!(costs(&server, &mut wire), [1, 1]);
+    let mut quorum = founded();
+    // Now every round needs the second master, so its requests are the rounds. That the masters are asked at the same time is shown by
+    // `one_that_stands_still_holds_up_nobody`.
+    quorum.masters[2].kill();
+    let (master, mut ann) = (&quorum.masters[1], quorum.lockgate.wire());
+    assert_eq!(costs(master, &mut ann), [2, 1], "a counter that is ahead of the node costs a second round");
+    for _ in 0..10 {
+        assert_eq!(costs(master, &mut ann), [1, 1]);
+    }
+}
+
+#[test]
+fn every_kind_of_write_to_a_lock_key_reaches_all_masters() {
+    writes_reach_all_masters(ServerKind::Valkey91, "DELIFEQ K ann");
+    if ServerKind::Redis88.is_installed() {
+        writes_reach_all_masters(ServerKind::Redis88, "DELEX K IFEQ ann");
+    }
+}
+
+fn writes_reach_all_masters(kind: ServerKind, delete_if_equal: &str) {
+    let quorum = Quorum::with(kind, "", "");
+    let mut ann = quorum.lockgate.wire();
+    let library = "#!lua name=l\nredis.register_function('free', function(keys) return redis.call('del', keys[1]) end)";
+    ann.call(&["FUNCTION", "LOAD", library]);
+    let digest = Reply::parse(&ann.call(&["SCRIPT", "LOAD", "return redis.call('del', KEYS[1])"])).text();
+    let by_digest = format!("EVALSHA {digest} 1 K");
+    let deletes =
+        ["DEL K", "UNLINK K", "GETDEL K", delete_if_equal, "EXPIRE K 0", "PEXPIREAT K 1", "FCALL free 1 K", &by_digest];
+    let changes = ["SET K bob XX", "SET K bob keepttl", "SET K bob IFEQ ann"];
+    let all = deletes.map(|line| (line, None)).into_iter().chain(changes.map(|line| (line, Some("bob"))));
+    for (number, (line, holder)) in all.enumerate() {
+        let key = format!("lock:{number}");
+        assert_eq!(ann.run(&format!("SET {key} ann NX PX 60000")), OK());
+        await_holder(&quorum, &key, Some("ann"));
+        let reply = ann.run(&line.replace(" K", &format!(" {key}")));
+        assert!(!reply.is_error(""), "{line}: {reply:?}");
+        await_holder(&quorum, &key, holder);
+    }
+}
+
+#[test]
+fn a_deadlock_needs_each_of_its_locks_on_a_majority() {
+    let mut quorum = founded();
+    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    holds_everywhere(&quorum, "job", "ann");
+    assert_eq!(bob.run("SET lock:1 v1 NX PX 60000"), OK());
+    await_holder(&quorum, "lock:1", Some("v1"));
+    assert_eq!(bob.run("DEL lock:1"), Reply::Int(1));
+    await_holder(&quorum, "lock:1", None);
+    // One master has missed that release, and another cannot say that it got it.
+    quorum.masters[0].side_wire().run("SET lock:1 v1 PX 60000");
+    quorum.masters[2].kill();
+    bob.waits_for("job", "bob");
+    eventually("bob waits", || (ann.run("LOCK.QUEUE job").items().len() == 1).then_some(()));
+    assert_eq!(ann.run("LOCK.ACQUIRE lock:1 ann WAIT 1000"), Reply::Nil);
+    bob.still_waits();
+    // Two masters make it a hold.
+    quorum.masters[1].side_wire().run("SET lock:1 v1 PX 60000");
+    let reply = ann.run("LOCK.ACQUIRE lock:1 ann WAIT 60000");
+    assert!(reply.is_error("DEADLOCK"), "{reply:?}");
+}
+
+#[test]
+fn five_masters_bear_the_loss_of_two_and_persistent_ones_count_at_once() {
+    let start = |_| RedisServer::start_with(ServerKind::Redis70, &["--appendonly", "yes"]);
+    let mut quorum = Quorum::of((0..5).map(start).collect(), "persistent=1", "");
+    let first = holds_everywhere(&quorum, "job", "ann");
+    quorum.masters[3..].iter_mut().for_each(RedisServer::kill);
+    // Through another node than the one that gave it.
+    quorum.another("").wire().releases("job", "ann");
+    quorum.masters[2].shut_down();
+    quorum.masters[2].restart();
+    assert!(quorum.lockgate.wire().run("LOCK.ACQUIRE job bob WAIT 15000").int() > first);
+}

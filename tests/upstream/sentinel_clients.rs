@@ -1,0 +1,80 @@
+//! Clients that ask Sentinels for their master, pointed at Lockgate: they stay with it, and hear of no server behind it.
+
+use crate::common;
+use crate::common::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools};
+use std::process::Command;
+
+/// The script's output; it has to end well.
+#[track_caller]
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
+    assert!(output.status.success(), "{command:?}:\n{said}");
+    said
+}
+
+#[test]
+fn unmodified_clients_stay_with_lockgate() {
+    let server = RedisServer::start();
+    let lockgate = Lockgate::before(&server);
+    let (port, scripts) = (lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
+    for library in ["ioredis5", "ioredis6", "redis"] {
+        let said = run(Command::new("node").arg(scripts.join("node/sentinels.mjs")).args([&*port, "orders", library]));
+        assert!(said.contains("holds it"), "{said}");
+    }
+    let python = tools::target_dir().join("test-venv/bin/python");
+    for protocol in ["2", "3"] {
+        let script = scripts.join("python/sentinels.py");
+        assert!(run(Command::new(&python).arg(script).args([&*port, "mymaster", protocol])).contains("holds it"));
+    }
+}
+
+#[test]
+fn other_nodes_are_the_other_sentinels() {
+    let server = RedisServer::start();
+    let (a, b) = (Lockgate::before(&server), Lockgate::before(&server));
+    let mut wire = a.wire();
+    let port = b.port().to_string();
+    eventually("the other node is told", || {
+        let others = wire.run("SENTINEL SENTINELS mymaster");
+        let first = others.items().first().cloned()?;
+        first.items().contains(&Reply::bulk(&port)).then_some(())
+    });
+    let own = [Reply::bulk("127.0.0.1"), Reply::bulk(a.port().to_string())];
+    assert_eq!(wire.run("SENTINEL get-master-addr-by-name anything").items(), own);
+    assert_eq!(wire.run("SENTINEL replicas mymaster").items(), []);
+}
+
+#[test]
+fn no_address_of_the_upstream_is_told() {
+    for kind in ServerKind::ALL {
+        let server = RedisServer::start_with(kind, &[]);
+        let replica = RedisServer::start_with(kind, &["--replicaof", "127.0.0.1", &server.port().to_string()]);
+        let lockgate = Lockgate::before_with(&server, "nodes.announce = 'locks.example:7000'");
+        eventually("the replica is there", || {
+            let info = server.side_wire().run("INFO replication").text().to_owned();
+            info.contains("state=online").then_some(())
+        });
+        for mut wire in [lockgate.wire(), lockgate.wire3()] {
+            let info = wire.run("INFO replication");
+            let told = info.text();
+            assert!(told.contains("slave0:ip=locks.example,port=7000,state=online"), "{kind:?}: {told}");
+            let role = wire.run("ROLE");
+            let port = replica.port().to_string();
+            assert!(!told.contains(&port) && !format!("{role:?}").contains(&port), "{kind:?}: {role:?}");
+            wire.send(
+                &[&["MULTI"][..], &["ROLE"], &["INFO"], &["INFO", "all", "lockgate"], &["EXEC"]]
+                    .map(common::command)
+                    .concat(),
+            );
+            wire.frames(4);
+            let queued = wire.reply();
+            assert_eq!(queued.items()[0].items()[2].items()[0].items()[1].text(), "7000", "{kind:?}");
+            for info in [queued.items()[1].text(), queued.items()[2].text(), wire.run("INFO all lockgate").text()] {
+                assert!(info.contains("tcp_port:7000") && !info.contains("=127.0.0.1"), "{kind:?}: {info}");
+            }
+            let told = wire.run("SENTINEL get-master-addr-by-name mymaster");
+            assert_eq!(told.items(), [Reply::bulk("locks.example"), Reply::bulk("7000")]);
+        }
+    }
+}
