@@ -1,5 +1,6 @@
 """The report: what a run found, as Markdown."""
 
+import re
 from pathlib import Path
 
 from . import targets as judged
@@ -18,6 +19,8 @@ LABELS = {kind.name: kind.label for kind in KINDS}
 def write_between_marks(page: Path, text: str, begins: str = BEGIN, ends: str = END) -> None:
     """Replaces what stands between the marks and leaves the rest of the page as it is."""
     old = page.read_text()
+    # The targets are printed for whoever runs the benchmark. The docs get only the measurements.
+    text = re.sub(r"### (Figures to reach|Targets)\n\n(\|.*\n)+\n*", "", text + "\n")
     before, begin, rest = old.partition(begins)
     _, end, after = rest.partition(ends)
     if not begin or not end:

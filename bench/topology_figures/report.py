@@ -31,6 +31,10 @@ def markdown(about: dict, loads: dict, failovers: list[dict]) -> str:
         f"{about['date']}, {about['cpu']}, {about['memory']}, {about['system']}.\n"
         f"Lockgate at commit {about['commit']}. {len(failovers)} rounds, medians.",
         table("Targets", ("figure", "target", "measured", "reached"), _targets(loads, failovers)),
+        table("Sentinel failover", ("seconds to the first grant", ""), [
+            ("from the kill, median", f"{median(one['granted_s'] for one in failovers):.2f}"),
+            ("from Sentinel's `+promoted-slave`, at most", f"{max(one['granted_s'] - one['promoted_s'] for one in failovers):.2f}"),
+        ]),
         table("Per request", ("", "requests/s", "proxy CPU, µs", "CPU of all masters, µs", "upstream commands"), measured),
         table("Cores needed, extrapolated", ("", "Lockgate", "each master"), sizing),
     ])

@@ -384,7 +384,7 @@ impl World {
             Due::Runs { node, life, script, fate, tag, floor, master } => {
                 // What was on its way to a master that is no more is lost.
                 // So is, for our purposes, what comes behind a FLUSHALL and was sent before its node heard how far fences are: it would
-                // give one below them (life 705468; docs/open-points.md).
+                // give one below them (life 705468; docs/locks.md, "Corner cases").
                 let is_outdated = self.upstream.counter == 0 && floor.0 < self.nodes[node].floor;
                 let is_lost = (master != self.master || is_outdated) && fate != Fate::NeverSent;
                 let fate = if is_lost { Fate::LosesScript } else { fate };
