@@ -151,6 +151,8 @@ impl Client {
     /// Two or three keys, `meant` among them where one is.
     pub(super) async fn acquires_all(&mut self, owner: Vec<u8>, meant: Option<&[u8]>) {
         let (mut keys, (ttl_ms, wait_ms)) = (self.world.plan.keys.clone(), self.times());
+        // A call that aims at a short-lived state is rare enough; without this, hardly any of them would be a try.
+        let wait_ms = if meant.is_some() && ttl_ms.is_multiple_of(2) { 0 } else { wait_ms };
         self.dice.shuffle(&mut keys);
         if let Some(at) = keys.iter().position(|key| Some(&key[..]) == meant) {
             keys.swap(0, at);
