@@ -66,11 +66,15 @@ pub(super) enum ReleaseOutcome {
 
 impl LockTarget {
     /// Releases the lock, or ends the wait for it. Uses `client` if there is one, and retries on new connections until `until`.
-    pub fn release(&self, mut client: Option<Client>, until: Instant) -> ReleaseOutcome {
+    /// With a `fence`, the event and the audit record of the release name it.
+    pub fn release(&self, mut client: Option<Client>, fence: Option<i64>, until: Instant) -> ReleaseOutcome {
+        let fence = fence.map(|fence| fence.to_string());
+        let mut words: Vec<&[u8]> = vec![b"LOCK.RELEASE", self.exec.key.as_bytes(), self.owner.as_bytes()];
+        words.extend(fence.iter().flat_map(|fence| [b"FENCE", fence.as_bytes()]));
         let mut is_retry = false;
         loop {
             let release = |mut client: Client| {
-                client.send(&[b"LOCK.RELEASE", self.exec.key.as_bytes(), self.owner.as_bytes()])?;
+                client.send(&words)?;
                 client.reply(until)
             };
             let reply = client.take().map_or_else(|| self.place.connect(MOVES_WITHIN), Ok).and_then(release);

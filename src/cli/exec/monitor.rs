@@ -21,24 +21,28 @@ const EXTENSIONS_PER_LEASE: u32 = 10;
 /// Runs until the lock is released, which closing the other end of `job_running` asks for.
 pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_running: &PipeReader) {
     let send = |event| drop(events.send(event));
-    let release = |client| send(SupervisorEvent::Released(target.release(client, Instant::now() + ANSWER_MAX)));
+    let release =
+        |client, fence| send(SupervisorEvent::Released(target.release(client, fence, Instant::now() + ANSWER_MAX)));
     let lock = match line::acquire(target, job_running) {
         Ok(lock) => lock,
-        Err(NoLock::Cancelled) => return release(None),
+        Err(NoLock::Cancelled) => return release(None, None),
         Err(why) => return send(SupervisorEvent::NotAcquired(why)),
     };
     send(SupervisorEvent::Acquired { fence: lock.fence });
     let mut monitor = LeaseMonitor::new(target, lock);
-    let client = match monitor.watch(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
-        // With replies outstanding, the next one would not be that of the release.
-        Ok(()) => monitor.skip_replies().ok().map(|()| monitor.lock.client),
+    match monitor.watch(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
+        Ok(()) => {
+            let fence = monitor.lock.fence;
+            // With replies outstanding, the next one would not be that of the release.
+            release(monitor.skip_replies().ok().map(|()| monitor.lock.client), Some(fence));
+        }
         Err(loss) => {
             send(SupervisorEvent::Lost(loss));
             let _ = io::copy(&mut &*job_running, &mut io::sink());
-            None
+            // A reconnection may have taken the lock again under another fence.
+            release(None, None);
         }
-    };
-    release(client);
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

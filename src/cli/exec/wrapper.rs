@@ -57,7 +57,7 @@ pub(super) fn run(exec: &Exec, place: impl FnOnce() -> Result<ServerPlace, ExitC
         kill_orphans(supervisor, &inherited);
         if let Ok(place) = place() {
             let target = LockTarget { exec: exec.clone(), place, owner };
-            target.release(None, Instant::now() + RELEASE_TIMEOUT);
+            target.release(None, None, Instant::now() + RELEASE_TIMEOUT);
         }
         return Ok(failure(&format!("the supervisor of '{}' died; the command was killed", escaped(&exec.key))));
     }
