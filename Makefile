@@ -69,7 +69,7 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 		tests/suites/compare.sh target/suites/relay target/release/lockgate
 	UNITS=redis-py-cluster EXPECTED=tests/suites/expected-cluster.txt \
 		tests/suites/compare.sh target/suites/cluster target/release/lockgate
-	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test proxy through_lockgate
+	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test proxy differential::random_conversations_are_the_same_through
 	LOCKGATE_SEEDS=$(LIVES) $(CARGO) test --release --locked --lib no_life_of_a_lock
 	LOCKGATE_SEEDS=$(TOPOLOGY_LIVES) $(CARGO) test --release --locked --lib -- no_life_with no_short_life
 	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked --lib proxy::simulation
