@@ -140,7 +140,8 @@ impl Store {
             }
             value = higher;
         }
-        let was_too_slow = has_won && !is_valid(&draft.lease, begun.elapsed(), self.upstream_us() / 1000);
+        // Judged by the first round: a lease that ends before the second one makes that round fail.
+        let was_too_slow = have_won(&votes) && !is_valid(&draft.lease, begun.elapsed(), self.upstream_us() / 1000);
         let stands = has_won && !was_too_slow;
         if !stands {
             is_gone &= self.put_back(masters, &key, &votes, (ends, &value), draft, replaces).await;

@@ -21,6 +21,24 @@ fn a_majority_that_answers_after_the_lease_grants_nothing() {
 }
 
 #[test]
+fn a_lease_that_ends_between_two_rounds_is_named_as_the_reason() {
+    let masters = [(); 3].map(|()| RedisServer::start());
+    let relays = masters.each_ref().map(|master| crate::common::relay::Relay::before(vec![master.addr()]));
+    let url = format!("redis-quorum://{}", relays.each_ref().map(|relay| relay.addr().to_string()).join(","));
+    let lockgate = crate::common::Lockgate::serve(&["--upstream", &url], Some("workers = 1"));
+    let mut ann = lockgate.wire();
+    ann.acquires("warm", "ann");
+    // A master without its counter asks for a higher fence, which takes a second round.
+    for master in &masters {
+        let mut wire = master.side_wire();
+        wire.run("KEYS lockgate:fence*").items().iter().for_each(|key| drop(wire.run(&format!("DEL {}", key.text()))));
+    }
+    relays.iter().for_each(|relay| relay.delay_replies(Duration::from_millis(300)));
+    let reply = ann.run("LOCK.ACQUIRE job ann TTL 100");
+    assert!(reply.is_error("UNAVAILABLE the lease of 'job' ran out"), "{reply:?}");
+}
+
+#[test]
 fn an_extension_needs_a_majority_and_restores_the_lock_on_a_master_that_answers_last() {
     let mut quorum = founded();
     let (fence, mut ann) = (holds_everywhere(&quorum, "job", "ann"), quorum.lockgate.wire());

@@ -72,6 +72,13 @@ fn is_out_of_nowhere(call: &Call, calm: &Calm) -> bool {
     if error.contains("no longer has this grant") {
         return false;
     }
+    // A quorum grants nothing if the call has taken its whole lease, less 1 % and 2 ms.
+    if let Op::Acquire { ttl_ms, .. } | Op::AcquireAll { ttl_ms, .. } | Op::SetNx { ttl_ms, .. } = call.op
+        && error.contains("ran out before a majority")
+        && call.until_us - call.from_us + 4000 >= ttl_ms * 990
+    {
+        return false;
+    }
     !NO_FAULTS.iter().any(|no_fault| error.contains(no_fault)) && calm.holds(call.from_us, call.until_us)
 }
 

@@ -327,6 +327,16 @@ fn a_lock_left_with_somebody_who_was_refused_is_caught() {
     story(Outcome::Error("UNAVAILABLE".into())).fails_by("an error out of nowhere");
 }
 
+#[test]
+fn a_quorum_may_say_that_a_lease_ran_out_only_if_the_call_took_that_long() {
+    let story = |took_ms| {
+        let error = Outcome::Error("UNAVAILABLE the lease of 'k' ran out before a majority of masters replied".into());
+        Story::begins().call("ann", asks(100, 0), 0, took_ms, error)
+    };
+    story(100).passes();
+    story(50).fails_by("an error out of nowhere");
+}
+
 // ---- Fences.
 
 #[test]
