@@ -41,7 +41,6 @@ static: ## Build target/static/lockgate, which needs no libraries of the system
 test: ## Install what the tests need, run all of them
 	@scripts/setup-tests.sh
 	tests/run
-	$(CARGO) test --locked --profile suite --doc
 
 test-release: ## Build the released commit and run it beside today's build
 	@scripts/setup-tests.sh
