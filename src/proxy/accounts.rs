@@ -1,5 +1,5 @@
-//! Users of Lockgate's own, one set for the whole process: where they come from, who changes them, and what the upstream has told that their
-//! rules name. Sessions keep a copy until [`Accounts::version`] grows.
+//! The process-wide set of Lockgate's own ACL users: loading, changing and saving them, and resolving their rules against the upstream's
+//! command table. Sessions cache a copy until [`Accounts::version`] increases.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -21,17 +21,16 @@ use crate::protocol::frame;
 use crate::upstream::dial::{Credentials, Mirrored};
 use crate::upstream::facts::RawFacts;
 
-/// As many databases as a server has that was not set up otherwise.
+/// Redis's default number of databases.
 const DATABASES: u32 = 16;
 
-/// Where users come from.
 enum UserSource {
     File(PathBuf),
-    /// Lines of the configuration.
+    /// The `acl.users` setting.
     Lines,
 }
 
-/// All users of the process, and what was refused to them.
+/// The ACL users of the process and the `ACL LOG`.
 pub struct Accounts {
     state: Mutex<AccountsState>,
     version: AtomicU64,
@@ -39,33 +38,33 @@ pub struct Accounts {
     source: UserSource,
     is_passthrough: bool,
     has_learned: AtomicBool,
-    /// Rings when the upstream has told of its commands.
+    /// Notified when the upstream's command table has been loaded.
     learned: Notify,
     clock: WallClock,
     registry: Arc<Registry>,
-    /// Users upstream whose rules nobody has any more.
+    /// Mirror users on the upstream whose rules no Lockgate user has any more.
     pub(super) outdated: OutdatedUsers,
 }
 
 struct AccountsState {
     users: Arc<Users>,
     log: Log,
-    /// What the users were made of, as long as nobody has changed them since.
+    /// The source text of `users`; `None` after `ACL SETUSER` or `ACL DELUSER`.
     text: Option<Vec<u8>>,
-    /// Lines that were read last.
+    /// The last value of `acl.users` that was read.
     lines: String,
 }
 
-/// What came of `ACL …`.
+/// The result of an `ACL` command.
 pub struct AclOutcome {
-    /// A whole frame.
+    /// A complete RESP frame.
     pub reply: Vec<u8>,
-    /// Users that are gone.
+    /// Names of the users that the command removed.
     pub gone: Vec<Box<[u8]>>,
 }
 
 impl Accounts {
-    /// Those that `config` names; `None` where it names none. What cannot be read lets nobody in.
+    /// Loads the configured users; `None` if there are none. If loading fails, all clients are rejected.
     pub fn of(config: &Config, clock: WallClock, registry: &Arc<Registry>) -> Option<Arc<Accounts>> {
         let acl = &config.acl;
         if !acl.has_users() {
@@ -101,7 +100,7 @@ impl Accounts {
         }))
     }
 
-    /// Grows with every change: a copy of the users is good for as long as this stays.
+    /// Increases with every change. A cached copy of the users is valid while the version is unchanged.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -112,27 +111,26 @@ impl Accounts {
         (self.version(), state.users.clone())
     }
 
-    /// All users as they are now.
     pub fn users(&self) -> Arc<Users> {
         self.state().users.clone()
     }
 
-    /// How many databases the upstream has.
+    /// The upstream's number of databases.
     pub fn databases(&self) -> u32 {
         self.databases.load(Ordering::Relaxed)
     }
 
-    /// Each user acts upstream as itself, which knows it, too.
+    /// Whether each user authenticates to the upstream with its own credentials.
     pub fn is_passthrough(&self) -> bool {
         self.is_passthrough
     }
 
-    /// The upstream has told of its commands.
+    /// Whether the upstream's command table has been loaded.
     pub fn has_learned(&self) -> bool {
         self.has_learned.load(Ordering::Acquire)
     }
 
-    /// Resolves when it has.
+    /// Waits until the upstream's command table has been loaded.
     pub async fn learned(&self) {
         let learned = self.learned.notified();
         if !self.has_learned() {
@@ -140,7 +138,7 @@ impl Accounts {
         }
     }
 
-    /// The upstream tells of its commands: rules hold for these from now on.
+    /// Applies the upstream's command table, version and database count, and resolves the ACL rules against them.
     pub fn learns(&self, told: &RawFacts<'_>) {
         self.databases.store(told.databases, Ordering::Relaxed);
         let dialect = dialect_of(told.server);
@@ -159,7 +157,7 @@ impl Accounts {
         self.learned.notify_waiters();
     }
 
-    /// `ACL …`, for the client `id`, which is told before it has to go.
+    /// Runs an `ACL` command for client `id`. If the command deletes that client's own user, the client stays connected to get the reply.
     pub fn acl(&self, args: &[&[u8]], asker: AclAsker<'_>, id: u64) -> AclOutcome {
         let now_ms = self.clock.unix_us() / 1000;
         let mut state = self.state();
@@ -202,7 +200,7 @@ impl Accounts {
         }
     }
 
-    /// SIGHUP: the file is read again, and lines of the configuration where they are others.
+    /// Handles SIGHUP: reloads the ACL file, or `acl.users` if that setting has changed.
     pub fn reloads(&self, acl: &Acl) {
         let is_as_before = self.state().lines == acl.users.text();
         let outcome = match &self.source {
@@ -254,17 +252,18 @@ impl Accounts {
         write_whole(path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
-    /// A refusal, for `ACL LOG`.
+    /// Records a denial in the `ACL LOG`.
     pub fn notes(&self, reason: Reason, context: Context, object: &[u8], user: &[u8], client: &[u8]) {
         let now_ms = self.clock.unix_us() / 1000;
         self.state().log.add(now_ms, reason, context, object, user, client);
     }
 
-    /// `user` as it is to act upstream, where that has to judge what its scripts do. `service` are Lockgate's own credentials there.
+    /// Builds the mirror of `user`, with which the upstream authorizes the commands in the user's scripts. `service` is Lockgate's own
+    /// upstream credentials.
     pub fn mirrored(&self, users: &Users, user: &User, service: Option<&Credentials>) -> Mirrored {
         let Mirror { name, rules } = Mirror::of(user, users);
         self.outdated.is_made(&name);
-        // The same on all nodes that have the same users, and nobody else's to guess.
+        // The password is the same on all nodes with the same users, and cannot be guessed by clients.
         let mut secret = name.clone();
         secret.extend(service.map(|service| service.password.as_slice()).unwrap_or_default());
         user.passwords().for_each(|hash| secret.extend(hash.into_bytes()));
@@ -277,7 +276,7 @@ impl Accounts {
         Mirrored { credentials: Credentials { user: Some(name), password }, made_by }
     }
 
-    /// Sessions are to look at the users again, which were `before`.
+    /// Increments the version and wakes all sessions so that they reload the users. `before` is the previous set.
     fn has_changed(&self, state: MutexGuard<'_, AccountsState>, before: &Users) {
         if !self.is_passthrough {
             self.outdated.change(before, &state.users);
@@ -287,7 +286,7 @@ impl Accounts {
         self.registry.all().iter().for_each(|card| card.wake());
     }
 
-    /// Closes the connections of users that are gone, but for that of the client who has brought it about.
+    /// Disconnects the clients of deleted users, except the client that deleted them.
     fn end(&self, gone: &[Box<[u8]>], but: Option<u64>) {
         if gone.is_empty() {
             return;
@@ -306,7 +305,7 @@ impl Accounts {
 }
 
 impl AccountsState {
-    /// The same users before an upstream with other commands.
+    /// Resolves the users' rules against another command table.
     fn relearn(&mut self, catalog: Arc<Catalog>, dialect: Dialect, name: &str) {
         let as_written = self.text.as_ref().map(|text| Users::load(text, name, catalog.clone(), dialect));
         self.users = match as_written {
@@ -327,7 +326,7 @@ impl AccountsState {
 }
 
 impl UserSource {
-    /// As errors name it.
+    /// The name shown in error messages.
     fn name(&self) -> String {
         match self {
             UserSource::File(path) => path.display().to_string(),
@@ -351,7 +350,7 @@ fn lossy(text: Vec<u8>) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// What nobody can guess: each call of the system's own dice gives 32 bytes.
+/// Returns `count` bytes from the system's secure random source. Aborts the process if that fails.
 fn secret_bytes(count: usize) -> Vec<u8> {
     let mut bytes = vec![0; count];
     if rustls::crypto::ring::default_provider().secure_random.fill(&mut bytes).is_err() {
@@ -361,7 +360,7 @@ fn secret_bytes(count: usize) -> Vec<u8> {
     bytes
 }
 
-/// All of `text` takes the place of what the file held, or nothing does.
+/// Replaces the file atomically, keeping its permissions.
 fn write_whole(path: &Path, text: &[u8]) -> std::io::Result<()> {
     let mode = std::fs::metadata(path).map_or(0o600, |before| before.permissions().mode());
     let mut beside = path.as_os_str().to_owned();
@@ -377,7 +376,7 @@ fn write_whole(path: &Path, text: &[u8]) -> std::io::Result<()> {
     written().inspect_err(|_| drop(std::fs::remove_file(&beside)))
 }
 
-/// How a server keeps users, by its `INFO server`.
+/// Derives the server's ACL dialect from its `INFO server` reply.
 fn dialect_of(info: &[u8]) -> Dialect {
     let text = String::from_utf8_lossy(info);
     let version = |field: &str| {

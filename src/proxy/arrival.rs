@@ -1,5 +1,4 @@
-//! From the door to a session: whose connection it is (by a PROXY header, where one is to come), whether there is room for it, and the
-//! handshake that it may have to begin with.
+//! The steps between accepting a connection and starting its session: the PROXY header, the connection limits and the TLS handshake.
 
 use std::future::{Future, pending};
 use std::io;
@@ -21,18 +20,18 @@ use crate::protocol::proxy_header::{self, Header, Source};
 use crate::tls::ServerTls;
 use crate::upstream::socket::Socket;
 
-/// What is asked of those who come.
+/// Requirements for new client connections.
 #[derive(Debug, Default)]
 pub struct DoorRules {
-    /// TLS for clients, where it is spoken.
+    /// `None` if there is no TLS listener.
     pub tls: Option<Arc<ServerTls>>,
-    /// A client may take so long to shake hands; zero is for ever.
+    /// Time limit for the PROXY header and for the TLS handshake; zero means no limit.
     pub handshake_timeout: Duration,
-    /// Connections from these begin with a PROXY header.
+    /// Connections from these networks must start with a PROXY header.
     pub behind_proxies: Option<Networks>,
 }
 
-/// A client has connected, in the clear and by itself.
+/// Starts a session for a connection that has neither TLS nor a PROXY header.
 pub fn admit(worker: &Rc<Worker>, socket: Socket) {
     let origin = origin_of(&socket);
     if let Some((socket, member)) = registered(worker, socket, origin, true) {
@@ -40,7 +39,7 @@ pub fn admit(worker: &Rc<Worker>, socket: Socket) {
     }
 }
 
-/// Somebody is at the door.
+/// Handles a newly accepted connection.
 pub fn welcome(worker: &Rc<Worker>, arrival: Arrival) {
     let is_proxied =
         |socket: &Socket| worker.door().behind_proxies.as_ref().is_some_and(|trusted| names(trusted, socket));
@@ -53,7 +52,7 @@ pub fn welcome(worker: &Rc<Worker>, arrival: Arrival) {
     }
 }
 
-/// All that has to be said before a session can begin.
+/// Reads the PROXY header and completes the TLS handshake where required, then serves the session.
 async fn introduce(worker: Rc<Worker>, arrival: Arrival) {
     let (socket, is_tls) = match arrival {
         Arrival::Plain(socket) => (socket, false),
@@ -102,7 +101,7 @@ async fn in_time<T>(worker: &Worker, doing: impl Future<Output = io::Result<T>>)
     }
 }
 
-/// Whom the header at the front of the connection names. Nothing behind it is read.
+/// Reads the PROXY header and returns the source that it names. Reads nothing past the header.
 async fn announced(socket: &Socket) -> io::Result<Source> {
     let mut header = Vec::new();
     loop {
@@ -119,7 +118,7 @@ async fn announced(socket: &Socket) -> io::Result<Source> {
     }
 }
 
-/// A card for the client; without one it is turned away, with a word where `may_speak`.
+/// Adds the client to the registry. If a limit is reached, closes the connection, with an error reply if `can_reply` is set.
 fn registered(worker: &Rc<Worker>, socket: Socket, origin: ClientOrigin, may_speak: bool) -> Option<(Socket, Member)> {
     if let Err(error) = socket.tune(worker.client_timeout()) {
         tracing::debug!(%error, "a client disconnected immediately");
@@ -141,7 +140,7 @@ fn reject(socket: Socket, why: TurnedAway, address: Option<IpAddr>, may_speak: b
     is_turned_away(why, address);
     if may_speak {
         let (_, writer) = socket.split();
-        // A fresh socket takes a line this short, or its peer is gone.
+        // A line this short always fits in a new socket's buffer, so the write fails only if the peer has disconnected.
         let _ = writer.try_write(format!("-ERR {why}\r\n").as_bytes());
     }
 }
@@ -163,11 +162,11 @@ fn is_turned_away(why: TurnedAway, address: Option<IpAddr>) {
     }
 }
 
-/// Shakes hands: the encrypted connection, and the user that its client's certificate names.
+/// Performs the TLS handshake. Returns the encrypted socket and the user named by the client's certificate.
 async fn secured(worker: &Worker, socket: Socket, member: &Member) -> Option<(Socket, Option<String>)> {
     let (Socket::Tcp(stream), Some(tls)) = (socket, &worker.door().tls) else { return None };
     let handshake = shakes_hands(tls, stream);
-    // It may be killed, and the drain does not wait for it.
+    // `CLIENT KILL` and draining both abort the handshake.
     let is_unwanted = std::future::poll_fn(|cx| {
         member.card.set_waker(cx.waker());
         let may_close = || worker.drain().is_none_or(|drain| drain.may_close(member.card.since.elapsed(), None));

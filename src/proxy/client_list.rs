@@ -1,5 +1,5 @@
-//! What `CLIENT LIST` and `CLIENT INFO` say of a client, in the words of the upstream in use, and whom the filters of `CLIENT LIST` and
-//! `CLIENT KILL` mean. Whether a filter exists and is well formed the upstream has judged before.
+//! Formats `CLIENT LIST` and `CLIENT INFO` lines with the upstream's fields, and evaluates the filters of `CLIENT LIST` and `CLIENT KILL`.
+//! The upstream has already validated the filters.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use super::registry::{Card, FieldNames};
 use crate::commands::client::integer;
 use crate::domain::Resp;
+use crate::testing::injected_bug;
 
-/// The fields of an upstream that has not listed anybody yet, those of Redis 7.0.
+/// The fields of Redis 7.0, used until the upstream's own `CLIENT LIST` has been seen.
 const FIELDS: [&str; 28] = [
     "id",
     "addr",
@@ -41,48 +42,50 @@ const FIELDS: [&str; 28] = [
     "resp",
 ];
 
-/// Filters that [`Filters::read`] knows, all but `SKIPME`.
+/// The filters that [`Filters::parse`] supports, except `SKIPME`.
 const FILTERS: [&str; 14] = [
     "id", "type", "addr", "laddr", "user", "maxage", "idle", "flags", "name", "lib-name", "lib-ver", "db", "capa", "ip",
 ];
 
-/// The names of the fields in the first line of an upstream's `CLIENT LIST`; `None` where it lists nobody.
+/// Returns the field names in the first line of an upstream's `CLIENT LIST` reply; `None` if the reply is empty.
 pub fn fields_of(listed: &[u8]) -> Option<FieldNames> {
     let line = listed.split(|byte| *byte == b'\n').next().filter(|line| !line.is_empty())?;
     Some(parts(line).map(|(name, _)| name.into()).collect())
 }
 
-/// A client as it can be listed.
+/// One client in `CLIENT LIST`.
 pub struct Listed {
     card: Arc<Card>,
-    /// What the upstream says of the link that only this client is on; `None` where it has none, or the upstream did not say.
+    /// The upstream's `CLIENT LIST` line for the client's dedicated link; `None` if there is no such link or line.
     link: Option<Box<[u8]>>,
 }
 
 impl Listed {
-    /// All that can be told of a client on shared links.
+    /// Creates the entry for a client that uses shared links.
     pub fn without_link(card: Arc<Card>) -> Listed {
         Listed { card, link: None }
     }
 
-    /// The clients with what the upstream has `listed` of their links; of each the number by which it was asked for.
+    /// Pairs each client with its link's line in the upstream's `CLIENT LIST` reply. Each client comes with the upstream ID that its link
+    /// had when the request was sent.
     pub fn with_links(asked: Vec<(Arc<Card>, u64)>, listed: &[u8]) -> Vec<Listed> {
         let lines: HashMap<u64, &[u8]> =
             listed.split(|byte| *byte == b'\n').filter_map(|line| Some((number_of(line)?, line))).collect();
         let with_link = |(card, link): (Arc<Card>, u64)| {
-            // One that was given back meanwhile is another client's, or nobody's.
+            // A link that was returned to the pool meanwhile no longer belongs to this client.
             let line = lines.get(&link).filter(|_| card.upstream_id() == link);
             Listed { card, link: line.map(|line| Box::from(*line)) }
         };
         asked.into_iter().map(with_link).collect()
     }
 
-    /// What the upstream has said of its link at the moment that counts.
+    /// Replaces the link's line with one that was captured at the relevant moment.
     pub fn was(&mut self, line: &[u8]) {
         self.link = Some(line.into());
     }
 
-    /// Where the upstream has said nothing of that moment: it was in a transaction of so many commands, Lockgate's own included.
+    /// Rewrites the link's line to show an open transaction with `queued` commands, including Lockgate's own. Used when no line was
+    /// captured at that moment.
     pub fn was_queueing(&mut self, queued: u64) {
         let Some(link) = &self.link else { return };
         let mut line = Vec::new();
@@ -97,12 +100,11 @@ impl Listed {
         self.link = Some(line.into());
     }
 
-    /// The client.
     pub fn card(&self) -> &Arc<Card> {
         &self.card
     }
 
-    /// As `CLIENT LIST` shows it, with the fields that the upstream shows. What is not known is 0.
+    /// Appends the client's `CLIENT LIST` line with the upstream's fields. Unknown fields are shown as 0.
     pub fn line(&self, fields: Option<&[Box<[u8]>]>, out: &mut Vec<u8>) {
         if let Some(link) = &self.link {
             return out.extend(own_line(&self.card, link));
@@ -125,7 +127,7 @@ impl Listed {
         }
     }
 
-    /// After a refused `HELLO`, only the upstream may know who the client is.
+    /// After a refused `HELLO`, only the upstream may know the client's user.
     fn is_user(&self, name: &[u8]) -> bool {
         let link = self.link.as_deref().filter(|_| self.card.is_doubted.load(Ordering::Relaxed));
         link.and_then(|link| value_of(link, b"user"))
@@ -140,11 +142,11 @@ impl Listed {
     }
 }
 
-/// What `CLIENT INFO` says, and `CLIENT LIST` of who has an own link: the upstream's line of the link that the client is on, with what
-/// Lockgate knows of the client's own connection.
+/// Merges the upstream's line for a link with Lockgate's data about the client's connection. Used for `CLIENT INFO`, and for clients with a
+/// dedicated link in `CLIENT LIST`.
 pub fn own_line(card: &Card, upstream: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    // Until the upstream was asked it alone knows who this is.
+    // While the identity is unverified, only the upstream's values for the user and name are reliable.
     let is_doubted = card.is_doubted.load(Ordering::Relaxed);
     for (at, (name, value)) in parts(upstream.trim_ascii_end()).enumerate() {
         let own = match name {
@@ -161,24 +163,23 @@ pub fn own_line(card: &Card, upstream: &[u8]) -> Vec<u8> {
     out
 }
 
-/// How many commands are queued, without those that Lockgate has put between; `None` where there are none of these.
+/// Returns the number of queued commands without Lockgate's markers; `None` if there are no markers.
 fn without_markers(card: &Card, queued: &[u8]) -> Option<Vec<u8>> {
     let markers = i64::from(card.markers.load(Ordering::Relaxed));
     let queued = integer(queued).filter(|queued| markers > 0 && *queued >= markers)?;
     Some((queued - markers).to_string().into_bytes())
 }
 
-/// The line of the client that the upstream knows by that number.
+/// Finds the line with this upstream client ID.
 pub fn line_of(listed: &[u8], id: u64) -> Option<&[u8]> {
     listed.split(|byte| *byte == b'\n').find(|line| number_of(line) == Some(id))
 }
 
-/// The upstream's number in its line of a client.
 fn number_of(line: &[u8]) -> Option<u64> {
     value_of(line, b"id").and_then(|id| std::str::from_utf8(id).ok()?.parse().ok())
 }
 
-/// A field of an upstream's line of a client.
+/// Returns one field of a `CLIENT LIST` line.
 pub fn value_of<'a>(line: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
     parts(line.trim_ascii_end()).find(|(name, _)| *name == wanted).map(|(_, value)| value)
 }
@@ -192,13 +193,13 @@ fn push(at: usize, name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(value);
 }
 
-/// Names and values of a line. A value may have blanks in it where it is a path.
+/// Splits a line into names and values. A value that is a path may contain spaces.
 fn parts(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut rest = line;
     std::iter::from_fn(move || {
         let equals = memchr::memchr(b'=', rest)?;
         let (name, behind) = (&rest[..equals], &rest[equals + 1..]);
-        // The next name begins behind the last blank before the next sign of equality.
+        // The next name starts after the last space before the next `=`.
         let end = memchr::memchr(b'=', behind).and_then(|next| memchr::memrchr(b' ', &behind[..next]));
         let value = &behind[..end.unwrap_or(behind.len())];
         rest = end.map_or(&[][..], |end| &behind[end + 1..]);
@@ -206,7 +207,7 @@ fn parts(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// What only Lockgate knows of a client.
+/// Returns a field that only Lockgate knows, such as the client's ID or address.
 fn of_client(card: &Card, name: &[u8]) -> Option<Vec<u8>> {
     let text = |shown: &dyn std::fmt::Display| Some(shown.to_string().into_bytes());
     match name {
@@ -226,7 +227,7 @@ fn of_client(card: &Card, name: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// What the upstream knows of a client's link, and Lockgate of the client.
+/// Returns a connection state field from Lockgate's own tracking. The upstream has the same fields for a link.
 fn of_connection(card: &Card, name: &[u8]) -> Option<Vec<u8>> {
     let text = |shown: &dyn std::fmt::Display| Some(shown.to_string().into_bytes());
     let count = |n: &AtomicU32| text(&n.load(Ordering::Relaxed));
@@ -249,8 +250,8 @@ fn capa(card: &Card) -> &'static str {
     if card.profile().can_redirect { "r" } else { "" }
 }
 
-/// The flags that the upstream shows of a link, as those of the client: over which kind of socket it came is its own affair, and who
-/// waits for a lock is blocked.
+/// Converts a link's flags to the client's flags: `U` describes the client's own socket, waiting for a lock sets `b`, and quitting sets
+/// `c`.
 fn with_own_flags(card: &Card, flags: &[u8]) -> Vec<u8> {
     let own = [
         (card.waits_for_lock.load(Ordering::Relaxed), b'b'),
@@ -261,7 +262,7 @@ fn with_own_flags(card: &Card, flags: &[u8]) -> Vec<u8> {
     in_order(of_link.chain(own.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag)).collect())
 }
 
-/// Flags as an upstream writes them, each once; `N` where there is none.
+/// Sorts flags in the upstream's order and removes duplicates; `N` if there are none.
 fn in_order(mut flags: Vec<u8>) -> Vec<u8> {
     const ORDER: &[u8] = b"OSMPxbtRBdcuAUreTI";
     flags.retain(|flag| *flag != b'N');
@@ -290,7 +291,7 @@ fn flags(card: &Card) -> String {
 enum ClientKind {
     Normal,
     PubSub,
-    /// Its connection has become a replication stream.
+    /// The connection has become a replication stream.
     Replica,
 }
 
@@ -306,7 +307,7 @@ impl ClientKind {
 
 fn kind(card: &Card) -> ClientKind {
     let counts = [&card.subscriptions, &card.patterns, &card.shard_subscriptions];
-    // What follows these is no commands any more.
+    // After these commands the connection carries a replication stream.
     if [&b"sync"[..], b"psync", b"replconf"].contains(&card.last_command().as_slice()) {
         ClientKind::Replica
     } else if counts.iter().any(|n| n.load(Ordering::Relaxed) > 0) {
@@ -316,21 +317,21 @@ fn kind(card: &Card) -> ClientKind {
     }
 }
 
-/// Which clients are meant; all conditions must hold.
+/// The filters of one `CLIENT LIST` or `CLIENT KILL`. A client must match all of them.
 #[derive(Debug, Default)]
 pub struct Filters {
-    /// By name, and whether it is turned round (`NOT-…`). Of the same filter the last one counts.
+    /// Keyed by filter name and whether it is negated (`NOT-…`). If a filter is repeated, the last one applies.
     wanted: HashMap<(&'static str, bool), Vec<Vec<u8>>>,
     skip: Option<u64>,
     is_address: bool,
 }
 
 impl Filters {
-    /// Reads what the upstream has accepted. `own` is who asks, and spared by `KILL` unless it says `SKIPME no`. `collects_ids` where
-    /// the upstream takes the numbers of several `ID` together.
+    /// Parses filters that the upstream has accepted. `caller_id` is the calling client, which `KILL` skips unless `SKIPME no` is given.
+    /// `collects_ids` is set if the upstream combines repeated `ID` filters.
     ///
     /// # Errors
-    /// An error line: the upstream knows a filter that Lockgate does not.
+    /// An error line if the upstream supports a filter that Lockgate does not.
     pub fn read(words: &[&[u8]], own: u64, is_kill: bool, collects_ids: bool) -> Result<Self, String> {
         let mut filters = Filters { skip: is_kill.then_some(own), ..Filters::default() };
         let mut rest = words;
@@ -361,7 +362,7 @@ impl Filters {
             }
             wanted.append(&mut values);
         }
-        // Valkey takes an `ID` without any number at the end: it means nobody.
+        // Valkey accepts a trailing `ID` without a number, which matches no client.
         if let [word] = rest
             && word.eq_ignore_ascii_case(b"id")
         {
@@ -370,33 +371,32 @@ impl Filters {
         Ok(filters)
     }
 
-    /// `CLIENT KILL addr`, the old form.
+    /// The legacy form, `CLIENT KILL addr`.
     pub fn of_address(addr: &[u8]) -> Self {
         Filters { wanted: HashMap::from([(("addr", false), vec![addr.to_vec()])]), skip: None, is_address: true }
     }
 
-    /// The numbers asked for, where nothing else is: Redis lists their clients in this order, and one twice that is named twice.
+    /// Returns the IDs if they are the only filter. Redis lists those clients in the given order, including duplicates.
     pub fn only_ids(&self) -> Option<impl Iterator<Item = u64>> {
         let ids = self.wanted.get(&("id", false)).filter(|_| self.wanted.len() == 1 && self.skip.is_none())?;
         Some(ids.iter().filter_map(|id| integer(id).and_then(|id| u64::try_from(id).ok())))
     }
 
-    /// The old form, which is answered in other words.
+    /// Whether this is the legacy form, which has different replies.
     pub fn are_an_address(&self) -> bool {
         self.is_address
     }
 
-    /// Whether what only the upstream knows of clients' own links decides.
+    /// Whether matching needs the upstream's lines for dedicated links.
     pub fn ask_for_links(&self) -> bool {
         self.wanted.keys().any(|(name, _)| matches!(*name, "flags" | "type" | "user"))
     }
 
-    /// What the upstream says of a link decides, and nothing else.
+    /// Whether matching depends only on the upstream's line for a link.
     pub fn are_of_links_alone(&self) -> bool {
         self.skip.is_none() && self.wanted.keys().all(|(name, _)| matches!(*name, "flags" | "type" | "db"))
     }
 
-    /// Whether the client is meant.
     pub fn take(&self, client: &Listed) -> bool {
         self.skip != Some(client.card.id)
             && self
@@ -406,11 +406,11 @@ impl Filters {
     }
 }
 
-/// Whether the filter `name` with this value means the client.
+/// Whether the client matches one filter value.
 fn is(client: &Listed, name: &str, value: &[u8]) -> bool {
     let card = &*client.card;
     let number = || integer(value).and_then(|number| u64::try_from(number).ok());
-    // What is not set has no value that could be equal.
+    // An unset field matches nothing, not even an empty value.
     let is_set_to = |set: &[u8]| !set.is_empty() && set == value;
     match name {
         "id" => number() == Some(card.id),
@@ -418,12 +418,12 @@ fn is(client: &Listed, name: &str, value: &[u8]) -> bool {
             b"normal" => client.kind() == ClientKind::Normal,
             b"pubsub" => client.kind() == ClientKind::PubSub,
             b"replica" | b"slave" => client.kind() == ClientKind::Replica,
-            // Masters do not connect here.
+            // Masters never connect to Lockgate.
             _ => false,
         },
         "addr" => card.peer.as_bytes() == value,
         "laddr" => card.local.as_bytes() == value,
-        "user" => client.is_user(value),
+        "user" => client.is_user(value) || injected_bug("user-filter-matches-any-user"),
         "maxage" => number().is_some_and(|least| card.since.elapsed().as_secs() >= least),
         "idle" => number().is_some_and(|least| card.idle_s() >= least),
         "flags" => {
@@ -440,7 +440,7 @@ fn is(client: &Listed, name: &str, value: &[u8]) -> bool {
     }
 }
 
-/// The address without its port.
+/// The client's address without the port.
 fn ip(card: &Card) -> &[u8] {
     let host = card.peer.rsplit_once(':').map_or(card.peer.as_str(), |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']').as_bytes()
@@ -454,7 +454,7 @@ mod tests {
     fn client() -> Member {
         let profile = Profile { name: b"bob".to_vec(), user: b"ann".to_vec(), db: 3, ..Profile::default() };
         let origin = ClientOrigin { peer: "127.0.0.1:5".into(), local: "127.0.0.1:6".into(), address: None };
-        Registry::new(1, 0).admit(origin, 9, false, profile).expect("there is room")
+        Registry::new(1, 0).admit(origin, 9, false, profile).expect("below the connection limit")
     }
 
     fn means(words: &str) -> bool {

@@ -1,73 +1,72 @@
-//! How a process ends: where its clients find another that serves them. Clients that asked for notices of maintenance
-//! (`CLIENT MAINT_NOTIFICATIONS`) are told before their connection ends, and have moved by then.
+//! Redirects clients during shutdown. Clients that enabled `CLIENT MAINT_NOTIFICATIONS` are notified in time to reconnect elsewhere before
+//! their connection is closed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-/// Whoever has just connected gets to say something first.
+/// Time that a new connection gets to send its first command before draining closes it.
 pub const FRESH: Duration = Duration::from_millis(500);
-/// Whoever was told to move has so long to do it.
+/// Time that a client gets to reconnect after a `MOVING` notification.
 const MOVES_WITHIN: Duration = Duration::from_secs(2);
-/// How long a client holds on to the place that it was told, in s: longer than a node needs to begin anew.
+/// How long a client keeps using the address it was redirected to, in seconds. Longer than a node takes to restart.
 const ELSEWHERE_S: i64 = 30;
-/// A client that is told no place comes back to the one it knows after half of this, in s.
+/// TTL of a notification without a change of node, in seconds. A client that gets no address reconnects to its old one after half of this.
 const BACK_S: i64 = 2;
 
-/// What is known once the end has begun.
+/// Where clients can go, determined when draining starts.
 #[derive(Debug)]
 pub struct Drain {
-    /// Another process serves at the same place by now.
+    /// Whether a successor process already serves the same address.
     pub is_succeeded: bool,
-    /// The address that clients are to be told, of this place.
+    /// This node's announced address.
     pub announced: Option<String>,
-    /// Where the clients of other nodes connect.
+    /// The client addresses of the other nodes.
     pub others: Vec<SocketAddr>,
 }
 
-/// What a client that asked for notices is told.
+/// The content of a `MOVING` notification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Moving {
-    /// For how long it counts, in s.
+    /// How long the notification applies, in seconds.
     pub ttl_s: i64,
-    /// Where to go; `None` is back to where it knows.
+    /// The address to reconnect to; `None` means the address that the client already uses.
     pub to: Option<String>,
 }
 
-/// Where a client comes from, where it has connected to, and whether it wants to be told an address.
+/// The two ends of a client's connection, and whether the client wants an address in notifications.
 #[derive(Debug, Clone, Copy)]
 pub struct Whereabouts<'a> {
-    /// `ip:port`
+    /// The client's `ip:port`.
     pub peer: &'a str,
-    /// Its address on our side.
+    /// The `ip:port` that the client connected to.
     pub local: &'a str,
-    /// It asked for addresses.
     pub wants_address: bool,
 }
 
 impl Drain {
-    /// A connection that began `age` ago and has nothing under way may be closed; `told` is when its client was told to move.
+    /// Whether an idle connection of this age may be closed. `notified_at` is when its client was sent `MOVING`.
     pub fn may_close(&self, age: Duration, told: Option<Instant>) -> bool {
         age >= FRESH && told.is_none_or(|told| told.elapsed() >= MOVES_WITHIN)
     }
 
-    /// Where a client is to go; `None` where nobody knows an address that surely serves it.
+    /// Returns the notification for a client; `None` if no address is known to be reachable for it.
     pub fn moving(&self, client: Whereabouts<'_>) -> Option<Moving> {
         if self.is_succeeded && !client.wants_address {
             return Some(Moving { ttl_s: BACK_S, to: None });
         }
         let (peer, local) = (client.peer.parse::<SocketAddr>().ok()?, client.local.parse::<SocketAddr>().ok()?);
-        // An address of this side may mean nothing on the other (containers, translated addresses), but on one machine.
+        // With containers or NAT, the local address may be unreachable for the client, unless it runs on the same host.
         let is_neighbour = peer.ip() == local.ip();
         let at = match self.is_succeeded {
             true => self.announced.clone().or_else(|| is_neighbour.then(|| local.to_string())),
-            // Some clients keep the port that they know, whatever they are told.
+            // Some clients ignore the port in a notification and keep their current one.
             false => {
                 let serves = |ip: IpAddr| !ip.is_unspecified() && (!ip.is_loopback() || peer.ip().is_loopback());
                 let other = self.others.iter().find(|other| other.port() == local.port() && serves(other.ip()));
                 other.map(SocketAddr::to_string)
             }
         };
-        // Some clients do not end before this is over.
+        // Some clients cannot exit until the TTL has passed.
         let ttl_s = if self.is_succeeded { BACK_S } else { ELSEWHERE_S };
         at.map(|at| Moving { ttl_s, to: Some(at) })
     }

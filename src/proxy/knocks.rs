@@ -1,5 +1,5 @@
-//! Wrong passwords, by the address that they come from: each further one makes the next try wait longer. A try waits before it is judged,
-//! so that whoever gives up and comes again gains nothing.
+//! Throttles authentication by source address: each wrong password increases the delay before the next attempt. The delay comes before the
+//! password check, so reconnecting does not avoid it.
 
 use std::collections::hash_map::RandomState;
 use std::collections::{HashMap, HashSet};
@@ -9,58 +9,59 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// So many wrong passwords of an address cost nothing: people mistype.
+/// Number of wrong passwords per address that cause no delay, to allow for typos.
 const FREE: u32 = 3;
-/// What the first one beyond these costs; each further one costs twice as much.
+/// The delay after the first failure beyond `FREE_FAILURES`. It doubles with each further failure.
 const FIRST_DELAY: Duration = Duration::from_millis(50);
-/// A try that would have to wait so many times the longest delay, behind others of its address, is refused.
+/// An attempt is rejected if it would wait longer than this multiple of the maximum delay behind other attempts from its address.
 const LINE_MAX: u32 = 5;
-/// A wrong password is forgotten after so long, one after the other.
+/// An address's failure count decreases by one per this interval.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
-/// So many addresses are kept in mind; the one that was quiet for longest is forgotten.
+/// Maximum number of tracked addresses. The one with the oldest failure is evicted.
 const ADDRESSES_MAX: usize = 10_000;
 
-/// So many credentials that were right are kept in mind; then it begins anew.
+/// Maximum number of remembered valid credentials. The set is cleared when it is full.
 const RIGHT_MAX: usize = 4096;
 
-/// Shared by all workers.
+/// Authentication delays per source address, shared by all workers.
 #[derive(Debug, Default)]
 pub struct Knocks {
-    /// The longest delay; zero is none at all.
+    /// Maximum delay between attempts; zero disables throttling.
     delay_max: Duration,
-    /// As many as there are entries: where there are none, nothing is locked.
+    /// The size of `addresses`, so that the mutex can be skipped while the map is empty.
     count: AtomicUsize,
     addresses: Mutex<HashMap<IpAddr, Knocker>>,
-    /// What was right, as hashes that nobody else can make.
+    /// Keyed hashes of credentials that were accepted.
     right: Mutex<HashSet<u64>>,
     hash: RandomState,
-    /// All wrong passwords, wherever they came from.
+    /// Total number of wrong passwords from all addresses.
     wrong: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Knocker {
     wrong: u32,
-    /// When it last gave a wrong password, or one of them was forgotten.
+    /// When the failure count last changed.
     since: Instant,
-    /// The next try is judged no earlier than this.
+    /// The earliest time at which the next attempt is checked.
     next: Instant,
 }
 
-/// Too many are waiting to try.
+/// Too many attempts from this address are already waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooMany {
-    /// When it may be tried again.
+    /// How long to wait before retrying.
     pub wait: Duration,
 }
 
 impl Knocks {
-    /// Nobody waits longer than `delay_max` because of the try before; zero is not at all.
+    /// `delay_max` caps the delay between attempts; zero disables throttling.
     pub fn new(delay_max: Duration) -> Knocks {
         Knocks { delay_max, ..Knocks::default() }
     }
 
-    /// This machine's own processes do not guess, or could do worse; and a relay on it would make one of all its clients.
+    /// Returns the address if it is subject to throttling. Loopback is exempt: local processes are trusted, and all clients of a local
+    /// relay would share one address.
     fn guarded(&self, address: Option<IpAddr>) -> Option<IpAddr> {
         address.filter(|address| !address.is_loopback() && !self.delay_max.is_zero())
     }
@@ -69,7 +70,7 @@ impl Knocks {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// These were taken: whoever brings them again does not wait for what others of the address get wrong.
+    /// Remembers accepted credentials, so that clients using them are not delayed by other clients' failures from the same address.
     pub fn was_right(&self, credentials: &impl Hash) {
         let mut right = self.right.lock().unwrap_or_else(PoisonError::into_inner);
         if right.len() >= RIGHT_MAX {
@@ -78,14 +79,14 @@ impl Knocks {
         right.insert(self.hash.hash_one(credentials));
     }
 
-    /// Whether these were taken before. They are still to be judged.
+    /// Whether these credentials were accepted before. They must still be checked.
     pub fn were_right(&self, credentials: &impl Hash) -> bool {
-        // Where nobody waits it does not matter.
+        // The result is irrelevant while no address is throttled.
         self.count.load(Ordering::Acquire) > 0
             && self.right.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.hash.hash_one(credentials))
     }
 
-    /// How long a try from `address` has to wait. It has its turn then, and whoever comes after it waits for the turn behind.
+    /// Reserves the next attempt slot for `address` and returns how long to wait for it.
     pub fn wait(&self, address: Option<IpAddr>, now: Instant) -> Result<Duration, TooMany> {
         let Some(address) = self.guarded(address).filter(|_| self.count.load(Ordering::Acquire) > 0) else {
             return Ok(Duration::ZERO);
@@ -111,12 +112,11 @@ impl Knocks {
         Ok(wait)
     }
 
-    /// How many tries were wrong since the start.
+    /// Total number of wrong passwords since startup.
     pub fn wrong(&self) -> u64 {
         self.wrong.load(Ordering::Relaxed)
     }
 
-    /// A try from `address` was wrong.
     pub fn was_wrong(&self, address: Option<IpAddr>, now: Instant) {
         self.wrong.fetch_add(1, Ordering::Relaxed);
         let Some(address) = self.guarded(address) else { return };
@@ -158,7 +158,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     fn try_in_vain(knocks: &Knocks, now: &mut Instant) -> Duration {
-        let wait = knocks.wait(HERE, *now).expect("a turn");
+        let wait = knocks.wait(HERE, *now).expect("the attempt is accepted");
         *now += wait;
         knocks.was_wrong(HERE, *now);
         wait
@@ -170,13 +170,13 @@ mod tests {
         let waits: Vec<u128> = (0..14).map(|_| try_in_vain(&knocks, &mut now).as_millis()).collect();
         assert_eq!(waits, [0, 0, 0, 0, 50, 100, 200, 400, 800, 1600, 2000, 2000, 2000, 2000]);
         let elsewhere = Some("192.0.2.1".parse().expect("an address"));
-        assert_eq!(knocks.wait(elsewhere, now), Ok(Duration::ZERO), "nobody else waits");
-        assert_eq!(knocks.wait(None, now), Ok(Duration::ZERO), "nor whoever comes over a unix socket");
+        assert_eq!(knocks.wait(elsewhere, now), Ok(Duration::ZERO), "other addresses are not delayed");
+        assert_eq!(knocks.wait(None, now), Ok(Duration::ZERO), "unix sockets are not delayed");
         let (unguarded, local) = (Knocks::new(Duration::ZERO), Some(std::net::Ipv4Addr::LOCALHOST.into()));
         for _ in 0..20 {
-            assert_eq!(try_in_vain(&unguarded, &mut now), Duration::ZERO, "where it is turned off");
+            assert_eq!(try_in_vain(&unguarded, &mut now), Duration::ZERO, "throttling is disabled");
             knocks.was_wrong(local, now);
-            assert_eq!(knocks.wait(local, now), Ok(Duration::ZERO), "nor whoever is on this machine");
+            assert_eq!(knocks.wait(local, now), Ok(Duration::ZERO), "loopback is not delayed");
         }
     }
 
@@ -189,7 +189,7 @@ mod tests {
         let turns: Vec<_> = (0..20).map(|_| knocks.wait(HERE, now)).collect();
         assert_eq!(turns[..3], [Ok(2000 * MS), Ok(4000 * MS), Ok(6000 * MS)]);
         assert_eq!(turns[5], Err(TooMany { wait: 12_000 * MS }));
-        assert_eq!(turns[19], Err(TooMany { wait: 12_000 * MS }), "the refused ones take no turn");
+        assert_eq!(turns[19], Err(TooMany { wait: 12_000 * MS }), "rejected attempts reserve no slot");
     }
 
     #[test]
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(knocks.wait(HERE, now), Ok(Duration::ZERO));
         now += FORGET_AFTER * 4;
         assert_eq!(knocks.wait(HERE, now), Ok(Duration::ZERO));
-        assert_eq!(knocks.count.load(Ordering::Relaxed), 0, "and nothing is left of it");
+        assert_eq!(knocks.count.load(Ordering::Relaxed), 0, "the entry is removed");
     }
 
     #[test]
@@ -222,6 +222,6 @@ mod tests {
             knocks.was_wrong(Some(IpAddr::V4(number.into())), now + MS * number);
         }
         assert_eq!(knocks.count.load(Ordering::Relaxed), ADDRESSES_MAX);
-        assert!(!knocks.addresses().contains_key(&IpAddr::V4(0.into())), "the quietest is forgotten");
+        assert!(!knocks.addresses().contains_key(&IpAddr::V4(0.into())), "the oldest entry is evicted");
     }
 }

@@ -1,4 +1,4 @@
-//! The door: TCP with one socket for each worker (the kernel spreads the clients), or a unix socket they share.
+//! Listening sockets: one TCP socket per worker, across which the kernel balances connections, or one unix socket shared by all workers.
 
 use std::future::pending;
 use std::io;
@@ -15,75 +15,63 @@ use crate::observe::seldom::Seldom;
 use crate::upstream::socket::Socket;
 use crate::upstream::url::Address;
 
-/// Connections that wait to be accepted.
 const BACKLOG: i32 = 4096;
-/// Pause after a failed accept (out of files), in which connections may end.
+/// Pause after a failed accept, usually for lack of file descriptors, so that other connections can close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why there is no listener.
+/// Failure to bind a listening address.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// The address is no address.
     #[error("cannot resolve the host in listen = \"{0}\"; use an address of this machine")]
     UnknownHost(String),
-    /// The address is taken.
     #[error("{0} is in use by another program; stop it, or choose another address with --listen")]
     InUse(String),
-    /// Anything else.
     #[error("cannot listen on {address}: {source}")]
     Failed {
-        /// Where.
         address: String,
-        /// Why.
         source: io::Error,
     },
 }
 
-/// One worker's bound socket.
+/// A bound socket of one worker, not yet registered with a runtime.
 #[derive(Debug)]
 pub enum Listener {
-    /// TCP.
     Tcp(std::net::TcpListener),
-    /// A unix socket.
     Unix(std::os::unix::net::UnixListener),
 }
 
-/// The same once its worker's runtime runs.
+/// A listening socket that is registered with its worker's runtime.
 #[derive(Debug)]
 pub enum Listening {
-    /// TCP.
     Tcp(TcpListener),
-    /// A unix socket.
     Unix(UnixListener),
 }
 
-/// Where one worker takes clients from.
+/// The bound sockets of one worker.
 #[derive(Debug)]
 pub struct Door {
-    /// In the clear.
     pub plain: Vec<Listener>,
-    /// With TLS, where that is spoken.
+    /// Empty if there is no TLS listener.
     pub tls: Vec<Listener>,
 }
 
-/// The same once its worker's runtime runs.
+/// The sockets of one worker, registered with its runtime.
 #[derive(Debug)]
 pub struct OpenDoor {
     plain: Vec<Listening>,
     tls: Vec<Listening>,
 }
 
-/// A client at the door.
+/// A newly accepted connection.
 #[derive(Debug)]
 pub enum Arrival {
-    /// It may speak at once.
     Plain(Socket),
-    /// It has to shake hands first.
+    /// The TLS handshake has not started yet.
     Tls(Socket),
 }
 
 impl Door {
-    /// Hands the sockets to the runtime of this thread.
+    /// Registers the sockets with this thread's runtime.
     pub fn open(self) -> io::Result<OpenDoor> {
         let open = |doors: Vec<Listener>| doors.into_iter().map(Listener::listen).collect::<io::Result<_>>();
         Ok(OpenDoor { plain: open(self.plain)?, tls: open(self.tls)? })
@@ -91,7 +79,6 @@ impl Door {
 }
 
 impl OpenDoor {
-    /// The next client.
     pub async fn accept(&self) -> Arrival {
         tokio::select! {
             socket = accept_any(&self.plain) => Arrival::Plain(socket),
@@ -100,7 +87,7 @@ impl OpenDoor {
     }
 }
 
-/// The next client at any of them; never where there is none.
+/// Accepts a connection on any of the sockets. Never resolves if there are none.
 async fn accept_any(doors: &[Listening]) -> Socket {
     match doors {
         [] => pending().await,
@@ -109,19 +96,19 @@ async fn accept_any(doors: &[Listening]) -> Socket {
     }
 }
 
-/// Listening sockets that were open before this process began: from systemd, or from the Lockgate that this one takes over from.
+/// Listening sockets inherited from systemd or from the Lockgate process that this one replaces.
 #[derive(Debug, Default)]
 pub struct Inherited(Vec<OpenSocket>);
 
 #[derive(Debug)]
 struct OpenSocket {
     socket: RawSocket,
-    /// Whoever has opened it goes on listening when this process has ended.
+    /// Set if systemd owns the socket, which then outlives this process.
     is_kept: bool,
 }
 
 impl Inherited {
-    /// Those that `address` names: clients connect to them by it.
+    /// Removes and returns the sockets bound to `address`.
     fn take(&mut self, address: &Address) -> Vec<OpenSocket> {
         let wanted = tcp_address(address);
         let is_it = |open: &mut OpenSocket| match (address, open.socket.local_addr()) {
@@ -132,17 +119,17 @@ impl Inherited {
         self.0.extract_if(.., is_it).collect()
     }
 
-    /// The one of them at `address`, for who needs a single one.
+    /// Removes the sockets bound to `address` and returns the first.
     pub fn take_tcp(&mut self, address: &Address) -> Option<std::net::TcpListener> {
         self.take(address).into_iter().next().map(|open| open.socket.into())
     }
 
-    /// Adds those of systemd, which are there before and after this process.
+    /// Adds sockets from systemd, which outlive this process.
     pub fn keep(&mut self, sockets: Vec<OwnedFd>) {
         self.0.extend(sockets.into_iter().map(|socket| OpenSocket { socket: socket.into(), is_kept: true }));
     }
 
-    /// Where the rest of them listen.
+    /// The addresses of the sockets that have not been taken.
     pub fn left(&self) -> Vec<String> {
         let place = |open: &OpenSocket| {
             let bound = open.socket.local_addr().ok()?;
@@ -159,13 +146,13 @@ impl Extend<OwnedFd> for Inherited {
     }
 }
 
-/// What a host and a port come to.
+/// Resolves a TCP address to its first socket address.
 fn tcp_address(address: &Address) -> Option<SocketAddr> {
     let Address::Tcp { host, port } = address else { return None };
     (host.as_str(), *port).to_socket_addrs().ok()?.next()
 }
 
-/// Somebody listens at `address`.
+/// Whether a process is listening on `address`.
 pub fn is_taken(address: &Address) -> bool {
     match address {
         Address::Unix(path) => std::os::unix::net::UnixStream::connect(path).is_ok(),
@@ -175,30 +162,30 @@ pub fn is_taken(address: &Address) -> bool {
     }
 }
 
-/// How a process that listens at `address` is found by one that takes over from it: as [`Bound::address`] has it.
+/// Formats `address` as [`BoundSockets::address`] does. A successor uses this to find the process that it replaces.
 pub fn place_of(address: &Address) -> String {
     tcp_address(address).map_or_else(|| address.to_string(), |address| address.to_string())
 }
 
-/// The bound sockets and what to call them.
+/// The sockets bound to one address.
 #[derive(Debug)]
 pub struct Bound {
-    /// As a client would write it.
+    /// The address in the form that clients use.
     pub address: String,
-    /// For each worker.
+    /// One list per worker.
     pub listeners: Vec<Vec<Listener>>,
-    /// The socket's file, to be removed at the end; `None` where it is another's.
+    /// The unix socket file to remove at shutdown; `None` for TCP, or if systemd owns the file.
     pub path: Option<PathBuf>,
 }
 
 impl Bound {
-    /// Handles on all sockets, for who comes after this process.
+    /// Duplicates the file descriptors of all sockets, for a successor process.
     pub fn handles(&self) -> io::Result<Vec<OwnedFd>> {
         self.listeners.iter().flatten().map(|listener| listener.as_fd().try_clone_to_owned()).collect()
     }
 }
 
-/// Each worker gets one at least, and nothing is left over: the kernel spreads clients over all of them.
+/// Gives each worker at least one socket and assigns every socket, because the kernel routes connections to all of them.
 fn dealt(mut listeners: Vec<Listener>, workers: usize) -> io::Result<Vec<Vec<Listener>>> {
     for number in listeners.len()..workers {
         let more = listeners[number % listeners.len()].try_clone()?;
@@ -211,7 +198,7 @@ fn dealt(mut listeners: Vec<Listener>, workers: usize) -> io::Result<Vec<Vec<Lis
     Ok(dealt)
 }
 
-/// Binds `address` for so many workers, unless its sockets are `inherited`.
+/// Binds `address` for `workers` workers, or uses the inherited sockets for that address.
 pub fn bind(address: &Address, workers: usize, inherited: &mut Inherited) -> Result<Bound, ListenError> {
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::AddrInUse => ListenError::InUse(address.to_string()),
@@ -239,7 +226,7 @@ pub fn bind(address: &Address, workers: usize, inherited: &mut Inherited) -> Res
     };
     let wanted = (host, port).to_socket_addrs().ok().and_then(|mut all| all.next());
     let wanted = wanted.ok_or_else(|| ListenError::UnknownHost(address.to_string()))?;
-    // Sockets that share a port would also share it with another Lockgate of the same user: first see that it is free.
+    // `SO_REUSEPORT` would also share the port with another Lockgate run by the same user, so first check that the port is free.
     drop(bind_tcp(wanted, false).map_err(failed)?);
     let first = bind_tcp(wanted, true).map_err(failed)?;
     let bound = first.local_addr().map_err(failed)?;
@@ -264,7 +251,7 @@ fn bind_tcp(address: SocketAddr, is_shared: bool) -> io::Result<std::net::TcpLis
 }
 
 fn bind_unix(path: &Path) -> io::Result<Listener> {
-    // A file left by a process that was killed answers to nobody.
+    // Remove a stale socket file left by a killed process.
     if std::os::unix::net::UnixStream::connect(path).is_err() && path.exists() {
         use std::os::unix::fs::FileTypeExt;
         if std::fs::symlink_metadata(path)?.file_type().is_socket() {
@@ -284,7 +271,7 @@ impl Listener {
         }
     }
 
-    /// Hands the socket to the runtime of this thread.
+    /// Registers the socket with this thread's runtime.
     pub fn listen(self) -> io::Result<Listening> {
         match self {
             Listener::Tcp(socket) => TcpListener::from_std(socket).map(Listening::Tcp),
@@ -303,7 +290,7 @@ impl AsFd for Listener {
 }
 
 impl Listening {
-    /// The next client. Errors of single connections and a shortage of files pass.
+    /// Accepts the next connection. Retries after errors, such as an aborted connection or a lack of file descriptors.
     pub async fn accept(&self) -> Socket {
         loop {
             let accepted = match self {

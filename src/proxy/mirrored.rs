@@ -1,5 +1,5 @@
-//! Users that Lockgate makes upstream, where only the server can judge what scripts of its own users do: how they are named, and when the
-//! upstream may forget them. A name tells its rules as well, so that nodes with other rules for the same user do not take each other's.
+//! Naming and cleanup of mirror users, which Lockgate creates on the upstream because only the server can authorize the commands in a
+//! script. A mirror's name includes a hash of its rules, so nodes with different rules for one user do not share a mirror.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,16 +9,16 @@ use crate::access::{self, PasswordHash, User, Users};
 use crate::protocol::args::encode_command;
 use crate::upstream::call::Caller;
 
-/// What their names begin with.
+/// The prefix of every mirror user's name.
 const PREFIX: &[u8] = b"lockgate:";
-/// So much of the hash of the rules stands in the name.
+/// Number of hex digits of the rules' hash in the name.
 const HASH_SHOWN: usize = 16;
-/// Most of them that are kept in mind after their rules have changed; the oldest stay upstream until that starts anew.
+/// Maximum number of tracked outdated mirrors. Beyond it, the oldest stay on the upstream until it restarts.
 const OUTDATED_MAX: usize = 1024;
-/// So often is looked whether somebody still acts as one of them.
+/// How often to check whether outdated mirrors still have connections.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
-/// The name and the rules by which `user` acts upstream.
+/// The name and ACL rules of a user's mirror on the upstream.
 pub(super) struct Mirror {
     pub name: Vec<u8>,
     pub rules: Vec<Vec<u8>>,
@@ -32,16 +32,16 @@ impl Mirror {
     }
 }
 
-/// One whose rules nobody has any more.
+/// A mirror whose rules no Lockgate user has any more.
 struct OutdatedUser {
     name: Vec<u8>,
-    /// The user was deleted: its connections end.
+    /// The Lockgate user was deleted, so the mirror is deleted without waiting for its connections to close.
     is_gone: bool,
-    /// Nobody acted as it at the last look. One look is not enough: a connection may just be made.
+    /// The mirror had no connections at the last check. One check is not enough, because a connection may be opening.
     was_unused: bool,
 }
 
-/// Those that the upstream is to forget.
+/// Mirror users to delete from the upstream.
 #[derive(Default)]
 pub(super) struct OutdatedUsers {
     users: Mutex<Vec<OutdatedUser>>,
@@ -49,7 +49,7 @@ pub(super) struct OutdatedUsers {
 }
 
 impl OutdatedUsers {
-    /// `after` takes the place of `before`.
+    /// Records the mirrors that become outdated when `after` replaces `before`.
     pub fn change(&self, before: &Users, after: &Users) {
         let has_same_commands = std::sync::Arc::ptr_eq(before.catalog(), after.catalog());
         for user in before.iter().filter(|user| access::needs_mirror(user, before.catalog())) {
@@ -73,18 +73,19 @@ impl OutdatedUsers {
         users.push(user);
     }
 
-    /// Somebody is to act as this one again.
+    /// Cancels the deletion of a mirror that is needed again.
     pub fn is_made(&self, name: &[u8]) {
         self.users().retain(|known| known.name != name);
     }
 
-    /// The command by which the upstream forgets those of deleted users; `None` where there are none.
+    /// Removes the mirrors of deleted users and returns their `ACL DELUSER` command; `None` if there are none.
     pub fn take_gone(&self) -> Option<Vec<u8>> {
         let gone = self.users().extract_if(.., |user| user.is_gone).map(|user| user.name).collect();
         forget(gone)
     }
 
-    /// The same for those as whom nobody acts, twice in a row, in `clients`, the reply to `CLIENT LIST`.
+    /// Removes the mirrors that had no connections in two consecutive checks and returns their `ACL DELUSER` command. `clients` is the
+    /// reply to `CLIENT LIST`.
     fn take_unused(&self, clients: &[u8]) -> Option<Vec<u8>> {
         let is_used = |name: &[u8]| memchr::memmem::find(clients, &[b" user=", name, b" "].concat()).is_some();
         let mut users = self.users();
@@ -95,12 +96,12 @@ impl OutdatedUsers {
         forget(unused.map(|user| user.name).collect())
     }
 
-    /// There are some, and nobody looks after them yet: whoever is told `true` is to call [`OutdatedUsers::are_forgotten`].
+    /// Returns `true` if there are outdated mirrors and no cleanup is running. The caller must then run [`OutdatedUsers::run_cleanup`].
     pub fn are_to_be_watched(&self) -> bool {
         !self.users().is_empty() && !self.is_watched.swap(true, Ordering::AcqRel)
     }
 
-    /// Has the upstream forget them, one after the other; ends when there are none left, or it refuses.
+    /// Deletes outdated mirrors as they become unused. Returns when none are left or the upstream refuses `CLIENT LIST`.
     pub async fn are_forgotten<C: Caller>(&self, upstream: C) {
         let mut list = Vec::new();
         encode_command(&[&b"CLIENT"[..], b"LIST"], &mut list);
@@ -141,12 +142,12 @@ mod tests {
     use crate::protocol::args::args;
 
     fn users(text: &str) -> Users {
-        Users::load(text.as_bytes(), "", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("these are rules")
+        Users::load(text.as_bytes(), "", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("valid ACL rules")
     }
 
     fn name(text: &str, user: &[u8]) -> Vec<u8> {
         let users = users(text);
-        Mirror::of(users.get(user).expect("it is there"), &users).name
+        Mirror::of(users.get(user).expect("the user exists"), &users).name
     }
 
     #[test]
@@ -166,10 +167,10 @@ mod tests {
         assert_eq!(gone[2..], [name(before, b"b")]);
         let app = name(before, b"app");
         let acting = [b"id=1 user=", &*app, b" redir=-1\n"].concat();
-        assert_eq!((outdated.take_unused(b""), outdated.take_unused(&acting)), (None, None), "somebody still is");
-        assert_eq!(outdated.take_unused(b""), None, "a connection may just be made");
+        assert_eq!((outdated.take_unused(b""), outdated.take_unused(&acting)), (None, None), "the mirror is in use");
+        assert_eq!(outdated.take_unused(b""), None, "one check is not enough");
         assert!(outdated.are_to_be_watched() && !outdated.are_to_be_watched());
-        assert_eq!(outdated.take_unused(b"").map(words).expect("nobody is")[2..], *std::slice::from_ref(&app));
+        assert_eq!(outdated.take_unused(b"").map(words).expect("the mirror is unused")[2..], *std::slice::from_ref(&app));
         outdated.change(&users(before), &users("user app on nopass ~c +eval"));
         assert!(outdated.take_gone().is_some());
         outdated.is_made(&app);

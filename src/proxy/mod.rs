@@ -1,4 +1,4 @@
-//! Clients: the door, the workers behind it, and a session for each connection.
+//! The client-facing proxy: listeners, worker threads, and one session per connection.
 
 mod accounts;
 mod arrival;
@@ -57,90 +57,85 @@ use crate::upstream::servers::Servers;
 use crate::upstream::topology::{Authority, Topology};
 use crate::upstream::url::Upstream;
 
-/// For all clients together so many times the bytes of replies may wait that may wait for one.
+/// The limit on buffered replies of all clients, as a multiple of the limit per client.
 const OUTPUT_OF_ALL: usize = 4;
-/// The Sentinels have so long to name the master before clients are told that Lockgate listens.
+/// How long startup waits for the Sentinels to report the master before announcing that Lockgate is listening.
 const FIRST_ANSWER_MAX: Duration = Duration::from_secs(1);
-/// What the master is called in the examples of Redis, and in most clients' settings.
+/// The master name used in the Redis documentation and in most client configurations.
 const MASTER_NAME: &str = "mymaster";
-/// How often the drain looks whether the last client has gone.
+/// How often draining checks whether all clients have disconnected.
 const DRAIN_LOOK: Duration = Duration::from_millis(10);
-/// A worker has stopped taking clients within this, unless it hangs.
+/// How long draining waits for the workers to stop accepting. Only a hung worker takes that long.
 const DOORS_CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
-/// Why it did not start.
+/// Failure to start the proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The door does not open.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// TLS was asked for, and cannot be spoken.
+    /// The TLS configuration could not be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// What happens was to be written down, and cannot be.
+    /// The audit log could not be started.
     #[error(transparent)]
     Audit(#[from] AuditError),
-    /// A thread could not be started.
     #[error("cannot start a worker thread: {0}; is the limit of processes too low?")]
     Thread(#[from] io::Error),
 }
 
-/// What runs, seen from beside the clients: by the admin server.
+/// The admin server's view of the running proxy.
 #[derive(Clone)]
 pub struct Handle(Arc<AllWorkers>);
 
 impl Handle {
-    /// The lock engine.
     pub fn coordinator(&self) -> &Arc<Coordinator> {
         &self.0.coordinator
     }
 
-    /// The database of the upstream's URL, in which clients start.
+    /// The database in the upstream's URL, which new clients start in.
     pub fn default_db(&self) -> crate::domain::Db {
         self.0.topology.endpoint().db
     }
 
-    /// Gives a connection to the admin server a client id, by which the audit log finds its address.
+    /// Assigns a client ID to an admin connection, so that the audit log can look up its address.
     pub fn admin_client(&self, peer: String) -> AdminClient {
         self.0.registry.admin_client(peer)
     }
 
-    /// How many clients are connected.
     pub fn clients(&self) -> usize {
         self.0.registry.count()
     }
 
-    /// How many links serve one client alone just now.
+    /// The number of dedicated links in use.
     pub fn own_links(&self) -> usize {
         self.0.own_in_use.load(Ordering::Relaxed)
     }
 
-    /// Why clients have needed a link of their own, and how often each.
+    /// How many dedicated links have been taken, by reason.
     pub fn own_links_taken(&self) -> Vec<(&'static str, u64)> {
         self.0.registry.own_links_taken().map(|(why, count)| (why.name(), count)).collect()
     }
 
-    /// How many commands clients have sent, by the way that they went.
+    /// How many commands clients have sent, by path.
     pub fn commands(&self) -> [(&'static str, u64); 3] {
         self.0.registry.commands()
     }
 
-    /// How many wrong passwords clients have given.
+    /// The number of wrong passwords since startup.
     pub fn wrong_passwords(&self) -> u64 {
         self.0.knocks.wrong()
     }
 
-    /// All workers dial their shared links; how many they have begun to dial.
+    /// Makes all workers open their shared links. Returns the number of connection attempts started.
     pub async fn warm_up(&self) -> usize {
         self.0.warmups.all().await
     }
 
-    /// The process is about to end.
     pub fn is_draining(&self) -> bool {
         self.0.is_draining.load(Ordering::Relaxed)
     }
 
-    /// A way to the upstream for the thread that asks, which has to be within a `LocalSet`.
+    /// Creates a router for the calling thread. Must be called inside a `LocalSet`.
     pub fn router(&self) -> Rc<Router> {
         let common = Common {
             settings: LinkSettings { shared: 1, ..self.0.links.clone() },
@@ -161,23 +156,21 @@ pub struct Running {
     stop: watch::Sender<Stop>,
     workers: Vec<JoinHandle<()>>,
     path: Option<PathBuf>,
-    /// Ends last, so that it holds what the end brings about.
+    /// Dropped last, so that events caused by the shutdown are still logged.
     auditor: Option<Auditor>,
-    /// Handles on the sockets at which clients arrive.
+    /// Duplicates of the listening sockets' file descriptors.
     handles: Vec<OwnedFd>,
 }
 
-/// What there was before this process.
+/// State inherited from systemd or from a predecessor process.
 #[derive(Debug, Default)]
 pub struct Before {
-    /// Sockets that are open.
     pub inherited: Inherited,
-    /// Another Lockgate serves at this place, and ends once this one does.
+    /// Another Lockgate is serving this address, and exits once this process is serving.
     pub has_predecessor: bool,
 }
 
-/// Binds the listener and starts the workers. Returns at once, whether or not the upstream is there.
-/// `live` is what is in force while it runs.
+/// Binds the listeners and starts the workers. Returns without waiting for the upstream. `live` is the reloadable configuration.
 pub fn start(
     config: Arc<Config>,
     live: Arc<LiveConfig>,
@@ -228,7 +221,7 @@ pub fn start(
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::error!(%error, "a worker ended"),
                 Err(_) => {
-                    // Its clients wait for nobody, and a door may be left at which nobody opens.
+                    // Without the worker, its clients would hang, and so would new connections to its listening socket.
                     eprintln!(
                         "lockgate: internal error in a worker thread; exiting so that the process can be restarted"
                     );
@@ -241,7 +234,7 @@ pub fn start(
     Ok(Running { address, shared, stop, workers, path, auditor, handles })
 }
 
-/// What the workers of a process share, before there are any.
+/// Builds the state that all workers share.
 fn prepare(
     config: &Config,
     live: Arc<LiveConfig>,
@@ -262,7 +255,7 @@ fn prepare(
     let health = &config.health;
     let servers = Servers::new(Thresholds { failures: health.error_threshold, signs: health.recovery_threshold });
     coordinator.health().knows_servers(servers.clone());
-    // Weak, because the coordinator holds the servers.
+    // Weak, because the lock service holds `servers`.
     let telling = Arc::downgrade(&coordinator);
     servers.on_change(move |change| {
         if let Some(coordinator) = telling.upgrade() {
@@ -277,7 +270,7 @@ fn prepare(
         None => Err("this node is shutting down".to_owned()),
     });
     if config.events.webhook.is_some() {
-        // Before any worker can grant a lock.
+        // Create the outbox before any worker can grant a lock.
         coordinator.events().webhook_outbox();
     }
     let links = LinkSettings { name: name_of_links(coordinator.node()), ..links };
@@ -317,7 +310,7 @@ fn prepare(
     })
 }
 
-/// What the configuration says from now on holds at once, as far as it can while the process runs.
+/// Applies the reloadable settings whenever the configuration changes.
 fn follow_changes(
     config: &Config,
     live: &LiveConfig,
@@ -331,7 +324,7 @@ fn follow_changes(
         coordinator.change_limits(&lock_limits(config));
         coordinator.user_limits().replace(&config.acl.limits);
         let mut ruling = ruling.lock().unwrap_or_else(PoisonError::into_inner);
-        // Rules that stay keep their counts.
+        // Replace the rules only if they changed, so that they keep their counters.
         let now = ruling_of(config);
         if *ruling != now {
             coordinator.change_rules(rules(config));
@@ -345,30 +338,29 @@ fn follow_changes(
 }
 
 impl Running {
-    /// Where it listens, as a client would write it.
+    /// The listening address in the form that clients use.
     pub fn address(&self) -> String {
         self.address.clone()
     }
 
-    /// What runs, seen from beside the clients.
     pub fn handle(&self) -> Handle {
         Handle(self.shared.clone())
     }
 
-    /// Waits until it is known which server is the master, for a moment at most: the first clients are not to be told that nobody is there
-    /// because nobody was asked yet.
+    /// Waits briefly until the master is known, and returns whether it is. Otherwise the first clients would get errors only because
+    /// discovery had not finished.
     pub fn knows_its_master(&self) -> bool {
         self.shared.topology.is_known_within(FIRST_ANSWER_MAX)
     }
 
-    /// Handles on all sockets at which clients arrive, for a process that takes over from this one. While one of them is open,
-    /// connections are taken for it.
+    /// Takes the listening sockets' file descriptors, for a successor process. The kernel queues connections on a socket as long as any of
+    /// its descriptors is open.
     pub fn take_handles(&mut self) -> Vec<OwnedFd> {
         std::mem::take(&mut self.handles)
     }
 
-    /// No new clients; idle ones are closed, running commands end, waiting calls are told. Returns when all clients
-    /// have gone, or after `limit`. `is_succeeded`: another process serves at this place.
+    /// Shuts down gracefully: stops accepting, closes idle connections, lets running commands finish and answers waiting calls. Returns
+    /// when all clients have disconnected, or after `limit`. `has_successor` is set if another process serves this address.
     pub fn drain(self, limit: Duration, is_succeeded: bool) {
         drop(self.handles);
         let until = Instant::now() + limit;
@@ -378,7 +370,7 @@ impl Running {
         let announced = self.shared.announced.clone();
         let _ = self.shared.drain.set(Drain { is_succeeded, announced, others });
         self.stop.send_replace(Stop::Drain);
-        // Before anybody is told to move: whoever comes back at once is not to meet this process again.
+        // Close the listeners before sending `MOVING`, so that a client that reconnects immediately does not reach this process again.
         let closed_by = Instant::now() + DOORS_CLOSE_WITHIN;
         while self.shared.open_doors.load(Ordering::Acquire) > 0 && Instant::now() < closed_by {
             std::thread::sleep(Duration::from_millis(1));
@@ -445,7 +437,7 @@ fn lock_script(script: &config::ScriptConfig) -> LockScript {
 
 fn link_settings(config: &Config) -> LinkSettings {
     LinkSettings {
-        // Lockgate's own questions share links whatever the clients do.
+        // Lockgate's own requests need a shared link even in relay mode.
         shared: config.links.shared.max(1),
         is_relay: config.links.shared == 0,
         own_max: config.links.own_max,
@@ -523,19 +515,19 @@ fn lock_settings(config: &Config, address: &str) -> LockSettings {
     }
 }
 
-/// What nodes of one upstream have in common, and others have not.
+/// The secret shared by the nodes of one upstream: `nodes.secret`, or else the upstream's password.
 fn node_secret(config: &Config) -> Option<&str> {
     let password = config.upstream.password();
     config.nodes.secret.as_ref().map(|secret| secret.0.as_str()).or(password).filter(|secret| !secret.is_empty())
 }
 
-/// What the upstream's `CLIENT LIST` shows of shared links: a name may hold no spaces and nothing beyond ASCII.
+/// The name of shared links in the upstream's `CLIENT LIST`. Client names must be ASCII without spaces.
 fn name_of_links(node: &str) -> Arc<str> {
     let shown = node.chars().map(|letter| if letter.is_ascii_graphic() { letter } else { '_' });
     "lockgate:".chars().chain(shown).collect::<String>().into()
 }
 
-/// Host name and a random part, so that nodes of one host differ.
+/// The host name plus a random suffix, so that nodes on one host have different IDs.
 fn random_node_id() -> String {
     let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
     format!("{host}-{:08x}", RandomState::new().build_hasher().finish() as u32)

@@ -1,5 +1,5 @@
-//! Every client of the process, whichever worker serves it: what `CLIENT LIST` shows, and how one client reaches
-//! another (`CLIENT KILL`, `CLIENT UNBLOCK`).
+//! The registry of all clients across workers. It provides the data for `CLIENT LIST`, and delivers `CLIENT KILL` and `CLIENT UNBLOCK` to
+//! other sessions.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -15,15 +15,14 @@ use crate::commands::Why;
 use crate::domain::{Db, Resp};
 use crate::upstream::dial::Credentials;
 
-/// What another client (or the drain) wants of a session.
+/// A request to a session from another client or from the process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Wish {
-    /// Go on.
     None = 0,
     /// Close the connection.
     Kill,
-    /// End the wait as if its time were up.
+    /// End the wait as if it had timed out.
     UnblockTimeout,
     /// End the wait with `-UNBLOCKED`.
     UnblockError,
@@ -40,107 +39,100 @@ impl Wish {
     }
 }
 
-/// That the upstream took a client's credentials.
+/// Records that the upstream accepted a client's credentials.
 #[derive(Clone, Copy, Debug)]
 pub struct AuthMark {
-    /// Differs where credentials do; see [`Registry::mark`].
+    /// Identifies the credentials; see [`Registry::hash_credentials`].
     pub mark: u64,
-    /// When.
     pub at: Instant,
 }
 
-/// What changes seldom about a client.
+/// Client attributes that rarely change.
 #[derive(Clone, Debug, Default)]
 pub struct Profile {
-    /// `CLIENT SETNAME`.
+    /// Set by `CLIENT SETNAME`.
     pub name: Vec<u8>,
-    /// `CLIENT SETINFO LIB-NAME`.
+    /// Set by `CLIENT SETINFO LIB-NAME`.
     pub lib_name: Vec<u8>,
-    /// `CLIENT SETINFO LIB-VER`.
+    /// Set by `CLIENT SETINFO LIB-VER`.
     pub lib_ver: Vec<u8>,
-    /// `CLIENT CAPA redirect`.
+    /// Set by `CLIENT CAPA redirect`.
     pub can_redirect: bool,
-    /// The user it authenticated as; `default` until then.
+    /// The authenticated user; `default` before authentication.
     pub user: Vec<u8>,
-    /// By what; `None` where it did not.
+    /// `None` if the client has not authenticated.
     pub proof: Option<AuthMark>,
-    /// Logical database.
     pub db: Db,
-    /// Protocol.
     pub resp: Resp,
 }
 
-/// What is known of one client.
+/// The state of one client that other sessions and threads can access.
 pub struct Card {
-    /// Lockgate's own number for it; never used twice by a process.
+    /// Lockgate's client ID, never reused within a process.
     pub id: u64,
-    /// `ip:port`, or the path of a unix socket with `:0`.
+    /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
     pub peer: String,
-    /// Its address on our side.
+    /// The address that the client connected to.
     pub local: String,
-    /// Its address without the port; `None` on a unix socket.
+    /// The client's IP address; `None` on a unix socket.
     pub address: Option<IpAddr>,
-    /// Number of the file.
     pub fd: i32,
-    /// When it connected.
     pub since: Instant,
-    /// Came over a unix socket.
     pub is_unix: bool,
     profile: Mutex<Profile>,
-    /// Milliseconds after `since` at which it last sent something.
+    /// When the client last sent a command, in ms after `connected_at`.
     last_ms: AtomicU64,
-    /// Milliseconds after `since` at which it was last seen doing something that may take its time.
+    /// When the client was last seen in a long-running operation, in ms after `connected_at`.
     busy_ms: AtomicU64,
-    /// It seems to have sent nothing for too long; its session knows more.
+    /// Set by the idle scan. The session makes the final decision to close the connection.
     is_idle: AtomicBool,
     last_command: [AtomicU64; 2],
-    /// How many commands it has sent, by [`Path`].
+    /// The number of commands sent, by [`CommandPath`].
     commands: [AtomicU64; Path::NAMES.len()],
     wish: AtomicU8,
     waker: Mutex<Option<Waker>>,
-    /// What the upstream calls its own link; 0 while it has none.
+    /// The upstream's client ID for the dedicated link; 0 if there is none.
     upstream_id: AtomicU64,
-    /// How many clients do something upstream to that link, known by its number.
+    /// The number of operations by other clients that are addressing the dedicated link by its upstream ID.
     pins: AtomicU32,
-    /// Another client's invalidations come over it, so that it is kept, and taken where there is none.
+    /// Another client redirects its invalidations here, so the session must take a dedicated link and keep it.
     keeps_link: AtomicBool,
-    /// Rings when it has an own link, or will have none.
+    /// Notified when the session gets a dedicated link or fails to get one.
     link_changed: Notify,
-    /// A wait of Lockgate's own (LOCK.*) is under way.
+    /// The client is waiting for a lock in Lockgate.
     pub waits_for_lock: AtomicBool,
-    /// It has said `QUIT` where no answer was wanted: nothing more is read of it, and it is to close the connection.
+    /// The client sent `QUIT` with replies turned off. No more input is read, and the client is expected to close the connection.
     pub is_quitting: AtomicBool,
-    /// A blocking command runs on its own link.
+    /// A blocking command is running on the dedicated link.
     pub is_blocked: AtomicBool,
-    /// Channels subscribed to.
+    /// The number of subscribed channels.
     pub subscriptions: AtomicU32,
-    /// Patterns subscribed to.
+    /// The number of subscribed patterns.
     pub patterns: AtomicU32,
-    /// Shard channels subscribed to.
+    /// The number of subscribed shard channels.
     pub shard_subscriptions: AtomicU32,
-    /// Commands queued in MULTI; -1 outside.
+    /// The number of commands queued in `MULTI`; -1 outside a transaction.
     pub multi: AtomicI32,
-    /// Commands that Lockgate has queued among them.
+    /// The number of marker commands that Lockgate added to the transaction.
     pub markers: AtomicU32,
-    /// Keys are watched.
+    /// `WATCH` is active.
     pub is_watching: AtomicBool,
-    /// `MONITOR` runs.
+    /// `MONITOR` is active.
     pub is_monitor: AtomicBool,
     /// `CLIENT TRACKING` is on.
     pub is_tracking: AtomicBool,
-    /// A refused `HELLO` may have made it another user, or named it; the upstream was not asked yet.
+    /// A refused `HELLO` may have changed the user or name, and the upstream has not been queried yet.
     pub is_doubted: AtomicBool,
-    /// To whom its invalidations go: 0 itself, -1 where nothing is tracked.
+    /// The ID of the client that receives this client's invalidations: 0 for itself, -1 if tracking is off.
     pub redirect: AtomicI64,
 }
 
 impl Card {
-    /// What changes seldom.
     pub fn profile(&self) -> MutexGuard<'_, Profile> {
         self.profile.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// It sent a command of that name just now.
+    /// Records the name and time of the client's latest command.
     pub fn touch(&self, name: &[u8]) {
         let mut packed = [0u8; 16];
         let len = name.len().min(packed.len());
@@ -152,26 +144,27 @@ impl Card {
         self.last_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// So many commands of it went that way. One session alone counts on a card.
+    /// Adds to the command counter for `path`. Only the client's own session writes it, so no atomic add is needed.
     pub fn counts(&self, path: Path, count: u64) {
         let commands = &self.commands[path as usize];
         commands.store(commands.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
     }
 
-    /// The name of its last command, lower case, its first 16 bytes. What no command is called must not break a line of the list.
+    /// The first 16 bytes of the last command's name, in lower case. Spaces and unprintable bytes become `?`, so that they cannot break a
+    /// `CLIENT LIST` line.
     pub fn last_command(&self) -> Vec<u8> {
         let halves = self.last_command.iter().flat_map(|half| half.load(Ordering::Relaxed).to_le_bytes());
         let named = halves.take_while(|byte| *byte != 0);
         named.map(|byte| if byte.is_ascii_graphic() { byte.to_ascii_lowercase() } else { b'?' }).collect()
     }
 
-    /// Seconds since it last sent something.
+    /// Seconds since the client's last command.
     pub fn idle_s(&self) -> u64 {
         let age = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         age.saturating_sub(self.last_ms.load(Ordering::Relaxed)) / 1000
     }
 
-    /// It waits, listens or watches, and may be silent meanwhile.
+    /// Whether the client is blocked, subscribed or monitoring, which exempts it from the idle timeout.
     fn may_be_silent(&self) -> bool {
         let listens = [&self.subscriptions, &self.patterns, &self.shard_subscriptions];
         self.waits_for_lock.load(Ordering::Relaxed)
@@ -180,7 +173,7 @@ impl Card {
             || listens.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// It has sent nothing for `limit`, and was not seen doing anything that may take its time.
+    /// Whether the client has neither sent a command nor been in a long-running operation for `limit`.
     pub fn is_idle(&self, limit: Duration) -> bool {
         let age = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         let last = self.last_ms.load(Ordering::Relaxed).max(self.busy_ms.load(Ordering::Relaxed));
@@ -189,14 +182,14 @@ impl Card {
             && u128::from(age.saturating_sub(last)) >= limit.as_millis()
     }
 
-    /// It is busy though it sends nothing.
+    /// Restarts the idle timeout of a client that is active without sending commands.
     pub fn is_busy(&self) {
         let age = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.busy_ms.store(age, Ordering::Relaxed);
         self.is_idle.store(false, Ordering::Relaxed);
     }
 
-    /// Tells the session's task what somebody wants of it. Nothing overrides [`Wish::Kill`].
+    /// Sends a control request to the session and wakes it. Nothing overrides [`ControlRequest::Kill`].
     pub fn wish(&self, wish: Wish) {
         self.change_wish(wish);
         self.wake();
@@ -208,47 +201,47 @@ impl Card {
         let _ = self.wish.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change);
     }
 
-    /// Wakes the session's task so that it looks around.
+    /// Wakes the session's task so that it rechecks its state.
     pub fn wake(&self) {
         if let Some(waker) = self.waker.lock().unwrap_or_else(PoisonError::into_inner).as_ref() {
             waker.wake_by_ref();
         }
     }
 
-    /// What somebody wants; an answered wish is [`Card::fulfil`]led.
+    /// The pending control request. The session clears it with [`ClientInfo::clear_control_request`].
     pub fn wished(&self) -> Wish {
         Wish::from_number(self.wish.load(Ordering::Acquire))
     }
 
-    /// The wish to unblock was carried out, or came too late.
+    /// Clears an unblock request that was handled or came too late. A kill request stays.
     pub fn fulfil(&self) {
         self.change_wish(Wish::None);
     }
 
-    /// Its session has taken an own link, which the upstream knows by that number.
+    /// Records the upstream client ID of the dedicated link that the session has taken.
     pub fn takes_link(&self, upstream_id: u64) {
         self.upstream_id.store(upstream_id, Ordering::SeqCst);
         self.link_changed.notify_waiters();
     }
 
-    /// Its session can have no own link.
+    /// Records that the session could not get a dedicated link.
     pub fn has_no_link(&self) {
         self.keeps_link.store(false, Ordering::SeqCst);
         self.link_changed.notify_waiters();
     }
 
-    /// Its session is to have an own link as long as it lives: what comes over it for another client is for nobody else to read.
+    /// Makes the session keep a dedicated link until it ends, so that no other session reads the invalidations redirected to it.
     pub fn keep_link(&self) {
         self.keeps_link.store(true, Ordering::SeqCst);
         self.wake();
     }
 
-    /// See [`Card::keep_link`].
+    /// See [`ClientInfo::require_dedicated_link`].
     pub fn keeps_link(&self) -> bool {
         self.keeps_link.load(Ordering::SeqCst)
     }
 
-    /// What the upstream calls its own link, as soon as it has one; 0 where it cannot have one.
+    /// Waits until the session has a dedicated link and returns its upstream client ID, or 0 if it cannot get one.
     pub async fn link_comes(&self) -> u64 {
         loop {
             let mut changed = std::pin::pin!(self.link_changed.notified());
@@ -261,54 +254,53 @@ impl Card {
         }
     }
 
-    /// Its session parts with its own link. `false` where somebody may be about to do something to it under its number, which must not
-    /// hit the next session: then it is to be closed.
+    /// Detaches the dedicated link and returns whether it can be reused. If `false`, the link must be closed: a command addressed to its
+    /// upstream ID may be in flight and must not affect the next session.
     #[must_use]
     pub fn parts_with_link(&self) -> bool {
-        // Whoever pins, and whoever kills, looks at the number afterwards: one of the two sees the other.
+        // Pinning and killing both set their flag before reading the ID, so at least one side sees the other's write.
         self.upstream_id.store(0, Ordering::SeqCst);
         self.pins.load(Ordering::SeqCst) == 0
             && !self.keeps_link()
             && Wish::from_number(self.wish.load(Ordering::SeqCst)) != Wish::Kill
     }
 
-    /// What the upstream calls its own link at this moment; 0 while it has none. No ground for doing anything to it, see [`Card::pin`].
+    /// The upstream client ID of the dedicated link; 0 if there is none. To act on the link, use [`ClientInfo::pin`] instead.
     pub fn upstream_id(&self) -> u64 {
         self.upstream_id.load(Ordering::SeqCst)
     }
 
-    /// Keeps its own link from being lent to another session while something is done to it upstream.
+    /// Prevents another session from reusing the dedicated link while a command addresses it by its upstream ID.
     pub fn pin(self: &Arc<Self>) -> Pin {
         self.pins.fetch_add(1, Ordering::SeqCst);
         Pin { upstream_id: self.upstream_id(), card: self.clone() }
     }
 
-    /// The session's task.
     pub fn set_waker(&self, waker: &Waker) {
         *self.waker.lock().unwrap_or_else(PoisonError::into_inner) = Some(waker.clone());
     }
 }
 
-/// Which way a command goes.
+/// How a command is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Path {
-    /// With others over a shared link.
+    /// Forwarded on a shared link.
     Shared,
-    /// Over the client's own link, behind others.
+    /// Pipelined on the client's dedicated link.
     Own,
-    /// By itself: what Lockgate answers, and what has to be looked at.
+    /// Run alone, because Lockgate answers the command or inspects its reply.
     Single,
 }
 
 impl Path {
-    /// As metrics name them.
+    /// The metric labels, in variant order.
     const NAMES: [&str; 3] = ["shared", "own", "single"];
 }
 
-/// An own link that is lent to nobody else; see [`Card::pin`].
+/// A guard that prevents reuse of a dedicated link; see [`ClientInfo::pin`].
 pub struct Pin {
     card: Arc<Card>,
-    /// What the upstream calls it; 0 where there is none.
+    /// The link's upstream client ID; 0 if there is no link.
     pub upstream_id: u64,
 }
 
@@ -318,17 +310,17 @@ impl Drop for Pin {
     }
 }
 
-/// The names of the fields by which an upstream lists a client, in their order.
+/// The field names in the upstream's `CLIENT LIST`, in order.
 pub type FieldNames = Arc<[Box<[u8]>]>;
 
-/// What is known of `CLIENT PAUSE` beside its end.
+/// The state of `CLIENT PAUSE`, apart from [`Registry::paused_until_ms`].
 #[derive(Default)]
 struct Pauses {
-    /// Those of which clients of ours have told.
+    /// The number of pauses requested through this process.
     count: u64,
-    /// How many they were when the upstream was last asked whether they are over.
+    /// The value of `count` when the upstream was last probed for the end of the pause.
     looked_at: u64,
-    /// Until when nothing at all is answered, as [`Registry::paused_until_ms`].
+    /// When `CLIENT PAUSE ALL` ends, on the same scale as [`Registry::paused_until_ms`].
     of_all_until_ms: u64,
 }
 
@@ -339,29 +331,27 @@ impl Pauses {
     }
 }
 
-/// Where a client comes from.
+/// The addresses of a client's connection.
 #[derive(Clone, Debug, Default)]
 pub struct ClientOrigin {
-    /// `ip:port`, or the path of a unix socket with `:0`.
+    /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
     pub peer: String,
-    /// Its address on our side.
+    /// The address that the client connected to.
     pub local: String,
-    /// Its address without the port; `None` on a unix socket.
+    /// The client's IP address; `None` on a unix socket.
     pub address: Option<IpAddr>,
 }
 
-/// Why there is no room for a client.
+/// The connection limit that caused a client to be rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TurnedAway {
-    /// As many are connected as may be.
     #[error("max number of clients reached")]
     OfAll,
-    /// As many are connected from its address as may be.
     #[error("max number of clients reached for your address")]
     OfAddress,
 }
 
-/// All clients, and how many there may be.
+/// All clients of the process, and the connection limits.
 pub struct Registry {
     clients: DashMap<u64, Arc<Card>>,
     /// The addresses of connections to the admin server, by client id.
@@ -371,14 +361,14 @@ pub struct Registry {
     next_id: AtomicU64,
     count: AtomicUsize,
     most: AtomicUsize,
-    /// How many there are from each address, where that is limited.
+    /// Connections per IP address. Only tracked if there is a limit per address.
     of_address: DashMap<IpAddr, usize>,
     most_of_address: usize,
     own_links: [AtomicU64; Why::ALL.len()],
-    /// What clients that have gone had sent.
+    /// The command counts of clients that have disconnected.
     commands_before: Mutex<[u64; Path::NAMES.len()]>,
     since: Instant,
-    /// Milliseconds after `since` until which `CLIENT PAUSE` holds writers back; 0 when nobody paused.
+    /// When `CLIENT PAUSE` stops blocking writes, in ms after `created_at`; 0 if there is no pause.
     paused_until_ms: AtomicU64,
     pauses: Mutex<Pauses>,
     list_fields: Mutex<Option<FieldNames>>,
@@ -386,7 +376,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Takes at most `most` clients at a time, and `most_of_address` from one address; 0 is any number of these.
+    /// Allows `max_clients` connections in total and `max_per_address` from one address. A `max_per_address` of 0 means no limit.
     pub fn new(most: usize, most_of_address: usize) -> Arc<Registry> {
         Arc::new(Registry {
             clients: DashMap::new(),
@@ -407,12 +397,12 @@ impl Registry {
         })
     }
 
-    /// From here on so many are taken; those that are there stay.
+    /// Changes the connection limit. Existing connections stay open.
     pub fn takes_at_most(&self, most: usize) {
         self.most.store(most, Ordering::Relaxed);
     }
 
-    /// A card for a new client, where there is room for it.
+    /// Registers a new client, unless a connection limit is reached.
     pub fn admit(
         self: &Arc<Self>,
         origin: ClientOrigin,
@@ -491,7 +481,7 @@ impl Registry {
         self.find(id).map(|card| card.peer.clone()).or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
     }
 
-    /// One less from there.
+    /// Decrements the connection count of an address.
     fn leaves(&self, address: Option<IpAddr>) {
         if let Some(address) = address.filter(|_| self.most_of_address > 0) {
             self.of_address.alter(&address, |_, count| count - 1);
@@ -499,7 +489,7 @@ impl Registry {
         }
     }
 
-    /// Tells the sessions of clients that have sent nothing for `limit`.
+    /// Wakes the sessions of clients that have been idle for `limit`.
     pub fn look_for_idle(&self, limit: Duration) {
         for card in self.all() {
             if card.may_be_silent() {
@@ -513,25 +503,24 @@ impl Registry {
         }
     }
 
-    /// The client of that number.
     pub fn find(&self, id: u64) -> Option<Arc<Card>> {
         self.clients.get(&id).map(|card| card.clone())
     }
 
-    /// All clients in the order in which they came.
+    /// All clients, in the order in which they connected.
     pub fn all(&self) -> Vec<Arc<Card>> {
         let mut cards: Vec<_> = self.clients.iter().map(|entry| entry.value().clone()).collect();
         cards.sort_by_key(|card| card.id);
         cards
     }
 
-    /// A number that differs where credentials do, and does not reveal them.
+    /// A keyed hash that identifies credentials without revealing them.
     pub fn mark(&self, credentials: &Credentials) -> u64 {
         self.marks.hash_one((credentials.name(), &credentials.password))
     }
 
-    /// The upstream did not take these any more when it was asked: closes the connections that authenticated with them before. The same user
-    /// may have another password by now.
+    /// Closes the connections that authenticated with these credentials before the upstream refused them at `refused_at`. Other connections
+    /// of the same user stay, because they may use a newer password.
     pub fn are_revoked(&self, credentials: &Credentials, asked: Instant) {
         let (mark, user) = (self.mark(credentials), credentials.name().escape_ascii());
         let is_theirs = |proof: AuthMark| proof.mark == mark && proof.at <= asked;
@@ -548,12 +537,12 @@ impl Registry {
         self.all().into_iter().filter(|card| is_theirs(&card.profile())).collect()
     }
 
-    /// How many there are.
+    /// The number of connected clients.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
-    /// A client of ours has paused the upstream for so long. As there, no pause shortens another one.
+    /// Records a client's `CLIENT PAUSE`. As in Redis, a pause never shortens an earlier one.
     pub fn pause(&self, ms: u64, is_of_all: bool) {
         let mut pauses = self.pauses();
         let until = self.now_ms().saturating_add(ms);
@@ -564,18 +553,18 @@ impl Registry {
         self.paused_until_ms.fetch_max(until, Ordering::AcqRel);
     }
 
-    /// A client of ours has ended every pause.
+    /// Records a client's `CLIENT UNPAUSE`.
     pub fn unpause(&self) {
         self.pauses().end(&self.paused_until_ms);
     }
 
-    /// Whether nothing at all is answered, as far as is known.
+    /// Whether a `CLIENT PAUSE ALL` is known to be in effect.
     pub fn is_all_paused(&self) -> bool {
         self.now_ms() < self.pauses().of_all_until_ms
     }
 
-    /// Whether the pauses up to now are over is to be found out, by a command that they hold back: their number, for
-    /// [`Registry::pauses_are_over`]. Once for each; and not where nothing at all is answered.
+    /// Decides whether the caller should probe for the end of the pause, by sending a command that a pause blocks. Returns the pause count
+    /// to pass to [`Registry::finish_pause_probe`]. Returns `None` if the latest pause was already probed, or during `CLIENT PAUSE ALL`.
     pub fn looks_at_pauses(&self) -> Option<u64> {
         let mut pauses = self.pauses();
         if pauses.looked_at == pauses.count || self.now_ms() < pauses.of_all_until_ms {
@@ -585,7 +574,8 @@ impl Registry {
         Some(pauses.count)
     }
 
-    /// So many pauses were noted when a command was sent that has got through.
+    /// Ends the pause after a probe got through, unless another pause began since the probe was sent. `count` is the pause count at that
+    /// time.
     pub fn pauses_are_over(&self, count: u64) {
         let mut pauses = self.pauses();
         if pauses.count == count {
@@ -597,23 +587,22 @@ impl Registry {
         self.pauses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether writers are held back upstream, as far as clients of ours had it paused.
+    /// Whether a `CLIENT PAUSE` sent through this process is blocking writes.
     pub fn is_paused(&self) -> bool {
         let until = self.paused_until_ms.load(Ordering::Relaxed);
         until != 0 && self.now_ms() < until
     }
 
-    /// How the upstream lists a client, as far as it has been seen: the names of its fields, in their order.
+    /// The field names last seen in the upstream's `CLIENT LIST`.
     pub fn list_fields(&self) -> Option<FieldNames> {
         self.list_fields.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The upstream lists clients by these fields.
     pub fn saw_list_fields(&self, names: FieldNames) {
         *self.list_fields.lock().unwrap_or_else(PoisonError::into_inner) = Some(names);
     }
 
-    /// The client whose own link the upstream knows by that number.
+    /// Returns the ID of the client whose dedicated link has this upstream client ID.
     pub fn find_by_link(&self, upstream_id: u64) -> Option<u64> {
         self.clients.iter().find(|card| card.upstream_id() == upstream_id).map(|card| card.id)
     }
@@ -622,12 +611,11 @@ impl Registry {
         u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Counts a session that took an own link, by reason.
     pub fn took_own_link(&self, why: Why) {
         self.own_links[why.index()].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Commands of all clients so far, by the way that they went.
+    /// The total number of commands since startup, by path.
     pub fn commands(&self) -> [(&'static str, u64); Path::NAMES.len()] {
         let before = self.commands_before.lock().unwrap_or_else(PoisonError::into_inner);
         let mut sums = *before;
@@ -637,22 +625,21 @@ impl Registry {
         std::array::from_fn(|path| (Path::NAMES[path], sums[path]))
     }
 
-    /// Sessions that took an own link so far, by reason.
+    /// How many dedicated links have been taken since startup, by reason.
     pub fn own_links_taken(&self) -> impl Iterator<Item = (Why, u64)> + '_ {
         Why::ALL.iter().zip(&self.own_links).map(|(why, count)| (*why, count.load(Ordering::Relaxed)))
     }
 }
 
-/// A client's place in the registry; dropping it signs it off.
+/// A client's registration. Dropping it removes the client from the registry.
 pub struct Member {
     registry: Arc<Registry>,
-    /// Its card.
     pub card: Arc<Card>,
 }
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // At no moment is one counted twice, or not at all.
+        // Hold the lock across both steps, so that readers count this client's commands exactly once.
         let mut before = self.registry.commands_before.lock().unwrap_or_else(PoisonError::into_inner);
         before.iter_mut().zip(&self.card.commands).for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
         self.registry.clients.remove(&self.card.id);
@@ -674,7 +661,6 @@ impl Drop for ReservedConnection<'_> {
 /// A connection to the admin server, registered until dropped.
 pub struct AdminClient {
     registry: Arc<Registry>,
-    /// Its client id.
     pub id: u64,
 }
 
@@ -689,7 +675,7 @@ mod tests {
     use super::*;
 
     fn member() -> Member {
-        Registry::new(1, 0).admit(ClientOrigin::default(), 0, false, Profile::default()).expect("there is room")
+        Registry::new(1, 0).admit(ClientOrigin::default(), 0, false, Profile::default()).expect("below the connection limit")
     }
 
     #[test]
@@ -713,16 +699,16 @@ mod tests {
     fn what_got_through_before_another_pause_does_not_end_that() {
         let registry = Registry::new(0, 0);
         registry.pause(60_000, false);
-        let first = registry.looks_at_pauses().expect("nobody has looked yet");
-        assert_eq!(registry.looks_at_pauses(), None, "somebody does");
+        let first = registry.looks_at_pauses().expect("no probe has started");
+        assert_eq!(registry.looks_at_pauses(), None, "a probe is already running");
         registry.pause(60_000, false);
         registry.pauses_are_over(first);
         assert!(registry.is_paused());
-        let second = registry.looks_at_pauses().expect("there is another one");
+        let second = registry.looks_at_pauses().expect("the second pause needs a probe");
         registry.pauses_are_over(second);
         assert!(!registry.is_paused());
         registry.pause(60_000, true);
-        assert_eq!(registry.looks_at_pauses(), None, "nobody would be answered");
+        assert_eq!(registry.looks_at_pauses(), None, "no probe during PAUSE ALL");
     }
 
     #[test]
@@ -739,7 +725,7 @@ mod tests {
         assert_eq!(card.pin().upstream_id, 0);
         card.takes_link(9);
         card.wish(Wish::Kill);
-        assert!(!card.parts_with_link(), "its number may be on its way to the upstream");
+        assert!(!card.parts_with_link(), "a CLIENT KILL for its ID may be in flight");
     }
 
     #[test]

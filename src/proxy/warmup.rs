@@ -1,25 +1,25 @@
-//! Asks all workers to dial their shared links now, before clients come.
+//! Makes all workers open their shared links before clients need them.
 
 use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::{mpsc, oneshot};
 
-/// What a worker is asked: it answers with how many links it has begun to dial.
+/// A warm-up request. The worker replies with the number of connection attempts that it started.
 pub type WarmupReply = oneshot::Sender<usize>;
 
-/// The way to all workers.
+/// The channels that send warm-up requests to the workers.
 #[derive(Debug, Default)]
 pub struct Warmups(Mutex<Vec<mpsc::UnboundedSender<WarmupReply>>>);
 
 impl Warmups {
-    /// One more worker, which hears of warm-ups here; also of those that were asked for before it runs.
+    /// Adds a worker and returns its receiver. Requests sent before the worker starts are queued.
     pub fn of_worker(&self) -> mpsc::UnboundedReceiver<WarmupReply> {
         let (tell, told) = mpsc::unbounded_channel();
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(tell);
         told
     }
 
-    /// Asks all of them; how many links they have begun to dial.
+    /// Sends a request to every worker and returns the total number of connection attempts started.
     pub async fn all(&self) -> usize {
         let workers = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let asked: Vec<_> = workers
@@ -31,7 +31,7 @@ impl Warmups {
             .collect();
         let mut dialled = 0;
         for answered in asked {
-            // A worker that ends has no use for links.
+            // A worker that is shutting down does not reply.
             dialled += answered.await.unwrap_or(0);
         }
         dialled

@@ -1,5 +1,5 @@
-//! One thread with a runtime of its own: its listener, its links, its sessions. Workers share the registry of clients
-//! and the lock engine, and nothing that a plain command touches.
+//! A worker is one thread with its own runtime, listeners, links and sessions. Workers share the client registry and the lock engine, but
+//! no state that a plain command touches.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -34,77 +34,70 @@ use crate::upstream::servers::Servers;
 use crate::upstream::topology::Topology;
 use crate::upstream::turn::TaskTurn;
 
-/// After so many tasks the runtime looks for news from the sockets: high, so that one look finds much and one write
-/// upstream carries much.
+/// The number of tasks that the runtime runs between polls for I/O. A high value batches more requests into each upstream write.
 const TASKS_PER_LOOK: u32 = 256;
 
-/// How often is looked which nodes clients are to be told of.
+/// How often the list of nodes announced to cluster clients is refreshed.
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
 
-/// How often a worker gives back memory that it has freed.
+/// How often a worker returns freed memory to the system.
 const GIVE_BACK_EVERY: Duration = Duration::from_secs(3);
 
-/// How often clients that send nothing are looked for: four times in what they have, within these bounds.
+/// Bounds for the interval of the idle client scan, which is a quarter of the idle timeout.
 const IDLE_LOOK_MIN: Duration = Duration::from_millis(50);
 const IDLE_LOOK_MAX: Duration = Duration::from_secs(1);
 
-/// Longest wait at the end for locks that are being given back.
+/// How long shutdown waits for pending lock releases.
 const SETTLE_MAX: Duration = Duration::from_millis(500);
 
-/// What all workers have in common.
+/// The state shared by all workers.
 pub struct AllWorkers {
-    /// Who is master.
+    /// Publishes the current master.
     pub topology: Topology,
-    /// The configuration that is in force.
+    /// The current configuration.
     pub live: Arc<LiveConfig>,
-    /// How links are made.
     pub links: LinkSettings,
-    /// All clients.
     pub registry: Arc<Registry>,
-    /// Users of Lockgate's own, where there are any.
+    /// Lockgate's own ACL users, if any are configured.
     pub accounts: Option<Arc<Accounts>>,
-    /// The lock engine.
     pub coordinator: Arc<Coordinator>,
-    /// Own links in use.
+    /// The number of dedicated links in use.
     pub own_in_use: Arc<AtomicUsize>,
-    /// What is known of each upstream server.
+    /// The state of each upstream server.
     pub servers: Servers,
-    /// The way to all workers, for those who want links dialled.
     pub warmups: Warmups,
-    /// While the upstream is away clients see their connection end, and no error.
+    /// While the upstream is unavailable, close client connections instead of replying with errors.
     pub closes_when_away: Arc<AtomicBool>,
-    /// Clients act with the credentials of the upstream's URL.
+    /// Clients use the credentials in the upstream's URL without authenticating.
     pub trust_clients: bool,
-    /// The address that clients are told; `None` is the one they connected to.
+    /// The address announced to clients; `None` means the one that each connected to.
     pub announce: Option<String>,
-    /// What the master is called to clients that take Lockgate for a Sentinel.
+    /// The master name reported to clients that use Lockgate as a Sentinel.
     pub master_name: String,
-    /// Most bytes of replies that wait for one client.
+    /// The limit on buffered replies per client, in bytes.
     pub output_max: usize,
-    /// And of those that wait for all.
+    /// Tracks and limits the buffered replies of all clients together.
     pub outboxes: Arc<AllOutboxes>,
-    /// A client that is silent on the network for so long is gone.
+    /// A client whose host is unresponsive for this long is disconnected.
     pub client_timeout: Duration,
-    /// What is asked of those who come.
     pub door: DoorRules,
-    /// A client that has sent nothing for so long is closed; zero is never.
+    /// A client that sends no command for this long is disconnected; zero disables the timeout.
     pub idle_timeout: Duration,
-    /// Where this node's events are posted.
+    /// The webhook that receives this node's events.
     pub events_webhook: Option<Webhook>,
-    /// Wrong passwords.
     pub knocks: Knocks,
-    /// Workers that take new clients.
+    /// The number of workers that are accepting connections.
     pub open_doors: AtomicUsize,
-    /// No new clients; idle ones close.
+    /// Set at shutdown, after the listeners have closed. Idle sessions then end.
     pub is_draining: AtomicBool,
-    /// Set before that.
+    /// Set before `is_draining`.
     pub drain: OnceLock<Drain>,
-    /// The address that clients are told.
+    /// The address announced to clients in `MOVING` notifications.
     pub announced: Option<String>,
 }
 
 impl AllWorkers {
-    /// Other nodes learn the places of those who wait here; to be called on a thread that may wait.
+    /// Sends the queue positions of this node's waiters to the other nodes. Blocks the calling thread.
     pub fn hand_on_places(&self) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         match runtime {
@@ -114,19 +107,19 @@ impl AllWorkers {
     }
 }
 
-/// One worker, seen from its sessions.
+/// The per-thread state that a worker's sessions share.
 pub struct Worker {
     shared: Arc<AllWorkers>,
     router: Rc<Router>,
-    /// Its clients that may vanish.
+    /// Detects client hosts that have stopped responding.
     clients: Rc<Peers>,
     turn: TaskTurn,
-    /// And the version that they are a copy of.
+    /// A cached copy of the lock key rules, with its version.
     rules: RefCell<(u64, Rc<Rules>)>,
 }
 
 impl Worker {
-    /// A worker of this thread, in whose `LocalSet` it is made.
+    /// Creates the worker for this thread. Must be called inside the thread's `LocalSet`.
     pub fn new(shared: Arc<AllWorkers>) -> Rc<Worker> {
         let scratch = Rc::new(RefCell::new(vec![0; SCRATCH].into_boxed_slice()));
         let (registry, coordinator, doubting) = (shared.registry.clone(), shared.coordinator.clone(), shared.clone());
@@ -156,52 +149,49 @@ impl Worker {
         Rc::new(Worker { rules, shared, router, clients, turn: TaskTurn::default() })
     }
 
-    /// Keeps the process in touch with the upstream and the other nodes, until the node leaves. One worker does.
+    /// Runs the watch link to the upstream and the other nodes until this node leaves. Only one worker runs it.
     pub fn keep_watch(&self) -> impl Future<Output = ()> + 'static {
         self.coordinator().clone().keep_watch(self.router.clone())
     }
 
-    /// Its way to the upstream.
     pub fn router(&self) -> &Rc<Router> {
         &self.router
     }
 
-    /// Its links to the present master.
+    /// This worker's links to the current master.
     pub fn links(&self) -> Rc<Links> {
         self.router.master()
     }
 
-    /// Its clients, which are closed when they have vanished.
+    /// The monitor that closes connections to unresponsive client hosts.
     pub fn clients(&self) -> &Peers {
         &self.clients
     }
 
-    /// How much the session that runs may still do.
+    /// The running session's remaining budget before it must yield.
     pub fn turn(&self) -> &TaskTurn {
         &self.turn
     }
 
-    /// All clients of the process.
     pub fn registry(&self) -> &Arc<Registry> {
         &self.shared.registry
     }
 
-    /// Users of Lockgate's own, where there are any.
+    /// Lockgate's own ACL users, if any are configured.
     pub fn accounts(&self) -> Option<&Arc<Accounts>> {
         self.shared.accounts.as_ref()
     }
 
-    /// The lock engine.
     pub fn coordinator(&self) -> &Arc<Coordinator> {
         &self.shared.coordinator
     }
 
-    /// The configuration that is in force.
+    /// The current configuration.
     pub fn config(&self) -> &LiveConfig {
         &self.shared.live
     }
 
-    /// This thread's copy of the rules for lock keys, made anew when they have changed.
+    /// This thread's copy of the lock key rules, refreshed if they have changed.
     pub fn rules(&self) -> Rc<Rules> {
         let keys = self.shared.coordinator.lock_keys();
         let version = keys.version();
@@ -212,66 +202,63 @@ impl Worker {
         copy.1.clone()
     }
 
-    /// While the upstream is away clients see their connection end, and no error.
+    /// Whether client connections are closed, instead of getting errors, while the upstream is unavailable.
     pub fn closes_when_away(&self) -> bool {
         self.shared.closes_when_away.load(Ordering::Relaxed)
     }
 
-    /// Every client has a link of its own for as long as it is there.
+    /// Whether every client keeps a dedicated link for its whole connection.
     pub fn is_relay(&self) -> bool {
         self.shared.links.is_relay
     }
 
-    /// Where replies wait for one client.
+    /// Creates the reply buffer for one client.
     pub fn outbox(&self) -> Outbox {
         Outbox::new(self.shared.output_max, &self.shared.outboxes)
     }
 
-    /// What is asked of those who come.
     pub fn door(&self) -> &DoorRules {
         &self.shared.door
     }
 
-    /// The address that clients are told; `None` is the one they connected to.
+    /// The address announced to clients; `None` means the one that each connected to.
     pub fn announce(&self) -> Option<&str> {
         self.shared.announce.as_deref()
     }
 
-    /// What the master is called to clients that take Lockgate for a Sentinel.
+    /// The master name reported to clients that use Lockgate as a Sentinel.
     pub fn master_name(&self) -> &str {
         &self.shared.master_name
     }
 
-    /// Wrong passwords.
     pub fn knocks(&self) -> &Knocks {
         &self.shared.knocks
     }
 
-    /// A client that is silent on the network for so long is gone.
+    /// A client whose host is unresponsive for this long is disconnected.
     pub fn client_timeout(&self) -> Duration {
         self.shared.client_timeout
     }
 
-    /// A client that has sent nothing for so long is closed; zero is never.
+    /// A client that sends no command for this long is disconnected; zero disables the timeout.
     pub fn idle_timeout(&self) -> Duration {
         self.shared.idle_timeout
     }
 
-    /// The process is about to end.
     pub fn is_draining(&self) -> bool {
         self.shared.is_draining.load(Ordering::Acquire)
     }
 
-    /// How it ends, once it does.
+    /// Where to redirect clients; `None` until draining starts.
     pub fn drain(&self) -> Option<&Drain> {
         self.shared.drain.get()
     }
 
-    /// What a connection speaks before it has said anything, and before the upstream was asked whether it may.
-    /// A client whose certificate names a `user` is that one, as far as the upstream lets it in without a password.
+    /// The link key of a new connection, before its first command and the upstream's admission check. If the client's certificate names a
+    /// `user`, the client acts as that user, provided that the upstream accepts it without a password.
     pub fn initial_key(&self, user: Option<&str>) -> LinkKey {
         let identity = match user {
-            // Lockgate has judged what goes there.
+            // Lockgate authorizes the commands itself.
             _ if self.accounts().is_some_and(|accounts| !accounts.is_passthrough()) => Identity::Service,
             Some(user) => Identity::Named(Rc::new(Credentials { user: Some(user.into()), password: Vec::new() })),
             None if self.shared.trust_clients => Identity::Service,
@@ -281,7 +268,7 @@ impl Worker {
     }
 }
 
-/// Takes clients until `stop` says that no more are to come.
+/// Accepts connections until draining starts.
 async fn take_clients(worker: Rc<Worker>, door: OpenDoor, mut stop: watch::Receiver<Stop>) {
     worker.shared.open_doors.fetch_add(1, Ordering::AcqRel);
     kept_up("accepting clients", async || {
@@ -297,8 +284,8 @@ async fn take_clients(worker: Rc<Worker>, door: OpenDoor, mut stop: watch::Recei
     worker.shared.open_doors.fetch_sub(1, Ordering::AcqRel);
 }
 
-/// Runs a worker on this thread until `stop` says so. One of them keeps the process in touch with the upstream and the other nodes. What
-/// comes by `warmups` has it dial its shared links.
+/// Runs a worker on this thread until `stop` is [`StopSignal::Now`]. The worker with `is_primary` also runs the watch link and the
+/// process-wide background tasks. Each request on `warmups` opens the worker's shared links.
 pub fn run(
     shared: Arc<AllWorkers>,
     door: Door,
@@ -320,7 +307,7 @@ pub fn run(
         tokio::task::spawn_local(kept_up("warming up links", async move || {
             while let Some(asked) = warmups.recv().await {
                 let links = warming.links();
-                // Whoever asked may have left.
+                // The requester may have stopped waiting.
                 let _ = asked.send(links.warm_up());
             }
         }));
@@ -360,10 +347,10 @@ pub fn run(
                 return Err(error);
             }
         };
-        // A task of its own, because a `LocalSet` polls its main future whenever any task has run.
+        // Accept in a separate task, because a `LocalSet` polls its main future whenever any task has run.
         let _ = tokio::task::spawn_local(take_clients(worker.clone(), door, stop.clone())).await;
         let _ = stop.wait_for(|stop| *stop == Stop::Now).await;
-        // Ephemeral locks of those who have just left, and grants on their way to them, are given on first.
+        // Before exiting, release the ephemeral locks and undelivered grants of the clients that just disconnected.
         let _ = tokio::time::timeout(SETTLE_MAX, worker.coordinator().settled()).await;
         if let Some(watch) = watch {
             worker.coordinator().leaves();
@@ -393,13 +380,13 @@ fn start_monitoring(shared: &Arc<AllWorkers>, router: &Rc<Router>) {
     }
 }
 
-/// How far the end has come.
+/// The shutdown stage that the workers are told to enter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stop {
-    /// Serve.
+    /// Keep serving.
     No,
-    /// Take no new clients.
+    /// Stop accepting connections.
     Drain,
-    /// End the thread.
+    /// Exit the thread.
     Now,
 }

@@ -1,22 +1,19 @@
-//! A person's connection to a node: RESP in, RESP out.
+//! A simulated client's RESP connection to a node.
 
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
 use crate::protocol::reply::ReplyScanner;
 use crate::upstream::pipe::PipeEnd;
 
-/// What came back.
+/// A decoded reply or push.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Said {
-    /// A word.
+    /// A simple or bulk string.
     Word(Vec<u8>),
-    /// A number.
     Number(i64),
-    /// Nothing.
     Nil,
-    /// Several.
+    /// An array or a push.
     List(Vec<Said>),
-    /// An error line.
     Error(String),
 }
 
@@ -32,17 +29,16 @@ impl Said {
     }
 }
 
-/// A connection, from the client's side.
+/// The client's end of a connection.
 pub struct Wire {
     end: PipeEnd,
-    /// What belongs to the next reply, as far as it was looked at; and what came with it, and was not.
+    /// The scanned part of the next reply. `unread` holds received bytes that have not been scanned yet.
     input: Vec<u8>,
     unread: Vec<u8>,
     scanner: ReplyScanner,
 }
 
 impl Wire {
-    /// Over that end of a pipe.
     pub fn new(end: PipeEnd) -> Self {
         Wire { end, input: Vec::new(), unread: Vec::new(), scanner: ReplyScanner::new() }
     }
@@ -52,14 +48,14 @@ impl Wire {
         self.end.incoming.closed().await;
     }
 
-    /// Sends a command; `false` where the connection is gone.
+    /// Sends a command. Returns `false` if the connection is closed.
     pub fn send<W: AsRef<[u8]>>(&self, words: &[W]) -> bool {
         let mut bytes = Vec::new();
         encode_command(words, &mut bytes);
         self.end.outgoing.try_write(&bytes).is_ok_and(|written| written == bytes.len())
     }
 
-    /// The next reply; `None` at the end of the connection. May be dropped half-way.
+    /// Reads the next reply; `None` once the connection is closed. Cancel safe.
     pub async fn hear(&mut self) -> Option<Said> {
         loop {
             if self.unread.is_empty() {
@@ -75,7 +71,7 @@ impl Wire {
         }
     }
 
-    /// Asks, and waits for the reply.
+    /// Sends a command and waits for its reply.
     pub async fn ask<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Option<Said> {
         if !self.send(words) {
             return None;

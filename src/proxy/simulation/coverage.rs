@@ -1,13 +1,12 @@
-//! What has been asked of a key in which state, and what came of it.
+//! Counts the outcomes of each command in each key state, and checks that the required ones occurred.
 
 use std::collections::BTreeMap;
 
 use super::client::Said;
 
-/// What must be seen of each command in each state of a key, in the days of a plain `cargo test`. A `~` marks what takes so many chances
-/// at once that only a long run is sure to see it: fewer than ten were seen when the table was written. Where no answer alone was seen so
-/// often, `asked` requires one of them. Between a question and its answer the key may change hands, so that nearly everything can come of
-/// everything.
+/// The outcomes that must occur for each command and key state in the default runs of `cargo test`. `~` marks an optional outcome, which
+/// occurred fewer than ten times when the table was written. If no outcome was that frequent, `asked` accepts any outcome. The key can
+/// change hands between request and reply, so almost any outcome is possible in any state.
 const TABLE: &str = "
 ACQUIRE | Free | granted / nil
 ACQUIRE | Awaited | granted / nil
@@ -254,52 +253,51 @@ const STATES: [State; 11] = [
     State::Data,
 ];
 
-/// States in which a command is never asked, and why.
+/// Combinations of command and key state that never occur, with the reason.
 const UNSEEN: &[(&str, &[State], &str)] = &[
-    ("FORCE", &NO_OWNER, "who forces names no owner"),
-    ("SET NX", &NO_OWNER, "a SET NX has no owner: no lock is his own"),
-    ("SET NX AT", &NO_OWNER, "a SET NX has no owner: no lock is his own"),
-    ("SETNX", &NO_OWNER, "a SET NX has no owner: no lock is his own"),
-    ("SET NX AT", &[State::Data], "drawn for keys of a rule, and there a string is no data"),
-    ("SETNX", &[State::Data], "drawn for keys of a rule, and there a string is no data"),
+    ("FORCE", &NO_OWNER, "FORCE has no owner"),
+    ("SET NX", &NO_OWNER, "SET NX has no owner"),
+    ("SET NX AT", &NO_OWNER, "SET NX has no owner"),
+    ("SETNX", &NO_OWNER, "SET NX has no owner"),
+    ("SET NX AT", &[State::Data], "only sent for keys with a rule, where every string is a lock"),
+    ("SETNX", &[State::Data], "only sent for keys with a rule, where every string is a lock"),
 ];
 const NO_OWNER: [State; 3] = [State::Own, State::OwnAwaited, State::OwnClaim];
 
-/// How a key stands to whoever asks.
+/// The state of a key, relative to the requesting owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
-    /// Nobody holds it or waits for it.
+    /// No holder and no waiters.
     Free,
-    /// Nobody holds it, and somebody waits.
+    /// No holder, but there are waiters.
     Awaited,
-    /// The asker's owner holds it by LOCK.*.
+    /// Held by the requesting owner through `LOCK.*`.
     Own,
-    /// And another waits.
+    /// Held by the requesting owner, with waiters.
     OwnAwaited,
-    /// Another holds it by LOCK.*.
+    /// Held by another owner through `LOCK.*`.
     Others,
-    /// And somebody else waits.
+    /// Held by another owner, with waiters.
     OthersAwaited,
-    /// A claim for the asker's owner.
+    /// Claimed for the requesting owner.
     OwnClaim,
-    /// A claim for another.
+    /// Claimed for another owner.
     OthersClaim,
-    /// What a SET NX wrote.
+    /// Held through `SET NX`.
     Value,
-    /// And somebody waits.
+    /// Held through `SET NX`, with waiters.
     ValueAwaited,
-    /// A string that is no lock.
+    /// A string that is not a lock.
     Data,
 }
 
-/// Something that is asked, and how its keys stood just before.
+/// A command, and the states of its keys just before it was sent.
 pub struct Question {
     command: &'static str,
     states: Vec<State>,
 }
 
 impl Question {
-    /// Of a command.
     pub fn new(words: &[&[u8]], states: Vec<State>) -> Self {
         Question { command: command(words), states }
     }
@@ -377,12 +375,12 @@ fn outcome(command: &str, said: Option<&Said>) -> &'static str {
     }
 }
 
-/// How often each command came to each outcome, by state.
+/// The number of times that each outcome occurred, by command and key state.
 #[derive(Debug, Default, Clone)]
 pub struct Coverage(BTreeMap<(&'static str, State), BTreeMap<&'static str, u64>>);
 
 impl Coverage {
-    /// A question was answered, or never will be.
+    /// Counts the outcome of a command. `reply` is `None` if no reply arrived.
     pub fn saw(&mut self, question: &Question, said: Option<&Said>) {
         let outcome = outcome(question.command, said);
         for state in &question.states {
@@ -390,7 +388,7 @@ impl Coverage {
         }
     }
 
-    /// Adds those of another day.
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: Coverage) {
         for (case, outcomes) in other.0 {
             for (outcome, count) in outcomes {
@@ -399,7 +397,7 @@ impl Coverage {
         }
     }
 
-    /// What must have been seen and was not: cells of the table, and states of which it has no line and for which no reason is given.
+    /// Lists the required outcomes that did not occur, and the combinations that are in neither `REQUIRED_OUTCOMES` nor `IMPOSSIBLE_CASES`.
     pub fn missing(&self) -> Vec<String> {
         let mut missing = Vec::new();
         let lines: BTreeMap<&str, &str> = TABLE.lines().filter_map(|line| line.rsplit_once(" | ")).collect();
@@ -423,7 +421,7 @@ impl Coverage {
         missing
     }
 
-    /// The table as it was seen, a line for each command and state.
+    /// Formats the observed counts, with one line per command and key state.
     pub fn report(&self) -> String {
         let line = |((command, state), outcomes): (&(&str, State), &BTreeMap<&str, u64>)| {
             let outcomes: Vec<String> =

@@ -1,32 +1,32 @@
-//! What goes wrong: the network, the nodes, their clocks, the server and its data.
+//! Injects faults into the network, the nodes, their clocks, the server and its data.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use super::World;
 
-/// Which faults a day has.
+/// The kinds of fault that are enabled in a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Faults {
-    /// Connections break, messages stand still.
+    /// Connections break or stall.
     network: bool,
-    /// Nodes are killed and begin anew.
+    /// Nodes are killed or stopped, then restarted.
     crashes: bool,
-    /// Nodes and the server stand still; clocks step.
+    /// Nodes and the server freeze, and clocks jump.
     pauses: bool,
-    /// The upstream loses data: a stale replica takes over, everything is flushed, it begins anew.
+    /// The upstream fails over to a stale replica, is flushed or restarts.
     pub disasters: bool,
 }
 
 impl Faults {
-    /// A third of all days has none.
+    /// Picks the faults at random. At least a third of all runs have none.
     pub fn draw(dice: &mut fastrand::Rng) -> Faults {
         let has_any = dice.u8(..3) > 0;
         let mut draw = |of: u8| has_any && dice.u8(..of) == 0;
         Faults { network: draw(2), crashes: draw(3), pauses: draw(3), disasters: draw(4) }
     }
 
-    /// The clock of a node may be off by anything.
+    /// Whether clocks can jump, in which case their skew is unbounded.
     pub fn steps_clocks(&self) -> bool {
         self.pauses
     }
@@ -36,16 +36,16 @@ impl Faults {
     }
 }
 
-/// The last part of each day is calm.
+/// No fault starts in this final part of a run.
 const CALM_MS: u64 = 5000;
-/// Two disasters are so far apart at least, in ms.
+/// The minimum time between two data loss faults.
 const DISASTERS_APART_MS: u64 = 6000;
 
 async fn ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-/// Lets faults happen, one after the other, until the calm end of the day.
+/// Injects faults one at a time until the fault-free end of the run.
 pub async fn happen(world: Rc<World>, seed: u64) {
     let (faults, mut dice) = (world.plan.faults, fastrand::Rng::with_seed(seed));
     if !faults.are_there() {
@@ -114,7 +114,7 @@ pub async fn happen(world: Rc<World>, seed: u64) {
     }
 }
 
-/// What the nodes are to be told of the next changes never reaches them: of one key, or of several that one step has taken.
+/// Cuts all connections right after a lock changes upstream, so that the reply is lost. Targets either any change or a multi-key acquire.
 async fn replies_are_lost(world: &Rc<World>, dice: &mut fastrand::Rng) {
     world.judge(|judge| judge.trouble(true, "replies are lost on their way"));
     for _ in 0..dice.u8(1..4) {
@@ -174,7 +174,7 @@ async fn disaster(world: &Rc<World>, dice: &mut fastrand::Rng) {
             });
             ms(away_ms).await;
             world.net.closes(false);
-            // What has just been lost by the one is lost by the other as well: the counter of fences twice in a row.
+            // Sometimes flush the new server too, so that the fence counter is lost twice in a row.
             if dice.u8(..3) == 0 {
                 ms(dice.u64(..1500)).await;
                 world.judge(|judge| judge.trouble(true, "FLUSHALL, too"));

@@ -1,5 +1,5 @@
-//! The timing of `lock.lost`: for every way to get a renewed lock, every kind of outage and seeded moments, the push comes while the
-//! upstream still has the lock, and a short outage causes none.
+//! Tests the timing of `lock.lost` for each way to get a renewed lock and each kind of outage. The push must arrive while the upstream
+//! still has the lock, and a short outage must not cause one.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,17 +16,17 @@ const LEASE_MS: u64 = 4000;
 const SHORT_LEASE_MS: u64 = 1000;
 const SEEDS: u64 = 3;
 
-/// How the holder got its present lease.
+/// How the holder got its current lease.
 #[derive(Debug, Clone, Copy)]
 enum LeaseSource {
     FreeLock,
-    /// From a holder on that node, after a wait that is longer than the lease.
+    /// Handed over by a holder on this node, after a wait longer than the lease.
     HandOver(usize),
     Expiry,
     Transfer,
-    /// The reply to the grant is delayed for that many ms.
+    /// The reply to the grant is delayed by this many ms.
     SlowReply(u64),
-    /// This command with a short lease, on another connection. The outage starts while its reply is on the way.
+    /// This command shortens the lease from another connection. The outage starts while its reply is in flight.
     Shortened(&'static str),
 }
 
@@ -68,7 +68,7 @@ impl OutageKind {
     }
 }
 
-/// Two nodes, and a RESP3 client of the first.
+/// Starts two nodes and runs `work` with a RESP3 client of the first.
 fn with_holder<F: Future<Output = ()>>(seed: u64, work: impl FnOnce(Rc<World>, Wire) -> F) {
     in_world(seed, false, |world| async move {
         for place in 0..2 {

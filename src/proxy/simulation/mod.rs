@@ -1,12 +1,11 @@
-//! Whole days of several Lockgates, seeded: the real sessions, lock engine, scripts and links of one to three processes, before a
-//! model of Redis that runs the real Lua, on a network, clocks and a runtime that are simulated. Nothing here waits for the real time:
-//! when nobody has anything to do, the clock jumps to the next thing that is due, and the same seed plays the same day again.
+//! Seeded simulation of one to three complete Lockgate processes. The real sessions, lock engine and links run against a model of Redis
+//! that executes the real Lua scripts. The network and clocks are simulated: when all tasks are idle, time jumps to the next timer. The
+//! same seed reproduces the same run.
 //!
-//! People take locks in every way there is, wait, cross one another, hang up and come back; faults break what connects them. The judge
-//! sees each change upstream in the moment it happens and each answer in the moment it is heard; see `judge.rs` for the rules.
+//! Clients acquire locks in every supported way, wait, deadlock, disconnect and reconnect, while faults are injected. The checker
+//! (`checker/`) sees each upstream change and each reply as it happens.
 //!
-//! What one lock's queue does in every order of events is played far more often by `src/locks/simulation`, which has a line but no
-//! process around it.
+//! `src/locks/simulation` tests a single wait queue without a process, and covers far more event orders.
 
 mod client;
 mod coverage;
@@ -40,17 +39,17 @@ use crate::protocol::args::encode_command;
 use crate::upstream::simulated::net::Net;
 use crate::upstream::simulated::server::{Cause, Change};
 
-/// When each day begins, Unix µs.
+/// The start time of every run, in Unix µs.
 const BEGINS_US: u64 = 1_763_740_000_000_000;
-/// How often the judge looks for what takes too long.
+/// How often the checker runs its liveness checks.
 const LOOKS_EVERY: Duration = Duration::from_millis(100);
-/// After the last person has gone, all leases, places and registrations are over within this.
+/// All leases, queue positions and registrations expire within this time after the last client disconnects.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
 
-/// From this seed on, clients also pipeline lock commands.
+/// Runs with this seed or higher also pipeline lock commands.
 const FIRST_PIPELINE_DAY: u64 = 1_000_000_000;
 
-/// One day.
+/// The state of one simulation run.
 pub struct World {
     plan: Plan,
     seed: u64,
@@ -58,15 +57,15 @@ pub struct World {
     tasks: Rc<LocalSet>,
     judge: RefCell<Judge>,
     processes: RefCell<Vec<Option<Process>>>,
-    /// Holds that were let go of.
+    /// Holds that their clients have released.
     past: RefCell<Vec<Past>>,
-    /// Rings whenever a lock changes.
+    /// Notified whenever a lock changes upstream.
     changes: Notify,
-    /// And where one step has taken several.
+    /// Notified when the upstream writes several locks at once.
     taken_together: Notify,
-    /// One for each person: rings when the upstream has given him what he waits for, before he can know.
+    /// One per client. Notified when the upstream grants the client's call, before the reply reaches it.
     bells: Vec<Notify>,
-    /// The connection of those who go around Lockgate.
+    /// The upstream client ID of the connection that bypasses Lockgate.
     side: Cell<u64>,
     coverage: RefCell<Coverage>,
     is_over: Cell<bool>,
@@ -78,7 +77,7 @@ impl World {
     fn new(seed: u64, tells: bool, tasks: Rc<LocalSet>) -> Rc<World> {
         let mut dice = fastrand::Rng::with_seed(seed);
         let plan = Plan::draw(&mut dice, seed >= FIRST_PIPELINE_DAY);
-        // What the code itself draws.
+        // Seed the thread's global generator, which the product code uses.
         fastrand::seed(seed);
         let net = Net::install(&tasks, seed ^ 0x5eed, BEGINS_US);
         let judge = Judge::new(seed, tells, plan.clone());
@@ -100,7 +99,7 @@ impl World {
             lives: Cell::new(0),
             plan,
         });
-        // LOCKGATE_WIRE=1 shows what the nodes ask the upstream, too.
+        // `LOCKGATE_WIRE=1` adds the upstream commands to the trace.
         world.net.serve(|server| server.is_told = tells && number("LOCKGATE_WIRE").is_some());
         let (weak, listened) = (Rc::downgrade(&world), net);
         listened.on_changes(move |changes, server| {
@@ -137,7 +136,7 @@ impl World {
         work(&mut judge)
     }
 
-    /// How a key stood when something was asked, and what came of it.
+    /// Records a command's outcome in the coverage table.
     fn saw(&self, question: &Question, said: Option<&Said>) {
         self.coverage.borrow_mut().saw(question, said);
     }
@@ -147,7 +146,7 @@ impl World {
         self.connections.get()
     }
 
-    /// A client connects to a node that is there.
+    /// Connects to a random running node.
     fn connects(&self, dice: &mut fastrand::Rng) -> Option<Wire> {
         let processes = self.processes.borrow();
         let living: Vec<usize> = (0..processes.len()).filter(|at| processes[*at].is_some()).collect();
@@ -155,7 +154,7 @@ impl World {
         processes[node].as_ref()?.connect()
     }
 
-    /// Somebody asks the upstream directly.
+    /// Runs a command directly on the upstream, bypassing Lockgate.
     fn bypasses(&self, words: &[&[u8]]) {
         let mut request = Vec::new();
         encode_command(words, &mut request);
@@ -200,7 +199,7 @@ impl World {
             self.goes_on_for(LOOKS_EVERY).await;
         }
         for task in tasks {
-            // A judge's verdict comes before whatever it broke off.
+            // `advance` has already reported any checker violation, so this is an unrelated panic.
             if let Err(error) = task.await {
                 std::panic::resume_unwind(error.into_panic());
             }
@@ -210,7 +209,7 @@ impl World {
         (self.judge(|judge| judge.counts), self.coverage.take())
     }
 
-    /// So much time passes, while the judge looks around.
+    /// Advances time, running the liveness checks periodically. Panics if the checker found a violation.
     async fn goes_on_for(&self, time: Duration) {
         let until = Instant::now() + time;
         while Instant::now() < until {
@@ -225,11 +224,11 @@ impl World {
         }
     }
 
-    /// Everybody has gone, and all is over.
+    /// Checks that no state is left upstream or on the nodes after all clients have disconnected.
     async fn nothing_is_left(&self) {
         self.judge(|judge| judge.ends_well());
         if self.judge(|judge| judge.had_disaster) {
-            // A replica may have brought back what it had not seen removed.
+            // A stale replica may have restored deleted keys.
             let node = self.processes.borrow().iter().flatten().next().and_then(Process::connect);
             let Some(mut node) = node else { panic!("seed {}: no node is left", self.seed) };
             let said = node.ask(&["LOCK.CLEANUP"]).await;
@@ -247,12 +246,12 @@ impl World {
     }
 }
 
-/// Plays the day of `seed`.
+/// Runs the simulation for one seed.
 fn play(seed: u64, tells: bool) -> (Counts, Coverage) {
     in_world(seed, tells, World::lives)
 }
 
-/// Does something in the world of `seed`, before anybody lives there.
+/// Runs `work` in the world of `seed`, with no nodes or clients started, and then checks for leaks.
 fn in_world<F: Future>(seed: u64, tells: bool, work: impl FnOnce(Rc<World>) -> F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -273,7 +272,7 @@ fn in_world<F: Future>(seed: u64, tells: bool, work: impl FnOnce(Rc<World>) -> F
     });
     Net::remove();
     drop(tasks);
-    // A day takes megabytes, and a long run has 20,000 of them.
+    // A run allocates megabytes and a long test has 20,000 runs, so leaks add up.
     assert!(net.upgrade().is_none(), "seed {seed}: the simulated network was not freed");
     assert!(coordinators.iter().all(|one| one.upgrade().is_none()), "seed {seed}: a coordinator was not freed");
     outcome
@@ -283,7 +282,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// How many days are played where nobody asks for more.
+/// The number of runs unless `LOCKGATE_DAYS` is set.
 const SEEDS: u64 = 300;
 
 #[test]
@@ -296,7 +295,7 @@ fn no_day_breaks_a_promise() {
     let (_, coverage) = play_days(first, number("LOCKGATE_DAYS").unwrap_or(SEEDS));
     let is_slice = number("LOCKGATE_DAYS").is_none() && first == 0;
     let missing = if is_slice { coverage.missing() } else { Vec::new() };
-    assert!(missing.is_empty(), "the days do not show all that they are to show: {missing:#?}");
+    assert!(missing.is_empty(), "required outcomes did not occur: {missing:#?}");
 }
 
 #[test]
@@ -309,7 +308,7 @@ fn no_day_with_pipelines_breaks_a_promise() {
     assert!(counts.pipelined >= days, "too few pipelines were checked: {counts:?}");
 }
 
-/// Plays consecutive days on all cores, and panics if one fails.
+/// Runs consecutive seeds on all cores, and panics if one fails.
 fn play_days(first: u64, days: u64) -> (Counts, Coverage) {
     let (next, last) = (AtomicU64::new(first), first + days);
     let (failed, sum) = (Mutex::new(Vec::new()), Mutex::new((Counts::default(), Coverage::default())));
@@ -323,32 +322,32 @@ fn play_days(first: u64, days: u64) -> (Counts, Coverage) {
                     }
                     match std::panic::catch_unwind(|| play(seed, false)) {
                         Ok((counts, coverage)) => {
-                            let mut sum = sum.lock().expect("nobody panics with it");
+                            let mut sum = sum.lock().expect("not poisoned");
                             sum.0.add(counts);
                             sum.1.add(coverage);
                         }
-                        Err(_) => failed.lock().expect("nobody panics with it").push(seed),
+                        Err(_) => failed.lock().expect("not poisoned").push(seed),
                     }
                 }
             });
         }
     });
-    let failed = failed.into_inner().expect("nobody panics with it");
-    let (counts, coverage) = sum.into_inner().expect("nobody panics with it");
+    let failed = failed.into_inner().expect("not poisoned");
+    let (counts, coverage) = sum.into_inner().expect("not poisoned");
     println!("{}{} days: {counts:?}", coverage.report(), last - first);
     if let Some(seed) = failed.iter().min() {
-        panic!("day {seed} failed; LOCKGATE_DAY={seed} cargo test --lib no_day -- --nocapture tells its story");
+        panic!("seed {seed} failed; LOCKGATE_DAY={seed} cargo test --lib no_day -- --nocapture prints its trace");
     }
     (counts, coverage)
 }
 
-/// Whatever the clocks of nodes say, fences go by the upstream's (found by day 906).
+/// Fences follow the upstream's clock, regardless of the nodes' clocks.
 #[test]
 fn fences_grow_over_a_flush_though_a_node_whose_clock_is_ahead_has_just_begun() {
     in_world(0, false, |world| async move {
         let acquire = async |place: usize, skew_us: i64| {
             world.begins(place, format!("n{place}"), skew_us);
-            let mut wire = world.processes.borrow()[place].as_ref().and_then(Process::connect).expect("it listens");
+            let mut wire = world.processes.borrow()[place].as_ref().and_then(Process::connect).expect("the node is running");
             wire.ask(&["LOCK.ACQUIRE", "k", "ann"]).await
         };
         let first = acquire(0, 5_000_000).await;

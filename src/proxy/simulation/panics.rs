@@ -1,4 +1,4 @@
-//! A fault of Lockgate itself, put in by a test: what it costs, and that it costs no more.
+//! Injects panics into Lockgate and checks that their effects stay contained.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ fn begins(world: &Rc<World>) {
 }
 
 fn connects(world: &World) -> Wire {
-    world.processes.borrow()[0].as_ref().and_then(Process::connect).expect("it listens")
+    world.processes.borrow()[0].as_ref().and_then(Process::connect).expect("the node is running")
 }
 
 async fn left_over(world: &World) -> Vec<String> {
     tokio::time::sleep(Duration::from_secs(20)).await;
-    let worker = world.processes.borrow()[0].as_ref().and_then(Process::worker).expect("it lives");
+    let worker = world.processes.borrow()[0].as_ref().and_then(Process::worker).expect("the node is running");
     worker.coordinator().left_over()
 }
 
@@ -43,7 +43,7 @@ fn a_fault_in_one_queue_is_an_error_for_its_calls_and_the_key_goes_on() {
         step::arm(|event| matches!(event, Event::Cancels(_)));
         cat.ask(&["LOCK.CANCEL", "k", "bob"]).await;
         assert!(is_fault(&bob.hear().await), "bob's wait ends");
-        // The lock is ann's as before, and the next in line is served.
+        // Ann still holds the lock, and the next waiter gets it after her.
         assert!(cat.send(&["LOCK.ACQUIRE", "k", "cat", "WAIT", "60000"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(ann.ask(&["LOCK.RELEASE", "k", "ann"]).await, Some(Said::Number(1)));
@@ -80,7 +80,7 @@ fn a_fault_in_a_session_ends_that_connection_as_if_its_client_had_left() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(ann.ask(&[FAULT_FOR_A_TEST]).await, None, "the connection ends");
         assert!(matches!(bob.hear().await, Some(Said::Number(_))), "and its lock goes to the next");
-        let worker = world.processes.borrow()[0].as_ref().and_then(Process::worker).expect("it lives");
+        let worker = world.processes.borrow()[0].as_ref().and_then(Process::worker).expect("the node is running");
         assert_eq!(worker.registry().count(), 1);
         drop(worker);
         assert_eq!(left_over(&world).await, Vec::<String>::new());
@@ -104,11 +104,11 @@ fn a_fault_in_a_shared_link_ends_the_connections_that_it_owes_replies_and_no_oth
         let both = tokio::time::timeout(Duration::from_secs(1), both).await;
         assert_eq!(both.expect("neither waits for ever"), (None, None), "both connections end");
         assert!(failpoint::has_happened());
-        assert!(cat.ask(&["GET", "k"]).await.is_some(), "the one that was owed nothing goes on, over another link");
+        assert!(cat.ask(&["GET", "k"]).await.is_some(), "a client without pending replies continues on another link");
     });
 }
 
-/// What the process does all the time, and at what point a test ends it.
+/// The failpoint names of the long-running background tasks.
 const ALL_THE_TIME: [&str; 6] = [
     "closing idle links",
     "detecting stuck links",

@@ -1,4 +1,4 @@
-//! What clients do all day, drawn from the seed.
+//! Simulated clients, which choose their actions from the seed.
 
 mod asks;
 mod ends;
@@ -14,14 +14,14 @@ use super::client::{Said, Wire};
 use super::coverage::Question;
 use super::judge::{Mark, Person};
 
-/// A hold, as its holder knows it.
+/// A lock that the client believes it holds.
 struct Mine {
     key: Vec<u8>,
     mark: Mark,
     wish_at_end: bool,
 }
 
-/// A client program.
+/// A simulated client application.
 pub struct Client {
     world: Rc<World>,
     number: Person,
@@ -30,11 +30,11 @@ pub struct Client {
     connection: u64,
     values: u64,
     mine: Vec<Mine>,
-    /// A poller's key and value, while he tries again and again.
+    /// The key and value of the `SET NX` that the client is polling with.
     polled: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-/// A hold that its owner has let go of, or lost.
+/// A hold that its owner has released or lost.
 pub struct Past {
     key: Vec<u8>,
     owner: Vec<u8>,
@@ -42,13 +42,12 @@ pub struct Past {
 }
 
 impl Client {
-    /// Person `number` of `world`.
     pub fn new(world: Rc<World>, number: Person, seed: u64) -> Self {
         let dice = fastrand::Rng::with_seed(seed);
         Client { world, number, dice, wire: None, connection: 0, values: 0, mine: Vec::new(), polled: None }
     }
 
-    /// Lives until the world's day is over.
+    /// Performs random actions until the run ends, then releases its locks and disconnects.
     pub async fn lives(mut self) {
         while !self.world.is_over() {
             if self.wire.is_none() {
@@ -119,7 +118,7 @@ impl Client {
         }
     }
 
-    /// Where the node cannot find out whether it is true, its client goes.
+    /// Authenticates if the client has a user, and disconnects if that fails, for example during an outage.
     async fn authenticates(&mut self) {
         let user = self.world.plan.user(self.number);
         if user != "default"
@@ -135,7 +134,7 @@ impl Client {
         }
         let person = self.number;
         self.world.judge(|judge| judge.hangs_up(person));
-        // What was tied to the connection goes with it, at its time.
+        // Ephemeral locks are released some time after the disconnect.
         for mine in self.mine.iter().filter(|mine| mine.wish_at_end) {
             self.world.judge(|judge| judge.wishes_by_leaving(&mine.key, mine.mark.owner()));
         }
@@ -172,7 +171,7 @@ impl Client {
         said
     }
 
-    /// Asks about one key as that owner; how the key stood and what came of it is noted.
+    /// Sends a command about one key as `owner`, and records the key's state and the outcome for coverage.
     async fn asks_about(&mut self, key: &[u8], owner: &[u8], words: &[&[u8]]) -> Option<Said> {
         let question = self.question(words, &[key.to_vec()], owner);
         let said = self.asks(words).await;

@@ -1,4 +1,4 @@
-//! What kind of day it is: how many nodes and people, which keys, rules, users and faults.
+//! The random parameters of a run: nodes, clients, keys, rules, users and faults.
 
 use std::time::Duration;
 
@@ -7,26 +7,26 @@ use super::judge::Person;
 use crate::config::{Config, DeadlockConfig, RuleConfig, VictimConfig};
 use crate::domain::Level;
 
-/// How long a rule lets a `SET NX` wait, in ms.
+/// How long a `SET NX` waits under the default rule.
 const SET_NX_WAIT_MS: u64 = 2500;
-/// How long a poller's place is kept, in ms.
+/// How long a poller's ticket keeps its queue position.
 const TICKET_MS: u64 = 400;
 
-/// The lease where none is asked for, and the longest.
+/// The lease of a request without `TTL`.
 const DEFAULT_TTL_MS: u64 = 1700;
 const MAX_TTL_MS: u64 = 8000;
-/// With `promote_after` a waiter beats one of the next level that came so much later.
+/// The `promote_after` setting: a waiter ranks ahead of one that has the next higher priority but arrived this much later.
 const PROMOTES_AFTER_MS: u64 = 500;
 
-/// What people lock, on days with so many keys.
+/// The lock keys. Each run uses a prefix of this list.
 const KEYS: [&str; 4] = ["lock:a", "lock:b", "c", "lock:d"];
-/// Whoever keeps data does so under the third.
+/// The number of keys that a run needs to include `c`, the key that clients also store data in.
 const DATA_KEYS: usize = 3;
 
-/// What a rule says about one key.
+/// A lock key rule, as the checker models it.
 struct KeyRule {
     key: &'static str,
-    /// For whom; empty is everybody.
+    /// The users that the rule applies to; empty means all.
     users: &'static [&'static str],
     max_ttl_ms: Option<u64>,
     default_ttl_ms: Option<u64>,
@@ -45,16 +45,16 @@ const NO_RULE: KeyRule = KeyRule {
     wait_ms: SET_NX_WAIT_MS,
 };
 
-/// Keys that only one pipeline uses begin with this. Their client checks them, not the judge.
+/// The prefix of keys that only one pipeline uses. The client checks these keys itself, and the checker ignores them.
 pub const PRIVATE_PREFIX: &str = "private:";
 
-/// The rules of days that have some.
+/// The rules of runs with `has_rules`.
 const RULES: [KeyRule; 2] = [
     KeyRule { key: "lock:b", max_ttl_ms: Some(900), default_ttl_ms: Some(600), level: Some(Level::High), ..NO_RULE },
     KeyRule { key: "lock:d", default_ttl_ms: Some(3000), queue_max: 2, ..NO_RULE },
 ];
 
-/// And those of days whose people are of several users. They come first.
+/// The rules of runs with `has_users`. They take precedence over `RULES`.
 const USERS_RULES: [KeyRule; 3] = [
     KeyRule {
         key: "lock:a",
@@ -66,38 +66,38 @@ const USERS_RULES: [KeyRule; 3] = [
         ..NO_RULE
     },
     KeyRule { key: "lock:b", users: &["u1", "nobody"], queue_max: 1, ..NO_RULE },
-    // To everybody else it is no lock.
+    // For all other users, `c` is not a lock key.
     KeyRule { key: "c", users: &["u1"], level: Some(Level::Critical), default_ttl_ms: Some(700), ..NO_RULE },
 ];
 
-/// The users of such days; the last is who does not authenticate.
+/// The users of runs with `has_users`. Clients of `default` do not authenticate.
 const USERS: [&str; 3] = ["u0", "u1", "default"];
 
-/// What kind of day it is.
+/// The parameters of one run.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub nodes: usize,
     pub people: usize,
     pub keys: Vec<Vec<u8>>,
-    /// How many names they share; 0 where each has one of his own.
+    /// The number of owner names that the clients share; 0 if each client has its own.
     pub owners: u64,
-    /// TRANSFER, ACQUIREALL, RELEASEALL, CANCEL and PROMOTE are used, too.
+    /// Clients also use TRANSFER, ACQUIREALL, RELEASEALL, CANCEL and PROMOTE.
     pub has_family: bool,
-    /// FORCE, and DEL by people who hold nothing.
+    /// Clients use FORCE, or DEL on locks that they do not hold.
     pub is_rough: bool,
-    /// A refused poller's place is kept, in place of waiting.
+    /// A refused `SET NX` gets a ticket that keeps its queue position.
     pub tickets: bool,
-    /// Rules cut leases, give defaults and levels, and make queues narrow.
+    /// Rules cap leases, set default leases and priorities, and limit queues.
     has_rules: bool,
-    /// People are of several users, and some rules are for some of them.
+    /// Clients belong to several users, and some rules apply only to some users.
     has_users: bool,
-    /// Some go around Lockgate.
+    /// Clients send some commands directly to the upstream.
     pub bypasses: bool,
-    /// Somebody keeps data under the name that others lock, now and then.
+    /// Clients sometimes store plain data under a key that others lock.
     pub has_data: bool,
     /// Clients also pipeline lock commands.
     pub has_pipelines: bool,
-    /// A `SET NX` waits as long as its rule says. Otherwise it is answered at once.
+    /// `SET NX` waits as long as its rule allows, instead of returning immediately.
     set_nx_waits: bool,
     pub day_ms: u64,
     pub longest_way_ms: u64,
@@ -108,7 +108,6 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws one.
     pub fn draw(dice: &mut fastrand::Rng, has_pipelines: bool) -> Plan {
         let policies =
             [VictimConfig::LowestPriority, VictimConfig::Youngest, VictimConfig::FewestLocks, VictimConfig::Requester];
@@ -133,18 +132,18 @@ impl Plan {
             has_pipelines,
             set_nx_waits: !has_pipelines || dice.bool(),
         };
-        // Where a rule takes a key for a lock, a string is none the less.
+        // With users, a rule makes `c` a lock key, so any string in it counts as a lock and not as data.
         let has_data = plan.has_data && !plan.has_users;
         let least = if has_data { DATA_KEYS } else { 1 };
         let keys: Vec<Vec<u8>> = KEYS[..plan.keys.len().max(least)].iter().map(|key| key.as_bytes().to_vec()).collect();
-        // Two keys at a time need two keys.
+        // Multi-key commands need at least two keys.
         let has_family = plan.has_family && keys.len() > 1;
-        // Half of the days with tickets also have waits.
+        // Half of the runs with tickets also have waits.
         let set_nx_waits = plan.set_nx_waits && (!plan.tickets || plan.day_ms.is_multiple_of(2));
         Plan { has_family, has_data, keys, set_nx_waits, ..plan }
     }
 
-    /// Whom the upstream takes that person for.
+    /// The upstream user of a client.
     pub fn user(&self, person: Person) -> &'static str {
         if self.has_users { USERS[person % USERS.len()] } else { "default" }
     }
@@ -154,29 +153,29 @@ impl Plan {
         of_users.chain(RULES.iter().filter(|_| self.has_rules))
     }
 
-    /// The rule for a key and a person; `None` where it is no lock's key to him.
+    /// The rule for this key and client; `None` if the key is not a lock key for that client.
     fn rule(&self, key: &[u8], person: Person) -> Option<&'static KeyRule> {
         let is_for = |rule: &&KeyRule| rule.users.is_empty() || rule.users.contains(&self.user(person));
         let own = self.rules().filter(|rule| rule.key.as_bytes() == key).find(is_for);
         own.or_else(|| key.starts_with(b"lock:").then_some(&NO_RULE))
     }
 
-    /// A `SET NX` of that person on this key is a lock's; else it passes.
+    /// Whether this client's `SET NX` on the key is treated as a lock instead of being passed through.
     pub fn takes(&self, key: &[u8], person: Person) -> bool {
         self.rule(key, person).is_some()
     }
 
-    /// How long it waits.
+    /// How long this client's `SET NX` on the key waits.
     pub fn plain_wait_ms(&self, key: &[u8], person: Person) -> u64 {
         self.rule(key, person).filter(|_| self.set_nx_waits).map_or(0, |rule| rule.wait_ms)
     }
 
-    /// How long its place is kept when it is refused.
+    /// How long a refused `SET NX` keeps its queue position.
     pub fn ticket_ms(&self, key: &[u8], person: Person) -> u64 {
         self.rule(key, person).filter(|_| self.tickets).map_or(0, |_| TICKET_MS)
     }
 
-    /// The lease that LOCK.* gets who asks for so many ms, or for none.
+    /// The lease that a `LOCK.*` command gets when it requests `ttl_ms`.
     pub fn lease_ms(&self, key: &[u8], person: Person, ttl_ms: Option<u64>) -> u64 {
         let rule = self.rule(key, person);
         let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or(DEFAULT_TTL_MS);
@@ -184,23 +183,23 @@ impl Plan {
         ttl_ms.unwrap_or(default_ms).min(max_ms)
     }
 
-    /// The longest lease of a `SET NX`, and what it has that names none; its rule alone cuts it.
+    /// The maximum and default lease of a `SET NX`. Only its rule applies, not the global limits.
     pub fn plain_lease_ms(&self, key: &[u8], person: Person) -> (Option<u64>, Option<u64>) {
         let rule = self.rule(key, person);
         (rule.and_then(|rule| rule.max_ttl_ms), rule.and_then(|rule| rule.default_ttl_ms))
     }
 
-    /// The queue of that key has few places for him.
+    /// Whether a rule limits the key's queue for this client.
     pub fn is_narrow(&self, key: &[u8], person: Person) -> bool {
         self.rule(key, person).is_some_and(|rule| rule.queue_max > 0)
     }
 
-    /// The level of a call that names none.
+    /// The priority of a call that specifies none.
     pub fn level(&self, key: &[u8], person: Person) -> u8 {
         self.rule(key, person).and_then(|rule| rule.level).unwrap_or(Level::Normal).number()
     }
 
-    /// How a node is configured.
+    /// Builds the configuration of the node with ID `name`.
     pub fn config(&self, name: String) -> Config {
         let mut config = Config::default();
         config.nodes.id = Some(name);

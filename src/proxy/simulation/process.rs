@@ -1,4 +1,4 @@
-//! One Lockgate: the real worker, sessions, lock engine and links, on a network, a clock and a runtime that are simulated.
+//! One simulated Lockgate process: the real worker, sessions, lock engine and links, on a simulated network and clock.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,19 +23,19 @@ use crate::upstream::socket::Socket;
 use crate::upstream::topology::Authority;
 use crate::upstream::url::{Address, Endpoint};
 
-/// A process that runs, until it is killed.
+/// A simulated process, which runs until it is killed.
 pub struct Process {
     tasks: RefCell<Option<Rc<LocalSet>>>,
     worker: Rc<RefCell<Option<Rc<Worker>>>>,
     bell: Rc<Notify>,
     is_killed: Rc<Cell<bool>>,
-    /// So many ms it is to stand still.
+    /// The length of the requested pause.
     stands_still_ms: Rc<Cell<u64>>,
     skew_us: Arc<AtomicI64>,
 }
 
 impl Process {
-    /// Begins a process at `place`, as `config` says. Its clock is off by `skew_us`. It runs in `world`.
+    /// Starts a process as node `node_index`, driven by a task in `world`. Its clock is offset by `skew_us`.
     pub fn begin(world: &LocalSet, place: net::Place, config: Config, origin_us: u64, skew_us: i64) -> Process {
         let tasks = Rc::new(LocalSet::new());
         let process = Process {
@@ -68,7 +68,7 @@ impl Process {
                 if is_killed.get() {
                     break;
                 }
-                // Stopped: nothing of it runs meanwhile.
+                // None of the process's tasks run during the pause.
                 let ms = pause.take();
                 if ms > 0 {
                     tokio::time::sleep(Duration::from_millis(ms)).await;
@@ -79,7 +79,7 @@ impl Process {
         process
     }
 
-    /// A client connects; `None` where nobody listens any more.
+    /// Opens a client connection; `None` if the process was killed.
     pub fn connect(&self) -> Option<Wire> {
         let (near, far) = pipe();
         let slot = self.worker.clone();
@@ -92,18 +92,18 @@ impl Process {
         Some(Wire::new(near))
     }
 
-    /// Stops it for so long, as SIGSTOP and SIGCONT do.
+    /// Pauses the process for `ms`, like SIGSTOP followed by SIGCONT.
     pub fn stands_still(&self, ms: u64) {
         self.stands_still_ms.set(ms);
         self.bell.notify_one();
     }
 
-    /// Its clock makes a step.
+    /// Makes the process's wall clock jump by `us`.
     pub fn steps(&self, us: i64) {
         self.skew_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// Tells those who wait, gives back what is on its way, and says goodbye to the other nodes, as on SIGTERM.
+    /// Shuts down as on SIGTERM: answers the waiters, releases undelivered grants and notifies the other nodes.
     pub async fn leaves(&self) {
         let Some(worker) = self.worker() else { return };
         let coordinator = worker.coordinator();
@@ -113,7 +113,7 @@ impl Process {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 
-    /// Ends it as `kill -9` does.
+    /// Stops the process immediately, like `kill -9`.
     pub fn kill(&self) {
         self.is_killed.set(true);
         self.tasks.take();
@@ -121,7 +121,7 @@ impl Process {
         self.bell.notify_one();
     }
 
-    /// The worker, for a look inside.
+    /// The process's worker, so that tests can inspect its state.
     pub fn worker(&self) -> Option<Rc<Worker>> {
         self.worker.borrow().clone()
     }

@@ -1,4 +1,4 @@
-//! What clients are told of locks, to the letter and to the moment: lists, statistics, events, health.
+//! Scripted tests on the simulated clock that check the exact content and timing of lists, statistics, events and health reports.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use crate::config::Config;
 use crate::domain::Replicas;
 use crate::protocol::args::encode_command;
 
-/// A world with `nodes` nodes that have found one another, as the default configuration and `set` say.
+/// Starts `nodes` nodes without faults, waits until they have discovered each other, and runs `work`. `configure` changes the default
+/// configuration.
 fn in_calm<F: Future<Output = ()>>(nodes: usize, set: impl Fn(&mut Config), work: impl FnOnce(Rc<World>) -> F) {
     in_world(0, false, |world| async move {
         for place in 0..nodes {
@@ -33,22 +34,22 @@ pub(super) async fn sleep_ms(ms: u64) {
 }
 
 pub(super) fn connects(world: &World, place: usize) -> Wire {
-    world.processes.borrow()[place].as_ref().and_then(Process::connect).expect("it listens")
+    world.processes.borrow()[place].as_ref().and_then(Process::connect).expect("the node is running")
 }
 
 pub(super) async fn run(wire: &mut Wire, line: &str) -> Said {
     let words: Vec<&str> = line.split(' ').collect();
-    wire.ask(&words).await.expect("the connection stands")
+    wire.ask(&words).await.expect("the connection is open")
 }
 
-/// Sends a command that waits, and lets it take its place.
+/// Sends a blocking command and gives it time to join the queue.
 pub(super) async fn waits(wire: &Wire, line: &str) {
     let words: Vec<&str> = line.split(' ').collect();
     assert!(wire.send(&words));
     sleep_ms(100).await;
 }
 
-/// What a map of RESP2 says of `name`.
+/// Returns the value of `name` in a RESP2 map.
 fn field<'a>(map: &'a Said, name: &str) -> &'a Said {
     let Said::List(items) = map else { panic!("{map:?} is no map") };
     let at = items.iter().position(|item| *item == text(name)).unwrap_or_else(|| panic!("no {name} in {map:?}"));
@@ -69,7 +70,7 @@ pub(super) fn text(text: &str) -> Said {
     Said::Word(text.as_bytes().to_vec())
 }
 
-/// The next event, which comes within `ms`.
+/// Reads the next event, which must arrive within `ms`.
 async fn event(listener: &mut Wire, ms: u64) -> Value {
     let heard = tokio::time::timeout(Duration::from_millis(ms), listener.hear()).await;
     let Ok(Some(Said::List(parts))) = heard else { panic!("no event, but {heard:?}") };
@@ -109,7 +110,7 @@ fn all_locks_are_listed_and_nothing_else() {
         let [a, b] = told.as_slice() else { panic!("{locks:?}") };
         assert_eq!(*a, [text("a"), text("ann"), text("deploy"), Said::Number(1)]);
         assert_eq!(*b, [text("lock:b"), text("token"), Said::Nil, Said::Number(0)]);
-        // Page by page, too.
+        // Paging returns the same number of locks.
         let (mut cursor, mut seen) = (text("0"), 0);
         loop {
             let Said::Word(at) = &cursor else { panic!("{cursor:?}") };
@@ -138,7 +139,7 @@ fn events_tell_when_and_of_what() {
         assert!(now_ms - told["at_ms"].as_u64().expect("ms") < 100, "{told} at {now_ms}");
         let told = event(&mut listener, 400).await;
         has(&told, &json!({"event": "expired", "key": "a", "owner": "ann", "fence": fence}));
-        // What was deleted around Lockgate has not expired.
+        // A lock that was deleted directly on the upstream causes no `expired` event.
         run(&mut ann, "LOCK.ACQUIRE b ann TTL 60000").await;
         has(&event(&mut listener, 100).await, &json!({"event": "acquired", "owner": "ann"}));
         world.bypasses(&[b"DEL", b"b"]);
@@ -154,7 +155,7 @@ fn locks_that_stood_before_anybody_listened_are_told_of_when_they_end() {
         for key in ["a", "b", "c"] {
             run(&mut ann, &format!("LOCK.ACQUIRE {key} ann TTL 20000")).await;
         }
-        // There are more keys than one step of a scan looks at.
+        // Add more keys than one `SCAN` call covers.
         for number in 0..1200 {
             world.bypasses(&[b"SET", format!("page:{number}").as_bytes(), b"x"]);
         }
@@ -185,7 +186,7 @@ fn a_calm_node_is_healthy_and_silent() {
         hears(&["SUBSCRIBE", "lockgate:nodes"]);
         sleep_ms(60_000).await;
         let said = world.net.serve(|server| server.take_output(side));
-        assert_eq!(said.escape_ascii().to_string(), "", "a node that is alone has nothing to say");
+        assert_eq!(said.escape_ascii().to_string(), "", "a single node publishes nothing");
         let mut ann = connects(&world, 0);
         let health = run(&mut ann, "LOCK.HEALTH").await;
         assert_eq!((field(&health, "status"), field(&health, "health_score")), (&text("ok"), &Said::Number(100)));
@@ -261,7 +262,7 @@ fn who_waits_on_a_node_that_is_there_is_no_leftover() {
         waits(&bob, "LOCK.ACQUIRE a bob WAIT 60000").await;
         waits(&cat, "LOCK.ACQUIRE a cat WAIT 60000").await;
         assert_eq!(run(&mut ann, "LOCK.CLEANUP").await, Said::Number(0));
-        // What a node has left that is gone, is.
+        // A queue entry of a node that no longer exists is cleaned up.
         let queue = world.net.serve(|server| server.keys()).into_iter().map(|(_, key)| key);
         let queue = queue.into_iter().find(|key| key.starts_with(b"lockgate:q:")).expect("there is a queue");
         world.bypasses(&[b"HSET", &queue, b"gone", b"1\x1f1\x1f1\x1f1\x1f1\x1f1"]);
@@ -308,13 +309,14 @@ fn what_too_few_replicas_have_is_refused_and_free_again_at_once() {
     });
 }
 
-/// What `ACQUIREALL` may have taken when its link was lost is given back once the upstream answers, not when the lease is over.
+/// If `ACQUIREALL` loses its link, the locks that it may have taken are released as soon as the upstream is reachable, not when their
+/// leases expire.
 #[test]
 fn what_a_lost_step_took_of_several_keys_is_given_back_soon() {
     in_calm(1, as_it_is, |world| async move {
         let (mut ann, mut bob) = (connects(&world, 0), connects(&world, 0));
         run(&mut ann, "LOCK.ACQUIREALL 2 warm warmer ann").await;
-        // The script reaches a stopped server, and runs only once its reply cannot get through.
+        // The script reaches a frozen server, and runs only after the network has started blocking its reply.
         world.net.stops(true);
         assert!(ann.send(&["LOCK.ACQUIREALL", "2", "a", "b", "ann", "TTL", "3600000"]));
         sleep_ms(2 * world.plan.longest_way_ms + 1).await;

@@ -1,4 +1,4 @@
-//! The scripts run as they are, in the Lua that Redis embeds.
+//! Runs scripts unmodified in Lua 5.1, the version that Redis embeds.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use mlua::{Function, Lua, MultiValue, Value};
 use super::reply::Reply;
 
 thread_local! {
-    /// Scripts keep nothing in it, so that all simulations of a thread share one.
+    /// Scripts keep no state in the interpreter, so all simulations on a thread share one.
     static ENGINE: Rc<Engine> = Rc::default();
 }
 
@@ -19,7 +19,7 @@ struct Engine {
     compiled: RefCell<HashMap<String, Function>>,
 }
 
-/// Runs `text`, whose digest is `digest`, with these KEYS and ARGV; `call` carries out the commands that it gives.
+/// Runs the script `text` with these KEYS and ARGV, caching it by `digest`. `call` executes the script's Redis commands.
 pub fn run(
     digest: &str,
     text: &[u8],
@@ -88,7 +88,7 @@ impl Engine {
     }
 }
 
-/// An argument of a command: a string, or a number as Redis writes it.
+/// Converts a Lua string or number to a command argument, as Redis does.
 fn word(value: &Value) -> mlua::Result<Vec<u8>> {
     match value {
         Value::String(text) => Ok(text.as_bytes().to_vec()),
@@ -124,7 +124,7 @@ fn to_lua(lua: &Lua, reply: &Reply) -> mlua::Result<Value> {
     })
 }
 
-/// What a script returned, by the rules of `EVAL`: numbers lose their fraction, `false` is nothing, a list ends at the first nil.
+/// Converts a script's result by the rules of `EVAL`: numbers are truncated, `false` becomes nil, and an array ends at the first nil.
 fn of_lua(value: &Value) -> mlua::Result<Reply> {
     Ok(match value {
         Value::String(text) => Reply::Bulk(text.as_bytes().to_vec()),

@@ -1,5 +1,5 @@
-//! An upstream for simulations: a model of the parts of Redis that Lockgate uses, running the real Lua scripts, and a network before
-//! it that delays, loses and cuts. Time is the runtime's, which a simulation lets run ahead; chance comes from a seed.
+//! A simulated upstream: a model of the parts of Redis that Lockgate uses, which runs the real Lua scripts, behind a network that delays
+//! data and breaks connections. It uses tokio's clock, which tests can advance, and seeded randomness.
 //!
 //! `src/store/conformance` compares the model with a real redis-server.
 

@@ -1,6 +1,6 @@
-//! The network between Lockgate and the simulated upstream: bytes take their time, arrive late or not at all, and connections break.
+//! The simulated network between Lockgate and the upstream. It delays data, stalls, and breaks connections.
 //!
-//! What is sent on one connection arrives in order. Between connections anything goes.
+//! Data on one connection arrives in order. There is no ordering between connections.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,27 +16,27 @@ use super::server::{Change, Server};
 use crate::upstream::pipe::{PipeEnd, pipe};
 use crate::upstream::socket::Socket;
 
-/// From where somebody connects: a node of its own number, or a client that goes around all nodes.
+/// Identifies the source of a connection: a node, or a client that bypasses the nodes.
 pub type Place = usize;
 
-/// What listens to every change of the data.
+/// A callback that receives every change to the server's data.
 type Listener = Box<dyn FnMut(&[Change], &Server)>;
 
 thread_local! {
     static NET: RefCell<Option<Rc<Net>>> = const { RefCell::new(None) };
 }
 
-/// How the network is between one place and the server.
+/// The network conditions between one node and the server.
 #[derive(Default)]
 struct Weather {
-    /// Nothing moves.
+    /// No data is delivered while this is set.
     is_held: Cell<bool>,
     change: Notify,
-    /// The longest way of a message, in ms.
+    /// The maximum one-way latency.
     longest_ms: Cell<u64>,
 }
 
-/// One connection, seen from the server.
+/// The server's side of one connection.
 struct Line {
     place: Place,
     client: u64,
@@ -45,7 +45,7 @@ struct Line {
     is_cut: Cell<bool>,
 }
 
-/// A server, and all ways to it.
+/// A simulated server and all connections to it.
 pub struct Net {
     /// Weak, because the tasks hold the network.
     tasks: Weak<LocalSet>,
@@ -54,9 +54,9 @@ pub struct Net {
     lines: RefCell<BTreeMap<u64, Rc<Line>>>,
     weather: RefCell<BTreeMap<Place, Rc<Weather>>>,
     listener: RefCell<Option<Listener>>,
-    /// The server stands still.
+    /// The server processes no commands while this is set.
     is_stopped: Cell<bool>,
-    /// Nobody listens at its door.
+    /// New connections are refused while this is set.
     is_closed: Cell<bool>,
     goes_on: Notify,
     origin: Instant,
@@ -64,7 +64,7 @@ pub struct Net {
     last_us: Cell<u64>,
 }
 
-/// Connects from `place` through this thread's network.
+/// Connects a node to the server through this thread's network.
 pub async fn dial(place: Place) -> io::Result<Socket> {
     match NET.with_borrow(|net| net.clone()) {
         Some(net) => net.connect(place).await.map(Socket::Pipe),
@@ -73,7 +73,8 @@ pub async fn dial(place: Place) -> io::Result<Socket> {
 }
 
 impl Net {
-    /// The network of this thread from now on; the server's clock says `now_us` (Unix µs). What it does runs in `tasks`.
+    /// Creates a network and installs it for this thread. The server's clock starts at `now_us` (Unix µs), and the network's tasks run in
+    /// `tasks`.
     pub fn install(tasks: &Rc<LocalSet>, seed: u64, now_us: u64) -> Rc<Net> {
         let net = Rc::new(Net {
             tasks: Rc::downgrade(tasks),
@@ -93,25 +94,25 @@ impl Net {
         net
     }
 
-    /// This thread has no network any more.
+    /// Uninstalls this thread's network.
     pub fn remove() {
         NET.set(None);
     }
 
-    /// Tells `listen` of every change.
+    /// Sets the callback that receives every change to the server's data.
     pub fn on_changes(&self, listen: impl FnMut(&[Change], &Server) + 'static) {
         *self.listener.borrow_mut() = Some(Box::new(listen));
     }
 
-    /// The true time, Unix µs.
+    /// The simulation's reference time in Unix µs, without any node's skew.
     pub fn unix_us(&self) -> u64 {
         self.origin_us + u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Does something with the server, at once, and hands on what it then has to say.
+    /// Runs `work` on the server immediately, then reports the data changes and wakes the connections that have output.
     pub fn serve<T>(&self, work: impl FnOnce(&mut Server) -> T) -> T {
         let mut server = self.server.borrow_mut();
-        // No two things happen in the same microsecond.
+        // Give every server operation a distinct timestamp.
         let now_us = self.unix_us().max(self.last_us.get() + 1);
         self.last_us.set(now_us);
         server.set_time(now_us);
@@ -131,31 +132,31 @@ impl Net {
         outcome
     }
 
-    /// How long messages take between `place` and the server, at most, in ms.
+    /// Sets the maximum one-way latency between a node and the server.
     pub fn takes_up_to(&self, place: Place, longest_ms: u64) {
         self.weather(place).longest_ms.set(longest_ms);
     }
 
-    /// Nothing moves between `place` and the server, or it does again.
+    /// Stalls or resumes all traffic between a node and the server.
     pub fn holds(&self, place: Place, is_held: bool) {
         let weather = self.weather(place);
         weather.is_held.set(is_held);
         weather.change.notify_waiters();
     }
 
-    /// The server stands still, or goes on.
+    /// Freezes or resumes the server.
     pub fn stops(&self, is_stopped: bool) {
         self.is_stopped.set(is_stopped);
         self.goes_on.notify_waiters();
     }
 
-    /// Nobody can connect, or somebody can again.
+    /// Makes the server refuse or accept new connections.
     pub fn closes(&self, is_closed: bool) {
         self.is_closed.set(is_closed);
     }
 
-    /// Breaks connections of `place` (of all for `None`), each with a chance of `percent`; what is on its way on them may still be heard by the
-    /// server, but not its replies.
+    /// Breaks each connection of a node (of all nodes for `None`) with a probability of `percent`. Requests in flight may still reach the
+    /// server, but their replies are lost.
     pub fn cuts(&self, place: Option<Place>, percent: u8) {
         for line in self.lines.borrow().values() {
             if place.is_none_or(|place| place == line.place) && self.dice.borrow_mut().u8(..100) < percent {
@@ -170,7 +171,7 @@ impl Net {
         self.weather.borrow_mut().entry(place).or_default().clone()
     }
 
-    /// The way of a message in one direction.
+    /// Waits for a random one-way latency, and for any stall to end.
     async fn travel(&self, place: Place) {
         let weather = self.weather(place);
         let (turns, ms) = {
@@ -214,7 +215,7 @@ impl Net {
         Ok(near)
     }
 
-    /// To the server.
+    /// Delivers a connection's requests to the server.
     async fn carry_up(self: Rc<Self>, line: Rc<Line>) {
         while let Some(bytes) = line.far.incoming.take().await {
             self.travel(line.place).await;
@@ -231,7 +232,7 @@ impl Net {
         self.serve(|server| server.disconnects(line.client));
     }
 
-    /// From the server.
+    /// Delivers the server's output to a connection.
     async fn carry_down(self: Rc<Self>, line: Rc<Line>) {
         loop {
             let (bytes, is_there) = {

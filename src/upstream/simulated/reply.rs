@@ -1,41 +1,34 @@
-//! What a command answers, before it is known in which protocol.
+//! The simulated server's replies, and their encoding as RESP2 or RESP3.
 
 use crate::domain::Resp;
 use crate::protocol::frame;
 
-/// The answer to one command.
+/// A reply that is independent of the protocol version.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
-    /// A word.
     Simple(String),
-    /// A line that begins with a code.
+    /// The message starts with an error code.
     Error(String),
-    /// A number.
     Integer(i64),
-    /// Bytes.
     Bulk(Vec<u8>),
-    /// Text for people, which RESP3 marks as such.
+    /// A verbatim string in RESP3, and a bulk string in RESP2.
     Text(String),
-    /// Nothing there.
     Nil,
-    /// Several.
     Array(Vec<Reply>),
-    /// Names and values in turn.
+    /// Alternating keys and values.
     Map(Vec<Reply>),
 }
 
 impl Reply {
-    /// Done.
     pub fn ok() -> Reply {
         Reply::Simple("OK".into())
     }
 
-    /// The bytes or their absence.
     pub fn bulk_or_nil(bytes: Option<&[u8]>) -> Reply {
         bytes.map_or(Reply::Nil, |bytes| Reply::Bulk(bytes.to_vec()))
     }
 
-    /// Appends it as `resp` writes it.
+    /// Appends the reply to `out` in protocol `resp`.
     pub fn encode(&self, resp: Resp, out: &mut Vec<u8>) {
         match self {
             Reply::Simple(text) => frame::simple(text, out),

@@ -1,7 +1,7 @@
-//! The model of one Redis: what its clients ask runs at once and whole, one command after the other.
+//! A model of one Redis server. Commands run instantly and atomically, one at a time.
 //!
-//! Its time is set from outside before each thing that happens to it. Keys whose time is over are removed before a command sees them,
-//! and now and then by [`Server::expires`]. Scripts see one time from their beginning to their end.
+//! The caller sets the time before each operation. Expired keys are removed before each command and by [`Server::remove_expired`]. Time
+//! does not advance during a script.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,36 +17,30 @@ use crate::protocol::request::{RequestLimits, RequestScanner};
 /// Why a key changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// A client's command or script.
+    /// A command or script of the client with this ID.
     Client(u64),
-    /// Its time was over.
     Expiry,
-    /// The data went with the server that had it.
+    /// A flush, restart or failover.
     Disaster,
 }
 
-/// A key that held a string, or holds one now, and what it became.
+/// A change to a key that held a string before or holds one afterwards.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// When, Unix time in µs.
+    /// Unix time in µs.
     pub at_us: u64,
-    /// Where.
     pub db: Db,
-    /// Which.
     pub key: Vec<u8>,
-    /// What it held.
     pub before: Option<Vec<u8>>,
-    /// What it holds.
     pub after: Option<Vec<u8>>,
-    /// Until when it holds that, Unix ms; `None` for ever.
+    /// The new expiry in Unix ms; `None` if there is none.
     pub until_ms: Option<u64>,
-    /// Why.
     pub cause: Cause,
-    /// The command that did it, if one did.
+    /// The encoded command that caused the change; empty if there was none.
     pub request: Vec<u8>,
 }
 
-/// A command, word by word.
+/// A command's name and arguments.
 type Words = Vec<Vec<u8>>;
 
 #[derive(Debug, Default)]
@@ -58,17 +52,17 @@ struct Client {
     is_tracking: bool,
     has_asked_for_master: bool,
     channels: BTreeSet<Vec<u8>>,
-    /// Commands since MULTI.
+    /// The commands queued since MULTI; `None` outside a transaction.
     queued: Option<Vec<Words>>,
     watched: BTreeSet<(Db, Vec<u8>)>,
     is_dirty: bool,
 }
 
-/// What a replica of the server has.
+/// A copy of the server's data, as a replica would have it.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot(BTreeMap<Db, Database>);
 
-/// One server.
+/// A simulated Redis server.
 #[derive(Debug, Default)]
 pub struct Server {
     now_us: u64,
@@ -76,39 +70,38 @@ pub struct Server {
     scripts: HashMap<String, Vec<u8>>,
     clients: BTreeMap<u64, Client>,
     last_client: u64,
-    /// Who is to be told when a key changes.
+    /// For each key, the tracking clients that get an invalidation when it changes.
     tracked: BTreeMap<Vec<u8>, BTreeSet<u64>>,
     changes: Vec<Change>,
-    /// How often it was begun anew by another.
+    /// The number of restarts and failovers. It determines the run ID and replication ID.
     lives: u64,
     is_in_script: bool,
-    /// What is being carried out.
+    /// The encoded command that is being executed.
     request: Vec<u8>,
-    /// So many replicas have everything at once; it has no others.
+    /// The number of replicas, all of which acknowledge writes immediately.
     pub replicas: i64,
-    /// Everything is printed.
+    /// Print every command and reply.
     pub is_told: bool,
 }
 
-/// A command that a script or a transaction may not give.
+/// The error for a nested `EVAL`.
 const NOT_HERE: &str = "ERR This Redis command is not allowed from script";
 
 const LIMITS: RequestLimits = RequestLimits { args_max: 1 << 20, bulk_max: 512 << 20, unauthenticated: false };
 
 impl Server {
-    /// It is that time now, Unix time in µs.
+    /// Advances the server's clock to `now_us` (Unix µs). The clock never goes backwards.
     pub fn set_time(&mut self, now_us: u64) {
         self.now_us = self.now_us.max(now_us);
     }
 
-    /// Somebody connects; his number.
+    /// Adds a connection and returns its client ID.
     pub fn connects(&mut self) -> u64 {
         self.last_client += 1;
         self.clients.insert(self.last_client, Client::default());
         self.last_client
     }
 
-    /// A connection is gone.
     pub fn disconnects(&mut self, client: u64) {
         self.clients.remove(&client);
         for clients in self.tracked.values_mut() {
@@ -116,33 +109,30 @@ impl Server {
         }
     }
 
-    /// Whether that connection stands.
     pub fn has_client(&self, client: u64) -> bool {
         self.clients.contains_key(&client)
     }
 
-    /// What the server has to say to a client.
+    /// Takes the replies and pushes buffered for a client.
     pub fn take_output(&mut self, client: u64) -> Vec<u8> {
         self.clients.get_mut(&client).map(|client| std::mem::take(&mut client.output)).unwrap_or_default()
     }
 
-    /// Whether it has something to say to him.
     pub fn have_output_for(&self, client: u64) -> bool {
         self.clients.get(&client).is_some_and(|client| !client.output.is_empty())
     }
 
-    /// What has changed since this was asked last.
+    /// Takes the changes recorded since the last call.
     pub fn take_changes(&mut self) -> Vec<Change> {
         std::mem::take(&mut self.changes)
     }
 
-    /// All keys there are.
+    /// The keys of all databases.
     pub fn keys(&self) -> Vec<(Db, Vec<u8>)> {
         let all = self.databases.iter().flat_map(|(db, data)| data.names().map(|name| (*db, name.clone())));
         all.collect()
     }
 
-    /// Removes what is over by now.
     pub fn expires(&mut self) {
         let now_ms = self.now_us / 1000;
         let over: Vec<_> = self.databases.iter().map(|(db, data)| (*db, data.expired(now_ms))).collect();
@@ -154,17 +144,17 @@ impl Server {
         }
     }
 
-    /// What a replica has that got everything up to now.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot(self.databases.clone())
     }
 
-    /// Whether a key's time is over at one of these moments and not at the other, in ms.
+    /// Whether any key expires between these two Unix times in ms.
     pub fn expires_within(&self, from_ms: u64, until_ms: u64) -> bool {
         self.databases.values().any(|data| data.expired(from_ms).len() != data.expired(until_ms).len())
     }
 
-    /// Another server with that data takes its place: connections, scripts and what is tracked are gone, and its history is another.
+    /// Simulates a restart or failover to a server with this data. Connections, scripts and tracking state are lost, and the run ID and
+    /// replication ID change.
     pub fn is_replaced(&mut self, by: Snapshot) {
         let before = std::mem::replace(&mut self.databases, by.0);
         self.clients.clear();
@@ -186,12 +176,12 @@ impl Server {
         self.clients.get(&client).is_some_and(|client| !client.has_asked_for_master)
     }
 
-    /// All scripts are forgotten.
+    /// Empties the script cache, like `SCRIPT FLUSH`.
     pub fn forgets_scripts(&mut self) {
         self.scripts.clear();
     }
 
-    /// Everything is removed.
+    /// Removes all keys, like `FLUSHALL`.
     pub fn flush(&mut self) {
         let before = std::mem::take(&mut self.databases);
         for (db, data) in before {
@@ -208,7 +198,7 @@ impl Server {
         }
     }
 
-    /// Bytes come from a client: whole commands are carried out. Returns `false` where the connection is to be closed.
+    /// Buffers bytes from a client and executes each complete command. Returns `false` if the connection must be closed.
     pub fn hears(&mut self, client: u64, bytes: &[u8]) -> bool {
         let Some(known) = self.clients.get_mut(&client) else { return false };
         known.input.extend_from_slice(bytes);
@@ -236,7 +226,7 @@ impl Server {
         }
     }
 
-    /// One command of a client. `None`: its answer is written already.
+    /// Executes one command of a client. Returns `None` if the reply has already been written.
     fn serves(&mut self, client: u64, words: &[&[u8]]) -> Option<Reply> {
         let name = words.first()?.to_ascii_uppercase();
         let known = self.clients.get_mut(&client)?;
@@ -345,7 +335,7 @@ impl Server {
         })
     }
 
-    /// A command on data, of a client or of a script of his.
+    /// Executes a data command, sent by a client or by its script.
     fn command(&mut self, client: u64, words: &[&[u8]]) -> Reply {
         self.data_command(client, words).unwrap_or_else(|error| error)
     }
@@ -584,7 +574,7 @@ impl Server {
         let mut heard = 0;
         for client in self.clients.values_mut().filter(|client| client.channels.contains(channel)) {
             heard += 1;
-            // The publisher himself hears it before the reply to what he is just doing.
+            // A publisher that is also subscribed gets the message before the reply to its current command.
             frame::push(client.resp, 3, &mut client.output);
             frame::bulk("message", &mut client.output);
             frame::bulk(channel, &mut client.output);
@@ -610,7 +600,7 @@ impl Server {
         }
     }
 
-    /// A client has read a key by a command of his own.
+    /// Records a read for `CLIENT TRACKING`. Reads inside scripts are not tracked.
     fn is_read(&mut self, client: u64, key: &[u8]) {
         if !self.is_in_script && self.clients.get(&client).is_some_and(|client| client.is_tracking) {
             self.tracked.entry(key.to_vec()).or_default().insert(client);
@@ -622,7 +612,7 @@ impl Server {
         self.note(db, key, before, cause);
     }
 
-    /// Whoever tracks or watches it is told.
+    /// Sends invalidations to the clients that track the key, and aborts the transactions that watch it.
     fn touch(&mut self, db: Db, key: &[u8]) {
         for client in self.clients.values_mut().filter(|client| !client.watched.is_empty()) {
             client.is_dirty |= client.watched.contains(&(db, key.to_vec()));
@@ -661,7 +651,7 @@ fn number(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Some of the keys, in the order of their hashes: one that is there all the time is told, whatever comes and goes meanwhile.
+/// Implements `SCAN` in hash order, so a key that exists throughout the scan is returned even if other keys are added or removed.
 fn scan(data: &Database, cursor: u64, options: &[&[u8]]) -> Reply {
     let option = |name: &[u8]| {
         let at = options.iter().position(|word| word.eq_ignore_ascii_case(name))?;

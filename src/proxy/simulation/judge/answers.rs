@@ -1,19 +1,19 @@
-//! What is answered, against what stood upstream at some moment between the question and its answer.
+//! Checks that each reply matches the upstream's state at some moment between request and reply.
 
 use super::mark::{Held, Mark};
 use super::{Asked, Call, Judge, Key, show};
 use crate::proxy::simulation::client::Said;
 use crate::store::value::Fields;
 
-/// An answer is no earlier than its time, but for what clocks make of it, in µs.
+/// How early a timeout may fire because of clock inaccuracy.
 const CLOCKS_US: u64 = 20_000;
-/// The clock of a node is off by so much where clocks do not step, in µs.
+/// The maximum skew of a node's clock in runs without clock jumps.
 const SKEW_MAX_US: u64 = 2_100_000;
-/// Whose call is over may still have a place for so long, in µs.
+/// Upper bound on how long a queue position can outlive its call.
 const PLACE_KEPT_US: u64 = 6_000_000;
 
 impl Judge {
-    /// All that `key` held since that moment. What happened in its very microsecond may have come before or after.
+    /// The states of `key` since `from_us`. A change in that exact microsecond may have come before or after, so both states are included.
     pub(super) fn story(&self, key: &[u8], from_us: u64) -> Vec<Held> {
         let story = self.locks.get(key).map_or(&[][..], |lock| &lock.story);
         let begins = story.iter().rposition(|held| held.since_us < from_us);
@@ -28,17 +28,17 @@ impl Judge {
         self.story(key, from_us).iter().any(is_so)
     }
 
-    /// Calls of this owner on these keys may end by what is asked now.
+    /// Marks this owner's pending calls on these keys as possibly ended by a new command.
     pub(super) fn may_end(&mut self, keys: &[Key], owner: &[u8]) {
         let is_meant = |asked: &Asked| asked.owner == owner && asked.keys.iter().any(|key| keys.contains(key));
         self.calls.values_mut().filter(|call| is_meant(&call.asked)).for_each(|call| call.may_end = true);
     }
 
-    /// A grant is told: it was written with the lease, level and meta that were asked for.
+    /// Checks that a granted lock was written with the requested lease, priority and META.
     pub(super) fn is_written_as_asked(&self, call: &Call, fences: &[u64]) {
         let Call { asked, since_us, levels: (lowest, highest), .. } = call;
         let since_us = *since_us;
-        // What the owner's older call was being given is told to the newer one as it was written.
+        // A newer call can receive the grant that was written for an older call of the same owner, with the older call's options.
         let is_older = |((keys, owner), _): (&(Vec<Key>, Vec<u8>), _)| {
             *owner == asked.owner && keys.iter().any(|key| asked.keys.contains(key))
         };
@@ -50,7 +50,7 @@ impl Judge {
             };
             let is_single = asked.keys.len() == 1 && asked.value.is_none();
             if !is_his_alone && asked.value.is_none() {
-                // By whichever call of its owner, it stood while this one waited.
+                // Any call of the owner may have written the hold, so only check that it existed while this call was pending.
                 if !self.at_some_moment(key, since_us, |held| held.is_held_by(&asked.owner, Some(*fence))) {
                     let story = self.story(key, since_us);
                     self.wrong(format!("{mark} is told of {}, and never held it since: {story:?}", key.escape_ascii()));
@@ -76,7 +76,7 @@ impl Judge {
         }
     }
 
-    /// A call ends without a lock: its time was over, somebody was in its way, or something ended it.
+    /// Checks that a refusal has a cause: a timeout, a competing holder or waiter, or a command that ended the call.
     pub(super) fn is_due(&self, asked: &Asked, since_us: u64, how: &str, may_end: bool) {
         if self.had_trouble_since(since_us) || may_end {
             return;
@@ -85,7 +85,7 @@ impl Judge {
         let is_full = || asked.keys.iter().any(|key| self.plan.is_narrow(key, asked.person));
         let was_data = || asked.keys.iter().any(|key| self.at_some_moment(key, since_us, Held::is_data));
         match code {
-            // Whose time is absolute goes by the clocks of the upstream and of his node.
+            // An absolute expiry is compared with both the upstream's clock and the node's.
             "nil" if asked.over_ms.is_some_and(|over_ms| self.may_be_over(over_ms)) => {}
             "nil" if asked.wait_us > 0 => {
                 if self.now_us + CLOCKS_US < since_us + asked.wait_us {
@@ -119,7 +119,7 @@ impl Judge {
         self.plan.faults.steps_clocks() || over_ms.saturating_mul(1000) <= self.now_us + SKEW_MAX_US
     }
 
-    /// EXTEND was answered.
+    /// Checks the reply to EXTEND.
     pub fn extended(
         &mut self,
         key: &[u8],
@@ -143,7 +143,7 @@ impl Judge {
         }
     }
 
-    /// A guarded command was refused: at some moment the lock was not held under that fence.
+    /// Checks a refused GUARD: at some moment the lock must not have been held with that fence.
     pub fn is_fenced_off(&self, key: &[u8], mark: &Mark, sent_us: u64) {
         let holds = |held: &Held| held.value.as_deref().map(Mark::of) == Some((mark.clone(), false));
         if !self.at_some_moment(key, sent_us, |held| !holds(held)) {
@@ -151,7 +151,7 @@ impl Judge {
         }
     }
 
-    /// RELEASE was answered.
+    /// Checks the reply to RELEASE.
     pub fn is_released(&mut self, key: &[u8], (owner, fence): (&[u8], Option<u64>), sent_us: u64, said: i64) {
         self.counts.releases += u64::from(said == 1);
         let had = |held: &Held| {
@@ -159,7 +159,7 @@ impl Judge {
                 .is_some_and(|fields| fields.owner == owner && fence.is_none_or(|fence| fence == fields.fence.0))
         };
         let is_true = match said {
-            // A claim of its owner ends as well.
+            // Releasing the owner's claim also returns 1.
             1 => self.at_some_moment(key, sent_us, had),
             0 => self.at_some_moment(key, sent_us, |held| held.value.is_some() && !had(held)),
             _ => self.at_some_moment(key, sent_us, |held| held.value.is_none()),
@@ -174,7 +174,7 @@ impl Judge {
         }
     }
 
-    /// RELEASEALL was answered with a number.
+    /// Checks the count returned by RELEASEALL.
     pub fn are_released(&mut self, keys: &[Key], owner: &[u8], sent_us: u64, said: i64) {
         let had = |held: &Held| held.fields().is_some_and(|fields| fields.owner == owner);
         let most = keys.iter().filter(|key| self.at_some_moment(key, sent_us, had)).count() as i64;
@@ -186,7 +186,7 @@ impl Judge {
         }
     }
 
-    /// TRANSFER was answered with a fence: its giver held the lock, and `mark` has it with that lease.
+    /// Checks a successful TRANSFER: the sender held the lock, and `hold_id` was written with the requested lease.
     pub fn is_transferred(
         &mut self,
         key: &[u8],
@@ -206,7 +206,7 @@ impl Judge {
         self.is_told(key, mark, None);
     }
 
-    /// TRANSFER was answered nil: its giver was not the holder, or not under that fence.
+    /// Checks a TRANSFER that returned nil: at some moment the sender did not hold the lock with that fence.
     pub fn is_not_transferred(&self, key: &[u8], (owner, fence): (&[u8], Option<u64>), sent_us: u64) {
         if !self.at_some_moment(key, sent_us, |held| !held.is_held_by(owner, fence)) {
             let (who, key) = (owner.escape_ascii(), key.escape_ascii());
@@ -214,7 +214,7 @@ impl Judge {
         }
     }
 
-    /// INFO was answered: a list of names and values.
+    /// Checks the reply to INFO, a flat list of names and values.
     pub fn is_informed(&mut self, key: &[u8], sent_us: u64, said: &[Said]) {
         self.counts.looks += 1;
         let told = |name: &str| {
@@ -223,7 +223,7 @@ impl Judge {
         };
         let word = |bytes: &[u8]| Said::Word(bytes.to_vec());
         let fits = |held: &Held| {
-            // A claim is nobody's hold yet.
+            // INFO reports a claimed key as free.
             let value = held.value.as_deref().filter(|_| !held.is_claim());
             let fields = value.and_then(Fields::read);
             let number = |number: u64| Said::Number(number as i64);

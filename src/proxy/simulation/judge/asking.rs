@@ -1,25 +1,23 @@
-//! What people ask, and what they are told.
+//! Tracks the clients' acquire calls, release intents and their results.
 
 use super::mark::{Hold, Mark};
 use super::{Asked, CALMS_DOWN_US, Call, Ended, Judge, Key, Person, Wish, show};
 
-/// A victim was part of a cycle so recently, in µs.
+/// A deadlock victim must have been in a cycle within this time.
 const CYCLE_SEEN_US: u64 = 1_000_000;
-/// How long the place of somebody who left is kept for him, in µs.
+/// How long the queue position of a disconnected client is reserved.
 const PLACE_KEPT_US: u64 = 5_100_000;
 
 impl Judge {
-    /// A person has a new connection.
     pub fn connects(&mut self, person: Person, connection: u64) {
         self.connections.insert(person, connection);
     }
 
-    /// And has it no more.
     pub fn hangs_up(&mut self, person: Person) {
         self.connections.remove(&person);
     }
 
-    /// Somebody asks for locks.
+    /// Records the start of an acquire call and returns its ID.
     pub fn asks(&mut self, asked: Asked) -> u64 {
         self.last_call += 1;
         self.counts.calls += 1;
@@ -47,9 +45,9 @@ impl Judge {
         self.last_call
     }
 
-    /// The best place that an earlier call of the same owner may leave to this one, whoever made it: one that has left, or one that still
-    /// waits and gets nil when this one takes over (day 1839). Where several share an owner, one that was refused may have been taken over
-    /// by another's that is over as well, and its place is kept (day 9272).
+    /// The earliest queue position that this call may inherit from another call of the same owner: one whose client disconnected, or one
+    /// that is still waiting and gets nil when this call supersedes it. If clients share an owner, refused calls count too, because the
+    /// call that superseded them may have ended and left its position reserved.
     fn place_that_is_his(&self, asked: &Asked) -> Option<u64> {
         if asked.value.is_some() {
             return None;
@@ -65,13 +63,13 @@ impl Judge {
         kept.chain(self.calls.values().filter(is_his).map(|call| call.place_us)).min()
     }
 
-    /// The end of a connection is to end a hold.
+    /// Records that a disconnect may release this owner's ephemeral hold.
     pub fn wishes_by_leaving(&mut self, key: &[u8], owner: &[u8]) {
         let wish = self.wishes(key, owner, None);
         self.wishes.iter_mut().filter(|known| known.by == wish).for_each(|known| known.is_tie = true);
     }
 
-    /// Somebody asks for a hold to end.
+    /// Records that a client is about to end a hold, and returns the intent's ID.
     pub fn wishes(&mut self, key: &[u8], owner: &[u8], fence: Option<u64>) -> u64 {
         self.last_call += 1;
         self.say(|| format!("{} wishes to end its hold of {} ({fence:?})", owner.escape_ascii(), key.escape_ascii()));
@@ -80,8 +78,8 @@ impl Judge {
         self.last_call
     }
 
-    /// Somebody goes on with a hold of the past, under its fence. It may stand after all: its release is still on its way, or a disaster
-    /// brings it back. What its owner waits for by now is not meant.
+    /// Records a release intent with a stale fence. The hold may still exist, because its release is in flight or data loss restored it.
+    /// Otherwise the intent does not affect the owner's pending calls.
     pub fn wishes_of_the_past(&mut self, key: &[u8], owner: &[u8], fence: u64) -> u64 {
         let mark = Mark::Fenced(owner.to_vec(), fence);
         if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(|hold| hold.mark == mark) {
@@ -93,16 +91,16 @@ impl Judge {
         self.last_call
     }
 
-    /// What he wished has been done or not: it ends nothing any more.
+    /// Retires a release intent whose command was answered, so that it cannot justify a later release.
     pub fn wish_is_over(&mut self, wish: u64, was_done: bool) {
         let Some(at) = self.wishes.iter().position(|known| known.by == wish) else {
             self.used.retain(|known| known.by != wish);
             return;
         };
         let over = self.wishes.remove(at);
-        // It did what another was taken for, who may still come.
+        // If this command released the hold but a similar intent was consumed for it, restore that intent: its command may still run.
         let is_alike = |known: &Wish| known.key == over.key && known.owner == over.owner;
-        // An unanswered wish under another fence stays in `used` for good, and is the wrong one to restore (day 1000001206).
+        // Prefer the same fence. An unanswered intent with another fence stays consumed forever and is the wrong one to restore.
         let with_same_fence = self.used.iter().position(|known| is_alike(known) && known.fence == over.fence);
         let taken = with_same_fence.or_else(|| self.used.iter().position(is_alike));
         if let (true, Some(at)) = (was_done, taken) {
@@ -110,7 +108,7 @@ impl Judge {
         }
     }
 
-    /// A call was granted, under these fences in the order of its keys (0 for SET NX).
+    /// Checks and records a grant. `fences` is in key order, and is 0 for SET NX.
     pub fn granted(&mut self, call: u64, fences: &[u64]) {
         let Some(call) = self.calls.remove(&call) else { return };
         self.counts.grants += 1;
@@ -131,7 +129,7 @@ impl Judge {
         self.cycles();
     }
 
-    /// A SET NX on a free key with an absolute time that has passed is OK, as on Redis, and the key stays free.
+    /// Whether this is a SET NX on a free key with an absolute expiry in the past. As on Redis, it returns OK and the key stays free.
     fn was_over(&self, call: &Call) -> bool {
         let Call { asked, since_us, .. } = call;
         if asked.over_ms.is_none_or(|over_ms| over_ms.saturating_mul(1000) > self.now_us) {
@@ -142,7 +140,7 @@ impl Judge {
         !stood && self.at_some_moment(key, *since_us, |held| held.value.is_none())
     }
 
-    /// This person is told that the hold is his.
+    /// Checks and records that a hold was reported to a client.
     pub fn is_told(&mut self, key: &[u8], mark: &Mark, person: Option<Person>) {
         self.say(|| format!("told: {mark} holds {}", key.escape_ascii()));
         let lock = self.locks.entry(key.to_vec()).or_default();
@@ -169,12 +167,12 @@ impl Judge {
         }
     }
 
-    /// A call ended without a lock.
+    /// Checks and records a call that ended without a lock.
     pub fn refused(&mut self, call: u64, how: &str) {
         let Some(call) = self.calls.remove(&call) else { return };
         self.ends_without(&call, false);
         if call.asked.wait_us == 0 && call.place_us < call.since_us {
-            // Who looks in without waiting keeps the place that an earlier call had (day 797).
+            // A call without WAIT preserves the queue position that it inherited from an earlier call.
             let latest = self.ended.get_mut(&(call.asked.keys.clone(), call.asked.owner.clone()));
             if let Some(latest) = latest.and_then(|all| all.last_mut()) {
                 latest.keeps_place = true;
@@ -197,13 +195,13 @@ impl Judge {
         self.cycles();
     }
 
-    /// A call that nobody hears the answer of any more.
+    /// Records that a client disconnected without waiting for the call's reply.
     pub fn left(&mut self, call: u64) {
         if let Some(call) = self.calls.remove(&call) {
             self.ends_without(&call, true);
             let asked = call.asked;
             self.say(|| format!("person {} leaves", asked.person));
-            // Who asks without WAIT and closes his side may still read: he is answered, and his lease ends what he does not.
+            // A client that half-closes after a call without WAIT may still read the reply, so a grant stays until its lease expires.
             if asked.wait_us == 0 || self.had_trouble_since(self.now_us.saturating_sub(1)) {
                 self.is_unknown(&asked);
             }
@@ -211,7 +209,7 @@ impl Judge {
         self.cycles();
     }
 
-    /// Whatever came of it, nobody knows.
+    /// Records that the connection was lost, so the call's outcome is unknown.
     pub fn is_lost(&mut self, call: u64) {
         if let Some(call) = self.calls.remove(&call) {
             self.ends_without(&call, true);
@@ -226,7 +224,7 @@ impl Judge {
             self.has_no_ticket(&call.asked);
         }
         let Call { asked, place_us, .. } = call;
-        // Another connection of its holder's name may have been told of it, and nobody heard (day 3931).
+        // If this owner holds the lock, the node may have reported the hold on this connection too, without the client reading it.
         for key in &asked.keys {
             if let Some(hold) = self.locks.get_mut(key).and_then(|lock| lock.hold.as_mut()) {
                 hold.is_shared |= hold.mark.owner() == asked.owner;
@@ -241,7 +239,7 @@ impl Judge {
         let all = self.ended.entry((asked.keys.clone(), asked.owner.clone())).or_default();
         all.retain(is_recent);
         all.push(ended);
-        // Whoever leaves, asks again on another node and leaves there, too: neither node can know whether the other has told him.
+        // If an owner abandons a call on one node and its retry on another, neither node knows whether the other delivered the grant.
         if has_left_before {
             self.is_unknown(&call.asked);
         }
@@ -253,12 +251,12 @@ impl Judge {
         }
     }
 
-    /// Whether somebody was given that lock, nobody knows.
+    /// Records that this owner may have received the lock without knowing it.
     pub fn knows_nothing_of(&mut self, key: &[u8], owner: &[u8]) {
         self.unknown.insert((key.to_vec(), owner.to_vec()));
     }
 
-    /// A RELEASE was answered 1.
+    /// Checks that the hold no longer exists after RELEASE returned 1.
     pub fn released(&mut self, key: &[u8], owner: &[u8], fence: u64) {
         let mark = Mark::Fenced(owner.to_vec(), fence);
         if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(|hold| hold.mark == mark) {
@@ -266,7 +264,7 @@ impl Judge {
         }
     }
 
-    /// A holder was told that he is none.
+    /// Checks a reply that says the owner does not hold the lock with this fence.
     pub fn told_to_hold_nothing(&mut self, key: &[u8], owner: &[u8], fence: u64) {
         let mark = Mark::Fenced(owner.to_vec(), fence);
         let holds = |hold: &Hold| hold.mark == mark && hold.is_told;

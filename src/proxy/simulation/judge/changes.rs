@@ -1,4 +1,4 @@
-//! What happens upstream, and whether it may.
+//! Checks that each change to a lock on the upstream is allowed.
 
 use super::mark::{Held, Hold, Lock, Mark};
 use super::{Judge, Wish};
@@ -9,7 +9,7 @@ use crate::store::{BRIDGE, is_renewal, is_transfer, releases_of};
 use crate::upstream::simulated::server::{Cause, Change};
 
 impl Judge {
-    /// A lock has changed. `is_ours`: through one of the nodes.
+    /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
     pub fn changed(&mut self, change: &Change, is_ours: bool) {
         if change.key.starts_with(b"lockgate:") || change.key.starts_with(PRIVATE_PREFIX.as_bytes()) {
             return;
@@ -44,11 +44,11 @@ impl Judge {
                 lock.hold = Some(hold);
             }
             (before, after) => {
-                // He asked once more, maybe on another node: the one that the claim was for has nobody registered until it has noticed.
+                // The owner retried, possibly on another node. The node that made the claim has no registered waiter until it notices.
                 let takes_own_claim = before.as_ref().zip(after.as_ref()).is_some_and(|(hold, (mark, is_claim))| {
                     self.plan.nodes > 1 && hold.is_claim && !is_claim && hold.mark.owner() == mark.owner()
                 });
-                // The order was decided, and judged, when the claim was made (day 13573).
+                // The grant order was decided and checked when the claim was made, so it is not checked again.
                 if takes_own_claim {
                     lock.rough_us = Some(self.now_us);
                 }
@@ -68,8 +68,8 @@ impl Judge {
         self.cycles();
     }
 
-    /// A new fence comes only over a link that has asked which master it leads to; any other may have missed a failover. The simulated
-    /// masters share a clock, so the fence itself would seldom show that.
+    /// Checks that a new fence is issued only over a link that has identified its master, since any other link may have missed a failover.
+    /// The simulated masters share a clock, so the fence's value would rarely reveal that.
     pub fn checks_origin_of_fence(&mut self, change: &Change, is_master_unknown: bool) {
         let Some((mark @ Mark::Fenced(_, fence), _)) = &change.after.as_deref().map(Mark::of) else { return };
         if self.fences_written.insert(*fence) && is_master_unknown {
@@ -78,19 +78,19 @@ impl Judge {
         }
     }
 
-    /// Somebody frees this key without asking its holder.
+    /// Records an attempt to free the key by FORCE or DEL, without its holder.
     pub fn is_rough_with(&mut self, key: &[u8]) {
         self.locks.entry(key.to_vec()).or_default().rough_us = Some(self.now_us);
     }
 
-    /// A claim is not lengthened, and a renewal does not shorten what its owner has extended.
+    /// Checks that a claim is never extended, and that a renewal never shortens a lease.
     fn leases_keep(&self, change: &Change, lock: &Lock) {
         let Some(before) = lock.story.last().filter(|before| before.value == change.after && before.value.is_some())
         else {
             return;
         };
         let (until_ms, key) = (change.until_ms, change.key.escape_ascii());
-        // Whose claim is taken away may be the next all the same, and has it anew.
+        // An owner whose claim is released may still be the next waiter, and then gets a new claim.
         let is_taken = |owner: &[u8]| self.wishes.iter().any(|wish| wish.key == change.key && wish.owner == owner);
         if before.fields().is_some_and(|fields| fields.is_claim && !is_taken(fields.owner))
             && until_ms > before.until_ms
@@ -105,7 +105,7 @@ impl Judge {
 
     fn ends(&mut self, change: &Change, mut hold: Hold, lock: &mut Lock, is_ours: bool) {
         let owner = hold.mark.owner();
-        // What a disaster may have brought back goes on under another fence when its owner asks again.
+        // A hold that data loss may have restored continues with a new fence when its owner acquires again.
         let next = change.after.as_deref().map(Mark::of).filter(|_| self.had_disaster);
         let goes_on = next.is_some_and(|(mark, is_claim)| !is_claim && mark.owner() == owner);
         if is_ours && matches!(change.cause, Cause::Client(_)) && !hold.is_claim && !hold.is_bridge && !goes_on {
@@ -115,7 +115,7 @@ impl Judge {
             };
             let words: Vec<&[u8]> = args(&change.request).collect();
             let is_given_back = words.get(8) == Some(&&b"back"[..]);
-            // Of several in one batch, the first that names this hold has ended it.
+            // If a batch has several releases of this key, the first that matches the hold ended it.
             let releases = releases_of(&words, &change.key);
             let named = releases
                 .iter()
@@ -126,7 +126,7 @@ impl Judge {
                     && match release {
                         Some((None, _)) => wish.owner.is_empty(),
                         Some((Some(owner), fence)) => wish.owner == owner && wish.fence == fence,
-                        // What is given back without a wish must not be told of any more.
+                        // A node may undo a grant without a client's intent, but must not report that grant afterwards.
                         None if is_given_back => wish.is_tie && wish.owner == owner,
                         None => wish.owner == owner && wish.fence.is_none_or(|wished| Some(wished) == fence),
                     }
@@ -151,7 +151,7 @@ impl Judge {
         let (key, cause) = (&change.key[..], change.cause);
         if let Some(at) = lock.past.iter().position(|past| past.mark == mark) {
             let past = lock.past.remove(at);
-            // What was lost with its master may be repeated by its owner; a disaster may bring back what was over.
+            // After data loss, an owner may rewrite a lost hold, and a stale replica may restore an ended one.
             let is_excused = cause == Cause::Disaster || self.had_disaster;
             if !is_excused && matches!(mark, Mark::Fenced(..)) {
                 self.wrong(format!("{mark} holds {} once more, after it had ended", key.escape_ascii()));
@@ -164,7 +164,7 @@ impl Judge {
         {
             self.wrong(format!("{mark} begins to hold {}, but {} has been told", key.escape_ascii(), self.fence_told));
         }
-        // Whoever is given a lock by its holder passes those who wait.
+        // TRANSFER is allowed to overtake waiters.
         let is_given = is_transfer(&args(&change.request).collect::<Vec<_>>());
         if cause != Cause::Disaster && !is_bridge && !is_given {
             self.nobody_is_passed(key, &mark, lock);
@@ -182,7 +182,7 @@ impl Judge {
         }
     }
 
-    /// Guarded data was written under a fence: the lock is held under it in this very moment.
+    /// Checks that guarded data is written only while the lock is held with the writer's fence.
     fn is_written(&self, change: &Change, lock: &[u8]) {
         let hold = self.locks.get(lock).and_then(|lock| lock.hold.as_ref()).filter(|hold| !hold.is_claim);
         let fence = match hold.map(|hold| &hold.mark) {

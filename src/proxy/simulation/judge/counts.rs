@@ -1,34 +1,32 @@
-//! What a history was made of.
+//! Statistics that show how much a simulation run exercised.
 
-/// What a history was made of.
+/// Event counts of one or more runs.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Counts {
-    /// Calls that were asked.
+    /// Acquire calls sent.
     pub calls: u64,
-    /// Grants that were told.
+    /// Grants received by clients.
     pub grants: u64,
-    /// Grants told after a wait.
+    /// Grants received after waiting.
     pub waits: u64,
-    /// Calls ended as victims.
+    /// Calls that ended as deadlock victims.
     pub victims: u64,
-    /// Guarded writes.
+    /// Writes through `LOCK.GUARD`.
     pub writes: u64,
-    /// Changes of locks upstream.
+    /// Changes to locks on the upstream.
     pub changes: u64,
-    /// EXTEND answered 1.
+    /// EXTEND commands that returned 1.
     pub extensions: u64,
-    /// RELEASE answered 1.
+    /// Locks released by RELEASE or RELEASEALL.
     pub releases: u64,
-    /// Looks that were compared with what stood upstream.
+    /// Query replies that were compared with the upstream's state.
     pub looks: u64,
     /// Replies in pipelines that were checked.
     pub pipelined: u64,
-    /// Faults.
     pub faults: u64,
 }
 
 impl Counts {
-    /// Adds those of another history.
     pub fn add(&mut self, other: Counts) {
         self.calls += other.calls;
         self.grants += other.grants;

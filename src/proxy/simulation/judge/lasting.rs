@@ -1,23 +1,23 @@
-//! What must never last: sleepers, cycles, locks that belong to nobody, and calls without an answer.
+//! Liveness checks: waiters on free keys, deadlocks, orphaned locks and unanswered calls must not persist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::mark::{Hold, Mark};
 use super::{CALMS_DOWN_US, Call, Judge, Key, Person, person_of, show};
 
-/// A free key waits for its next holder no longer than this in calm times, in µs.
+/// The longest that a key with waiters may stay free when there are no faults.
 const SLEEPS_MAX_US: u64 = 1_500_000;
-/// A deadlock lives no longer than this in calm times where messages take no time, in µs …
+/// The longest that a deadlock may last without faults or network latency.
 const CYCLE_MAX_US: u64 = 1_000_000;
-/// … and else so many of the longest ways longer: nodes ask one another several times before they end a call.
+/// The extra time allowed for a deadlock, in multiples of the maximum latency. Nodes exchange several RPCs before choosing a victim.
 const CYCLE_WAYS: u64 = 13;
-/// A lock that nobody is to be told of is given on within this, in calm times, in µs.
+/// The longest that an undelivered grant may hold a lock when there are no faults.
 const GHOST_MAX_US: u64 = 1_500_000;
-/// An answer is late after this, in µs.
+/// How long after the end of its wait a call must have a reply.
 const ANSWERS_MAX_US: u64 = 4_000_000;
 
 impl Judge {
-    /// Who has just been given this lock, and does not know it yet; also who has asked again for what his owner holds.
+    /// The client with a pending call for the key's current hold: either a new grant, or a repeated acquire by the holder.
     pub fn who_is_given(&self, key: &[u8]) -> Option<Person> {
         let hold = self.locks.get(key)?.hold.as_ref()?;
         Some(self.call_of(key, &hold.mark)?.asked.person)
@@ -74,7 +74,7 @@ impl Judge {
         }
         for (key, lock) in &self.locks {
             let Some(hold) = &lock.hold else { continue };
-            // What a SET NX wrote cannot be told from what others write: it stays until its expiry, as on Redis.
+            // A `SET NX` value cannot be distinguished from other clients' values, so it stays until it expires, as on Redis.
             let is_known = hold.is_told
                 || matches!(hold.mark, Mark::Plain(_))
                 || self.call_of(key, &hold.mark).is_some()
@@ -97,7 +97,7 @@ impl Judge {
         }
     }
 
-    /// Who is part of a cycle of waits now.
+    /// Recomputes which calls are in a wait-for cycle.
     pub(super) fn cycles(&mut self) {
         if !self.owners_differ() {
             return self.cycles_of_shared_owners();
@@ -105,7 +105,7 @@ impl Judge {
         let (mut needs, mut waits_for) = (Waits::new(), Waits::new());
         for call in self.calls.values() {
             let person = call.asked.person;
-            // Whoever waits as an owner for what his connection took by SET NX waits for himself.
+            // A `LOCK.*` call that waits for its own connection's `SET NX` lock waits for itself.
             let in_the_way = |key: &&Key| match self.locks.get(*key).and_then(|lock| lock.hold.as_ref()) {
                 None => false,
                 Some(hold) if hold.mark.owner() != call.asked.owner => true,
@@ -113,7 +113,7 @@ impl Judge {
             };
             let keys: Vec<&Key> = call.asked.keys.iter().filter(in_the_way).collect();
             let holders = || keys.iter().filter_map(|key| self.holder(key, false));
-            // All its keys are needed, and one of them is waited for at a time: which, is certain only where it is the last.
+            // A call needs all its keys but waits for one at a time. The wait-for edge is certain only if a single key is blocked.
             needs.entry(person).or_default().extend(keys.iter().filter_map(|key| self.holder(key, true)));
             if keys.len() == 1 {
                 waits_for.entry(person).or_default().extend(holders());
@@ -133,14 +133,14 @@ impl Judge {
         }
     }
 
-    /// The same where several people act as one owner: what one of them waits for, all of that name wait for.
+    /// Recomputes cycles when clients share owners. An owner waits for whatever any of its clients waits for.
     fn cycles_of_shared_owners(&mut self) {
         let waiter = |(id, call): (&u64, &Call)| {
             let asked = &call.asked;
             let is_plain = asked.value.is_some();
             let holds = asked.keys.iter().filter_map(|key| Some((key, self.locks.get(key)?.hold.as_ref()?)));
             let is_in_the_way = |(_, hold): &(&Key, &Hold)| is_plain || hold.mark.owner() != asked.owner;
-            // What a connection took is held by it, if it was taken for a lock at all.
+            // A `SET NX` value belongs to its connection, but only if a rule treated it as a lock.
             let is_known = |(key, hold): (&Key, &Hold)| {
                 let is_taken = || person_of(hold.mark.owner()).is_some_and(|person| self.plan.takes(key, person));
                 (!matches!(hold.mark, Mark::Plain(_)) || is_taken()).then(|| hold.clone())
@@ -167,13 +167,13 @@ impl Judge {
         }
     }
 
-    /// Who could end the present hold of a lock by himself; `None` where nobody is known. With `or_may` also who may have taken it: a
-    /// poller's value names the connection of his first poll, and another may have come to it (day 9805).
+    /// The client that could release the key's current hold, if known. `include_uncertain` also returns a possible holder: a poller's value
+    /// names the connection of its first attempt, but a later connection may have got the lock.
     fn holder(&self, key: &[u8], or_may: bool) -> Option<Person> {
         let hold = self.locks.get(key)?.hold.as_ref().filter(|hold| !hold.is_claim && !hold.is_bridge)?;
         let person = person_of(hold.mark.owner())?;
         if let Mark::Plain(value) = &hold.mark {
-            // What a connection took is held by it, if it was taken for a lock at all.
+            // A `SET NX` value belongs to its connection, but only if a rule treated it as a lock.
             if !self.plan.takes(key, person) {
                 return None;
             }
@@ -182,9 +182,10 @@ impl Judge {
             let may_be_another = or_may && self.plan.tickets;
             self.connections.get(&person).filter(|known| **known == connection || may_be_another)?;
         } else if !or_may {
-            // A SET NX says who waits only by its connection: that of an owner who was told of the hold elsewhere is nobody's (day 18995).
+            // A waiting `SET NX` is identified only by its connection, so it is not linked to a hold that was granted on another
+            // connection.
             let is_plain = |call: &Call| call.asked.person == person && call.asked.value.is_some();
-            // So is that of one who was told over several: the nodes of both know of it (day 10899).
+            // Nor is it linked to a hold that was reported on several connections, because each of their nodes knows that hold.
             let is_known =
                 !hold.is_shared && hold.told_on.is_some() && hold.told_on.as_ref() == self.connections.get(&person);
             if self.calls.values().any(is_plain) && !is_known {
@@ -195,18 +196,18 @@ impl Judge {
     }
 }
 
-/// A call where several people act as one owner.
+/// A pending call in a run where clients share owners.
 struct Waiter {
     call: u64,
     /// `None` for a SET NX.
     owner: Option<Vec<u8>>,
     connection: Option<u64>,
-    /// What is in its way; `None` where nobody is known who could end it.
+    /// The holds that block the call. An entry is `None` if no known client could release it.
     needs: Vec<Option<Hold>>,
 }
 
 impl Waiter {
-    /// Its end could end that hold; with `for_certain` only where Lockgate has to see it so.
+    /// Whether this waiter's client could release `hold`. With `for_certain`, only if Lockgate is certain to know that too.
     fn could_end(&self, hold: &Hold, for_certain: bool) -> bool {
         let is_over = |connection: Option<u64>| connection.is_some() && connection == self.connection;
         match &hold.mark {
@@ -214,7 +215,7 @@ impl Waiter {
             Mark::Plain(value) => {
                 let connection =
                     value.split(|byte| *byte == b'.').nth(1).and_then(|text| std::str::from_utf8(text).ok());
-                // A poller keeps its value when it reconnects (day 226).
+                // A poller keeps its value when it reconnects.
                 is_over(connection.and_then(|text| text.parse().ok())) || (!for_certain && is_over(hold.told_on))
             }
             Mark::Fenced(owner, _) => {
@@ -227,7 +228,7 @@ impl Waiter {
     fn is_in_cycle(&self, all: &[Waiter], for_certain: bool) -> bool {
         let (mut seen, mut todo) = (BTreeSet::new(), vec![self]);
         while let Some(next) = todo.pop() {
-            // Which of several locks is waited for is certain only where it is the last.
+            // The wait-for edge is certain only if a single key is blocked.
             if for_certain && next.needs.len() > 1 {
                 continue;
             }
@@ -246,7 +247,7 @@ impl Waiter {
     }
 }
 
-/// Who waits for whom.
+/// Maps each client to the clients that it waits for.
 type Waits = BTreeMap<Person, BTreeSet<Person>>;
 
 fn reaches_itself(waits: &Waits, person: Person) -> bool {

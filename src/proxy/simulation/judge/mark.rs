@@ -1,16 +1,16 @@
-//! What tells one hold of a lock from another, and what is known of each.
+//! The checker's records of holds and of each key's history.
 
 use super::Lease;
 use crate::store::value::Fields;
 
-/// What tells one hold from another: the owner and the fence, or the whole value of a `SET NX`.
+/// Identifies a hold by its owner and fence, or by the whole value of a `SET NX`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {
-    /// Of LOCK.*.
+    /// The owner and fence of a `LOCK.*` hold.
     Fenced(Vec<u8>, u64),
-    /// Of SET NX.
+    /// The value of a `SET NX` hold.
     Plain(Vec<u8>),
-    /// A claim of a SET NX, by node and call.
+    /// A claim for a `SET NX`, identified by node and call.
     Claimed(Vec<u8>),
 }
 
@@ -28,7 +28,7 @@ impl Mark {
     pub fn owner(&self) -> &[u8] {
         match self {
             Mark::Fenced(owner, _) => owner,
-            // `value` is `person.connection.number`.
+            // `value` has the form `client.connection.sequence`.
             Mark::Plain(value) => value.split(|byte| *byte == b'.').next().unwrap_or_default(),
             Mark::Claimed(_) => b"",
         }
@@ -52,31 +52,31 @@ pub struct Hold {
     pub is_bridge: bool,
     pub begun_us: u64,
     pub is_told: bool,
-    /// The connection on which its person was told last.
+    /// The connection on which the hold was last reported.
     pub told_on: Option<u64>,
-    /// Others were told of it, too, as the same owner, or may have been: any of them may end it (day 14720).
+    /// The hold was or may have been reported on several connections of its owner, and any of them may release it.
     pub is_shared: bool,
-    /// Ended by a node, and nobody had asked for that.
+    /// When a node undid the hold without any client requesting it.
     pub taken_back_us: Option<u64>,
 }
 
-/// What a key held from a moment on.
+/// A key's value and expiry from `since_us` until the next change.
 #[derive(Debug, Clone)]
 pub struct Held {
     pub since_us: u64,
-    /// `None` where nobody held it.
+    /// `None` if the key did not exist.
     pub value: Option<Vec<u8>>,
-    /// Until when, Unix ms; `None` for ever.
+    /// The expiry in Unix ms; `None` if there is none.
     pub until_ms: Option<u64>,
 }
 
 impl Held {
-    /// The lease that was written then, in ms.
+    /// The lease that was written, in ms.
     pub fn lease_ms(&self) -> Option<u64> {
         self.until_ms.map(|until| until.saturating_sub(self.since_us / 1000))
     }
 
-    /// It was written with that lease.
+    /// Whether the value was written with this lease.
     pub fn has(&self, lease: Lease) -> bool {
         match lease {
             Lease::Ms(ms) => self.lease_ms() == Some(ms),
@@ -84,7 +84,7 @@ impl Held {
         }
     }
 
-    /// It is no lock at all.
+    /// Whether the value is plain data, which has no expiry, and not a lock.
     pub fn is_data(&self) -> bool {
         self.value.is_some() && self.until_ms.is_none()
     }
@@ -93,19 +93,19 @@ impl Held {
         self.value.as_deref().and_then(Fields::read)
     }
 
-    /// It is only kept for a waiter: nobody holds it yet.
+    /// Whether the key is only reserved for a waiter, and not held yet.
     pub fn is_claim(&self) -> bool {
         self.fields().is_some_and(|fields| fields.is_claim)
     }
 
-    /// `owner` holds it, under that fence if one is named; a claim is nobody's hold.
+    /// Whether `owner` holds the lock, with `fence` if one is given. A claim does not count.
     pub fn is_held_by(&self, owner: &[u8], fence: Option<u64>) -> bool {
         self.fields().is_some_and(|fields| {
             fields.owner == owner && !fields.is_claim && fence.is_none_or(|fence| fence == fields.fence.0)
         })
     }
 
-    /// It names `owner`, as its holder or by a claim.
+    /// Whether `owner` holds the lock or has a claim on it.
     pub fn names(&self, owner: &[u8]) -> bool {
         match self.fields() {
             Some(fields) => fields.owner == owner,
@@ -117,15 +117,15 @@ impl Held {
 #[derive(Debug, Default)]
 pub struct Lock {
     pub hold: Option<Hold>,
-    /// All that it held, as far as a day goes.
+    /// Every state of the key during the run.
     pub story: Vec<Held>,
     pub past: Vec<Hold>,
     pub free_since_us: u64,
-    /// When somebody took it from whoever held it or had a claim, or tried to.
+    /// When the key's hold or claim was last removed by force, or an attempt was made.
     pub rough_us: Option<u64>,
 }
 
 impl Lock {
-    /// Nobody has held it yet.
+    /// The record of a key that was never held.
     pub const NEVER: Lock = Lock { hold: None, story: Vec::new(), past: Vec::new(), free_since_us: 0, rough_us: None };
 }

@@ -1,13 +1,13 @@
-//! CANCEL and PROMOTE: what has come to whose call by them.
+//! Tracks how CANCEL and PROMOTE may have affected pending calls.
 
 use super::{Asked, Judge, Key};
 
-/// Whoever was refused or has left is known to wait, or to wait no more, after this, in calm times, in µs.
+/// Without faults, all nodes learn of a change to a waiter within this time.
 const SETTLES_US: u64 = 700_000;
 
 impl Judge {
-    /// Somebody cancels a waiter's call, or promotes it to that level: from here on it may have come to that, and so may one that is
-    /// asked before this is over. Returns what to say then.
+    /// Records the start of a CANCEL, or of a PROMOTE to `level`. It may affect the owner's pending calls, and calls that start before it
+    /// completes. Returns the index to pass to `finish_waiter_update`.
     pub fn meddles(&mut self, key: &[u8], owner: &[u8], level: Option<u8>) -> usize {
         let sent_us = self.now_us;
         let meddling = Meddling { key: key.to_vec(), owner: owner.to_vec(), level, sent_us, over_us: None };
@@ -19,8 +19,8 @@ impl Judge {
         self.meddlings.len() - 1
     }
 
-    /// That was answered; `was_met` where the waiter was promoted. Where it can have been no call but his present one, that one has the new
-    /// level before long.
+    /// Records the reply to a CANCEL or PROMOTE. If a waiter was promoted and only one call could have been the target, that call is
+    /// certain to have the new priority after `PROPAGATION_US`.
     pub fn meddled(&mut self, which: usize, was_met: bool) {
         let now_us = self.now_us;
         self.meddlings[which].over_us = Some(now_us);
@@ -40,14 +40,15 @@ impl Judge {
         }
     }
 
-    /// A new call meets what is still on its way about its owner: CANCEL, PROMOTE, and what ends holds.
+    /// Returns a new call's possible priority range and whether it may be ended, given the CANCEL, PROMOTE and release commands still in
+    /// flight for its owner.
     pub(super) fn meets_meddlers(&self, asked: &Asked) -> ((u8, u8), bool) {
         let mut levels = (asked.level, asked.level);
-        // A release that was carried out upstream ends what its node knows of, once it is told.
+        // A release that already ran upstream can still end the owner's calls when its reply reaches the node.
         let mut wishes = self.wishes.iter().chain(&self.used);
         let mut may_end = wishes.any(|wish| wish.owner == asked.owner && asked.keys.contains(&wish.key));
-        // Another call of his that was sent before may come to the line after this one, and take over as the newer: on its way, or because
-        // it wants several keys and comes to the line of each in his time.
+        // An earlier call of the same owner may reach the queue after this one and supersede it, either because it is still in flight or
+        // because it acquires several keys one at a time.
         may_end |= self.calls.values().any(|call| {
             let other = &call.asked;
             let may_come = other.keys.len() > 1 || self.now_us < call.since_us + SETTLES_US;
@@ -62,7 +63,7 @@ impl Judge {
     }
 }
 
-/// A CANCEL (without a level) or PROMOTE.
+/// A PROMOTE, or a CANCEL if `level` is `None`.
 #[derive(Debug)]
 pub struct Meddling {
     key: Key,

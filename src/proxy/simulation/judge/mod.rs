@@ -1,5 +1,4 @@
-//! Sees everything: each change of the data in the moment it happens, each thing that is asked, and each answer in the moment it is
-//! heard. Says at once what is wrong.
+//! The checker observes every upstream change, request and reply as it happens, and fails the run at the first violation.
 
 mod answers;
 mod asking;
@@ -22,53 +21,48 @@ use order::Ticket;
 
 use super::plan::Plan;
 
-/// A person, by number.
+/// The index of a simulated client.
 pub type Person = usize;
 
-/// A key without a database; all is played in one.
+/// A key name. Runs use a single database.
 pub type Key = Vec<u8>;
 
-/// So long after the last trouble all must be as it is meant to be, in µs: links are dialled anew, nodes know who is there.
+/// The time allowed after a fault for links to reconnect and nodes to rediscover each other. Strict checks resume afterwards.
 const CALMS_DOWN_US: u64 = 5_000_000;
 
-/// What somebody waits for.
+/// The parameters of an acquire call.
 #[derive(Debug, Clone)]
 pub struct Asked {
-    /// Who asks.
     pub person: Person,
-    /// Over which connection.
     pub connection: u64,
-    /// For which keys.
     pub keys: Vec<Key>,
-    /// As whom.
     pub owner: Vec<u8>,
-    /// What a SET NX writes.
+    /// The value of a `SET NX`; `None` for `LOCK.*`.
     pub value: Option<Vec<u8>>,
-    /// 0 to 3.
+    /// The priority, from 0 to 3.
     pub level: u8,
-    /// The leases that its rules may leave it.
+    /// The leases that the call may get under its rules.
     pub leases: Vec<Lease>,
-    /// What it notes in the lock.
+    /// The META argument.
     pub meta: Vec<u8>,
-    /// For how long he waits, in µs.
     pub wait_us: u64,
-    /// For how long his place is kept when he is refused, in µs.
+    /// How long a refused `SET NX` keeps its queue position.
     pub ticket_us: u64,
-    /// When what he asks for makes no sense any more, Unix ms.
+    /// The absolute expiry of a `SET NX` with `PXAT` or `EXAT`, in Unix ms.
     pub over_ms: Option<u64>,
 }
 
-/// How long a lock is to be held.
+/// A relative or absolute lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lease {
-    /// So long from its beginning.
+    /// A duration from the time of the grant.
     Ms(u64),
-    /// Until that Unix time.
+    /// An expiry time in Unix ms.
     UntilMs(u64),
 }
 
 impl Asked {
-    /// Until when a call of this moment waits, in µs.
+    /// When the wait ends for a call sent at `since_us`.
     fn until_us(&self, since_us: u64) -> u64 {
         (since_us + self.wait_us).min(self.over_ms.map_or(u64::MAX, |over_ms| over_ms.saturating_mul(1000)))
     }
@@ -82,19 +76,19 @@ impl Asked {
 struct Call {
     asked: Asked,
     since_us: u64,
-    /// When he began to wait for the place that may have been kept for him.
+    /// The earliest arrival time that the call may have, counting a position inherited from an earlier call.
     place_us: u64,
-    /// The levels that it may have by PROMOTE, the lowest and the highest.
+    /// The lowest and highest priority that the call may have after PROMOTE.
     levels: (u8, u8),
-    /// From when on it certainly has this level, and no other.
+    /// The time from which the call's priority is certain, and that priority.
     promoted: Option<(u64, u8)>,
-    /// Somebody has cancelled it, or released as its owner, if that came before its answer.
+    /// A CANCEL, release or newer call of the same owner may end this call early.
     may_end: bool,
-    /// When it was last part of a cycle.
+    /// When the call was last in a wait-for cycle.
     last_in_cycle_us: Option<u64>,
-    /// It is part of one, as far as all keys that it needs go.
+    /// The call is in a cycle if every key that it needs counts as an edge.
     is_in_cycle: bool,
-    /// Since when it is part of one that its node can see.
+    /// Since when the call has been in a cycle that Lockgate is certain to see.
     in_cycle_since_us: Option<u64>,
 }
 
@@ -104,63 +98,61 @@ struct Ended {
     at_us: u64,
     place_us: u64,
     level: u8,
-    /// Its client has gone: the place is kept for him.
+    /// The queue position stays reserved, usually because the client disconnected.
     keeps_place: bool,
 }
 
-/// What is asked of a hold's end.
+/// A client action that may end a hold. Every release of a reported hold must match one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Wish {
     key: Key,
     owner: Vec<u8>,
-    /// Who wishes it: it ends with his answer, unless that is unknown.
+    /// The intent lasts until its command is answered, or forever if the outcome is unknown.
     by: u64,
-    /// That it wants to end this very hold only.
+    /// If set, the intent applies only to the hold with this fence.
     fence: Option<u64>,
-    /// It comes with the end of a connection: the node gives the lock back.
+    /// The intent comes from a disconnect, after which the node releases the ephemeral lock.
     is_tie: bool,
 }
 
-/// The rules of the house.
+/// Checks the lock invariants throughout one simulation run.
 pub struct Judge {
     seed: u64,
     now_us: u64,
-    /// The story is printed as it goes.
+    /// Print a trace of the run.
     tells: bool,
     locks: BTreeMap<Key, Lock>,
     calls: BTreeMap<u64, Call>,
     wishes: Vec<Wish>,
-    /// Those that were taken for the reason of an end.
+    /// Release intents that have been matched to the end of a hold.
     used: Vec<Wish>,
     last_call: u64,
-    /// The highest fence that anybody was told.
+    /// The highest fence returned to any client.
     fence_told: u64,
     fences: BTreeSet<u64>,
-    /// Every fence that was written, told or not.
+    /// Every fence written upstream, whether or not it was returned to a client.
     fences_written: BTreeSet<u64>,
     trouble_us: u64,
     is_troubled: bool,
     plan: Plan,
-    /// The upstream has lost something.
+    /// The upstream may have lost data in this run.
     pub had_disaster: bool,
-    /// Its script cache was flushed while links stayed open.
+    /// The upstream's script cache was flushed while links stayed open.
     pub has_lost_scripts: bool,
-    /// Who has cancelled and promoted whom.
+    /// Every CANCEL and PROMOTE of the run.
     meddlings: Vec<meddling::Meddling>,
-    /// Whose calls may have come to something that nobody knows.
+    /// The keys and owners with a call whose outcome is unknown.
     unknown: BTreeSet<(Key, Vec<u8>)>,
-    /// How the latest calls of an owner about these keys ended that got no lock. Each node keeps places of its own.
+    /// Recent calls that ended without a lock, by keys and owner. There can be several, because each node reserves positions separately.
     ended: BTreeMap<(Vec<Key>, Vec<u8>), Vec<Ended>>,
-    /// The pollers who were refused and have not given up, by key and value.
+    /// Pollers that were refused and have not given up, by key and value.
     tickets: BTreeMap<(Key, Vec<u8>), Ticket>,
-    /// Connections that are still open, by person.
+    /// The open connection of each client.
     connections: BTreeMap<Person, u64>,
     verdict: RefCell<Option<String>>,
-    /// What was played.
     pub counts: Counts,
 }
 impl Judge {
-    /// Nothing has happened yet on a day of that kind. With `tells` the story is printed as it goes.
     pub fn new(seed: u64, tells: bool, plan: Plan) -> Self {
         Judge {
             seed,
@@ -189,7 +181,7 @@ impl Judge {
         }
     }
 
-    /// It is that time; whatever takes too long is found.
+    /// Sets the time and runs the liveness checks.
     pub fn time(&mut self, now_us: u64) {
         self.now_us = now_us;
         self.nobody_sleeps_before_a_free_key();
@@ -198,12 +190,12 @@ impl Judge {
         self.all_are_answered();
     }
 
-    /// It is that time.
+    /// Advances the checker's time, which never goes backwards.
     pub fn now(&mut self, now_us: u64) {
         self.now_us = self.now_us.max(now_us);
     }
 
-    /// Tells it, where the story is told.
+    /// Prints a line if tracing is enabled.
     pub fn say(&self, text: impl FnOnce() -> String) {
         if self.tells {
             eprintln!("{:>10} {}", self.now_us % 1_000_000_000, text());
@@ -214,21 +206,21 @@ impl Judge {
         let mut verdict = self.verdict.borrow_mut();
         verdict.get_or_insert_with(|| format!("seed {}: at {}: {what}", self.seed, self.now_us % 1_000_000_000));
         drop(verdict);
-        // Whoever did it goes no further; the world asks for the verdict.
-        std::panic::resume_unwind(Box::new("the judge has spoken"));
+        // Unwind the current task. `World::advance` reports the stored violation.
+        std::panic::resume_unwind(Box::new("checker violation"));
     }
 
-    /// Each person has an owner of its own: who waits for whom is plain.
+    /// Whether each client has its own owner name, which makes the wait-for graph unambiguous.
     fn owners_differ(&self) -> bool {
         self.plan.owners == 0
     }
 
-    /// What was wrong first, if anything was.
+    /// The first violation, if any.
     pub fn verdict(&self) -> Option<String> {
         self.verdict.borrow().clone()
     }
 
-    /// Something goes wrong with the network, a node or the server, or is over.
+    /// Records the start or end of a fault in the network, a node or the server.
     pub fn trouble(&mut self, is_troubled: bool, what: &str) {
         self.say(|| format!("---- {what}"));
         self.counts.faults += u64::from(is_troubled);
@@ -236,7 +228,8 @@ impl Judge {
         self.trouble_us = self.now_us;
     }
 
-    /// Neither a node nor the server remembers how far a failover has put fences ahead of the clock (`docs/locks.md`).
+    /// Lowers the required fence to the current time. Called when neither a node nor the server remembers how far a failover moved fences
+    /// ahead of the clock (see `docs/locks.md`).
     pub fn only_the_clock_is_left(&mut self) {
         self.fence_told = self.fence_told.min(self.now_us);
     }
@@ -251,7 +244,7 @@ impl Judge {
         !self.had_trouble_since(sent_us) && !self.has_lost_scripts
     }
 
-    /// Everybody has gone: what is wrong with what is left, if anything.
+    /// Checks that no call is unanswered at the end of the run.
     pub fn ends_well(&self) {
         if let Some((call, open)) = self.calls.first_key_value() {
             self.wrong(format!("call {call} of person {} has no answer", open.asked.person));
@@ -259,7 +252,7 @@ impl Judge {
     }
 }
 
-/// Whose owner's name that is, where each person has one of his own.
+/// The client that uses this owner name, in runs where each client has its own.
 fn person_of(owner: &[u8]) -> Option<Person> {
     std::str::from_utf8(owner.strip_prefix(b"p")?).ok()?.parse().ok()
 }

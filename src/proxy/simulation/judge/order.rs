@@ -1,30 +1,31 @@
-//! Who goes first: levels, places, what PROMOTE and `promote_after` make of them, and the tickets of pollers.
+//! Checks the grant order, allowing for priorities, arrival times, PROMOTE, `promote_after` and poll tickets.
 
 use super::mark::{Lock, Mark};
 use super::{Asked, Call, Ended, Judge, person_of};
 
-/// Whoever was refused is known to wait after this, in calm times, in µs.
+/// Without faults, all nodes know of a new waiter within this time.
 const SETTLES_US: u64 = 700_000;
-/// Who takes a lock from its holder may take a claim of a waiter, who is registered no more until his node has noticed.
+/// How long order checks are suspended after a forced release. It may remove a claim, whose waiter is unregistered until its node notices.
 const ROUGH_FOR_US: u64 = 1_500_000;
-/// A ticket that ends so soon may be over by the clock of the node, in µs.
+/// A ticket that expires within this time may already have expired by the node's clock.
 const TICKET_MARGIN_US: u64 = 20_000;
 
-/// A poller who was refused and has not given up.
+/// A poller that was refused and has not given up.
 #[derive(Debug, Clone, Copy)]
 pub struct Ticket {
     connection: u64,
     level: u8,
     ticket_us: u64,
-    /// When he tried first: he may have his place since then.
+    /// The time of the first attempt, which is the earliest possible queue position.
     earliest_us: u64,
-    /// Since when he certainly has one.
+    /// The time from which the poller certainly has a queue position.
     certain_us: u64,
-    /// The earliest time at which the ticket began: when the last try was sent, plus its wait.
+    /// The earliest possible start of the ticket: when the last attempt was sent, plus its wait.
     sent_us: u64,
 }
 
-/// What is known of a place in line: the lowest level and the latest arrival of who is passed, or the highest and the earliest of who passes.
+/// A bound on a waiter's rank. An overtaken waiter is given its lowest priority and latest arrival, and the overtaking one its highest and
+/// earliest.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Standing {
     pub(super) level: u8,
@@ -32,18 +33,18 @@ pub(super) struct Standing {
 }
 
 impl Judge {
-    /// Whether `one` is certainly before `other`, of whom the best is assumed.
+    /// Whether `one` certainly ranks ahead of `other`, which must be a best-case bound.
     pub(super) fn is_before(&self, one: Standing, other: Standing) -> bool {
         let came_first = |ahead_us: i64| (one.place_us + SETTLES_US) as i64 - ahead_us < other.place_us as i64;
         let levels = i64::from(one.level) - i64::from(other.level);
         match self.plan.promote_after_ms {
             0 => levels > 0 || (levels == 0 && came_first(0)),
-            // For each level a waiter counts as if he had come so much earlier.
+            // Each priority level counts as arriving `promote_after` earlier.
             ms => came_first(levels * ms as i64 * 1000),
         }
     }
 
-    /// A call without a lock ends: whoever polls may have a ticket from here on.
+    /// Updates the poller's ticket after a refused call.
     pub(super) fn may_have_ticket(&mut self, call: &Call, how: &str) {
         let Asked { value: Some(value), ticket_us, connection, level, .. } = &call.asked else { return };
         let known = (call.asked.keys[0].clone(), value.clone());
@@ -52,12 +53,12 @@ impl Judge {
             return;
         }
         let before = self.tickets.get(&known).copied();
-        // On one connection all goes through one node.
+        // A ticket carries over only on the same connection, and therefore the same node.
         let goes_on = |ticket: &Ticket| {
             ticket.connection == *connection && call.since_us + TICKET_MARGIN_US < ticket.sent_us + ticket.ticket_us
         };
-        // In a full queue he has none, and is told what Redis would say. One whose absolute time is over when the lock that was kept for
-        // him comes gives it up, and his place with it (day 1736).
+        // With a full queue, the poller gets nil and no ticket. A poller whose absolute expiry has passed when its claim arrives gives up
+        // both the claim and its position.
         let is_over = call.asked.over_ms.is_some_and(|over_ms| self.may_be_over(over_ms));
         let waited_until_us = call.since_us + call.asked.wait_us;
         // A wait that ended early may have been cancelled, which leaves no ticket.
@@ -77,20 +78,20 @@ impl Judge {
         self.tickets.insert(known, ticket);
     }
 
-    /// He has the lock, or asks no more.
+    /// Removes the ticket of a poller that got the lock or gave up.
     pub(super) fn has_no_ticket(&mut self, asked: &Asked) {
         if let Some(value) = &asked.value {
             self.tickets.remove(&(asked.keys[0].clone(), value.clone()));
         }
     }
 
-    /// Whoever begins to hold a lock comes before all who are known to wait.
+    /// Checks that a new holder did not overtake a known waiter.
     pub(super) fn nobody_is_passed(&self, key: &[u8], mark: &Mark, lock: &Lock) {
         let is_rough = lock.rough_us.is_some_and(|at| self.now_us < at + ROUGH_FOR_US);
-        // A SET NX on another key than a lock's is passed on untouched.
+        // A `SET NX` on a key without a rule is passed through and ignores the queue.
         let passes = matches!(mark, Mark::Plain(_))
             && !person_of(mark.owner()).is_some_and(|person| self.plan.takes(key, person));
-        // Whose lease was over before all knew of it may be given it again, by a look that was sent before (day 641).
+        // If an owner's lease expired before all nodes knew of the grant, a poll sent earlier may grant it the lock again.
         let just_had_it = lock
             .past
             .last()
@@ -123,14 +124,14 @@ impl Judge {
         }
     }
 
-    /// The best place that whoever begins to hold it may have had; `None` where that is not known.
+    /// The best rank that the new holder may have had; `None` if it is unknown.
     fn best_of(&self, key: &[u8], mark: &Mark) -> Option<Standing> {
         let calls: Vec<&Call> =
             self.calls.values().filter(|call| call.asked.is_about(key) && call.is_of(mark)).collect();
         if calls.is_empty() || calls.iter().any(|call| call.asked.keys.len() > 1) {
             return None;
         }
-        // What its owner's older call was being given as its time ran out is the newer one's.
+        // A grant made for an older call of the owner just as it timed out goes to the newer call.
         let is_plain = matches!(mark, Mark::Plain(_));
         let is_recent = |older: &Ended| !is_plain && self.now_us < older.at_us + 2 * SETTLES_US;
         let ended = self.ended_about(key, self.now_us);
@@ -149,10 +150,10 @@ impl Judge {
         })
     }
 
-    /// All nodes that may decide know by `at_us` that he waits for this key alone, and he goes on waiting.
+    /// Whether all nodes knew by `at_us` that the call waits for only this key, and the call is certain to keep waiting.
     pub(super) fn certainly_waits(&self, call: &Call, key: &[u8], at_us: u64, lock: &Lock) -> bool {
         let asked = &call.asked;
-        // He has been given it, and his lease was over before he could be told.
+        // The call may have been granted a lease that expired before the reply was sent.
         let had_it = |past: &super::mark::Hold| past.mark.owner() == asked.owner && past.begun_us >= call.since_us;
         asked.keys == [key]
             && asked.wait_us > 0
@@ -165,7 +166,7 @@ impl Judge {
 }
 
 impl Call {
-    /// The lowest and the highest level that it may have by now.
+    /// The lowest and highest priority that the call may have at `now_us`.
     pub(super) fn levels_at(&self, now_us: u64) -> (u8, u8) {
         match self.promoted {
             Some((since_us, level)) if since_us <= now_us => (level, level),
@@ -173,12 +174,12 @@ impl Call {
         }
     }
 
-    /// The worst place that he may have, as far as is known.
+    /// The worst rank that the call may have.
     pub(super) fn at_worst(&self, now_us: u64) -> Standing {
         Standing { level: self.levels_at(now_us).0, place_us: self.since_us }
     }
 
-    /// It is the call of that hold, or another of its owner.
+    /// Whether the hold belongs to this call or to another call of its owner.
     pub(super) fn is_of(&self, mark: &Mark) -> bool {
         match (mark, &self.asked.value) {
             (Mark::Fenced(owner, _), None) => *owner == self.asked.owner,

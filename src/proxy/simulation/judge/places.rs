@@ -1,24 +1,24 @@
-//! Places in line, as POSITION, PROMOTE, CANCEL, QUEUE and INFO tell them.
+//! Checks the queue positions and waiters reported by POSITION, PROMOTE, CANCEL, QUEUE and INFO.
 
 use super::mark::Lock;
 use super::{Asked, CALMS_DOWN_US, Call, Ended, Judge, Key};
 use crate::domain::Level;
 use crate::proxy::simulation::client::Said;
 
-/// Whoever was refused or has left is known to wait, or to wait no more, after this, in calm times, in µs.
+/// Without faults, all nodes learn within this time that a waiter joined or left.
 const SETTLES_US: u64 = 700_000;
-/// Whose call is over may still have a place for so long, in µs.
+/// Upper bound on how long a queue position can outlive its call.
 const PLACE_KEPT_US: u64 = 6_000_000;
-/// Other nodes answer within 200 ms where no message takes longer than this, in ms.
+/// The highest network latency at which other nodes still answer an RPC within 200 ms.
 const NEAR_MS: u64 = 20;
 
 impl Judge {
-    /// A node that asks another one gets its answer before it gives up.
+    /// Whether RPCs between nodes are certain to complete before their timeout.
     fn nodes_hear_each_other(&self) -> bool {
         self.plan.longest_way_ms <= NEAR_MS && self.is_calm_for(CALMS_DOWN_US)
     }
 
-    /// POSITION or PROMOTE was answered with a place, 0 for the holder, or nil.
+    /// Checks the reply to POSITION or PROMOTE: a position, 0 for the holder, or nil.
     pub fn is_placed(&mut self, key: &[u8], owner: &[u8], sent_us: u64, (place, may_hold): (Option<i64>, bool)) {
         self.counts.looks += 1;
         let (who, key_name) = (owner.escape_ascii(), key.escape_ascii());
@@ -52,15 +52,15 @@ impl Judge {
         }
     }
 
-    /// CANCEL was answered 1.
+    /// Checks a CANCEL that returned 1.
     pub fn is_cancelled(&mut self, key: &[u8], owner: &[u8], sent_us: u64) {
         self.counts.looks += 1;
         self.may_wait(key, owner, sent_us);
     }
 
-    /// He was said to wait.
+    /// Checks that an owner who was reported as waiting may really have been waiting.
     fn may_wait(&self, key: &[u8], owner: &[u8], sent_us: u64) {
-        // What was granted in this moment is no call any more.
+        // A call that was just granted is no longer in `calls`.
         let has_it = self.at_some_moment(key, sent_us.saturating_sub(SETTLES_US), |held| held.names(owner));
         let waits = self.calls.values().any(|call| call.asked.owner == owner && call.asked.is_about(key));
         let mut ended = self.ended_about(key, sent_us).filter(|(of, _)| *of == owner);
@@ -81,26 +81,26 @@ impl Judge {
         self.locks.get(key).unwrap_or(&NONE)
     }
 
-    /// So many may have waited since then.
+    /// Upper bound on the number of waiters since `sent_us`.
     fn waiters_at_most(&self, key: &[u8], sent_us: u64) -> usize {
         let calls = self.calls.values().filter(|call| call.asked.is_about(key)).count();
         let pollers = self.tickets.keys().filter(|(of, _)| of == key).count();
-        // Those who were granted since then wait no more.
+        // Each change in the key's history may be a waiter that has since been granted.
         calls + pollers + self.ended_about(key, sent_us).count() + self.story(key, sent_us).len()
     }
 
-    /// So many certainly wait, as far as all nodes can answer.
+    /// The calls that are certainly waiting. Empty if some node may not answer in time.
     fn waiting_certainly(&self, key: &[u8], sent_us: u64) -> impl Iterator<Item = &Call> {
         let is_near = self.nodes_hear_each_other();
         let lock = self.lock_now(key);
         self.calls.values().filter(move |call| {
-            // Whoever is being given it waits no more.
+            // A call whose grant is in flight is no longer waiting.
             let is_given = || self.at_some_moment(key, call.since_us, |held| call.is_named_by(held.value.as_deref()));
             is_near && self.certainly_waits(call, key, sent_us, lock) && !is_given()
         })
     }
 
-    /// The best place that this owner can have.
+    /// The best position that this owner can have.
     fn place_of(&self, key: &[u8], owner: &[u8], sent_us: u64) -> usize {
         let his: Vec<&Call> =
             self.calls.values().filter(|call| call.asked.owner == owner && call.asked.is_about(key)).collect();
@@ -115,7 +115,7 @@ impl Judge {
         1 + self.waiting_certainly(key, sent_us).filter(is_before).count()
     }
 
-    /// INFO has told a number of waiters.
+    /// Checks the number of waiters reported by INFO.
     pub(super) fn are_counted(&self, key: &[u8], sent_us: u64, waiters: &Said) {
         let Said::Number(waiters) = waiters else { self.wrong(format!("{waiters:?} is no number of waiters")) };
         let (least, most) = (self.waiting_certainly(key, sent_us).count(), self.waiters_at_most(key, sent_us));
@@ -124,7 +124,7 @@ impl Judge {
         }
     }
 
-    /// QUEUE was answered: a list for each waiter, best first, and for each node that was silent.
+    /// Checks the reply to QUEUE, which has an entry for each waiter in grant order and one for each node that did not answer.
     pub fn is_listed(&mut self, key: &[u8], sent_us: u64, said: &[Said]) {
         self.counts.looks += 1;
         let entries: Vec<(&[u8], u8)> = said.iter().filter_map(entry).collect();
@@ -142,7 +142,7 @@ impl Judge {
         for (owner, level) in &entries {
             let fits = |call: &Call| {
                 let (lowest, highest) = call.levels_at(sent_us);
-                // Who wants several stands in line at the level of each key's rule.
+                // A multi-key call waits with the priority of each key's rule.
                 let is_bridge = call.asked.keys.len() > 1;
                 call.names() == *owner && (is_bridge || (lowest..=highest).contains(level))
             };
@@ -165,12 +165,12 @@ impl Judge {
 }
 
 impl Call {
-    /// The owner that others see.
+    /// The owner name that queries show for this call.
     fn names(&self) -> &[u8] {
         self.asked.value.as_ref().unwrap_or(&self.asked.owner)
     }
 
-    /// That value is his, or may be a claim of his.
+    /// Whether the value is this call's hold, or may be its claim.
     fn is_named_by(&self, value: Option<&[u8]>) -> bool {
         let Asked { owner, value: own, .. } = &self.asked;
         let Some(value) = value else { return false };
@@ -182,7 +182,7 @@ impl Call {
     }
 }
 
-/// The owner and the level of an entry; `None` where it stands for a node.
+/// Parses the owner and priority of a QUEUE entry; `None` if the entry describes a node.
 fn entry(said: &Said) -> Option<(&[u8], u8)> {
     let Said::List(fields) = said else { return None };
     let told = |name: &str| {

@@ -1,4 +1,4 @@
-//! How people ask for locks.
+//! Client actions that acquire locks.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use super::{Client, Mine};
 use crate::proxy::simulation::client::Said;
 use crate::proxy::simulation::judge::{Asked, Lease, Mark};
 
-/// Somebody who counts on an absolute time gives himself so much at most, in ms.
+/// How far in the future an absolute expiry can be.
 const ABSOLUTE_MAX_MS: u64 = 4000;
-/// Some come with one that is over by so much, in ms.
+/// How far in the past an absolute expiry can be.
 const OVER_MAX_MS: u64 = 400;
-/// How often a poller tries.
+/// The maximum number of attempts by a poller.
 const POLLS_MAX: u8 = 8;
 
 impl Client {
-    /// Asks for locks; loses patience now and then. Returns whether it may ask again on this connection.
+    /// Sends an acquire call and reports it to the checker. Sometimes disconnects before the reply.
     async fn asks_for(&mut self, asked: Asked, words: &[&[u8]], is_ephemeral: bool) {
         let question = self.question(words, &asked.keys, if asked.value.is_some() { b"" } else { &asked.owner });
         let call = self.world.judge(|judge| judge.asks(asked.clone()));
@@ -23,7 +23,7 @@ impl Client {
         self.takes_answer(call, asked, said, is_ephemeral);
     }
 
-    /// Reports the end of a call to the judge. `None` if the client left, `Some(None)` if the connection was lost.
+    /// Reports the end of a call to the checker. `reply` is `None` if the client disconnected, and `Some(None)` if the connection was lost.
     pub(super) fn takes_answer(&mut self, call: u64, asked: Asked, said: Option<Option<Said>>, is_ephemeral: bool) {
         let Asked { keys, owner, value, .. } = asked;
         let fences = match said {
@@ -43,7 +43,7 @@ impl Client {
             }
             Some(Some(Said::Number(fence))) if fence > 0 && value.is_none() => vec![fence as u64],
             Some(Some(Said::Word(word))) if word == b"OK" => vec![0],
-            // What SETNX says.
+            // SETNX replies with 1 or 0.
             Some(Some(Said::Number(1))) => vec![0],
             Some(Some(Said::Number(0))) => return self.world.judge(|judge| judge.refused(call, "nil")),
             Some(Some(Said::List(fences))) => fences.into_iter().map(fence_of).collect(),
@@ -56,14 +56,15 @@ impl Client {
         let are_many = keys.len() > 1;
         for (key, fence) in keys.into_iter().zip(fences) {
             let mark = value.clone().map_or_else(|| Mark::Fenced(owner.clone(), fence), Mark::Plain);
-            // ACQUIREALL lets be what is tied already.
+            // ACQUIREALL leaves an existing ephemeral hold ephemeral.
             let is_tied = self.mine.iter().any(|mine| mine.key == key && mine.mark == mark && mine.wish_at_end);
             self.mine.retain(|mine| mine.key != key);
             self.mine.push(Mine { key, mark, wish_at_end: is_ephemeral || (are_many && is_tied) });
         }
     }
 
-    /// Some leave after a while, some in the very moment in which they are given the lock and cannot know it yet: `None`.
+    /// Sends a command and waits for the reply. Sometimes gives up and returns `None`: after a random time, or just as the upstream grants
+    /// the lock.
     async fn hears_or_leaves(&mut self, words: &[&[u8]]) -> Option<Option<Said>> {
         let (patience_ms, leaves_when_given) = match self.dice.u8(..12) {
             0 => (self.dice.u64(..1500), false),
@@ -148,10 +149,10 @@ impl Client {
         }
     }
 
-    /// Two or three keys, `meant` among them where one is.
+    /// Sends ACQUIREALL for two or three keys, including `target_key` if it is given.
     pub(super) async fn acquires_all(&mut self, owner: Vec<u8>, meant: Option<&[u8]>) {
         let (mut keys, (ttl_ms, wait_ms)) = (self.world.plan.keys.clone(), self.times());
-        // A call that aims at a short-lived state is rare enough; without this, hardly any of them would be a try.
+        // Calls that target a short-lived state are rare. Without this, almost none of them would have `WAIT 0`.
         let wait_ms = if meant.is_some() && ttl_ms.is_multiple_of(2) { 0 } else { wait_ms };
         self.dice.shuffle(&mut keys);
         if let Some(at) = keys.iter().position(|key| Some(&key[..]) == meant) {
@@ -164,13 +165,13 @@ impl Client {
         words.extend(keys.iter().map(Vec::as_slice));
         words.extend([&owner[..], b"TTL", ttl.as_bytes(), b"WAIT", wait.as_bytes()]);
         let mut asked = self.asked(keys.clone(), owner.clone(), 1, wait_ms);
-        // The strictest of the rules counts for all of them.
+        // The strictest rule applies to all keys.
         let leases = keys.iter().map(|key| self.world.plan.lease_ms(key, self.number, Some(ttl_ms)));
         asked.leases = vec![Lease::Ms(leases.min().unwrap_or(ttl_ms))];
         self.asks_for(asked, &words, false).await;
     }
 
-    /// SET NX in all its forms; a poller tries a few times.
+    /// Sends a random form of SET NX. A poller retries a few times.
     pub(super) async fn sets(&mut self) {
         let key = self.key();
         let is_polled = self.world.plan.ticket_ms(&key, self.number) > 0;
@@ -205,7 +206,7 @@ impl Client {
         let mut asked = self.asked(vec![key.clone()], format!("p{}", self.number).into_bytes(), level, wait_ms);
         asked.leases = match (lease, max_ms) {
             (Lease::Ms(ms), Some(max_ms)) => vec![Lease::Ms(ms.min(max_ms))],
-            // Cut where it is far, by the clock of the node.
+            // The node caps an expiry that is too far ahead by its own clock.
             (Lease::UntilMs(_), Some(max_ms)) => vec![lease, Lease::Ms(max_ms)],
             _ => vec![lease],
         };
@@ -214,7 +215,7 @@ impl Client {
         }
         (asked.value, asked.ticket_us) = (Some(value.clone()), ticket_ms * 1000);
         if self.mine.iter().any(|mine| mine.key == key) {
-            // His own: answered at once.
+            // A `SET NX` on the client's own lock returns immediately.
             asked.wait_us = 0;
         }
         if ticket_ms > 0 {
@@ -223,8 +224,8 @@ impl Client {
         self.asks_for(asked, &words, false).await;
     }
 
-    /// The option, its time, and the lease that it asks for. What passes untouched and has no expiry would stay for ever, and what is
-    /// over by then would be removed.
+    /// Picks an expiry option and returns it with its argument and the resulting lease. Keys without a rule always get a relative expiry:
+    /// without one they would stay forever, and with a past one they would be deleted.
     fn expiry(&mut self, takes: bool, default_ms: Option<u64>) -> (&'static str, u64, Lease) {
         let now_ms = self.world.net.unix_us() / 1000;
         let ms = self.dice.u64(100..3000);

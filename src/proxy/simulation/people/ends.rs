@@ -1,4 +1,4 @@
-//! How people let go of locks, give them away, lengthen them, and go on with what was theirs.
+//! Client actions that release, transfer, extend and use locks, including with stale fences.
 
 use super::{Client, Mine, Past};
 use crate::proxy::simulation::client::Said;
@@ -7,7 +7,7 @@ use crate::proxy::simulation::judge::Mark;
 /// Deletes a key if it still holds what the client wrote.
 const COMPARE_AND_DELETE: &[u8] =
     b"if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
-/// What somebody keeps under the name of a lock.
+/// The plain data that clients store under a lock's key.
 const DATA: &[u8] = b"data";
 
 impl Client {
@@ -30,11 +30,11 @@ impl Client {
             }
             Mark::Claimed(_) => None,
         };
-        // As long as it may stand, it ends with its connection at the latest.
+        // An ephemeral hold that may still exist is released on disconnect at the latest.
         if mine.wish_at_end && !said.as_ref().is_some_and(|(said, _)| *said == Said::Number(1)) {
             self.world.judge(|judge| judge.wishes_by_leaving(&mine.key, &owner));
         }
-        // Without an answer it may still be done.
+        // Without a definite reply the release may still run, so its intent stays.
         if let Some((said, wish)) = said
             && !matches!(said, Said::Error(_))
         {
@@ -69,14 +69,14 @@ impl Client {
         self.world.past.borrow_mut().push(Past { key: key.to_vec(), owner: owner.to_vec(), fence });
     }
 
-    /// RELEASEALL, of keys that he holds and others.
+    /// Sends RELEASEALL as the owner of one of the client's holds. The keys may include some that it does not hold.
     pub(super) async fn releases_all_of_his(&mut self) {
         if let Mark::Fenced(owner, _) = self.mine[self.dice.usize(..self.mine.len())].mark.clone() {
             self.releases_all(owner, None).await;
         }
     }
 
-    /// RELEASEALL, `meant` among the keys where one is. Some leave in the middle.
+    /// Sends RELEASEALL for random keys, including `target_key` if it is given. Sometimes disconnects before the reply.
     pub(super) async fn releases_all(&mut self, owner: Vec<u8>, meant: Option<&[u8]>) {
         let mut keys = self.world.plan.keys.clone();
         self.dice.shuffle(&mut keys);
@@ -122,7 +122,7 @@ impl Client {
             }
             Some(_) => {}
         }
-        // As long as one may stand that is tied, it ends with the connection at the latest.
+        // An ephemeral hold that may still exist is released on disconnect at the latest.
         for mine in ended.iter().filter(|mine| mine.wish_at_end) {
             self.world.judge(|judge| judge.wishes_by_leaving(&mine.key, &owner));
         }
@@ -132,7 +132,7 @@ impl Client {
         let at = self.dice.usize(..self.mine.len());
         let (key, mark) = (self.mine[at].key.clone(), self.mine[at].mark.clone());
         let Mark::Fenced(owner, fence) = mark else { return };
-        // Up and down, and beside renewals.
+        // The new lease may be longer or shorter, and may race with renewals.
         let ttl_ms = if self.dice.bool() { self.dice.u64(200..3000) } else { self.dice.u64(3000..12_000) };
         let (ttl, lease_ms) = (ttl_ms.to_string(), self.world.plan.lease_ms(&key, self.number, Some(ttl_ms)));
         let (fence_text, named) = (fence.to_string(), self.dice.bool().then_some(fence));
@@ -149,7 +149,7 @@ impl Client {
         }
     }
 
-    /// Somebody who was asleep since then goes on with a hold that is over, his own or another's, under its fence: it changes nothing.
+    /// Uses the fence of any client's ended hold, as a client would after a long pause. This must change nothing.
     pub(super) async fn acts_on_the_past(&mut self) {
         let Some((key, owner, fence)) = ({
             let past = self.world.past.borrow();
@@ -175,7 +175,7 @@ impl Client {
                 self.transferred(&key, (&owner, Some(fence)), b"thief", (None, sent_us), said, wish);
             }
             _ => {
-                // It may still be under way to be released: then this is no more than that.
+                // If the hold's own release is still in flight, this one may release it instead.
                 let words = [&[&b"LOCK.RELEASE"[..], &key, &owner], &fenced[..]].concat();
                 let wish = self.world.judge(|judge| judge.wishes_of_the_past(&key, &owner, fence));
                 if let Some(Said::Number(said)) = self.asks_about(&key, &owner, &words).await {
@@ -187,7 +187,7 @@ impl Client {
         }
     }
 
-    /// Writes what its lock guards: what stands there afterwards names the lock and the fence.
+    /// Writes the fence to the lock's data key through `LOCK.GUARD`.
     pub(super) async fn writes(&mut self) {
         let at = self.dice.usize(..self.mine.len());
         let (key, mark) = (self.mine[at].key.clone(), self.mine[at].mark.clone());
@@ -197,7 +197,7 @@ impl Client {
         let sent_us = self.world.net.unix_us();
         match self.asks_about(&key, owner, &words).await {
             Some(Said::Word(_)) | None => {}
-            // Somebody may have put data in its place.
+            // Another client may have replaced the lock with data.
             Some(Said::Error(line)) if line.starts_with("FENCED") || line.contains("is not a lock") => {
                 self.world.judge(|judge| judge.is_fenced_off(&key, &mark, sent_us));
                 self.mine.retain(|mine| mine.key != key);
@@ -226,7 +226,7 @@ impl Client {
         self.transferred(&key, (&from, None), &to, (Some(lease_ms), sent_us), said, wish);
     }
 
-    /// TRANSFER was answered, or never will be: then it may have been done, or may still be.
+    /// Reports the result of TRANSFER to the checker. Without a definite reply, the transfer may have run or may still run.
     pub(super) fn transferred(
         &self,
         key: &[u8],
@@ -262,7 +262,7 @@ impl Client {
         }
     }
 
-    /// Somebody who knows nothing of locks has something under that name, for a while.
+    /// Stores plain data under a lock's key for a while, bypassing Lockgate.
     pub(super) async fn keeps_data(&mut self) {
         let key: &[u8] = b"c";
         self.world.bypasses(&[b"SET", key, DATA, b"NX"]);

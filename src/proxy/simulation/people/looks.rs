@@ -1,10 +1,10 @@
-//! How people look at locks, and meddle with those who wait.
+//! Client actions that query locks, and cancel or promote waiters.
 
 use super::Client;
 use crate::proxy::simulation::client::Said;
 
 impl Client {
-    /// Cancels or promotes somebody's call, through whichever node.
+    /// Cancels or promotes an owner's call, which may be waiting on another node.
     pub(super) async fn meddles_with_waiters(&mut self, key: Vec<u8>, owner: Vec<u8>) {
         let sent_us = self.world.net.unix_us();
         if self.dice.u8(..3) == 0 {
@@ -55,7 +55,7 @@ impl Client {
         self.asks(words).await;
     }
 
-    /// INFO, POSITION or QUEUE.
+    /// Sends INFO, POSITION or QUEUE and checks the reply.
     pub(super) async fn looks(&mut self, key: Vec<u8>, owner: Vec<u8>) {
         let sent_us = self.world.net.unix_us();
         match self.dice.u8(..3) {

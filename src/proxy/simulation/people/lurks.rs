@@ -1,5 +1,4 @@
-//! How people wait for a state that seldom stands or passes within a round trip (a claim, data, a free key that others wait for), and ask
-//! something in that very moment, about whoever is meant.
+//! Client actions that wait for a rare or short-lived key state (a claim, data, a free key with waiters) and send a command at that moment.
 
 use std::time::Duration;
 
@@ -8,18 +7,18 @@ use crate::proxy::simulation::client::Said;
 use crate::proxy::simulation::coverage::State;
 use crate::proxy::simulation::judge::{Judge, Mark};
 
-/// Somebody waits for such a state for so long, in ms.
+/// How long a client waits for the chosen state.
 const LURKS_MS: u64 = 600;
 
-/// What somebody has found.
+/// A key that is in the chosen state.
 struct Found {
     key: Vec<u8>,
-    /// Whom a claim is for, and its fence.
+    /// The owner and fence of the key's claim, if it has one.
     claim: Option<(Vec<u8>, u64)>,
 }
 
 impl Client {
-    /// Waits for a key to come to such a state, and asks one of all commands about it.
+    /// Waits until a key is in a rare state, then sends a random command for it.
     pub(super) async fn lies_in_wait(&mut self) {
         let Some(Found { key, claim }) = self.finds().await else { return };
         let (own, may_hold) = (self.owner(), self.mine.len() < 3);
@@ -27,7 +26,7 @@ impl Client {
             Some((owner, fence)) if self.dice.u8(..3) > 0 => (owner, fence),
             _ => (own.clone(), self.some_fence()),
         };
-        // Whoever has a name of his own asks for locks under no other.
+        // A client with its own owner name never acquires under another.
         let asker = if self.world.plan.owners > 0 { named.clone() } else { own };
         let (has_family, is_rough) = (self.world.plan.has_family, self.world.plan.is_rough);
         match self.dice.u8(..31) {
@@ -47,7 +46,7 @@ impl Client {
         }
     }
 
-    /// What he lies in wait for is drawn; `None` where it does not come in time.
+    /// Picks a state at random and waits for a key to reach it; `None` on timeout.
     async fn finds(&mut self) -> Option<Found> {
         let wanted: &[State] = match self.dice.u8(..8) {
             0..4 => &[State::OthersClaim],
@@ -73,7 +72,7 @@ impl Client {
         tokio::time::timeout(Duration::from_millis(LURKS_MS), found).await.ok()
     }
 
-    /// Of a hold that is over, or of none.
+    /// The fence of an ended hold, or one that was never issued.
     fn some_fence(&mut self) -> u64 {
         let past = self.world.past.borrow();
         let at = self.dice.usize(..past.len().max(1));

@@ -1,7 +1,7 @@
 //! Clients that pipeline lock commands, and sometimes disconnect with replies outstanding.
 //!
-//! On the shared keys the judge checks each reply against the upstream's history. On private keys no other client interferes, so
-//! each reply must be exactly the one that the same commands would get one by one.
+//! On shared keys, the checker compares each reply with the upstream's history. On private keys no other client interferes, so each reply
+//! must equal the one that the same commands would get if sent one by one.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const PRIVATE_LEASE_MS: u64 = 8000;
 /// Every reply of a pipeline arrives within this time, whatever fails.
 const REPLY_MAX: Duration = Duration::from_secs(120);
 
-/// A command on a shared key that the judge knows about and that has no reply yet.
+/// A command on a shared key that is registered with the checker and has no reply yet.
 enum PipedCommand {
     Acquire { call: u64, asked: Box<Asked> },
     Release { key: Vec<u8>, wish: u64 },
@@ -63,7 +63,7 @@ impl PrivateCommand {
     }
 }
 
-/// The private keys of one pipeline, as its commands leave them when they run one by one.
+/// The expected state of one pipeline's private keys if its commands run one by one.
 #[derive(Debug, Default)]
 struct SequentialModel {
     /// The holder and fence of each key.
@@ -154,12 +154,12 @@ impl Client {
         }
     }
 
-    /// Draws a command that does not wait, and announces it to the judge.
+    /// Picks a random non-blocking command and registers it with the checker.
     fn draws_command(&mut self, owner: &[u8]) -> (String, PipedCommand) {
         let (key, ttl_ms, world) = (self.key(), self.dice.u64(200..900), self.world.clone());
         let (name, who) = (key.escape_ascii().to_string(), owner.escape_ascii());
         let mut asked = self.asked(vec![key.clone()], owner.to_vec(), world.plan.level(&key, self.number), 0);
-        // No rule cuts a lease this short.
+        // No rule caps a lease this short.
         asked.leases = vec![Lease::Ms(ttl_ms)];
         self.values += 1;
         let value = format!("p{}.{}.{}", self.number, self.connection, self.values);
@@ -205,7 +205,7 @@ impl Client {
         for line in lines {
             wire.send(&line.split(' ').collect::<Vec<_>>());
             if self.dice.u8(..12) == 0 {
-                // The judge must learn of a closed connection before its EPHEMERAL locks end.
+                // The checker must learn of a closed connection before its EPHEMERAL locks are released.
                 let _ = tokio::time::timeout(Duration::from_millis(1), wire.closed()).await;
             }
         }
