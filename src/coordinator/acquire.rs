@@ -1,5 +1,5 @@
-//! The life of one `LOCK.ACQUIRE`: it enters its line, sends its try, waits for a word, and is answered once. Dropping it at any
-//! moment leaves the line, and what is on its way then goes on to the next.
+//! `LOCK.ACQUIRE`: a call enters its wait queue, sends an attempt, waits for a notification and is answered exactly once. Dropping the call
+//! leaves the queue, and a grant in flight passes to the next waiter.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -20,50 +20,50 @@ use crate::locks::{Actor, Answer, AskedFor, Event, Form, Standing, Tried, Turn};
 use crate::protocol::unavailable::{self, Upshot};
 use crate::store::value::Fields;
 use crate::store::{Acquired, Ask, StoreError, Times};
+use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
 
-/// What a call is told that may not wait, because too much is kept for those who do.
+/// The error reply when waiting calls have reached their memory limit.
 const CROWDED_OUT: &str = "QUEUEFULL the keys, owners and META of waiting calls have reached limits.waiting_bytes; \
                            raise it, shorten them, or lower the load";
 
-/// What a call is told whose lock cannot be renewed, because too many are.
+/// The error reply when renewed locks have reached their memory limit.
 const TOO_MANY_RENEWED: &str = "LIMIT renewed locks (KEEPALIVE, EPHEMERAL) have reached their memory limit of 16 \
                                 times limits.waiting_bytes; raise it, or acquire the lock without renewal";
 
-/// What a try came to.
+/// The result of one acquire attempt.
 pub(super) struct Came {
-    /// What the call does next.
     pub next: Option<Next>,
-    /// It has not got the lock.
+    /// Set if the attempt did not get the lock.
     refusal: Option<TryRefusal>,
 }
 
-/// Why not, and when.
+/// The holder and time that a failed attempt saw.
 struct TryRefusal {
-    /// What the key held; `None` where somebody else was just given it.
+    /// The key's value. `None` if the script handed the lock to another waiter.
     value: Option<Arc<[u8]>>,
     /// The upstream's clock, Unix time in µs.
     arrival_us: u64,
 }
 
-/// A call's presence in its line.
+/// A call's membership in a wait queue. Dropping the guard removes the call, so a disconnected client blocks no other waiter.
 pub(super) struct Stay<C: Caller> {
     coordinator: Arc<Coordinator>,
     key: LockKey,
     asked: AskedFor,
     service: C,
-    /// `None` while it passes.
+    /// `None` while the call is on the fast path.
     bell: Option<Arc<Notify>>,
     is_answered: bool,
-    /// A new grant that goes back if the call ends before its lease is renewed.
+    /// A new grant to undo if the call ends before its first lease is renewed.
     undelivered: Option<Arc<[u8]>>,
-    /// While it is known to wait.
+    /// The call's entry in the wait-for graph, while it waits.
     waiting: Option<Waiting>,
 }
 
 impl<C: Caller> Drop for Stay<C> {
     fn drop(&mut self) {
-        // In this order: the line must know of a give-back before it hears of a repeat.
+        // The order matters: the queue must see the undo before it sees a deferred repeat.
         self.leave();
         if let Some(value) = self.undelivered.take() {
             self.give_back(value);
@@ -77,14 +77,14 @@ impl<C: Caller> Drop for Stay<C> {
 }
 
 impl<C: Caller> Stay<C> {
-    /// Of a call that has entered its key without a line.
+    /// Creates the guard for a call that started on the fast path, without a queue.
     pub(super) fn passing(coordinator: &Arc<Coordinator>, key: &LockKey, asked: AskedFor, service: &C) -> Self {
         let (coordinator, key, service) = (coordinator.clone(), key.clone(), service.clone());
         Stay { coordinator, key, asked, service, bell: None, is_answered: false, undelivered: None, waiting: None }
     }
 
     fn leave(&self) {
-        if self.is_answered {
+        if self.is_answered != injected_bug("keep-disconnected-waiter") {
             return;
         }
         let now = self.coordinator.now();
@@ -99,7 +99,7 @@ impl<C: Caller> Stay<C> {
         coordinator.carry_out(coordinator.shards.feed_always(key, event, coordinator.now()), key, service);
     }
 
-    /// Feeds an event of this call; what concerns others is carried out, what concerns the call returned.
+    /// Feeds an event of this call to its queue, executes the effects and returns the call's next action.
     fn feed(&self, event: Event) -> Option<Next> {
         let fed = self.coordinator.shards.feed(&self.key, event, Some(self.asked.call), self.coordinator.now())?;
         self.sort_out(fed)
@@ -111,7 +111,7 @@ impl<C: Caller> Stay<C> {
         next
     }
 
-    /// Its try has come back without the lock, and without an answer.
+    /// Handles an attempt that failed and left the call waiting.
     fn waits(&mut self, connection: u64, refusal: &TryRefusal) {
         let TryRefusal { value, arrival_us } = refusal;
         if self.waiting.is_some() {
@@ -124,7 +124,6 @@ impl<C: Caller> Stay<C> {
         }
     }
 
-    /// The next word that anybody has for this call.
     async fn word(&self) -> CallWord {
         let Some(bell) = &self.bell else { return pending().await };
         loop {
@@ -135,7 +134,7 @@ impl<C: Caller> Stay<C> {
         }
     }
 
-    /// Takes the call from `next` to its one answer; `None` where it was granted and its client had left.
+    /// Runs the call from `next` to its answer. Returns `None` if it was granted after its client disconnected.
     pub(super) async fn answer(
         &mut self,
         asker: &Asker<C>,
@@ -164,7 +163,7 @@ impl<C: Caller> Stay<C> {
             return Some(Answer::Failed(line.into()));
         }
         if !is_there() {
-            if *is_new && grant.fence.0 > 0 {
+            if (*is_new || injected_bug("undo-repeated-grant")) && grant.fence.0 > 0 {
                 self.give_back(grant.value.clone());
             }
             return None;
@@ -172,7 +171,7 @@ impl<C: Caller> Stay<C> {
         Some(answer)
     }
 
-    /// Tries, and waits where it may, until it is answered.
+    /// Sends attempts, and waits if allowed, until the call is answered.
     async fn goes_on(&mut self, asker: &Asker<C>, next: &mut Option<Next>, mut hurry: Option<&Hurry>) -> Answer {
         let coordinator = self.coordinator.clone();
         let mut attempt: Option<Detached<Came>> = None;
@@ -187,7 +186,7 @@ impl<C: Caller> Stay<C> {
                 None => {}
             }
             if self.bell.is_none() && attempt.is_none() {
-                // It was passing, and its try has not settled it: it is in a line now.
+                // The fast-path attempt did not settle the call, so it has moved to a queue.
                 self.bell = Some(coordinator.shards.bell_of(&self.key, self.asked.call));
             }
             let wake_at = retry_at.into_iter().chain(deadline).min();
@@ -242,7 +241,7 @@ impl Coordinator {
         reply
     }
 
-    /// The reply, and the lease of a grant in ms.
+    /// Returns the reply and the lease of a grant in ms.
     async fn acquired<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -263,13 +262,14 @@ impl Coordinator {
         (self.acquire_ends(asker, key, args, &lease, answer).await, lease.lease_ms)
     }
 
-    /// Whether `answer` can go to its client as it is: neither [`Stay::answer`] nor [`Coordinator::acquire_ends`] would await anything.
+    /// Whether `answer` can be sent as is, because neither [`WaiterGuard::wait_for_answer`] nor [`Self::finish_acquire`] would await
+    /// anything.
     pub(super) fn is_final(&self, answer: &Answer, lease: Option<&FirstLease>) -> bool {
         let Answer::Granted { is_new, .. } = answer else { return true };
         *is_new && !self.is_told_later() && !lease.is_some_and(|lease| lease.needs_renewal(self))
     }
 
-    /// The reply for `answer`, which is `None` where the client had left.
+    /// Converts `answer` to a reply. `None` means that the client disconnected.
     pub(super) async fn acquire_ends<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -285,7 +285,7 @@ impl Coordinator {
         self.acquire_reply(asker, key, args, lease, answer)
     }
 
-    /// The holder has asked again, and has a fresh lease: it ends with the time for which the lock may be held.
+    /// Shortens the fresh lease of a repeated grant, so that it does not exceed `max_hold`.
     pub(super) async fn ends_in_time<C: Caller>(
         &self,
         asker: &Asker<C>,
@@ -304,7 +304,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes a call through its line to its one answer; `None` where it was granted and its client had gone.
+    /// Runs a call through its queue to its answer. Returns `None` if it was granted after its client disconnected.
     pub(super) async fn wait_for<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -314,7 +314,7 @@ impl Coordinator {
         lease: Option<&FirstLease>,
         is_there: impl Fn() -> bool,
     ) -> Option<Answer> {
-        // Where too many of its user wait, the call has what its try brings.
+        // If the user has reached `max_waiting`, the call makes one attempt and does not wait.
         let mut too_many = None;
         let _counted = match asked.may_wait.then(|| self.settings.users.waits(&asker.user)) {
             Some(Err(line)) => {
@@ -342,7 +342,7 @@ impl Coordinator {
         Some(answer)
     }
 
-    /// The call as its line takes it.
+    /// Builds the queue's request from the arguments, the matching rule and the user's limits.
     pub(super) fn asked_for(&self, args: &AcquireArgs, key: &LockKey, user: &[u8]) -> AskedFor {
         let wait_ms = args.wait_ms.min(self.settings.max_wait_ms.get());
         let deadline = (wait_ms > 0).then(|| self.now().plus_ms(wait_ms));
@@ -381,7 +381,7 @@ impl Coordinator {
                 let fence = grant.fence.0;
                 if args.bond == Bond::None {
                     asker.keepalives.ends(self, key, &args.owner);
-                    // Another connection of the owner's may renew it on.
+                    // Another connection of the owner may still renew the lock.
                     self.keepalives.is_to_be_looked_at(key, args.owner.as_bytes());
                 } else {
                     let (key, owner, service) = (key.clone(), args.owner.clone(), asker.service.clone());
@@ -392,7 +392,7 @@ impl Coordinator {
                 }
                 LockReply::Integer(i64::try_from(fence).unwrap_or(i64::MAX))
             }
-            // It could not wait as it wished to.
+            // Shutdown prevented the call from waiting.
             Answer::NotGranted if args.wait_ms > 0 && self.shards.is_closing() => shutting_down(),
             Answer::NotGranted => LockReply::Nil,
             Answer::QueueFull { waiting } => LockReply::Error(format!(
@@ -403,7 +403,7 @@ impl Coordinator {
                 LockReply::Error(unavailable::because(why, Upshot::NotGranted))
             }
             Answer::ShuttingDown if self.shards.is_closing() => shutting_down(),
-            // Queues were switched off: it was not granted in time.
+            // Waiting was disabled by a mode change, which counts as a timeout.
             Answer::ShuttingDown => LockReply::Nil,
         }
     }
@@ -427,12 +427,12 @@ async fn finished(attempt: &mut Option<Detached<Came>>) -> Came {
     }
 }
 
-/// How long a grant of this form stands at most where nobody renews it, in ms; 0 where that is not known.
+/// The lease of a grant of this form in ms, or 0 if it is unknown.
 pub(super) fn kept_ms(form: &Form) -> u64 {
     form.lease_ms().unwrap_or(0)
 }
 
-/// Sends the call's own try once, and tells its line what came of it.
+/// Sends one attempt and reports its outcome to the call's queue.
 fn attempt_once<C: Caller>(
     coordinator: Arc<Coordinator>,
     key: LockKey,
@@ -456,7 +456,7 @@ fn attempt_once<C: Caller>(
         let acquired = coordinator.store.acquire(&caller, &key, &ask, &turn.offers, times, is_rule_key).await;
         if let Some(ticket) = ticket {
             ticket.finish(match &acquired {
-                // The script leaves the lease alone for `ACQUIREALL`, and sets it for a call that is sent again.
+                // The script leaves the lease unchanged for `ACQUIREALL`, but sets it for a resent call.
                 Ok(Acquired::Repeated(grant, before)) if grant.value == *before => LeaseOutcome::Unknown,
                 acquired => LeaseOutcome::of(acquired, |acquired| matches!(acquired, Acquired::Repeated(..))),
             });
@@ -468,10 +468,10 @@ fn attempt_once<C: Caller>(
 impl Coordinator {
     /// See [`Times::stands`]. Needed even if no failover is known yet, because sending the script may reveal one.
     pub(super) fn standing_fence(&self, key: &LockKey) -> Option<Fence> {
-        self.holds.by_key.fence(key, self.now())
+        self.holds.by_key.fence(key, self.now()).filter(|_| !injected_bug("new-fence-on-repeat-after-failover") || self.store.has_outlived())
     }
 
-    /// Takes in the outcome of the try that `call` sent with `turn`.
+    /// Handles the outcome of the attempt that `call` sent with `grant_step`.
     pub(super) fn has_tried<C: Caller>(
         self: &Arc<Self>,
         key: &LockKey,
@@ -511,7 +511,7 @@ impl Coordinator {
         };
         let event = Event::Tried { call, sent: turn.sent(), outcome };
         let Some(mut fed) = self.shards.feed(key, event, Some(call), self.now()) else {
-            // A fault has ended the line meanwhile, and told the call.
+            // A panic has aborted the queue meanwhile, and the call has been notified.
             return Came { next: None, refusal: None };
         };
         let next = fed.next.take();

@@ -1,6 +1,6 @@
-//! Calls that do not wait, on keys that no other call of this node is concerned with. Nothing has to be decided for them while their
-//! script is in flight, so they need no future of their own: each is admitted, sent with others in one script, and concluded by the
-//! same functions as any other call. Only a call that its reply does not settle goes on as a future.
+//! Batches non-waiting calls on keys that have no other call on this node. Such calls need no decisions while their script is in flight, so
+//! they share one script and have no future of their own. They finish through the same functions as other calls. Only a call that its reply
+//! does not settle continues as a future.
 
 use std::pin::Pin;
 use std::slice;
@@ -22,9 +22,9 @@ use crate::observe::fault::{Fault, caught};
 use crate::store::{Ask, BATCH_MAX, BatchStep, ScriptReply, StoreError, Transition};
 use crate::upstream::call::{CallError, Caller};
 
-/// Calls that go to one master together, in one database and under one upstream identity. It must be sent, and each call concluded.
+/// Calls that share one script, master, database and upstream identity. A batch must be sent, and each of its calls finished.
 pub struct Batch {
-    /// When the first call arrived. The others come in the same turn of the worker, and count as arrived then too.
+    /// The arrival of the first call. The others arrive in the same worker iteration and share this time.
     at: Moment,
     calls: Vec<BatchedCall>,
 }
@@ -42,21 +42,19 @@ enum BatchedCommand {
     Release(OwnerId, Option<Fence>),
 }
 
-/// The try of a call that passes its key without a line.
+/// The attempt of a fast-path call.
 struct FirstTry {
     asked: AskedFor,
     ask: Ask,
-    /// The number of the line that is made for the call if another one comes to its key.
+    /// The ID of the queue that is created if another call arrives for the key.
     line: u64,
 }
 
-/// A batch that the upstream has answered, or failed to.
+/// The results of a batch.
 pub struct BatchReplies {
-    /// The calls, in order.
     pub calls: Vec<BatchedCall>,
-    /// The reply to each.
+    /// One reply per call, in the same order.
     pub replies: Vec<Result<ScriptReply, StoreError>>,
-    /// When they arrived, and when the replies did.
     pub span: BatchSpan,
     /// The upstream's ACL refused the batch, and its calls were sent again one by one.
     pub was_refused: bool,
@@ -64,40 +62,35 @@ pub struct BatchReplies {
     pub errand: Errand,
 }
 
-/// From the arrival of a batch's calls to that of their replies.
+/// The time from the arrival of a batch's calls to that of their replies.
 #[derive(Clone, Copy)]
 pub struct BatchSpan {
-    /// The former.
     pub since: Moment,
-    /// The latter.
     pub now: Moment,
 }
 
-/// The answer to a batched call, or how to get it.
+/// The answer to a batched call, or a future that produces it.
 pub enum Eventually<T> {
-    /// The answer.
     Now(T),
-    /// The rest of the call. It has to be polled at once; dropping it after that means that the client has left.
+    /// Must be polled immediately. Dropping it afterwards means that the client disconnected.
     Later(Pin<Box<dyn Future<Output = T>>>),
 }
 
-/// How a batched call goes on after its reply.
+/// The state of a batched call after its reply.
 pub enum Concluded {
-    /// As [`Coordinator::run`] would answer.
+    /// The reply to a `LOCK.*` command.
     Lock(Eventually<LockReply>),
-    /// As [`Coordinator::set_nx`] would answer.
+    /// The answer to a `SET NX`.
     SetNx(SetNx, Eventually<SetNxAnswer>),
-    /// Its client has left, and a grant is being given back.
+    /// The client disconnected. Any grant is being undone.
     Abandoned,
 }
 
 impl Batch {
-    /// Whether it has no call yet.
     pub fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
-    /// Whether it takes no further call.
     pub fn is_full(&self) -> bool {
         self.calls.len() >= BATCH_MAX
     }
@@ -114,12 +107,11 @@ impl BatchedCall {
 }
 
 impl Coordinator {
-    /// An empty batch.
     pub fn new_batch(&self) -> Batch {
         Batch { at: self.now(), calls: Vec::new() }
     }
 
-    /// Adds the `LOCK.*` command of `user` on `key` to `batch`. A command that has to go through [`Coordinator::run`] comes back.
+    /// Adds a `LOCK.*` command to `batch`. Returns the command if it must go through [`Self::run`] instead.
     pub fn admit(&self, batch: &mut Batch, user: &[u8], key: &LockKey, command: LockCommand) -> Option<LockCommand> {
         if self.refusal(&command).is_some() || self.is_too_urgent(user, &command).is_some() {
             return Some(command);
@@ -141,7 +133,7 @@ impl Coordinator {
         None
     }
 
-    /// The same for a `SET NX`; one that has to go through [`Coordinator::set_nx`] comes back.
+    /// Adds a `SET NX` to `batch`. Returns it if it must go through [`Self::set_nx`] instead.
     pub fn admit_set_nx(&self, batch: &mut Batch, user: &[u8], key: &LockKey, ask: SetNx) -> Option<SetNx> {
         self.nodes.is_used();
         if self.cannot_be_audited() || self.handed_on.has_some() {
@@ -155,13 +147,13 @@ impl Coordinator {
     }
 
     fn can_renew(&self, key: &LockKey, args: &AcquireArgs) -> bool {
-        // A repeat of a renewed lock moves its deadline, which only a call of its own does.
+        // Repeating a renewed lock moves its deadline, which only an unbatched call does.
         let owner = args.owner.as_bytes();
         !self.keepalives.is_renewed(key, owner)
             && (args.bond == Bond::None || (self.fit.misfit().is_none() && self.keepalives.has_room(key, owner)))
     }
 
-    /// `None` where the call needs a line, the other nodes' count of its user's locks, or a script context of its own.
+    /// Returns `None` if the call needs a queue, its user's lock count from other nodes, or its own script context.
     fn first_try(&self, batch: &Batch, user: &[u8], key: &LockKey, asked: AskedFor) -> Option<FirstTry> {
         let needs_context = self.store.has_outlived() && self.standing_fence(key).is_some();
         if needs_context || self.settings.users.limits(user).locks_max.is_some() {
@@ -177,10 +169,10 @@ impl Coordinator {
         self.store.may_batch(caller).await
     }
 
-    /// Sends `batch`, on the first poll if the master of `caller` is known. Must be run to its end.
+    /// Sends `batch`, on the first poll if the master of `caller` is known. Must be polled to completion.
     pub async fn send_batch<C: Caller>(self: Arc<Self>, caller: C, batch: Batch) -> BatchReplies {
         let (errand, mut times) = (self.errands.begin(), self.times(&turn_at(batch.at, 0)));
-        // Only a single call is sent on a link whose master is not known yet, and may be a new one.
+        // Only a single call can be sent on a link whose master is still unidentified, and so may have changed.
         if let [call] = &batch.calls[..] {
             times.stands = self.holds.by_key.fence(&call.key, batch.at);
         }
@@ -191,7 +183,7 @@ impl Coordinator {
         let steps: Vec<BatchStep<'_>> = batch.calls.iter().map(BatchedCall::step).collect();
         let (replies, was_refused) = match run(&steps).await {
             Ok(replies) => (replies, false),
-            // The user's rights have changed since `may_batch`. Nothing has run, and each call gets its own verdict.
+            // The user's permissions have changed since `may_batch`. Nothing has run, so each call is resent alone.
             Err(StoreError::Refused(line)) if is_about_rights(&line) => {
                 let mut replies = Vec::new();
                 for step in steps.chunks(1) {
@@ -205,7 +197,7 @@ impl Coordinator {
         BatchReplies { calls: batch.calls, replies, span, was_refused, errand }
     }
 
-    /// Takes in the reply to a batched call of `asker`, who is `by`; `is_there` is whether its client is still connected.
+    /// Handles the reply to one batched call.
     pub fn conclude<C: Caller>(
         self: &Arc<Self>,
         (asker, by): (&Asker<C>, &By),
@@ -224,7 +216,7 @@ impl Coordinator {
     }
 }
 
-/// A batched call at the moment of its reply.
+/// The context for handling the reply to one batched call.
 struct BatchEnd<'a, C> {
     coordinator: &'a Arc<Coordinator>,
     asker: &'a Asker<C>,
@@ -235,7 +227,7 @@ struct BatchEnd<'a, C> {
     is_there: bool,
 }
 
-/// What a first try has led to.
+/// The state of a batched call after its first attempt.
 enum AfterTry<C: Caller> {
     Answered(Answer),
     GoesOn(Box<(Stay<C>, Option<Next>)>),
@@ -258,7 +250,7 @@ impl<C: Caller> BatchEnd<'_, C> {
         let stay = |asked| Stay::passing(coordinator, key, asked, &asker.service);
         let tried = || coordinator.has_tried(key, ask.call, &turn, acquired, &asker.service).next;
         if !self.is_there {
-            // The call leaves before its line hears of the reply, so that the line gives a grant back.
+            // Leave before the queue sees the reply, so that the queue undoes a grant.
             drop(stay(asked));
             tried();
             return AfterTry::Abandoned;
@@ -332,7 +324,7 @@ impl<C: Caller> BatchEnd<'_, C> {
     }
 }
 
-/// What a script is sent with where this node has no waiter for the key.
+/// The script input for a key that has no waiters on this node.
 pub(super) fn turn_at(at: Moment, line: u64) -> Turn {
     Turn { at, knows_until: at, line, ..Turn::default() }
 }

@@ -1,4 +1,4 @@
-//! `LOCK.CONFIG SETALL`: a setting that changes on all nodes at once. What a node is told, it does as if it had been said there.
+//! `LOCK.CONFIG SETALL`: changes settings on all nodes. Each node applies the change as if it had received the command itself.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -9,18 +9,17 @@ use super::peers::Question;
 use crate::domain::LockKey;
 use crate::events::{By, Deed};
 
-/// How long the other nodes have to answer. A node whose upstream is silent is not reached at all.
+/// How long to wait for the peers' responses.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// What a node answers that has done it.
 const DONE: &[u8] = b"OK";
 
-/// Names and values.
+/// Setting names and values.
 pub type Pairs = [(String, String)];
 
-/// Changes the configuration that is in force here; the error is a sentence with what to do.
+/// Applies settings to this node's live configuration. The error is a message for the user.
 type ChangeHere = Box<dyn Fn(&Pairs) -> Result<(), String> + Send + Sync>;
 
-/// What a word of another node may change.
+/// The callback that applies settings received from peers.
 #[derive(Default)]
 pub(super) struct Configured(OnceLock<ChangeHere>);
 
@@ -31,12 +30,12 @@ impl fmt::Debug for Configured {
 }
 
 impl Coordinator {
-    /// From here on `change` carries out what other nodes say of the configuration.
+    /// Registers the callback that applies settings received from peers.
     pub fn is_configured_by(&self, change: impl Fn(&Pairs) -> Result<(), String> + Send + Sync + 'static) {
         let _ = self.configured.0.set(Box::new(change));
     }
 
-    /// Has all other nodes set `pairs`; those that did not, and why.
+    /// Sets `pairs` on all peers. Returns the peers that failed, with their reasons.
     pub async fn configure_others(&self, pairs: &Pairs) -> Vec<(Arc<str>, String)> {
         if self.nodes.is_alone() {
             return Vec::new();
@@ -53,7 +52,7 @@ impl Coordinator {
         refused.chain(silent).collect()
     }
 
-    /// Another node wants `pairs` to be set here.
+    /// Applies the settings sent by the node `by`, and returns the RPC response.
     pub(super) fn is_told_to_set(&self, pairs: &Pairs, by: &str) -> Vec<Vec<u8>> {
         let Some(change) = self.configured.0.get() else { return Vec::new() };
         match change(pairs) {

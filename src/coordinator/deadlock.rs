@@ -1,8 +1,8 @@
-//! Deadlocks: which calls of this node wait, who holds what they wait for, and what was found. `search` looks for cycles, over all
-//! nodes, and ends one call of each.
+//! Deadlock state: this node's waits, the holders that they wait for, and the history. `search` finds cycles across nodes and aborts one
+//! call in each.
 //!
-//! Waits are told by the calls themselves, holders by the values of keys as tries and the watch link see them. Both are only hints of
-//! where to look: before anybody is aborted every wait is asked for at its node and every key is read, twice.
+//! Calls register their own waits, and holders come from the values that attempts and the watch link see. Both are only hints. Before a
+//! call is aborted, every wait is verified on its node and every key is read, twice.
 
 mod found;
 mod search;
@@ -26,33 +26,34 @@ use crate::locks::wait_graph::WaitGraph;
 use crate::locks::{AskedFor, Form};
 use crate::store::BRIDGE;
 use crate::store::value::Fields;
+use crate::testing::injected_bug;
 use found::BrokenDeadlock;
 
 pub(super) use words::{Suspect, read_holds, write_holds, write_keys};
 
-/// Calls that are to be searched from; beyond that they wait for the next round through all of them.
+/// Most calls queued for a search. Further ones are covered by the next periodic search.
 const SUSPECTS_MAX: usize = 4096;
 /// Most locks of one owner that a node reports for the `fewest_locks` policy.
 const COUNTED_LOCKS_MAX: usize = 128;
 
-/// What one node knows of deadlocks.
+/// The deadlock detector's state on one node.
 #[derive(Debug)]
 pub(super) struct Deadlocks {
     ways: Mutex<(DeadlockMode, VictimPolicy)>,
-    /// The mode, for who only wants to know that.
+    /// Whether the mode is `Off`, readable without the mutex.
     is_off: AtomicBool,
     graph: Mutex<WaitGraph>,
-    /// How many waits are in it; read without its lock, so that what is free costs little.
+    /// The number of waits in `graph`. Lets uncontended grants skip its mutex.
     waits: AtomicUsize,
     counts_locks: AtomicBool,
     suspects: Mutex<FastSet<CallId>>,
-    /// Rings when a search is due.
+    /// Wakes the search task.
     bell: Notify,
     history: Mutex<VecDeque<BrokenDeadlock>>,
     count: AtomicU64,
 }
 
-/// A call's wait as the graph knows it; dropping it says that it waits no more.
+/// A call's entry in the wait-for graph. Dropping it removes the wait.
 pub(super) struct Waiting {
     coordinator: Arc<Coordinator>,
     call: CallId,
@@ -66,22 +67,22 @@ impl Drop for Waiting {
     }
 }
 
-/// The releases that stand behind a connection's blocked call; dropping it says that nothing stands there any more.
+/// The releases pipelined behind a connection's blocked call. Dropping this removes them from the wait-for graph.
 pub struct StandsBehind {
     coordinator: Arc<Coordinator>,
     connection: u64,
     releases: Vec<(LockKey, OwnerId)>,
-    /// How many of them the graph knows.
+    /// How many of `releases` are in the graph.
     told: usize,
 }
 
 impl StandsBehind {
-    /// One more release has come, see [`StandsBehind::tell`].
+    /// Adds a release, which takes effect at the next [`Self::publish`].
     pub fn add(&mut self, key: LockKey, owner: OwnerId) {
         self.releases.push((key, owner));
     }
 
-    /// Who waits for what, with the releases that have come since.
+    /// Adds the new releases to the wait-for graph and schedules a search.
     pub fn tell(&mut self) {
         if self.told == self.releases.len() {
             return;
@@ -96,7 +97,6 @@ impl StandsBehind {
         self.coordinator.suspect(suspect);
     }
 
-    /// As many as are kept in mind have come.
     pub fn is_full(&self) -> bool {
         self.releases.len() >= crate::locks::wait_graph::BEHIND_MAX
     }
@@ -127,10 +127,10 @@ impl Deadlocks {
         deadlocks
     }
 
-    /// From here on this is done about them.
     pub fn change(&self, mode: DeadlockMode, policy: VictimPolicy) {
-        // What would close a cycle is what began last.
+        // The call that closes a cycle is the most recent one.
         let policy = if mode == DeadlockMode::Prevent { VictimPolicy::Requester } else { policy };
+        let policy = if mode == DeadlockMode::Prevent && injected_bug("prevent-aborts-earlier-waiter") { VictimPolicy::LowestPriority } else { policy };
         *self.ways.lock().unwrap_or_else(PoisonError::into_inner) = (mode, policy);
         self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
         self.counts_locks.store(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off, Ordering::Relaxed);
@@ -140,17 +140,15 @@ impl Deadlocks {
         *self.ways.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whose call is ended.
     fn policy(&self) -> VictimPolicy {
         self.ways().1
     }
 
-    /// How many were found, their victims being of this node.
+    /// The number of deadlocks whose victim was on this node.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// How many waits are known.
     #[cfg(test)]
     pub fn waits(&self) -> usize {
         self.waits.load(Ordering::SeqCst)
@@ -182,7 +180,7 @@ impl Deadlocks {
         if self.waits.load(Ordering::SeqCst) == 0 {
             return;
         }
-        // Somebody may have seen the value before this node knew who took the lock.
+        // A waiter may have seen the value before this node recorded which connection took the lock.
         let mut graph = self.graph();
         if let Some(known) = graph.holder(key).filter(|known| HoldId::of(known) == id).cloned() {
             graph.held(key, Some(known), Some(connection));
@@ -191,13 +189,13 @@ impl Deadlocks {
 }
 
 impl Coordinator {
-    /// For a call of `connection` that may wait: notes what its client has sent behind it. `None` where nobody looks for deadlocks.
+    /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
     pub fn notes_releases(self: &Arc<Self>, connection: u64) -> Option<StandsBehind> {
         let coordinator = self.clone();
         (!self.deadlocks.is_off()).then(|| StandsBehind { coordinator, connection, releases: Vec::new(), told: 0 })
     }
 
-    /// A call of `connection` was refused by what `value` says, at `arrival_us` by the upstream's clock, and waits.
+    /// Adds a wait to the graph. The call's attempt found `value` in the key at `arrival_us` (upstream clock).
     pub(super) fn begins_to_wait(
         self: &Arc<Self>,
         asked: &AskedFor,
@@ -231,12 +229,13 @@ impl Coordinator {
             }
         }
         self.suspect([asked.call]);
-        // The round through all of them begins to turn.
+        // Starts the periodic search, which sleeps while the graph is empty.
         self.deadlocks.bell.notify_one();
         Some(Waiting { coordinator: self.clone(), call: asked.call })
     }
 
-    /// A script or the watch link has seen the value of an awaited key; `None` where it has none. The watch link tells the key's line first.
+    /// Records the value that a script or the watch link saw in a key with waiters (`None` if free). The watch link must update the key's
+    /// queue first.
     pub(super) fn saw_holder(&self, key: &LockKey, value: Option<&[u8]>) {
         if self.deadlocks.is_off() {
             return;
@@ -258,12 +257,12 @@ impl Coordinator {
     /// between, and nothing would correct the overwritten edge while the lock stays held.
     fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
         let observed = self.last_observed(key);
-        let by = observed.as_deref().or(value).and_then(held_by);
+        let by = observed.as_deref().filter(|_| value.is_none() || !injected_bug("prefer-stale-script-holder")).or(value).and_then(held_by);
         let taken_by = by.as_ref().and_then(|by| self.holds.by_key.connection(key, by));
         graph.held(key, by, taken_by)
     }
 
-    /// What the watch link has seen in the key, if it tells of its changes.
+    /// The key's value as the watch link last saw it, if the key is watched.
     fn last_observed(&self, key: &LockKey) -> Option<Arc<[u8]>> {
         self.shards.read(key, |line| line.last_observed().cloned()).flatten()
     }
@@ -273,8 +272,8 @@ impl Coordinator {
         self.holds.by_owner.list(owner, COUNTED_LOCKS_MAX).into_iter().map(|hold| hold.key).collect()
     }
 
-    /// These waits may have closed a cycle. Whom nobody waits for has closed none on this node, and the rest is found by the nodes that
-    /// wait for him.
+    /// Schedules a search from waits that may have closed a cycle. A call that no local call waits for is skipped: any cycle through it is
+    /// found by the nodes that wait for it.
     fn suspect(&self, calls: impl IntoIterator<Item = CallId>) {
         let mut graph = self.deadlocks.graph();
         let is_alone = self.nodes.is_alone();
@@ -294,7 +293,7 @@ impl Coordinator {
         }
     }
 
-    /// Another node has found a cycle whose victim waits here: this node looks for itself.
+    /// Schedules a search after a peer found a cycle whose victim is `call`. Returns whether the call still waits.
     pub(super) fn is_suspected(&self, call: CallId) -> bool {
         let waits = self.deadlocks.graph().told(call).is_some();
         if waits && self.deadlocks.suspects().insert(call) {
@@ -303,7 +302,7 @@ impl Coordinator {
         waits
     }
 
-    /// A cycle was found and a call of this node ended for it.
+    /// Logs, counts and publishes a deadlock whose victim was on this node.
     fn note_deadlock(&self, cycle: &Cycle, victim: &Wait, line: &str) {
         let (mode, policy) = self.deadlocks.ways();
         self.deadlocks.count.fetch_add(1, Ordering::Relaxed);
@@ -324,8 +323,8 @@ impl Coordinator {
     }
 }
 
-/// Who holds a lock, by its value; `None` for a claim, which nobody holds before it is confirmed, and for a bridge of ACQUIREALL, which
-/// is given back before its owner waits for anything.
+/// The holder named in a lock value. `None` for an unconfirmed claim, and for a provisional hold of ACQUIREALL, which is undone before its
+/// owner waits again.
 pub(super) fn held_by(value: &[u8]) -> Option<HeldBy> {
     match Fields::read(value) {
         Some(fields) if fields.is_claim || fields.meta == BRIDGE => None,
@@ -351,7 +350,7 @@ mod tests {
     fn a_late_script_reply_does_not_overwrite_a_newer_holder() {
         let coordinator = Coordinator::new(LockSettings::default());
         let (key, now) = (LockKey::new(0, b"k"), coordinator.now());
-        // Any event that keeps a line alive will do.
+        // Any event that keeps a queue alive will do.
         coordinator.shards.feed_always(&key, Event::GivesBack { value: (*b"x").into(), lease_ms: 60_000 }, now);
         let mut graph = coordinator.deadlocks.graph();
         graph.begins(Wait {

@@ -1,4 +1,4 @@
-//! What the audit is told of commands that change something else than who holds a lock, and of those that were refused.
+//! Audit events for denied commands, and for commands that change something other than a lock's holder.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use crate::domain::{Db, LockKey};
 use crate::events::{Deed, What};
 
 impl Coordinator {
-    /// Counts and audits what `reply` says about `command`.
+    /// Counts and audits the outcome of `command`.
     pub(super) fn note_reply<C>(&self, asker: &Asker<C>, command: LockCommand, reply: &LockReply) {
         if let LockReply::Error(_) = reply {
             let key = command.keys().first().map(|name| LockKey::at(asker.db, name.clone()));
@@ -21,7 +21,7 @@ impl Coordinator {
         }
     }
 
-    /// Counts and audits `reply` if it refuses the user a command on `key`.
+    /// Counts and audits `reply` if it denies the user a command on `key`.
     pub(super) fn note_refusal<C>(&self, asker: &Asker<C>, key: Option<&LockKey>, reply: &LockReply) {
         let LockReply::Error(why) = reply else { return };
         self.denied.fetch_add(u64::from(is_about_rights(why)), Ordering::Relaxed);
@@ -31,12 +31,12 @@ impl Coordinator {
     }
 }
 
-/// The user may not do it, or not so much of it.
+/// Whether the error is a permission error or a per-user limit.
 pub(super) fn is_refusal_of_user(line: &str) -> bool {
     line.starts_with("LIMIT ") || is_about_rights(line)
 }
 
-/// What was done, if the answer says that anything was.
+/// The audit event for `command`, if `reply` shows that it took effect.
 fn deed(db: Db, command: LockCommand, reply: &LockReply) -> Option<Deed> {
     let at = |name| LockKey::at(db, name);
     Some(match (command, reply) {

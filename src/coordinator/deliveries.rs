@@ -1,13 +1,14 @@
-//! New grants between their line's answer and the moment when the session finds its client present or gone.
+//! Tracks new grants from the queue's answer until the session has checked that its client is still connected.
 //!
-//! The line takes an answered grant for one that its owner knows. If another call of that owner repeats it in between, and both clients
-//! are gone, neither gives the lock back: the first has an outdated value, and the second leaves a known hold alone. So the reply to such a
-//! repeat is held back until the delivery has ended. To the line it is only a late reply.
+//! The queue assumes that the owner knows an answered grant. If another call of that owner repeats it in between, and both clients
+//! disconnect, neither undoes the lock: the first has an outdated value, and the second leaves a known hold alone. So the reply to such a
+//! repeat is deferred until the delivery has ended. The queue sees it as a late reply.
 
 use std::sync::Arc;
 
 use crate::domain::CallId;
 use crate::locks::{Answer, Event, Tried};
+use crate::testing::injected_bug;
 
 /// The open deliveries of one key: at most one for each call in progress.
 #[derive(Debug, Default)]
@@ -17,7 +18,7 @@ pub struct Deliveries(Vec<Delivery>);
 struct Delivery {
     call: CallId,
     value: Arc<[u8]>,
-    /// The reply to the try that replaced `value`.
+    /// The reply to the attempt that replaced `value`.
     repeat: Option<Box<Event>>,
 }
 
@@ -26,7 +27,7 @@ impl Deliveries {
         self.0.is_empty()
     }
 
-    /// Opens a delivery if `answer` is a grant that would be given back for an absent client.
+    /// Opens a delivery if `answer` is a grant that would be undone for a disconnected client.
     pub fn begin(&mut self, call: CallId, answer: &Answer) {
         if let Answer::Granted { grant, is_new: true } = answer
             && grant.fence.0 > 0
@@ -38,7 +39,7 @@ impl Deliveries {
     /// Returns `event`, or keeps it if it reports the repeat of a grant that is being delivered.
     pub fn admit(&mut self, event: Event) -> Option<Event> {
         let Event::Tried { outcome: Tried::Repeated { before, .. }, .. } = &event else { return Some(event) };
-        let Some(open) = self.0.iter_mut().find(|open| open.value == *before && open.repeat.is_none()) else {
+        let Some(open) = self.0.iter_mut().find(|open| open.value == *before && open.repeat.is_none() && !injected_bug("skip-repeat-deferral")) else {
             return Some(event);
         };
         open.repeat = Some(Box::new(event));

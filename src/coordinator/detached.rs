@@ -1,4 +1,4 @@
-//! Work that must come to its end although nobody may be left to wait for it.
+//! Futures that must run to completion even if their caller is dropped.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,17 +8,19 @@ use std::task::{Context, Poll};
 
 use tokio::sync::Notify;
 
-/// A future that goes on by itself when it is dropped half-way: a script that was sent will be answered, and whoever it granted a
-/// lock to is told by whoever reads that answer. While somebody waits for it, it costs no task of its own.
+use crate::testing::injected_bug;
+
+/// A future that continues as a background task if it is dropped. A sent script may grant a lock, so its reply must always be processed. No
+/// task is spawned while the caller awaits it.
 ///
-/// To be polled and dropped inside a `LocalSet`.
+/// Must be polled and dropped inside a `LocalSet`.
 pub struct Detached<T: 'static> {
     work: Option<Pin<Box<dyn Future<Output = T>>>>,
     errands: Arc<Errands>,
 }
 
 impl<T: 'static> Detached<T> {
-    /// Wraps `work`; it begins when first polled.
+    /// Wraps `work`, which starts on the first poll.
     pub fn new(errands: &Arc<Errands>, work: impl Future<Output = T> + 'static) -> Self {
         Detached { work: Some(Box::pin(work)), errands: errands.clone() }
     }
@@ -28,7 +30,7 @@ impl<T: 'static> Future for Detached<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        // Taken out meanwhile: work that panics has ended, and does not go on by itself.
+        // Taken out during the poll, so that a future that panics is not resumed in the background.
         let Some(mut work) = self.work.take() else { return Poll::Pending };
         let ready = work.as_mut().poll(cx);
         if ready.is_pending() {
@@ -42,6 +44,9 @@ impl<T: 'static> Drop for Detached<T> {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
             let errand = self.errands.begin();
+            if injected_bug("drop-script-in-flight") {
+                return;
+            }
             tokio::task::spawn_local(async move {
                 let _errand = errand;
                 work.await;
@@ -50,31 +55,29 @@ impl<T: 'static> Drop for Detached<T> {
     }
 }
 
-/// Counts the work under way that no session waits for.
+/// Counts the running tasks that no session awaits, so that shutdown can wait for them.
 #[derive(Debug, Default)]
 pub struct Errands {
     under_way: AtomicUsize,
     all_done: Notify,
 }
 
-/// One such piece of work; dropping it ends it.
+/// Counts as one background task until dropped.
 #[derive(Debug)]
 pub struct Errand(Arc<Errands>);
 
 impl Errands {
-    /// Counts one more.
     pub fn begin(self: &Arc<Self>) -> Errand {
         self.under_way.fetch_add(1, Ordering::SeqCst);
         Errand(self.clone())
     }
 
-    /// How many are under way.
     #[cfg(test)]
     pub fn count(&self) -> usize {
         self.under_way.load(Ordering::SeqCst)
     }
 
-    /// Resolves when none is under way.
+    /// Resolves when no background task is running.
     pub async fn all_done(&self) {
         loop {
             let done = self.all_done.notified();

@@ -1,11 +1,11 @@
-//! `SET NX` calls that passed as the plain command because their queue could not be kept: counted, and said in the log.
+//! Counts and logs `SET NX` calls that were forwarded as the plain command because they could not be queued.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::domain::LockKey;
 use crate::observe::seldom::Seldom;
 
-/// How often it happened.
+/// The `fallback` setting and the number of fallbacks.
 #[derive(Debug)]
 pub struct Fallback {
     happened: Seldom,
@@ -13,22 +13,19 @@ pub struct Fallback {
 }
 
 impl Fallback {
-    /// `is_allowed`: it may happen.
     pub fn new(is_allowed: bool) -> Self {
         Fallback { happened: Seldom::new(), is_allowed: AtomicBool::new(is_allowed) }
     }
 
-    /// Whether it may happen.
     pub fn is_allowed(&self) -> bool {
         self.is_allowed.load(Ordering::Relaxed)
     }
 
-    /// Whether it may happen from here on.
     pub fn allow(&self, is_allowed: bool) {
         self.is_allowed.store(is_allowed, Ordering::Relaxed);
     }
 
-    /// It happened to a call for `key`.
+    /// Counts a fallback for `key` and logs it, rate-limited.
     pub fn note(&self, key: &LockKey) {
         if let Some(calls) = self.happened.happened() {
             tracing::warn!(
@@ -41,7 +38,6 @@ impl Fallback {
         }
     }
 
-    /// How often it happened so far.
     pub fn count(&self) -> u64 {
         self.happened.count()
     }

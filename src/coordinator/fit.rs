@@ -1,20 +1,19 @@
-//! Whether the upstream is of use to the locks, as the watch link finds it. Where it is not, calls that need Lockgate's own links
-//! are told so instead of waiting for what will not come.
+//! Tracks whether the upstream can support locks, as seen by the watch link. If it cannot, calls that need Lockgate's own links fail
+//! immediately instead of waiting.
 
 use tokio::sync::watch;
 
 use crate::upstream::misfit::Misfit;
 
-/// What the watch link has found; each part stands until the upstream says otherwise.
+/// The latest result of each check.
 #[derive(Default)]
 struct FoundMisfits {
-    /// By the handshake.
     handshake: Option<Misfit>,
     role: Option<Misfit>,
     scripts: Option<Misfit>,
 }
 
-/// Which part.
+/// The checks that the watch link runs.
 #[derive(Clone, Copy)]
 pub(super) enum FitPart {
     Handshake,
@@ -22,7 +21,7 @@ pub(super) enum FitPart {
     Scripts,
 }
 
-/// Shared by all workers.
+/// The upstream's compatibility, shared by all workers.
 pub(super) struct Fit(watch::Sender<FoundMisfits>);
 
 impl FoundMisfits {
@@ -32,22 +31,21 @@ impl FoundMisfits {
 }
 
 impl Fit {
-    /// Nothing is known to be wrong.
     pub fn new() -> Fit {
         Fit(watch::Sender::default())
     }
 
-    /// What is wrong, if anything is.
+    /// The most serious known incompatibility.
     pub fn misfit(&self) -> Option<Misfit> {
         self.0.borrow().worst().cloned()
     }
 
-    /// Nothing is known to be wrong: failures are worth a line of their own.
+    /// Whether no incompatibility is known. Individual failures are logged only then.
     pub fn is_good(&self) -> bool {
         self.0.borrow().worst().is_none()
     }
 
-    /// The upstream has told of a part. The log says what changes.
+    /// Records the result of a check, and logs any change.
     pub fn found(&self, part: FitPart, now: Option<Misfit>) {
         self.0.send_if_modified(|found| {
             let before = found.worst().cloned();
@@ -67,14 +65,14 @@ impl Fit {
         });
     }
 
-    /// Resolves with what is wrong once something is that does not pass by itself.
+    /// Resolves with the first incompatibility that is not transient.
     pub async fn turns_bad(&self) -> Misfit {
         let mut found = self.0.subscribe();
         loop {
             if let Some(misfit) = found.borrow_and_update().worst().filter(|misfit| !misfit.may_pass()) {
                 return misfit.clone();
             }
-            // The sender is `self`, which lives for as long as this is awaited.
+            // `self` owns the sender, so the channel cannot close during this await.
             if found.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }

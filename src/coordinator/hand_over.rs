@@ -1,4 +1,4 @@
-//! A line's own work: its timer, and the hand-overs that it decides on.
+//! Executes a wait queue's background work: its timer and its hand-overs.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use crate::store::{HandedOver, StoreError};
 use crate::upstream::call::{CallError, Caller};
 
 impl Coordinator {
-    /// Feeds an event to the line of `key`, if there is one, and does what follows from it.
+    /// Feeds an event to the queue of `key`, if there is one, and executes the effects.
     pub(super) fn fed<C: Caller>(self: &Arc<Self>, key: &LockKey, event: Event, service: &C) {
         if let Some(fed) = self.shards.feed(key, event, None, self.now()) {
             self.carry_out(fed, key, service);
         }
     }
 
-    /// Sends what a step decided on, and starts a timer where one is needed. The work goes on by itself.
+    /// Starts watching the key, and spawns the timer and hand-over tasks, as `effects` requires.
     pub(super) fn carry_out<C: Caller>(self: &Arc<Self>, fed: Fed, key: &LockKey, service: &C) {
         if fed.is_awaited {
             self.want(key);
@@ -43,7 +43,7 @@ impl Coordinator {
     }
 }
 
-/// Something is carried out for a line, which waits for what comes of it. Should that panic, the line is given up.
+/// Aborts a queue if the work whose result it awaits panics.
 pub(super) struct FaultWatch<'a> {
     coordinator: &'a Coordinator,
     key: &'a LockKey,
@@ -51,7 +51,7 @@ pub(super) struct FaultWatch<'a> {
 }
 
 impl<'a> FaultWatch<'a> {
-    /// To be kept for as long as the line waits.
+    /// Keep the guard until the queue has received the result.
     pub(super) fn watch(coordinator: &'a Coordinator, key: &'a LockKey, line: u64) -> Self {
         FaultWatch { coordinator, key, line }
     }
@@ -65,7 +65,7 @@ impl Drop for FaultWatch<'_> {
     }
 }
 
-/// The timer of one line, for as long as it needs one.
+/// Runs one queue's timer until the queue stops needing it.
 async fn watch<C: Caller>(coordinator: &Arc<Coordinator>, key: &LockKey, bell: &Arc<Notify>, service: &C) {
     while let Some(at) = coordinator.shards.timer_at(key, bell) {
         #[cfg(test)]
@@ -81,7 +81,7 @@ async fn watch<C: Caller>(coordinator: &Arc<Coordinator>, key: &LockKey, bell: &
     }
 }
 
-/// One hand-over, and those that follow from it.
+/// Runs the hand-over `first` and any that follow from it.
 async fn hand_on<C: Caller>(coordinator: Arc<Coordinator>, key: LockKey, first: HandOver, service: C) {
     let mut next = Some(first);
     while let Some(HandOver { task, turn }) = next {
@@ -94,7 +94,7 @@ async fn hand_on<C: Caller>(coordinator: Arc<Coordinator>, key: LockKey, first: 
         match &handed {
             Ok(HandedOver::To(handed, _)) => coordinator.handed_over(&key, handed, since),
             Ok(HandedOver::Confirmed(..)) => coordinator.confirmed(&key, since),
-            // The watch link tells of that, too, where there is one.
+            // The watch link, if available, also reports this holder.
             Ok(HandedOver::Held(held, _)) => coordinator.saw_holder(&key, Some(&held.value)),
             _ => {}
         }
@@ -119,7 +119,7 @@ async fn hand_on<C: Caller>(coordinator: Arc<Coordinator>, key: LockKey, first: 
         };
         let event = Event::HandedOver { sent, outcome };
         let Some(mut fed) = coordinator.shards.feed(&key, event, None, coordinator.now()) else {
-            // A fault has ended the line meanwhile.
+            // A panic has aborted the queue meanwhile.
             return;
         };
         next = fed.hand_over.take();

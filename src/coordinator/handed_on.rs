@@ -1,4 +1,4 @@
-//! Places in line that a node hands on when it ends: its clients come back by way of another one, ask again, and stand where they stood.
+//! Queue positions that a node sends to its peers at shutdown, so that its clients keep them when they retry through another node.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,29 +9,27 @@ use crate::domain::{CallId, FastMap, LockKey, Moment};
 use crate::locks::NAME_MIN;
 use crate::locks::rank::Place;
 
-/// Most places that are handed on, and that are kept for others.
+/// Most positions sent to peers, and most stored from them.
 const PLACES_MAX: usize = 10_000;
-/// What stands for one place in a message: database, key, who, arrival, first call.
+/// RPC arguments per position: database, key, owner, arrival, first call.
 const WORDS_PER_PLACE: usize = 5;
 
-/// Where somebody stood.
+/// A waiter's position in the queue of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stood {
-    /// In the line for which key.
     pub key: LockKey,
-    /// Who: the owner, or the value that a `SET NX` writes.
+    /// The owner, or the value of a `SET NX`.
     pub who: Arc<[u8]>,
-    /// His place.
     pub place: Place,
 }
 
 type Places = FastMap<(LockKey, Arc<[u8]>), (Place, Moment)>;
 
-/// Places of those who stood in the lines of nodes that have ended.
+/// Positions received from nodes that have shut down.
 #[derive(Debug, Default)]
 pub(super) struct HandedOn {
     places: Mutex<Places>,
-    /// There may be some.
+    /// Lets lookups skip the mutex while the map is empty.
     has_some: AtomicBool,
 }
 
@@ -45,7 +43,7 @@ impl HandedOn {
         self.has_some.store(!places.is_empty(), Ordering::Relaxed);
     }
 
-    /// Where `who` stood, if he comes back in time. It is his once.
+    /// Removes and returns the position of `owner`, unless it has expired.
     pub fn take(&self, key: &LockKey, who: &[u8], now: Moment) -> Option<Place> {
         if !self.has_some() {
             return None;
@@ -56,7 +54,6 @@ impl HandedOn {
         (now < until).then_some(place)
     }
 
-    /// Whether any place is kept.
     pub fn has_some(&self) -> bool {
         self.has_some.load(Ordering::Relaxed)
     }
@@ -67,7 +64,7 @@ impl HandedOn {
 }
 
 impl Coordinator {
-    /// This node is about to end: the others keep the places of those who wait here. Resolves once they know, or do not answer.
+    /// Sends the positions of the local waiters to the peers before shutdown. Resolves when they respond or time out.
     pub async fn hands_on_places(&self) {
         if self.nodes.is_alone() {
             return;
@@ -78,13 +75,13 @@ impl Coordinator {
         }
     }
 
-    /// Another node ends, and its clients may come here.
+    /// Stores the positions from a peer that is shutting down.
     pub(super) fn keeps_places(&self, stood: &[Stood]) {
         let now = self.now();
         self.handed_on.keep(stood, now.plus_ms(self.settings.place_kept_ms), now);
     }
 
-    /// The place that whoever writes `value` had on a node that has ended.
+    /// Takes the inherited position of a `SET NX`, if its `value` is long enough to identify the caller.
     pub(super) fn stood_before(&self, key: &LockKey, value: &[u8]) -> Option<Place> {
         if value.len() < NAME_MIN { None } else { self.handed_on.take(key, value, self.now()) }
     }

@@ -1,4 +1,4 @@
-//! `LOCK.HEALTH`: how the upstream is, and who is told when it is not well.
+//! `LOCK.HEALTH`, upstream health reports and webhook alerts.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use crate::upstream::servers::{BreakerChange, ServerStanding, Servers};
 use crate::upstream::topology::Topology;
 
 impl Coordinator {
-    /// What is seen of the upstream.
     pub fn health(&self) -> &Health {
         &self.health
     }
@@ -29,7 +28,7 @@ impl Coordinator {
         self.upstream_report().with_certificates(&deciding_periods(&self.health.validity_periods(), now_s), now_s)
     }
 
-    /// How the upstream is, by what is known now. What it tells of itself is asked for from then on, for a minute.
+    /// The upstream's health from cached data. Also keeps the server's details refreshed for the next minute.
     pub fn upstream_report(&self) -> Report {
         let now = self.now();
         let Some(list) = self.probed.get() else {
@@ -69,7 +68,7 @@ impl Coordinator {
         servers.filter_map(|server| report.for_server(&server.server).map(|report| (server, report))).collect()
     }
 
-    /// The same, with what the upstream tells of itself as new as `health.check_interval` asks for.
+    /// Like [`Self::health_report`], but first refreshes server details older than `health.check_interval`.
     pub async fn fresh_health_report(&self) -> Report {
         match self.probed.get() {
             Some(list) => {
@@ -88,7 +87,7 @@ impl Coordinator {
         }
     }
 
-    /// The breaker of an upstream server stands otherwise: those who listen are told, as soon as the upstream can tell them.
+    /// Logs a circuit breaker change and queues an event, which is published once the upstream is reachable.
     pub fn breaker_changes(&self, change: &BreakerChange) {
         let BreakerChange { server, state, why } = change;
         let state = state.name();
@@ -108,7 +107,7 @@ impl Coordinator {
         LockReply::Map(fields)
     }
 
-    /// Tells `webhook` when the upstream's health changes for longer than a moment, for as long as the node is there.
+    /// Posts an alert to `webhook` on every lasting health change, until dropped.
     pub(super) async fn tell_of_health(self: Arc<Self>, webhook: Webhook) {
         static UNTOLD: Seldom = Seldom::new();
         self.health.is_always_wanted();

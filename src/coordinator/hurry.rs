@@ -1,10 +1,10 @@
-//! A word to a waiting call that it is not to wait any longer.
+//! A signal that ends a call's wait early.
 
 use std::cell::Cell;
 
 use tokio::sync::Notify;
 
-/// Given once; it stays.
+/// A one-shot signal that stays set once triggered.
 #[derive(Debug, Default)]
 pub struct Hurry {
     was_given: Cell<bool>,
@@ -12,18 +12,16 @@ pub struct Hurry {
 }
 
 impl Hurry {
-    /// From here on it counts.
     pub fn give(&self) {
         self.was_given.set(true);
         self.bell.notify_waiters();
     }
 
-    /// Whether it was given.
     pub fn was_given(&self) -> bool {
         self.was_given.get()
     }
 
-    /// Resolves once it is given.
+    /// Resolves once the signal has been triggered.
     pub(super) async fn comes(&self) {
         let bell = self.bell.notified();
         if !self.was_given.get() {

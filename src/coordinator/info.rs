@@ -1,4 +1,4 @@
-//! What is told of one lock, by `LOCK.INFO` and in `LOCK.LIST`.
+//! The description of one lock in `LOCK.INFO` and `LOCK.LIST`.
 
 use super::{Asker, Coordinator, LockReply, integer};
 use crate::domain::LockKey;
@@ -18,7 +18,7 @@ impl Coordinator {
     }
 }
 
-/// The map of one key; nil fields where something is unknown. A claim is nobody's hold yet.
+/// Builds the reply map for one key, with nil for unknown fields. A claim does not count as held.
 pub(super) fn told(key: &LockKey, held: Option<&Held>, waiters: u64) -> LockReply {
     let held = held.filter(|held| !held.is_claim());
     let value = held.map(|held| &*held.value);

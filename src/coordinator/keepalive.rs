@@ -1,5 +1,5 @@
-//! Locks that are renewed while a connection lives (KEEPALIVE), and released as soon as it closes (EPHEMERAL). One task minds the time for all
-//! of a connection, so that such a lock costs little more than its names.
+//! Locks that are renewed while their connection is open (KEEPALIVE), and also released when it closes (EPHEMERAL). One timer task serves
+//! all locks of a connection, so each lock costs little more than its key and owner.
 
 mod all;
 mod bell;
@@ -28,28 +28,28 @@ use crate::commands::lock_args::Bond;
 use crate::domain::{Db, LockKey, Moment, OwnerId};
 use crate::observe::fault::kept_up;
 use crate::store::value::Fields;
+use crate::testing::injected_bug;
 use crate::upstream::call::Caller;
 
-/// So many ephemeral locks are released in one go when their connection closes; then others have their turn.
+/// When a connection closes, its ephemeral locks are released in batches of this size, yielding in between.
 const RELEASED_AT_ONCE: usize = 64;
 /// The shortest pause between renewals shortly before the deadline, in ms.
 const LAST_RETRY_MS: u64 = 20;
 
-/// The locks that are renewed over one connection. The session makes one, and gives a clone to each command; when it drops the last of them,
-/// renewals stop and ephemeral locks are released.
+/// The locks renewed for one connection. The session gives a clone to each command. Dropping the last clone stops the renewals and releases
+/// the ephemeral locks.
 #[derive(Clone, Default)]
 pub struct Keepalives(Rc<KeepaliveConnection>);
 
-/// One connection, as those see it who renew its locks.
+/// The renewal state of one connection.
 #[derive(Default)]
 struct KeepaliveConnection {
     kept: RefCell<KeptLocks>,
-    /// The way to the upstream for each database in which it has taken such a lock.
+    /// One renewer for each database in which the connection has taken a renewed lock.
     ways: RefCell<Vec<(Db, Rc<dyn RenewalWay>)>>,
-    /// Wakes the task that minds the time; made when it is needed first.
+    /// Wakes the timer task. Created on first use.
     bell: OnceCell<Arc<RenewalBell>>,
-    /// There is one.
-    is_minded: Cell<bool>,
+    has_timer_task: Cell<bool>,
     news: LostNews,
 }
 
@@ -62,33 +62,32 @@ pub(super) struct Granted<C> {
     /// The lease began no earlier than this.
     pub start: Moment,
     pub bond: Bond,
-    /// It may not be held for longer.
+    /// When the hold reaches `max_hold`.
     pub ends: Option<Moment>,
     pub service: C,
 }
 
 impl Keepalives {
-    /// No lock is renewed over the connection.
     pub fn is_empty(&self) -> bool {
         self.0.kept.borrow().len() == 0
     }
 
-    /// The session's task, to be woken when a lock was lost.
+    /// Registers the session's waker, which is woken when a lock is lost.
     pub fn set_task(&self, task: &Waker) {
         self.0.news.set_task(task);
     }
 
-    /// A lock was lost, and [`Keepalives::take_lost`] has not told of it yet.
+    /// Whether [`Self::take_lost`] would return a lock.
     pub fn has_lost(&self) -> bool {
         self.0.news.are_there()
     }
 
-    /// The next lock that was lost.
+    /// Takes the oldest unreported loss.
     pub fn take_lost(&self) -> Option<LostLock> {
         self.0.news.take()
     }
 
-    /// The owner's lock on this key is renewed no more; `false` where it was not.
+    /// Stops renewing the owner's lock on `key`. Returns `false` if it was not being renewed.
     pub(super) fn ends(&self, coordinator: &Coordinator, key: &LockKey, owner: &OwnerId) -> bool {
         let is_its = |lock: &KeptLock| holder(&lock.value) == owner.as_bytes();
         let has_ended = self.0.kept.borrow_mut().take(key, is_its).is_some();
@@ -98,8 +97,8 @@ impl Keepalives {
         has_ended
     }
 
-    /// The owner's lock on this key has another value now, by a call that lets its renewal be. That of an older hold, whose end nobody has
-    /// noticed yet, is none of this one.
+    /// Updates the value of a renewed lock after a call rewrote it without changing its renewal. An entry for an older hold (another fence)
+    /// is left alone.
     pub(super) fn renamed(&self, key: &LockKey, owner: &OwnerId, value: &Arc<[u8]>) {
         let fence = |value: &[u8]| Fields::read(value).map(|fields| fields.fence);
         if let Some(lock) = self.0.kept.borrow_mut().get_mut(key)
@@ -110,7 +109,7 @@ impl Keepalives {
         }
     }
 
-    /// A lock that was granted just now is renewed from here on.
+    /// Starts renewing a new grant.
     pub(super) fn begins<C: Caller>(&self, coordinator: &Arc<Coordinator>, granted: Granted<C>) {
         let Granted { key, owner, value, lease_ms, start, bond, ends, service } = granted;
         let (now, ends) = (coordinator.now(), ends.unwrap_or(Moment(u64::MAX)));
@@ -120,7 +119,7 @@ impl Keepalives {
         let (before, is_sooner) = self.0.kept.borrow_mut().keep(&key, lock);
         if let Some(before) = before {
             let older = holder(&before.value);
-            // Another has it now: whoever had it over this connection has lost it, unless he let go of it over another one.
+            // The key has a new owner, so the previous one has lost it, unless it was released on another connection.
             if older != owner.as_bytes() && !coordinator.keepalives.has_let_go(&key, older) {
                 let is_expired = coordinator.keepalives.check_deadline(&key, older, now) <= now;
                 let reason = if is_expired { EXPIRED } else { "taken" };
@@ -137,7 +136,7 @@ impl Keepalives {
     }
 }
 
-/// Renews what is due, for as long as the connection lives and has locks that are renewed.
+/// Starts renewals as they become due, until the connection closes or has none scheduled.
 async fn minds_time(coordinator: &Coordinator, connection: &Weak<KeepaliveConnection>, bell: &RenewalBell) {
     while let Some(next) = connection.upgrade().and_then(|connection| connection.renews_what_is_due(coordinator)) {
         tokio::select! {
@@ -149,7 +148,7 @@ async fn minds_time(coordinator: &Coordinator, connection: &Weak<KeepaliveConnec
 }
 
 impl KeepaliveConnection {
-    /// Begins the renewals that are due; returns when the next one is.
+    /// Starts the renewals that are due, and returns the time of the next one.
     fn renews_what_is_due(self: &Rc<Self>, coordinator: &Coordinator) -> Option<Moment> {
         let now = coordinator.now();
         for key in self.bell.get().map(|bell| bell.take_looks()).unwrap_or_default() {
@@ -167,7 +166,7 @@ impl KeepaliveConnection {
         }
         let next = self.kept.borrow_mut().next_due();
         if next.is_none() {
-            self.is_minded.set(false);
+            self.has_timer_task.set(false);
         }
         next
     }
@@ -180,7 +179,7 @@ impl KeepaliveConnection {
         self.bell.get_or_init(Arc::default)
     }
 
-    /// A lock is to be renewed again so much later, or sooner if its deadline is near.
+    /// Schedules the next renewal after `pause_ms`, or sooner if the lock's deadline is near.
     fn is_due_in(self: &Rc<Self>, coordinator: &Arc<Coordinator>, key: &LockKey, pause_ms: u64) {
         let (now, mut kept) = (coordinator.now(), self.kept.borrow_mut());
         let Some(lock) = kept.get_mut(key) else { return };
@@ -195,10 +194,10 @@ impl KeepaliveConnection {
         self.is_minded(coordinator, is_sooner);
     }
 
-    /// There is something to renew, before all else where it `is_sooner`.
+    /// Spawns the timer task if there is none. Wakes an existing one if the new renewal `is_earliest`.
     fn is_minded(self: &Rc<Self>, coordinator: &Arc<Coordinator>, is_sooner: bool) {
         let bell = self.bell();
-        if self.is_minded.replace(true) {
+        if self.has_timer_task.replace(true) {
             if is_sooner {
                 bell.rings();
             }
@@ -210,12 +209,14 @@ impl KeepaliveConnection {
         }));
     }
 
-    /// The lock is another's, or nobody's, though it was to be renewed.
+    /// Records the loss of a renewed lock and queues the notification for the client.
     fn has_lost(&self, coordinator: &Coordinator, key: &LockKey, lock: &KeptLock, reason: &'static str) {
         let Some(owner) = OwnerId::new(holder(&lock.value)) else { return };
         coordinator.note_loss(key, &owner, &lock.value, reason);
         self.news.reserve(self.kept.borrow().len());
-        self.news.add(LostLock { key: key.name.clone(), owner, reason });
+        if !injected_bug("skip-lost-lock-notification") {
+            self.news.add(LostLock { key: key.name.clone(), owner, reason });
+        }
     }
 }
 
@@ -229,7 +230,7 @@ impl Drop for KeepaliveConnection {
         if locks.is_empty() {
             return;
         }
-        // The releases count as under way from this moment.
+        // Taken before the spawn, so that shutdown waits for these releases.
         let (errand, bell) = (way.errand(), self.bell().clone());
         tokio::task::spawn_local(async move {
             let _errand = errand;

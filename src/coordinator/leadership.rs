@@ -1,5 +1,5 @@
-//! Housekeeping among nodes: one leads, by a lock like any other, and removes what a dead node has left in queues. LOCK.NODES tells
-//! who is there, LOCK.CLEANUP cleans at once.
+//! Leader election and cleanup. The leader holds an upstream lock and removes the queue registrations of dead nodes. Also implements
+//! `LOCK.NODES` and `LOCK.CLEANUP`.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use crate::store::StoreError;
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::router::Router;
 
-/// A pause after each step of a scan for leftovers: nobody waits for it, and large data is not gone through in a rush.
+/// The pause after each cleanup scan step, which limits the load on a large database.
 const SCAN_PAUSE: Duration = Duration::from_millis(2);
-/// How often is looked whether another node leads by now.
+/// How often a forced election checks for a new leader.
 const ELECTION_LOOK: Duration = Duration::from_millis(20);
 /// How often `LOCK.CLEANUP` checks whether the watch link has subscribed, in milliseconds.
 const SUBSCRIPTION_LOOK_MS: u64 = 20;
 
 impl Coordinator {
-    /// Leads and cleans up when it is this node's turn, for as long as the node is there.
+    /// Competes for leadership and runs cleanups until dropped.
     pub(super) async fn keep_leadership(self: Arc<Self>, router: Rc<Router>) {
         let nodes = &self.nodes;
-        // Whoever has ceded the lead leaves it to the others for a while.
+        // A node that has resigned does not compete again until this time.
         let mut abstains_until = self.now();
         loop {
             let next_beat = self.now().plus_ms(nodes.me.heartbeat_ms);
-            // A first look around is due as soon as it is known who is there.
+            // The first cleanup is due as soon as peer discovery completes.
             let dues = [nodes.knows_all_at(), Some(abstains_until)].into_iter().flatten().filter(|at| *at > self.now());
             let wake_at = dues.fold(next_beat, Moment::min);
             tokio::select! {
@@ -55,7 +55,7 @@ impl Coordinator {
             let must_clean = duty.must_clean && is_my_turn && nodes.knows_all(self.now());
             if must_clean || !asked_for.is_empty() {
                 nodes.begins_to_clean();
-                // On its own: meanwhile the lead has to be kept.
+                // Runs as a separate task, so that the leader lease is still renewed.
                 let (coordinator, router) = (self.clone(), router.clone());
                 tokio::task::spawn_local(async move {
                     let removed = caught(coordinator.clean_up(&router)).await.unwrap_or_else(|Fault| {
@@ -82,7 +82,7 @@ impl Coordinator {
         }
     }
 
-    /// A node alone needs no key to know that it leads. Among several the one leads who has the lock.
+    /// Acquires, renews or releases the leader lock. A lone node leads without it.
     async fn lead_if_need_be(&self, router: &Rc<Router>) {
         let begun = self.now();
         let duty = self.nodes.duties(begun);
@@ -91,7 +91,7 @@ impl Coordinator {
         if takes {
             let lease_ms = self.nodes.me.timeout_ms;
             let until = match self.store.lead(&service, &self.leader_value(), lease_ms).await {
-                // Counted from before the question, so that this node never leads for longer than the upstream says.
+                // Counted from before the request, so that this node never leads beyond the upstream's lease.
                 Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
                 Err(error) => {
                     tracing::debug!(%error, "could not determine whether this node is the leader");
@@ -110,8 +110,7 @@ impl Coordinator {
         }
     }
 
-    /// The node that leads is to let another one do so. Resolves to who led and who leads, when another one does, or when there was time
-    /// enough for it.
+    /// Asks the leader to resign. Returns the old and the current leader once they differ, or after two node timeouts.
     pub async fn elects(&self) -> (Option<Arc<str>>, Option<Arc<str>>) {
         let before = self.nodes.leader(self.now());
         if self.nodes.is_alone() {
@@ -130,7 +129,7 @@ impl Coordinator {
         }
     }
 
-    /// Nobody needs to wait for the end of the lead's lease.
+    /// Releases the leader lock, so that the peers need not wait for it to expire.
     pub(super) async fn lays_down_lead(&self, router: &Rc<Router>) {
         if self.nodes.duties(self.now()).leads {
             self.nodes.leads_until(None, self.now());
@@ -145,7 +144,7 @@ impl Coordinator {
         format!("{}:{}", self.nodes.me.id, self.nodes.me.instance)
     }
 
-    /// Removes the registrations of nodes that are gone, and those of this node that nobody is behind, from all queues.
+    /// Removes from all queues the registrations of dead nodes, and this node's own that have no waiter.
     async fn clean_up(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
         let service = |db: Db| router.service(db);
         let mut removed = 0;
@@ -180,9 +179,9 @@ impl Coordinator {
         self.store.clean(service, queue, &left_over).await
     }
 
-    /// `LOCK.CLEANUP`: how many leftovers were removed.
+    /// `LOCK.CLEANUP`: returns the number of registrations removed.
     pub async fn cleanup<C: Caller>(&self, asker: &Asker<C>) -> LockReply {
-        // Lockgate's own links do the work; whether the client may see queues at all, the upstream's ACL decides.
+        // The cleanup uses Lockgate's own links, so first check that the upstream's ACL lets the client scan queues.
         if let Err(error) = self.store.scan_queues(&asker.caller, b"0").await {
             return LockReply::Error(error.into_line());
         }
@@ -216,13 +215,13 @@ impl Coordinator {
         }
     }
 
-    /// The nodes that are there and where clients reach them; `true` for this one.
+    /// The ID and client address of each live node, with `true` for this one.
     pub fn places(&self) -> Vec<(Arc<str>, Arc<str>, bool)> {
         let others = self.nodes.peers().into_iter().map(|(id, peer)| (id, peer.address, false));
         others.chain([(self.nodes.me.id.clone(), self.nodes.me.address.clone(), true)]).collect()
     }
 
-    /// `LOCK.NODES`: an entry for each node that is there, this one included.
+    /// `LOCK.NODES`: one entry per live node, including this one.
     pub fn nodes(&self) -> LockReply {
         let now = self.now();
         let me = &self.nodes.me;

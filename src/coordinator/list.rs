@@ -1,7 +1,7 @@
-//! `LOCK.LIST`: all locks of a database, a page at a time, as `SCAN` goes through keys. Everything is asked under the client's own
-//! identity, or by the rights of Lockgate's own user, so that a client sees only keys that it may read.
+//! `LOCK.LIST`: pages through the locks of a database with `SCAN`. Reads use the client's identity and are filtered by its Lockgate ACL, so
+//! a client sees only keys that it may read.
 
-use super::info::told as told_of;
+use super::info::told as lock_info;
 use super::many::join_all;
 use super::{Asker, Coordinator, LockReply, holder};
 use crate::commands::lock_args::ListArgs;
@@ -13,15 +13,14 @@ use crate::store::value::Fields;
 use crate::store::{Held, StoreError, companion};
 use crate::upstream::call::{CallError, Caller};
 
-/// Keys looked at in one call, about, where the client does not say.
+/// The default `COUNT`: roughly how many keys one call examines.
 const COUNT: u64 = 100;
-/// And at most, so that one call holds up nobody.
+/// The largest `COUNT`, so that one call does not stall other clients.
 const COUNT_MAX: u64 = 1000;
-/// So much of a value is read, in bytes: any string in the database may turn out to be data, and large. Owner and meta of a lock
-/// whose value is longer are told as far as that goes.
+/// Most bytes read from a value, because any string may be large data. A longer lock value has its owner and meta truncated.
 const VALUE_SHOWN: usize = 4096;
 
-/// Why a page cannot be told.
+/// Why a page could not be listed.
 enum Trouble {
     /// The upstream's own error line, without its `-`.
     Refused(String),
@@ -55,11 +54,11 @@ impl Coordinator {
             .iter()
             .filter(|(key, _)| asker.judge.lets_read(&key.name, asker.db))
             .filter(|(_, held)| args.owner.as_ref().is_none_or(|owner| holder(&held.value) == &**owner))
-            .map(|(key, held)| told_of(key, Some(held), waiting.of(key)));
+            .map(|(key, held)| lock_info(key, Some(held), waiting.of(key)));
         Ok((cursor, wanted.collect()))
     }
 
-    /// The next cursor, and the locks among the keys of one step, in `db`; the owner that `args` may name is not looked at.
+    /// Runs one `SCAN` step and returns the next cursor and the locks found. Ignores the owner filter in `args`.
     async fn standing<C: Caller>(
         &self,
         caller: &C,
@@ -67,7 +66,7 @@ impl Coordinator {
         args: &ListArgs,
     ) -> Result<(Vec<u8>, Vec<(LockKey, Held)>), Trouble> {
         let (cursor, names) = scan(caller, args).await?;
-        // All of them are sent before the first reply is awaited.
+        // Pipeline all reads before awaiting the first reply.
         let asked: Vec<_> = names
             .into_iter()
             .map(|name| {
@@ -88,8 +87,8 @@ impl Coordinator {
         Ok((cursor, locks))
     }
 
-    /// The next cursor, 0 at the end, and some of the locks that stand in `db`, for Lockgate's own use; `None` where the upstream does not tell,
-    /// or has no keys of its own to go through.
+    /// Runs one scan step for internal use, and returns the next cursor (0 at the end) and the locks found. `None` on an error or on a
+    /// quorum.
     pub(super) async fn some_standing<C: Caller>(
         &self,
         caller: &C,
@@ -104,8 +103,8 @@ impl Coordinator {
         Some((std::str::from_utf8(&next).ok()?.parse().ok()?, locks))
     }
 
-    /// A page of the locks that most masters hold: one master after the other, whose number is in the cursor. Each lock is told with the first
-    /// master that has it.
+    /// Lists one page of the locks that a majority of masters hold. The masters are scanned in order, with the index encoded in the cursor.
+    /// Each lock is listed with the first master that has it.
     async fn page_of_most<C: Caller>(
         &self,
         asker: &Asker<C>,
@@ -118,7 +117,7 @@ impl Coordinator {
         let next_master = if at + 1 < masters.len() { (at + 1).to_string() } else { "0".to_owned() }.into_bytes();
         let (cursor, names) = match scan(&masters[at], &ListArgs { cursor: inner, ..args.clone() }).await {
             Ok(page) => page,
-            // What only this one has no majority has.
+            // Skip an unreachable master: a lock with a majority is also on another one.
             Err(Trouble::Call(_)) => return Ok((next_master, Vec::new())),
             Err(trouble) => return Err(trouble),
         };
@@ -144,7 +143,7 @@ impl Coordinator {
             let is_lock = Fields::read(&held.value).is_some() || self.settings.lock_keys.matches(&key.name);
             let is_theirs = args.owner.as_ref().is_none_or(|owner| holder(&held.value) == &**owner);
             if is_lock && is_theirs && asker.judge.lets_read(&key.name, asker.db) && !held.is_claim() {
-                locks.push(told_of(&key, Some(&held), waiting.of(&key)));
+                locks.push(lock_info(&key, Some(&held), waiting.of(&key)));
             }
         }
         let inner: u64 = std::str::from_utf8(&cursor).ok().and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
@@ -154,14 +153,14 @@ impl Coordinator {
         }
     }
 
-    /// The lock that `value` and `left` tell of; `None` for what is no lock, no more, not held yet, or none of the client's business.
+    /// Parses the `GETRANGE` and `PTTL` replies. `None` for data, a deleted key, a claim or a key that the client may not read.
     fn held(&self, key: &LockKey, value: &[u8], left: &[u8]) -> Result<Option<Held>, Trouble> {
         let (value, left) = match (frame::decode(value), frame::decode(left)) {
             (Ok(Value::Bulk(value)), Ok(Value::Integer(left))) => (value, left),
             (Ok(Value::Error(line)), _) | (_, Ok(Value::Error(line))) => return refused(line).map(|()| None),
             _ => return Ok(None),
         };
-        // Gone since the scan.
+        // The key was deleted after the scan.
         if left == -2 {
             return Ok(None);
         }
@@ -171,14 +170,14 @@ impl Coordinator {
     }
 }
 
-/// A key that the client may not read, or that has become something else since the scan, is left out; any other error is the answer.
+/// Ignores errors for a key that the client may not read or whose type changed after the scan. Returns any other error.
 fn refused(line: &[u8]) -> Result<(), Trouble> {
     let is_about_the_key = line.starts_with(b"WRONGTYPE")
         || (line.starts_with(b"NOPERM") && memchr::memmem::find(line, b" key").is_some());
     if is_about_the_key { Ok(()) } else { Err(Trouble::Refused(String::from_utf8_lossy(line).into_owned())) }
 }
 
-/// The next cursor, and names of strings; Lockgate's own keys are left out.
+/// Returns the next cursor and the names of string keys, without Lockgate's reserved keys.
 async fn scan<C: Caller>(caller: &C, args: &ListArgs) -> Result<(Vec<u8>, Vec<Vec<u8>>), Trouble> {
     let cursor = args.cursor.to_string();
     let count = args.count.unwrap_or(COUNT).min(COUNT_MAX).to_string();

@@ -1,9 +1,9 @@
-//! `LOCK.ACQUIREALL` and `LOCK.RELEASEALL`. All keys are taken in one step or none is, and while a call waits it holds nothing but,
-//! for the moment until the step is tried again, the key that was in the way: the bridge. A bridge may still be on its way back to the
-//! next in line when the step finds it held by the owner; the step writes its own name over it, and so keeps it.
+//! `LOCK.ACQUIREALL` and `LOCK.RELEASEALL`. One script takes all keys or none. A waiting call holds nothing, except a *provisional hold* on
+//! the key that blocked it, until its next attempt. If that attempt finds a provisional hold that is still being undone, it overwrites the
+//! value and so keeps the key.
 //!
-//! Two calls could hold up one another with their bridges for ever. So keys have an order, by name: who finds another's bridge at a
-//! lower key than his own gives way and stands in that line; who finds one at a higher key keeps his and tries again.
+//! Two calls could block each other with provisional holds forever, so keys are ordered by name. A call that is blocked at a lower key than
+//! its own provisional hold yields and queues there. One that is blocked at a higher key keeps its hold and retries.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -21,18 +21,19 @@ use crate::locks::{Answer, Event};
 use crate::protocol::unavailable::{self, Upshot};
 use crate::store::value::Fields;
 use crate::store::{AllAcquired, AllAsked, BRIDGE, StoreError, Taken};
+use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
 
-/// The lease of the key that was in the way, until all are taken or it is given back, in ms.
+/// The lease of a provisional hold, in ms.
 const IN_THE_WAY_MS: u64 = 2000;
-/// How long a call keeps its bridge while others give way, in ms.
+/// How long a call keeps its provisional hold while waiting for other calls to yield, in ms.
 const GIVE_WAY_MS: u64 = 1000;
-/// The longest pause between tries meanwhile, in ms.
+/// The longest pause between attempts during such a conflict, in ms.
 const GIVE_WAY_PAUSE_MAX_MS: u64 = 16;
-/// How often the step of a call that does not wait is sent, its first try included, while replies are lost.
+/// Most attempts, including the first, of a non-waiting call whose replies are lost.
 const LOST_TRIES_MAX: u32 = 2;
 
-/// What all tries of one call have in common.
+/// The parameters shared by all attempts of one call.
 #[derive(Clone)]
 struct Wanted {
     keys: Arc<[LockKey]>,
@@ -42,12 +43,12 @@ struct Wanted {
     lease_ms: u64,
 }
 
-/// What a call and its tries know of one another.
+/// Mutable state shared between a call and its attempts.
 #[derive(Default)]
 struct SharedByTries {
-    /// Nobody waits for the try any more.
+    /// The call was dropped, so an attempt in flight must undo its grants.
     has_left: Cell<bool>,
-    /// The last bridge at each key: what the owner holds by it he did not hold before this call.
+    /// The latest provisional value of each key. These do not count as holds from before the call.
     bridges: RefCell<Vec<(LockKey, Arc<[u8]>)>>,
 }
 
@@ -63,13 +64,13 @@ impl SharedByTries {
     }
 }
 
-/// A call under way. Dropping it says that its client has left: what it may have taken without anybody knowing is given back.
+/// A running ACQUIREALL. Dropping it undoes any grants whose reply was lost.
 struct AllCall<C: Caller> {
     coordinator: Arc<Coordinator>,
     service: C,
     wanted: Wanted,
     shared: Rc<SharedByTries>,
-    /// The reply to a try was lost, so that it may hold everything.
+    /// An attempt's reply was lost, so the call may hold all keys.
     may_hold: bool,
 }
 
@@ -81,8 +82,8 @@ impl<C: Caller> Drop for AllCall<C> {
 }
 
 impl<C: Caller> AllCall<C> {
-    /// A try has failed. Over several slots, what it took is still being given back by value. The next try gets a new call ID, so that it
-    /// cannot write one of those values again and lose it to a late undo.
+    /// Called after a failed attempt. Across several slots, its grants may still be being undone by value. The next attempt gets a new call
+    /// ID, so that it cannot write the same values and lose them to a late undo.
     fn prepare_next_try(&mut self) {
         if self.coordinator.store.groups(&self.wanted.keys).len() > 1 {
             self.undo_lost_try();
@@ -102,7 +103,7 @@ impl<C: Caller> AllCall<C> {
     }
 }
 
-/// The key that was in the way, granted by its line for a moment. Dropping it gives it to the next.
+/// A short grant of the key that blocked the call. Dropping it hands the key to the next waiter.
 struct Bridge<C: Caller> {
     coordinator: Arc<Coordinator>,
     service: C,
@@ -120,7 +121,7 @@ impl<C: Caller> Drop for Bridge<C> {
     }
 }
 
-/// What one try came to.
+/// The outcome of one attempt.
 enum AllTried {
     All(Vec<Taken>),
     InTheWay { place: usize, is_bridge: bool },
@@ -136,7 +137,7 @@ impl Coordinator {
         args: AcquireAllArgs,
         is_there: impl Fn() -> bool,
     ) -> LockReply {
-        // One lease for all of them: what the strictest of their rules allows.
+        // All keys get the same lease: the shortest that their rules allow.
         let leases = keys.iter().map(|key| self.settings.lease_ms_at(key, &asker.user, args.ttl_ms));
         let lease_ms = leases.min().unwrap_or_else(|| self.settings.lease_ms(args.ttl_ms));
         let by = asker.by();
@@ -160,7 +161,7 @@ impl Coordinator {
         let wait_ms = args.wait_ms.min(self.settings.max_wait_ms.get());
         let deadline = (wait_ms > 0).then(|| self.now().plus_ms(wait_ms));
         let (owner, call, level) = (args.owner.clone(), self.next_call(), args.level.unwrap_or_default());
-        // In the order of their names, whichever way they were given.
+        // Sort by name, so that all calls take keys in the same order.
         let mut order: Vec<usize> = (0..keys.len()).collect();
         order.sort_by(|a, b| keys[*a].name.cmp(&keys[*b].name));
         let sorted: Arc<[LockKey]> = order.iter().map(|place| keys[*place].clone()).collect();
@@ -173,7 +174,7 @@ impl Coordinator {
             let work = self.clone().try_all(asker, all.wanted.clone(), all.shared.clone());
             match Detached::new(&self.errands, work).await {
                 AllTried::All(taken) => {
-                    // Its value is another now.
+                    // The script has replaced the provisional value, so there is nothing to undo.
                     if let Some(bridge) = &mut bridge {
                         bridge.is_kept = true;
                     }
@@ -196,8 +197,11 @@ impl Coordinator {
                         continue;
                     }
                     pauses = 0;
-                    // The next in its line need not wait until this call has it all.
-                    drop(bridge.take());
+                    // Release the provisional hold before waiting, so that it does not block its own queue.
+                    match &mut bridge {
+                        Some(bridge) if injected_bug("keep-provisional-hold") => bridge.is_kept = true,
+                        _ => drop(bridge.take()),
+                    }
                     let Some(left_ms) = deadline.map(|deadline| deadline.since_us(self.now()) / 1000) else {
                         return LockReply::Nil;
                     };
@@ -224,7 +228,7 @@ impl Coordinator {
         }
     }
 
-    /// The call has taken all of its keys: the answer, their fences in the order in which it named them (`order` says where each belongs).
+    /// Confirms and records the grants. Replies with the fences in the client's key order, which `order` gives.
     async fn has_all<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -258,7 +262,7 @@ impl Coordinator {
         LockReply::Array(fences)
     }
 
-    /// Whether the call goes on after so many failures in a row, of which `error` is the last.
+    /// Whether to retry after `failures` consecutive failures, of which `error` is the last.
     fn tries_all_again(&self, error: &StoreError, failures: u32, deadline: Option<Moment>) -> bool {
         match deadline {
             Some(deadline) => {
@@ -269,8 +273,8 @@ impl Coordinator {
         }
     }
 
-    /// Waits in the line before the key that is in the way; `Ok(None)` where the owner has it by another call of his. The error is
-    /// the answer.
+    /// Queues for a provisional hold on the blocking key. Returns `Ok(None)` if the owner already holds it through another call. The error
+    /// is the call's final reply.
     async fn cross<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -307,8 +311,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the step once. The future is to be read to its end also when nobody waits for it any more; what it took is given back
-    /// then.
+    /// Sends one attempt. The future must run to completion even if the call is dropped, and then undoes its grants.
     fn try_all<C: Caller>(
         self: Arc<Self>,
         asker: &Asker<C>,
@@ -325,7 +328,7 @@ impl Coordinator {
                     for (key, taken) in keys.iter().zip(&mut taken) {
                         taken.is_new = !self.was_held(key, taken, &shared);
                     }
-                    if shared.has_left.get() {
+                    if shared.has_left.get() && !injected_bug("keep-abandoned-acquire-all") {
                         self.give_all_back(&wanted, &taken, &service);
                     }
                     for key in keys.iter() {
@@ -344,8 +347,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes all keys, or none. Where they are in several slots there is no step for all of them: they are taken one slot after the other, in the
-    /// order that all such calls keep, as bridges; and only when all have been found held once more are they the owner's.
+    /// Takes all keys or none. Keys in several cluster slots cannot share a script, so a first pass takes them slot by slot in the global
+    /// order, as provisional holds. A second pass turns those into real holds.
     async fn take_in_order<C: Caller>(
         self: &Arc<Self>,
         caller: &C,
@@ -374,7 +377,7 @@ impl Coordinator {
                 let why = match outcome {
                     Ok(AllAcquired::Granted(taken)) => {
                         for (place, mut taken) in places.iter().zip(taken) {
-                            // The first pass leaves a bridge from a queue to its `Bridge`; the last one takes it over.
+                            // The first pass leaves a queued grant to its `ProvisionalHold`; the last pass takes it over.
                             taken.is_new |= is_last_pass && !self.was_held(&keys[*place], &taken, shared);
                             all[*place] = Some(taken);
                         }
@@ -414,14 +417,14 @@ impl Coordinator {
         taken
     }
 
-    /// Whether the owner held the lock before this call. A bridge does not count, nor does a grant that is being given back.
+    /// Whether the owner held the lock before this call. Provisional holds and grants that are being undone do not count.
     fn was_held(&self, key: &LockKey, taken: &Taken, shared: &SharedByTries) -> bool {
         let Some(before) = taken.before.as_ref().filter(|_| !taken.is_new) else { return false };
         let is_bridge = shared.was_bridge(before) || Fields::read(before).is_some_and(|fields| fields.meta == BRIDGE);
         !is_bridge && !self.shards.read(key, |line| line.is_giving_back(before)).unwrap_or(false)
     }
 
-    /// As [`Coordinator::confirmed_by_replicas`], for all that a step took.
+    /// Like [`Self::confirm_grant`], for all grants of one attempt.
     async fn all_replicated<C: Caller>(&self, wanted: &Wanted, taken: &[Taken], service: &C) -> Result<(), String> {
         self.others_know_fences().await;
         if self.settings.replicas == Replicas::NotAsked {
@@ -443,14 +446,14 @@ impl Coordinator {
         }
     }
 
-    /// Takes a grant back by its whole value, and hands the key to the next.
+    /// Undoes a grant by its full value, and hands the key to the next waiter.
     fn give_back<C: Caller>(self: &Arc<Self>, key: &LockKey, value: Arc<[u8]>, lease_ms: u64, service: &C) {
         let fed = self.shards.feed_always(key, Event::GivesBack { value, lease_ms }, self.now());
         self.carry_out(fed, key, service);
     }
 
-    /// Nobody knows what a step did whose reply was lost. Once the upstream answers, what names the call is given back; after its
-    /// lease there is nothing left to give.
+    /// Cleans up after a lost reply: undoes every key whose value names the call. Retries until the upstream responds or the lease has
+    /// expired.
     async fn clear_up<C: Caller>(self: &Arc<Self>, service: &C, wanted: &Wanted) {
         let until = self.now().plus_ms(wanted.lease_ms);
         for key in wanted.keys.iter() {
@@ -471,28 +474,29 @@ impl Coordinator {
                         failures += 1;
                         self.pause(failures, Some(until)).await;
                     }
-                    // The key is no lock any more.
+                    // The key holds data instead of a lock.
                     Err(_) => break,
                 }
             }
         }
     }
 
-    /// A pause that doubles with every failure, and does not outlast `deadline`.
+    /// Sleeps with exponential backoff, but not beyond `deadline`.
     pub(super) async fn pause(&self, failures: u32, deadline: Option<Moment>) {
         let doubled = self.settings.retry_base_ms.saturating_mul(1 << failures.saturating_sub(1).min(20));
         let at = self.now().plus_ms(doubled.clamp(1, self.settings.retry_max_ms.max(1)));
         self.sleep_until(deadline.map_or(at, |deadline| deadline.min(at))).await;
     }
 
-    /// `LOCK.RELEASEALL`: how many were released. The first error is the answer; the other keys are released all the same.
+    /// `LOCK.RELEASEALL`: returns the number of locks released, or the first error. An error does not stop the other releases.
     pub(super) async fn release_all<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
         keys: Vec<LockKey>,
         owner: OwnerId,
     ) -> LockReply {
-        let releases = keys.into_iter().map(|key| self.release(asker, key, owner.clone(), None));
+        let count = if injected_bug("release-all-skips-keys") { 2 } else { keys.len() };
+        let releases = keys.into_iter().take(count).map(|key| self.release(asker, key, owner.clone(), None));
         let replies = join_all(releases).await;
         let error = replies.iter().find(|reply| matches!(reply, LockReply::Error(_)));
         let released = replies.iter().filter(|reply| **reply == LockReply::Integer(1)).count();
@@ -500,7 +504,7 @@ impl Coordinator {
     }
 }
 
-/// Runs all of them side by side; what they came to, in their order.
+/// Runs the futures concurrently and returns their outputs in order.
 pub(super) async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let mut running: Vec<RunningFuture<F>> =
         futures.into_iter().map(|future| RunningFuture::On(Box::pin(future))).collect();
@@ -524,7 +528,7 @@ pub(super) async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) ->
     running.into_iter().filter_map(outcome).collect()
 }
 
-/// One of several futures.
+/// The state of one future in [`join_all`].
 enum RunningFuture<F: Future> {
     On(Pin<Box<F>>),
     Done(F::Output),
@@ -537,7 +541,7 @@ fn not_granted(error: StoreError) -> LockReply {
     })
 }
 
-/// A call that does not wait asks again only to learn what came of a try whose reply was lost.
+/// A non-waiting call retries only to learn the outcome of an attempt whose reply was lost.
 fn has_to_know(error: &StoreError, failures: u32) -> bool {
     matches!(error, StoreError::Call(CallError::Lost(_))) && failures < LOST_TRIES_MAX
 }

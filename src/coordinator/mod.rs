@@ -1,9 +1,9 @@
-//! Carries out what the lines decide: one coordinator for all workers of the process. It brings the pure state machine its clock,
-//! its scripts and its clients.
+//! The lock service: executes the decisions of the wait queues, and connects them to the clock, the scripts and the clients. One instance
+//! serves all workers.
 //!
-//! A held lock that nobody waits for costs nothing here but a note for the statistics. A call is a future that its session awaits; dropping the future means that
-//! the client has left, and is safe at any moment. Whoever feeds an event to a line carries out what follows, on his own links; what
-//! concerns a call of another worker reaches it by its door.
+//! A held lock without waiters costs only one statistics record. A call is a future that its session awaits. Dropping it is safe at any
+//! moment and means that the client disconnected. The task that feeds an event to a queue executes the effects on its own links. A call on
+//! another worker is notified through its slot.
 
 mod acquire;
 mod batch;
@@ -105,27 +105,27 @@ use shards::Shards;
 use stats::Stats;
 use watched_keys::WatchedKeys;
 
-/// Who asks, and how the upstream is reached for him. Cheap to make for each command.
+/// The client's identity and upstream links for one command. Cheap to create.
 #[derive(Clone)]
 pub struct Asker<C> {
     /// The session's logical database.
     pub db: Db,
-    /// Lockgate's id of the client.
+    /// Lockgate's client ID.
     pub session: u64,
-    /// Who he is to the upstream, for rules that are only for some.
+    /// The upstream user name, for per-user rules and limits.
     pub user: Arc<[u8]>,
-    /// The link under the client's own identity, in his database: the upstream's ACL decides what he may.
+    /// The link with the client's identity and database, so the upstream's ACL applies.
     pub caller: C,
-    /// The link for Lockgate's own work, in the same database.
+    /// The link with Lockgate's own identity, in the same database.
     pub service: C,
-    /// The locks that are renewed over its connection.
+    /// The locks renewed for this connection.
     pub keepalives: Keepalives,
-    /// Who says which locks may be listed for it.
+    /// Decides which locks the client may list.
     pub judge: Judge,
 }
 
 impl<C> Asker<C> {
-    /// Who asks, for what is told of it afterwards.
+    /// The client's identity for events and the audit log.
     pub fn by(&self) -> By {
         By { session: self.session, user: self.user.clone() }
     }
@@ -143,12 +143,12 @@ pub struct Coordinator {
     deadlocks: Deadlocks,
     errands: Arc<Errands>,
     untold: Untold,
-    /// How far ahead of the upstream's clock the other nodes know fences to run, in µs.
+    /// The fence offset (lead over the upstream's clock, in µs) that the other nodes are known to have received.
     ahead_known_us: AtomicU64,
     fallback: Fallback,
     fit: Fit,
     last_call: AtomicU64,
-    /// Calls that were refused for want of rights.
+    /// Calls refused for lack of permissions.
     denied: AtomicU64,
     origin: Instant,
     watched_keys: WatchedKeys,
@@ -158,28 +158,27 @@ pub struct Coordinator {
     configured: Configured,
     handed_on: HandedOn,
     shadow: Shadow,
-    /// The same, Unix time in µs.
+    /// The start time as Unix time in µs.
     origin_us: u64,
 }
 
-/// What is said of a key that cannot be a lock.
+/// The error reply for a key with the reserved prefix.
 pub const OWN_KEYS: &str = "ERR keys that begin with 'lockgate:' are reserved and cannot be locks";
 
-/// Locks that are renewed may keep so many times what calls that wait may.
+/// Renewed locks may use this multiple of the memory limit for waiting calls.
 const RENEWED_PER_WAITING: u64 = 16;
 
 fn renewed_bytes_max(waiting_bytes: u64) -> u64 {
     waiting_bytes.saturating_mul(RENEWED_PER_WAITING)
 }
 
-/// EXTEND compares before it sets, so that a lost reply may be asked for again, so often. Each try can take the reply timeout.
+/// EXTEND compares before it writes, so it can be retried after a lost reply. Each attempt can take the full reply timeout.
 const EXTEND_TRIES_MAX: u32 = 2;
 
 impl Coordinator {
-    /// An engine nobody has asked anything yet.
     pub fn new(settings: LockSettings) -> Arc<Self> {
         let now_us = settings.clock.unix_us();
-        // Nothing in a name may end the field of the value that it stands in.
+        // A control character in the node name could end its field in a lock value.
         let node: String = settings.node.chars().filter(|letter| !letter.is_control()).collect();
         let store = Store::new(node.as_str().into(), settings.clock.clone(), settings.queue_kept_ms())
             .with_layout(settings.layout);
@@ -224,15 +223,14 @@ impl Coordinator {
         })
     }
 
-    /// Runs one `LOCK.*` command of a session. Dropping the future means that the client has left, or was unblocked: safe at any
-    /// moment, nothing leaks. To be awaited inside a `LocalSet`.
+    /// Runs one `LOCK.*` command. Must be awaited inside a `LocalSet`. Cancel-safe: dropping the future means that the client disconnected
+    /// or was unblocked.
     pub async fn run<C: Caller>(self: &Arc<Self>, asker: &Asker<C>, command: LockCommand) -> LockReply {
         self.run_while(asker, command, || true).await
     }
 
-    /// As [`Coordinator::run`]; `is_there` is asked at the moment a grant becomes the answer. If the client has left by then the
-    /// answer is nil, and the grant, known by its whole value, goes on to the next: never to be undone by owner and fence, which
-    /// the owner's call on his new connection may share.
+    /// Like [`Self::run`], but checks `is_connected` just before returning a grant. If the client has disconnected, the reply is nil and
+    /// the grant is undone by its full value. Owner and fence would not do, because the owner's call on a new connection may share them.
     pub async fn run_while<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -250,7 +248,7 @@ impl Coordinator {
         reply
     }
 
-    /// The error line for a command that no user may run now.
+    /// Returns an error reply if no user may run `command` at the moment.
     fn refusal(&self, command: &LockCommand) -> Option<String> {
         if command.keys().iter().any(|key| companion::is_own(key)) {
             return Some(OWN_KEYS.into());
@@ -266,7 +264,7 @@ impl Coordinator {
         None
     }
 
-    /// The error line for a call at a higher level than its user may ask for.
+    /// Returns an error reply if the call's priority exceeds its user's limit.
     fn is_too_urgent(&self, user: &[u8], command: &LockCommand) -> Option<String> {
         let most = self.settings.users.limits(user).level_max?;
         (command.level()? > most).then(|| {
@@ -275,7 +273,7 @@ impl Coordinator {
         })
     }
 
-    /// The audit is full, or broken, and nothing is to be done without it.
+    /// Whether the audit log is full or broken, and configured to block lock changes.
     fn cannot_be_audited(&self) -> bool {
         self.events.audit().is_some_and(|audit| audit.refuses())
     }
@@ -298,7 +296,7 @@ impl Coordinator {
         tokio::select! {
             biased;
             reply = self.serve(asker, command, is_there) => reply,
-            // The call is dropped, as if its client had left.
+            // Drops the call, as if its client had disconnected.
             misfit = self.fit.turns_bad() => LockReply::Error(unavailable::line(misfit)),
         }
     }
@@ -313,7 +311,7 @@ impl Coordinator {
             LockCommand::Acquire(args) => {
                 self.acquire(asker, LockKey::at(asker.db, args.key.clone()), args, is_there).await
             }
-            // On the heap, so that a waiting acquire does not keep room for them.
+            // Boxed, so that these futures do not enlarge that of a waiting acquire.
             command => Box::pin(self.serve_other(asker, command.clone(), is_there)).await,
         }
     }
@@ -331,7 +329,7 @@ impl Coordinator {
             LockCommand::Extend { key, owner, ttl_ms, fence } => {
                 self.extend(asker, at(key), owner, ttl_ms, fence).await
             }
-            // On the heap: those above are called often, and are small without these.
+            // Boxed, to keep the future small for the frequent commands above.
             LockCommand::Transfer(args) => Box::pin(self.transfer(asker, at(args.key.clone()), args)).await,
             LockCommand::Info { key } => Box::pin(self.info(asker, at(key))).await,
             LockCommand::Position { key, owner } => Box::pin(self.position(asker, at(key), owner)).await,
@@ -357,7 +355,7 @@ impl Coordinator {
         }
     }
 
-    /// Calls that come from now on are served by these limits. Lines that stand take the new `max_queue` too.
+    /// Applies `limits` to new calls. Existing queues also get the new `max_queue`.
     pub fn change_limits(&self, limits: &LockLimits) {
         self.settings.default_ttl_ms.set(limits.default_ttl_ms);
         self.settings.max_ttl_ms.set(limits.max_ttl_ms);
@@ -365,15 +363,14 @@ impl Coordinator {
         self.settings.max_wait_ms.set(limits.max_wait_ms);
         self.settings.owner_max.set(limits.owner_max);
         self.settings.meta_max.set(limits.meta_max);
-        // Queues outlive the longest wait that may have begun.
+        // Upstream queues must outlive the longest wait that may have started.
         self.store.keep_queues(self.settings.queue_kept_ms());
         let waiting_max = usize::try_from(limits.max_queue).unwrap_or(usize::MAX);
         self.keepalives.keeps_at_most(renewed_bytes_max(limits.waiting_bytes));
         self.shards.change_rules(waiting_max, limits.waiting_bytes, limits.promote_after_ms.saturating_mul(1000));
     }
 
-    /// Other rules, or another mode, count for calls that begin now. Where nobody is to wait any more, those that do are told nil;
-    /// what is held stays, and is renewed and released as before.
+    /// Applies new rules and mode to new calls. If waiting is disabled, current waiters get nil. Held locks are still renewed and released.
     pub fn change_rules(&self, rules: Rules) {
         let (before, now, may_wait) = (self.mode(), rules.general_mode(), rules.let_wait());
         self.settings.lock_keys.replace(rules);
@@ -385,12 +382,11 @@ impl Coordinator {
         }
     }
 
-    /// Whether a `SET NX` whose queue cannot be kept passes as the plain command from here on.
+    /// Sets whether a `SET NX` that cannot be queued is forwarded as the plain command.
     pub fn falls_back(&self, is_allowed: bool) {
         self.fallback.allow(is_allowed);
     }
 
-    /// What is done about deadlocks from here on, and whose call is ended.
     pub fn treats_deadlocks(&self, mode: DeadlockMode, victim: VictimPolicy) {
         self.deadlocks.change(mode, victim);
         if !self.deadlocks.counts_locks() {
@@ -398,68 +394,65 @@ impl Coordinator {
         }
     }
 
-    /// How much of Lockgate is at work for the locks.
+    /// The global mode: on, shadow or off.
     pub fn mode(&self) -> Mode {
         self.settings.lock_keys.general_mode()
     }
 
-    /// What happens to locks, and who listens.
     pub fn events(&self) -> &Arc<Events> {
         &self.events
     }
 
-    /// Whether the node of that name is known to be there.
+    /// Whether a peer with this ID is alive.
     pub fn knows_node(&self, name: &str) -> bool {
         self.nodes.names().contains(name)
     }
 
-    /// Where this node's clients connect, as it tells the others.
+    /// The client address that this node announces to its peers.
     pub fn address(&self) -> &str {
         &self.settings.address
     }
 
-    /// After which silence a node counts as gone, in ms.
     pub fn node_timeout_ms(&self) -> u64 {
         self.settings.node_timeout_ms
     }
 
-    /// The other nodes that are there: their names, and where their clients connect.
+    /// The IDs and client addresses of the live peers.
     pub fn other_nodes(&self) -> Vec<(String, String)> {
         self.nodes.peers().into_iter().map(|(id, peer)| (id.to_string(), peer.address.to_string())).collect()
     }
 
-    /// This node's name.
+    /// This node's ID.
     pub fn node(&self) -> &str {
         self.store.node()
     }
 
-    /// Which keys are lock keys, and what holds for them.
+    /// The `[[lock_keys]]` rules.
     pub fn lock_keys(&self) -> &LockKeys {
         &self.settings.lock_keys
     }
 
-    /// What single users may take.
     pub fn user_limits(&self) -> &UserLimits {
         &self.settings.users
     }
 
-    /// `true` where a rule takes the key for a lock by its name.
+    /// Whether a rule matches the key's name.
     pub fn is_lock_key(&self, key: &LockKey) -> bool {
         self.settings.lock_keys.matches(&key.name)
     }
 
-    /// What `key` holds, for its asker; `None` where nobody holds it, or nobody can tell.
+    /// The lock's value, read with the client's identity. `None` if the lock is free or the read fails.
     pub async fn value_of<C: Caller>(&self, asker: &Asker<C>, key: &LockKey) -> Option<Arc<[u8]>> {
         self.store.look(&asker.caller, key, true).await.ok()?.map(|held| held.value)
     }
 
-    /// The key may have changed around us: looked at once if anybody waits for it.
+    /// Reports that the key may have changed. If it has waiters, it is read immediately.
     pub fn hint(&self, key: &LockKey) {
         self.shards.tell(key, Event::Hint, self.now());
     }
 
-    /// A link to the master was dialled, whose clock said `time_us` (Unix time in µs) if it tells: it may have begun anew, so fences go
-    /// on above all that this node has seen, and above that time.
+    /// Handles a new connection to the master, whose clock showed `time_us` (Unix time in µs). The server may have restarted, so fences
+    /// continue above that time and above all that this node has seen.
     pub fn met_master_again(&self, time_us: Option<u64>) {
         if let Some(time_us) = time_us {
             self.store.met_time(time_us);
@@ -467,30 +460,30 @@ impl Coordinator {
         self.store.met_master(self.store.upstream_us(), false);
     }
 
-    /// No new waits; every waiting call is answered `-UNAVAILABLE shutting down`.
+    /// Refuses new waits, and answers every waiting call with `-UNAVAILABLE shutting down`.
     pub fn shut_down(&self) {
         self.shards.close(self.now());
     }
 
-    /// Resolves when nothing is under way that no session waits for: ephemeral locks are released, grants that met nobody are given
-    /// back. The workers' `LocalSet`s have to go on running meanwhile.
+    /// Resolves when all background work has finished, such as releasing ephemeral locks and undoing undelivered grants. The workers'
+    /// `LocalSet`s must keep running meanwhile.
     pub async fn settled(&self) {
         loop {
             self.errands.all_done().await;
             if !self.shards.have_work() {
                 return;
             }
-            // A line's timer sends what is due; it has been woken.
+            // The queue's timer has been woken and will send the pending work.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
-    /// How many keys have a line just now: somebody waits for them, is kept in mind, or has a script under way.
+    /// The number of keys with waiters, a reserved position or a script in flight.
     pub fn lines(&self) -> usize {
         self.shards.len()
     }
 
-    /// What is kept for calls and connections; nothing where none are left.
+    /// Describes the resources still held for calls and connections. Must be empty once they have all ended.
     #[cfg(test)]
     pub fn left_over(&self) -> Vec<String> {
         let kept = [
@@ -522,7 +515,7 @@ impl Coordinator {
             if left_ms == 0 {
                 return LockReply::Integer(0);
             }
-            // Of another hold that has begun since nothing is known here.
+            // Pin the fence, because the remaining time was computed for this hold only.
             (lease_ms, fence) = (lease_ms.min(left_ms), fence.or(Fields::read(&held.value).map(|fields| fields.fence)));
         }
         let (coordinator, caller, service) = (self.clone(), asker.caller.clone(), asker.service.clone());
@@ -543,7 +536,7 @@ impl Coordinator {
                     if coordinator.events.is_wanted() {
                         coordinator.holds.by_expiry.extended(&key, coordinator.now().plus_ms(lease_ms));
                     }
-                    // Who renews it has reckoned with another lease.
+                    // The renewal timer was scheduled for the previous lease.
                     coordinator.keepalives.is_to_be_looked_at(&key, owner.as_bytes());
                     coordinator.fed(&key, Event::Extended { lease_ms }, &service);
                 }
@@ -559,7 +552,7 @@ impl Coordinator {
         }
     }
 
-    /// Who holds the key, as the client may see it. A free key that somebody waits for is handed over at once.
+    /// Reads the lock with the client's identity. A free key with waiters is handed over immediately.
     async fn look<C: Caller>(&self, asker: &Asker<C>, key: &LockKey) -> Result<Option<Held>, StoreError> {
         let is_rule_key = self.settings.lock_keys.matches(&key.name);
         let held = self.store.look(&asker.caller, key, is_rule_key).await?;
@@ -569,7 +562,7 @@ impl Coordinator {
         Ok(held)
     }
 
-    /// The same, for a client who is about to change who waits for the key: the upstream's ACL decides whether he may.
+    /// Like `read_lock`, but fails unless the upstream's ACL lets the client modify the key's queue.
     async fn look_to_change<C: Caller>(&self, asker: &Asker<C>, key: &LockKey) -> Result<Option<Held>, StoreError> {
         let is_rule_key = self.settings.lock_keys.matches(&key.name);
         let held = self.store.look_to_change(&asker.caller, key, is_rule_key).await?;
@@ -579,11 +572,11 @@ impl Coordinator {
         Ok(held)
     }
 
-    /// For how many ms the lock may still be held whose value this is; `None` where that has no end.
+    /// The time in ms until the hold with this `value` reaches `max_hold`. `None` if there is no limit or its start is unknown.
     pub(super) fn left_to_hold(&self, key: &LockKey, user: &[u8], value: &[u8]) -> Option<u64> {
         let most_ms = self.settings.hold_max_ms(key, user)?;
         let now = self.now();
-        // A plain value does not tell since when it stands; who has seen it begin knows.
+        // A `SET NX` value has no timestamp, so only the granting node knows its start.
         let since_ms = match Fields::read(value) {
             Some(fields) => fields.acquired_at_ms,
             None => self.unix_us_at(self.holds.by_key.since(key, now)?) / 1000,
@@ -591,7 +584,7 @@ impl Coordinator {
         Some(since_ms.saturating_add(most_ms).saturating_sub(self.unix_us_at(now) / 1000).min(most_ms))
     }
 
-    /// Another server may be the master by now: the upstream is asked.
+    /// Makes the watch link check whether the master has changed.
     pub fn doubts_master(&self) {
         self.store.master_doubted.notify_one();
     }
@@ -600,7 +593,7 @@ impl Coordinator {
         CallId(self.last_call.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Unix time in ms, as the lock engine has it.
+    /// Unix time in ms, from the injected clock.
     pub fn unix_ms(&self) -> u64 {
         self.unix_us() / 1000
     }
@@ -609,7 +602,7 @@ impl Coordinator {
         self.settings.clock.unix_us()
     }
 
-    /// That moment as Unix time in µs; grows steadily, whatever becomes of the system's clock.
+    /// Converts `at` to Unix time in µs. Monotonic even if the system clock changes.
     fn unix_us_at(&self, at: Moment) -> u64 {
         self.origin_us.saturating_add(at.0)
     }
@@ -639,7 +632,6 @@ impl Coordinator {
 }
 
 impl StoreError {
-    /// The whole error line for a client.
     fn into_line(self) -> String {
         match self {
             StoreError::Call(error) => unavailable::because(error, Upshot::TryAgain),
@@ -647,7 +639,7 @@ impl StoreError {
         }
     }
 
-    /// The upstream will answer otherwise soon: it is loading, failing over, or busy.
+    /// Whether a retry may succeed soon: the upstream is loading, failing over or busy.
     fn passes(&self) -> bool {
         const PASSING: [&str; 8] =
             ["LOADING", "READONLY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "MISCONF", "NOREPLICAS"];
@@ -665,7 +657,7 @@ impl StoreError {
     }
 }
 
-/// The owner that a lock's value names: its first field, or, in any other form, the value as it stands.
+/// The owner in a lock value: the first field of a `LOCK.*` value, or the whole value otherwise.
 fn holder(value: &[u8]) -> &[u8] {
     Fields::read(value).map_or(value, |fields| fields.owner)
 }

@@ -1,10 +1,9 @@
-//! Which other nodes are there. A node that has just begun to hear the others announces itself on `lockgate:nodes`, and each that
-//! hears it answers on its own channel. While at least two know of one another each tells with every heartbeat that it lives, and
-//! whoever has been silent for the node timeout is taken for dead. A node alone says nothing once it has heard its own announcement.
-//! Nothing is kept upstream for all that.
+//! Node membership. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies on that node's own channel. Nodes
+//! with peers send heartbeats, and a peer that is silent for the node timeout is declared dead. A lone node sends nothing once it has
+//! received its own announcement. No membership state is stored upstream.
 //!
-//! Another node counts as there only once it has answered to this node's present hearing, and from then on only what it sent later
-//! does: whoever recorded messages cannot bring a dead node back, send a living one away, or ask something twice.
+//! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
+//! replayed message cannot revive a dead node, remove a live one or repeat a request.
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
@@ -19,126 +18,115 @@ use super::presence::{Load, Peer, SaidByNode, presence};
 use super::seal::{Addressee, Letter, Seal, Unsealed};
 use crate::domain::{FastMap, Moment};
 
-/// Where nodes tell of themselves.
+/// The channel for announcements and heartbeats.
 pub const CHANNEL: &[u8] = b"lockgate:nodes";
 
-/// More nodes on one upstream are not heeded.
+/// Most peers. Further nodes are ignored.
 const NODES_MAX: usize = 256;
-/// A longer name is no node's.
+/// The longest valid node ID, in bytes.
 const NAME_MAX: usize = 256;
-/// That somebody speaks under another seal is said so often, in ms.
+/// Least time between log lines about messages with an invalid MAC, in ms.
 const STRANGER_SAID_EVERY_MS: u64 = 60_000;
 
-/// This node, as the others know it.
+/// This node's identity and timing settings.
 #[derive(Debug)]
 pub struct Me {
-    /// Its name.
     pub id: Arc<str>,
-    /// Tells it from an earlier life under the same name; grows from one to the next.
+    /// Distinguishes restarts under the same ID. Increases with each restart.
     pub instance: u64,
-    /// When it began, Unix time in ms.
+    /// Unix time in ms.
     pub started_at_ms: u64,
-    /// Where its clients connect.
+    /// The address that clients connect to.
     pub address: Arc<str>,
-    /// How often it tells that it lives.
     pub heartbeat_ms: u64,
-    /// After which silence a node counts as dead.
+    /// A peer that is silent for this long is declared dead.
     pub timeout_ms: u64,
 }
 
-/// What there is to do for the one who cleans up.
+/// The input for the housekeeping task's decisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Duty {
-    /// There are other nodes.
     pub has_peers: bool,
-    /// One of them leads.
     pub is_led: bool,
-    /// This node leads.
     pub leads: bool,
-    /// Something may have been left over by a node that is gone.
+    /// A dead node may have left registrations behind.
     pub must_clean: bool,
 }
 
-/// This node among the others.
+/// This node's view of its peers and of the leader.
 #[derive(Debug)]
 pub struct Nodes {
     pub me: Me,
     circle: Mutex<Circle>,
     seal: Seal,
     last_number: AtomicU64,
-    /// Questions to the others, and what is to be sent.
     pub talk: Talk,
-    /// Rings when the one who cleans up has something to do.
+    /// Wakes the housekeeping task.
     pub duty: Notify,
     is_leaving: AtomicBool,
-    /// Rings when this node is about to leave.
+    /// Notified when this node starts to shut down.
     pub leaves: Notify,
     must_speak: AtomicBool,
     is_in_use: AtomicBool,
-    /// Another node is to lead.
+    /// This node has been asked to give up leadership.
     must_elect: AtomicBool,
-    /// The namesake that was last complained about.
+    /// The run ID of the last node that was logged for having this node's ID.
     namesake: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Circle {
     peers: FastMap<Arc<str>, Peer>,
-    /// Those who were there and are so no more, by name and life, with the number of their last message:
-    /// what they sent up to then may have been recorded. When it is full, a new hearing makes all of that void.
+    /// The last sequence number of each departed peer, by ID and run ID, to reject replays. When the map is full, it is cleared and
+    /// `subscription_id` changes, which invalidates all earlier messages.
     gone: FastMap<(Arc<str>, u64), u64>,
     lost: LostNodes,
-    /// Names the present subscription, and only grows: whoever wants to be known has to say it.
+    /// Identifies the current subscription, and only increases. An introduction must quote it.
     hearing: u64,
-    /// Since when this node hears the others without a gap.
+    /// The start of the current uninterrupted subscription.
     hears_since: Option<Moment>,
-    /// How often this node has introduced itself to others since.
+    /// The start of the current rate-limit window, and the number of introductions in it.
     introduced: (Moment, usize),
-    /// When a message under another seal was heard, and when that was said.
+    /// When a message last failed verification, and when that was last logged.
     stranger: Option<(Moment, Moment)>,
-    /// When what it said of itself last came back to it.
+    /// When this node last received its own message.
     echoed: Option<Moment>,
-    /// It has not heard itself since it subscribed, or since it took another node for dead.
+    /// This node has not received its own message since it subscribed or declared a peer dead.
     must_announce: bool,
-    /// Until when the lock on leading is surely its own, and since when.
+    /// The end and the start of this node's leadership.
     leads: Option<(Moment, Moment)>,
     must_clean: bool,
-    /// What nodes that are long gone may have left has not been looked for yet. That has time until there are others, or somebody
-    /// uses this one.
+    /// The cleanup after startup is still pending. It waits until there are peers or locks are used.
     has_to_look_once: bool,
-    /// Those who want leftovers removed now.
+    /// Pending `LOCK.CLEANUP` calls.
     clean_ups: Vec<oneshot::Sender<Result<u64, String>>>,
 }
 
-/// What a message of a node calls for.
+/// What the caller must do after a node message.
 #[derive(Debug, PartialEq, Eq)]
 pub enum News<'a> {
-    /// Nothing.
     None,
-    /// Its sender is to hear of this node.
+    /// Send an introduction to the sender.
     Introduce(Introduction),
-    /// It is a question or an answer of a node that is there.
+    /// Handle an RPC request or response from a live peer.
     Talk {
-        /// Who sent it.
         from: &'a str,
-        /// What it says.
         body: &'a [u8],
     },
 }
 
-/// To whom this node introduces itself.
+/// The recipient of an introduction.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Introduction {
-    /// The other's name.
+    /// The recipient's node ID.
     pub to: Arc<str>,
-    /// Its hearing, as it told.
+    /// The subscription ID that the recipient announced.
     hearing: u64,
-    /// This node knows it; if not, it is to introduce itself as well.
+    /// If `false`, the recipient must introduce itself in return.
     knows: bool,
 }
 
 impl Nodes {
-    /// A node that has not heard of any other.
     pub fn new(me: Me, seal: Seal) -> Self {
         let circle = Circle {
             peers: FastMap::default(),
@@ -172,36 +160,36 @@ impl Nodes {
         }
     }
 
-    // ---- What this node says. To be sent in the order in which it was made.
+    // Outgoing messages. They must be published in the order of their creation.
 
-    /// What it tells everybody of itself, with `word` being `alive` or `bye`.
+    /// Builds a signed broadcast; `kind` is `alive` or `bye`.
     pub fn presence(&self, word: &str, load: Load, now: Moment) -> Vec<u8> {
-        let leads = self.lock().leads(now);
-        self.seal(None, &presence(&self.me, word, load, leads, false))
+        let leads = self.lock().is_leader(now);
+        self.sign(None, &presence(&self.me, word, load, leads, false))
     }
 
-    /// What it tells another node of itself.
+    /// Builds a signed introduction for one node.
     pub fn introduce(&self, whom: &Introduction, load: Load, now: Moment) -> Vec<u8> {
-        let leads = self.lock().leads(now);
+        let leads = self.lock().is_leader(now);
         let to = Addressee { id: &whom.to, hearing: whom.hearing };
-        self.seal(Some(to), &presence(&self.me, "meet", load, leads, whom.knows))
+        self.sign(Some(to), &presence(&self.me, "meet", load, leads, whom.knows))
     }
 
-    /// A question or an answer to another node; `None` where that one is not there.
+    /// Signs an RPC message for the peer `to`. `None` if that peer is not alive.
     pub fn tell(&self, to: &str, body: &[u8]) -> Option<Vec<u8>> {
         let hearing = self.lock().peers.get(to)?.hearing;
-        Some(self.seal(Some(Addressee { id: to, hearing }), body))
+        Some(self.sign(Some(Addressee { id: to, hearing }), body))
     }
 
-    fn seal(&self, to: Option<Addressee<'_>>, body: &[u8]) -> Vec<u8> {
+    fn sign(&self, to: Option<Addressee<'_>>, body: &[u8]) -> Vec<u8> {
         let hearing = self.lock().hearing;
         let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
         self.seal.close(&Letter { from: &self.me.id, instance: self.me.instance, hearing, number, to, body })
     }
 
-    // ---- What it hears.
+    // Incoming messages.
 
-    /// Something was published where this node hears it.
+    /// Verifies and handles a message from one of the node channels.
     pub fn heard<'a>(&self, message: &'a [u8], now: Moment) -> News<'a> {
         let letter = match self.seal.open(message) {
             Ok(letter) => letter,
@@ -228,7 +216,7 @@ impl Nodes {
                     peer.has_sent(&letter, now);
                     News::Talk { from: letter.from, body: letter.body }
                 }
-                // Whoever asks is known, or will be in a moment; a recording of what was asked is not.
+                // The sender has not been introduced yet, or the message is a replay.
                 _ => News::None,
             },
             (None, _) => News::None,
@@ -243,7 +231,7 @@ impl Nodes {
         if known.is_next(letter) {
             let hears_anew = known.hearing != letter.hearing;
             *known = said.peer(letter, now, Some(known));
-            // What it knew of others it has to hear from them again.
+            // A peer that has resubscribed needs a new introduction from every node.
             return if hears_anew { circle.introduces(letter, true, now, &self.me) } else { News::None };
         }
         let is_to_be_met = known.instance == letter.instance && known.number < letter.number;
@@ -254,7 +242,7 @@ impl Nodes {
         let mut circle = self.lock();
         if let Some(peer) = circle.peers.get(letter.from).filter(|peer| peer.is_next(letter)) {
             tracing::info!(node = %letter.from, "a node has left");
-            // Its waiters were told, and what it had registered for them went with them, unless it could not.
+            // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
             circle.must_clean |= peer.load.waiters > 0;
             circle.forgets(letter.from);
             drop(circle);
@@ -263,7 +251,7 @@ impl Nodes {
         News::None
     }
 
-    /// A node speaks to this one, and to its present hearing: it is there.
+    /// Handles an introduction. If it addresses the current subscription, its sender counts as alive.
     fn met<'a>(&self, letter: &Letter<'a>, said: &SaidByNode<'_>, now: Moment) -> News<'a> {
         let mut circle = self.lock();
         if circle.is_recorded(letter) {
@@ -271,7 +259,7 @@ impl Nodes {
         }
         let is_crowded = circle.peers.len() >= NODES_MAX;
         match circle.peers.entry(letter.from.into()) {
-            // An earlier life of it, or a recording.
+            // The message is from an earlier run of the peer, or a replay.
             Entry::Occupied(known) if known.get().instance > letter.instance => return News::None,
             Entry::Occupied(known) if known.get().is_same_life_before(letter) => return News::None,
             Entry::Occupied(mut known) => {
@@ -301,7 +289,7 @@ impl Nodes {
             return News::None;
         }
         if said.word != b"meet" || circle.is_recorded(letter) {
-            // A namesake will answer, a recording of an earlier life will not.
+            // Challenge the sender: a live node with the same ID will reply, but a replay of an earlier run will not.
             return circle.introduces(letter, false, now, &self.me);
         }
         if self.namesake.swap(letter.instance, Ordering::Relaxed) != letter.instance {
@@ -313,7 +301,7 @@ impl Nodes {
         if said.knows() { News::None } else { circle.introduces(letter, true, now, &self.me) }
     }
 
-    /// Somebody publishes where only nodes should, or a node has another secret. Nothing it says is heeded.
+    /// Records and logs a message that failed verification, from a client or from a node with another secret.
     fn heard_a_stranger(&self, why: Unsealed, now: Moment) {
         let mut circle = self.lock();
         let said = circle.stranger.map(|(_, said)| said);
@@ -334,7 +322,7 @@ impl Nodes {
         }
     }
 
-    /// This node is about to subscribe; `now_us` is Unix time in µs. What was meant for it before is not for it any more.
+    /// Starts a new subscription ID, which invalidates messages addressed to the old one. `now_us` is Unix time in µs.
     pub fn subscribes(&self, now_us: u64) {
         let mut circle = self.lock();
         circle.hearing = now_us.max(circle.hearing + 1);
@@ -343,31 +331,30 @@ impl Nodes {
         circle.peers.values_mut().for_each(Peer::is_to_be_met_again);
     }
 
-    /// By how many µs the others' fences run ahead of the upstream's clock, at most.
+    /// The largest lead of any peer's fences over the upstream's clock, in µs.
     pub fn ahead_us(&self) -> u64 {
         self.lock().peers.values().map(|peer| peer.load.ahead_us).max().unwrap_or(0)
     }
 
-    /// The highest fence that the others have seen.
+    /// The highest fence that any peer has seen.
     pub fn fence(&self) -> u64 {
         self.lock().peers.values().map(|peer| peer.load.fence).max().unwrap_or(0)
     }
 
-    /// From now on this node hears what the others say.
+    /// Starts failure detection once the subscription is confirmed.
     pub fn hears(&self, now: Moment) {
         self.lock().hears_since.get_or_insert(now);
     }
 
-    /// From now on it hears nothing. Nobody is taken for dead for what nobody could hear.
+    /// Suspends failure detection until the subscription is restored.
     pub fn is_deaf(&self) {
         let mut circle = self.lock();
         circle.hears_since = None;
         circle.echoed = None;
     }
 
-    /// Takes those for dead who were silent for the node timeout when the upstream was asked something, at `asked`, whose answer has
-    /// been heard by now: what they had said before that has been heard as well, however long this node itself stood still.
-    /// Whether there were any.
+    /// Declares dead the peers that had been silent for the node timeout at `sent_at`, and returns whether there were any. `sent_at` is the
+    /// send time of a request that the upstream has answered, so all earlier messages have been read, even if this node was paused.
     pub fn judge(&self, asked: Moment) -> bool {
         let mut circle = self.lock();
         let Some(since) = circle.hears_since else { return false };
@@ -397,19 +384,19 @@ impl Nodes {
         self.lock().lost.count(now)
     }
 
-    /// When the next node will have been silent for too long, if it stays so.
+    /// The earliest time at which a peer times out if it stays silent.
     pub fn judged_at(&self) -> Option<Moment> {
         let circle = self.lock();
         let since = circle.hears_since?;
         circle.peers.values().map(|peer| peer.heard.max(since).plus_ms(self.me.timeout_ms)).min()
     }
 
-    /// What this node says comes back to it, so that it hears what the others say, too.
+    /// Whether this node receives its own messages, which shows that pub/sub works.
     pub fn can_talk(&self, now: Moment) -> bool {
         self.lock().can_talk(now, self.me.timeout_ms)
     }
 
-    /// The other nodes that are there, by name.
+    /// The live peers, sorted by ID.
     pub fn peers(&self) -> Vec<(Arc<str>, Peer)> {
         let circle = self.lock();
         let mut peers: Vec<_> = circle.peers.iter().map(|(id, peer)| (id.clone(), peer.clone())).collect();
@@ -418,98 +405,96 @@ impl Nodes {
         peers
     }
 
-    /// To which kinds of events the clients of other nodes listen, a bit each.
+    /// The bit mask of event kinds that the peers' clients subscribe to.
     pub fn listening(&self) -> u8 {
         self.lock().peers.values().fold(0, |mask, peer| mask | peer.load.listens)
     }
 
-    /// Whether that node began after this one.
     pub fn came_after_this(&self, id: &str) -> bool {
         self.lock().peers.get(id).is_some_and(|peer| peer.started_at_ms >= self.me.started_at_ms)
     }
 
-    /// The names of the other nodes that are there.
+    /// The IDs of the live peers.
     pub fn names(&self) -> BTreeSet<Arc<str>> {
         self.lock().peers.keys().cloned().collect()
     }
 
-    /// Whether there is any other node.
     pub fn is_alone(&self) -> bool {
         self.lock().peers.is_empty()
     }
 
-    /// Whether this node must announce itself even if it is alone. If messages were lost, two nodes may have taken each other for dead,
-    /// and would both stay silent.
+    /// Whether this node must announce itself even if it is alone. After lost messages, two nodes may have declared each other dead, and
+    /// would both stay silent.
     pub fn must_announce(&self) -> bool {
         self.lock().must_announce
     }
 
-    /// Whether another node may count this one as there. That is so from its first introduction on, even while it knows no other node.
+    /// Whether a peer may consider this node alive. True from its first introduction, even while it knows no peers.
     pub fn may_be_known(&self) -> bool {
         self.lock().introduced.1 > 0
     }
 
-    /// Whether `id` is this node's or that of a node that is there.
+    /// Whether `id` is this node or a live peer.
     pub fn is_there(&self, id: &[u8]) -> bool {
         let Ok(id) = std::str::from_utf8(id) else { return false };
         *id == *self.me.id || self.lock().peers.contains_key(id)
     }
 
-    /// This node has heard the others for so long that it knows who is there, and there is none whom it does not understand.
+    /// Whether the peer list is complete: the subscription has lasted a node timeout, and no message has recently failed verification.
     pub fn knows_all(&self, now: Moment) -> bool {
         let stranger = self.lock().stranger;
         let hears_strangers = stranger.is_some_and(|(heard, _)| now < heard.plus_ms(self.me.timeout_ms));
         self.knows_all_at().is_some_and(|at| at <= now) && self.can_talk(now) && !hears_strangers
     }
 
-    /// When it will, if it goes on hearing them.
+    /// When the subscription will have lasted a full node timeout.
     pub fn knows_all_at(&self) -> Option<Moment> {
         Some(self.lock().hears_since?.plus_ms(self.me.timeout_ms))
     }
 
-    /// Who leads: of those who say so, and for a moment that can be two, the one who took over last. Who is alone needs no lock.
+    /// The current leader. If two nodes briefly both claim leadership, the later one wins. A lone node leads without the lock.
     pub fn leader(&self, now: Moment) -> Option<Arc<str>> {
         let circle = self.lock();
-        let mine = circle.leads.filter(|_| circle.leads(now)).map(|(_, since)| (since, &self.me.id));
+        let mine = circle.leads.filter(|_| circle.is_leader(now)).map(|(_, since)| (since, &self.me.id));
         let theirs = circle.peers.iter().filter_map(|(id, peer)| Some((peer.leads_since?, id)));
         let leader = mine.into_iter().chain(theirs).max().map(|(_, id)| id.clone());
         let is_alone = circle.peers.is_empty() && circle.can_talk(now, self.me.timeout_ms);
         leader.or_else(|| is_alone.then(|| self.me.id.clone()))
     }
 
-    /// The lock on leading is this node's until then; with `None` it is not.
+    /// Sets the end of this node's leader lease, or clears it. Returns whether its leadership changed.
     pub fn leads_until(&self, until: Option<Moment>, now: Moment) -> bool {
         let mut circle = self.lock();
-        let had = circle.leads(now);
+        let had = circle.is_leader(now);
         let since = circle.leads.map_or(now, |(_, since)| since);
         circle.leads = until.map(|until| (until, if had { since } else { now }));
         had != circle.leads.is_some()
     }
 
-    /// What there is to do for the one who cleans up.
+    /// Returns the leadership and cleanup status, and drops pending cleanups if a peer is the leader.
     pub fn duties(&self, now: Moment) -> Duty {
         let mut circle = self.lock();
-        let (has_peers, leads) = (!circle.peers.is_empty(), circle.leads(now));
+        let (has_peers, leads) = (!circle.peers.is_empty(), circle.is_leader(now));
         let is_led = circle.peers.values().any(|peer| peer.leads_since.is_some());
-        // It is the leader's business, who has seen the same.
+        // The leader has seen the same failures and cleans up after them.
         circle.must_clean &= leads || !is_led;
         circle.has_to_look_once &= leads || !is_led;
         let looks_once = circle.has_to_look_once && (has_peers || self.is_in_use());
         Duty { has_peers, is_led, leads, must_clean: circle.must_clean || looks_once }
     }
 
-    /// Somebody is about to clean up.
+    /// Clears the pending-cleanup flags.
     pub fn begins_to_clean(&self) {
         let mut circle = self.lock();
         (circle.must_clean, circle.has_to_look_once) = (false, false);
     }
 
-    /// It came to nothing.
+    /// Schedules another cleanup after a failed one.
     pub fn must_clean_again(&self) {
         self.lock().must_clean = true;
     }
 
-    /// Asks for leftovers to be removed now; resolves to how many there were, or why they could not be.
+    /// Requests an immediate cleanup. The receiver gets the number of registrations removed, or the error.
     pub fn asks_to_clean(&self) -> oneshot::Receiver<Result<u64, String>> {
         let (done, outcome) = oneshot::channel();
         self.lock().clean_ups.push(done);
@@ -517,14 +502,13 @@ impl Nodes {
         outcome
     }
 
-    /// Those who have asked for that.
     pub fn take_clean_ups(&self) -> Vec<oneshot::Sender<Result<u64, String>>> {
         std::mem::take(&mut self.lock().clean_ups)
     }
 
-    /// If this node leads, it is to let another one do so; `false` where it does not.
+    /// Makes this node resign if it is the leader, and returns whether it is.
     pub fn is_to_cede(&self, now: Moment) -> bool {
-        let leads = self.lock().leads(now);
+        let leads = self.lock().is_leader(now);
         if leads {
             self.must_elect.store(true, Ordering::SeqCst);
             self.duty.notify_one();
@@ -532,12 +516,11 @@ impl Nodes {
         leads
     }
 
-    /// Whether that was asked for, since this was asked last.
     pub fn take_election(&self) -> bool {
         self.must_elect.swap(false, Ordering::SeqCst)
     }
 
-    /// Somebody uses locks through this node. Until then it has no reason to look for what others have left.
+    /// Records that locks are used through this node, which enables the initial cleanup and change tracking.
     pub fn is_used(&self) {
         if !self.is_in_use.load(Ordering::Relaxed) {
             self.is_in_use.store(true, Ordering::Relaxed);
@@ -546,51 +529,47 @@ impl Nodes {
         }
     }
 
-    /// Whether somebody has used locks through this node.
     pub fn is_in_use(&self) -> bool {
         self.is_in_use.load(Ordering::Relaxed)
     }
 
-    /// Something about this node has changed that the others should know before the next heartbeat.
+    /// Requests an early heartbeat, because the peers should learn of a change promptly.
     pub fn speaks_up(&self) {
         self.must_speak.store(true, Ordering::SeqCst);
         self.talk.ring();
     }
 
-    /// Whether that is so, since this was asked last.
     pub fn take_must_speak(&self) -> bool {
         self.must_speak.swap(false, Ordering::SeqCst)
     }
 
-    /// This node is about to leave.
     pub fn begins_to_leave(&self) {
         self.is_leaving.store(true, Ordering::SeqCst);
         self.leaves.notify_one();
     }
 
-    /// Whether it is.
     pub fn is_leaving(&self) -> bool {
         self.is_leaving.load(Ordering::SeqCst)
     }
 
     fn lock(&self) -> MutexGuard<'_, Circle> {
-        // A panic while it was held has been reported; what is known of the nodes is as good as before.
+        // The panic that poisoned the mutex has been reported, and the state is still usable.
         self.circle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Circle {
-    fn leads(&self, now: Moment) -> bool {
+    fn is_leader(&self, now: Moment) -> bool {
         self.leads.is_some_and(|(until, _)| now < until)
     }
 
-    /// Who is alone says nothing after its announcement; who is not has a heartbeat.
+    /// A lone node sends no heartbeats, so its last echo stays valid. With peers, the echo must be recent.
     fn can_talk(&self, now: Moment, timeout_ms: u64) -> bool {
         let is_current = |echoed: Moment| self.peers.is_empty() || now < echoed.plus_ms(timeout_ms);
         self.hears_since.is_some() && self.echoed.is_some_and(is_current)
     }
 
-    /// It is there no more.
+    /// Removes a peer and remembers its last sequence number.
     fn forgets(&mut self, id: &str) {
         let Some((id, peer)) = self.peers.remove_entry(id) else { return };
         if self.gone.len() >= NODES_MAX {
@@ -600,13 +579,13 @@ impl Circle {
         self.gone.insert((id, peer.instance), peer.number);
     }
 
-    /// Whatever it says of itself, it was not sent to this node now: it names another hearing, or its sender was heard further.
+    /// Whether the message addresses another subscription, or predates its sender's departure.
     fn is_recorded(&self, letter: &Letter<'_>) -> bool {
         let last = self.gone.get(&(letter.from.into(), letter.instance));
         letter.to.is_none_or(|to| to.hearing != self.hearing) || last.is_some_and(|last| letter.number <= *last)
     }
 
-    /// `letter` asks for an introduction. There are no more of them in a heartbeat than there can be nodes.
+    /// Requests an introduction to the sender, at most `NODES_MAX` times per heartbeat.
     fn introduces<'a>(&mut self, letter: &Letter<'a>, knows: bool, now: Moment, me: &Me) -> News<'a> {
         if self.introduced.0.plus_ms(me.heartbeat_ms) <= now {
             self.introduced = (now, 0);
@@ -667,7 +646,7 @@ mod tests {
         node.presence(word, LOAD, at(0))
     }
 
-    /// `hears` what was said, and the two go on until neither has anything more to say. How many introductions that took.
+    /// Delivers `message` and all resulting introductions between the two nodes. Returns the number of introductions.
     fn hear(hears: &Nodes, speaks: &Nodes, message: &[u8], now: Moment) -> usize {
         match hears.heard(message, now) {
             News::Introduce(whom) => 1 + hear(speaks, hears, &hears.introduce(&whom, LOAD, now), now),
@@ -698,14 +677,14 @@ mod tests {
     fn a_newcomer_announces_itself_and_is_answered() {
         let (a, b) = pair();
         assert_eq!((names(&a), names(&b)), (vec!["b".to_owned()], vec!["a".to_owned()]));
-        assert_eq!(hear(&a, &b, &says(&b, "alive"), at(1005)), 0, "who is known needs no answer");
+        assert_eq!(hear(&a, &b, &says(&b, "alive"), at(1005)), 0, "a known peer needs no introduction");
         let (_, peer) = &a.peers()[0];
         assert_eq!((peer.load.waiters, peer.load.locks, peer.started_at_ms), (2, 1, 17));
         assert_eq!((&*peer.address, peer.heard, peer.is_understood), ("127.0.0.1:7379", at(1005), true));
         let newer = node("b", 2);
         hear(&a, &newer, &says(&newer, "alive"), at(1100));
         assert_eq!(a.heard(&says(&b, "alive"), at(1200)), News::None);
-        assert_eq!(a.peers()[0].1.instance, 2, "what its earlier life had still to say counts no more");
+        assert_eq!(a.peers()[0].1.instance, 2, "messages from an earlier run are ignored");
         a.heard(&says(&b, "bye"), at(1300));
         assert_eq!(names(&a), ["b"]);
         a.heard(&says(&newer, "bye"), at(1300));
@@ -725,7 +704,7 @@ mod tests {
     fn whoever_was_taken_for_dead_and_is_heard_again_is_welcome() {
         let (a, b) = pair();
         assert!(a.judge(at(3000)) && a.is_alone());
-        assert_eq!(hear(&a, &b, &says(&b, "alive"), at(3500)), 2, "b still knows a, and is asked to say so");
+        assert_eq!(hear(&a, &b, &says(&b, "alive"), at(3500)), 2, "b still knows a and must introduce itself again");
         assert_eq!(names(&a), ["b"]);
         assert!(is_heeded(&a.heard(&asks(&b, "a"), at(3600))) && is_heeded(&b.heard(&asks(&a, "b"), at(3600))));
     }
@@ -748,7 +727,7 @@ mod tests {
         a.heard(&says(&a, "alive"), at(0));
         assert_eq!(a.heard(&says(&b, "alive"), at(1000)), News::None);
         assert!(a.is_alone());
-        assert!(!a.knows_all(at(3000)), "somebody is there whom it does not understand");
+        assert!(!a.knows_all(at(3000)), "a message failed verification recently");
         assert!(a.knows_all(at(4000)));
     }
 
@@ -762,17 +741,17 @@ mod tests {
         assert_eq!(a.heard(&recorded[0], at(10)), News::None);
         assert!(is_heeded(&a.heard(&recorded[1], at(20))));
         for message in &recorded[..2] {
-            assert_eq!(a.heard(message, at(500)), News::None, "once is enough");
+            assert_eq!(a.heard(message, at(500)), News::None, "a replay is ignored");
         }
-        assert_eq!(a.peers()[0].1.heard, at(20), "and shows no life");
+        assert_eq!(a.peers()[0].1.heard, at(20), "a replay is not a sign of life");
         a.heard(&recorded[2], at(600));
         assert!(a.is_alone());
-        // It is gone: nobody answers to what it once said, nor does it count again.
+        // Replays must not revive the departed node.
         for message in recorded.iter().chain([&met]) {
             assert!(!is_heeded(&a.heard(message, at(700))));
         }
         assert!(a.is_alone());
-        // So many come and go that not all can be kept in mind.
+        // Overflow the map of departed nodes.
         for number in 0..2 * NODES_MAX {
             let other = node(&format!("n{number}"), 1);
             hear(&a, &other, &says(&other, "alive"), at(2000 * number as u64));
@@ -781,7 +760,7 @@ mod tests {
         assert!(a.lock().gone.len() <= NODES_MAX);
         a.heard(&met, at(9_000_000));
         assert!(a.is_alone());
-        // Nor does a node that has just begun under the same name believe it.
+        // A restarted node with the same ID also rejects the replays.
         let later = node("a", 9);
         for message in &recorded {
             assert!(!is_heeded(&later.heard(message, at(800))));
@@ -803,11 +782,11 @@ mod tests {
             assert!(!is_heeded(&a.heard(message, at(1100))));
         }
         assert_eq!((names(&a), a.peers()[0].1.heard), (vec!["b".to_owned()], heard));
-        // To the living one it introduces itself anew, and is answered.
+        // The live peer answers a new announcement.
         let announced = says(&a, "alive");
         assert_eq!(hear(&b, &a, &announced, at(1200)), 1);
         assert!(is_heeded(&a.heard(&asks(&b, "a"), at(1300))));
-        // What was meant for one node is not for another.
+        // A message for one node is ignored by another.
         assert_eq!(c.heard(&asks(&b, "a"), at(1300)), News::None);
     }
 
@@ -818,7 +797,7 @@ mod tests {
         assert_eq!(a.judged_at(), Some(at(3100)));
         assert!(!a.judge(at(3099)));
         assert_eq!(names(&a), ["b"]);
-        // The link was lost, and is back.
+        // The link is lost and restored.
         a.is_deaf();
         assert!(!a.judge(at(9000)));
         a.hears(at(9000));
@@ -843,17 +822,17 @@ mod tests {
         let (a, namesake, later) = (node("a", 1), node("a", 2), node("a", 9));
         let complained_of = |node: &Nodes| node.namesake.load(Ordering::Relaxed);
         let alive = says(&namesake, "alive");
-        assert!(matches!(a.heard(&alive, at(1)), News::Introduce(_)), "it is asked");
-        assert_eq!(complained_of(&a), 0, "that may have been recorded");
+        assert!(matches!(a.heard(&alive, at(1)), News::Introduce(_)), "the sender is challenged");
+        assert_eq!(complained_of(&a), 0, "the message may be a replay");
         let said = says(&a, "alive");
         let News::Introduce(whom) = namesake.heard(&said, at(2)) else { panic!("it answers") };
         let met = namesake.introduce(&whom, LOAD, at(2));
         a.heard(&met, at(2));
         assert_eq!(complained_of(&a), 2);
-        // The answer was given to another life of this node.
+        // The reply was addressed to an earlier run of this node.
         later.heard(&met, at(3));
         assert_eq!(complained_of(&later), 0);
-        assert!(a.is_alone() && later.is_alone(), "it is no other node");
+        assert!(a.is_alone() && later.is_alone(), "a duplicate ID is not a peer");
     }
 
     #[test]
@@ -861,13 +840,13 @@ mod tests {
         let (a, namesake) = (node("a", 1), node("a", 2));
         assert!(!a.can_talk(at(0)));
         a.heard(&says(&namesake, "alive"), at(1));
-        assert!(!a.can_talk(at(1)), "that was somebody else");
+        assert!(!a.can_talk(at(1)), "the message came from another run");
         a.heard(&says(&a, "alive"), at(2));
         assert!(a.can_talk(at(2)) && !a.knows_all(at(2)) && a.is_alone());
-        assert!(a.knows_all(at(3000)) && a.can_talk(at(60_000)), "who is alone says it once");
+        assert!(a.knows_all(at(3000)) && a.can_talk(at(60_000)), "a lone node needs only one echo");
         let b = node("b", 1);
         hear(&a, &b, &says(&b, "alive"), at(60_000));
-        assert!(!a.can_talk(at(60_000)), "who is not is heard with every heartbeat");
+        assert!(!a.can_talk(at(60_000)), "a node with peers needs a recent echo");
         a.heard(&says(&a, "alive"), at(60_000));
         assert!(a.can_talk(at(60_000)) && !a.can_talk(at(63_000)));
         a.subscribes(99);
@@ -878,16 +857,16 @@ mod tests {
     fn one_leads_also_while_two_believe_they_do() {
         let (a, b, c) = (node("a", 1), node("b", 1), node("c", 1));
         a.heard(&says(&a, "alive"), at(0));
-        assert_eq!(a.leader(at(0)).as_deref(), Some("a"), "who is alone leads");
+        assert_eq!(a.leader(at(0)).as_deref(), Some("a"), "a lone node leads");
         b.leads_until(Some(at(3000)), at(0));
         hear(&a, &b, &says(&b, "alive"), at(10));
         assert_eq!(a.leader(at(10)).as_deref(), Some("b"));
         assert!(a.duties(at(10)).is_led && !a.duties(at(10)).must_clean);
         c.leads_until(Some(at(9000)), at(3100));
         hear(&a, &c, &c.presence("alive", LOAD, at(3100)), at(3100));
-        assert_eq!(a.leader(at(3100)).as_deref(), Some("c"), "the one who took over last");
+        assert_eq!(a.leader(at(3100)).as_deref(), Some("c"), "the latest leader wins");
         a.heard(&b.presence("alive", LOAD, at(3200)), at(3200));
-        assert_eq!(a.leader(at(3200)).as_deref(), Some("c"), "whose lease has ended says so");
+        assert_eq!(a.leader(at(3200)).as_deref(), Some("c"), "an expired leader stops claiming leadership");
         assert!(a.leads_until(Some(at(6000)), at(3300)));
         assert_eq!(a.leader(at(3300)).as_deref(), Some("a"));
         assert!(!a.leads_until(Some(at(7000)), at(3400)) && a.duties(at(3400)).leads);

@@ -1,4 +1,4 @@
-//! A key pattern, taken apart once, so that a key which does not fit is turned away by comparing a few bytes.
+//! A precompiled key pattern, which rejects most keys by comparing a few bytes.
 
 use crate::commands::glob;
 
@@ -8,16 +8,15 @@ pub struct Pattern(PatternShape);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PatternShape {
-    /// `orders`: one name.
+    /// `orders`: no wildcards.
     Exactly(Box<[u8]>),
-    /// `lock:*`, `*:lock` and `a*b`: what stands before and behind the only star.
+    /// `lock:*`, `*:lock` or `a*b`: exactly one star.
     Around { front: Box<[u8]>, back: Box<[u8]> },
-    /// Anything else, and the literal bytes that it begins with.
+    /// Any other glob, with its literal prefix.
     Glob { front: Box<[u8]>, glob: Box<[u8]> },
 }
 
 impl Pattern {
-    /// Takes `glob` apart.
     pub fn new(glob: &[u8]) -> Self {
         let is_special = |byte: &u8| b"*?[\\".contains(byte);
         let Some(first) = glob.iter().position(is_special) else {
@@ -32,7 +31,7 @@ impl Pattern {
         })
     }
 
-    /// `true` if all of `name` fits.
+    /// Whether the pattern matches the whole of `name`.
     pub fn matches(&self, name: &[u8]) -> bool {
         match &self.0 {
             PatternShape::Exactly(literal) => name == &**literal,

@@ -1,5 +1,4 @@
-//! Questions from node to node, over pub/sub: each node hears what is published on a channel of its own. A question that is not
-//! answered in time is answered by whoever asked, with what he knows.
+//! RPC between nodes over pub/sub, with one channel per node. After a timeout, the caller continues with the responses that it has.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,106 +15,98 @@ use crate::locks::rank::Rank;
 use crate::locks::wait::Hold;
 use crate::protocol::args::{args, encode_command};
 
-/// How long a question waits for its answers.
+/// The default time to wait for responses.
 pub const ANSWER_MAX: Duration = Duration::from_millis(200);
 
-/// What the channel of each node begins with.
 const CHANNEL_PREFIX: &str = "lockgate:node:";
-/// Questions of this node that wait for answers at a time; further ones go without.
+/// Most requests in flight. Further ones are not sent, and all their peers count as silent.
 const QUESTIONS_MAX: usize = 1024;
-/// Messages that wait to be sent; further ones are not sent, as if they were lost.
+/// Most queued outgoing messages. Further ones are dropped.
 const OUTBOX_MAX: usize = 8192;
 
-/// The channel that the node of that name hears.
+/// The channel on which `node` receives RPC messages.
 pub fn channel_of(node: &str) -> Vec<u8> {
     [CHANNEL_PREFIX.as_bytes(), node.as_bytes()].concat()
 }
 
-/// What one node wants to know of another about a key, or wants done there.
+/// A request to a peer. Most variants apply to the key that is sent with them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Question {
-    /// How many wait. Answer: the number.
+    /// Returns the number of waiters.
     Waiters,
-    /// What rank the waiter of this name has. Answer: the rank, or nothing.
+    /// Returns the rank of this waiter, or nothing.
     Place(Arc<[u8]>),
-    /// How many rank before that. Answer: the number.
+    /// Returns the number of waiters ahead of this rank.
     Before(Rank),
-    /// Who waits, at most so many. Answer: see `queue.rs`.
+    /// Returns up to this many waiters; see `queue.rs`.
     Queue(usize),
-    /// The waiter of this name leaves the queue. Answer: 1, or 0 where there is none.
+    /// Cancels this waiter. Returns 1, or 0 if there is none.
     Cancel(Arc<[u8]>),
-    /// The waiter of this name gets that level. Answer: his new rank, or nothing.
+    /// Sets this waiter's priority. Returns the new rank, or nothing.
     Promote(Arc<[u8]>, Level),
-    /// This owner has let go of the key at that time of the upstream (Unix time in µs): what he had asked for by then ends. No answer.
+    /// One-way: the owner released the key at this upstream time (Unix µs), which ends its earlier calls.
     Released(OwnerId, u64),
-    /// The key was taken from this owner: who renews his lock there is to look. No answer.
+    /// One-way: the key was taken from this owner, so its renewing connection must recheck it.
     Taken(OwnerId),
-    /// Which waits these holds cannot end before. Answer: see `deadlock/words.rs`, as for all that follow.
+    /// Returns the waits that block the release of these holds.
     Holds(Vec<Hold>),
-    /// Which locks an owner may hold. Answer: their keys.
+    /// Returns the keys that this owner may hold.
     Locks(OwnerId),
-    /// This wait is the victim of a deadlock: its node looks for itself. Answer: 1, or 0 where it waits no more.
+    /// Asks the peer to verify that this wait is a deadlock victim. Returns 1, or 0 if the wait has ended.
     Suspect(Suspect),
-    /// Who waits for what. Answer: the waits.
+    /// Returns the edges of the peer's wait-for graph.
     Waits,
-    /// The newest deadlocks, at most so many. Answer: those.
+    /// Returns up to this many recent deadlocks.
     Deadlocks(usize),
-    /// Which keys somebody waits for, at most so many. Answer: see `queues.rs`.
+    /// Returns up to this many keys with waiters; see `queues.rs`.
     Queues(usize),
-    /// Which locks this user of Lockgate's has taken there. Answer: those.
+    /// Returns the locks that this Lockgate user took on the peer.
     HeldBy(Arc<[u8]>),
-    /// Whoever leads is to let another one do so. Answer: 1, or 0 where this node does not lead.
+    /// Asks the leader to resign. Returns 1, or 0 if the peer is not the leader.
     Cede,
-    /// These settings are to be changed there, names and values. Answer: see `configure.rs`.
+    /// Applies these setting names and values; see `configure.rs`.
     Configure(Vec<(String, String)>),
-    /// Fences run so many µs ahead of the upstream's clock, and this is the highest that was seen. Answer: 1, from when on its own go on
-    /// above that.
+    /// Announces the fence offset in µs and the highest fence seen. Returns 1 once the peer's fences continue above them.
     Fences(u64, u64),
-    /// The node ends, and these stood in its lines. Answer: nothing but that it was heard.
+    /// Passes on the queue positions of a node that is shutting down. The response is empty.
     Stood(Vec<Stood>),
 }
 
-/// A question that another node asks.
+/// A request received from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AskedByNode {
-    /// Who asks.
+    /// The sender's node ID.
     pub from: String,
-    /// The number of the question, which goes into the answer.
+    /// Echoed in the response.
     pub number: u64,
-    /// About which key.
     pub key: LockKey,
-    /// What.
     pub question: Question,
 }
 
-/// What a node hears on its channel.
+/// A decoded message from this node's channel.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Message {
-    /// A question.
     Ask(AskedByNode),
-    /// An answer to a question of this node.
     Answer {
-        /// To which question.
         number: u64,
-        /// What.
         words: Vec<Vec<u8>>,
     },
 }
 
-/// What came of a question to several nodes.
+/// The result of a request to several peers.
 #[derive(Debug, Default)]
 pub struct NodeAnswers {
-    /// The answers.
+    /// Each responding peer's ID and response.
     pub came: Vec<(Arc<str>, Vec<Vec<u8>>)>,
-    /// Those who did not answer in time.
+    /// The peers that did not respond in time.
     pub silent: Vec<Arc<str>>,
 }
 
-/// The node's end of all talks.
+/// This node's RPC endpoint: its pending requests and outgoing messages.
 #[derive(Debug)]
 pub struct Talk {
     state: Mutex<TalkState>,
-    /// Rings when there is something to send.
+    /// Wakes the watch link when there is something to send.
     bell: Notify,
     last_number: AtomicU64,
 }
@@ -126,12 +117,10 @@ struct TalkState {
     open: HashMap<u64, Open>,
 }
 
-/// What is to be said to another node.
+/// An unsigned message for one peer.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Parcel {
-    /// Which.
     pub to: Arc<str>,
-    /// What.
     pub body: Vec<u8>,
 }
 
@@ -142,7 +131,7 @@ struct Open {
     bell: Arc<Notify>,
 }
 
-/// An open question; it is forgotten when this is dropped.
+/// Removes the pending request when dropped.
 struct OpenQuestion<'a> {
     talk: &'a Talk,
     number: u64,
@@ -155,17 +144,17 @@ impl Drop for OpenQuestion<'_> {
 }
 
 impl Talk {
-    /// Nothing asked. Numbers go on from `first`, so that an answer meant for an earlier life of this node fits no question.
+    /// Request IDs start above `first`, so that a response to an earlier run of this node matches no request.
     pub fn new(first: u64) -> Self {
         Talk { state: Mutex::default(), bell: Notify::new(), last_number: AtomicU64::new(first) }
     }
 
-    /// Asks `nodes` the same question at once; resolves when all have answered, or after [`ANSWER_MAX`].
+    /// Sends `request` to all `nodes`. Resolves when all have responded, or after [`RESPONSE_TIMEOUT`].
     pub async fn ask(&self, nodes: Vec<Arc<str>>, key: &LockKey, question: &Question) -> NodeAnswers {
         self.ask_within(ANSWER_MAX, nodes, key, question).await
     }
 
-    /// The same, with so long for the answers.
+    /// Like [`Self::call`], with a custom timeout.
     pub async fn ask_within(
         &self,
         patience: Duration,
@@ -203,7 +192,7 @@ impl Talk {
         }
     }
 
-    /// Tells `nodes` what asks for no answer; lost where it cannot be sent.
+    /// Sends a request that has no response. It is dropped if the outbox is full.
     pub fn tell(&self, nodes: Vec<Arc<str>>, key: &LockKey, question: &Question) {
         let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
         let mut state = self.lock();
@@ -216,7 +205,7 @@ impl Talk {
         self.bell.notify_one();
     }
 
-    /// An answer has come; one that nobody waits for any more is dropped.
+    /// Delivers a response to its pending request, or drops it if there is none.
     pub fn answered(&self, from: &str, number: u64, words: Vec<Vec<u8>>) {
         let mut state = self.lock();
         let Some(open) = state.open.get_mut(&number) else { return };
@@ -228,7 +217,7 @@ impl Talk {
         }
     }
 
-    /// Sends `words` to `to` as the answer to its question.
+    /// Queues a response for the peer `to`.
     pub fn answer(&self, to: &str, number: u64, words: &[Vec<u8>]) {
         let number = number.to_string();
         let mut all: Vec<&[u8]> = vec![b"answer", number.as_bytes()];
@@ -243,7 +232,6 @@ impl Talk {
         }
     }
 
-    /// Wakes whoever sends.
     pub fn ring(&self) {
         self.bell.notify_one();
     }
@@ -253,12 +241,11 @@ impl Talk {
         self.bell.notified().await;
     }
 
-    /// The next message to send.
     pub fn take_mail(&self) -> Option<Parcel> {
         self.lock().outbox.pop_front()
     }
 
-    /// Nothing can be sent: what waits for that is lost.
+    /// Drops all queued messages, after the watch link was lost.
     pub fn drop_mail(&self) {
         self.lock().outbox.clear();
     }
@@ -310,7 +297,7 @@ impl Question {
 }
 
 impl Message {
-    /// What `from` says; `None` where it makes no sense to this version.
+    /// Decodes a message. `None` if it is malformed or unknown to this version.
     pub fn read(from: &str, body: &[u8]) -> Option<Message> {
         let mut words = args(body);
         let word = words.next()?;
@@ -369,7 +356,7 @@ mod tests {
     fn read_ask(parcel: &Parcel) -> AskedByNode {
         match Message::read("a", &parcel.body) {
             Some(Message::Ask(asked)) => asked,
-            other => panic!("a question was expected, not {other:?}"),
+            other => panic!("expected a request, got {other:?}"),
         }
     }
 

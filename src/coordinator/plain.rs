@@ -1,4 +1,4 @@
-//! The plain command behind a `SET NX`: what its rule makes of it, and how it is sent as it is where no queue can be kept.
+//! Applies rules to a `SET NX`, and forwards it as the plain command when it cannot be queued.
 
 use std::sync::Arc;
 
@@ -11,22 +11,23 @@ use crate::locks::{Form, Grant};
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
 use crate::protocol::unavailable::{self, Upshot};
+use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
 
 /// KEYS: the key. Returns: 1, or 0 where the user may not run SETNX on it.
 const MAY_SETNX: &[u8] =
     b"if redis.acl_check_cmd and not redis.acl_check_cmd('SETNX', KEYS[1], '') then return 0 end return 1";
 
-/// What is said to a client whose lock would be on one master of a quorum only.
+/// The error reply for a plain `SET NX` on a quorum, where it would lock only one master.
 const NOT_ON_ONE: &str = "NOPERM quorum locks need scripts, which this user may not run on every master; see \
                           'Upstream permissions' in docs/operations.md";
 
 impl Rule {
-    /// The lease of a `SET NX` that asks for `asked`: `default_ttl` where it asks for none, cut at `max_ttl`. The general settings
-    /// are for `LOCK.*`: a client that never heard of them keeps what it wrote, unless a rule for its keys says otherwise.
+    /// The effective lease of a `SET NX`: the rule's `default_ttl` if it has none, capped at `max_ttl`. The global settings apply only to
+    /// `LOCK.*`, so existing clients keep their leases unless a rule says otherwise.
     ///
-    /// `at_ms` is the Unix time by which it is granted at the latest. A lease until a certain time is cut if it would be too long even
-    /// then; one that is too long only for an earlier grant stays as it is, and so exceeds `max_ttl` by less than the wait.
+    /// `at_ms` is the latest Unix time of the grant. An absolute expiry is capped only if it is too long even then, so it can exceed
+    /// `max_ttl` by less than the wait.
     fn plain_lease(&self, asked: PlainLease, at_ms: u64) -> PlainLease {
         let max_ms = [self.max_ttl_ms, self.max_hold_ms].into_iter().flatten().min();
         let cut = |ms: u64| max_ms.map_or(ms, |max| ms.min(max)).max(1);
@@ -40,7 +41,7 @@ impl Rule {
 }
 
 impl Coordinator {
-    /// What `rule` says about a `SET NX`.
+    /// The wait, priority and queue settings for a `SET NX` under `rule`.
     pub fn terms(&self, rule: &Rule) -> Terms {
         Terms {
             wait_ms: rule.wait_ms.min(self.settings.max_wait_ms.get()),
@@ -50,11 +51,11 @@ impl Coordinator {
         }
     }
 
-    /// The lease of a `SET NX` under `rule` that asks for `asked`.
+    /// The effective lease of a `SET NX` under `rule`.
     pub fn plain_lease(&self, rule: &Rule, asked: PlainLease) -> PlainLease {
         let latest_ms = (self.unix_us() / 1000).saturating_add(self.terms(rule).wait_ms);
         let lease = rule.plain_lease(asked, latest_ms);
-        // A master of a quorum that has forgotten its locks counts again when all of them are over.
+        // A restarted quorum master votes again after the guard time, so no lease may be longer.
         match (self.settings.guard_ms(), lease) {
             (0, _) => lease,
             (most, PlainLease::Forever) => PlainLease::Ms(most),
@@ -64,7 +65,7 @@ impl Coordinator {
         }
     }
 
-    /// The call as its user may make it.
+    /// Caps the lease and priority at the user's limits.
     pub(super) fn within_limits(&self, user: &[u8], mut ask: SetNx) -> SetNx {
         let limits = self.settings.users.limits(user);
         ask.lease = self.settings.users.cut_plain(user, ask.lease, self.unix_us() / 1000);
@@ -72,7 +73,7 @@ impl Coordinator {
         ask
     }
 
-    /// After [`SetNxAnswer::PassOn`]: the plain command decides, or, with `fallback = false`, nobody does.
+    /// Handles [`SetNxAnswer::Fallback`]: sends the plain command, or fails if `fallback = false`.
     pub async fn pass_on<C: Caller>(self: &Arc<Self>, asker: &Asker<C>, ask: &SetNx, form: PlainForm) -> SetNxAnswer {
         let key = LockKey::at(asker.db, ask.key.clone());
         if !self.fallback.is_allowed() {
@@ -86,8 +87,8 @@ impl Coordinator {
         self.plain(asker, ask, form).await
     }
 
-    /// Whether the client's user may run `SETNX` on the key; `SET` may be allowed to it all the same. `true` where that cannot be found
-    /// out: then the scripts are refused to it as well, or the upstream (Redis 6.2) does not tell.
+    /// Whether the client's user may run `SETNX` on the key, which is a separate permission from `SET`. Returns `true` if this cannot be
+    /// checked, because the user may not run scripts or the upstream is Redis 6.2.
     pub async fn may_setnx<C: Caller>(&self, asker: &Asker<C>, key: &[u8]) -> bool {
         if asker.caller.masters().is_some() {
             return true;
@@ -97,7 +98,7 @@ impl Coordinator {
         !asker.caller.call(request).await.is_ok_and(|reply| reply == b":0\r\n")
     }
 
-    /// Sends the plain command for the client; never answers [`SetNxAnswer::PassOn`].
+    /// Sends the plain command for the client. Never returns [`SetNxAnswer::Fallback`].
     pub async fn plain<C: Caller>(self: &Arc<Self>, asker: &Asker<C>, ask: &SetNx, form: PlainForm) -> SetNxAnswer {
         if self.cannot_be_audited() {
             return SetNxAnswer::Error(UNAUDITED.into());
@@ -107,7 +108,9 @@ impl Coordinator {
         }
         let answer = self.as_written(asker, ask, form).await;
         if let (SetNxAnswer::Set, PlainForm::SetNx, PlainLease::Ms(ms)) = (&answer, form, ask.lease) {
-            self.add_lease(asker, &ask.key, ms).await;
+            if !injected_bug("skip-forwarded-setnx-lease") {
+                self.add_lease(asker, &ask.key, ms).await;
+            }
         }
         if answer != SetNxAnswer::Set {
             return answer;
@@ -124,12 +127,12 @@ impl Coordinator {
         }
     }
 
-    /// `SETNX` has no words for the lease that a rule gives. It is set before the client is told that it has the lock; what has an expiry
-    /// by then is somebody else's lock already. Where the client's user may not set one, Lockgate's own does.
+    /// Sets a rule's lease after `SETNX`, which has no expiry option, and before the reply. `NX` protects a key that another client has
+    /// locked meanwhile. Uses Lockgate's identity if the client may not run `PEXPIRE`.
     async fn add_lease<C: Caller>(&self, asker: &Asker<C>, key: &[u8], ms: u64) {
         let ms = ms.to_string();
         let words: [&[u8]; 4] = [b"PEXPIRE", key, ms.as_bytes(), b"NX"];
-        // Redis 6.2 does not know NX.
+        // Redis 6.2 has no `PEXPIRE … NX`.
         for (caller, count) in [(&asker.caller, 4), (&asker.service, 4), (&asker.service, 3)] {
             let mut request = Vec::new();
             encode_command(&words[..count], &mut request);
@@ -156,7 +159,7 @@ impl Coordinator {
     }
 }
 
-/// As the client wrote it: who may run `SETNX` need not be allowed to `SET`.
+/// Encodes the command in the client's form, because a user that may run `SETNX` may lack permission for `SET`.
 fn plain_command(ask: &SetNx, form: PlainForm) -> Vec<u8> {
     let mut out = Vec::new();
     if form == PlainForm::SetNx {
@@ -211,7 +214,7 @@ mod tests {
         assert_eq!(strict.plain_lease(PlainLease::AtMs(61_001), 1000), PlainLease::Ms(60_000));
         assert_eq!(strict.plain_lease(PlainLease::AtMs(61_000), 1000), PlainLease::AtMs(61_000));
         let only_max = rule(|rule| rule.max_ttl = Some(Duration::from_secs(60)));
-        assert_eq!(only_max.plain_lease(PlainLease::Forever, 0), PlainLease::Forever, "what has no lease is not cut");
+        assert_eq!(only_max.plain_lease(PlainLease::Forever, 0), PlainLease::Forever, "a call without a lease is not capped");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Sends a webhook what it is to be told. Seldom done, so that it may block a thread of its own.
+//! A minimal HTTP client for webhooks. Requests are infrequent, so each runs blocking on its own thread.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -12,18 +12,18 @@ use crate::config::UpstreamTls;
 use crate::health::webhook::Webhook;
 use crate::tls::ClientTls;
 
-/// How long connecting may take, and each step that follows.
+/// The timeout for connecting, and for each read and write.
 const STEP_MAX: Duration = Duration::from_secs(5);
-/// How long all of it may take.
+/// The timeout for the whole request.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// `HTTP/1.1 200`
+/// The length of `HTTP/1.1 200`.
 const STATUS_LINE: usize = 12;
 
-/// Tells `webhook` that; why that failed otherwise.
+/// Posts `body` to `webhook`. The error describes the failure.
 pub(super) async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
     let (request, hint, webhook) = (webhook.request(body), webhook.rejection_hint, webhook.clone());
     let (tell, told) = oneshot::channel();
-    // None of the runtime's own threads, for which its end would wait.
+    // Not the runtime's blocking pool, because shutdown would wait for it.
     let thread = std::thread::Builder::new().name("webhook".to_owned());
     thread.spawn(move || drop(tell.send(answer(&webhook, &request)))).map_err(|error| error.to_string())?;
     let answered = tokio::time::timeout(ANSWER_MAX, told).await;
@@ -37,13 +37,13 @@ pub(super) async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
     }
 }
 
-/// The status that it answers with.
+/// Sends `request` and returns the HTTP status code.
 fn answer(webhook: &Webhook, request: &[u8]) -> io::Result<u16> {
     let stream = connect(webhook)?;
     if !webhook.is_tls {
         return status(stream, request);
     }
-    // With the system's authorities, read anew each time.
+    // Uses the system's CA certificates, reloaded for each request.
     let tls: Arc<ClientTls> = ClientTls::load(&UpstreamTls::default()).map_err(io::Error::other)?;
     let session = tls.session(&webhook.host).map_err(io::Error::other)?;
     status(StreamOwned::new(session, stream), request)

@@ -1,4 +1,4 @@
-//! What nodes say of themselves, and what is known of another one.
+//! The format of node announcements, and the state kept for each peer.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,27 +8,27 @@ use super::seal::Letter;
 use crate::domain::Moment;
 use crate::protocol::args::{args, encode_command};
 
-/// The form of what nodes share upstream and say to one another: what this version writes …
+/// The version of the shared upstream data and node messages that this release writes.
 pub const FORMAT: u64 = 1;
-/// … and the newest that it understands. A version that brings another form first reads it and goes on writing the older one, so
-/// that two successive versions can share an upstream.
+/// The newest format that this release understands. A new format is read for one release before it is written, so that consecutive releases
+/// can share an upstream.
 pub const READS: u64 = 1;
 
-/// What a node tells of itself is cut to this, in bytes.
+/// Text fields of an announcement are truncated to this many bytes.
 const TEXT_MAX: usize = 256;
 
-/// What a node has just now.
+/// The current figures that a node includes in each announcement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Load {
     /// Waiting calls.
     pub waiters: u64,
-    /// Locks tied to its clients' connections.
+    /// Renewed (KEEPALIVE and EPHEMERAL) locks.
     pub locks: u64,
-    /// By how many µs its fences run ahead of the upstream's clock.
+    /// The lead of the node's fences over the upstream's clock, in µs.
     pub ahead_us: u64,
-    /// The highest fence that it has seen.
+    /// The highest fence that the node has seen.
     pub fence: u64,
-    /// To which kinds of events its clients listen, a bit each.
+    /// The bit mask of event kinds that the node's clients subscribe to.
     pub listens: u8,
 }
 
@@ -36,47 +36,47 @@ pub struct Load {
 #[derive(Debug, Clone)]
 pub struct Peer {
     pub instance: u64,
-    /// Since when it hears without a gap: what is meant for it says so.
+    /// The peer's current subscription, which messages to it must quote.
     pub hearing: u64,
-    /// The number of its last message.
+    /// The sequence number of the peer's last message.
     pub number: u64,
-    /// It has spoken to this node since this one hears without a gap, so that no recording of it counts for it.
+    /// The peer has addressed this node's current subscription, so its later messages cannot be replays.
     is_met: bool,
     pub version: Arc<str>,
     pub format: u64,
     pub started_at_ms: u64,
     pub address: Arc<str>,
     pub load: Load,
-    /// Since when it says that it leads.
+    /// When this node first saw the peer claim leadership.
     pub leads_since: Option<Moment>,
     pub heard: Moment,
-    /// Each of us understands what the other writes.
+    /// Each of the two nodes can read the other's format.
     pub is_understood: bool,
 }
 
 impl Peer {
-    /// The letter is of the life of it that is known, and was sent after all that was heard of it.
+    /// Whether the message is from the peer's known run, and newer than all received so far.
     pub fn is_next(&self, letter: &Letter<'_>) -> bool {
         self.is_met && self.instance == letter.instance && self.number < letter.number
     }
 
-    /// The letter is of the same life, and no later than what was heard of it.
+    /// Whether the message is from the peer's known run, but not newer than the last one.
     pub fn is_same_life_before(&self, letter: &Letter<'_>) -> bool {
         self.instance == letter.instance && letter.number <= self.number
     }
 
-    /// What was recorded before counts no more; it has to speak to this node anew.
+    /// Rejects the peer's messages until it introduces itself again.
     pub fn is_to_be_met_again(&mut self) {
         self.is_met = false;
     }
 
-    /// It is there: it has sent this.
+    /// Records an accepted message as a sign of life.
     pub fn has_sent(&mut self, letter: &Letter<'_>, now: Moment) {
         (self.number, self.heard) = (letter.number, now);
     }
 }
 
-/// What this node says of itself.
+/// Encodes this node's announcement.
 pub fn presence(me: &Me, word: &str, load: Load, leads: bool, knows: bool) -> Vec<u8> {
     let flag = |is_so: bool| if is_so { "1" } else { "0" };
     let Load { waiters, locks, ahead_us, fence, listens } = load;
@@ -92,7 +92,7 @@ pub fn presence(me: &Me, word: &str, load: Load, leads: bool, knows: bool) -> Ve
     out
 }
 
-/// What a node has said of itself: a word, then names and values in turn. Names that are not known belong to later versions.
+/// A decoded announcement: its kind, then name-value pairs. Unknown names are from newer versions and are ignored.
 pub struct SaidByNode<'a> {
     pub word: &'a [u8],
     values: HashMap<&'a [u8], &'a [u8]>,
@@ -108,12 +108,11 @@ impl<'a> SaidByNode<'a> {
         SaidByNode { word, values }
     }
 
-    /// It knows the node that it speaks to.
     pub fn knows(&self) -> bool {
         self.number("knows") == 1
     }
 
-    /// Where its clients connect.
+    /// The address that the sender's clients connect to.
     pub fn address(&self) -> Arc<str> {
         self.text("address").unwrap_or_default()
     }
@@ -129,7 +128,7 @@ impl<'a> SaidByNode<'a> {
         text.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
-    /// The sender of the letter as it describes itself; `before` is what was known of that life.
+    /// Builds the sender's peer record. `before` is the previous record of the same run.
     pub fn peer(&self, letter: &Letter<'_>, now: Moment, before: Option<&Peer>) -> Peer {
         let format = self.number("format");
         let leads = self.number("leads") == 1;

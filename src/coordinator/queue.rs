@@ -1,5 +1,5 @@
-//! Who waits, over all nodes: POSITION, QUEUE, CANCEL, PROMOTE and the count of waiters. Each node knows its own waiters; the others
-//! are asked, and whoever does not answer in time is left out, or named where the answer is a list.
+//! Queue commands across nodes: POSITION, QUEUE, CANCEL, PROMOTE and the waiter count. Each node knows only its own waiters and queries its
+//! peers. A silent peer is left out, and named if the reply is a list.
 
 use std::sync::Arc;
 
@@ -11,23 +11,24 @@ use crate::locks::rank::Rank;
 use crate::locks::{Event, Waiter};
 use crate::protocol::unavailable;
 use crate::store::StoreError;
+use crate::testing::injected_bug;
 use crate::upstream::call::Caller;
 
-/// Waiters that one node lists for another at most …
+/// Most waiters in one RPC response.
 pub(super) const LISTED_MAX: usize = 10_000;
-/// … and for so many bytes of names.
+/// Most bytes of owners and meta in one RPC response.
 const LISTED_BYTES_MAX: usize = 1 << 20;
-/// What stands for one waiter in such a list: rank, owner, level, waited, left, meta.
+/// RPC arguments per waiter: rank, owner, level, time waited, time left, meta.
 const WORDS_PER_WAITER: usize = 6;
 
-/// A waiter, and on which node.
+/// A waiter and its node.
 struct ListedWaiter {
     node: Arc<str>,
     waiter: Waiter,
 }
 
 impl Coordinator {
-    /// `LOCK.POSITION`: 0 for the holder, the place in the queue from 1, or nil.
+    /// `LOCK.POSITION`: 0 for the holder, the 1-based position for a waiter, or nil.
     pub(super) async fn position<C: Caller>(&self, asker: &Asker<C>, key: LockKey, owner: OwnerId) -> LockReply {
         match self.is_held_by(asker, &key, &owner).await {
             Ok(true) => return LockReply::Integer(0),
@@ -43,7 +44,7 @@ impl Coordinator {
         if let Some(rank) = rank {
             return integer(self.place(&key, rank, &silent).await);
         }
-        // He may have been told between the two that he has it.
+        // The owner may have been granted the lock between the two checks.
         match self.is_held_by(asker, &key, &owner).await {
             Ok(true) => LockReply::Integer(0),
             Ok(false) => LockReply::Nil,
@@ -51,7 +52,7 @@ impl Coordinator {
         }
     }
 
-    /// A claim is nobody's hold yet.
+    /// A claim does not count as held.
     async fn is_held_by<C: Caller>(
         &self,
         asker: &Asker<C>,
@@ -62,7 +63,7 @@ impl Coordinator {
         Ok(held.is_some_and(|held| !held.is_claim() && holder(&held.value) == owner.as_bytes()))
     }
 
-    /// `LOCK.CANCEL`: 1 where the owner waited, on whichever node, else 0.
+    /// `LOCK.CANCEL`: 1 if the owner was waiting on any node, otherwise 0.
     pub(super) async fn cancel<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -73,7 +74,7 @@ impl Coordinator {
             return LockReply::Error(error.into_line());
         }
         let mut was_waiting = self.cancel_here(&key, owner.as_bytes(), || asker.service.clone());
-        // The owner may have gone from one node to another.
+        // The owner may also be waiting on another node.
         let answers = self.ask_others(&key, &Question::Cancel(owner.as_bytes().into()), &[]).await;
         was_waiting |= answers.came.iter().any(|(_, words)| words.first().is_some_and(|word| word == b"1"));
         match answers.silent.first() {
@@ -82,7 +83,7 @@ impl Coordinator {
         }
     }
 
-    /// `LOCK.PROMOTE`: the waiter's new place, or nil if he does not wait.
+    /// `LOCK.PROMOTE`: the waiter's new position, or nil if the owner is not waiting.
     pub async fn promote<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -126,8 +127,10 @@ impl Coordinator {
             }
             listed.extend(waiters.into_iter().map(|waiter| ListedWaiter { node: node.clone(), waiter }));
         }
-        listed.sort_by(|a, b| (a.waiter.rank, &a.node).cmp(&(b.waiter.rank, &b.node)));
-        // Behind the end of a list that was cut, nobody's place is known.
+        if !injected_bug("skip-queue-merge-sort") {
+            listed.sort_by(|a, b| (a.waiter.rank, &a.node).cmp(&(b.waiter.rank, &b.node)));
+        }
+        // Positions after the end of a truncated list are unknown.
         if let Some(end) = ends_before {
             listed.retain(|listed| listed.waiter.rank <= end);
         }
@@ -137,13 +140,13 @@ impl Coordinator {
         LockReply::Array(listed.iter().map(|listed| entry(Some(&listed.waiter), &listed.node)).chain(silent).collect())
     }
 
-    /// How many wait for `key`, on all nodes that answer.
+    /// The number of waiters for `key` on all nodes that respond.
     pub(super) async fn waiters(&self, key: &LockKey) -> u64 {
         let here = self.waiting_here(key);
         here + sum(&self.ask_others(key, &Question::Waiters, &[]).await)
     }
 
-    /// Answers another node's question; `None` where none is expected. `service` makes a link to the upstream in the key's database.
+    /// Handles a peer's request and returns the response, or `None` for a one-way request. `service` creates a link to the key's database.
     pub(super) fn answer<C: Caller>(
         self: &Arc<Self>,
         asked: &AskedByNode,
@@ -158,6 +161,7 @@ impl Coordinator {
             Question::Before(rank) => number(self.before_here(key, *rank)),
             Question::Queue(count) => write_list(&self.waiters_here(key, (*count).min(LISTED_MAX)), *count),
             Question::Cancel(owner) => number(u64::from(self.cancel_here(key, owner, service))),
+            Question::Promote(owner, _) if injected_bug("ignore-remote-promote") => rank(self.rank_here(key, owner)),
             Question::Promote(owner, level) => rank(self.promote_here(key, owner, *level, service)),
             Question::Released(owner, at_us) => {
                 self.released_elsewhere(key, owner, *at_us, service);
@@ -188,13 +192,16 @@ impl Coordinator {
         })
     }
 
-    /// From 1, over all nodes but the `silent` ones.
+    /// The 1-based position of `rank` across all nodes except the `silent` ones.
     async fn place(&self, key: &LockKey, rank: Rank, silent: &[Arc<str>]) -> u64 {
         let here = self.before_here(key, rank);
+        if injected_bug("position-ignores-peers") {
+            return 1 + here;
+        }
         1 + here + sum(&self.ask_others(key, &Question::Before(rank), silent).await)
     }
 
-    /// Asks all other nodes but those that were silent before; who cannot be asked is silent.
+    /// Sends `request` to all peers but those in `except`. Unreachable or incompatible peers are reported as silent.
     pub(super) async fn ask_others(&self, key: &LockKey, question: &Question, but: &[Arc<str>]) -> NodeAnswers {
         if self.nodes.is_alone() {
             return NodeAnswers::default();
@@ -208,7 +215,7 @@ impl Coordinator {
         answers
     }
 
-    /// All other nodes but some: those that can be asked, and those that cannot.
+    /// Splits the peers, without those in `except`, into those that can be queried and those that cannot.
     pub(super) fn others(&self, but: &[Arc<str>]) -> (Vec<Arc<str>>, Vec<Arc<str>>) {
         let peers = self.nodes.peers().into_iter().filter(|(id, _)| !but.contains(id));
         let can_talk = self.nodes.can_talk(self.now());
@@ -217,14 +224,14 @@ impl Coordinator {
         (names(asked), names(not_asked))
     }
 
-    /// An owner is one actor on all nodes: what he has let go of here, at that time of the upstream, he waits for nowhere.
+    /// Ends the owner's calls on all peers that arrived before its release at `at_us` (upstream clock).
     pub(super) fn tell_released(&self, key: &LockKey, owner: &OwnerId, at_us: u64) {
         if !self.nodes.is_alone() {
             self.nodes.talk.tell(self.others(&[]).0, key, &Question::Released(owner.clone(), at_us));
         }
     }
 
-    /// A lock was taken from its holder: whoever renews it, on any node, is to look, so that the holder hears of it soon.
+    /// Makes the connection that renews a forced lock recheck it, on any node, so that the holder learns of the loss promptly.
     pub(super) fn tell_taken(&self, key: &LockKey, value: &[u8]) {
         let Some(owner) = OwnerId::new(holder(value)) else { return };
         self.keepalives.is_to_be_looked_at(key, owner.as_bytes());
@@ -262,9 +269,9 @@ impl Coordinator {
         self.shards.read(key, |line| line.waiters(count, self.now())).unwrap_or_default()
     }
 
-    /// Without a waiter there is nothing to do, and no link is needed.
+    /// Returns whether the owner was waiting. Creates a link only in that case.
     fn cancel_here<C: Caller>(self: &Arc<Self>, key: &LockKey, owner: &[u8], service: impl FnOnce() -> C) -> bool {
-        // Whoever is granted the lock by another worker meanwhile has not left the queue.
+        // Check and cancel atomically: a waiter that another worker has just granted was not cancelled.
         let event = Event::Cancels(owner.into());
         let fed = self.shards.feed_if(key, |line| line.waits(owner), event, self.now());
         fed.map(|fed| self.carry_out(fed, key, &service())).is_some()
@@ -301,7 +308,7 @@ fn number(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// A waiter as `LOCK.QUEUE` tells it, or a node that did not answer.
+/// The `LOCK.QUEUE` entry for a waiter, or for a silent node.
 fn entry(waiter: Option<&Waiter>, node: &str) -> LockReply {
     let field = |read: fn(&Waiter) -> LockReply| waiter.map_or(LockReply::Nil, read);
     LockReply::Map(vec![
@@ -314,7 +321,7 @@ fn entry(waiter: Option<&Waiter>, node: &str) -> LockReply {
     ])
 }
 
-/// First whether the list was cut before its end or `count`, then each waiter's words.
+/// Encodes a flag for whether the size limits truncated the list, followed by the waiters.
 fn write_list(waiters: &[Waiter], count: usize) -> Vec<Vec<u8>> {
     let mut words = vec![Vec::new()];
     let mut bytes = 0;
@@ -373,7 +380,7 @@ mod tests {
     fn a_list_is_cut_where_more_were_asked_for_than_it_may_hold() {
         let waiters: Vec<Waiter> = (0..LISTED_MAX).map(|_| waiter(1, b"x")).collect();
         let is_cut = |waiters: &[Waiter], count| read_list(&write_list(waiters, count)).expect("it reads back").1;
-        assert!(!is_cut(&waiters, LISTED_MAX), "nobody asked for more");
+        assert!(!is_cut(&waiters, LISTED_MAX), "the request was satisfied");
         assert!(is_cut(&waiters, LISTED_MAX + 1), "there may be more");
         assert!(!is_cut(&waiters[1..], LISTED_MAX + 1), "there are no more");
     }

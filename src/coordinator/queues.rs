@@ -1,4 +1,4 @@
-//! Which keys somebody waits for, over all nodes.
+//! Lists the keys with waiters across all nodes.
 
 use std::sync::Arc;
 
@@ -7,38 +7,36 @@ use super::peers::Question;
 use super::queue::LISTED_MAX;
 use crate::domain::{FastMap, LockKey};
 
-/// What one node tells another of its queues, in bytes of keys.
+/// Most bytes of keys in one RPC response.
 const TOLD_BYTES_MAX: usize = 1 << 20;
-/// What stands for one queue in an answer: database, key, how many wait.
+/// RPC arguments per queue: database, key, waiter count.
 const WORDS_PER_QUEUE: usize = 3;
 
-/// The keys that somebody waits for.
+/// The keys that have waiters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Queues {
-    /// Keys, and how many wait for each, the longest queue first.
+    /// Keys and their waiter counts, longest queue first.
     pub queues: Vec<(LockKey, u64)>,
-    /// How many wait in all.
+    /// The total number of waiters.
     pub depth: u64,
     /// Nodes that did not answer: their waiters are missing.
     pub silent: Vec<Arc<str>>,
 }
 
-/// How many wait for any key.
+/// Waiter counts by key: live for this node, and a snapshot for its peers.
 pub(super) struct WaitCounts<'a> {
     coordinator: &'a Coordinator,
-    /// On other nodes, as they told.
     elsewhere: FastMap<LockKey, u64>,
 }
 
 impl WaitCounts<'_> {
-    /// For this one.
     pub(super) fn of(&self, key: &LockKey) -> u64 {
         self.coordinator.waiting_here(key).saturating_add(self.elsewhere.get(key).copied().unwrap_or(0))
     }
 }
 
 impl Coordinator {
-    /// The keys that somebody waits for on any node, at most so many.
+    /// Up to `max` keys that have waiters on any node.
     pub async fn queues(&self, most: usize) -> Queues {
         let here = self.shards.queues(most).into_iter().map(|(key, waiting)| (key, waiting as u64)).collect();
         let answers = self.ask_others(&LockKey::new(0, b""), &Question::Queues(most), &[]).await;
@@ -48,7 +46,7 @@ impl Coordinator {
         Queues { queues, depth, silent: answers.silent }
     }
 
-    /// How many wait for each key, over all nodes.
+    /// Fetches the waiter counts of all keys from the peers.
     pub(super) async fn wait_counts(&self) -> WaitCounts<'_> {
         let elsewhere = match self.nodes.is_alone() {
             true => FastMap::default(),
@@ -60,7 +58,7 @@ impl Coordinator {
         WaitCounts { coordinator: self, elsewhere }
     }
 
-    /// What another node is told of the queues here.
+    /// Encodes the local queues as an RPC response.
     pub(super) fn tell_queues(&self, most: usize) -> Vec<Vec<u8>> {
         let mut bytes = 0;
         let fits = |(key, _): &(LockKey, usize)| {
@@ -85,7 +83,7 @@ fn read(words: &[Vec<u8>]) -> Vec<(LockKey, u64)> {
     words.chunks(WORDS_PER_QUEUE).filter_map(queue).collect()
 }
 
-/// What several nodes tell, as one.
+/// Sums the waiter counts of several nodes by key.
 fn together(told: impl Iterator<Item = Vec<(LockKey, u64)>>) -> Queues {
     let mut waiting: FastMap<LockKey, u64> = FastMap::default();
     for (key, count) in told.flatten() {

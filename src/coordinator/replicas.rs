@@ -1,5 +1,5 @@
-//! What has to be so before a grant is told. The other nodes know how far fences have come; and where the configuration asks for that
-//! (`wait_replicas`) replicas have it. What they do not have in time is taken back by its whole value.
+//! Confirms a grant before it is reported to the client: the peers must know the fence offset and, with `wait_replicas`, replicas must have
+//! the grant. A grant that is not replicated in time is undone by its full value.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,17 +10,18 @@ use crate::domain::{FastMap, Fence, LockKey, Moment, PlainLease, Replicas};
 use crate::locks::{Event, Form, Grant};
 use crate::protocol::frame::{Value, decode};
 use crate::store::value::is_same_hold;
+use crate::testing::injected_bug;
 use crate::upstream::call::Caller;
 
-/// A grant that its line knows nothing of any more is given back while the upstream is away for so long, in ms.
+/// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
 const GIVE_BACK_FOR_MS: u64 = 60_000;
 
-/// Fences of which nobody has been told yet, and how many calls are about to be.
+/// Fences that no client has received yet, each with the number of calls awaiting its confirmation.
 #[derive(Debug, Default)]
 pub(super) struct Untold(Mutex<FastMap<LockKey, (Fence, usize)>>);
 
 impl Untold {
-    /// A call was granted `fence`; `true` where nobody has been told of it, be it that another call is about to be.
+    /// Registers a call that was granted `fence`. Returns whether no client has received that fence yet.
     fn begins(&self, key: &LockKey, fence: Fence, is_new: bool) -> bool {
         let mut untold = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match untold.get_mut(key) {
@@ -31,7 +32,7 @@ impl Untold {
         true
     }
 
-    /// Such a call is over; `true` where nobody has been told still.
+    /// Unregisters a call. Returns whether the fence is still unreported.
     fn ends(&self, key: &LockKey, fence: Fence, is_told: bool) -> bool {
         let mut untold = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((known, calls)) = untold.get_mut(key).filter(|(known, _)| *known == fence) else { return false };
@@ -44,7 +45,7 @@ impl Untold {
     }
 }
 
-/// A grant that is about to be told. Dropping it takes the grant back, unless somebody was told of its fence.
+/// A grant awaiting confirmation. Dropping it undoes the grant, unless a client has already received its fence.
 struct Pending<'a, C: Caller> {
     coordinator: &'a Arc<Coordinator>,
     key: &'a LockKey,
@@ -72,7 +73,7 @@ impl<C: Caller> Drop for Pending<'_, C> {
         let (coordinator, key, grant) = (self.coordinator, self.key, self.grant);
         if let Form::Plain { value, lease } = self.form {
             coordinator.takes_back_plain(key, value.clone(), *lease, self.since, self.service);
-        } else if coordinator.untold.ends(key, grant.fence, false) {
+        } else if coordinator.untold.ends(key, grant.fence, false) && !injected_bug("keep-unreplicated-grant") {
             let lease_ms = self.form.lease_ms().unwrap_or(GIVE_BACK_FOR_MS);
             let event = Event::GivesBack { value: grant.value.clone(), lease_ms };
             let fed = coordinator.shards.feed_always(key, event, coordinator.now());
@@ -82,8 +83,8 @@ impl<C: Caller> Drop for Pending<'_, C> {
 }
 
 impl Coordinator {
-    /// Waits until replicas have `grant`, which a call on `key` is to be told of; `is_new` where nobody has been told of its fence. The error
-    /// is a whole error line, and the grant has been taken back then, unless its owner had it before.
+    /// Waits until the peers know the fence offset and enough replicas have `grant`. On failure, returns an error reply and undoes the
+    /// grant, unless its owner already held it.
     pub(super) async fn confirmed_by_replicas<C: Caller>(
         self: &Arc<Self>,
         key: &LockKey,
@@ -97,7 +98,9 @@ impl Coordinator {
         let is_plain = matches!(form, Form::Plain { .. });
         let is_untold = is_plain || self.untold.begins(key, grant.fence, is_new);
         let pending = Pending { coordinator: self, key, grant, form, service, since: self.now(), is_untold };
-        self.others_know_fences().await;
+        if !injected_bug("skip-fence-offset-announcement") {
+            self.others_know_fences().await;
+        }
         match self.replicas_have(key, &grant.value, service).await {
             Ok(()) => {
                 pending.tells();
@@ -112,19 +115,18 @@ impl Coordinator {
         }
     }
 
-    /// Before a call is told of its grant, replicas or other nodes have to know of something.
+    /// Whether a grant must wait for replicas or peers before it is reported.
     pub(super) fn is_told_later(&self) -> bool {
         self.settings.replicas != Replicas::NotAsked || self.runs_ahead_of_others()
     }
 
-    /// Fences run further ahead of the upstream's clock than the other nodes have heard of: since a failover that this node was the first
-    /// to notice, say.
+    /// Whether fences lead the upstream's clock by more than the peers know, as after a failover that this node noticed first.
     fn runs_ahead_of_others(&self) -> bool {
         self.store.ahead_us() > self.ahead_known_us.load(Ordering::Relaxed) && !self.nodes.is_alone()
     }
 
-    /// Before anybody is told of such a fence the others hear how far fences have come. Were the counter lost first, theirs would begin
-    /// below it. Who does not answer in time hears it with the next heartbeat.
+    /// Sends a new fence offset to the peers before a client receives such a fence. Otherwise, losing the counter would let them issue
+    /// lower fences. A silent peer learns it from the next heartbeat.
     pub(super) async fn others_know_fences(&self) {
         if self.runs_ahead_of_others() {
             let ahead_us = self.store.ahead_us();
@@ -134,7 +136,7 @@ impl Coordinator {
         }
     }
 
-    /// The error says what is missing.
+    /// Waits until enough replicas have `value`. The error gives the reason for the failure.
     pub(super) async fn replicas_have<C: Caller>(
         &self,
         key: &LockKey,
@@ -155,14 +157,14 @@ impl Coordinator {
         }
         match decode(&replicated.value) {
             Ok(Value::Bulk(now)) if is_same_hold(now, value) => Ok(()),
-            // Freed meanwhile, or lost by a master that has begun anew or given way to another one.
+            // The lock was freed meanwhile, or lost in a restart or failover.
             Ok(_) => Err("the key no longer has this grant".into()),
             Err(_) => Err("invalid reply from the upstream".into()),
         }
     }
 
-    /// What a `SET NX` wrote does not tell whose it is; that what stands there has no longer lease than that one can have left does, but
-    /// for what was written within the same round trip.
+    /// Undoes a `SET NX` in the background. Its value does not identify the call, so the key is deleted only if its lease is also no longer
+    /// than what remains of this call's. That excludes all later writes except those within the same round trip.
     pub(super) fn takes_back_plain<C: Caller>(
         self: &Arc<Self>,
         key: &LockKey,
@@ -202,15 +204,15 @@ mod tests {
     #[test]
     fn a_fence_is_untold_until_one_of_its_calls_is_told() {
         let (untold, key) = (Untold::default(), LockKey::new(0, b"k"));
-        assert!(!untold.begins(&key, Fence(1), false), "its owner has had it before");
+        assert!(!untold.begins(&key, Fence(1), false), "the owner already has this fence");
         assert!(untold.begins(&key, Fence(2), true));
-        assert!(untold.begins(&key, Fence(2), false), "a repeat of what nobody was told of");
-        assert!(untold.ends(&key, Fence(2), false), "the first comes to nothing: it is taken back");
-        assert!(!untold.ends(&key, Fence(2), true), "the second is told");
+        assert!(untold.begins(&key, Fence(2), false), "a repeat of an unreported fence");
+        assert!(untold.ends(&key, Fence(2), false), "the first call fails and undoes the grant");
+        assert!(!untold.ends(&key, Fence(2), true), "the second call is answered");
         assert!(untold.begins(&key, Fence(3), true));
         assert!(untold.begins(&key, Fence(3), false));
         untold.ends(&key, Fence(3), true);
-        assert!(!untold.ends(&key, Fence(3), false), "somebody was told: it stands");
+        assert!(!untold.ends(&key, Fence(3), false), "a reported grant is not undone");
         assert!(untold.0.lock().unwrap().is_empty());
     }
 }

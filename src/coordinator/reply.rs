@@ -1,36 +1,29 @@
-//! The answers to `LOCK.*`, and how they look on the wire.
+//! Replies to `LOCK.*` commands and their RESP encoding.
 
 use crate::domain::Resp;
 use crate::protocol::frame;
 
-/// An answer to a `LOCK.*` command.
+/// A reply to a `LOCK.*` command.
 #[derive(Debug, Clone, PartialEq)]
 pub enum LockReply {
-    /// A word or a line of Lockgate's own.
     Simple(String),
-    /// Not granted, not there, not known.
     Nil,
-    /// A fence, a count, a place, a yes or no.
     Integer(i64),
-    /// A number with a fraction: a double in RESP3, a text in RESP2.
+    /// A double in RESP3, a bulk string in RESP2.
     Double(f64),
-    /// Bytes.
     Bulk(Vec<u8>),
-    /// A list.
     Array(Vec<LockReply>),
     /// Fields in order: a map in RESP3, a flat array in RESP2.
     Map(Vec<(&'static str, LockReply)>),
-    /// A whole error line, its code word first.
+    /// The error text, starting with its code and without the leading `-`.
     Error(String),
 }
 
 impl LockReply {
-    /// Done, and no more to say.
     pub fn ok() -> LockReply {
         LockReply::Simple("OK".into())
     }
 
-    /// The number of [`LockReply::Integer`].
     pub fn as_integer(&self) -> Option<i64> {
         match self {
             LockReply::Integer(number) => Some(*number),
@@ -38,7 +31,7 @@ impl LockReply {
         }
     }
 
-    /// Appends the reply as `resp` writes it.
+    /// Appends the reply to `out` in the protocol version `resp`.
     pub fn encode(&self, resp: Resp, out: &mut Vec<u8>) {
         match self {
             LockReply::Simple(text) => frame::simple(text, out),

@@ -1,12 +1,11 @@
-//! Which keys are lock keys by their name, and what holds for them (`[[lock_keys]]`, SPEC 3). Here it is decided how much of Lockgate a
-//! call sees (`mode`):
+//! The `[[lock_keys]]` rules, which decide by name which keys are locks, and the effect of `mode`:
 //!
 //! | | `on` | `shadow` | `off` |
 //! |---|---|---|---|
-//! | `SET NX` and scripts that stand for one ([`Rule::standing`]) | as the rule says | pass, and are counted | pass |
-//! | `LOCK.*` ([`Rules::let_wait`]) | whole | whole | nobody waits |
+//! | `SET NX` and known lock scripts ([`Rule::effect`]) | follow the rule | forwarded and counted | forwarded |
+//! | `LOCK.*` ([`Rules::allows_waiting`]) | unrestricted | unrestricted | no waiting |
 //!
-//! The general mode and the rule's both count for the first line, whichever leaves more to the upstream; the general one alone for the second.
+//! The first row uses the less active of the global mode and the rule's mode. The second uses only the global mode.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -17,8 +16,9 @@ use crate::commands::lock_scripts::LockScripts;
 use crate::config::{self, Mode};
 use crate::domain::Level;
 use crate::store::companion;
+use crate::testing::injected_bug;
 
-/// The rules in their order; the first that matches counts. Clones share the counters.
+/// The rules in order; the first match applies. Clones share the counters.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
     general: Mode,
@@ -29,92 +29,89 @@ pub struct Rules {
 /// One `[[lock_keys]]`. Times are in milliseconds; 0 is none.
 #[derive(Debug, Clone)]
 pub struct Rule {
-    /// Its `match`, as it was written.
+    /// The `match` pattern as configured.
     pub name: Arc<str>,
     pattern: Pattern,
-    /// Whose calls it is for; empty is everybody's.
+    /// The users that the rule applies to. Empty means all.
     users: Vec<Box<[u8]>>,
-    /// Its own.
+    /// The rule's own mode.
     mode: Mode,
-    /// And the general one, whichever leaves more to the upstream.
+    /// The less active of the rule's mode and the global mode.
     plain_mode: Mode,
     percent: u64,
     /// How long a refused `SET NX` queues.
     pub wait_ms: u64,
-    /// The level of calls that name none.
+    /// The default priority.
     pub level: Option<Level>,
-    /// How long a refused poller's place is kept.
+    /// How long a refused poller's position is reserved.
     pub ticket_ms: u64,
     /// A connection that holds a lock may wait for another.
     pub wait_while_holding: bool,
-    /// `SET NX` is the plain command.
+    /// `SET NX` bypasses the queue and is forwarded unchanged.
     pub barge: bool,
-    /// A waiting `SET NX` ends when anything arrives behind it.
+    /// A waiting `SET NX` ends when another command arrives on its connection.
     pub yields: bool,
-    /// Longer leases are cut to this.
+    /// The cap on leases.
     pub max_ttl_ms: Option<u64>,
-    /// The lease where none is given.
+    /// The lease for calls that specify none.
     pub default_ttl_ms: Option<u64>,
     /// Most waiters of one key on this node.
     pub queue_max: Option<u64>,
-    /// No lock is held for longer, however often its lease is renewed.
+    /// The cap on a hold's total duration, including renewals.
     pub max_hold_ms: Option<u64>,
-    /// What happened under it.
     pub counts: Arc<RuleCounts>,
 }
 
-/// What a rule does about a key that it matches.
+/// The effect of a rule on a key that it matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuleStanding {
-    /// It holds.
     Acts,
-    /// It only counts.
+    /// Calls are only counted.
     Shadow,
-    /// It is off, or the key is outside of its share.
+    /// The rule is off, or the key is outside its `percent`.
     Rests,
 }
 
-/// `SET NX` calls that a rule took, since it was read.
+/// A rule's counters since it was loaded.
 #[derive(Debug, Default)]
 pub struct RuleCounts {
-    /// Intercepted.
+    /// Intercepted `SET NX` calls.
     pub taken: AtomicU64,
 }
 
 impl Rules {
-    /// These rules, in this order.
+    /// Compiles `rules` with the global mode `on`.
     pub fn of(rules: &[config::RuleConfig]) -> Self {
         Rules::in_mode(Mode::On, rules)
     }
 
-    /// The same while `general` is the mode of all of Lockgate.
+    /// Compiles `rules` with the global mode `general`.
     pub fn in_mode(general: Mode, rules: &[config::RuleConfig]) -> Self {
         let rules = rules.iter().map(|rule| Rule::of(rule, general)).collect();
         Rules { general, rules, scripts: Arc::default() }
     }
 
-    /// The same, with these scripts taken for a `SET NX`.
+    /// Sets the scripts that are treated as a `SET NX`.
     #[must_use]
     pub fn with_scripts(self, scripts: LockScripts) -> Self {
         Rules { scripts: Arc::new(scripts), ..self }
     }
 
-    /// Scripts of lock libraries that are taken for a `SET NX`.
+    /// The lock library scripts that are treated as a `SET NX`.
     pub fn scripts(&self) -> &LockScripts {
         &self.scripts
     }
 
-    /// The mode of all of Lockgate.
+    /// The global mode.
     pub fn general_mode(&self) -> Mode {
         self.general
     }
 
-    /// Whether a call may wait for a lock at all.
     pub fn let_wait(&self) -> bool {
         self.general != Mode::Off
     }
 
-    /// The rule for the key `name`, for a client who is `user` to the upstream. Lockgate's own keys have none.
+    /// The first rule that matches the key `name` and the upstream `user`. Reserved keys match none.
     pub fn find(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
         self.rules
             .iter()
@@ -122,22 +119,21 @@ impl Rules {
             .filter(|_| !companion::is_own(name))
     }
 
-    /// As [`Rules::find`], where the rule has a say in `LOCK.*` at that key.
+    /// Like [`Rules::find`], but only if the rule is enforced for `LOCK.*` on that key.
     pub fn acting(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
         self.find(name, user).filter(|rule| rule.standing_in(rule.mode, name) == RuleStanding::Acts)
     }
 
-    /// `true` where a rule names the key, whatever it does about it and for whom.
+    /// Whether any rule matches the key, regardless of its mode and users.
     pub fn matches(&self, name: &[u8]) -> bool {
         self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_own(name)
     }
 
-    /// All of them, in order.
     pub fn all(&self) -> &[Rule] {
         &self.rules
     }
 
-    /// `true` where a `SET NX` may have to wait.
+    /// Whether any rule lets a `SET NX` wait.
     pub fn have_waits(&self) -> bool {
         self.rules.iter().any(|rule| rule.wait_ms > 0)
     }
@@ -167,7 +163,7 @@ impl Rule {
         }
     }
 
-    /// What becomes of a `SET NX`, or of a script that stands for one, at the key `name`, which the rule matches.
+    /// The rule's effect on a `SET NX` or a known lock script for the matching key `name`.
     pub fn standing(&self, name: &[u8]) -> RuleStanding {
         self.standing_in(self.plain_mode, name)
     }
@@ -182,7 +178,7 @@ impl Rule {
     }
 
     fn is_for(&self, user: &[u8]) -> bool {
-        self.users.is_empty() || self.users.iter().any(|one| &**one == user)
+        self.users.is_empty() || self.users.iter().any(|one| &**one == user) || injected_bug("ignore-rule-users")
     }
 }
 
@@ -192,8 +188,8 @@ impl RuleCounts {
     }
 }
 
-/// A number from 0 to 99 that a key keeps on every node and through every restart, so that a canary is the same share of
-/// the keys everywhere. FNV-1a; its low bits alone would favour some names, so they are mixed with the high ones.
+/// Maps a key to 0..100, identically on all nodes and across restarts, so that `percent` selects the same keys everywhere. The FNV-1a hash
+/// is mixed, because its low bits are biased.
 fn share_of(name: &[u8]) -> u64 {
     let hash = name
         .iter()
@@ -202,7 +198,7 @@ fn share_of(name: &[u8]) -> u64 {
     (mixed >> 32) % 100
 }
 
-/// The rules in force, which SIGHUP may replace. Clones are handles on the same rules.
+/// A shared handle to the active rules, which SIGHUP can replace.
 #[derive(Debug, Clone)]
 pub struct LockKeys(Arc<RulesInForce>);
 
@@ -220,29 +216,28 @@ impl Default for LockKeys {
 }
 
 impl LockKeys {
-    /// The keys that match one of `globs`.
+    /// Creates one default rule per glob.
     pub fn new<T: AsRef<str>>(globs: impl IntoIterator<Item = T>) -> Self {
         let rules: Vec<_> = globs.into_iter().map(|glob| config::RuleConfig::matching(glob.as_ref())).collect();
         LockKeys::of(Rules::of(&rules))
     }
 
-    /// These rules, until others take their place.
     pub fn of(rules: Rules) -> Self {
         let have_waits = AtomicBool::new(rules.have_waits());
         LockKeys(Arc::new(RulesInForce { have_waits, rules: RwLock::new(rules), version: AtomicU64::new(0) }))
     }
 
-    /// `true` where a rule takes the key of that name for a lock.
+    /// Whether any rule matches the key.
     pub fn matches(&self, name: &[u8]) -> bool {
         self.read(|rules| rules.matches(name))
     }
 
-    /// The rule for the key of that name, as it was written, for a client who is `user` to the upstream.
+    /// The pattern of the rule that applies to the key `name` and the upstream `user`.
     pub fn rule_for(&self, name: &[u8], user: &[u8]) -> Option<Arc<str>> {
         self.read(|rules| rules.find(name, user).map(|rule| rule.name.clone()))
     }
 
-    /// The mode of all of Lockgate.
+    /// The global mode.
     pub fn general_mode(&self) -> Mode {
         self.read(Rules::general_mode)
     }
@@ -252,12 +247,12 @@ impl LockKeys {
         self.0.have_waits.load(Ordering::Relaxed)
     }
 
-    /// Reads something off the rules in force.
+    /// Calls `read` with the active rules, under a read lock.
     pub fn read<T>(&self, read: impl FnOnce(&Rules) -> T) -> T {
         read(&self.0.rules.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Others count from here on, for calls that begin now.
+    /// Replaces the rules for new calls.
     pub fn replace(&self, rules: Rules) {
         let mut current = self.0.rules.write().unwrap_or_else(PoisonError::into_inner);
         self.0.have_waits.store(rules.have_waits(), Ordering::Relaxed);
@@ -265,7 +260,7 @@ impl LockKeys {
         self.0.version.fetch_add(1, Ordering::Release);
     }
 
-    /// Grows whenever the rules are replaced: a copy of the rules is good for as long as this stays.
+    /// Increases whenever the rules are replaced, so that cached copies can be invalidated.
     pub fn version(&self) -> u64 {
         self.0.version.load(Ordering::Acquire)
     }

@@ -1,8 +1,7 @@
-//! What makes a message between nodes trustworthy: a MAC under a secret that only nodes have, and enough around the message that a
-//! recorded one is of no use later.
+//! Authenticates node messages with a MAC under a shared secret, and adds the fields that prevent replays.
 //!
-//! On the wire a message is a list: the version of this form, sender, the sender's life, the sender's hearing, number, addressee, the
-//! addressee's hearing, body, MAC. A hearing is the time since which a node has been subscribed without a gap.
+//! On the wire, a message is a list: format version, sender ID, sender run ID, sender subscription ID, sequence number, recipient ID,
+//! recipient subscription ID, body, MAC. A subscription ID is the start time of a node's current uninterrupted subscription.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -13,17 +12,17 @@ use sha2::Sha256;
 
 use crate::protocol::args::{args, encode_command};
 
-/// The form of sealed messages that this version writes …
+/// The message format that this release writes.
 const FORMAT: u64 = 1;
-/// … and the newest that it reads. A version with a new form reads it first and writes the older one.
+/// The newest format that this release reads. A new format is read for one release before it is written.
 const READS: u64 = 1;
-/// A secret is stretched, so that a recorded message is of little use for guessing a weak one.
+/// The secret is stretched, so that a captured message is of little use for guessing a weak one.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 const SALT: &[u8] = b"lockgate: messages between nodes";
-/// Fields before the MAC.
+/// The number of fields before the MAC.
 const FIELDS: usize = 8;
 
-/// The key under which nodes seal their messages.
+/// The HMAC key for node messages.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Seal([u8; 64]);
 
@@ -40,51 +39,48 @@ impl Default for Seal {
     }
 }
 
-/// A node's hearing, as an address: what is meant for an earlier one is not for it.
+/// A node and its current subscription. A message for an earlier subscription is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addressee<'a> {
-    /// Its name.
     pub id: &'a str,
-    /// Since when it hears without a gap.
     pub hearing: u64,
 }
 
-/// A message with all that says where it belongs.
+/// A message body with its addressing and replay protection fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Letter<'a> {
-    /// The sender's name.
+    /// The sender's node ID.
     pub from: &'a str,
-    /// The sender's life.
+    /// The sender's run ID.
     pub instance: u64,
-    /// Since when the sender hears without a gap.
+    /// The sender's subscription ID.
     pub hearing: u64,
-    /// Grows with every message of that life.
+    /// Increases with every message of the sender's run.
     pub number: u64,
-    /// Whom it is for; `None` is everybody.
+    /// `None` for a broadcast.
     pub to: Option<Addressee<'a>>,
-    /// What is said.
     pub body: &'a [u8],
 }
 
-/// Why a message is not heeded.
+/// Why a message was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unsealed {
-    /// Its MAC is not of this seal.
+    /// The MAC does not match, or the message is malformed.
     Forged,
-    /// It is genuine, in a form that this version does not read.
+    /// The message is authentic, but has this newer format.
     Newer(u64),
 }
 
 impl Seal {
-    /// Made from what all nodes of an upstream know. Takes some milliseconds.
+    /// Derives the key from the nodes' shared secret. Takes several milliseconds.
     pub fn of(secret: &[u8]) -> Self {
         let mut key = [0; 64];
-        // As many bytes as the hash gives; HMAC fills up with zeros.
+        // Derive one SHA-256 output; HMAC pads keys with zeros anyway.
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ROUNDS, SALT, secret, &mut key[..32]);
         Seal(key)
     }
 
-    /// The letter as it goes over the wire.
+    /// Encodes `envelope` and appends its MAC.
     pub fn close(&self, letter: &Letter<'_>) -> Vec<u8> {
         let Letter { from, instance, hearing, number, to, body } = letter;
         let to_hearing = to.map_or(0, |to| to.hearing);
@@ -100,7 +96,7 @@ impl Seal {
         message
     }
 
-    /// What was sealed. Nothing of a message is looked at before its MAC has been.
+    /// Verifies and decodes a message. No field is interpreted before the MAC has been checked.
     pub fn open<'a>(&self, message: &'a [u8]) -> Result<Letter<'a>, Unsealed> {
         let mut fields: Vec<&[u8]> = args(message).collect();
         let mac = fields.pop().ok_or(Unsealed::Forged)?;
@@ -171,7 +167,7 @@ mod tests {
         for at in 0..message.len() {
             let mut changed = message.clone();
             changed[at] ^= 1;
-            // The bytes after an argument are nobody's.
+            // The terminator after an argument is not covered by the MAC.
             assert!(seal.open(&changed).is_err() || seal.open(&changed) == Ok(letter()), "byte {at}");
             assert!(seal.open(&message[..at]).is_err());
         }

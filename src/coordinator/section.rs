@@ -1,11 +1,11 @@
-//! The section that Lockgate adds to `INFO`: what an operator looks at first, as `name:value` lines.
+//! The `# Lockgate` section of `INFO`: key figures as `name:value` lines.
 
 use std::fmt::Write;
 
 use super::Coordinator;
 
 impl Coordinator {
-    /// The whole section, its title first.
+    /// Renders the section, including its title.
     pub fn info_section(&self) -> String {
         let (figures, health) = (self.figures(), self.health_report());
         let mut section = String::from("# Lockgate\r\n");

@@ -1,4 +1,4 @@
-//! `SET … NX` and `SETNX` on a lock key: what a session asks for, and how it is answered.
+//! Queued `SET … NX` and `SETNX` on lock keys: the request, its execution and its answer.
 
 use std::sync::Arc;
 
@@ -10,53 +10,50 @@ use crate::protocol::unavailable::{self, Upshot};
 use crate::upstream::call::Caller;
 use crate::upstream::dial::is_full;
 
-/// A `SET … NX` or `SETNX` on a lock key, in the database of its asker.
+/// A `SET … NX` or `SETNX` on a lock key in the client's database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetNx {
-    /// The key.
     pub key: Arc<[u8]>,
-    /// What the key is to hold: the owner for others to see. Any bytes.
+    /// The value to write, which is also shown as the owner. May contain any bytes.
     pub value: Arc<[u8]>,
-    /// For how long, counted from the grant.
+    /// The lease, counted from the grant.
     pub lease: PlainLease,
-    /// What the rule for the key says.
     pub terms: Terms,
 }
 
-/// What a rule says about one call. Times are in milliseconds.
+/// The matching rule's settings for one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Terms {
-    /// How long it queues; 0 for an answer at once.
+    /// How long the call may wait; 0 for no waiting.
     pub wait_ms: u64,
-    /// How urgently.
+    /// The priority.
     pub level: Level,
-    /// How long its place is kept when it is refused; 0 for not at all.
+    /// How long a refused call's position is reserved; 0 for not at all.
     pub ticket_ms: u64,
-    /// Most waiters of the key on this node, where it is not the general number.
+    /// Overrides the global limit on the key's waiters on this node.
     pub max_queue: Option<u64>,
 }
 
-/// How a `SET NX` ends.
+/// The outcome of a `SET NX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SetNxAnswer {
-    /// The key holds the value.
     Set,
-    /// Somebody else's value was there, until the end of the wait.
+    /// The key was held until the wait ended.
     NotSet,
-    /// A whole error line, without its `-`.
+    /// The error text, without the leading `-`.
     Error(String),
-    /// It never reached the upstream: a whole error line, without its `-`.
+    /// The command never reached the upstream. Contains the error text.
     Unreached(String),
-    /// The upstream did not answer, and the key may have been set: a whole error line, without its `-`.
+    /// The upstream did not reply, so the key may have been set. Contains the error text.
     Unknown(String),
-    /// The queue cannot be kept: the plain command decides, see [`Coordinator::pass_on`].
+    /// The call cannot be queued; see [`LockService::fall_back_to_plain`].
     PassOn,
 }
 
 impl Coordinator {
-    /// Runs one `SET NX`; `hurry` ends its wait early. Dropping the future means that the client has left, or was unblocked: safe at any moment, nothing leaks.
-    /// `is_there` is asked at the moment when a grant becomes the answer; a grant that meets nobody goes on to the next. To be
-    /// awaited inside a `LocalSet`.
+    /// Runs one `SET NX`; `stop_waiting` ends its wait early. If `is_connected` is false at the grant, the lock passes to the next waiter.
+    ///
+    /// Must be awaited inside a `LocalSet`. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
     pub async fn set_nx<C: Caller>(
         self: &Arc<Self>,
         asker: &Asker<C>,
@@ -80,7 +77,7 @@ impl Coordinator {
         let is_hurried = async {
             if ask.terms.wait_ms > 0 {
                 self.fit.turns_bad().await;
-                // Nobody would tell it that the key is free. So it has what its try has brought, as without a wait.
+                // An incompatible upstream would never report the key as free, so the call ends with the result of its attempt.
                 hurry.give();
             }
             std::future::pending::<()>().await;
@@ -88,16 +85,16 @@ impl Coordinator {
         let answer = tokio::select! {
             biased;
             answer = self.wait_for(asker, &key, asked, Some(hurry), None, is_there) => answer,
-            () = is_hurried => unreachable!("it only hurries the call"),
+            () = is_hurried => unreachable!("this future never resolves"),
         };
         self.set_nx_answer(asker, &key, &ask, answer)
     }
 
-    /// The call as its line takes it.
+    /// Builds the queue's request for a `SET NX`.
     pub(super) fn plain_asked_for(&self, key: &LockKey, ask: &SetNx) -> AskedFor {
         let (value, lease, terms) = (&ask.value, ask.lease, ask.terms);
         let call = self.next_call();
-        // Nobody waits beyond the time at which his lease would have ended.
+        // Do not wait beyond an absolute expiry time.
         let useful_ms = match lease {
             PlainLease::AtMs(at_ms) => at_ms.saturating_sub(self.unix_us() / 1000),
             _ => u64::MAX,
@@ -116,7 +113,7 @@ impl Coordinator {
         }
     }
 
-    /// Records a grant, and says how the `SET NX` ends; `answer` is `None` where its client had left.
+    /// Records a grant and converts the queue's answer. `None` means that the client disconnected.
     pub(super) fn set_nx_answer<C: Caller>(
         &self,
         asker: &Asker<C>,
@@ -130,15 +127,15 @@ impl Coordinator {
                 self.record_set_nx(asker, key, &ask.value, ask.lease, self.now());
                 SetNxAnswer::Set
             }
-            // At the end of this node, too: a client that is told no tries again, elsewhere.
+            // Also at shutdown, because a refused client retries on another node.
             Answer::NotGranted | Answer::ShuttingDown => SetNxAnswer::NotSet,
             Answer::QueueFull { waiting } => SetNxAnswer::Error(format!(
                 "QUEUEFULL '{key}' already has {waiting} waiters; raise max_queue or lower the load"
             )),
-            // The client may not run scripts, or not what is in them, or not touch what is kept beside locks: the command itself may be
-            // allowed to it. Or the upstream has no room for one more link, and the client's own commands have theirs.
+            // The plain command may still work if the client may not run the script or access the companion keys, or if the upstream has no
+            // room for another link.
             Answer::Failed(line) if is_about_rights(&line) || is_full(line.as_bytes()) => SetNxAnswer::PassOn,
-            // Too many of its user wait: who tries again gets it all the same.
+            // The user has too many waiters. Reply with nil, so that the client polls again.
             Answer::Failed(line) if line.starts_with("LIMIT ") => SetNxAnswer::NotSet,
             Answer::Failed(line) => SetNxAnswer::Error(line.to_string()),
             Answer::Unreached(why) => SetNxAnswer::Unreached(unavailable::because(why, Upshot::NotSet)),
@@ -147,8 +144,8 @@ impl Coordinator {
     }
 }
 
-/// An error about what the client's user may do in a script, in the words of Redis up to 7.0, of Redis 7.2 and later, and of Valkey; or
-/// about a server that runs scripts for nobody (`rename-command EVALSHA ""`).
+/// Whether the error denies a script or a command in it, in the wording of any supported Redis or Valkey version. Includes servers with
+/// scripting disabled (`rename-command EVALSHA ""`).
 pub(super) fn is_about_rights(line: &str) -> bool {
     line.starts_with("NOPERM")
         || line.starts_with("ERR unknown command ")

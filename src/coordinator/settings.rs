@@ -1,4 +1,4 @@
-//! What the configuration says about locks, and what of it can change while locks are given out.
+//! The lock service's settings, and the subset that can change at run time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,31 +10,32 @@ use crate::health::{self, webhook::Webhook};
 use crate::locks::LineRules;
 use crate::locks::victim::VictimPolicy;
 use crate::store::Layout;
+use crate::testing::injected_bug;
 
-/// A queue upstream outlives the longest wait by so much, in ms.
+/// An upstream queue outlives the longest wait by this many ms.
 const QUEUE_KEPT_MARGIN_MS: u64 = 60_000;
 
-/// What is done about deadlocks.
+/// How deadlocks are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DeadlockMode {
-    /// One call of each is ended.
+    /// Abort one call in each cycle.
     #[default]
     Detect,
-    /// The call that would close one is refused.
+    /// Refuse the call that would close a cycle.
     Prevent,
-    /// Nothing: their waits time out.
+    /// Let the waits time out.
     Off,
 }
 
-/// Who decides about locks.
+/// Which upstream servers decide on grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Masters {
-    /// One server.
+    /// A single master per key.
     #[default]
     One,
-    /// Most of several.
+    /// A majority of several independent masters.
     Quorum {
-        /// They forget nothing when they end.
+        /// The masters keep their locks across restarts.
         are_persistent: bool,
     },
 }
@@ -42,65 +43,63 @@ pub enum Masters {
 /// Settings of the lock engine. Times are in milliseconds.
 #[derive(Debug, Clone)]
 pub struct LockSettings {
-    /// The lease where no TTL is given.
+    /// The lease for calls without a TTL.
     pub default_ttl_ms: Live,
-    /// Longer leases are cut to this.
+    /// The cap on leases.
     pub max_ttl_ms: Live,
-    /// Longer waits are cut to this.
+    /// The cap on waits.
     pub max_wait_ms: Live,
     /// Most waiters of one key on this node.
     pub max_queue: u64,
-    /// Most bytes of keys, owners and meta that all calls of this node keep while they wait.
+    /// Most bytes of keys, owners and meta held by all waiting calls on this node.
     pub waiting_bytes: u64,
     /// Longest owner, in bytes.
     pub owner_max: Live,
     /// Longest META, in bytes.
     pub meta_max: Live,
-    /// A waiter beats one of the next level who came more than this much later; 0 keeps levels strict.
+    /// A waiter outranks one of the next higher priority that arrived more than this much later. 0 keeps priorities strict.
     pub promote_after_ms: u64,
-    /// How long the place of a client that left is kept in mind.
+    /// How long a disconnected client's queue position is reserved.
     pub place_kept_ms: u64,
-    /// How often a waited-for key is looked at while nobody tells of changes around us; 0 for never.
+    /// How often a key with waiters is polled while change notifications are unavailable; 0 for never.
     pub look_every_ms: u64,
-    /// The first pause before something is tried again; it doubles each time.
+    /// The first retry delay, which doubles after each failure.
     pub retry_base_ms: u64,
-    /// The longest such pause. It bounds how late a waiter notices a new master; while the upstream is down, the breaker stops the retries.
+    /// The longest retry delay. It bounds how late a waiter notices a new master. While the upstream is down, the breaker stops the
+    /// retries.
     pub retry_max_ms: u64,
-    /// How long another node has to confirm what it was handed; a node that has died costs its waiters so much.
+    /// How long a node has to confirm a claim. A dead node delays other waiters by this much.
     pub claim_ms: u64,
-    /// Which keys are lock keys by their name, and what holds for them.
+    /// The `[[lock_keys]]` rules.
     pub lock_keys: LockKeys,
-    /// What single users may take.
+    /// Per-user limits.
     pub users: UserLimits,
-    /// How often this node tells the others that it lives, and asks the upstream whether it does.
+    /// The interval between heartbeats to the peers and the upstream.
     pub heartbeat_ms: u64,
-    /// After which silence a node counts as dead.
+    /// A peer that is silent for this long is declared dead.
     pub node_timeout_ms: u64,
-    /// Where clients connect to this node, for the others to know.
+    /// The client address that this node announces to its peers.
     pub address: String,
-    /// What shows the others that a message comes from a node.
+    /// Authenticates messages between nodes.
     pub seal: Seal,
-    /// Most events that wait to be sent; the oldest make room.
+    /// Most unsent events. Beyond that the oldest are dropped.
     pub events_buffer: usize,
-    /// How many replicas have to have a grant before its client is told.
+    /// How many replicas must have a grant before it is reported.
     pub replicas: Replicas,
-    /// Most of several masters decide about locks, and what they are.
     pub masters: Masters,
-    /// From when on something about the upstream is worth a reason.
+    /// The thresholds for the health score.
     pub health: health::HealthLimits,
-    /// Who is told of its health, if anybody.
+    /// Receives health alerts.
     pub webhook: Option<Webhook>,
-    /// A `SET NX` whose queue cannot be kept passes as the plain command.
+    /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
     pub fallback: bool,
-    /// What is done about deadlocks.
     pub deadlock_mode: DeadlockMode,
-    /// Whose call is ended.
+    /// Chooses the call to abort in a deadlock.
     pub victim: VictimPolicy,
-    /// This node's name as it stands in the values of locks, without control characters. Short ones save memory upstream.
+    /// This node's ID, which is stored in every lock value, so a short one saves upstream memory. Control characters are removed.
     pub node: String,
-    /// How the keys beside locks are named upstream.
+    /// The naming scheme of companion keys.
     pub layout: Layout,
-    /// The time of day.
     pub clock: WallClock,
 }
 
@@ -118,7 +117,7 @@ impl Default for LockSettings {
             place_kept_ms: 5000,
             look_every_ms: 500,
             retry_base_ms: 50,
-            retry_max_ms: 400,
+            retry_max_ms: if injected_bug("slow-retry-after-failover") { 2000 } else { 400 },
             claim_ms: 1000,
             lock_keys: LockKeys::default(),
             users: UserLimits::default(),
@@ -141,17 +140,15 @@ impl Default for LockSettings {
     }
 }
 
-/// A setting that can change while calls read it. A clone is a copy of its own.
+/// A setting that can change while calls read it. Clones are independent.
 #[derive(Debug)]
 pub struct Live(AtomicU64);
 
 impl Live {
-    /// What it is now.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// What it is from here on.
     pub fn set(&self, value: u64) {
         self.0.store(value, Ordering::Relaxed);
     }
@@ -170,18 +167,18 @@ impl Clone for Live {
 }
 
 impl LockSettings {
-    /// The lease that a client gets who asks for `ttl_ms`, where no rule says otherwise.
+    /// The effective lease for `ttl_ms` under the global settings.
     pub fn lease_ms(&self, ttl_ms: Option<u64>) -> u64 {
         self.lease_ms_under(None, ttl_ms)
     }
 
-    /// The lease that `user` gets at `key` who asks for `ttl_ms`, under the rule for that key.
+    /// The effective lease for `ttl_ms` under the key's rule and the user's limits.
     pub fn lease_ms_at(&self, key: &LockKey, user: &[u8], ttl_ms: Option<u64>) -> u64 {
         let lease_ms = self.lock_keys.read(|rules| self.lease_ms_under(rules.acting(&key.name, user), ttl_ms));
         self.users.cut(user, lease_ms)
     }
 
-    /// As [`LockSettings::lease_ms`]; what the rule says goes before the general settings.
+    /// Like [`LockSettings::lease_ms`], but `rule` overrides the global settings.
     pub fn lease_ms_under(&self, rule: Option<&Rule>, ttl_ms: Option<u64>) -> u64 {
         let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or_else(|| self.default_ttl_ms.get());
         let max_ms = rule.and_then(|rule| rule.max_ttl_ms).unwrap_or_else(|| self.max_ttl_ms.get());
@@ -189,18 +186,18 @@ impl LockSettings {
         ttl_ms.unwrap_or(default_ms).clamp(1, max_ms.max(1))
     }
 
-    /// How long `user` may hold the lock at `key`, however often its lease is renewed.
+    /// The longest that `user` may hold `key`, including renewals.
     pub fn hold_max_ms(&self, key: &LockKey, user: &[u8]) -> Option<u64> {
         let of_rule = self.lock_keys.read(|rules| rules.acting(&key.name, user).and_then(|rule| rule.max_hold_ms));
         [of_rule, self.users.limits(user).hold_max_ms].into_iter().flatten().min()
     }
 
-    /// How long a queue upstream outlives its last change: longer than anybody waits.
+    /// The TTL of an upstream queue, which exceeds the longest possible wait.
     pub(super) fn queue_kept_ms(&self) -> u64 {
         self.max_wait_ms.get().saturating_add(QUEUE_KEPT_MARGIN_MS)
     }
 
-    /// For how long a master of a quorum that has begun anew says nothing about locks: as long as one may last that it has forgotten.
+    /// How long a restarted quorum master abstains from voting: the longest lease that it may have forgotten.
     pub(super) fn guard_ms(&self) -> u64 {
         match self.masters {
             Masters::Quorum { are_persistent: false } => self.max_ttl_ms.get(),
@@ -208,11 +205,11 @@ impl LockSettings {
         }
     }
 
-    /// The part that lines need.
+    /// The settings that a wait queue needs.
     pub(super) fn line_rules(&self) -> LineRules {
         LineRules {
             promote_after_us: self.promote_after_ms.saturating_mul(1000),
-            waiting_max: usize::try_from(self.max_queue).unwrap_or(usize::MAX),
+            waiting_max: if injected_bug("ignore-max-queue") { usize::MAX } else { usize::try_from(self.max_queue).unwrap_or(usize::MAX) },
             place_kept_ms: self.place_kept_ms,
             look_every_ms: self.look_every_ms,
             retry_base_ms: self.retry_base_ms,
@@ -223,7 +220,7 @@ impl LockSettings {
     }
 }
 
-/// What can change while Lockgate runs. Times are in milliseconds.
+/// The limits that can change at run time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LockLimits {
     /// See [`LockSettings::default_ttl_ms`].
@@ -240,6 +237,6 @@ pub struct LockLimits {
     pub owner_max: u64,
     /// See [`LockSettings::meta_max`].
     pub meta_max: u64,
-    /// See [`LockSettings::promote_after_ms`]. Lines that stand keep theirs: their order was made by it.
+    /// See [`LockSettings::promote_after_ms`]. Existing queues keep the old value, because their order depends on it.
     pub promote_after_ms: u64,
 }

@@ -1,8 +1,7 @@
-//! What Lockgate would do for `SET NX` calls that pass in the shadow (`mode = "shadow"`), so that a team can decide from figures: who would
-//! have waited where clients poll now, how many polls that would have saved, who was overtaken, what would have been refused, and
-//! which waits could never have ended.
+//! Shadow mode (`mode = "shadow"`): estimates from forwarded `SET NX` calls what queuing would change. It counts the calls that would have
+//! waited or been refused, the polls saved, overtaken callers and deadlocks.
 //!
-//! It sees tries and their answers. How a lock ends it does not see, nor what was taken around it.
+//! Only attempts and their replies are visible here. Releases and locks taken without Lockgate are not.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,39 +15,39 @@ use crate::commands::set_nx::PlainCall;
 use crate::domain::{LockKey, Moment, PlainLease};
 use crate::locks::NAME_MIN;
 
-/// Who has not tried again for so long has given up.
+/// A poller that is idle for this many ms has given up.
 const GIVEN_UP_MS: u64 = 10_000;
-/// Most pollers, and most holders, that are kept in mind; the calls of others are counted without.
+/// Most tracked pollers, and most tracked holders. Further calls are only counted.
 const KEPT_MAX: usize = 10_000;
-/// Those who have given up are looked for so often.
+/// The interval between sweeps for idle pollers.
 const SWEEP_EVERY_MS: u64 = 1000;
-/// Rules that are counted by name; the others are counted together.
+/// Most rules counted by name. The rest are counted together.
 const RULES_MAX: usize = 1000;
-/// The name under which the others are counted.
+/// The name for the rules beyond `RULES_MAX`.
 const OTHERS: &str = "(others)";
-/// A cycle of more waits than that is not looked for.
+/// The longest cycle that is detected.
 const CYCLE_MAX: usize = 32;
 
-/// What would have happened.
+/// Estimates of what queuing would have done.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Would {
-    /// Tries, granted or not.
+    /// Attempts, granted or not.
     pub calls: u64,
-    /// Would have stood in line: a try that found the lock taken, with all further ones of the same caller.
+    /// Callers that would have queued. All polls of one caller count once.
     pub wait: u64,
-    /// Tries that a place in line would have made needless.
+    /// Polls that queuing would have made unnecessary.
     pub polls_saved: u64,
-    /// Locks that somebody got before another who had tried earlier.
+    /// Grants that overtook an earlier poller.
     pub overtaken: u64,
-    /// Callers who would have found the line full (`max_queue`).
+    /// Callers that would have found the queue full (`max_queue`).
     pub refused: u64,
-    /// Callers who never got the lock.
+    /// Callers that never got the lock.
     pub given_up: u64,
-    /// Waits that closed a circle: each holds what the next one wants.
+    /// Waits that closed a cycle.
     pub deadlocks: u64,
 }
 
-/// A try under a rule that is in the shadow.
+/// One `SET NX` attempt under a rule in shadow mode.
 #[derive(Debug, Clone)]
 pub struct Try {
     key: LockKey,
@@ -58,12 +57,12 @@ pub struct Try {
     queue_max: usize,
 }
 
-/// Who tries.
+/// Identifies a caller across its polls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PollingCaller {
-    /// Where it tried last.
+    /// The connection of the latest poll.
     connection: u64,
-    /// What names it, where its value does.
+    /// The value, if it is long enough to identify the caller.
     name: Option<Arc<[u8]>>,
 }
 
@@ -76,7 +75,7 @@ impl PollingCaller {
     }
 }
 
-/// Somebody who polls.
+/// A caller that is polling for a lock.
 #[derive(Debug)]
 struct Poller {
     by: PollingCaller,
@@ -91,24 +90,23 @@ struct Holder {
     until: Option<Moment>,
 }
 
-/// All that is seen.
+/// The tracked pollers and holders, and the resulting counts.
 #[derive(Debug, Default)]
 struct SeenTries {
     would: HashMap<Arc<str>, Would>,
     waited: Option<Box<Histogram<u64>>>,
-    /// Who polls for a key, in the order of their first tries.
+    /// The pollers of each key, in the order of their first attempts.
     pollers: HashMap<LockKey, Vec<Poller>>,
     polling: usize,
     holders: HashMap<LockKey, Holder>,
-    /// What each connection polled for last.
+    /// The key that each connection last polled for.
     wants: HashMap<u64, LockKey>,
-    /// Connections whose circle was counted.
+    /// Connections whose cycle has already been counted.
     stuck: HashSet<u64>,
-    /// When those who have given up were last looked for.
     swept: Moment,
 }
 
-/// What Lockgate would do.
+/// The shadow mode state, shared by all workers.
 #[derive(Debug, Default)]
 pub(super) struct Shadow(Mutex<SeenTries>);
 
@@ -174,8 +172,7 @@ impl SeenTries {
         }
     }
 
-    /// The connections that wait for one another where whoever holds `key` waits, by way of others perhaps, for what `connection`
-    /// holds; empty where that is not so.
+    /// The connections in the cycle that `connection` closes by waiting for `key`. Empty if there is no cycle.
     fn circle(&self, key: &LockKey, connection: u64, now: Moment) -> Vec<u64> {
         let holder = |key: &LockKey| {
             let holder = self.holders.get(key)?;
@@ -187,12 +184,12 @@ impl SeenTries {
             circle.push(waiting);
             next = self.wants.get(&waiting).and_then(holder);
         }
-        // Its own lock is in nobody's way but its own.
+        // Polling for a connection's own lock is not a deadlock.
         let is_closed = circle.len() > 1 && next == Some(connection);
         if is_closed { circle } else { Vec::new() }
     }
 
-    /// Drops who has given up, and holders that are over where there is no room for others.
+    /// Drops idle pollers, and expired holders if the table is full.
     fn forget(&mut self, now: Moment) {
         if now < self.swept.plus_ms(SWEEP_EVERY_MS) {
             return;
@@ -220,7 +217,7 @@ impl SeenTries {
 }
 
 impl Coordinator {
-    /// A `SET NX`, or a script that stands for one, passes in the shadow of `rule`.
+    /// Describes a `SET NX` or known lock script that is forwarded under the shadow rule `rule`.
     pub fn tries_in_shadow(&self, rule: &Rule, call: &PlainCall<'_>, db: crate::domain::Db, connection: u64) -> Try {
         let name = (call.value.len() >= NAME_MIN).then(|| call.value.into());
         let queue_max = rule.queue_max.map(|max| usize::try_from(max).unwrap_or(usize::MAX));
@@ -233,13 +230,13 @@ impl Coordinator {
         }
     }
 
-    /// How it was answered.
+    /// Records the upstream's answer to `attempt`.
     pub fn saw_in_shadow(&self, tried: Try, is_granted: bool) {
         let mut seen = self.shadow.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.saw(tried, is_granted, self.now());
     }
 
-    /// What would have happened under each rule, and how long it took those to get their lock who polled for it.
+    /// The counts for each rule, and the time that successful pollers took to get their locks.
     pub(super) fn in_shadow(&self) -> (Vec<(Arc<str>, Would)>, Spread) {
         let mut seen = self.shadow.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.forget(self.now());
@@ -250,7 +247,7 @@ impl Coordinator {
 }
 
 impl Would {
-    /// Each figure with its name, as it is told.
+    /// The counts with their names in replies and metrics.
     pub fn figures(&self) -> [(&'static str, u64); 7] {
         [
             ("calls", self.calls),
@@ -263,7 +260,6 @@ impl Would {
         ]
     }
 
-    /// Of all rules together.
     pub fn sum<'a>(all: impl Iterator<Item = &'a Would>) -> Would {
         all.fold(Would::default(), |sum, one| Would {
             calls: sum.calls + one.calls,
@@ -329,7 +325,7 @@ mod tests {
         assert_eq!((sum(&seen).wait, sum(&seen).polls_saved), (1, 1));
         seen.saw(tried("k", 3, "locked"), false, at(2));
         seen.saw(tried("k", 4, "locked"), false, at(3));
-        assert_eq!((sum(&seen).wait, sum(&seen).refused), (3, 1), "two stood in line already");
+        assert_eq!((sum(&seen).wait, sum(&seen).refused), (3, 1), "the queue already had two waiters");
     }
 
     #[test]

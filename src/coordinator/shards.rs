@@ -1,4 +1,4 @@
-//! The lines of all keys, shared by all workers. A shard's lock is held for one step of one line, never over an await.
+//! The sharded map of wait queues that all workers share. A shard's mutex is held for one step of one queue, never across an await.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -10,113 +10,109 @@ use super::deliveries::Deliveries;
 use super::handed_on::Stood;
 use crate::domain::{CallId, FastMap, LockKey, Moment};
 use crate::locks::{Action, Answer, AskedFor, Event, Grant, Line, LineRules, Passing, Standing, Task, Tried, Turn};
+use crate::testing::injected_bug;
 
-/// Enough that workers seldom meet at one.
+/// Enough shards that workers rarely contend.
 const SHARDS: usize = 64;
-/// A grant that its line knows nothing of is given back while the upstream is away for so long, in ms; then its lease has ended it.
+/// How long to keep trying to undo an orphaned grant while the upstream is unavailable, in ms. After that it is left to expire.
 const GIVE_BACK_FOR_MS: u64 = 60_000;
 
-/// What a call is told while it waits.
+/// A notification from a queue to one of its calls.
 #[derive(Debug)]
 pub enum CallWord {
-    /// Its try may go out now.
+    /// The call may send its attempt.
     GoOn,
-    /// It ends.
+    /// The call ends with this answer.
     Answer(Answer),
 }
 
-/// Where a call in progress is reached, from whichever worker.
+/// The mailbox through which any worker can notify a call.
 #[derive(Debug)]
 struct CallDoor {
-    /// An answer takes the place of anything before it.
+    /// An answer overwrites any earlier notification.
     word: Option<CallWord>,
     bell: Arc<Notify>,
-    /// Its session checks for its client before it reports a grant, and then calls [`Shards::end_delivery`].
+    /// The session checks for its client before it reports a grant, and then calls [`Shards::end_delivery`].
     may_wait: bool,
 }
 
-/// A line, and whom its decisions reach.
+/// A wait queue with its calls' slots and its timer.
 #[derive(Debug)]
 struct LineSeat {
     line: Line,
     doors: FastMap<CallId, CallDoor>,
     deliveries: Deliveries,
-    /// The timer task's bell, while there is one.
+    /// Wakes the timer task, if there is one.
     timer: Option<Arc<Notify>>,
-    /// When the timer will look by itself.
+    /// When the timer task will next wake by itself.
     timer_at: Option<Moment>,
-    /// For all keys.
+    /// Shared by all queues.
     totals: Arc<Totals>,
-    /// How long the key is.
     key_bytes: usize,
 }
 
-/// What the lines of all keys come to.
+/// Totals over all queues.
 #[derive(Debug, Default)]
 struct Totals {
-    /// How many wait.
+    /// The number of waiters.
     waiting: AtomicU64,
-    /// What is kept for calls and places, keys included, in bytes.
+    /// Bytes held for calls and reserved positions, including their keys.
     bytes: AtomicU64,
-    /// No more than that.
     bytes_max: AtomicU64,
 }
 
-/// A call that has come to its line.
+/// The result of adding a call to its queue.
 #[derive(Debug)]
 pub struct Entered {
-    /// Rings when the call is told something; `None` where it passes, see [`Passing`]: only its own try can tell it anything.
+    /// Wakes the call when it has a notification. `None` on the fast path (see [`Passing`]), where only its own attempt can answer it.
     pub bell: Option<Arc<Notify>>,
-    /// What is left to do.
     pub fed: Fed,
-    /// It wished to wait, and all that may be kept for waiting calls is: its first try decides.
+    /// The memory limit for waiting calls is reached, so this call makes one attempt and does not wait.
     pub is_crowded_out: bool,
 }
 
-/// What the call whose event was fed does next.
+/// The next action of the call that fed an event.
 #[derive(Debug)]
 pub enum Next {
-    /// It sends its try; a free key may go to a waiter before it.
+    /// Send an attempt. The script may give a free key to a higher-ranked waiter.
     Try(Standing, Turn),
-    /// It tries again after so many ms.
     Later(u64),
-    /// It ends.
+    /// End with this answer.
     Answer(Answer),
 }
 
 /// A hand-over that is to be sent.
 #[derive(Debug)]
 pub struct HandOver {
-    /// What for.
     pub task: Task,
-    /// Whom a free key may go to.
+    /// The waiters that may receive a free key.
     pub turn: Turn,
 }
 
-/// What is left to do, after a step, for the worker that fed the event.
+/// The work that a step leaves to the worker that fed the event.
 #[derive(Debug, Default)]
 pub struct Fed {
-    /// For the call that fed it.
+    /// The next action of the call that fed the event.
     pub next: Option<Next>,
-    /// The best waiters, for a RELEASE.
+    /// The best waiters, to send with a RELEASE.
     pub release_to: Option<Turn>,
     /// A script to send.
     pub hand_over: Option<HandOver>,
-    /// A timer to start, and the bell that wakes it.
+    /// Start a timer task that waits on this `Notify`.
     pub start_timer: Option<Arc<Notify>>,
-    /// Somebody waits, and nobody did before.
+    /// The queue has just gained its first waiter.
     pub is_awaited: bool,
-    /// Calls that were answered.
+    /// The number of other calls that were answered.
     pub answers: usize,
 }
 
-/// Some of the lines, under one lock.
+/// The queues under one mutex.
 #[derive(Debug, Default)]
 struct Shard {
     seats: FastMap<LockKey, LineSeat>,
-    /// Calls at keys without a line.
+    /// Calls on keys that have no queue.
     passing: FastMap<LockKey, Passing>,
-    /// What calls are still to be told whose line has failed.
+    /// Undelivered answers for calls whose queue was aborted.
     last_words: FastMap<CallId, CallWord>,
 }
 
@@ -126,24 +122,23 @@ impl Shard {
     }
 }
 
-/// The lines of all keys.
+/// The wait queues of all keys.
 #[derive(Debug)]
 pub struct Shards {
     shards: Vec<Mutex<Shard>>,
-    /// The number of the newest line.
     last_line: AtomicU64,
     rules: LineRules,
-    /// The two of the rules that can change.
+    /// This field and the next override `rules`, because they can change at run time.
     waiting_max: AtomicUsize,
     promote_after_us: AtomicU64,
     is_closing: AtomicBool,
-    /// Nobody is to wait for now.
+    /// Set while the global mode is `off`.
     is_off: AtomicBool,
     totals: Arc<Totals>,
 }
 
 impl Shards {
-    /// No line anywhere. All calls together keep at most `waiting_bytes` while they wait.
+    /// `waiting_bytes` limits the memory of all waiting calls together.
     pub fn new(rules: LineRules, waiting_bytes: u64) -> Self {
         let totals = Totals { bytes_max: AtomicU64::new(waiting_bytes), ..Totals::default() };
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
@@ -159,7 +154,7 @@ impl Shards {
         }
     }
 
-    /// From here on lines take so many waiters, those that stand too, and keep so many bytes; new lines rank by `promote_after_us`.
+    /// Sets the waiter and memory limits for all queues, and `promote_after_us` for new ones.
     pub fn change_rules(&self, waiting_max: usize, waiting_bytes: u64, promote_after_us: u64) {
         self.totals.bytes_max.store(waiting_bytes, Ordering::Relaxed);
         self.waiting_max.store(waiting_max, Ordering::Relaxed);
@@ -178,7 +173,7 @@ impl Shards {
         }
     }
 
-    /// A call arrives.
+    /// Adds a call to the queue of `key`, or to the fast path.
     pub fn enter(&self, key: &LockKey, mut asked: AskedFor, now: Moment) -> Entered {
         let mut shard = self.lock(key);
         if let Some((standing, turn)) = self.lets_pass(&mut shard, key, &asked, now) {
@@ -192,7 +187,7 @@ impl Shards {
         if is_crowded_out {
             (asked.may_wait, asked.ticket_ms) = (false, 0);
         }
-        // Read under the shard's lock: `end_waits` has either not come to this shard yet, or is seen here.
+        // Checked under the shard's mutex: either `end_waits` has yet to reach this shard, or its flag is visible here.
         if self.is_closing() || self.is_off.load(Ordering::SeqCst) {
             (asked.may_wait, asked.ticket_ms) = (false, 0);
         }
@@ -202,12 +197,12 @@ impl Shards {
         Entered { bell: Some(bell), fed, is_crowded_out }
     }
 
-    /// Lets a call pass without a line, if it can, and returns what its try is sent with. Otherwise nothing changes.
+    /// Puts a call on the fast path if possible, and returns the input for its attempt. Otherwise changes nothing.
     pub fn pass(&self, key: &LockKey, asked: &AskedFor, now: Moment) -> Option<(Standing, Turn)> {
         self.lets_pass(&mut self.lock(key), key, asked, now)
     }
 
-    /// Whether this node has neither a line nor a passing call for `key`.
+    /// Whether `key` has neither a queue nor a fast-path call on this node.
     pub fn is_quiet(&self, key: &LockKey) -> bool {
         self.lock(key).is_quiet(key)
     }
@@ -222,7 +217,8 @@ impl Shards {
         Some(first_try)
     }
 
-    /// The try of a call that does not wait has come back: its answer, where nobody else is concerned. Otherwise it is to be fed.
+    /// Returns the answer of a fast-path call, if `outcome` affects no other call. Otherwise returns `outcome`, which must be fed to the
+    /// queue.
     pub fn passed(&self, key: &LockKey, call: CallId, outcome: Tried) -> Result<Answer, Tried> {
         #[cfg(test)]
         if failpoint::is_armed() {
@@ -237,32 +233,32 @@ impl Shards {
         Ok(answer)
     }
 
-    /// Where the call is told something from here on.
+    /// The `Notify` that wakes `call`.
     pub fn bell_of(&self, key: &LockKey, call: CallId) -> Arc<Notify> {
         let shard = self.shard(key);
         let door = shard.seats.get(key).and_then(|seat| seat.doors.get(&call));
-        // A call without a door has been told its last word.
+        // A call without a slot already has its final answer.
         door.map(|door| door.bell.clone()).unwrap_or_default()
     }
 
-    /// Something happened to `key`. Where there is no line for it nobody needs to know.
+    /// Feeds an event to the queue of `key`. Returns `None` if there is no queue.
     pub fn feed(&self, key: &LockKey, event: Event, caller: Option<CallId>, now: Moment) -> Option<Fed> {
         self.step(&mut self.shard(key), key, event, caller, true, now)
     }
 
-    /// As [`Shards::feed`], if the line is so in that very moment; `None` where it is not.
+    /// Like [`Shards::feed`], but only if the queue satisfies `condition`, checked under the same mutex.
     pub fn feed_if(&self, key: &LockKey, is_so: impl FnOnce(&Line) -> bool, event: Event, now: Moment) -> Option<Fed> {
         let mut shard = self.shard(key);
         shard.seats.get(key).filter(|seat| is_so(&seat.line))?;
         self.step(&mut shard, key, event, None, true, now)
     }
 
-    /// As [`Shards::feed`], from somebody who cannot send anything; what is to be sent the timer sends.
+    /// Like [`Shards::feed`], for a caller without a link. The queue's timer sends any resulting script.
     pub fn tell(&self, key: &LockKey, event: Event, now: Moment) {
         self.step(&mut self.shard(key), key, event, None, false, now);
     }
 
-    /// As [`Shards::feed`], and a line is made where there is none.
+    /// Like [`Shards::feed`], but creates the queue if necessary.
     pub fn feed_always(&self, key: &LockKey, event: Event, now: Moment) -> Fed {
         self.step_always(&mut self.shard(key), key, event, true, now)
     }
@@ -272,8 +268,8 @@ impl Shards {
         self.step(shard, key, event, None, can_send, now).unwrap_or_default()
     }
 
-    /// One step of the line of `key`. Should it panic, the line is given up: its calls get an error, a grant that the event brought is
-    /// given back, and the next call finds a new line. No other key is concerned.
+    /// Runs one step of the queue of `key`. A panic aborts only that queue: its calls get an error, a grant in the event is undone, and the
+    /// next call creates a new queue.
     fn step(
         &self,
         shard: &mut Shard,
@@ -291,7 +287,7 @@ impl Shards {
         };
         let Some(seat) = seat else { return self.gives_back(shard, key, grant, can_send, now) };
         let counted = seat.counts();
-        // Half a step may have been made: nothing of the line is used after a panic.
+        // A panic may leave the step half done, so the queue is discarded afterwards.
         match catch_unwind(AssertUnwindSafe(|| seat.feed(event, caller, can_send, now))) {
             Ok(fed) => {
                 Self::tidy(shard, key);
@@ -306,7 +302,7 @@ impl Shards {
         }
     }
 
-    /// Nobody here knows of the grant. What a SET NX wrote does not tell whose it is: nobody but its owner takes it back.
+    /// Undoes a grant whose queue is gone. A `SET NX` is never undone, because its value does not identify the call.
     fn gives_back(
         &self,
         shard: &mut Shard,
@@ -320,7 +316,7 @@ impl Shards {
         Some(self.step_always(shard, key, event, can_send, now))
     }
 
-    /// Ends the line of `key`, whose calls are told so. `counted` is what of it is in the totals.
+    /// Removes the queue of `key` and fails its calls. `counted` is its share of the totals.
     fn give_up(&self, shard: &mut Shard, key: &LockKey, caller: Option<CallId>, counted: (u64, u64)) {
         let Some(seat) = shard.seats.remove(key) else { return };
         tracing::error!(
@@ -339,7 +335,7 @@ impl Shards {
         }
     }
 
-    /// As after a panic within a step: whoever carried something out for this line will not tell it what came of that.
+    /// Aborts the queue with the ID `number`, after a panic in work whose result it awaits.
     pub fn give_up_line(&self, key: &LockKey, number: u64) {
         let mut shard = self.shard(key);
         if let Some(counted) = shard.seats.get(key).filter(|seat| seat.line.number() == number).map(LineSeat::counts) {
@@ -347,7 +343,7 @@ impl Shards {
         }
     }
 
-    /// What the call is told, if its bell has rung for something.
+    /// Takes the pending notification of `call`, if there is one.
     pub fn take_word(&self, key: &LockKey, call: CallId) -> Option<CallWord> {
         let mut shard = self.shard(key);
         let Some(door) = shard.seats.get_mut(key).and_then(|seat| seat.doors.get_mut(&call)) else {
@@ -361,7 +357,7 @@ impl Shards {
         Some(word)
     }
 
-    /// The call's client has gone. A grant that was on its way to him is given back.
+    /// Removes a call whose client disconnected, and undoes its undelivered grant.
     pub fn leave(&self, key: &LockKey, call: CallId, lease_ms: u64, now: Moment) -> Option<Fed> {
         let mut shard = self.shard(key);
         let word = match shard.last_words.remove(&call) {
@@ -369,7 +365,7 @@ impl Shards {
             None => shard.seats.get_mut(key)?.doors.remove(&call)?.word,
         };
         match word {
-            // What a SET NX wrote does not tell whose it is: nobody but its owner takes it back.
+            // A `SET NX` is never undone, because its value does not identify the call.
             Some(CallWord::Answer(Answer::Granted { grant, is_new: true })) if grant.fence.0 > 0 => {
                 let event = Event::GivesBack { value: grant.value, lease_ms };
                 Some(self.step_always(&mut shard, key, event, true, now))
@@ -378,7 +374,7 @@ impl Shards {
         }
     }
 
-    /// A call that may wait is over. If it had a new grant, that has been reported or is being given back.
+    /// Ends the delivery of a blocking call, whose new grant, if any, has been reported or is being undone. Feeds the deferred repeat.
     pub fn end_delivery(&self, key: &LockKey, call: CallId, now: Moment) -> Option<Fed> {
         let mut shard = self.lock(key);
         let Some(repeat) = shard.seats.get_mut(key)?.deliveries.end(call) else {
@@ -388,13 +384,13 @@ impl Shards {
         self.step(&mut shard, key, repeat, None, true, now)
     }
 
-    /// Reads something off the line of `key`.
+    /// Calls `read` with the queue of `key`, if there is one.
     pub fn read<T>(&self, key: &LockKey, read: impl FnOnce(&Line) -> T) -> Option<T> {
         self.shard(key).seats.get(key).map(|seat| read(&seat.line))
     }
 
-    /// When the timer of `key` that `bell` wakes is to tick next: the outer `None` when it is needed no more (and is then taken off the
-    /// line), the inner one when only its bell can tell.
+    /// The next tick of the timer that `notify` identifies. `None` means that the timer must stop, and detaches it from the queue.
+    /// `Some(None)` means that it sleeps until notified.
     pub fn timer_at(&self, key: &LockKey, bell: &Arc<Notify>) -> Option<Option<Moment>> {
         let mut shard = self.shard(key);
         let is_its_own = |seat: &&mut LineSeat| seat.timer.as_ref().is_some_and(|timer| Arc::ptr_eq(timer, bell));
@@ -408,13 +404,13 @@ impl Shards {
         None
     }
 
-    /// Every waiting call is answered, and none begins any more.
+    /// Answers all waiting calls, and refuses new waits.
     pub fn close(&self, now: Moment) {
         self.is_closing.store(true, Ordering::SeqCst);
         self.end_waits(now);
     }
 
-    /// Whether calls may wait from here on; if not, those that do are answered.
+    /// Enables or disables waiting. Disabling it answers all waiting calls.
     pub fn let_wait(&self, may_wait: bool, now: Moment) {
         let was_off = self.is_off.swap(!may_wait, Ordering::SeqCst);
         if !may_wait && !was_off {
@@ -432,28 +428,27 @@ impl Shards {
         }
     }
 
-    /// No call may begin to wait any more.
     pub fn is_closing(&self) -> bool {
         self.is_closing.load(Ordering::SeqCst)
     }
 
-    /// How many may wait for one key.
+    /// The limit on waiters per key.
     pub fn waiting_max(&self) -> usize {
         self.waiting_max.load(Ordering::Relaxed)
     }
 
-    /// How many wait, for all keys.
+    /// The number of waiters on all keys.
     pub fn waiting(&self) -> u64 {
         self.totals.waiting.load(Ordering::Relaxed)
     }
 
-    /// What is kept for calls and places, in bytes.
+    /// Bytes held for calls and reserved positions.
     #[cfg(test)]
     pub fn bytes(&self) -> u64 {
         self.totals.bytes.load(Ordering::Relaxed)
     }
 
-    /// The keys that somebody waits for, and how many do; at most so many.
+    /// Up to `max` keys with their waiter counts, longest queue first.
     pub fn queues(&self, most: usize) -> Vec<(LockKey, usize)> {
         let mut queues = Vec::new();
         for shard in &self.shards {
@@ -466,7 +461,7 @@ impl Shards {
         queues
     }
 
-    /// How long the next in line has waited, for the key where that is longest, in ms.
+    /// The longest wait of any queue's first waiter, in ms.
     pub fn longest_wait_ms(&self, now: Moment) -> u64 {
         let of_shard = |shard: &Mutex<Shard>| {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
@@ -475,7 +470,7 @@ impl Shards {
         self.shards.iter().filter_map(of_shard).max().unwrap_or(0)
     }
 
-    /// Who waits, where, and in which place; at most so many.
+    /// The positions of up to `max` waiters.
     pub fn places(&self, most: usize) -> Vec<Stood> {
         let mut all = Vec::new();
         for shard in &self.shards {
@@ -489,7 +484,7 @@ impl Shards {
         all
     }
 
-    /// A line has something to tell the upstream that does not have to wait.
+    /// Whether any queue has a script to send immediately.
     pub fn have_work(&self) -> bool {
         self.shards.iter().any(|shard| {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
@@ -497,7 +492,7 @@ impl Shards {
         })
     }
 
-    /// How many keys have a line.
+    /// The number of keys with a queue or a fast-path call.
     pub fn len(&self) -> usize {
         let lines = |shard: &Mutex<Shard>| {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
@@ -506,14 +501,14 @@ impl Shards {
         self.shards.iter().map(lines).sum()
     }
 
-    /// The lines of the shard of `key`, for somebody who is concerned with it.
+    /// Locks the shard of `key`, and upgrades a fast-path call on that key to a queue.
     fn shard(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
         let mut shard = self.lock(key);
         self.makes_line(&mut shard, key);
         shard
     }
 
-    /// Somebody else is concerned with `key`: the call that was about to pass stands in a line.
+    /// Moves the fast-path call on `key`, if there is one, into a new queue.
     fn makes_line(&self, shard: &mut Shard, key: &LockKey) {
         if shard.passing.is_empty() {
             return;
@@ -527,7 +522,7 @@ impl Shards {
 
     fn lock(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
         let number = key.cached_hash() as usize % SHARDS;
-        // No step panics under the lock, see `step`; what else may have did not change a line.
+        // `step` catches its panics, and no other code under this mutex modifies a queue.
         self.shards[number].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -548,13 +543,13 @@ impl Shards {
     }
 
     fn tidy(shard: &mut Shard, key: &LockKey) {
-        if shard.seats.get(key).is_some_and(LineSeat::is_idle) {
+        if shard.seats.get(key).is_some_and(LineSeat::is_idle) && !injected_bug("leak-idle-queues") {
             shard.seats.remove(key);
         }
     }
 }
 
-/// What a call is told whose line has failed.
+/// The answer for calls whose queue was aborted.
 fn failed(key: &LockKey) -> Answer {
     let line = format!(
         "ERR internal error in the queue of '{key}'; this call may or may not have got the lock, check LOCK.INFO and \
@@ -564,13 +559,13 @@ fn failed(key: &LockKey) -> Answer {
 }
 
 impl Totals {
-    /// Whether one more call at `key` may wait.
+    /// Whether `request` fits within the memory limit for waiting calls.
     fn have_room(&self, key: &LockKey, asked: &AskedFor) -> bool {
         let more = (key.name.len() + asked.bytes()) as u64;
         self.bytes.load(Ordering::Relaxed).saturating_add(more) <= self.bytes_max.load(Ordering::Relaxed)
     }
 
-    /// The counts of one line have changed. Wraps downwards as well: the sums are right again once the step is counted.
+    /// Applies the change in one queue's counts. A decrease is added as a wrapped difference.
     fn change(&self, before: (u64, u64), after: (u64, u64)) {
         self.waiting.fetch_add(after.0.wrapping_sub(before.0), Ordering::Relaxed);
         if after.1 != before.1 {
@@ -598,7 +593,7 @@ impl LineSeat {
             }
             match action {
                 Action::Try { call, standing, turn } => {
-                    assert_eq!(caller, Some(call), "only the call itself can send its try");
+                    assert_eq!(caller, Some(call), "only the call itself can send its attempt");
                     fed.next = Some(Next::Try(standing, turn));
                 }
                 Action::TryLater { call, after_ms } => {
@@ -628,7 +623,7 @@ impl LineSeat {
         fed
     }
 
-    /// How many wait, and what is kept, in bytes.
+    /// The number of waiters and the bytes held.
     fn counts(&self) -> (u64, u64) {
         let (names, bytes) = self.line.kept();
         (self.line.waiting() as u64, (bytes + names * self.key_bytes) as u64)
@@ -641,7 +636,7 @@ impl LineSeat {
         }
     }
 
-    /// A line with something to watch has one timer. It is woken when it would come too late, or has nothing to do any more.
+    /// Starts the queue's timer if it needs one. Wakes an existing timer if it would fire too late or must stop.
     fn wind_timer(&mut self, fed: &mut Fed, can_send: bool) {
         let is_needed = self.line.needs_timer();
         match &self.timer {
@@ -666,7 +661,7 @@ impl LineSeat {
     }
 }
 
-/// A step that panics, where a test wants one.
+/// Lets tests make a queue step panic.
 #[cfg(test)]
 pub mod failpoint {
     use std::cell::Cell;
@@ -679,12 +674,11 @@ pub mod failpoint {
         static ARMED: Cell<Option<IsIt>> = const { Cell::new(None) };
     }
 
-    /// The next step of this thread whose event is such panics.
+    /// Makes the next step on this thread panic whose event satisfies `predicate`.
     pub fn arm(is_it: IsIt) {
         ARMED.set(Some(is_it));
     }
 
-    /// A step is to fail.
     pub fn is_armed() -> bool {
         ARMED.get().is_some()
     }
@@ -693,7 +687,7 @@ pub mod failpoint {
     pub fn pass(event: &Event) {
         if ARMED.get().is_some_and(|is_it| is_it(event)) {
             ARMED.set(None);
-            panic!("a test wants this step to fail");
+            panic!("step failed by a test failpoint");
         }
     }
 }
@@ -730,12 +724,12 @@ mod tests {
         Shards::new(LockSettings::default().line_rules(), 1 << 20)
     }
 
-    /// The try that the call is to send.
+    /// Adds a call and returns its `Notify` and the input for its attempt.
     fn asks(shards: &Shards, call: u64, owner: &str) -> (Option<Arc<Notify>>, Turn) {
         let entered = shards.enter(&key(), asked(call, owner), NOW);
         match entered.fed.next {
             Some(Next::Try(_, turn)) => (entered.bell, turn),
-            next => panic!("{owner} is to send a try: {next:?}"),
+            next => panic!("expected an attempt by {owner}: {next:?}"),
         }
     }
 
@@ -743,7 +737,7 @@ mod tests {
         let seen = Seen { value: b"someone"[..].into(), left_ms: Some(9000), ours: None, by: None };
         let outcome = Tried::Refused { seen, registered: None, arrival_us: call };
         let event = Event::Tried { call: CallId(call), sent: turn.sent(), outcome };
-        let fed = shards.feed(&key(), event, Some(CallId(call)), NOW).expect("there is a line");
+        let fed = shards.feed(&key(), event, Some(CallId(call)), NOW).expect("the queue exists");
         assert!(fed.next.is_none());
         fed
     }
@@ -770,17 +764,17 @@ mod tests {
         for call in [1, 2] {
             shards.leave(&key(), CallId(call), 0, NOW);
         }
-        assert!(waits(3, "cat"), "nobody waited any more");
+        assert!(waits(3, "cat"), "the queue was empty");
     }
 
     #[test]
     fn there_is_work_only_where_something_is_to_be_told_to_the_upstream() {
         let shards = shards();
         let (_bell, turn) = asks(&shards, 1, "ann");
-        assert!(!shards.have_work(), "the try is all that is to be sent");
+        assert!(!shards.have_work(), "only the attempt is pending");
         refused(&shards, 1, &turn);
         shards.tell(&key(), Event::GivesBack { value: b"bob\x1f7"[..].into(), lease_ms: 9000 }, NOW);
-        assert!(shards.have_work(), "a grant is nobody's");
+        assert!(shards.have_work(), "a grant must be undone");
     }
 
     #[test]
@@ -790,18 +784,18 @@ mod tests {
         refused(&shards, 1, &turn);
         let (_bell, turn) = asks(&shards, 2, "bob");
         failpoint::arm(|event| matches!(event, Event::Tried { .. }));
-        let fed = granted(&shards, 2, &turn).expect("there was a line");
+        let fed = granted(&shards, 2, &turn).expect("the queue existed");
         assert!(matches!(&fed.next, Some(Next::Answer(answer)) if is_failure(answer)), "{:?}", fed.next);
-        // What the upstream gave to bob goes back, by its whole value: bob was told that he has nothing.
-        let hand_over = fed.hand_over.expect("the grant is given back");
+        // Bob's call failed, so his grant must be undone by its full value.
+        let hand_over = fed.hand_over.expect("the grant is undone");
         assert!(matches!(&hand_over.task, Task::TakeBack(value) if **value == *b"bob\x1f7"));
         match shards.take_word(&key(), CallId(1)) {
             Some(CallWord::Answer(answer)) => assert!(is_failure(&answer)),
-            word => panic!("ann is told: {word:?}"),
+            word => panic!("expected an answer for ann: {word:?}"),
         }
         assert_eq!((shards.waiting(), shards.bytes()), (0, 0));
         let (_bell, turn) = asks(&shards, 3, "cat");
-        let fed = granted(&shards, 3, &turn).expect("cat's line");
+        let fed = granted(&shards, 3, &turn).expect("cat's queue exists");
         assert!(matches!(fed.next, Some(Next::Answer(Answer::Granted { .. }))));
     }
 
@@ -811,10 +805,10 @@ mod tests {
         let (_bell, late) = asks(&shards, 1, "ann");
         failpoint::arm(|event| matches!(event, Event::Hint));
         shards.tell(&key(), Event::Hint, NOW);
-        // A new line stands there when ann's reply comes.
+        // A new queue exists by the time that Ann's reply arrives.
         let (_bell, turn) = asks(&shards, 2, "bob");
         refused(&shards, 2, &turn);
-        let fed = granted(&shards, 1, &late).expect("it goes back");
+        let fed = granted(&shards, 1, &late).expect("the grant is undone");
         assert!(fed.next.is_none());
         assert_eq!(shards.read(&key(), |line| line.is_giving_back(b"bob\x1f7")), Some(true));
         assert!(matches!(shards.take_word(&key(), CallId(1)), Some(CallWord::Answer(answer)) if is_failure(&answer)));
@@ -827,13 +821,13 @@ mod tests {
         let shards = shards();
         let (_bell, turn) = asks(&shards, 1, "ann");
         refused(&shards, 1, &turn);
-        // Told to end, and not yet awake.
+        // Ann has an answer but has not read it yet.
         shards.tell(&key(), Event::ShutsDown, NOW);
         let (_bell, _turn) = asks(&shards, 2, "bob");
         failpoint::arm(|event| matches!(event, Event::Hint));
         shards.tell(&key(), Event::Hint, NOW);
         assert!(matches!(shards.take_word(&key(), CallId(1)), Some(CallWord::Answer(Answer::ShuttingDown))));
-        // Whoever leaves without having listened leaves nothing behind.
+        // Leaving without reading the answer must not leak it.
         shards.leave(&key(), CallId(2), 0, NOW);
         assert!(shards.take_word(&key(), CallId(2)).is_none());
     }
@@ -845,9 +839,9 @@ mod tests {
         let grant = Grant { fence: Fence(7), value: b"ann\x1f7"[..].into() };
         let outcome = Tried::Granted { grant, registered: None };
         let event = Event::Tried { call: CallId(1), sent: turn.sent(), outcome };
-        shards.feed(&key(), event, None, NOW).expect("there is a line");
-        let fed = shards.leave(&key(), CallId(1), 9000, NOW).expect("somebody has it");
-        let hand_over = fed.hand_over.expect("it is given back");
+        shards.feed(&key(), event, None, NOW).expect("the queue exists");
+        let fed = shards.leave(&key(), CallId(1), 9000, NOW).expect("the call has a grant");
+        let hand_over = fed.hand_over.expect("the grant is undone");
         assert!(matches!(&hand_over.task, Task::TakeBack(value) if **value == *b"ann\x1f7"));
     }
 
@@ -857,7 +851,7 @@ mod tests {
         shards.change_rules(3, 1 << 20, 5000);
         for (call, owner) in [(1, "ann"), (2, "bob")] {
             let entered = shards.enter(&key(), asked(call, owner), NOW);
-            let Some(Next::Try(standing, turn)) = entered.fed.next else { panic!("{owner} is to send a try") };
+            let Some(Next::Try(standing, turn)) = entered.fed.next else { panic!("expected an attempt by {owner}") };
             assert_eq!(standing.promote_after_us, 5000);
             refused(&shards, call, &turn);
         }

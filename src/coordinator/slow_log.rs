@@ -5,22 +5,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::domain::LockKey;
 
-/// Entries of each kind. Holds last longer than waits; counted together they would crowd them out.
+/// Most entries per kind. Holds last longer than waits and would displace them in a shared list.
 const ENTRIES_MAX: usize = 64;
-/// Longer keys and owners are cut to this many bytes.
+/// Keys and owners are truncated to this many bytes.
 const NAME_MAX: usize = 1024;
 
-/// What took long.
+/// What a slow log entry measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Slow {
-    /// A call waited for a lock, and got it or not.
+    /// A wait for a lock, granted or not.
     Wait,
-    /// A lock was held, and released through this node.
+    /// A hold that was released through this node.
     Hold,
 }
 
 impl Slow {
-    /// The word for people.
+    /// The name in `LOCK.SLOWLOG` replies.
     pub fn name(self) -> &'static str {
         match self {
             Slow::Wait => "wait",
@@ -32,30 +32,26 @@ impl Slow {
 /// One wait or hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlowEntry {
-    /// Grows with every entry of this node.
+    /// Increases with every entry on this node.
     pub id: u64,
-    /// When it ended, Unix time in ms.
+    /// The end of the wait or hold, as Unix time in ms.
     pub at_ms: u64,
-    /// What it was.
     pub kind: Slow,
-    /// How long it took, in ms.
     pub ms: u64,
-    /// The lock.
     pub key: Vec<u8>,
-    /// Who waited for it or held it.
     pub owner: Vec<u8>,
 }
 
-/// The longest of one kind.
+/// The longest entries of one kind.
 #[derive(Debug, Default)]
 struct Longest {
     /// Longest first.
     entries: Mutex<Vec<SlowEntry>>,
-    /// What takes no longer has no place; read without the lock, so that the many short ones cost nothing.
+    /// Durations up to this are not logged. Lets the many short ones skip the mutex.
     bar_ms: AtomicU64,
 }
 
-/// The log.
+/// The longest waits and holds.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     longest: [Longest; 2],
@@ -63,7 +59,7 @@ pub struct SlowLog {
 }
 
 impl SlowLog {
-    /// Something took so long; kept if it is among the longest.
+    /// Adds an entry if its duration is among the longest.
     pub fn note(&self, kind: Slow, ms: u64, key: &LockKey, owner: &[u8], at_ms: u64) {
         let longest = &self.longest[kind as usize];
         if ms <= longest.bar_ms.load(Ordering::Relaxed) {
@@ -81,19 +77,17 @@ impl SlowLog {
         }
     }
 
-    /// The longest ones of either kind, longest first.
+    /// The entries of both kinds, longest first.
     pub fn entries(&self) -> Vec<SlowEntry> {
         let mut entries: Vec<SlowEntry> = self.longest.iter().flat_map(|longest| longest.open().clone()).collect();
         entries.sort_by_key(|entry| (std::cmp::Reverse(entry.ms), entry.id));
         entries
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.longest.iter().map(|longest| longest.open().len()).sum()
     }
 
-    /// Forgets them.
     pub fn reset(&self) {
         for longest in &self.longest {
             let mut entries = longest.open();
@@ -126,7 +120,7 @@ mod tests {
         assert_eq!((log.len(), entries.len()), (ENTRIES_MAX + 1, ENTRIES_MAX + 1));
         assert_eq!((entries[0].ms, entries[1].ms), (500, 200));
         assert_eq!(entries[ENTRIES_MAX - 1].ms, 200 - ENTRIES_MAX as u64 + 2);
-        assert_eq!(entries[ENTRIES_MAX].kind, Slow::Hold, "holds have places of their own");
+        assert_eq!(entries[ENTRIES_MAX].kind, Slow::Hold, "holds have their own list");
         log.reset();
         assert_eq!(log.len(), 0);
         log.note(Slow::Wait, 1, &key, b"ann", 7);

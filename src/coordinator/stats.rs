@@ -1,4 +1,4 @@
-//! The stats of this node: what was asked, granted, held and handed over. Kept around the commands, not within them.
+//! This node's statistics on requests, grants, holds and hand-overs, and the entry point for lock events.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -14,17 +14,17 @@ use crate::domain::{Fence, LockKey, Moment, PlainLease};
 use crate::events::{By, End, Happened, What};
 use crate::locks::Handed;
 
-/// All stats.
+/// The counters and the slow log.
 #[derive(Debug, Default)]
 pub(super) struct Stats {
     pub tally: Tally,
     pub slow_log: SlowLog,
-    /// Since when the locks of claims of this node are being handed over; told when the claim is confirmed.
+    /// The start times of hand-overs to this node's claims, which are measured on confirmation.
     claimed: Mutex<Claimed>,
 }
 
 impl Stats {
-    /// Counts and measures what has happened.
+    /// Updates the counters and the slow log for one event.
     fn take(&self, happened: &Happened<'_>) {
         let Happened { what, key, owner, at_ms, by, .. } = happened;
         let held = |us: u64| {
@@ -57,69 +57,69 @@ impl Stats {
     }
 }
 
-/// What is counted and measured on this node, since it began.
+/// A snapshot of this node's metrics. Counters run from its start.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Figures {
-    /// Calls for a lock.
+    /// Lock requests.
     pub requests: u64,
-    /// How they ended.
+    /// Finished requests by outcome.
     pub ends: [(&'static str, u64); 5],
-    /// Leases that were found to be over.
+    /// Leases that were found expired.
     pub expired: u64,
-    /// Locks that somebody let go of.
+    /// Holds that were released or transferred.
     pub released: u64,
-    /// `SET NX` that passed as they were, because their queue could not be kept.
+    /// `SET NX` calls that were forwarded because they could not be queued.
     pub fallbacks: u64,
     /// Deadlocks that were broken.
     pub deadlocks: u64,
-    /// Calls that wait now.
+    /// Calls that are currently waiting.
     pub queue_depth: u64,
-    /// How long the next in line has waited, for the key where that is longest, in ms.
+    /// The longest wait of any queue's first waiter.
     pub longest_wait_ms: u64,
-    /// Locks that this node has granted and that stand, as far as it knows.
+    /// Locks granted by this node that are still held, as far as it knows.
     pub active_locks: u64,
-    /// Locks that are renewed for connections.
+    /// KEEPALIVE and EPHEMERAL locks.
     pub bound_locks: u64,
-    /// Nodes that are there, with this one.
+    /// Live nodes, including this one.
     pub nodes: u64,
     /// Nodes that recently went silent without shutting down.
     pub nodes_lost: u64,
-    /// How much of Lockgate is at work for the locks.
+    /// The global mode.
     pub mode: Mode,
-    /// What Lockgate would have done for calls in the shadow.
+    /// The shadow mode estimates.
     pub shadow: Would,
-    /// Events that came faster than they could be told.
+    /// Events dropped because the buffer was full.
     pub events_dropped: u64,
-    /// `LOCK.*` calls that were refused for want of rights.
+    /// `LOCK.*` calls refused for lack of permissions.
     pub denied: u64,
-    /// The audit cannot be written, and nobody gets a lock for that.
+    /// Locks are refused because the audit log cannot be written.
     pub is_unaudited: bool,
-    /// How the upstream is, from 0 to 100.
+    /// The health score, from 0 to 100.
     pub health_score: u64,
-    /// From a call's arrival to its grant.
+    /// Time from a call's arrival to its grant.
     pub acquisition: Buckets,
-    /// Waits of calls that may wait, granted or not.
+    /// Wait times of blocking calls, granted or not.
     pub wait: Buckets,
-    /// From a grant to its release.
+    /// Time from a grant to its release.
     pub hold: Buckets,
-    /// From a release to the next waiter's grant.
+    /// Time from a release to the next waiter's grant.
     pub hand_over: Buckets,
 }
 
-/// Claims whose hand-over is measured at a time; the others are left out.
+/// Most claims whose hand-over is timed at once. Further ones are not measured.
 const CLAIMED_MAX: usize = 1024;
-/// A claim that is older was never confirmed, in µs.
+/// A claim older than this, in µs, is assumed never to be confirmed.
 const CLAIMED_MAX_US: u64 = 10_000_000;
 
-/// Since when the locks of this node's claims are being handed over.
+/// The start time of the hand-over for each unconfirmed claim of this node.
 #[derive(Debug, Default)]
 struct Claimed(HashMap<LockKey, Moment>);
 
 impl Claimed {
-    /// The lock of `key` is being handed over since then.
+    /// Records that the hand-over of `key` started at `since`.
     fn note(&mut self, key: &LockKey, since: Moment, now: Moment) {
         if self.0.len() >= CLAIMED_MAX {
-            // Some are never confirmed: they were declined, or lapsed.
+            // Claims that were declined or expired are never confirmed.
             self.0.retain(|_, since| now.since_us(*since) < CLAIMED_MAX_US);
         }
         if self.0.len() < CLAIMED_MAX {
@@ -127,19 +127,19 @@ impl Claimed {
         }
     }
 
-    /// Its claim is confirmed: since when it was handed over, where that is known.
+    /// Removes a confirmed claim and returns the start of its hand-over, if known.
     fn take(&mut self, key: &LockKey, now: Moment) -> Option<Moment> {
         self.0.remove(key).filter(|known| now.since_us(*known) < CLAIMED_MAX_US)
     }
 }
 
-/// A call for locks while it is under way; dropping it says that its client has left, or was unblocked.
+/// Tracks one lock request for statistics and events. Dropping it unfinished counts the request as cancelled.
 pub struct Asking<'a> {
     coordinator: &'a Coordinator,
     keys: &'a [LockKey],
     owner: &'a [u8],
     by: &'a By,
-    /// The rule that it falls under, as it was written.
+    /// The pattern of the matching rule.
     rule: Option<Arc<str>>,
     wait_ms: u64,
     since: Moment,
@@ -148,7 +148,7 @@ pub struct Asking<'a> {
 }
 
 impl Asking<'_> {
-    /// It was answered.
+    /// Records the reply to a `LOCK.*` request.
     pub fn ends(self, reply: &LockReply, lease_ms: u64) {
         let now = self.coordinator.now();
         self.ends_at(reply, lease_ms, now);
@@ -168,7 +168,7 @@ impl Asking<'_> {
         }
     }
 
-    /// It was a `SET NX`, and is answered.
+    /// Records the answer to a `SET NX`.
     pub fn ends_plainly(mut self, answer: &SetNxAnswer, lease: PlainLease) {
         let now = self.coordinator.now();
         self.is_answered = true;
@@ -179,7 +179,7 @@ impl Asking<'_> {
                 let lease_ms = match lease {
                     PlainLease::Ms(ms) => Some(ms),
                     PlainLease::AtMs(at_ms) => Some(at_ms.saturating_sub(self.coordinator.unix_us_at(now) / 1000)),
-                    // Its end is seldom seen here, and would never be forgotten.
+                    // The end of such a lock is rarely seen here, so tracking it would leak.
                     PlainLease::Forever => None,
                 };
                 let waited_us = self.waited_us(now);
@@ -243,12 +243,12 @@ impl Drop for Asking<'_> {
 }
 
 impl Coordinator {
-    /// Somebody asks for locks. With several keys, the first stands for all of them.
+    /// Starts tracking a lock request. A request for several keys is counted under the first.
     pub fn asks<'a>(&'a self, keys: &'a [LockKey], owner: &'a [u8], by: &'a By, wait_ms: u64) -> Asking<'a> {
         self.asks_since(keys, owner, by, wait_ms, self.now())
     }
 
-    /// The same for a call that arrived at `since`.
+    /// Like [`Self::track_request`], for a call that arrived at `since`.
     pub fn asks_since<'a>(
         &'a self,
         keys: &'a [LockKey],
@@ -273,12 +273,12 @@ impl Coordinator {
         Asking { coordinator: self, keys, owner, by, rule, wait_ms, since, is_answered: false, has_ended: false }
     }
 
-    /// Something has happened to a lock: it is counted and measured, and those who listen are told.
+    /// Logs, counts and publishes a lock event.
     pub(super) fn happens(&self, what: What<'_>, key: &LockKey, owner: &[u8], fence: Option<Fence>, now: Moment) {
         self.happens_by(None, what, key, owner, fence, now);
     }
 
-    /// The same where it is known who brought it about.
+    /// Like [`Self::emit_event`], with the client that caused the event.
     pub(super) fn happens_by(
         &self,
         by: Option<&By>,
@@ -300,7 +300,7 @@ impl Coordinator {
                     Some(lease_ms) => self.holds.by_expiry.begins(key, owner, fence, now.plus_ms(lease_ms)),
                     None => self.holds.by_expiry.ends(key),
                 };
-                // Nobody has let go of it: the lease of the one before was over.
+                // The previous hold was never released, so its lease expired.
                 if let Some(before) = before.filter(|before| before.until <= now && before.fence != fence) {
                     self.tell(None, What::Expired, key, &before.owner, before.fence, now);
                 }
@@ -317,7 +317,7 @@ impl Coordinator {
         self.tell(by, what, key, owner, fence, now);
     }
 
-    /// A client asked for something about the lock `name` that its user may not ask for.
+    /// Emits the event for a command on the lock `name` that the ACL denied.
     pub fn was_denied(&self, by: &By, db: crate::domain::Db, name: &[u8], why: &str) {
         self.happens_by(Some(by), What::Denied { why }, &LockKey::new(db, name), b"", None, self.now());
     }
@@ -327,7 +327,7 @@ impl Coordinator {
         self.events.happens(&Happened { what, key, owner, fence, at_ms, by });
     }
 
-    /// Nobody holds the lock any more, and nobody has told of its end.
+    /// Ends the recorded hold of a lock that was found free, and publishes its expiry if its lease is over.
     pub(super) fn is_found_free(&self, key: &LockKey) {
         self.holds.by_key.ended(key, self.now());
         if let Some(lease) = self.holds.by_expiry.ends(key).filter(|lease| lease.until <= self.now()) {
@@ -335,7 +335,7 @@ impl Coordinator {
         }
     }
 
-    /// What was let go of, or found free, at `since` has gone to `handed`.
+    /// Measures the hand-over of a lock that was released or found free at `since`.
     pub(super) fn handed_over(&self, key: &LockKey, handed: &Handed, since: Moment) {
         match handed {
             Handed::To { .. } => {
@@ -346,12 +346,12 @@ impl Coordinator {
                 let mut claimed = self.stats.claimed.lock().unwrap_or_else(PoisonError::into_inner);
                 claimed.note(key, since, self.now());
             }
-            // The other node measures it.
+            // The claiming node measures this hand-over.
             Handed::Claimed { call: None, .. } => {}
         }
     }
 
-    /// A claim of this node was confirmed; `since` is when it was first seen, where this node did not make it itself.
+    /// Measures the hand-over to a confirmed claim. If another node wrote the claim, it counts from `since`, when this node first saw it.
     pub(super) fn confirmed(&self, key: &LockKey, since: Moment) {
         let now = self.now();
         let known = self.stats.claimed.lock().unwrap_or_else(PoisonError::into_inner).take(key, now);
@@ -385,7 +385,6 @@ impl Coordinator {
         }
     }
 
-    /// What is counted and measured, for metrics.
     pub fn figures(&self) -> Figures {
         let Sum { counts, .. } = self.stats.tally.sum();
         let ends = |end: End| counts.ends[end as usize];
@@ -422,7 +421,7 @@ impl Coordinator {
         }
     }
 
-    /// Why the upstream is of no use to the locks, if it is of none.
+    /// Why the upstream cannot support locks, if it cannot.
     pub fn misfit(&self) -> Option<String> {
         self.fit.misfit().map(|misfit| misfit.to_string())
     }
@@ -430,7 +429,7 @@ impl Coordinator {
     /// `LOCK.STATS`
     pub(super) fn stats(&self) -> LockReply {
         let Sum { counts, spans, mut rules, roles } = self.stats.tally.sum();
-        // Rules that no call has met are told as well: their glob may be wrong.
+        // Also list rules that no call has matched, since their pattern may be wrong.
         let all: Vec<Arc<str>> =
             self.settings.lock_keys.read(|rules| rules.all().iter().map(|rule| rule.name.clone()).collect());
         for name in all {
@@ -470,7 +469,7 @@ impl Coordinator {
         ])
     }
 
-    /// What Lockgate would have done for calls that passed in the shadow, in all and by rule.
+    /// The shadow mode estimates, in total and by rule.
     fn tell_shadow(&self) -> LockReply {
         let (would, waited) = self.in_shadow();
         let rules = would.iter().map(|(rule, would)| {
@@ -496,7 +495,7 @@ fn told_shares(name: &'static str, shares: &[(Box<[u8]>, Share)]) -> LockReply {
 }
 
 fn told_in_ms(spread: Spread) -> LockReply {
-    // µs are as exact as it was measured.
+    // Round to whole µs, the resolution of the measurement.
     let ms = |us: f64| LockReply::Double(us.round() / 1000.0);
     LockReply::Map(vec![
         ("count", integer(spread.count)),
@@ -508,7 +507,7 @@ fn told_in_ms(spread: Spread) -> LockReply {
     ])
 }
 
-/// What this process takes of the machine's memory, in bytes, where the kernel tells.
+/// The process's resident memory in bytes, if `/proc` is available.
 fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;

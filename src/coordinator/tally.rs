@@ -1,5 +1,4 @@
-//! What this node has counted and measured since it began. Each worker writes a page of its own, so that counting waits for nobody;
-//! whoever reads merges the pages.
+//! Counters and histograms since the node started. Each worker writes to its own shard to avoid contention, and readers merge the shards.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,43 +9,41 @@ use hdrhistogram::Histogram;
 use crate::domain::FastMap;
 use crate::events::End;
 
-/// Pages; more workers than that share some.
+/// Workers beyond this number share shards.
 const PAGES: usize = 64;
-/// Rules and users counted by name; the others are counted together, so that nobody fills the memory with names.
+/// Most rules and users counted by name, which bounds memory. The rest are counted together.
 const NAMES_MAX: usize = 1000;
-/// The name under which the others are counted.
+/// The label for names beyond `NAMES_MAX`.
 const OTHERS: &[u8] = b"(others)";
-/// Longest time that is told apart, in µs: two hours, the longest lease by default.
+/// Durations are capped at two hours, the default maximum lease.
 const LONGEST_US: u64 = 2 * 60 * 60 * 1_000_000;
-/// Times are told apart to two digits, which costs 24 KB a histogram.
+/// Significant digits of the histograms. Two cost 24 KB per histogram.
 const DIGITS: u8 = 2;
 
-/// A time that is measured.
+/// The durations that are measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Span {
-    /// From a call's arrival to its end, of calls that may wait.
+    /// From a blocking call's arrival to its end.
     Wait,
     /// From a grant to its release.
     Hold,
-    /// From a release (or a look that finds the key free) to the next waiter's grant.
+    /// From a release, or a read that finds the key free, to the next waiter's grant.
     HandOver,
-    /// From a call's arrival to its grant, waited or not.
+    /// From a call's arrival to its grant, with or without waiting.
     Acquisition,
 }
 
 impl Span {
-    /// How many there are.
+    /// The number of variants.
     pub const COUNT: usize = 4;
 }
 
-/// A time that is measured, in buckets.
+/// A histogram of durations, for Prometheus.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Buckets {
-    /// All of it together, in seconds.
     pub sum_seconds: f64,
-    /// How often it was measured.
     pub count: u64,
-    /// Upper bounds in seconds, and how many lie between each and the one before; the last is without bound.
+    /// Upper bounds in seconds with their non-cumulative counts. The last bound is infinite.
     pub buckets: Vec<(f64, u64)>,
 }
 
@@ -60,12 +57,10 @@ const BOUNDS_US: [u64; 23] = [
     1_500_000_000, 3_600_000_000,
 ];
 
-/// How often something was asked for, and how often granted.
+/// The requests and grants of one rule or user.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Share {
-    /// Calls.
     pub requests: u64,
-    /// Those of them that got the lock.
     pub granted: u64,
 }
 
@@ -76,24 +71,23 @@ impl Share {
     }
 }
 
-/// Counts.
+/// Request and expiry counters.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counts {
-    /// Calls for a lock.
     pub requests: u64,
-    /// How they ended, by [`End`].
+    /// Finished requests, indexed by [`End`].
     pub ends: [u64; 5],
-    /// Leases that were found to be over.
+    /// Leases that were found expired.
     pub expired: u64,
 }
 
-/// One worker's page.
+/// One worker's counters.
 #[derive(Debug, Default)]
 struct Page {
     counts: Counts,
-    /// Made when first needed.
+    /// Allocated on first use.
     spans: [Option<Box<Histogram<u64>>>; Span::COUNT],
-    /// Exact totals in µs. The histograms round, and cap at `LONGEST_US`.
+    /// Exact totals in µs. The histograms round, and cap at `HISTOGRAM_MAX_US`.
     totals_us: [u64; Span::COUNT],
     rules: Shares,
     roles: Shares,
@@ -108,37 +102,30 @@ impl Page {
 
 type Shares = FastMap<Box<[u8]>, Share>;
 
-/// All pages.
+/// The counters of all workers.
 #[derive(Debug)]
 pub struct Tally(Vec<Mutex<Page>>);
 
-/// Everything that was counted, at one moment.
+/// The counters merged over all workers.
 #[derive(Debug)]
 pub struct Sum {
-    /// Counts.
     pub counts: Counts,
-    /// By [`Span`].
+    /// Indexed by [`Timing`].
     pub spans: [Spread; Span::COUNT],
-    /// By the rule's glob, in the order of those.
+    /// Sorted by the rule's pattern.
     pub rules: Vec<(Box<[u8]>, Share)>,
-    /// By user, in the order of their names.
+    /// Sorted by user name.
     pub roles: Vec<(Box<[u8]>, Share)>,
 }
 
-/// How a measured time is spread, in µs.
+/// The count, mean and percentiles of a duration.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Spread {
-    /// How often it was measured.
     pub count: u64,
-    /// On the average.
     pub average_us: f64,
-    /// Half of them took no longer.
     pub p50_us: u64,
-    /// 95 of 100 took no longer.
     pub p95_us: u64,
-    /// 99 of 100 took no longer.
     pub p99_us: u64,
-    /// The longest.
     pub max_us: u64,
 }
 
@@ -149,7 +136,7 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// A call for a lock has come; `rule` is the one that its key matches.
+    /// Counts a lock request. `rule` is the pattern that its key matches.
     pub fn asked(&self, rule: Option<&str>) {
         let mut page = self.page();
         page.counts.requests += 1;
@@ -158,7 +145,7 @@ impl Tally {
         }
     }
 
-    /// It has ended, `took_us` after it came; `role` is whose it was, where it was answered.
+    /// Counts the outcome of a request that took `took_us`. `role` is its user, if it was answered.
     pub fn ended(&self, rule: Option<&str>, role: Option<&[u8]>, end: End, took_us: u64) {
         let mut page = self.page();
         page.counts.ends[end as usize] += 1;
@@ -175,17 +162,15 @@ impl Tally {
         page.took(Span::Acquisition, took_us);
     }
 
-    /// A lease was found to be over.
     pub fn expired(&self) {
         self.page().counts.expired += 1;
     }
 
-    /// Something took so long.
     pub fn took(&self, span: Span, us: u64) {
         self.page().took(span, us);
     }
 
-    /// All of it together.
+    /// Merges the shards.
     pub fn sum(&self) -> Sum {
         let mut counts = Counts::default();
         let mut spans = [(); Span::COUNT].map(|()| new_histogram());
@@ -199,7 +184,7 @@ impl Tally {
             }
             for (sum, span) in spans.iter_mut().zip(&page.spans) {
                 if let Some(span) = span {
-                    // Of the same bounds, so that all of it fits.
+                    // Cannot fail, because all histograms have the same bounds.
                     let _ = sum.add(&**span);
                 }
             }
@@ -217,14 +202,14 @@ impl Tally {
         Sum { counts, spans: spans.map(|span| spread(&span)), rules: sorted(rules), roles: sorted(roles) }
     }
 
-    /// A measured time in buckets.
+    /// Merges one duration into Prometheus buckets.
     pub fn buckets(&self, span: Span) -> Buckets {
         let (mut sum, mut total_us) = (new_histogram(), 0u64);
         for page in &self.0 {
             let page = open(page);
             total_us = total_us.saturating_add(page.totals_us[span as usize]);
             if let Some(histogram) = &page.spans[span as usize] {
-                // Of the same bounds, so that all of it fits.
+                // Cannot fail, because all histograms have the same bounds.
                 let _ = sum.add(&**histogram);
             }
         }
@@ -238,7 +223,7 @@ impl Tally {
         Buckets { sum_seconds: total_us as f64 / 1e6, count: sum.len(), buckets }
     }
 
-    /// The page of this thread.
+    /// Locks the current thread's shard.
     fn page(&self) -> MutexGuard<'_, Page> {
         open(&self.0[page_number() % PAGES])
     }
@@ -252,7 +237,7 @@ fn count(shares: &mut Shares, name: &[u8], more: Share) {
     }
 }
 
-/// What a panic left half-counted is as good as any other count.
+/// Ignores poisoning, because partly updated counters are still usable.
 fn open(page: &Mutex<Page>) -> MutexGuard<'_, Page> {
     page.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -270,11 +255,10 @@ fn page_number() -> usize {
 }
 
 pub(super) fn new_histogram() -> Box<Histogram<u64>> {
-    // Bounds and digits are constants that fit one another.
-    Box::new(Histogram::new_with_bounds(1, LONGEST_US, DIGITS).expect("bounds that fit"))
+    Box::new(Histogram::new_with_bounds(1, LONGEST_US, DIGITS).expect("the histogram bounds are valid constants"))
 }
 
-/// Takes a time into `histogram`.
+/// Records a duration, clamped to the histogram's range.
 pub(super) fn record(histogram: &mut Histogram<u64>, us: u64) {
     histogram.saturating_record(us.clamp(1, LONGEST_US));
 }

@@ -1,15 +1,13 @@
-//! What the log says of single locks. What goes well is told at `debug`; what an operator asks about the next morning, at `info` and
-//! `warn`, and seldom where it repeats.
+//! Log lines for lock events. Routine events are logged at `debug`, and long waits at `info`, rate-limited.
 
 use crate::domain::{Fence, LockKey};
 use crate::events::{By, End, What};
 use crate::observe::seldom::Seldom;
 
-/// A call that waited so long is worth a line.
+/// Waits of at least this many µs are logged at `info`.
 const LONG_WAIT_US: u64 = 10_000_000;
 
-/// Writes a line about what has happened, where the log's level asks for one. Forced, lost and denied locks have lines of their own where
-/// more is known of them.
+/// Logs a lock event if its level is enabled. Forced, lost and denied locks are logged elsewhere, with more context.
 pub(super) fn log(by: Option<&By>, what: &What<'_>, key: &LockKey, owner: &[u8], fence: Option<Fence>) {
     let waited_us = match what {
         What::Acquired { waited_us: Some(us), .. } => *us,

@@ -1,4 +1,4 @@
-//! A lock goes from its holder to another owner.
+//! `LOCK.TRANSFER`: moves a lock from its holder to another owner.
 
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ impl Coordinator {
             Ok(Some(Moved { grant, left_ms, since_ms })) => {
                 let was_renewed_here = asker.keepalives.ends(self, &key, &from);
                 if !was_renewed_here && self.keepalives.is_renewed(&key, from.as_bytes()) {
-                    // Its holder asked for renewals over another connection, and has to hear of it from somebody.
+                    // The renewing connection gets no notification of this transfer, so log it.
                     let (from, to) = (from.as_bytes().escape_ascii(), to.as_bytes().escape_ascii());
                     let (fence, by, user) = (grant.fence.0, asker.session, asker.user.escape_ascii());
                     tracing::info!(%key, %from, %to, fence, by, %user, "a renewed lock was transferred over another connection");
@@ -63,7 +63,7 @@ impl Coordinator {
                 }
             }
             Ok(None) => LockReply::Nil,
-            // Never sent again blindly: the new holder may have given it back by then.
+            // Never retried, because the new holder may have transferred the lock back in between.
             Err(StoreError::Call(CallError::Lost(why))) => LockReply::Error(unavailable::line(format_args!(
                 "the link to the upstream was lost before the reply: {why}; the lock may or may not have been \
                  transferred, check LOCK.INFO"
@@ -72,7 +72,7 @@ impl Coordinator {
         }
     }
 
-    /// A lock cannot be given back to who has given it away: fences would fall. So the answer says what is.
+    /// Waits for replicas. A transfer cannot be undone without lowering the fence, so the error says that it took effect.
     async fn transfer_replicated<C: Caller>(&self, key: &LockKey, grant: &Grant, service: &C) -> Result<(), String> {
         self.others_know_fences().await;
         if self.settings.replicas == Replicas::NotAsked {
@@ -83,7 +83,7 @@ impl Coordinator {
         })
     }
 
-    /// The reply was lost: a value that names the call shows that it went through. Anything else shows nothing.
+    /// After a lost reply, returns the transfer if the key's value names `call`. Any other value leaves the outcome unknown.
     async fn moved_after_all<C: Caller>(&self, caller: &C, key: &LockKey, call: CallId) -> Option<Option<Moved>> {
         let held = self.store.look(caller, key, true).await.ok()??;
         let fields = Fields::read(&held.value)?;

@@ -1,5 +1,5 @@
-//! What users may take: levels, leases, time, locks and places in line (`[acl.limits.NAME]`). Who is named there is counted; nobody else costs
-//! anything.
+//! Per-user limits (`[acl.limits.NAME]`) on priority, leases, hold time, locks, waiters and connections. Users without limits are not
+//! tracked.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -18,20 +18,20 @@ use crate::locks::wait::Hold;
 use crate::store::Store;
 use crate::upstream::call::Caller;
 
-/// What one user may take. Times are in milliseconds.
+/// One user's limits. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Limits {
-    /// No call is at a higher level.
+    /// The highest allowed priority.
     pub level_max: Option<Level>,
-    /// Longer leases are cut to this.
+    /// The cap on leases.
     pub ttl_max_ms: Option<u64>,
-    /// No lock is held for longer.
+    /// The cap on a hold's total duration.
     pub hold_max_ms: Option<u64>,
-    /// Most locks at a time, over all nodes.
+    /// Most locks held at once, across all nodes.
     pub locks_max: Option<usize>,
-    /// Most calls that wait at a time on this node.
+    /// Most waiting calls on this node.
     pub waiting_max: Option<u64>,
-    /// Most connections at a time to this node.
+    /// Most connections to this node.
     pub connections_max: Option<u64>,
 }
 
@@ -54,7 +54,7 @@ impl Limits {
     }
 }
 
-/// What a user has taken.
+/// A user's current resource usage.
 #[derive(Debug, Default)]
 struct TakenByUser {
     waiting: AtomicU64,
@@ -76,7 +76,7 @@ impl TakenByUser {
     }
 }
 
-/// The users with limits, which SIGHUP may replace. Clones are handles on the same.
+/// A shared handle to the per-user limits, which SIGHUP can replace.
 #[derive(Debug, Clone, Default)]
 pub struct UserLimits(Arc<LimitedUsers>);
 
@@ -86,7 +86,7 @@ struct LimitedUsers {
     are_there: AtomicBool,
 }
 
-/// A call that waits, or that may bring locks: it counts until this is dropped.
+/// Counts a wait, or requested locks, against a user's limits until dropped.
 #[derive(Debug)]
 pub(super) struct Counted {
     taken: Arc<TakenByUser>,
@@ -113,7 +113,7 @@ impl Drop for Counted {
     }
 }
 
-/// A connection of a user with limits: it counts until this is dropped.
+/// Counts a connection against its user's limit until dropped.
 #[derive(Debug)]
 pub struct UserSeat {
     taken: Arc<TakenByUser>,
@@ -121,7 +121,6 @@ pub struct UserSeat {
 }
 
 impl UserSeat {
-    /// It is this user's.
     pub fn is_of(&self, user: &[u8]) -> bool {
         *self.user == *user
     }
@@ -133,21 +132,20 @@ impl Drop for UserSeat {
     }
 }
 
-/// One more is counted, unless there are so many.
+/// Increments `count` unless it has reached `max`, and returns whether it did.
 fn takes_one(count: &AtomicU64, most: u64) -> bool {
     let one_more = |taken: u64| (taken < most).then_some(taken + 1);
     count.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).is_ok()
 }
 
 impl UserLimits {
-    /// These limits, by the names of users.
     pub fn of(limits: &BTreeMap<String, config::UserLimitsConfig>) -> UserLimits {
         let all = UserLimits::default();
         all.replace(limits);
         all
     }
 
-    /// Others hold from now on. What users have taken stays counted.
+    /// Replaces the limits and keeps each user's current usage.
     pub fn replace(&self, limits: &BTreeMap<String, config::UserLimitsConfig>) {
         let mut users = self.0.users.write().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *users);
@@ -166,17 +164,16 @@ impl UserLimits {
         self.0.users.read().unwrap_or_else(PoisonError::into_inner).get(user).cloned()
     }
 
-    /// What this user may take.
     pub fn limits(&self, user: &[u8]) -> Limits {
         self.find(user).map(|limited| limited.limits).unwrap_or_default()
     }
 
-    /// The lease that the user gets who would get `lease_ms`.
+    /// Caps `lease_ms` at the user's limit.
     pub fn cut(&self, user: &[u8], lease_ms: u64) -> u64 {
         lease_ms.min(self.limits(user).lease_max_ms())
     }
 
-    /// The same for a `SET NX`, whose lease may be none or end at a time of day; it is `now_ms` now.
+    /// Caps the lease of a `SET NX`, which may be absent or absolute. `now_ms` is Unix time.
     pub fn cut_plain(&self, user: &[u8], lease: PlainLease, now_ms: u64) -> PlainLease {
         let most = self.limits(user).lease_max_ms();
         match lease {
@@ -187,7 +184,7 @@ impl UserLimits {
         }
     }
 
-    /// A call of the user is about to wait; the error is a whole error line.
+    /// Counts a waiting call against `max_waiting`, or returns the error reply.
     pub(super) fn waits(&self, user: &[u8]) -> Result<Option<Counted>, String> {
         let Some(Limited { limits, taken }) = self.find(user) else { return Ok(None) };
         let Some(most) = limits.waiting_max else { return Ok(None) };
@@ -200,12 +197,12 @@ impl UserLimits {
         ))
     }
 
-    /// Somebody has limits.
+    /// Whether any user has limits.
     pub fn are_there(&self) -> bool {
         self.0.are_there.load(Ordering::Acquire)
     }
 
-    /// A client has become this user; the error is a whole error line.
+    /// Counts a connection against `max_connections`, or returns the error reply.
     pub fn seat(&self, user: &[u8]) -> Result<Option<UserSeat>, String> {
         let Some(Limited { limits, taken }) = self.find(user) else { return Ok(None) };
         let Some(most) = limits.connections_max else { return Ok(None) };
@@ -220,7 +217,7 @@ impl UserLimits {
 }
 
 impl TakenByUser {
-    /// Counts calls for `keys`, unless they would be more than `most` together with `elsewhere` locks.
+    /// Reserves `keys`, unless the user's locks would exceed `max`, including `elsewhere` locks on other nodes.
     fn asks_for(
         self: &Arc<Self>,
         (index, user): (&HolderIndex<Arc<[u8]>>, &Arc<[u8]>),
@@ -244,8 +241,8 @@ impl TakenByUser {
 }
 
 impl Coordinator {
-    /// A user asks for these locks; the error is a whole error line. The locks of all nodes count. Before one is refused all of them are
-    /// looked at: most end without a word to anybody here.
+    /// Counts `keys` against the user's `max_locks` across all nodes, or returns the error reply. Before refusing, it reads all recorded
+    /// locks, because most end without this node noticing.
     pub(super) async fn asks_for<C: Caller>(
         &self,
         asker: &Asker<C>,
@@ -257,7 +254,7 @@ impl Coordinator {
         let told =
             answers.came.iter().filter_map(|(_, words)| super::deadlock::read_holds(words.iter().map(Vec::as_slice)));
         let (index, user) = (&self.holds.by_user, &asker.user);
-        // A lock that was taken here and there is the same one.
+        // A lock that is recorded both here and on a peer counts once.
         let elsewhere: Vec<Hold> =
             told.flatten().filter(|hold| !index.read(user, |_, is_held| is_held(&hold.key))).collect();
         if let Some(counted) = taken.asks_for((index, user), keys, elsewhere.len(), most) {
@@ -278,13 +275,13 @@ impl Coordinator {
     }
 }
 
-/// Those of `holds` that are over. Those in another database than the asker's cannot be looked at, and count.
+/// Returns those of `holds` that have ended. Holds in other databases cannot be read, and count as held.
 async fn over<C: Caller>(store: &Store, asker: &Asker<C>, holds: Vec<Hold>) -> Vec<Hold> {
     let looks = holds.into_iter().filter(|hold| hold.key.db == asker.db).map(|hold| async move {
         let held = store.look(&asker.service, &hold.key, true).await;
         let stands = match held {
             Ok(held) => held.is_some_and(|held| held_by(&held.value).is_some_and(|by| by.print() == hold.by.print())),
-            // What is not known counts.
+            // A lock that cannot be read counts as held.
             Err(error) => !error.is_wrong_type(),
         };
         (!stands).then_some(hold)
@@ -341,14 +338,14 @@ mod tests {
     #[test]
     fn a_lock_that_is_held_is_asked_for_again_without_being_one_more() {
         let users = limits(|one| one.max_locks = 2);
-        let taken = users.find(b"app").expect("it is named").taken;
+        let taken = users.find(b"app").expect("the user has limits").taken;
         let key = |name: &[u8]| LockKey::new(0, name);
         let (index, user) = (&HolderIndex::default(), &Arc::from(&b"app"[..]));
         let took = |user: &[u8], key: &LockKey| index.insert(&user.into(), key, HeldBy::plain(b"me"), None, Moment(0));
         took(b"app", &key(b"a"));
         took(b"other", &key(b"b"));
         let asked = taken.asks_for((index, user), &[key(b"c")], 0, 2).expect("one more may be");
-        assert!(taken.asks_for((index, user), &[key(b"d")], 0, 2).is_none(), "one is asked for");
+        assert!(taken.asks_for((index, user), &[key(b"d")], 0, 2).is_none(), "a pending request counts");
         assert!(taken.asks_for((index, user), &[key(b"a")], 0, 2).is_some());
         drop(asked);
         assert!(taken.asks_for((index, user), &[key(b"d")], 1, 2).is_none(), "one is held elsewhere");
@@ -358,7 +355,7 @@ mod tests {
         let again = taken.asks_for((index, user), &[key(b"a")], 0, 2).expect("it is held");
         index.remove_key(&key(b"a"));
         took(b"app", &key(b"b"));
-        assert!(taken.asks_for((index, user), &[key(b"c")], 0, 2).is_none(), "what was over may be had again");
+        assert!(taken.asks_for((index, user), &[key(b"c")], 0, 2).is_none(), "a requested key counts after its hold ends");
         drop(again);
         assert!(taken.asks_for((index, user), &[key(b"c")], 0, 2).is_some());
     }

@@ -1,8 +1,7 @@
-//! Drives the watch link: looks at the keys that somebody waits for, hears when they change, and hears the other nodes.
+//! Drives the watch link, which reads keys with waiters, receives their invalidations and carries node messages.
 //!
-//! A look is `GET`, `PTTL` and `HGET` in one go; the `GET` makes the upstream tell, once, when the key changes, and then the key is
-//! looked at again. What is told is at most a hint that saves time: a key that cannot be watched is looked at now and then by its
-//! line, and the timer at the known end of the lease runs in any case.
+//! A key is read with a pipelined `GET`, `PTTL` and `HGET`. The `GET` arms tracking for one invalidation, which triggers the next read.
+//! Notifications only reduce latency: a queue polls a key that cannot be watched, and its lease timer always runs.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -25,6 +24,7 @@ use crate::protocol::frame::{Value, decode};
 use crate::store::nodes::registered_call;
 use crate::store::value::Fields;
 use crate::store::{Held, companion, replication_id};
+use crate::testing::injected_bug;
 use crate::upstream::breaker::BreakerState;
 use crate::upstream::dial::{DialError, is_busy};
 use crate::upstream::links::{LinkSettings, Links};
@@ -32,25 +32,25 @@ use crate::upstream::misfit::{self, Misfit};
 use crate::upstream::router::Router;
 use crate::upstream::watch::{Heard, WatchLink};
 
-/// Looks under way at a time; the others wait for their turn.
+/// Most key reads in flight.
 const LOOKS_MAX: usize = 512;
-/// Events that are on their way to the upstream at a time; the others wait for their turn.
+/// Most unacknowledged event publications.
 const EVENTS_AT_ONCE: usize = 1024;
-/// How long events wait for others to go with them, in ms; the first after a pause does not.
+/// How long events are batched, in ms. The first event after a pause is sent immediately.
 const EVENTS_EVERY_MS: u64 = 5;
-/// Nodes that have gone and are kept in mind.
+/// Most departed nodes remembered for `NodeUp` events.
 const NODES_DOWN_MAX: usize = 256;
-/// What is heard in one go before anything else is done.
+/// Most buffered replies and pushes handled before other work runs.
 const HEARD_AT_ONCE: usize = 1024;
 /// The longest pause between two attempts to connect.
 const REDIAL_MAX: Duration = Duration::from_secs(1);
-/// How often the upstream is pinged while this node is alone and nobody waits, in ms; more often only then.
+/// The ping interval while this node has no peers and no waiters, in ms.
 const QUIET_PING_MS: u64 = 3000;
-/// How often it is pinged at least while it has to show that it is back, in ms.
+/// The longest ping interval while the circuit breaker is half open, in ms.
 const TRIAL_BEAT_MS: u64 = 250;
-/// After how long a refused CLIENT TRACKING or SUBSCRIBE is tried again: an ACL may have changed.
+/// The delay before retrying a denied CLIENT TRACKING or SUBSCRIBE, in ms. The ACL may have changed by then.
 const REFUSED_FOR_MS: u64 = 60_000;
-/// The same after an error that passes by itself.
+/// The retry delay after a transient error, in ms.
 const PASSING_FOR_MS: u64 = 500;
 
 /// A key as the watch link saw it.
@@ -58,17 +58,16 @@ const PASSING_FOR_MS: u64 = 500;
 pub struct Observed {
     /// The whole value; `None` where the key is free, or holds no string.
     pub value: Option<Arc<[u8]>>,
-    /// It holds something else than a string, which is no lock.
+    /// The key has a non-string type, so it is not a lock.
     pub is_other_type: bool,
-    /// The rest of its lease in ms; `None` where it has no expiry.
+    /// The remaining lease in ms. `None` if the key has no expiry.
     pub left_ms: Option<u64>,
-    /// What this node has registered in the key's queue.
+    /// This node's registration in the key's queue.
     pub registered: Option<Vec<u8>>,
 }
 
-/// What the replies on the link are about.
+/// The request that a reply on the watch link belongs to.
 enum About {
-    /// Nothing that matters.
     Nothing,
     Tracking,
     Subscription,
@@ -85,7 +84,7 @@ enum About {
     },
     Published,
     Event,
-    /// A script that does not exist.
+    /// A call of a nonexistent script, which tests for permission to run scripts.
     Trial,
     Ping {
         asked: Moment,
@@ -94,15 +93,15 @@ enum About {
     SlowLog,
 }
 
-/// A look whose first reply has come.
+/// A key read whose first reply has arrived.
 struct KeyLook {
     key: LockKey,
     observed: Observed,
-    /// Why it is of no use; `true`: that will pass.
+    /// Set if the read failed; `true` if the error is transient.
     trouble: Option<bool>,
 }
 
-/// Tells everybody, when dropped, that nothing is told any more.
+/// Reports the loss of the watch link when dropped.
 struct OnLoss<'a>(&'a Coordinator);
 
 impl Drop for OnLoss<'_> {
@@ -114,13 +113,13 @@ impl Drop for OnLoss<'_> {
 /// How the link ended.
 enum LinkEnd {
     Lost(String),
-    /// A script keeps the server busy, so this node can neither talk to its peers nor receive notifications. A new link starts over.
+    /// A script keeps the server busy, so this node can neither reach its peers nor receive notifications. A new link starts over.
     Busy,
-    /// The node leaves, and has said so.
+    /// The node is shutting down and has announced it.
     Left,
 }
 
-/// What is told once, and again only after it was otherwise.
+/// The warnings that have been logged, so that they are not repeated while their cause persists.
 #[derive(Default)]
 struct Complaints {
     away: bool,
@@ -130,13 +129,13 @@ struct Complaints {
     replication: bool,
 }
 
-/// What goes on over several links.
+/// The state that survives reconnects of the watch link.
 #[derive(Default)]
 struct Memory {
     complaints: Complaints,
-    /// The nodes that were there at the last look.
+    /// The peers at the last membership check.
     nodes: BTreeSet<Arc<str>>,
-    /// Those whose going was told.
+    /// The peers for which a `NodeDown` event was published.
     nodes_down: BTreeSet<Arc<str>>,
 }
 
@@ -151,10 +150,10 @@ fn retry_time(refusal: &[u8], now: Moment) -> Moment {
 }
 
 impl Coordinator {
-    /// Keeps a watch link to the upstream, and this node in touch with the others, until [`Coordinator::leaves`]. One worker runs it,
-    /// in its `LocalSet`; if that ends, so does it.
+    /// Runs the watch link and the node's periodic tasks until [`Self::announce_shutdown`]. Runs in one worker's `LocalSet` and ends with
+    /// it.
     pub async fn keep_watch(self: Arc<Self>, router: Rc<Router>) {
-        // Dropped, it ends them.
+        // Dropping the set aborts its tasks.
         let mut beside = JoinSet::new();
         let (coordinator, with) = (self.clone(), router.clone());
         beside.spawn_local(kept_up("node housekeeping", async move || {
@@ -177,18 +176,18 @@ impl Coordinator {
         let mut memory = Memory::default();
         kept_up("upstream watch", async || self.watch_upstream(&router, &mut memory).await).await;
         drop(beside);
-        // Nobody is left to do it.
+        // Fail the pending cleanup requests, since the housekeeping task has ended.
         drop(self.nodes.take_clean_ups());
         self.lays_down_lead(&router).await;
     }
 
-    /// One watch link after the other, until the node leaves.
+    /// Connects and reconnects the watch link until the node shuts down.
     async fn watch_upstream(self: &Arc<Self>, router: &Rc<Router>, memory: &mut Memory) {
         let mut pause = Duration::ZERO;
         while !self.nodes.is_leaving() {
             let links = &router.master();
             match links.dial_watch().await {
-                // The server is alive, but would refuse everything that the link is for.
+                // The server is alive, but would answer every command with -BUSY.
                 Ok(dialled) if dialled.is_busy => self.health.is_there(),
                 Err(DialError::Refused(line)) if is_busy(&line) => self.health.is_there(),
                 Ok(dialled) => {
@@ -197,7 +196,7 @@ impl Coordinator {
                     let run_id = dialled.run_id.clone();
                     let watch = Watch::new(self, router, links, (WatchLink::new(dialled), run_id), memory);
                     let begun = self.now();
-                    // However the link ends, a panic or the end of this worker's runtime included.
+                    // The guard also covers a panic and the shutdown of this worker's runtime.
                     let on_loss = OnLoss(self);
                     let end = watch.run().await;
                     drop(on_loss);
@@ -216,7 +215,7 @@ impl Coordinator {
                         }
                     }
                 }
-                // The links have said so, and try again as well.
+                // The shared links already log this failure.
                 Err(why @ DialError::Unreachable(_)) => {
                     self.health.failed(&why.to_string(), self.now());
                     tracing::debug!(%why, "no watch link");
@@ -234,7 +233,7 @@ impl Coordinator {
                     }
                 }
             }
-            // Between half and the whole pause, so that the nodes do not come back as one.
+            // Jitter between half and the full pause, so that nodes do not reconnect simultaneously.
             let sleep = tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
             tokio::select! {
                 biased;
@@ -251,30 +250,30 @@ impl Coordinator {
         }
     }
 
-    /// The shortest pause before a lost watch link is replaced. An idle relay stays out of the upstream's sight for a moment, so that a
-    /// client that has just killed all connections finds none, as it would without Lockgate.
+    /// The shortest pause before a lost watch link reconnects. An idle relay waits briefly, so that a client that has just killed all
+    /// connections finds none, as it would without Lockgate.
     fn least_redial_pause(&self, settings: &LinkSettings) -> Duration {
         let is_idle_relay = settings.is_relay && self.nodes.is_alone() && self.shards.waiting() == 0;
         if is_idle_relay { settings.retry_base.min(REDIAL_MAX) } else { Duration::ZERO }
     }
 
-    /// The node is about to end: the others are told, and [`Coordinator::keep_watch`] ends.
+    /// Notifies the peers of the shutdown and makes [`Self::run_watch`] return.
     pub fn leaves(&self) {
         self.nodes.begins_to_leave();
     }
 
-    /// How often the watch link has looked at a key, ever.
+    /// The total number of key reads that the watch link has completed.
     pub fn looks(&self) -> u64 {
         self.watched_keys.looks()
     }
 
-    /// Somebody begins to wait for `key`: its changes are to be told.
+    /// Starts watching `key`, which has gained its first waiter.
     pub(super) fn want(&self, key: &LockKey) {
         self.watched_keys.want(
             key,
             |key| self.is_awaited(key),
             |is_watched| match is_watched {
-                // What one master of several tells of is not all.
+                // On a quorum, one master's notifications are incomplete, so the queue keeps polling.
                 true if self.settings.masters != Masters::One => {}
                 true => self.shards.tell(key, Event::Watched, self.now()),
                 false => self.unwatched(key),
@@ -282,10 +281,10 @@ impl Coordinator {
         );
     }
 
-    /// The watch link has seen `key`. Its next change will be told.
+    /// Passes the watch link's read of `key` to its queue. Tracking is armed for the next change.
     fn observed(&self, key: &LockKey, observed: Observed) {
         if self.settings.masters != Masters::One {
-            // The others may say otherwise: they are asked.
+            // One master is not authoritative on a quorum, so a free key only triggers a recheck.
             if observed.value.is_none() {
                 self.hint(key);
             }
@@ -301,19 +300,19 @@ impl Coordinator {
         self.shards.tell(key, Event::Observed { seen, registered }, self.now());
         self.saw_holder(key, observed.value.as_deref());
         if is_data {
-            // Whoever waits for it is told by the script that will now look.
+            // The recheck script fails the waiters, because the key is not a lock.
             self.hint(key);
         }
     }
 
-    /// Nothing is told any more of what changes, nor of other nodes.
+    /// Switches all queues to polling and suspends node messaging.
     fn watch_lost(&self) {
         self.nodes.is_deaf();
         self.nodes.talk.drop_mail();
         self.watched_keys.lost(|key| self.unwatched(key));
     }
 
-    /// A line that knows already is not bothered: it would look at once.
+    /// Switches a watched queue to polling. An unwatched queue is skipped, because the event would trigger an immediate read.
     fn unwatched(&self, key: &LockKey) {
         if self.shards.read(key, |line| line.is_watched()).unwrap_or(false) {
             self.shards.tell(key, Event::Unwatched, self.now());
@@ -331,7 +330,7 @@ impl Coordinator {
     }
 }
 
-/// What `TIME` has answered, as Unix time in µs.
+/// Parses a `TIME` reply as Unix time in µs.
 fn time_us(reply: &Value<'_>) -> Option<u64> {
     let [seconds, micros] = reply.as_array()? else { return None };
     let [seconds, micros] = [seconds, micros].map(|part| u64::try_from(part.as_integer()?).ok());
@@ -343,33 +342,33 @@ struct Watch<'a> {
     router: &'a Rc<Router>,
     links: &'a Rc<Links>,
     link: WatchLink<About>,
-    /// The life of the server that the link leads to.
+    /// The run ID of the connected server.
     run_id: Option<Rc<[u8]>>,
     memory: &'a mut Memory,
-    /// The database in which what is sent runs …
+    /// The database in which the next request will run.
     db: Option<Db>,
-    /// … and in which what is answered has run.
+    /// The database in which the request of the next reply ran.
     answered_db: Option<Db>,
-    /// Whether changes are told; `None` until the upstream has said so.
+    /// The upstream has confirmed `CLIENT TRACKING`.
     is_tracking: bool,
-    /// They are told only where somebody may wait for them.
+    /// Tracking is requested only once locks are in use.
     has_asked_for_changes: bool,
-    /// Whether other nodes are heard; `None` until the upstream has said so.
+    /// The upstream has confirmed the subscription to the node channels.
     is_subscribed: bool,
-    /// When what was refused is tried again.
+    /// When to retry a refused `CLIENT TRACKING` or `SUBSCRIBE`.
     retry_at: Option<Moment>,
     /// A node that is alone does not repeat its announcement before then.
     announce_from: Moment,
     looks: usize,
-    /// Events that were published and not confirmed yet …
+    /// The number of event publications in flight.
     events_sent: usize,
-    /// … and when the next ones may be.
+    /// The earliest time for the next batch of events.
     events_due: Moment,
     look: Option<KeyLook>,
     last_beat: Moment,
     asked_master: Moment,
     has_met_master: bool,
-    /// It may become another master, and nothing would be told of that: it is asked with every heartbeat.
+    /// The master could change unnoticed, so every heartbeat checks it.
     is_master_in_doubt: bool,
     /// The link ends with [`LinkEnd::Busy`].
     is_upstream_busy: bool,
@@ -414,7 +413,7 @@ impl<'a> Watch<'a> {
         let coordinator = self.coordinator;
         let nodes = &coordinator.nodes;
         self.link.send(&[b"CLIENT", b"SETNAME", b"lockgate-watch"], About::Nothing);
-        // Fences that run ahead of the clock are to go on above those that others gave.
+        // Fences may be ahead of the clock, and must continue above those that other nodes issued.
         self.link.send(&[b"GET", companion::FENCE_COUNTER], About::Counter);
         self.ask_for_news();
         self.ask_for_master();
@@ -445,7 +444,7 @@ impl<'a> Watch<'a> {
                 self.beat();
                 continue;
             }
-            // Unless the question is out already whose reply decides it.
+            // Skip the peer timeout if the request that decides it is already in flight.
             let judged_at = nodes.judged_at().filter(|at| self.asked_master < *at);
             let wake_at = judged_at.map_or(next_beat, |at| at.min(next_beat));
             let may_publish = self.events_due <= now;
@@ -457,12 +456,12 @@ impl<'a> Watch<'a> {
                     }
                 }
                 () = coordinator.sleep_until(wake_at) => {
-                    // Asked when nothing is left to hear: this node itself may have stood still.
+                    // Checked only when nothing is left to read, because this process may itself have been paused.
                     if self.is_silent() {
                         return LinkEnd::Lost("the upstream is silent".into());
                     }
                     if wake_at < next_beat {
-                        // Somebody may have died: the reply shows that all was heard that he had said.
+                        // A peer may be dead. The reply to this request proves that all its earlier messages have been read.
                         self.ask_for_master();
                     }
                 }
@@ -483,14 +482,15 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// The upstream is to tell of changes. What happened before would not have been told: it may be another master by now.
+    /// Enables `CLIENT TRACKING`. Also rechecks the master, because an earlier change would have gone unnoticed.
     fn ask_for_changes(&mut self) {
         self.has_asked_for_changes = true;
         self.link.send(&[b"CLIENT", b"TRACKING", b"ON"], About::Tracking);
         self.ask_for_master();
     }
 
-    /// The upstream is to tell what other nodes say; these are told that this one is there. What was refused is asked for again.
+    /// Subscribes to the node channels and announces this node, unless already subscribed. Also lets a refused `CLIENT TRACKING` be
+    /// retried.
     fn ask_for_news(&mut self) {
         let coordinator = self.coordinator;
         self.has_asked_for_changes = self.is_tracking;
@@ -509,7 +509,7 @@ impl<'a> Watch<'a> {
         self.link.due_since().is_some_and(|since| since.elapsed() > limit)
     }
 
-    /// A node that is alone, and on which nobody waits for what the upstream may tell, leaves it in peace.
+    /// The heartbeat interval, which is longer for a lone node without waiters.
     fn beat_every_ms(&self) -> u64 {
         let coordinator = self.coordinator;
         let heartbeat_ms = coordinator.nodes.me.heartbeat_ms;
@@ -521,21 +521,21 @@ impl<'a> Watch<'a> {
         if is_quiet { heartbeat_ms.max(QUIET_PING_MS) } else { heartbeat_ms }
     }
 
-    /// There are other nodes, or there may be some that this node's announcement has not reached.
+    /// Whether there are peers, or may be some that missed this node's announcement.
     fn has_to_speak(&self) -> bool {
         let nodes = &self.coordinator.nodes;
-        !nodes.is_alone() || (self.is_subscribed && nodes.must_announce() && self.announce_from <= self.last_beat)
+        !nodes.is_alone() || (!injected_bug("skip-reannouncement") && self.is_subscribed && nodes.must_announce() && self.announce_from <= self.last_beat)
     }
 
-    /// The heartbeat: this node tells the others that it lives, and asks the upstream whether it does. Where there are others, their
-    /// fences may be lost with a failover: it asks whether it is still the same master as well.
+    /// Sends a heartbeat to the peers and pings the upstream. With peers or waiters, the ping is `INFO replication`, because a failover
+    /// could lose the peers' fences.
     fn beat(&mut self) {
         self.last_beat = self.coordinator.now();
         let is_alone = self.coordinator.nodes.is_alone();
         if self.has_to_speak() {
             self.say("alive");
         }
-        // Those who wait are not to wait for a server that has become a replica.
+        // Waiters must notice promptly if the server has become a replica.
         let is_quiet = is_alone && !self.is_master_in_doubt && self.coordinator.shards.waiting() == 0;
         if !self.coordinator.fit.is_good() {
             self.try_scripts();
@@ -551,12 +551,12 @@ impl<'a> Watch<'a> {
         self.coordinator.watched_keys.beat();
     }
 
-    /// Whether the upstream lets this user run scripts.
+    /// Checks whether Lockgate's user may run scripts.
     fn try_scripts(&mut self) {
         self.link.send(&misfit::trial(), About::Trial);
     }
 
-    /// What the upstream tells of itself, where somebody wants to know and has not asked just now.
+    /// Sends `INFO` and `SLOWLOG GET` if the health monitor needs fresh data.
     fn ask_how_it_is(&mut self, now: Moment) {
         let Some(questions) = self.coordinator.health.questions(now) else { return };
         if questions.info {
@@ -579,7 +579,7 @@ impl<'a> Watch<'a> {
         self.publish(&channel_of(&whom.to), &message);
     }
 
-    /// What this node has to say to single others, and to all.
+    /// Publishes the queued RPC messages and any requested heartbeat.
     fn send_mail(&mut self) {
         let nodes = &self.coordinator.nodes;
         while let Some(parcel) = nodes.talk.take_mail() {
@@ -592,7 +592,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Publishes what has happened, as far as there is room for more. What follows soon after goes out together: that costs less.
+    /// Publishes pending events, up to the in-flight limit. Events that follow shortly after are batched.
     fn send_events(&mut self, now: Moment) {
         if now < self.events_due {
             return;
@@ -609,7 +609,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Who listens on other nodes, and which of them have come and gone.
+    /// Updates the peers' event subscriptions, and emits events for peers that joined or left.
     fn look_at_nodes(&mut self) {
         let coordinator = self.coordinator;
         coordinator.events.is_heard_elsewhere(coordinator.nodes.listening());
@@ -618,7 +618,7 @@ impl<'a> Watch<'a> {
         if names != *known {
             let at_ms = coordinator.unix_us_at(coordinator.now()) / 1000;
             for peer in names.difference(known) {
-                // Those that were there before this node came have not come.
+                // Peers that were running before this node started have not joined.
                 if self.memory.nodes_down.remove(peer) || coordinator.nodes.came_after_this(peer) {
                     coordinator.events.tells(&Notice::NodeUp { peer }, at_ms);
                 }
@@ -646,10 +646,10 @@ impl<'a> Watch<'a> {
     async fn leave(mut self) -> LinkEnd {
         self.events_due = Moment::default();
         self.send_events(self.coordinator.now());
-        if self.coordinator.nodes.may_be_known() {
+        if self.coordinator.nodes.may_be_known() && !(injected_bug("skip-goodbye-without-peers") && self.coordinator.nodes.is_alone()) {
             self.say("bye");
         }
-        // The last word is out when everything was answered.
+        // Wait for all replies, so that the goodbye is known to be published.
         while self.link.due_since().is_some() {
             match self.link.hear().await {
                 Ok(_) => {}
@@ -659,9 +659,9 @@ impl<'a> Watch<'a> {
         LinkEnd::Left
     }
 
-    // ---- Keys.
+    // Key reads.
 
-    /// Looks at what is wanted, as far as there is room for more looks.
+    /// Sends reads for pending keys, up to the in-flight limit.
     fn send_looks(&mut self) {
         if !self.is_tracking {
             return;
@@ -682,13 +682,13 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// The first reply of a look.
+    /// Handles the first reply of a key read.
     fn value_came(&mut self, key: LockKey, reply: Option<&Value<'_>>) {
         self.coordinator.watched_keys.armed(&key);
         let mut observed = Observed { value: None, is_other_type: false, left_ms: None, registered: None };
         let mut trouble = None;
         match reply {
-            // It ran in another database than it was meant for.
+            // The read ran in the wrong database, because `SELECT` failed.
             _ if self.answered_db != Some(key.db) => trouble = Some(false),
             Some(Value::Null) => {}
             Some(Value::Bulk(value)) => observed.value = Some((*value).into()),
@@ -705,19 +705,19 @@ impl<'a> Watch<'a> {
         };
         let Some(look) = &mut self.look else { return };
         match lease {
-            // Gone between the two commands.
+            // The key was deleted between the two commands.
             Ok(-2) => look.observed.value = None,
             Ok(left) => look.observed.left_ms = u64::try_from(left).ok(),
             Err(trouble) => look.trouble = look.trouble.or(Some(trouble)),
         }
     }
 
-    /// The last reply of a look.
+    /// Handles the last reply of a key read.
     fn registration_came(&mut self, reply: Option<&Value<'_>>) {
         let registered = match reply {
             Some(Value::Bulk(registered)) => Ok(Some(registered.to_vec())),
             Some(Value::Null) => Ok(None),
-            // Somebody has put something else in its place, which the next script puts right.
+            // The queue key has the wrong type, which the next script repairs.
             Some(Value::Error(line)) if line.starts_with(b"WRONGTYPE") => Ok(None),
             other => Err(self.complain_of_look(other)),
         };
@@ -739,7 +739,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Why a look brought nothing; `true` where that will pass.
+    /// Logs a permanent read failure once. Returns whether the error is transient.
     fn complain_of_look(&mut self, reply: Option<&Value<'_>>) -> bool {
         let line = reply.and_then(Value::as_error).unwrap_or(b"invalid reply");
         let passes = is_passing(line);
@@ -753,7 +753,7 @@ impl<'a> Watch<'a> {
         passes
     }
 
-    // ---- What is heard.
+    // Replies and pushes.
 
     fn understand_all(&mut self, first: Heard<About>) -> Result<(), String> {
         self.understand(first);
@@ -783,14 +783,13 @@ impl<'a> Watch<'a> {
             }
             Heard::AllChanged => {
                 keys.all_changed();
-                // A flush, or the data of another master.
+                // Caused by a flush, or by a full sync from another master.
                 self.ask_for_master();
             }
             Heard::Message { payload, .. } => self.message_came(&payload),
         }
     }
 
-    /// A node has said something.
     fn message_came(&mut self, message: &[u8]) {
         let coordinator = self.coordinator;
         match coordinator.nodes.heard(message, coordinator.now()) {
@@ -799,10 +798,12 @@ impl<'a> Watch<'a> {
             News::Talk { from, body } => return self.talk_came(from, body),
         }
         self.look_at_nodes();
-        // Who began after a failover, or heard of it later, goes on above what the others gave since, and gave before it.
+        // Continue above the peers' fences, in case this node started after a failover or noticed it later.
         let (store, nodes) = (&coordinator.store, &coordinator.nodes);
         store.met_ahead(nodes.ahead_us(), store.upstream_us());
-        store.met_fence(nodes.fence(), store.upstream_us());
+        if !injected_bug("ignore-peer-fences") {
+            store.met_fence(nodes.fence(), store.upstream_us());
+        }
     }
 
     fn talk_came(&mut self, from: &str, body: &[u8]) {
@@ -920,18 +921,18 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// The upstream has answered what was asked at `asked`: a sign of life, which tells how quick it is.
+    /// Records a reply to a request sent at `sent_at`, as a sign of life and a latency sample.
     fn is_answered(&self, asked: Moment, now: Moment) {
         self.coordinator.health.answered(asked, now);
         self.links.server().answers();
         self.links.server().took(Duration::from_micros(now.since_us(asked)));
     }
 
-    /// Doubles as the answer to the ping: all that was published before has been heard by now.
+    /// Handles `INFO replication`. The reply also serves as a ping, and proves that all earlier node messages have been read.
     fn replication_came(&mut self, reply: Option<&Value<'_>>, asked: Moment) {
         self.is_answered(asked, self.coordinator.now());
         if self.coordinator.nodes.judge(asked) && self.coordinator.nodes.is_alone() {
-            // Once more before it falls silent: who only stood still, and takes this node for dead as well, will answer.
+            // Announce once more before going quiet. A peer that was only paused, and also declared this node dead, will reply.
             self.say("alive");
         }
         self.look_at_nodes();
@@ -943,7 +944,7 @@ impl<'a> Watch<'a> {
                 "INFO replication was refused; a failover is detected only when the link to the old master breaks"
             );
         }
-        // A replica may be promoted behind a standing link; who refuses to tell will not tell later.
+        // A replica can be promoted while the link stays open. A server that denies `INFO` is not checked repeatedly.
         let is_master =
             text.is_some_and(|text| text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"role:master")));
         if let Some(text) = text {

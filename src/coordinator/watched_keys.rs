@@ -1,7 +1,7 @@
-//! Which keys the watch link has to look at, and of which the upstream will tell when they change.
+//! Tracks which keys the watch link must read, and which have tracking armed.
 //!
-//! A key is kept here from the moment somebody begins to wait for it; it is forgotten when it is found that nobody does any more.
-//! All of it is told by all workers and asked by the task that drives the link.
+//! A key is added when it gets its first waiter, and removed once it is found to have none. All workers add keys, and the watch link's task
+//! consumes them.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,10 +11,10 @@ use tokio::sync::Notify;
 
 use crate::domain::{Db, FastMap, LockKey};
 
-/// Below so many keys nobody looks for those that have gone.
+/// Below this many keys, those without waiters are not swept.
 const SWEEP_FROM: usize = 256;
 
-/// The keys that are waited for.
+/// The keys with waiters and their watch state.
 #[derive(Debug)]
 pub struct WatchedKeys {
     spots: Mutex<Spots>,
@@ -24,14 +24,14 @@ pub struct WatchedKeys {
 
 #[derive(Debug)]
 struct Spots {
-    /// By name, because the upstream does not tell the database of what has changed.
+    /// Keyed by name, because invalidations do not include the database.
     by_name: FastMap<Arc<[u8]>, Vec<WatchedSpot>>,
     count: usize,
-    /// Those to look at, in order. An entry whose spot says otherwise by now is stale.
+    /// The keys to read, in order. An item is stale unless its entry is still `Pending`.
     to_look: VecDeque<LockKey>,
-    /// Those to look at with the next heartbeat.
+    /// The keys to revisit at the next heartbeat.
     put_off: Vec<LockKey>,
-    /// As soon as there are so many, those that nobody waits for are forgotten.
+    /// The size at which keys without waiters are swept.
     sweep_at: usize,
 }
 
@@ -42,36 +42,35 @@ struct WatchedSpot {
     queue: QueueNews,
 }
 
-/// What is known of changes of a key's queue since the last heartbeat.
+/// The changes to a key's upstream queue since the last heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QueueNews {
-    /// It has not changed: the next change is looked at at once.
+    /// No change yet, so the next one triggers an immediate read.
     None,
-    /// One change was looked at.
+    /// One change has triggered a read.
     Seen,
-    /// It has changed once more, which waits until the next heartbeat.
+    /// A further change waits for the next heartbeat.
     Waits,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WatchStage {
-    /// It waits for its turn to be looked at.
+    /// The key is queued for a read.
     ToLook,
-    /// A look at it is under way.
+    /// A read is in flight.
     Looking {
-        /// The lock has been read: what changes from here on is told.
+        /// The `GET` has been answered, so later changes produce an invalidation.
         is_armed: bool,
-        /// And it has changed.
+        /// The key has changed since that `GET`.
         has_changed: bool,
     },
-    /// It was looked at, and its next change is told.
+    /// The key has been read, and tracking is armed.
     Watched,
-    /// It could not be looked at.
+    /// The last read failed.
     PutOff,
 }
 
 impl WatchedKeys {
-    /// Nothing to look at.
     pub fn new() -> Self {
         let spots = Spots {
             by_name: FastMap::default(),
@@ -83,10 +82,9 @@ impl WatchedKeys {
         WatchedKeys { spots: Mutex::new(spots), bell: Notify::new(), looks: AtomicU64::new(0) }
     }
 
-    /// Somebody begins to wait for `key`. `tell` is called, once, with whether the upstream tells of its changes already.
+    /// Adds `key`, and calls `report` once with whether tracking is already armed for it.
     ///
-    /// Both closures run under the lock, so that what they tell cannot overtake the loss of the link; they may take a
-    /// shard's.
+    /// Both closures run under this mutex, so that the report cannot be reordered with the loss of the link. They may lock a shard.
     pub fn want(&self, key: &LockKey, is_awaited: impl Fn(&LockKey) -> bool, tell: impl FnOnce(bool)) {
         let mut spots = self.lock();
         if spots.count >= spots.sweep_at {
@@ -112,12 +110,12 @@ impl WatchedKeys {
         }
     }
 
-    /// Resolves when there may be something to look at.
+    /// Resolves when there may be a key to read.
     pub async fn wanted(&self) {
         self.bell.notified().await;
     }
 
-    /// The next key to look at; it counts as being looked at from here on. Those that nobody waits for any more are forgotten.
+    /// Returns the next key to read and marks it as `Reading`. Drops keys without waiters along the way.
     pub fn next(&self, is_awaited: impl Fn(&LockKey) -> bool) -> Option<LockKey> {
         let mut spots = self.lock();
         while let Some(key) = spots.to_look.pop_front() {
@@ -133,14 +131,14 @@ impl WatchedKeys {
         None
     }
 
-    /// The lock itself has been read: from here on the upstream tells when it changes.
+    /// Records that the key's `GET` was answered, so later changes produce an invalidation.
     pub fn armed(&self, key: &LockKey) {
         if let Some(WatchStage::Looking { is_armed, .. }) = self.lock().stage_mut(key) {
             *is_armed = true;
         }
     }
 
-    /// The look at `key` has ended well. What has changed meanwhile is looked at again.
+    /// Marks `key` as watched, or queues another read if it changed during this one.
     pub fn looked(&self, key: &LockKey) {
         self.looks.fetch_add(1, Ordering::Relaxed);
         let mut spots = self.lock();
@@ -154,7 +152,7 @@ impl WatchedKeys {
         }
     }
 
-    /// The look at `key` has failed. It is tried again with the next heartbeat, or when somebody else begins to wait for it.
+    /// Defers `key` until it next gains a first waiter or, with `try_again`, until the next heartbeat.
     pub fn failed(&self, key: &LockKey, try_again: bool) {
         let mut spots = self.lock();
         if let Some(stage @ WatchStage::Looking { .. }) = spots.stage_mut(key) {
@@ -165,7 +163,7 @@ impl WatchedKeys {
         }
     }
 
-    /// A heartbeat: what was put off is looked at.
+    /// Queues the deferred keys for reading.
     pub fn beat(&self) {
         let mut spots = self.lock();
         for key in std::mem::take(&mut spots.put_off) {
@@ -178,15 +176,14 @@ impl WatchedKeys {
         }
     }
 
-    /// The lock of that name has changed, in some database: it is looked at again wherever it is waited for.
+    /// Queues a read of the lock `name` in every database in which it has waiters.
     pub fn lock_changed(&self, name: &[u8]) {
         self.lock().changed(name);
     }
 
-    /// The queue of the lock of that name has changed. Somebody may have deleted it, so that it is looked at at once; but nearly always
-    /// it is a node's own doing, or the lock changes with it. So that happens once in a heartbeat, further changes wait for the next, and
-    /// nodes that were of two minds about a queue could not drive each other round. It is read last in a look, so that a look under way
-    /// has yet to read it.
+    /// Handles a change to the upstream queue of the lock `name`. The first change per heartbeat triggers an immediate read, because the
+    /// queue may have been deleted. Most changes come from the nodes' own scripts, so further ones wait for the next heartbeat, which also
+    /// keeps disagreeing nodes from looping. A read in flight needs no repeat, because it reads the queue last.
     pub fn queue_changed(&self, name: &[u8]) {
         let mut spots = self.lock();
         let Spots { by_name, put_off, to_look, .. } = &mut *spots;
@@ -210,7 +207,7 @@ impl WatchedKeys {
         }
     }
 
-    /// Everything may have changed.
+    /// Handles an invalidation of all keys.
     pub fn all_changed(&self) {
         let mut spots = self.lock();
         let names: Vec<Arc<[u8]>> = spots.by_name.keys().cloned().collect();
@@ -219,8 +216,7 @@ impl WatchedKeys {
         }
     }
 
-    /// The link is lost: nothing is told any more, and everything is to be looked at once there is another. `tell` hears of each
-    /// key, under the lock.
+    /// Queues all keys for reading on the next link, and calls `report` for each under the mutex.
     pub fn lost(&self, mut tell: impl FnMut(&LockKey)) {
         let mut spots = self.lock();
         let Spots { by_name, to_look, put_off, .. } = &mut *spots;
@@ -236,19 +232,18 @@ impl WatchedKeys {
         }
     }
 
-    /// How many looks have ended well, ever.
+    /// The total number of successful reads.
     pub fn looks(&self) -> u64 {
         self.looks.load(Ordering::Relaxed)
     }
 
-    /// How many keys are kept here.
     #[cfg(test)]
     fn len(&self) -> usize {
         self.lock().count
     }
 
     fn lock(&self) -> MutexGuard<'_, Spots> {
-        // A panic under the lock has been reported; what is kept is as good as before.
+        // The panic that poisoned the mutex has been reported, and the state is still usable.
         self.spots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -295,14 +290,14 @@ impl Spots {
                     *stage = WatchStage::ToLook;
                     self.to_look.push_back(LockKey::at(spot.db, name.clone()));
                 }
-                // What was told before the lock was read, the look will see.
+                // A change before the `GET` was answered is seen by the read itself.
                 WatchStage::Looking { is_armed: true, has_changed } => *has_changed = true,
                 WatchStage::Looking { .. } | WatchStage::ToLook | WatchStage::PutOff => {}
             }
         }
     }
 
-    /// Forgets what nobody waits for. Whether that is much or little, the next time is so far away that it costs little on average.
+    /// Drops keys without waiters. The next sweep runs when the table has doubled, so the amortized cost is constant.
     fn sweep(&mut self, is_awaited: impl Fn(&LockKey) -> bool) {
         let Spots { by_name, count, .. } = self;
         *count = 0;
@@ -357,7 +352,7 @@ mod tests {
         assert!(!want(&keys, &k) && !want(&keys, &k));
         assert_eq!(next(&keys), Some(k.clone()));
         assert_eq!(next(&keys), None);
-        assert!(!want(&keys, &k), "not before the look has ended");
+        assert!(!want(&keys, &k), "not watched until the read completes");
         keys.armed(&k);
         keys.looked(&k);
         assert!(want(&keys, &k));
@@ -387,14 +382,14 @@ mod tests {
         keys.armed(&k);
         keys.queue_changed(b"k");
         keys.looked(&k);
-        assert!(want(&keys, &k), "both had been told before they were read");
+        assert!(want(&keys, &k), "both changes preceded their reads");
         keys.queue_changed(b"k");
-        assert_eq!(next(&keys), Some(k.clone()), "somebody may have deleted it");
+        assert_eq!(next(&keys), Some(k.clone()), "the queue may have been deleted");
         keys.armed(&k);
         keys.looked(&k);
         keys.queue_changed(b"k");
         keys.queue_changed(b"k");
-        assert_eq!(next(&keys), None, "once in a heartbeat");
+        assert_eq!(next(&keys), None, "one immediate read per heartbeat");
         keys.beat();
         assert_eq!(next(&keys), Some(k.clone()));
         keys.armed(&k);
@@ -461,7 +456,7 @@ mod tests {
         for db in 0..3 {
             want(&keys, &key(db, "k"));
         }
-        assert_eq!(keys.next(|key| key.db == 2), Some(key(2, "k")), "nobody waits for the others any more");
+        assert_eq!(keys.next(|key| key.db == 2), Some(key(2, "k")), "the other keys have no waiters");
         assert_eq!(keys.len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! `LOCK.GRAPH` and `LOCK.DEADLOCKS`: who waits for whom, and what was found, over all nodes.
+//! `LOCK.GRAPH` and `LOCK.DEADLOCKS`: the wait-for graph and the deadlock history of all nodes.
 
 use super::super::peers::Question;
 use super::super::{Coordinator, LockReply, integer};
@@ -7,28 +7,27 @@ use super::words::{Edge, Edges};
 use crate::domain::LockKey;
 use crate::locks::wait::Told;
 
-/// Deadlocks that are kept in mind.
+/// Most deadlocks in the history.
 pub const HISTORY_MAX: usize = 100;
-/// Waits that one node tells of at most.
+/// Most waits that one node reports.
 const TOLD_MAX: usize = 10_000;
-/// What stands for one deadlock in an answer: when, cycle, victim, policy.
+/// RPC arguments per deadlock: time, cycle, victim, policy.
 const WORDS_PER_FOUND: usize = 4;
 
-/// A deadlock that was broken by ending a call of this node.
+/// A deadlock that was broken by aborting a call on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokenDeadlock {
-    /// When, Unix time in ms.
+    /// Unix time in ms.
     pub at_ms: u64,
-    /// Who waited for whom, beginning with the victim.
+    /// The cycle as text, starting with the victim.
     pub cycle: String,
-    /// The owner whose call was ended, or the value that a `SET NX` would have written.
+    /// The owner whose call was aborted, or the value of its `SET NX`.
     pub victim: Vec<u8>,
-    /// How it was chosen.
+    /// The policy that chose the victim.
     pub policy: &'static str,
 }
 
 impl Deadlocks {
-    /// Keeps one more in mind.
     pub(super) fn remember(&self, found: BrokenDeadlock) {
         let mut history = self.history();
         if history.len() == HISTORY_MAX {
@@ -37,7 +36,7 @@ impl Deadlocks {
         history.push_front(found);
     }
 
-    /// What another node is told of what was found here.
+    /// Encodes the newest `max` deadlocks as an RPC response.
     pub fn tell_found(&self, most: usize) -> Vec<Vec<u8>> {
         let history = self.history();
         history.iter().take(most).flat_map(words).collect()
@@ -50,7 +49,7 @@ fn words(found: &BrokenDeadlock) -> [Vec<u8>; WORDS_PER_FOUND] {
 }
 
 impl Coordinator {
-    /// `LOCK.GRAPH`: an entry for each wait of which is known who holds what it waits for, the longest first.
+    /// `LOCK.GRAPH`: one entry per wait with a known holder, longest wait first.
     pub(in super::super) async fn graph(&self) -> LockReply {
         let mut edges = self.edges_here().0;
         let answers = self.ask_others(&nothing(), &Question::Waits, &[]).await;
@@ -67,7 +66,6 @@ impl Coordinator {
         LockReply::Array(told.collect())
     }
 
-    /// The edges of this node's waits.
     pub(in super::super) fn edges_here(&self) -> Edges {
         let waits: Vec<Told> = self.deadlocks.graph().all().take(TOLD_MAX).collect();
         let now = self.now();
@@ -105,7 +103,7 @@ impl Coordinator {
     }
 }
 
-/// Questions that are about no key name this one.
+/// The placeholder key for RPC requests that concern no key.
 pub(super) fn nothing() -> LockKey {
     LockKey::new(0, b"")
 }

@@ -1,11 +1,10 @@
-//! Looks for cycles of waits, over all nodes, and ends one call of each.
+//! Finds wait cycles across nodes and aborts one call in each.
 //!
-//! A search begins with the wait that may have closed a cycle. Whom it waits for is asked round by round: each node tells of the waits
-//! that a hold cannot end before, as far as it can follow them itself, so that a cycle takes as many rounds as it changes nodes. Only
-//! waits of those who hold something are ever told. Then every key of the cycle is read. All of that is done twice, one pass after the
-//! other: what reads the same both times stood all the while between them, all edges at once, and so did the cycle.
+//! A search starts from a wait that may have closed a cycle, and queries the nodes in rounds. Each node reports the waits that block a
+//! hold's release, as far as it can follow them locally, so a cycle takes one round per node crossing. Only waits of lock holders are
+//! reported. Then every key of the cycle is read. The whole pass runs twice: if both passes agree, all edges existed together between them.
 //!
-//! The victim is a function of the cycle. Only its own node ends it; whoever else finds the cycle tells that node to look for itself.
+//! The victim is a function of the cycle. Only its own node aborts it; other nodes ask that node to verify the cycle.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,32 +21,32 @@ use crate::locks::Event;
 use crate::locks::survey::{Cycle, Survey};
 use crate::locks::victim::VictimPolicy;
 use crate::locks::wait::{HeldBy, Hold, Told, Wait, WaitLink};
+use crate::testing::injected_bug;
 use crate::upstream::router::Router;
 
-/// How often waits are searched from that nothing pointed at, in ms: the parts of a cycle may wait on nodes that do not know of each
-/// other …
+/// The interval between periodic searches from new waits, in ms. They find cycles whose parts are on different nodes.
 const ROUND_MS: u64 = 200;
-/// … and every so manieth time from all of them, whatever was found before.
+/// Every nth periodic search starts from all waits.
 const ALL_EVERY: u64 = 25;
-/// Between the two passes, in ms: whoever is about to let go has let go by then.
+/// The pause between the two passes, in ms, which lets an imminent release complete.
 const CONFIRM_AFTER_MS: u64 = 40;
-/// Rounds of questions of one pass; a cycle that changes nodes more often is not found.
+/// Most RPC rounds per pass. A cycle that crosses nodes more often is not found.
 const ROUNDS_MAX: usize = 64;
-/// Cycles that are followed at a time; others wait for the next search.
+/// Most cycles per pass. The rest are left to the next search.
 const CYCLES_MAX: usize = 64;
-/// Keys that are read at a time.
+/// Most keys read concurrently.
 const LOOKS_AT_ONCE: usize = 64;
 
-/// What a pass has found.
+/// The result of one search pass.
 #[derive(Default)]
 struct Pass {
     cycles: Vec<Cycle>,
-    /// Not every node has answered, or not every key could be read: there may be more.
+    /// A node did not respond or a key could not be read, so there may be more cycles.
     is_partial: bool,
 }
 
 impl Coordinator {
-    /// Searches whenever a wait begins that may close a cycle, and round by round besides. One worker runs it.
+    /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker.
     pub(in super::super) async fn search_for_deadlocks(self: Arc<Self>, router: Rc<Router>) {
         if self.deadlocks.is_off() {
             return;
@@ -90,8 +89,8 @@ impl Coordinator {
         let starts: Vec<CallId> = starts.into_iter().collect();
         let second = self.pass(router, &starts).await;
         let mut hit: FastSet<CallId> = FastSet::default();
-        for cycle in first.cycles.iter().filter(|cycle| second.cycles.contains(cycle)) {
-            // One victim may have been enough for several cycles.
+        for cycle in first.cycles.iter().filter(|cycle| second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation")) {
+            // One victim may break several cycles.
             if !mine(cycle).iter().any(|call| hit.contains(call)) {
                 hit.extend(self.break_up(router, cycle).await);
             }
@@ -99,13 +98,13 @@ impl Coordinator {
         self.search_again(&starts);
     }
 
-    /// What came of these was not the last word.
+    /// Includes these waits in the next periodic search.
     fn search_again(&self, starts: &[CallId]) {
         let mut graph = self.deadlocks.graph();
         starts.iter().for_each(|call| graph.is_news(*call));
     }
 
-    /// Asks for everything anew, and finds the cycles through these waits of this node.
+    /// Finds the cycles through the local waits `starts`, from freshly queried state.
     async fn pass(self: &Arc<Self>, router: &Rc<Router>, starts: &[CallId]) -> Pass {
         let is_alone = self.nodes.is_alone();
         let starts: Vec<Told> = {
@@ -138,7 +137,7 @@ impl Coordinator {
         Pass { cycles, is_partial }
     }
 
-    /// Everything that these waits wait for, directly or not; `true` where somebody did not answer.
+    /// Collects everything that `starts` depend on, directly or indirectly. The flag is `true` if a node did not respond.
     async fn survey(&self, starts: &[Told]) -> (Survey, bool) {
         let mut survey = Survey::default();
         let (mut asked, mut silent) = (FastSet::default(), Vec::new());
@@ -149,8 +148,8 @@ impl Coordinator {
             survey.add(links);
             claims.into_iter().for_each(|(hold, connection)| survey.claim(hold, self.nodes.me.id.clone(), connection));
             let mut rest = &holds[..];
-            while !rest.is_empty() && !self.nodes.is_alone() {
-                // A name that is longer than a whole question may be is not asked for.
+            while !rest.is_empty() && !self.nodes.is_alone() && !injected_bug("deadlock-search-ignores-peers") {
+                // A hold whose names exceed the request size limit is skipped.
                 let fit = that_fit(rest).max(1);
                 let (some, others) = rest.split_at(fit);
                 rest = others;
@@ -174,7 +173,7 @@ impl Coordinator {
         (survey, !silent.is_empty())
     }
 
-    /// What this node knows of these holds.
+    /// The local waits that block the release of `holds`, and the local connections that took them.
     pub(in super::super) fn known_of(&self, holds: &[Hold]) -> KnownWaits {
         let links = self.deadlocks.graph().behind(holds, |hold| self.holds.by_key.connection(&hold.key, &hold.by));
         let links = links.into_iter().filter(|link| !self.is_being_let_go(&link.hold));
@@ -184,7 +183,8 @@ impl Coordinator {
         KnownWaits { links: links.collect(), claims: claims.collect() }
     }
 
-    /// The wait with the level it has by now; `None` where its call was answered: the graph knows it until its client was told.
+    /// Updates the wait's priority. Returns `None` if its call has been answered, since the graph keeps a wait until the client gets the
+    /// reply.
     fn as_it_is_now(&self, mut told: Told) -> Option<Told> {
         let wait = &mut told.wait;
         let (level, _) = self.shards.read(&wait.key, |line| line.waits_at(wait.id.call, self.now())).flatten()?;
@@ -192,7 +192,7 @@ impl Coordinator {
         Some(told)
     }
 
-    /// This node is about to take the lock back from its holder, who does not want it any more.
+    /// Whether this node is about to undo the hold.
     fn is_being_let_go(&self, hold: &Hold) -> bool {
         let is_it = |value: &[u8]| held_by(value).as_ref() == Some(&hold.by);
         self.shards.read(&hold.key, |line| line.gives_back(is_it)).unwrap_or(false)
@@ -202,13 +202,12 @@ impl Coordinator {
         self.shards.read(&wait.key, |line| line.is_waiting(wait.id.call)).unwrap_or(false)
     }
 
-    /// Whether those of its waits that are of this node still are.
     fn are_waiting(&self, cycle: &Cycle) -> bool {
         let mut mine = cycle.steps().iter().filter(|step| step.wait.id.node == self.nodes.me.id);
         mine.all(|step| self.is_waiting(&step.wait))
     }
 
-    /// Who holds the keys of these cycles, read upstream now. What cannot be read is missing.
+    /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
     async fn read_keys_of(self: &Arc<Self>, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
         let keys: FastSet<&LockKey> =
             cycles.iter().flat_map(|cycle| cycle.steps()).map(|step| &step.wait.key).collect();
@@ -231,7 +230,7 @@ impl Coordinator {
         read
     }
 
-    /// Ends the victim's call, if it is one of this node; else its node is told to look for itself. Returns the call that was ended.
+    /// Aborts the victim if it is local, and returns its call. Otherwise asks the victim's node to verify the cycle.
     async fn break_up(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
         let locks = match self.deadlocks.policy() {
             VictimPolicy::FewestLocks => self.count_locks(router, cycle).await?,
@@ -256,20 +255,19 @@ impl Coordinator {
         has_ended.then_some(call)
     }
 
-    /// How many locks the owners in a cycle hold, granted by whichever node; each was read. `None` where a node has not answered: what it
-    /// has granted would not count, and others who hear it would choose another victim. The next search asks again, until it answers or
-    /// counts as dead.
+    /// Counts the locks of each owner in `cycle` on all nodes, verifying each upstream. Returns `None` if a node did not respond, because
+    /// nodes that did reach it would choose another victim. Later searches retry until it responds or is declared dead.
     async fn count_locks(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
         let mut locks = FastMap::default();
         for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
             let mut keys: FastSet<LockKey> = self.keys_of(owner).into_iter().collect();
             let answers = self.ask_others(&nothing(), &Question::Locks(owner.clone()), &[]).await;
             let may_answer = self.others(&[]).0;
-            if answers.silent.iter().any(|node| may_answer.contains(node)) {
+            if answers.silent.iter().any(|node| may_answer.contains(node)) && !injected_bug("count-locks-without-silent-node") {
                 return None;
             }
             keys.extend(answers.came.iter().flat_map(|(_, words)| read_keys(words)));
-            // What others wait for in this cycle he holds in any case.
+            // The owner also holds the keys that others in the cycle wait for.
             keys.extend(
                 cycle
                     .steps()
@@ -298,7 +296,7 @@ impl Coordinator {
     }
 }
 
-/// Keeps those that are so; whether others were there.
+/// Retains the items that satisfy `condition`, and returns whether any was removed.
 fn thinned_out<T>(all: &mut Vec<T>, is_so: impl Fn(&T) -> bool) -> bool {
     let before = all.len();
     all.retain(is_so);

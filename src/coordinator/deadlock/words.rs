@@ -1,36 +1,33 @@
-//! What nodes say to one another about waits: lists of words, as everything between nodes.
+//! Encodes waits, holds and edges as the argument lists of peer RPCs.
 
 use std::sync::Arc;
 
 use crate::domain::{CallId, Fence, Level, LockKey, OwnerId};
 use crate::locks::wait::{HeldBy, Hold, Told, Via, Wait, WaitId, WaitLink};
 
-/// Holds that one question asks for at most …
+/// Most holds in one request.
 pub const HOLDS_MAX: usize = 1024;
-/// … and their names, in bytes.
+/// Most bytes of names in one request.
 const BYTES_MAX: usize = 256 << 10;
-/// Answers are longer at most, in bytes of their names.
+/// Most bytes of names in one response.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// What a node knows of the holds it was asked for.
+/// A node's response to a query about holds.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct KnownWaits {
-    /// The waits that they cannot end before, and what those wait for in turn.
+    /// The waits that block the release of the holds, and their transitive dependencies.
     pub links: Vec<WaitLink>,
-    /// Connections of the node that have taken them, whether blocked or not.
+    /// The node's connections that took the holds, whether blocked or not.
     pub claims: Vec<(Hold, u64)>,
 }
 
-/// An edge as `LOCK.GRAPH` tells it.
+/// One edge of `LOCK.GRAPH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edge {
-    /// Who waits.
     pub waiter: Vec<u8>,
-    /// For which key.
+    /// The key that is waited for.
     pub resource: Vec<u8>,
-    /// Who holds it.
     pub holder: Vec<u8>,
-    /// Since when, in ms before now.
     pub waited_ms: u64,
 }
 
@@ -38,7 +35,7 @@ pub struct Edge {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Edges(pub Vec<Edge>);
 
-/// A wait that another node is to look at.
+/// A wait that a peer is asked to verify as a deadlock victim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Suspect(pub CallId);
 
@@ -53,7 +50,7 @@ fn put_key(words: &mut NodeWords, key: &LockKey) {
     words.push(key.name.to_vec());
 }
 
-/// Four words: what it is, the name, and two numbers.
+/// Appends four arguments: the kind, the name and two numbers.
 fn put_holder(words: &mut NodeWords, by: Option<&HeldBy>) {
     match by {
         Some(HeldBy::Owner { owner, fence, since_ms }) => {
@@ -96,7 +93,7 @@ fn read_key<'a>(words: &mut impl Iterator<Item = &'a [u8]>) -> Option<LockKey> {
     Some(LockKey::at(db, words.next()?.into()))
 }
 
-/// The outer `None` where it makes no sense.
+/// The outer `None` means malformed input.
 fn read_holder<'a>(words: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option<HeldBy>> {
     let (kind, name) = (words.next()?, words.next()?);
     let (first, second) = (number(words)?, number(words)?);
@@ -119,7 +116,7 @@ fn read_told<'a>(words: &mut impl Iterator<Item = &'a [u8]>) -> Option<Told> {
     Some(Told { wait, by: read_holder(words)? })
 }
 
-/// As many of `holds` as one question takes; the number of those.
+/// The length of the longest prefix of `holds` that fits in one request.
 pub fn that_fit(holds: &[Hold]) -> usize {
     let mut bytes = 0;
     holds
@@ -132,7 +129,7 @@ pub fn that_fit(holds: &[Hold]) -> usize {
         .count()
 }
 
-/// The words of a question about holds.
+/// Encodes `holds` as RPC arguments.
 pub fn write_holds(holds: &[Hold]) -> NodeWords {
     let mut words = NodeWords::new();
     for hold in holds {
@@ -142,7 +139,7 @@ pub fn write_holds(holds: &[Hold]) -> NodeWords {
     words
 }
 
-/// Reads [`write_holds`].
+/// Decodes the output of [`write_holds`].
 pub fn read_holds<'a>(words: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Hold>> {
     let (mut words, mut holds) = (words.peekable(), Vec::new());
     while words.peek().is_some() && holds.len() < HOLDS_MAX {
@@ -152,7 +149,7 @@ pub fn read_holds<'a>(words: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Hold>
 }
 
 impl KnownWaits {
-    /// The words of the answer. What would not fit is left out.
+    /// Encodes the response, omitting entries beyond the size limit.
     pub fn words(&self) -> NodeWords {
         let (mut words, mut bytes) = (NodeWords::new(), 0);
         let mut fits = |names: &[&[u8]]| {
@@ -186,7 +183,7 @@ impl KnownWaits {
         words
     }
 
-    /// Reads [`KnownWaits::words`]; what makes no sense ends it.
+    /// Decodes the output of [`Self::encode`], up to the first malformed entry.
     pub fn read(words: &[Vec<u8>]) -> Self {
         let mut words = words.iter().map(Vec::as_slice);
         let mut known = KnownWaits::default();
@@ -215,7 +212,7 @@ impl KnownWaits {
 }
 
 impl Edges {
-    /// The words of the answer, as many as fit.
+    /// Encodes as many edges as fit in one response.
     pub fn words(&self) -> NodeWords {
         let (mut words, mut bytes) = (NodeWords::new(), 0);
         for Edge { waiter, resource, holder, waited_ms } in &self.0 {
@@ -229,7 +226,7 @@ impl Edges {
         words
     }
 
-    /// Reads [`Edges::words`].
+    /// Decodes the output of [`Self::encode`].
     pub fn read(words: &[Vec<u8>]) -> Self {
         let mut words = words.iter().map(Vec::as_slice);
         let one = || {
@@ -240,14 +237,14 @@ impl Edges {
     }
 }
 
-/// The words of a list of keys.
+/// Encodes `keys` as RPC arguments.
 pub fn write_keys(keys: &[LockKey]) -> NodeWords {
     let mut words = NodeWords::new();
     keys.iter().for_each(|key| put_key(&mut words, key));
     words
 }
 
-/// Reads [`write_keys`].
+/// Decodes the output of [`write_keys`].
 pub fn read_keys(words: &[Vec<u8>]) -> Vec<LockKey> {
     let mut words = words.iter().map(Vec::as_slice);
     std::iter::from_fn(|| read_key(&mut words)).collect()

@@ -1,5 +1,5 @@
-//! When the leases of locks end, while somebody listens to events or there is an audit: nothing else would notice the end of a lock that nobody releases, renews
-//! or waits for. Each node looks after those that it has granted, and the leading one after those that no living node has.
+//! Tracks lease ends to produce expiry events, while there is a subscriber or an audit log. Nothing else notices the expiry of a lock that
+//! is not released, renewed or waited for. Each node tracks its own grants, and the leader tracks those of dead or unknown nodes.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -14,21 +14,21 @@ use crate::store::Held;
 use crate::store::value::Fields;
 use crate::upstream::router::Router;
 
-/// Most leases that are looked after; the ends of others are not told.
+/// Most tracked leases. Further ones produce no expiry event.
 const LEASES_MAX: usize = 65_536;
-/// The upstream removes a key this much after its time, at most, in ms.
+/// The longest delay between a key's expiry and its removal upstream, in ms.
 const LATE_MS: u64 = 5;
-/// A lock that still stands so shortly before its end, in ms, runs out; one that does not was let go of, by whichever way.
+/// A lock that is still held this many ms before its end counts as expiring. One that is gone by then was released.
 const NEAR_MS: u64 = 25;
 /// How long before its estimated expiry a lock is first read, in ms. This corrects the estimate after a slow grant, and drops most `SET NX` locks
 /// that `DEL` or a script has freed.
 const EARLY_MS: u64 = 2000;
-/// Locks that stood before anybody listened are looked for so often at most, in ms: a page that is loaded anew is a new listener.
+/// Least time between scans for locks that predate a subscriber, in ms. Every dashboard reload is a new subscriber.
 const ADOPTS_EVERY_MS: u64 = 30_000;
-/// And for each step of that search there is a pause of so many times its length.
+/// Each scan step is followed by a pause of this multiple of its duration.
 const RESTS: u32 = 4;
 
-/// A lock as it was granted.
+/// A tracked lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
     key: LockKey,
@@ -38,19 +38,16 @@ pub struct Lease {
     next: LeaseLook,
 }
 
-/// What the next look at a lease is for.
+/// When a lease is next read, relative to its expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LeaseLook {
-    /// Whether it stands some time before its end.
     Early,
-    /// Whether it still does shortly before.
     Near,
-    /// That it has ended.
     End,
 }
 
 impl LeaseLook {
-    /// The next one, where so many ms are left.
+    /// The next check for a lease with `left_ms` remaining.
     fn after(left_ms: u64, fence: Option<Fence>) -> LeaseLook {
         match left_ms {
             0..=NEAR_MS => LeaseLook::End,
@@ -61,7 +58,7 @@ impl LeaseLook {
 }
 
 impl Lease {
-    /// When it is to be looked at.
+    /// The time of the next check.
     fn due(&self) -> Moment {
         let before = |ms: u64| Moment(self.until.0.saturating_sub(ms * 1000));
         match self.next {
@@ -72,7 +69,7 @@ impl Lease {
     }
 }
 
-/// In the order in which they are to be looked at, one a lock.
+/// One lease per lock, ordered by the time of its next check.
 #[derive(Debug, Default)]
 struct DueLeases {
     by_due: BTreeMap<(Moment, LockKey), Lease>,
@@ -86,16 +83,16 @@ impl DueLeases {
     }
 }
 
-/// Those that are looked after.
+/// The leases tracked for expiry events.
 #[derive(Debug, Default)]
 pub struct Leases {
-    ends: Mutex<DueLeases>,
-    /// Rings when one comes before all others.
+    schedule: Mutex<DueLeases>,
+    /// Notified when a lease becomes the first one due.
     is_sooner: Notify,
 }
 
 impl Leases {
-    /// A lock was granted until then, if nothing else happens; returns what was known of the hold before.
+    /// Tracks a grant, and returns the key's previous lease.
     pub fn begins(&self, key: &LockKey, owner: &[u8], fence: Option<Fence>, until: Moment) -> Option<Lease> {
         self.add_to(
             &mut self.open(),
@@ -103,7 +100,7 @@ impl Leases {
         )
     }
 
-    /// It was let go of, or given on; returns what was known of it.
+    /// Stops tracking a released or transferred lock, and returns its lease.
     pub fn ends(&self, key: &LockKey) -> Option<Lease> {
         self.open().remove(key)
     }
@@ -139,7 +136,7 @@ impl Leases {
         self.open().by_due.first_key_value().filter(|((due, _), _)| *due <= now).map(|(_, lease)| lease.clone())
     }
 
-    /// Replaces `lease` after a look at it. Returns `false`, and changes nothing, if the lock was released, granted or shortened meanwhile.
+    /// Replaces `lease` after a check. Returns `false`, and changes nothing, if the lock was released, granted or shortened meanwhile.
     fn replace(&self, lease: &Lease, next: Option<Lease>) -> bool {
         let mut ends = self.open();
         if ends.by_due.get(&(lease.due(), lease.key.clone())) != Some(lease) {
@@ -161,12 +158,12 @@ impl Leases {
     }
 
     fn open(&self) -> MutexGuard<'_, DueLeases> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
+        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Coordinator {
-    /// Tells of leases that end, for as long as it is awaited.
+    /// Emits expiry events until dropped.
     pub(in crate::coordinator) async fn tell_of_expiry(self: Arc<Self>, router: Rc<Router>) {
         tokio::join!(self.look_after_leases(&router), self.adopt_again_and_again(&router));
     }
@@ -190,7 +187,7 @@ impl Coordinator {
         }
     }
 
-    /// Whenever somebody begins to listen, the locks that stand already are looked after as well.
+    /// Starts tracking the existing locks whenever events gain a subscriber.
     async fn adopt_again_and_again(&self, router: &Rc<Router>) {
         loop {
             self.events.begins_to_be_heard.notified().await;
@@ -208,7 +205,7 @@ impl Coordinator {
             let Some((next, locks)) = self.some_standing(&service, db, cursor).await else { return };
             for (key, Held { value, left_ms }) in locks {
                 let fields = Fields::read(&value);
-                // What has happened since is newer than this look.
+                // An existing entry is newer than this scan.
                 if let Some(left_ms) =
                     left_ms.filter(|_| !self.holds.by_expiry.knows(&key) && self.is_to_tell_of(fields.as_ref()))
                 {
@@ -224,7 +221,7 @@ impl Coordinator {
         }
     }
 
-    /// The node that has granted a lock tells of its end; the leading one where that has gone, or nobody knows who did.
+    /// Whether this node reports the lock's expiry. The granting node does, or the leader if that node is dead or unknown.
     fn is_to_tell_of(&self, fields: Option<&Fields<'_>>) -> bool {
         let me = &self.nodes.me.id;
         let granted_by = fields.map(|fields| fields.node);
@@ -235,16 +232,16 @@ impl Coordinator {
         !is_there && self.nodes.leader(self.now()).is_some_and(|leader| leader == *me)
     }
 
-    /// The lease is to end now, unless it was extended; the upstream knows.
+    /// Reads a lock whose check is due, and either schedules the next check or reports the expiry.
     async fn is_about_to_end(&self, router: &Rc<Router>, lease: Lease) {
         let Lease { key, owner, fence, .. } = &lease;
-        // The lease counts from the request. Counted from a slow reply, the next look would miss the lock and take it for released.
+        // Count the lease from the request. Counted from a slow reply, the next check would miss the lock and assume a release.
         let asked = self.now();
         let Ok(held) = self.store.look(&router.service(key.db), key, true).await else {
             self.holds.by_expiry.replace(&lease, None);
             return;
         };
-        // A look that may have run after the lease's end cannot tell an expiry from a deletion, and reports an expiry.
+        // A read that may have run after the lease ended cannot distinguish expiry from deletion, and reports an expiry.
         let is_late = lease.until <= self.now();
         let is_it = held.as_ref().is_some_and(|held| {
             let fields = Fields::read(&held.value);
@@ -253,7 +250,7 @@ impl Coordinator {
         match held {
             Some(Held { left_ms, value }) if is_it => {
                 let fields = Fields::read(&value);
-                // Its holder may have asked again at another node, which looks after it since.
+                // The holder may have repeated the call on another node, which then tracks the lease.
                 let is_ours = fields.is_none() || self.is_to_tell_of(fields.as_ref());
                 let next = left_ms.filter(|_| is_ours).map(|left_ms| Lease {
                     until: asked.plus_ms(left_ms.max(1)),
@@ -288,11 +285,11 @@ mod tests {
         for (name, ms) in [(b"b", 3120), (b"a", 3110), (b"c", 3120), (b"d", 3115)] {
             assert_eq!(leases.begins(&LockKey::new(0, name), b"ann", fence, at(ms)), None);
         }
-        let before = leases.begins(&LockKey::new(0, b"b"), b"bob", fence, at(3130)).expect("it was known");
+        let before = leases.begins(&LockKey::new(0, b"b"), b"bob", fence, at(3130)).expect("the key had a lease");
         assert_eq!((&*before.owner, before.until), (&b"ann"[..], at(3120)));
         assert!(leases.ends(&LockKey::new(0, b"d")).is_some());
         assert!(leases.ends(&LockKey::new(0, b"d")).is_none());
-        assert_eq!(leases.next_due(), Some(at(3110 - EARLY_MS)), "it is looked at before it ends");
+        assert_eq!(leases.next_due(), Some(at(3110 - EARLY_MS)), "the lease is read before it ends");
         assert!(leases.first_due(at(3109 - EARLY_MS)).is_none());
         let order: Vec<u8> =
             std::iter::from_fn(|| leases.first_due(at(3130)).filter(|lease| leases.replace(lease, None)))
@@ -301,7 +298,7 @@ mod tests {
         assert_eq!(order, b"acb");
         assert_eq!(leases.next_due(), None);
         assert!(leases.begins(&LockKey::new(0, b"e"), b"v", None, at(5000)).is_none());
-        assert_eq!(leases.next_due(), Some(at(5000 - EARLY_MS)), "nobody notes the end of a SET NX");
+        assert_eq!(leases.next_due(), Some(at(5000 - EARLY_MS)), "the release of a SET NX is not reported");
     }
 
     #[test]

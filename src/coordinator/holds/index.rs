@@ -76,7 +76,7 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
         groups.len += usize::from(before.is_none());
     }
 
-    /// Removes the hold of `name` on `key` if `is_over` says so.
+    /// Removes the hold of `name` on `key` if `should_remove` returns `true`.
     pub fn remove_if(&self, name: &N, key: &LockKey, is_over: impl FnOnce(&HeldBy) -> bool) {
         let Some(mut groups) = self.lock_if_used() else { return };
         let Some(holds) = groups.by_name.get_mut(name) else { return };
@@ -96,7 +96,7 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
         }
     }
 
-    /// Up to `most` holds of `name`.
+    /// Up to `max` holds of `name`.
     pub fn list(&self, name: &N, most: usize) -> Vec<Hold> {
         let groups = self.lock();
         let holds = groups.by_name.get(name).into_iter().flatten().take(most);
@@ -110,7 +110,6 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
         read(holds.map_or(0, FastMap::len), &|key| holds.is_some_and(|holds| holds.contains_key(key)))
     }
 
-    /// Removes everything.
     pub fn clear(&self) {
         let mut groups = self.lock();
         *groups = HolderGroups::default();

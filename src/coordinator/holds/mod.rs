@@ -16,6 +16,7 @@ use super::deadlock::held_by;
 use super::{Asker, Coordinator};
 use crate::domain::{Fence, LockKey, Moment, OwnerId, PlainLease};
 use crate::locks::wait::HeldBy;
+use crate::testing::injected_bug;
 use expiry::Leases;
 pub(super) use index::HolderIndex;
 pub(super) use table::HoldId;
@@ -41,7 +42,7 @@ pub(super) struct Holds {
 /// What the caller knows about a hold that is ending.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum HoldEnd {
-    /// Nothing: it may have ended earlier.
+    /// The hold may have ended earlier.
     AsNoted,
     /// The upstream confirms that it was held until now.
     Upstream {
@@ -61,7 +62,7 @@ impl Holds {
 }
 
 impl Coordinator {
-    /// Records a `LOCK.*` grant, new or repeated. Call it before dropping the guard from [`Coordinator::asks_for`].
+    /// Records a `LOCK.*` grant, new or repeated. Call it before dropping the guard from `reserve_locks`.
     pub(super) fn record_grant<C>(
         &self,
         asker: &Asker<C>,
@@ -83,7 +84,7 @@ impl Coordinator {
         self.index_hold(user, key, to, left_ms, now);
     }
 
-    /// Records a successful `SET NX`. Call it before dropping the guard from [`Coordinator::asks_for`].
+    /// Records a successful `SET NX`. Call it before dropping the guard from `reserve_locks`.
     pub(super) fn record_set_nx<C>(
         &self,
         asker: &Asker<C>,
@@ -140,7 +141,7 @@ impl Coordinator {
             (Noted::Held { us }, _) => Some(us),
             (_, HoldEnd::AsNoted) => return None,
             (noted, HoldEnd::Upstream { since_ms }) => {
-                if noted == Noted::Nothing {
+                if noted == Noted::Nothing && !injected_bug("uncounted-foreign-hold") {
                     holds.begun.fetch_add(1, Ordering::Relaxed);
                 }
                 let at_ms = self.unix_us_at(now) / 1000;

@@ -5,8 +5,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::domain::{FastMap, Fence, LockKey, Moment};
 use crate::locks::wait::{HeldBy, print};
+use crate::testing::injected_bug;
 
-/// Enough that workers seldom contend.
+/// Enough shards that workers rarely contend.
 const SHARDS: usize = 32;
 /// Most records in one shard; 43 MB in all. Further grants are not recorded.
 const HOLDS_MAX: usize = 28_672;
@@ -89,7 +90,9 @@ impl HoldShard {
             lingering += usize::from(!hold.is_live(now) && hold.connection.is_some());
         }
         let may_linger = lingering < LINGERING_MAX && live + lingering < HOLDS_MAX;
-        self.held.retain(|_, hold| hold.is_live(now) || (may_linger && hold.connection.is_some()));
+        if !injected_bug("keep-expired-hold-records") {
+            self.held.retain(|_, hold| hold.is_live(now) || (may_linger && hold.connection.is_some()));
+        }
         self.sweep_at = (self.held.len() * 2).clamp(SWEEP_FROM, HOLDS_MAX);
         self.next_sweep = now.plus_ms(SWEEP_EVERY_MS);
         self.held.shrink_to(self.sweep_at);
@@ -107,14 +110,14 @@ impl HoldShard {
 /// What the table knew about a hold that has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Noted {
-    /// It was live.
+    /// The hold was live.
     Held {
         /// How long it was held, in µs.
         us: u64,
     },
-    /// Its recorded lease had expired.
+    /// The recorded lease had expired.
     Over,
-    /// It began elsewhere, or its record was dropped.
+    /// The hold began on another node, or its record was dropped.
     Nothing,
 }
 
@@ -214,7 +217,7 @@ fn open(shard: &Mutex<HoldShard>) -> MutexGuard<'_, HoldShard> {
 mod tests {
     use super::*;
 
-    /// Found by day 19,828, where the newer hold's connection was forgotten and a deadlock through it was missed.
+    /// Overwriting the newer hold would lose its connection, and a deadlock through that connection would be missed.
     #[test]
     fn a_grant_that_is_recorded_late_does_not_replace_the_next_one() {
         let (table, key, now) = (HoldTable::default(), LockKey::new(0, b"k"), Moment::default());

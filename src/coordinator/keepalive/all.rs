@@ -1,5 +1,5 @@
-//! Which owners have locks renewed over connections of this node, so that a release over one connection is not taken for a loss on
-//! another, and a lease that is set over one connection counts on all. Costs nothing while none is.
+//! The process-wide registry of renewed locks. It ensures that a release on one connection is not reported as a loss on another, and that a
+//! lease set on one connection counts on all. Costs nothing while empty.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -11,10 +11,9 @@ use super::bell::RenewalBell;
 use super::deadline::{HoldDeadline, LeaseOutcome, deadline_of};
 use crate::domain::{Hashing, LockKey, Moment};
 
-/// What a renewed lock costs beside its names, in bytes, at most: three entries in lists, and the rest of its value.
+/// Upper bound on the memory of a renewed lock besides its key and owner, in bytes: three table entries and the rest of its value.
 const COST: u64 = 512;
 
-/// What a lock of this key and owner costs while it is renewed, in bytes.
 fn cost(key: &LockKey, owner: &[u8]) -> u64 {
     COST + (key.name.len() + owner.len()) as u64
 }
@@ -23,7 +22,7 @@ fn cost(key: &LockKey, owner: &[u8]) -> u64 {
 struct Renewed {
     /// One for each connection that renews this owner's lock, the newest last.
     bells: Box<[Arc<RenewalBell>]>,
-    /// The owner has let go of it since the last of them began.
+    /// The owner has released the lock since the latest grant.
     has_let_go: bool,
     deadline: HoldDeadline,
 }
@@ -43,7 +42,7 @@ impl Renewed {
 pub(in crate::coordinator) struct LeaseTicket<'a> {
     all: &'a AllKeepalives,
     key: &'a LockKey,
-    /// The lock's number and the request's ID.
+    /// The hash of the lock's entry, and the request's ID.
     request: Option<(u64, u64)>,
     outcome: LeaseOutcome,
 }
@@ -64,37 +63,36 @@ impl Drop for LeaseTicket<'_> {
     }
 }
 
-/// All of the process.
+/// The renewed locks of all connections in the process.
 #[derive(Debug, Default)]
 pub struct AllKeepalives {
-    /// By the hash of key and owner: should two ever share one, a loss might not be told.
+    /// Keyed by the hash of key and owner. After a collision, a loss might go unreported.
     locks: DashMap<u64, Renewed, Hashing>,
     hasher: Hashing,
     count: AtomicUsize,
     bytes: AtomicU64,
-    /// Beyond it no lock is renewed that is not renewed already.
+    /// At this size, no further locks are accepted for renewal.
     bytes_max: AtomicU64,
     next_request_id: AtomicU64,
 }
 
 impl AllKeepalives {
-    /// None yet; they are to keep `bytes_max` at most.
     pub fn new(bytes_max: u64) -> AllKeepalives {
         AllKeepalives { bytes_max: AtomicU64::new(bytes_max), ..AllKeepalives::default() }
     }
 
-    /// They are to keep that much at most from now on. Those that are there stay.
+    /// Changes the memory limit. Existing entries stay.
     pub fn keeps_at_most(&self, bytes_max: u64) {
         self.bytes_max.store(bytes_max, Ordering::Relaxed);
     }
 
-    /// Whether one more lock may be renewed. A repeated call for one that is needs no more room.
+    /// Whether the lock may be renewed within the memory limit. A lock that is already renewed always may.
     pub fn has_room(&self, key: &LockKey, owner: &[u8]) -> bool {
         let bytes = self.bytes.load(Ordering::Relaxed).saturating_add(cost(key, owner));
         bytes <= self.bytes_max.load(Ordering::Relaxed) || self.is_renewed(key, owner)
     }
 
-    /// A lock was granted, and is renewed over a connection, which has this `bell`.
+    /// Registers a grant that is renewed by the connection with this `signal`.
     pub fn begins(&self, key: &LockKey, owner: &[u8], bell: &Arc<RenewalBell>, deadline: Moment) {
         self.count.fetch_add(1, Ordering::SeqCst);
         self.bytes.fetch_add(cost(key, owner), Ordering::Relaxed);
@@ -104,13 +102,13 @@ impl AllKeepalives {
         let older = lock.bells.last().filter(|older| !Arc::ptr_eq(older, bell)).cloned();
         lock.bells = lock.bells.iter().chain([bell]).cloned().collect();
         drop(lock);
-        // The lock has another value now, and perhaps a shorter lease than the other connection reckons with.
+        // The lock has a new value, and perhaps a shorter lease than the other connection assumes.
         if let Some(older) = older {
             older.rings_for(key);
         }
     }
 
-    /// It is renewed over that connection no more.
+    /// Removes the registration of the connection with this `signal`.
     pub fn ends(&self, key: &LockKey, owner: &[u8], bell: &Arc<RenewalBell>) {
         self.locks.remove_if_mut(&self.number(key, owner), |_, lock| {
             let mut bells = std::mem::take(&mut lock.bells).into_vec();
@@ -124,7 +122,7 @@ impl AllKeepalives {
         self.bytes.fetch_sub(cost(key, owner), Ordering::Relaxed);
     }
 
-    /// When the holder has to be told that the lock is lost. Once that time has come, no reply changes it.
+    /// Returns the time at which the lock must be reported as lost. Once it has passed, no reply can change it.
     pub(super) fn check_deadline(&self, key: &LockKey, owner: &[u8], now: Moment) -> Moment {
         let Some(mut lock) = self.locks.get_mut(&self.number(key, owner)) else { return now };
         let deadline = lock.deadline.get();
@@ -148,7 +146,7 @@ impl AllKeepalives {
         })
     }
 
-    /// To be called before a renewal is sent, whose success makes `proves` the deadline.
+    /// Call before sending a renewal. If that succeeds, the deadline becomes `deadline_on_success`.
     pub(super) fn begin_renewal<'a>(
         &'a self,
         key: &'a LockKey,
@@ -174,7 +172,7 @@ impl AllKeepalives {
         LeaseTicket { all: self, key, request, outcome: LeaseOutcome::Unknown }
     }
 
-    /// The owner has released the lock, or given it away.
+    /// Records that the owner released or transferred the lock.
     pub fn lets_go(&self, key: &LockKey, owner: &[u8]) {
         if self.count() == 0 {
             return;
@@ -184,8 +182,7 @@ impl AllKeepalives {
         }
     }
 
-    /// Somebody took the lock from its owner, or gave it another lease: who renews it is to look at once, and not when the lease that he
-    /// reckons with is half over.
+    /// Makes the renewing connection check the lock immediately, because it was forced or its lease was changed.
     pub fn is_to_be_looked_at(&self, key: &LockKey, owner: &[u8]) {
         if self.count() == 0 {
             return;
@@ -200,12 +197,12 @@ impl AllKeepalives {
         self.count() > 0 && self.locks.contains_key(&self.number(key, owner))
     }
 
-    /// Whether the owner let go of the lock himself.
+    /// Whether the owner released or transferred the lock.
     pub fn has_let_go(&self, key: &LockKey, owner: &[u8]) -> bool {
         self.locks.get(&self.number(key, owner)).is_none_or(|lock| lock.has_let_go)
     }
 
-    /// Locks that are renewed over connections, of all workers.
+    /// The number of renewed locks on all workers.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::SeqCst)
     }

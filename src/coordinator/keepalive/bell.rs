@@ -1,4 +1,4 @@
-//! How the task that renews a connection's locks is woken, from any thread.
+//! Wakes a connection's renewal timer from any thread.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -6,33 +6,31 @@ use tokio::sync::Notify;
 
 use crate::domain::LockKey;
 
-/// One connection's.
+/// The wake-up signal of one connection's renewal timer.
 #[derive(Debug, Default)]
 pub struct RenewalBell {
-    rings: Notify,
-    /// Locks of which somebody says that they are lost.
+    notify: Notify,
+    /// Locks that may have been lost or changed.
     looks: Mutex<Vec<LockKey>>,
 }
 
 impl RenewalBell {
-    /// Something has changed.
     pub fn rings(&self) {
-        self.rings.notify_one();
+        self.notify.notify_one();
     }
 
-    /// This lock is to be looked at.
+    /// Wakes the timer and makes it check `key`.
     pub fn rings_for(&self, key: &LockKey) {
         self.looks.lock().unwrap_or_else(PoisonError::into_inner).push(key.clone());
         self.rings();
     }
 
-    /// The locks that are to be looked at.
     pub fn take_looks(&self) -> Vec<LockKey> {
         std::mem::take(&mut *self.looks.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Resolves when it rings, or has rung since the last time.
+    /// Resolves at the next wake-up, or immediately if one is pending.
     pub async fn heard(&self) {
-        self.rings.notified().await;
+        self.notify.notified().await;
     }
 }

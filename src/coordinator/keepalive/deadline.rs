@@ -5,7 +5,7 @@
 
 use crate::domain::Moment;
 
-/// The holder is told this fraction of the lease before its end, to allow for clock drift and for delivering the push.
+/// The holder is notified this fraction of the lease before its end, to allow for clock drift and for delivering the push.
 const MARGIN_DIVISOR: u64 = 10;
 /// A request for a very short lease gets this long to be answered before it counts. It may come from a user who is about to be refused.
 const REPLY_ALLOWANCE_US: u64 = 200_000;
@@ -28,7 +28,6 @@ pub(in crate::coordinator) enum LeaseOutcome {
 struct LeaseInFlight {
     id: u64,
     sent_at: Moment,
-    /// The deadline that its success proves.
     proves: Moment,
     /// For a request that can shorten the lease: the earliest time at which it can have taken effect, and the time from then to the deadline.
     shortens: Option<(Moment, u64)>,
@@ -46,25 +45,25 @@ pub(super) struct HoldDeadline {
 }
 
 impl HoldDeadline {
-    /// When the holder has to be told that the lock is lost.
+    /// The time at which the lock must be reported as lost.
     pub fn get(&self) -> Moment {
         let shortened = self.in_flight.iter().flat_map(|all| &all.0).filter_map(|request| request.shortens);
         let shortened = shortened.map(|(from, span_us)| Moment(from.0 + span_us.max(REPLY_ALLOWANCE_US)));
         shortened.fold(self.confirmed, Moment::min)
     }
 
-    /// A grant has replaced the lease.
+    /// Sets the deadline after a grant has replaced the lease.
     pub fn reset(&mut self, deadline: Moment) {
         self.shorten(deadline);
         self.confirmed = deadline;
     }
 
-    /// Gives the lock up. Requests that are still in flight cannot bring it back.
+    /// Marks the lock as lost. Requests still in flight cannot revive it.
     pub fn expire(&mut self) {
         *self = HoldDeadline::default();
     }
 
-    /// A request is being sent.
+    /// Registers a request that is about to be sent.
     pub fn begin(&mut self, id: u64, sent_at: Moment, proves: Moment, can_shorten: bool) {
         let shortens = can_shorten.then(|| (sent_at, proves.since_us(sent_at)));
         self.in_flight.get_or_insert_default().0.push(LeaseInFlight { id, sent_at, proves, shortens });

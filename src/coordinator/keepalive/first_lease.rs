@@ -34,7 +34,7 @@ impl FirstLease {
         self.start.get()
     }
 
-    /// More than a quarter of it may be over.
+    /// Whether the lock is to be renewed and more than a quarter of its lease may have elapsed.
     pub fn needs_renewal(&self, coordinator: &Coordinator) -> bool {
         self.is_renewed && coordinator.now() > self.start().plus_ms(self.lease_ms / 4)
     }

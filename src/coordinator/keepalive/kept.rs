@@ -1,4 +1,4 @@
-//! The locks that one connection has renewed, and which of them is due next. Pure: the time comes from outside.
+//! A connection's renewed locks, ordered by their next renewal. Pure: the time is passed in.
 
 use std::sync::Arc;
 
@@ -7,23 +7,23 @@ use hashbrown::HashTable;
 use crate::commands::lock_args::Bond;
 use crate::domain::{LockKey, Moment};
 
-/// One of them. Its owner is the one that its value names.
+/// A lock that is being renewed. Its value names the owner.
 #[derive(Debug)]
 pub(super) struct KeptLock {
-    /// What the key holds.
+    /// The key's full value.
     pub value: Arc<[u8]>,
     pub lease_ms: u64,
     pub bond: Bond,
-    /// It may not be held for longer.
+    /// When the hold reaches `max_hold`.
     pub ends: Moment,
-    /// When it is renewed next, or ends; [`IN_FLIGHT`] while that is under way.
+    /// The time of the next renewal or of the hold's end. [`IN_FLIGHT`] during a renewal.
     pub due: Moment,
 }
 
-/// Later than any renewal.
+/// Sorts after every scheduled renewal.
 const IN_FLIGHT: Moment = Moment(u64::MAX);
 
-/// All of them. A connection may have a hundred thousand, so each is stored once and indexed by four bytes.
+/// A connection may have 100,000 renewed locks, so each is stored once and indexed by a four-byte position.
 #[derive(Debug, Default)]
 pub(super) struct KeptLocks {
     /// A binary min-heap by `due`.
@@ -33,12 +33,11 @@ pub(super) struct KeptLocks {
 }
 
 impl KeptLocks {
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.heap.len()
     }
 
-    /// One more; what was kept of the key before, and whether this one is due before all others.
+    /// Inserts a lock. Returns the key's previous lock, and whether the new one is due first.
     pub fn keep(&mut self, key: &LockKey, mut lock: KeptLock) -> (Option<KeptLock>, bool) {
         let due = std::mem::replace(&mut lock.due, IN_FLIGHT);
         let before = self.take(key, |_| true);
@@ -51,7 +50,7 @@ impl KeptLocks {
         (before, self.is_due(key, due))
     }
 
-    /// The lock of this key, if it `is_it`, is renewed no more.
+    /// Removes and returns the lock of `key` if it satisfies `predicate`.
     pub fn take(&mut self, key: &LockKey, is_it: impl FnOnce(&KeptLock) -> bool) -> Option<KeptLock> {
         let at = self.place_of(key).filter(|at| is_it(&self.heap[*at].1))?;
         let last = self.heap.len() - 1;
@@ -66,12 +65,12 @@ impl KeptLocks {
         Some(lock)
     }
 
-    /// The lock of this key. Its `due` is changed by [`KeptLocks::is_due`] only.
+    /// Callers must not change `due`; use [`Self::reschedule`].
     pub fn get_mut(&mut self, key: &LockKey) -> Option<&mut KeptLock> {
         self.place_of(key).map(|at| &mut self.heap[at].1)
     }
 
-    /// It is to be renewed at that time, unless it ends before; `true` where that is before all others.
+    /// Schedules the renewal for `due`, or for the hold's end if that is earlier. Returns whether the lock is due first.
     pub fn is_due(&mut self, key: &LockKey, due: Moment) -> bool {
         let Some(at) = self.place_of(key) else { return false };
         let lock = &mut self.heap[at].1;
@@ -79,12 +78,11 @@ impl KeptLocks {
         self.sift(at) == 0
     }
 
-    /// When the next one is due.
     pub fn next_due(&self) -> Option<Moment> {
         self.heap.first().map(|(_, lock)| lock.due).filter(|due| *due != IN_FLIGHT)
     }
 
-    /// One that is due by now: its renewal is under way from here on.
+    /// Returns a lock that is due, and marks its renewal as in flight.
     pub fn take_due(&mut self, now: Moment) -> Option<LockKey> {
         self.next_due().filter(|due| *due <= now)?;
         self.heap[0].1.due = IN_FLIGHT;
@@ -92,7 +90,6 @@ impl KeptLocks {
         Some(self.heap[at].0.clone())
     }
 
-    /// All of them, the connection being closed.
     pub fn into_locks(self) -> Vec<(LockKey, KeptLock)> {
         self.heap
     }
@@ -101,7 +98,7 @@ impl KeptLocks {
         self.places.find(key.cached_hash(), |at| self.heap[*at as usize].0 == *key).map(|at| *at as usize)
     }
 
-    /// Moves the lock at `at` to where its `due` belongs, and returns that place.
+    /// Restores the heap order for the lock at index `at`, and returns its new index.
     fn sift(&mut self, mut at: usize) -> usize {
         loop {
             let due = |at: &usize| self.heap[*at].1.due;
@@ -117,7 +114,7 @@ impl KeptLocks {
         let bucket =
             |at: usize| self.places.find_bucket_index(self.heap[at].0.cached_hash(), |place| *place as usize == at);
         for (bucket, to) in [(bucket(one), other), (bucket(other), one)] {
-            *bucket.and_then(|bucket| self.places.get_bucket_mut(bucket)).expect("every lock has its place") =
+            *bucket.and_then(|bucket| self.places.get_bucket_mut(bucket)).expect("every lock is in the position index") =
                 to as u32;
         }
         self.heap.swap(one, other);
@@ -152,11 +149,11 @@ mod tests {
         assert!(kept.take(&key("b"), |_| false).is_none() && kept.take(&key("b"), |_| true).is_some());
         assert_eq!((kept.take_due(at(20)), kept.next_due()), (None, Some(at(30))));
         assert!(kept.is_due(&key("a"), at(25)), "it was renewed");
-        assert!(!kept.is_due(&key("b"), at(21)), "it is kept no more");
+        assert!(!kept.is_due(&key("b"), at(21)), "the lock was removed");
         assert_eq!((kept.take_due(at(99)), kept.take_due(at(99))), (Some(key("a")), Some(key("c"))));
         assert_eq!((kept.take_due(at(99)), kept.len()), (None, 2));
         assert!(kept.is_due(&key("a"), at(5000)));
-        assert_eq!(kept.next_due(), Some(at(1000)), "it ends before");
+        assert_eq!(kept.next_due(), Some(at(1000)), "the hold ends before the renewal");
     }
 
     #[test]

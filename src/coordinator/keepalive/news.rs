@@ -1,4 +1,4 @@
-//! Renewed locks that were lost, until their client has been told.
+//! Queues lost renewed locks until their client has been notified.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -7,43 +7,40 @@ use std::task::Waker;
 
 use crate::domain::OwnerId;
 
-/// Losses that a connection is still to be told of, besides one for each lock that it held; beyond that the oldest are left out.
+/// Most pending notifications, in addition to one per lock that the connection held. Beyond that the oldest are dropped.
 const NEWS_MAX: usize = 1024;
 
-/// A renewed lock that its holder lost all the same.
+/// A renewed lock that was lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostLock {
-    /// The key.
     pub key: Arc<[u8]>,
-    /// Who held it.
     pub owner: OwnerId,
-    /// `expired`: its lease could not be renewed, and is about to end; `taken`: another holds it; `freed`: somebody freed it; `max_hold`: it was
-    /// held for as long as it may be.
+    /// `expired`: renewal failed and the lease is about to end; `taken`: another owner holds the key; `freed`: the key was deleted;
+    /// `max_hold`: the hold reached its time limit.
     pub reason: &'static str,
 }
 
-/// What the session is to tell its client.
+/// The losses that a session has yet to push to its client.
 #[derive(Default)]
 pub(super) struct LostNews {
     lost: RefCell<VecDeque<LostLock>>,
     are_there: Cell<bool>,
-    /// The most locks that the connection has had since it was last told of everything.
+    /// The most locks that the connection has held since the queue was last empty.
     held_max: Cell<usize>,
     task: RefCell<Option<Waker>>,
 }
 
 impl LostNews {
-    /// The session's task, to be woken when there is something to tell.
+    /// Registers the session's waker, which is woken when a loss is added.
     pub fn set_task(&self, task: &Waker) {
         *self.task.borrow_mut() = Some(task.clone());
     }
 
-    /// Something is to be told.
     pub fn are_there(&self) -> bool {
         self.are_there.get()
     }
 
-    /// The oldest of it.
+    /// Takes the oldest loss.
     pub fn take(&self) -> Option<LostLock> {
         let mut all = self.lost.borrow_mut();
         let next = all.pop_front();
@@ -55,12 +52,12 @@ impl LostNews {
         next
     }
 
-    /// The connection still has this many locks. An outage loses all of them before the session can push any.
+    /// Makes room for `held` further losses. An outage loses all locks before the session can push any notification.
     pub fn reserve(&self, held: usize) {
         self.held_max.set(self.held_max.get().max(held));
     }
 
-    /// One more lock was lost.
+    /// Queues a loss and wakes the session.
     pub fn add(&self, lost: LostLock) {
         let mut all = self.lost.borrow_mut();
         if all.len() >= NEWS_MAX + self.held_max.get() {

@@ -1,4 +1,4 @@
-//! One renewal of one lock, and what is done where it comes too late.
+//! Renews one lock, and handles renewals that fail or come too late.
 
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -19,37 +19,36 @@ use crate::store::value::{Fields, is_same_hold};
 use crate::store::{Outcome, StoreError};
 use crate::upstream::call::{CallError, Caller};
 
-/// The last lease outlasts the time for which a lock may be held by so much, and by 1 % for clock drift.
+/// The final lease outlasts `max_hold` by this many ms, plus 1 % for clock drift.
 pub(super) const LAST_MARGIN_MS: u64 = 50;
 
-/// Why a lock was lost that could have been renewed.
+/// The loss reason for a hold that reached `max_hold`.
 const HELD_TOO_LONG: &str = "max_hold";
-/// Why a lock was lost whose deadline came before a renewal was confirmed.
+/// The loss reason when the deadline passed before a renewal was confirmed.
 pub(super) const EXPIRED: &str = "expired";
 
-/// How the locks of one database are renewed and released, whatever leads there.
+/// Renews and releases the locks of one database. Erases the type of the link.
 pub(super) trait RenewalWay {
-    /// Renews the lock of `key` once; `connection` is told when it is due again.
+    /// Spawns one renewal of `key`, which schedules the next on `connection`.
     fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>);
-    /// Its connection has closed: an ephemeral lock is released.
+    /// Unregisters the lock, and releases it if it is ephemeral.
     fn connection_has_closed(&self, key: &LockKey, lock: &KeptLock, bell: &Arc<RenewalBell>);
-    /// Something is under way that nobody waits for.
     fn errand(&self) -> Errand;
 }
 
-/// Lockgate's own link, in one database.
+/// A [`Renewer`] that uses Lockgate's own link to one database.
 pub(super) struct Service<C> {
     pub coordinator: Arc<Coordinator>,
     pub caller: C,
 }
 
-/// What stands in the key instead of a grant that was to be renewed.
+/// Why a key stopped holding the value that was being renewed.
 enum FoundInstead {
-    /// The same hold, which another call of its owner has repeated since: its value now.
+    /// Another call of the owner repeated the hold and wrote this value.
     Repeated(Arc<[u8]>),
-    /// Its owner has let go of it, or holds the key anew by another call.
+    /// The owner released the lock, or holds it under a new grant.
     Let,
-    /// It was lost, and how.
+    /// The lock was lost, for this reason.
     Lost(&'static str),
 }
 
@@ -86,7 +85,7 @@ impl<C: Caller> RenewalWay for Service<C> {
 }
 
 impl<C: Caller> Service<C> {
-    /// As [`Service::renewed`], but gives the lock up at its deadline, however long the upstream takes to answer.
+    /// Like [`Self::renew_once`], but reports the lock as lost at its deadline, however long the upstream takes to reply.
     async fn renew_before_deadline(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
         let mut renewal = std::pin::pin!(self.renewed(key, connection));
         loop {
@@ -99,7 +98,7 @@ impl<C: Caller> Service<C> {
         }
     }
 
-    /// Returns the lock's deadline. If that has come, it stops renewing the lock, tells the holder, and returns `None`.
+    /// Returns the lock's deadline. If it has passed, stops renewing the lock, notifies the holder and returns `None`.
     fn enforce_deadline(&self, key: &LockKey, weak: &Weak<KeepaliveConnection>) -> Option<Moment> {
         let (coordinator, connection, now) = (&self.coordinator, weak.upgrade()?, self.coordinator.now());
         let (value, ends) = connection.kept.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.ends))?;
@@ -122,7 +121,7 @@ impl<C: Caller> Service<C> {
         None
     }
 
-    /// Renews once. After how many ms it is due again; `None` where there is nothing left to renew.
+    /// Returns the delay until the next renewal in ms, or `None` if renewal has ended.
     async fn renewed(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
         let (value, ends, lease_ms) = {
             let connection = connection.upgrade()?;
@@ -137,7 +136,7 @@ impl<C: Caller> Service<C> {
             self.is_held_no_longer(key, &value, connection);
             return None;
         }
-        // It ends by this node's hand; should the process be gone by then, soon afterwards.
+        // This node releases the lock at `max_hold`. If the process dies, the lease expires shortly afterwards.
         let last_ms = left_ms.saturating_add(LAST_MARGIN_MS + left_ms / 100);
         let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);
         let proves = if is_last { ends } else { deadline_of(sent_at, lease_ms) };
@@ -152,9 +151,9 @@ impl<C: Caller> Service<C> {
                 let pause_ms = if is_last { lease_ms } else { lease_ms / 2 };
                 Some(pause_ms.saturating_sub(now.since_us(sent_at) / 1000).max(1))
             }
-            // Whichever way, this grant is over.
+            // The key holds another value, or none.
             Ok(false) => self.look_what_became(key, &value, connection).await,
-            // The key is none that a lock can be.
+            // The key was overwritten with another type.
             Err(error) if error.is_wrong_type() => self.look_what_became(key, &value, connection).await,
             Err(error) => {
                 tracing::debug!(%key, %error, "could not renew a lease; retrying");
@@ -163,7 +162,7 @@ impl<C: Caller> Service<C> {
         }
     }
 
-    /// The lock was held for as long as it may be: it goes to the next, and its holder is told.
+    /// Ends a hold that has reached `max_hold`: notifies the holder and hands the lock over.
     fn is_held_no_longer(&self, key: &LockKey, value: &Arc<[u8]>, connection: &Weak<KeepaliveConnection>) {
         let coordinator = &self.coordinator;
         let Some(connection) = connection.upgrade() else { return };
@@ -177,7 +176,7 @@ impl<C: Caller> Service<C> {
         coordinator.carry_out(fed, key, &self.caller);
     }
 
-    /// The upstream has renewed nothing: `value` is not there any more.
+    /// Handles a renewal that did not find `value` in the key. Returns the delay in ms if renewal continues.
     async fn look_what_became(
         &self,
         key: &LockKey,
@@ -185,7 +184,7 @@ impl<C: Caller> Service<C> {
         connection: &Weak<KeepaliveConnection>,
     ) -> Option<u64> {
         let (coordinator, owner) = (&self.coordinator, OwnerId::new(holder(value))?);
-        // Renamed, or taken anew over this connection, while the renewal was on its way.
+        // The entry may have been updated or replaced on this connection while the renewal was in flight.
         let is_this = |lock: &KeptLock| Arc::ptr_eq(&lock.value, value);
         let lease_ms = {
             let connection = connection.upgrade()?;
@@ -207,14 +206,13 @@ impl<C: Caller> Service<C> {
             return Some(1);
         }
         if let FoundInstead::Repeated(now) = found {
-            // Another call of the owner's has repeated this hold: it is renewed on, but the end of this connection does not
-            // touch it any more.
+            // Another call of the owner repeated this hold. Renewal continues, but closing this connection must not release it.
             (lock.value, lock.bond) = (now, Bond::KeepAlive);
             return Some(1);
         }
         let lock = kept.take(key, is_this)?;
         drop(kept);
-        // It may have been let go of over another connection while that was found out.
+        // The owner may have released the lock on another connection during the read.
         let has_let_go = coordinator.keepalives.has_let_go(key, owner.as_bytes());
         coordinator.keepalives.ends(key, owner.as_bytes(), connection.bell());
         if let (false, FoundInstead::Lost(reason)) = (has_let_go, found) {
@@ -225,7 +223,7 @@ impl<C: Caller> Service<C> {
 }
 
 impl LeaseOutcome {
-    /// From the result of a script; `is_applied` judges its reply.
+    /// Classifies a script's result. `is_applied` inspects a successful reply.
     pub(in crate::coordinator) fn of<T>(result: &Result<T, StoreError>, is_applied: impl FnOnce(&T) -> bool) -> Self {
         match result {
             Ok(reply) if is_applied(reply) => LeaseOutcome::Applied,
@@ -235,13 +233,13 @@ impl LeaseOutcome {
     }
 }
 
-/// The pause after a renewal of which nothing was heard.
+/// The pause before retrying a failed renewal.
 pub(super) fn retry_pause_ms(lease_ms: u64) -> u64 {
     (lease_ms / 16).clamp(1, 1000)
 }
 
 impl Coordinator {
-    /// What has become of the grant `value`, whose deadline has not come.
+    /// Reads the key to find out what happened to the grant `value`, whose deadline has not passed.
     async fn found_instead<C: Caller>(
         &self,
         service: &C,
