@@ -1,17 +1,16 @@
-//! How one line holds the one before.
+//! The hash chain of the audit log: each line contains the SHA-256 hash of the previous line.
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-/// What stands for the line before the first.
+/// The `prev` hash of the first line.
 pub(super) const NOTHING: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
-/// Where a chain has come to.
+/// The end of a hash chain: the sequence number and hash of its last line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ChainLink {
-    /// The number of the last line; 0 before the first.
+    /// The sequence number of the last line; 0 for an empty chain.
     pub seq: u64,
-    /// Its hash.
     pub hash: String,
 }
 
@@ -22,7 +21,7 @@ impl Default for ChainLink {
 }
 
 impl ChainLink {
-    /// The line that `object` becomes behind this one, with its end, and where the chain is then.
+    /// Appends the chain fields to the JSON `object`. Returns the line, including its newline, and the new end of the chain.
     pub fn next(&self, object: &str) -> (String, ChainLink) {
         let open = object.strip_suffix('}').unwrap_or(object);
         let seq = self.seq + 1;
@@ -31,7 +30,7 @@ impl ChainLink {
         (line + "\n", ChainLink { seq, hash })
     }
 
-    /// What a line (without its end) says of itself: its number, and the hash of the one before.
+    /// Parses a line without its newline. Returns the line's own link and the hash that it records for the previous line.
     pub fn read(line: &[u8]) -> Option<(ChainLink, String)> {
         let object: Value = serde_json::from_slice(line).ok()?;
         let (seq, before) = (object.get("seq")?.as_u64()?, object.get("prev")?.as_str()?.to_owned());
@@ -39,7 +38,7 @@ impl ChainLink {
     }
 }
 
-/// Whether a line of an audit may begin like this.
+/// Whether `text` could be the start of an audit record.
 pub(super) fn may_begin(text: &[u8]) -> bool {
     [&br#"{"event":""#[..], br#"{"addr":"#].iter().any(|beginning| {
         let common = text.len().min(beginning.len());
@@ -51,12 +50,12 @@ fn hash(line: &[u8]) -> String {
     Sha256::digest(line).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The object that tells of lines that were left out.
+/// The record that reports `count` dropped records.
 pub(super) fn gap(count: u64) -> String {
     json!({ "event": "audit_gap", "left_out": count }).to_string()
 }
 
-/// The object that tells of the beginning of a line, which a crash has left and which was taken off.
+/// The record that reports the removal of an incomplete line, which a crash left behind.
 pub(super) fn torn(bytes: usize) -> String {
     json!({ "event": "audit_torn", "bytes": bytes }).to_string()
 }

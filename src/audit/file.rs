@@ -1,4 +1,4 @@
-//! The file that lines are appended to, and those that it was before: `audit.jsonl`, `audit.jsonl.1`, `audit.jsonl.2` …
+//! The audit log file and its rotation: `audit.jsonl`, `audit.jsonl.1`, `audit.jsonl.2` …
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -12,18 +12,18 @@ use nix::unistd::{AccessFlags, access};
 
 use super::chain::{self, ChainLink};
 
-/// The last line of a file is looked for in so much of its end.
+/// How many bytes at the end of a file are searched for its last line.
 const TAIL: u64 = 1 << 20;
 
-/// The disk did not take it.
+/// A write or rotation failed.
 #[derive(Debug)]
 pub(super) struct Unwritable(pub io::Error);
 
-/// Open, and nobody else's.
+/// An open audit log file, exclusively locked by this process.
 pub(super) struct AuditFile {
     path: PathBuf,
     file: Flock<File>,
-    /// As far as it holds whole lines.
+    /// The length of the complete lines, in bytes.
     length: u64,
     last: ChainLink,
     size_max: u64,
@@ -31,11 +31,11 @@ pub(super) struct AuditFile {
 }
 
 impl AuditFile {
-    /// Goes on behind the last whole line of `path`, or, where that is empty, of the file before it.
+    /// Opens the log and continues the chain after the last complete line of `path`, or of the previous file if `path` is empty.
     pub fn open(path: &Path, size_max: u64, keep: usize) -> io::Result<AuditFile> {
         let mut file = open(path)?;
         let FileEnd { length, last, torn } = read_end(&mut file, path)?;
-        // Nothing is taken off before it is certain whose file that is.
+        // Truncate only after `read_end` has confirmed that the file is an audit log.
         file.set_len(length)?;
         let mut opened = AuditFile { path: path.to_owned(), file, length, last, size_max, keep };
         if torn > 0 {
@@ -48,7 +48,7 @@ impl AuditFile {
         &self.path
     }
 
-    /// Writes the objects as lines and takes them out of `objects`, as far as the disk takes them.
+    /// Writes `objects` as chained lines and removes those that were written. After an error, the rest stay in `objects`.
     pub fn append(&mut self, objects: &mut VecDeque<String>) -> Result<(), Unwritable> {
         while !objects.is_empty() {
             let (mut text, mut last, mut count) = (String::new(), self.last.clone(), 0);
@@ -66,7 +66,7 @@ impl AuditFile {
                 continue;
             }
             if let Err(error) = self.file.write_all(text.as_bytes()) {
-                // Half a line is none: what was written of it is taken off again.
+                // Remove a partially written line.
                 let _ = self.file.set_len(self.length);
                 return Err(Unwritable(error));
             }
@@ -77,10 +77,10 @@ impl AuditFile {
         Ok(())
     }
 
-    /// The file is full: it gets a number, and another one begins. Those beyond `keep` go.
+    /// Archives the full file under a number and starts a new one. Archives beyond `keep` are deleted.
     fn rotate(&mut self) -> io::Result<()> {
         let _ = self.file.sync_data();
-        // Else it has its number already, since the next one could not begin; or somebody has moved it away.
+        // The file is not in place if an earlier rotation archived it but failed to open the next one, or if it was moved externally.
         if self.is_in_place() {
             archive(&self.path, self.keep)?;
         }
@@ -96,7 +96,7 @@ impl AuditFile {
     }
 }
 
-/// Where the next line of a file goes.
+/// The state at the end of an existing log file.
 struct FileEnd {
     /// The length of the complete lines.
     length: u64,
@@ -117,7 +117,7 @@ fn read_end(file: &mut File, path: &Path) -> io::Result<FileEnd> {
         || io::Error::new(io::ErrorKind::InvalidData, "its last line is not an audit record; move the file away");
     let last = match last_line(&tail) {
         Some(line) => ChainLink::read(line).map(|(link, _)| link).ok_or_else(foreign)?,
-        // All that it holds is the beginning of a line: was that to be one of ours?
+        // The file has no complete line. Accept it only if its content could be the start of an audit record.
         None if length > 0 || !chain::may_begin(&rest) => return Err(foreign()),
         None => fs::read(numbered(path, 1))
             .ok()
@@ -139,7 +139,7 @@ pub(super) fn check(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Renames the file at `path` to `path.1`, and keeps at most `keep` numbered files. Someone else may move any of them away meanwhile.
+/// Renames the file at `path` to `path.1`, and keeps at most `keep` numbered files. Another process may move any of them meanwhile.
 fn archive(path: &Path, keep: usize) -> io::Result<()> {
     if keep == 0 {
         return ignore_missing(fs::remove_file(path));
@@ -159,7 +159,7 @@ fn ignore_missing(outcome: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Nobody else may read it, nor write to it at the same time.
+/// Opens or creates the file with mode 0600, and locks it so that no other Lockgate process writes to it.
 fn open(path: &Path) -> io::Result<Flock<File>> {
     let file = OpenOptions::new().create(true).read(true).append(true).mode(0o600).open(path)?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, why)| match why {
@@ -174,7 +174,7 @@ fn numbered(path: &Path, number: usize) -> PathBuf {
     name.into()
 }
 
-/// The last whole line of a text that ends with one.
+/// The last line of `text`; `None` unless `text` ends with a newline.
 fn last_line(text: &[u8]) -> Option<&[u8]> {
     text.strip_suffix(b"\n")?.rsplit(|byte| *byte == b'\n').next()
 }

@@ -1,5 +1,5 @@
-//! The audit: who did what to which lock, one JSON line each, in order, each with the hash of the line before. A thread of its own writes;
-//! nobody else waits for the disk.
+//! The audit log: one JSON line per action, in order, each with the hash of the previous line. A dedicated thread writes the file, so
+//! workers never wait for the disk.
 
 mod chain;
 mod file;
@@ -19,14 +19,15 @@ use self::file::{AuditFile, Unwritable};
 use crate::config::{self, OnFailure};
 use crate::observe::seldom::Seldom;
 
-/// Most lines that wait for the disk; what comes beyond is left out, and the file says how many.
+/// Maximum number of queued records. Further records are dropped, and their count is written to the log.
 const WAITING_MAX: usize = 100_000;
-/// How long a disk that takes nothing is left alone.
+/// The pause after a failed write.
 const RETRY: Duration = Duration::from_millis(200);
-/// So soon the file of a process that has ended is taken over: before the next one can have begun, which would keep it.
+/// How often to retry opening a file that a predecessor process has locked. Short, so that this process gets the lock before a later one
+/// can start and take it.
 const TAKES_OVER_WITHIN: Duration = Duration::from_millis(2);
 
-/// Why there is no audit.
+/// The audit log could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("the audit log cannot be written to {path}: {why}; correct or remove audit.file", path = .path.display())]
 pub struct AuditError {
@@ -39,25 +40,25 @@ pub fn check_writable(path: &Path) -> Result<(), AuditError> {
     file::check(path).map_err(|why| AuditError { path: path.to_owned(), why })
 }
 
-/// What is written to; shared by all workers.
+/// The queue of records for the writer thread, shared by all workers.
 #[derive(Debug)]
 pub struct Audit {
     queue: Mutex<AuditQueue>,
     bell: Condvar,
-    /// The last line could not be written.
+    /// The last write failed.
     is_failing: AtomicBool,
     on_failure: OnFailure,
 }
 
 #[derive(Debug, Default)]
 struct AuditQueue {
-    /// JSON objects without what the chain adds.
+    /// JSON objects without the chain fields.
     lines: VecDeque<String>,
     left_out: u64,
     is_closing: bool,
 }
 
-/// The thread that writes. Dropped, it writes what waits and ends.
+/// Owns the writer thread. Dropping it writes the queued records and joins the thread.
 #[derive(Debug)]
 pub struct Auditor {
     audit: Arc<Audit>,
@@ -65,7 +66,8 @@ pub struct Auditor {
 }
 
 impl Auditor {
-    /// Goes on where the file ends. Where another Lockgate writes to it that is about to end (`has_predecessor`), once it has.
+    /// Starts the writer thread, which appends to the file. With `has_predecessor`, a file that is still locked by an exiting Lockgate
+    /// process is opened as soon as that process has released it.
     pub fn start(settings: &config::AuditConfig, path: &Path, has_predecessor: bool) -> Result<Auditor, AuditError> {
         let failed = |why| AuditError { path: path.to_owned(), why };
         let (of_file, size_max, keep) = (path.to_owned(), settings.max_size.0 as u64, settings.keep);
@@ -89,7 +91,6 @@ impl Auditor {
         Ok(Auditor { audit, thread: Some(thread.map_err(failed)?) })
     }
 
-    /// What is written to.
     pub fn audit(&self) -> &Arc<Audit> {
         &self.audit
     }
@@ -110,7 +111,7 @@ impl Audit {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a JSON object; never waits.
+    /// Queues a JSON object for writing. Never waits for the disk.
     pub fn note(&self, object: String) {
         let mut queue = self.queue();
         if queue.lines.len() >= WAITING_MAX {
@@ -122,12 +123,12 @@ impl Audit {
         self.bell.notify_one();
     }
 
-    /// What cannot be written down is not to be done.
+    /// Whether audited actions must be refused, because writes are failing and `on_failure` is `refuse`.
     pub fn refuses(&self) -> bool {
         self.on_failure == OnFailure::Refuse && self.is_failing.load(Ordering::Relaxed)
     }
 
-    /// Tries until nobody else writes to the file; lines wait meanwhile. `None` where this process ends before.
+    /// Retries until the file can be opened; records stay queued meanwhile. Returns `None` if this process shuts down first.
     fn opens(&self, open: impl Fn() -> io::Result<AuditFile>) -> Option<AuditFile> {
         loop {
             match open() {
@@ -164,8 +165,8 @@ impl Audit {
         }
     }
 
-    /// Writes `lines`, and how many were `left_out` behind them. Those that the disk did not take wait again, in front of what has come since, or
-    /// are left out as well; `false` where there are such.
+    /// Writes `lines`, followed by a gap record if `dropped` is not 0. Returns `false` if the write failed. Depending on `on_failure`, the
+    /// unwritten lines are then requeued ahead of newer ones or counted as dropped.
     fn write(&self, file: &mut AuditFile, mut lines: VecDeque<String>, left_out: u64) -> bool {
         if left_out > 0 {
             lines.push_back(chain::gap(left_out));
@@ -180,7 +181,7 @@ impl Audit {
         }
         let mut queue = self.queue();
         if left_out > 0 {
-            // The last of them only told of the others.
+            // Remove the gap record, and put its count back.
             lines.pop_back();
             queue.left_out += left_out;
         }

@@ -1,4 +1,4 @@
-//! Whether an audit is whole: each line holds the hash of the one before.
+//! Verifies the hash chain of an audit log.
 
 use std::fs::File;
 use std::io::{self, BufRead};
@@ -7,32 +7,29 @@ use std::path::{Path, PathBuf};
 use super::chain::{ChainLink, NOTHING, may_begin};
 use crate::text;
 
-/// What came of it.
+/// The result of verifying an audit log.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ChainVerdict {
     /// Nothing is missing between the first and the last line.
     Whole {
-        /// How many lines there are.
         lines: u64,
-        /// The number of the first; what was before it is not among these files.
+        /// The sequence number of the first line. Earlier lines are not in these files.
         first: u64,
-        /// The hash of the last. Lines behind it may be missing: who knows it from elsewhere sees that they are.
+        /// The hash of the last line. Truncation after that line can be detected only by comparing with a hash stored elsewhere.
         last: String,
     },
     /// There are no lines.
     Empty,
-    /// From here on it is not what was written.
+    /// The chain is broken at this line.
     Broken {
-        /// In which file.
         file: PathBuf,
-        /// In which line, from 1.
+        /// The line number, from 1.
         line: u64,
-        /// What is wrong there.
         why: &'static str,
     },
 }
 
-/// Reads the files in the order in which they were written, whatever the order of `paths` is.
+/// Verifies the chain across all files. They are read in the order in which they were written, regardless of the order of `paths`.
 pub fn verify(paths: &[PathBuf]) -> Result<ChainVerdict, (PathBuf, io::Error)> {
     let mut files = Vec::new();
     for path in paths {

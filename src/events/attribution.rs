@@ -27,7 +27,7 @@ struct RecentClients {
 }
 
 impl Attribution {
-    /// The client to name for `happened`: the one that caused it, or else the one whose hold or wait it ends.
+    /// The client to name for `event`: the one that caused it, or else the one whose hold or wait it ends.
     pub fn of(&self, happened: &Happened<'_>, address_of: impl Fn(u64) -> Option<String>) -> Option<Attributed> {
         let client = || happened.by.map(|by| (by.clone(), address_of(by.session)));
         let (table, begins) = match happened.what {

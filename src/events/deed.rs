@@ -1,4 +1,4 @@
-//! What somebody did that is about Lockgate, its users, or a place in line. The audit has it; events and statistics have not.
+//! Administrative and security actions. They are written to the audit log only, not to event channels or statistics.
 
 use serde_json::{Map, Value, json};
 
@@ -6,59 +6,51 @@ use super::By;
 use super::text::shown;
 use crate::domain::{Level, LockKey};
 
-/// Something that somebody did.
+/// A client action that only the audit log records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Deed {
-    /// Gave a wrong password for the user that is named.
+    /// The client gave a wrong password for the named user.
     AuthFailed,
-    /// Sent a command that the user may not run. Denied requests for a lock are `What::Denied`.
+    /// The client sent a command that its user may not run. Denied lock requests are `LockEventKind::Denied`.
     Denied {
-        /// The command's name.
         command: String,
         /// The error reply.
         why: String,
     },
-    /// `LOCK.PROMOTE`: gave a waiter another level.
+    /// `LOCK.PROMOTE` changed a waiter's priority level.
     Promoted {
-        /// The lock that it waits for.
         key: LockKey,
-        /// Whose call it is.
         owner: Vec<u8>,
-        /// Its level now.
+        /// The new level.
         level: Level,
     },
-    /// `LOCK.CANCEL`: ended the wait of an owner.
+    /// `LOCK.CANCEL` ended an owner's wait.
     Cancelled {
-        /// The lock that it waited for.
         key: LockKey,
-        /// Whose call it was.
         owner: Vec<u8>,
     },
-    /// `LOCK.CLEANUP`: removed so many leftovers.
+    /// `LOCK.CLEANUP` removed stale entries.
     CleanedUp {
-        /// So many.
         removed: i64,
     },
     /// `LOCK.SLOWLOG RESET`
     SlowLogReset,
-    /// `LOCK.CONFIG SET`, and `SETALL` for each node that it reaches.
+    /// `LOCK.CONFIG SET`, or `SETALL` on each node that it reaches.
     Configured {
-        /// The setting.
         name: String,
-        /// What it is now.
+        /// The new value.
         value: String,
     },
-    /// `ACL SETUSER`, `DELUSER`, `LOAD` or `SAVE`; the rules are not told, as there may be passwords in them.
+    /// `ACL SETUSER`, `DELUSER`, `LOAD` or `SAVE`. The rules are not logged, because they may contain passwords.
     UsersChanged {
-        /// Which of them.
         command: String,
-        /// The users that it names.
+        /// The users named in the command.
         users: Vec<Vec<u8>>,
     },
 }
 
 impl Deed {
-    /// A denial. The client chooses parts of both texts, so they are truncated.
+    /// Creates a `Denied` event. The client controls parts of both texts, so they are truncated.
     pub fn denied(command: &[u8], why: &[u8]) -> Deed {
         const TEXT_MAX: usize = 512;
         let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_MAX)]).into_owned();
@@ -78,7 +70,7 @@ impl Deed {
         }
     }
 
-    /// Its line in the audit.
+    /// Formats the event as a JSON object for the audit log.
     pub(super) fn audited(&self, by: &By, address: Option<&str>, node: &str, at_ms: u64) -> String {
         let mut object = Map::new();
         let mut tell = |name: &str, value: Value| drop(object.insert(name.into(), value));

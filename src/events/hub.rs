@@ -1,4 +1,4 @@
-//! Who listens, and what is on its way to them. Where nobody does, an event costs one look at a number.
+//! Tracks event subscribers and buffers the events to publish. Without subscribers, an event costs only a few atomic loads.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -14,20 +14,20 @@ use crate::domain::LockKey;
 
 /// The channel of all events.
 const ALL: &[u8] = b"lockgate:events";
-/// What stands before database and key in the channel of one lock.
+/// The prefix of a single lock's channel, which is followed by `<db>:<key>`.
 const OF_ONE: &[u8] = b"lockgate:events:";
 
-/// What the upstream's servers did while nobody listened: so much of it is kept …
+/// Maximum number of circuit breaker events retained while there are no subscribers.
 const OF_SERVERS_MAX: usize = 16;
-/// … and for so long, in ms.
+/// How long a circuit breaker event is retained, in ms.
 const OF_SERVERS_KEPT_MS: u64 = 30_000;
 
-/// Which channels somebody listens to.
+/// The kinds of event channel that a client can subscribe to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Feed {
-    /// That of all events.
+    /// The channel of all events.
     All,
-    /// Those of single locks, some of them.
+    /// The channel of at least one individual lock.
     OfLocks,
 }
 
@@ -39,17 +39,17 @@ impl Feed {
     }
 }
 
-/// An event on its way.
+/// An event that is waiting to be published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutgoingEvent {
-    /// The lock that it is about; `None` for an event among nodes.
+    /// The lock that the event concerns; `None` for a system event.
     pub key: Option<LockKey>,
     /// The JSON object.
     pub text: String,
 }
 
 impl OutgoingEvent {
-    /// The channels that it goes to, of those that somebody listens to.
+    /// The channels to publish this event on, limited to the kinds that have subscribers.
     pub fn channels(&self, events: &Events) -> impl Iterator<Item = Cow<'static, [u8]>> {
         let key = self.key.as_ref().filter(|_| events.is_heard_on(Feed::OfLocks));
         let of_one = key.map(|key| [OF_ONE, format!("{}:", key.db).as_bytes(), &key.name].concat());
@@ -58,7 +58,7 @@ impl OutgoingEvent {
     }
 }
 
-/// What is written down, and what says where a client comes from.
+/// The audit log, with the lookups that identify the client and its address for each record.
 struct Audited {
     audit: Arc<Audit>,
     attribution: Attribution,
@@ -71,43 +71,44 @@ impl std::fmt::Debug for Audited {
     }
 }
 
-/// What was not sent yet.
+/// The events that have not been published yet.
 #[derive(Debug, Default)]
 struct UnsentEvents {
     events: VecDeque<OutgoingEvent>,
-    /// How many were dropped before the oldest of them, and when the last of these happened.
+    /// How many events were dropped before the oldest buffered one, and the time of the last drop.
     missing: Option<(u64, u64)>,
-    /// What the upstream's servers did while nobody listened, and when: who did listen was cut off by just that, and comes back.
+    /// Circuit breaker events, with their times, from while there were no subscribers. The outage that they report also disconnects the
+    /// subscribers, which get them after reconnecting.
     of_servers: VecDeque<(u64, OutgoingEvent)>,
 }
 
-/// All that listens, and what was not sent yet.
+/// Distributes events to Pub/Sub subscribers, the webhook and the audit log.
 #[derive(Debug)]
 pub struct Events {
     node: Arc<str>,
-    /// How many listen on this node, by [`Feed`].
+    /// The number of subscribers on this node, indexed by [`ChannelKind`].
     here: [AtomicUsize; 2],
-    /// What is listened to on other nodes, a bit each.
+    /// The channel kinds that have subscribers on other nodes, one bit each.
     elsewhere: AtomicU8,
-    /// The same of both, so that one look is enough.
+    /// Caches whether any node has a subscriber, so that the check is one atomic load.
     is_heard: AtomicBool,
     waiting: Mutex<UnsentEvents>,
     waiting_max: AtomicUsize,
     dropped: AtomicU64,
     audit: OnceLock<Audited>,
     webhook: OnceLock<WebhookOutbox>,
-    /// Rings when there is something to send.
+    /// Notified when there is an event to publish.
     pub has_more: Notify,
-    /// Rings when the buffer is a quarter full: waiting for more events to send with these would risk dropping some.
+    /// Notified when the buffer is a quarter full, because waiting longer to batch events would risk dropping some.
     pub is_filling: Notify,
-    /// Rings when who listens here has changed.
+    /// Notified when this node's subscriptions have changed.
     pub has_changed: Notify,
-    /// Rings when somebody begins to listen where nobody did, here or elsewhere, and when an audit begins.
+    /// Notified when the first subscriber appears on any node, and when the audit log or the webhook is enabled.
     pub begins_to_be_heard: Notify,
 }
 
 impl Events {
-    /// Events of `node`; at most so many wait to be sent.
+    /// Creates the hub for `node`, which buffers at most `max_unsent` events.
     pub fn new(node: Arc<str>, waiting_max: usize) -> Arc<Events> {
         Arc::new(Events {
             node,
@@ -126,7 +127,7 @@ impl Events {
         })
     }
 
-    /// Whether anybody listens, on whichever node.
+    /// Whether any node has a subscriber.
     pub fn is_heard(&self) -> bool {
         self.is_heard.load(Ordering::Relaxed)
     }
@@ -135,7 +136,7 @@ impl Events {
         (self.mask_here() | self.elsewhere.load(Ordering::SeqCst)) & channel.bit() != 0
     }
 
-    /// What is listened to on this node, a bit for each [`Feed`].
+    /// The channel kinds that have subscribers on this node, one bit per [`ChannelKind`].
     pub fn mask_here(&self) -> u8 {
         Feed::BOTH
             .into_iter()
@@ -143,7 +144,7 @@ impl Events {
             .fold(0, |mask, channel| mask | channel.bit())
     }
 
-    /// What is listened to on other nodes.
+    /// Sets the channel kinds that have subscribers on other nodes.
     pub fn is_heard_elsewhere(&self, mask: u8) {
         self.elsewhere.store(mask, Ordering::SeqCst);
         self.looks_again();
@@ -156,7 +157,7 @@ impl Events {
         }
     }
 
-    /// What happens is written down from here on; `addresses` says where a client comes from.
+    /// Starts writing events to `audit`. `addresses` returns the address of a client, given its ID.
     pub fn are_audited(&self, audit: Arc<Audit>, addresses: impl Fn(u64) -> Option<String> + Send + Sync + 'static) {
         let _ = self.audit.set(Audited { audit, attribution: Attribution::default(), addresses: Box::new(addresses) });
         self.begins_to_be_heard.notify_one();
@@ -177,17 +178,17 @@ impl Events {
         }
     }
 
-    /// Where it is written down, if it is.
+    /// The audit log, if it is enabled.
     pub fn audit(&self) -> Option<&Arc<Audit>> {
         self.audit.get().map(|audited| &audited.audit)
     }
 
-    /// Whether anything is to be told, or written down.
+    /// Whether events have any consumer: a subscriber, the audit log or the webhook.
     pub fn is_wanted(&self) -> bool {
         self.is_heard() || self.audit.get().is_some() || self.webhook.get().is_some()
     }
 
-    /// Something has happened. Told to those who listen, and written down.
+    /// Sends a lock event to the audit log, the webhook and the subscribers.
     pub fn happens(&self, happened: &Happened<'_>) {
         if let Some(Audited { audit, attribution, addresses }) = self.audit.get() {
             let (by, address) = attribution.of(happened, addresses).unzip();
@@ -204,14 +205,14 @@ impl Events {
         }
     }
 
-    /// Somebody did something that only the audit holds.
+    /// Writes an event that only the audit log records.
     pub fn is_done(&self, deed: &Deed, by: &By, at_ms: u64) {
         if let Some(Audited { audit, addresses, .. }) = self.audit.get() {
             audit.note(deed.audited(by, addresses(by.session).as_deref(), &self.node, at_ms));
         }
     }
 
-    /// Something has happened, and not to a lock.
+    /// Sends a system event to the webhook and the subscribers.
     pub fn tells(&self, notice: &Notice<'_>, at_ms: u64) {
         self.post(|| Some(text::of_notice(notice, &self.node, at_ms)));
         let is_of_server = matches!(notice, Notice::Breaker { .. });
@@ -245,7 +246,7 @@ impl Events {
         self.has_more.notify_one();
     }
 
-    /// The oldest one that was not sent yet at `now_ms`; how many are missing before it comes first.
+    /// Takes the oldest unsent event. If events were dropped before it, a `dropped` event with their count is returned first.
     pub fn take(&self, now_ms: u64) -> Option<OutgoingEvent> {
         let mut waiting = self.waiting();
         if self.is_heard() {
@@ -266,13 +267,13 @@ impl Events {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many were dropped, because they came faster than they could be sent.
+    /// How many events were dropped because they arrived faster than they could be sent.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 }
 
-/// What one client listens to, for as long as this is kept.
+/// One client's subscriptions to event channels. Dropping the guard removes them from the hub's counts.
 #[derive(Debug)]
 pub struct Ears {
     events: Arc<Events>,
@@ -280,12 +281,12 @@ pub struct Ears {
 }
 
 impl Ears {
-    /// Of a client that listens to nothing yet.
+    /// Creates the guard for a client that has no subscriptions yet.
     pub fn of(events: &Arc<Events>) -> Ears {
         Ears { events: events.clone(), heard: [false; 2] }
     }
 
-    /// The client subscribes to a channel of that name, or to all that match it.
+    /// Records a subscription to the channel `name`, or to the pattern `name` if `is_pattern`.
     pub fn subscribe(&mut self, name: &[u8], is_pattern: bool) {
         let (all, of_locks) = if is_pattern && literal_of(name) < name.len() {
             (literal_of(name) <= ALL.len() && may_match(name, ALL), may_match(name, OF_ONE))
@@ -318,14 +319,14 @@ impl Drop for Ears {
     }
 }
 
-/// Whether the glob may match a name that begins with `start`; it is certain where it is no: what is taken for a match costs some work in
-/// vain, and what is missed is not told.
+/// Whether the glob may match a name that begins with `start`. A false positive only wastes work, but a false negative would lose events,
+/// so `false` is always exact.
 fn may_match(glob: &[u8], start: &[u8]) -> bool {
     let common = literal_of(glob).min(start.len());
     glob[..common] == start[..common]
 }
 
-/// How many bytes of the glob stand for themselves, before the first that does not.
+/// The length of the glob's literal prefix, up to the first special character.
 fn literal_of(glob: &[u8]) -> usize {
     glob.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(glob.len())
 }

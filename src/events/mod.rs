@@ -1,5 +1,5 @@
-//! What has happened to locks and among nodes, and who is told of it. `Happened` is made in one place, where the outcome is known; all that
-//! keeps or passes on anything about it (statistics, slow log, events) takes it from there.
+//! Lock events, system events and their subscribers. A `LockEvent` is created once, where the outcome is known, and all consumers
+//! (statistics, slow log, event channels) read that one value.
 
 mod attribution;
 mod deed;
@@ -19,88 +19,86 @@ use crate::domain::{Fence, Level, LockKey};
 /// How a call for a lock ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// With the lock.
+    /// The call got the lock.
     Granted,
-    /// At once, without it: another holds it, or the queue is full.
+    /// The call was refused immediately: the lock is held, or the queue is full.
     Refused,
-    /// Its wait was over.
+    /// The call's wait timed out.
     TimedOut,
-    /// Cancelled, released, unblocked, taken over by the owner's newer call, or its client left.
+    /// The call was cancelled, released, unblocked or replaced by the owner's newer call, or its client disconnected.
     Cancelled,
-    /// With an error.
+    /// The call ended with an error.
     Failed,
 }
 
-/// What has happened.
+/// The kind of a lock event, with the data specific to that kind.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum What<'a> {
-    /// A call does not get the lock at once, and waits.
+    /// A call did not get the lock immediately, and waits.
     Queued {
-        /// Its level.
         level: Level,
     },
-    /// A call got the lock, or its holder asked for it again.
+    /// A call got the lock, or its holder acquired it again.
     Acquired {
-        /// How long the call had waited, in µs; `None` where it could not wait.
+        /// How long the call waited, in µs; `None` if it was not allowed to wait.
         waited_us: Option<u64>,
-        /// The lease, in ms; `None` where it has no end.
+        /// The lease in ms; `None` if the lock has no expiry.
         lease_ms: Option<u64>,
     },
-    /// A call for locks has come. Of several keys, the first stands for all.
+    /// A lock call has arrived. A call for several keys is reported under its first key.
     Asked {
-        /// The rule that it falls under, as it was written.
+        /// The matching rule, as written in the configuration.
         rule: Option<&'a str>,
     },
-    /// It has ended.
+    /// A lock call has ended.
     Ended {
-        /// How.
         how: End,
-        /// How long after it came, in µs.
+        /// The time since the call arrived, in µs.
         took_us: u64,
-        /// It could wait.
+        /// Whether the call was allowed to wait.
         may_wait: bool,
-        /// The rule that it falls under, as it was written.
+        /// The matching rule, as written in the configuration.
         rule: Option<&'a str>,
     },
-    /// A lock that was let go of, or found free, went to the next who waited.
+    /// A lock that was released or found free went to the next waiter.
     HandedOver {
-        /// How long after that, in µs.
+        /// The time from the release or discovery to the hand-over, in µs.
         took_us: u64,
     },
-    /// Somebody came to release it, and its lease was over.
+    /// A client tried to release a lock whose lease had already expired.
     FoundOver,
-    /// The holder let go of it.
+    /// The holder released the lock.
     Released {
-        /// For how long it was held, in µs, where that is known.
+        /// How long the lock was held, in µs, if known.
         held_us: Option<u64>,
     },
-    /// It was taken from its holder (`LOCK.FORCE`).
+    /// `LOCK.FORCE` took the lock from its holder.
     Forced {
-        /// For how long it was held, in µs, where that is known.
+        /// How long the lock was held, in µs, if known.
         held_us: Option<u64>,
     },
-    /// Its holder gave it to another.
+    /// The holder transferred the lock to another owner.
     Transferred {
-        /// Who holds it now.
+        /// The new owner.
         to: &'a [u8],
-        /// For how long the one before held it, in µs, where that is known.
+        /// How long the previous owner held the lock, in µs, if known.
         held_us: Option<u64>,
     },
-    /// Its lease ended without a release.
+    /// The lease expired without a release.
     Expired,
-    /// A lock that was renewed (`KEEPALIVE`, `EPHEMERAL`) was lost all the same.
+    /// An automatically renewed lock (`KEEPALIVE`, `EPHEMERAL`) was lost.
     Lost {
         /// `expired`, `taken` or `freed`.
         reason: &'a str,
     },
-    /// A call was refused because its user may not make it.
+    /// A call was denied because its user lacks the permission.
     Denied {
-        /// What the client was told.
+        /// The error reply sent to the client.
         why: &'a str,
     },
-    /// A cycle of waits was broken by ending the call of this owner.
+    /// A deadlock was broken by aborting this owner's call.
     Deadlock {
-        /// Owners and keys in turn.
+        /// The cycle, as alternating owners and keys.
         cycle: &'a str,
         /// How the victim was chosen.
         policy: &'a str,
@@ -108,7 +106,7 @@ pub enum What<'a> {
 }
 
 impl What<'_> {
-    /// As the audit names it; `None` for what it does not hold: who waits has changed nothing.
+    /// The event's name in the audit log; `None` if it is not audited. Waits are not audited, because they change no lock.
     fn audited_name(&self) -> Option<&'static str> {
         match self {
             What::Denied { .. } => Some("denied"),
@@ -117,7 +115,7 @@ impl What<'_> {
         }
     }
 
-    /// As events name it; `None` for what is counted only.
+    /// The event's published name; `None` if it is only counted in statistics.
     pub fn name(&self) -> Option<&'static str> {
         Some(match self {
             What::Queued { .. } => "queued",
@@ -139,57 +137,52 @@ impl What<'_> {
     }
 }
 
-/// Something that has happened, and not to a lock.
+/// An event that concerns a node, an upstream server or the event stream, not a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Notice<'a> {
-    /// Another node has come.
+    /// Another node has joined.
     NodeUp {
-        /// Its name.
         peer: &'a str,
     },
-    /// Another node has gone.
+    /// Another node has left or died.
     NodeDown {
-        /// Its name.
         peer: &'a str,
     },
-    /// The breaker of an upstream server stands otherwise.
+    /// The circuit breaker of an upstream server has changed state.
     Breaker {
-        /// Its address.
+        /// The server's address.
         upstream: &'a str,
         /// `closed`, `open` or `half_open`.
         state: &'a str,
         /// The server's last failure.
         why: &'a str,
     },
-    /// Events came faster than they could be told: so many are missing before this one.
+    /// `count` events were dropped at this point, because they arrived faster than they could be published.
     Dropped {
-        /// So many.
         count: u64,
     },
 }
 
-/// Who brought it about.
+/// The client that caused an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct By {
-    /// Lockgate's number of the client.
+    /// The client's ID in Lockgate.
     pub session: u64,
-    /// The user that it is.
+    /// The client's user name.
     pub user: Arc<[u8]>,
 }
 
-/// Something that has happened to a lock.
+/// An event on one lock.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Happened<'a> {
-    /// What.
     pub what: What<'a>,
-    /// To which lock.
     pub key: &'a LockKey,
-    /// Who held it, holds it or asked for it; empty where that is not known.
+    /// The owner that held, holds or requested the lock; empty if unknown.
     pub owner: &'a [u8],
-    /// The fence of the hold, where there is one and it is known.
+    /// The fence of the hold, if it has one and it is known.
     pub fence: Option<Fence>,
-    /// When, Unix time in ms.
+    /// Unix time in ms.
     pub at_ms: u64,
-    /// Who brought it about, where a client did and that is known.
+    /// The client that caused the event, if there is one and it is known.
     pub by: Option<&'a By>,
 }

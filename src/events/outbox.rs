@@ -16,7 +16,7 @@ pub struct WebhookOutbox {
 /// The events for one request.
 #[derive(Debug, Default)]
 pub struct WebhookBatch {
-    /// How many were dropped before the first one.
+    /// How many events were dropped before the first one in this batch.
     pub dropped: u64,
     /// JSON objects, oldest first.
     pub events: VecDeque<String>,
@@ -40,7 +40,7 @@ impl WebhookOutbox {
         is_full
     }
 
-    /// Waits for an event, then takes all of them.
+    /// Waits until there is at least one event, then takes all pending events.
     pub async fn take(&self) -> WebhookBatch {
         while self.pending().events.is_empty() {
             self.arrived.notified().await;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{By, Happened, Notice, What};
 
-/// Bytes as text, or what is no UTF-8 as `{"base64": …}`.
+/// Serializes bytes as a string if they are UTF-8, otherwise as `{"base64": …}`.
 struct TextOrBase64<'a>(&'a [u8]);
 
 impl Serialize for TextOrBase64<'_> {
@@ -22,17 +22,17 @@ impl Serialize for TextOrBase64<'_> {
     }
 }
 
-/// The same as a value.
+/// Converts bytes to a JSON string if they are UTF-8, otherwise to `{"base64": …}`.
 pub fn shown(bytes: &[u8]) -> Value {
     json!(TextOrBase64(bytes))
 }
 
-/// What happened on `node`, in one line; `None` for what is no event.
+/// Formats an event on `node` as one line of JSON; `None` if its kind is not published.
 pub(super) fn of(happened: &Happened<'_>, node: &str) -> Option<String> {
     written(&EventLine { happened, name: happened.what.name()?, node, by: None })
 }
 
-/// The same for the audit, with who brought it about; `None` for what it does not hold.
+/// Formats an event for the audit log, including the client that caused it; `None` if its kind is not audited.
 pub(super) fn audited(happened: &Happened<'_>, node: &str, address: Option<&str>) -> Option<String> {
     written(&EventLine {
         happened,
@@ -43,20 +43,19 @@ pub(super) fn audited(happened: &Happened<'_>, node: &str, address: Option<&str>
 }
 
 fn written(told: &EventLine<'_>) -> Option<String> {
-    // Nothing in it can fail to be written.
+    // Serializing these fields cannot fail.
     let mut text = Vec::with_capacity(256);
     serde_json::to_writer(&mut text, told).ok()?;
     String::from_utf8(text).ok()
 }
 
-/// Who brought it about, and from where, as far as that is known.
+/// The client that caused an event and its address, as far as they are known.
 struct Author<'a> {
     by: Option<&'a By>,
     address: Option<&'a str>,
 }
 
-/// What is told of something that has happened. Every grant is, while somebody listens: so it is written as it stands, and not first
-/// made into a tree of values.
+/// The JSON form of a lock event. With a subscriber, every grant is serialized, so this writes directly instead of building a `Value`.
 struct EventLine<'a> {
     happened: &'a Happened<'a>,
     name: &'static str,
@@ -85,7 +84,7 @@ impl Serialize for EventLine<'_> {
     }
 }
 
-/// What is said of this kind of event alone.
+/// Writes the fields that are specific to this kind of event.
 fn more<M: SerializeMap>(what: &What<'_>, map: &mut M) -> Result<(), M::Error> {
     let ms = |us: &Option<u64>| us.map(|us| us / 1000);
     match what {
@@ -110,7 +109,7 @@ fn more<M: SerializeMap>(what: &What<'_>, map: &mut M) -> Result<(), M::Error> {
     }
 }
 
-/// What is about no lock, as `node` saw it.
+/// Formats a system event seen by `node` as one line of JSON.
 pub fn of_notice(notice: &Notice<'_>, node: &str, at_ms: u64) -> String {
     let (event, more) = match notice {
         Notice::NodeUp { peer } => ("node_up", json!({ "peer": peer })),

@@ -1,17 +1,17 @@
-//! When somebody is told that something is wrong: once, and once more when it is over.
+//! Decides when to send a health alert: once when the status gets worse, and once when it recovers.
 
 use super::{HealthLimits, Report, Status};
 
-/// What is told.
+/// A change of health status to report.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Alert {
-    /// How it was, as far as anybody was told.
+    /// The status in the previous alert.
     pub before: Status,
-    /// How it is.
+    /// The current health report.
     pub report: Report,
 }
 
-/// What was told last, and for how many looks it has been otherwise.
+/// The last alerted status, and for how many consecutive checks the status has differed from it.
 #[derive(Debug)]
 pub struct Alerts {
     told: Status,
@@ -25,7 +25,8 @@ impl Default for Alerts {
 }
 
 impl Alerts {
-    /// A look; what is to be told then. One that goes to and fro tells nothing.
+    /// Records a health check, and returns an alert if the status has differed for enough consecutive checks. A flapping status causes
+    /// none.
     pub fn look(&mut self, report: &Report, limits: &HealthLimits) -> Option<Alert> {
         let status = report.status;
         if status == self.told {
@@ -33,7 +34,7 @@ impl Alerts {
             return None;
         }
         let looks = match self.since {
-            // From one bad status to another it does not get better.
+            // Keep counting while the status stays on the same side of the alerted one, for example from degraded to down.
             Some((before, looks)) if (before > self.told) == (status > self.told) => looks + 1,
             _ => 1,
         };
@@ -47,7 +48,7 @@ impl Alerts {
         Some(Alert { before, report: report.clone() })
     }
 
-    /// It could not be told: it is to be told with one of the next looks.
+    /// Records that `alert` could not be delivered, so that a later check raises it again.
     pub fn was_not_told(&mut self, alert: &Alert) {
         self.told = alert.before;
     }
@@ -81,8 +82,8 @@ mod tests {
         let mut alerts = Alerts::default();
         assert_eq!(looks(&mut alerts, &[Ok, Down, Down, Down, Down, Down, Down]), [(3, Down)]);
         assert_eq!(looks(&mut alerts, &[Ok, Ok, Ok, Ok]), [(1, Ok)]);
-        assert_eq!(looks(&mut alerts, &[Degraded, Down, Degraded, Ok, Ok]), [(2, Degraded), (4, Ok)], "never well");
-        assert_eq!(looks(&mut alerts, &[Degraded, Ok, Degraded, Ok, Degraded, Degraded, Ok]), [], "to and fro");
+        assert_eq!(looks(&mut alerts, &[Degraded, Down, Degraded, Ok, Ok]), [(2, Degraded), (4, Ok)], "never ok in between");
+        assert_eq!(looks(&mut alerts, &[Degraded, Ok, Degraded, Ok, Degraded, Degraded, Ok]), [], "flapping");
         assert_eq!(looks(&mut alerts, &[Degraded, Degraded, Degraded, Down, Down, Down]), [(2, Degraded), (5, Down)]);
     }
 

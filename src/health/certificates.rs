@@ -4,13 +4,13 @@ use super::{HealthReason, Report};
 use crate::tls::{TlsRole, ValidityPeriod};
 
 const DAY_S: i64 = 86_400;
-/// The same as in the alert `LockgateCertificateEnds`.
+/// How long before expiry to warn. Matches the alert `LockgateCertificateEnds`.
 const WARNING_S: i64 = 14 * DAY_S;
-/// The cost of failing handshakes. Open connections and the plain listener still work, so the status is not `down`.
+/// The penalty for failing handshakes. Open connections and the plain listener still work, so the status is not `down`.
 const HANDSHAKES_FAIL: u8 = 50;
-/// The cost of an outdated file that Lockgate continues to use.
+/// The penalty for an outdated file that Lockgate continues to use.
 const OUTDATED: u8 = 25;
-/// The cost of an approaching expiry, which leaves the status `ok`.
+/// The penalty for an approaching expiry, which leaves the status `ok`.
 const EXPIRES_SOON: u8 = 10;
 
 impl Report {

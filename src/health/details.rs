@@ -1,16 +1,16 @@
-//! What a server tells of itself in `INFO`.
+//! Parses the health-related fields of a server's `INFO` reply.
 
-/// A replica that has not told for so many seconds how far it is will lack what a failover needs.
+/// A replica whose last acknowledgement is this many seconds old counts as lagging: a failover to it would lose writes.
 const LAG_MAX_S: u64 = 10;
 
-/// The fields that matter here.
+/// The `INFO` fields that affect the health score.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Details {
-    /// Its name and version.
+    /// The server's product name and version.
     pub server: String,
     /// Memory in use, in bytes.
     pub memory_used: u64,
-    /// `maxmemory`; 0 is none.
+    /// `maxmemory` in bytes; 0 means no limit.
     pub memory_max: u64,
     /// `maxmemory-policy`
     pub policy: String,
@@ -18,26 +18,26 @@ pub struct Details {
     pub role: String,
     /// Connected replicas.
     pub replicas: u64,
-    /// Those of them that are far behind.
+    /// Connected replicas that are lagging or still synchronizing.
     pub replicas_behind: u64,
-    /// It still reads its data.
+    /// The server is still loading its data.
     pub loading: bool,
-    /// Its last snapshot was written, as far as it tried.
+    /// The last snapshot succeeded, or none was attempted.
     pub snapshot_ok: bool,
-    /// Changes since its last snapshot.
+    /// Changes since the last snapshot.
     pub unsaved_changes: u64,
-    /// It keeps an append-only file …
+    /// The append-only file is enabled.
     pub appends: bool,
-    /// … and could write to it.
+    /// The last write to the append-only file succeeded.
     pub append_ok: bool,
-    /// Clients that are connected …
+    /// Connected clients.
     pub clients: u64,
-    /// … and may be, 0 where it does not tell.
+    /// `maxclients`; 0 if the server does not report it.
     pub clients_max: u64,
 }
 
 impl Details {
-    /// Reads the reply to `INFO`.
+    /// Parses the reply to `INFO`.
     pub fn read(info: &str) -> Self {
         let mut told = Details { snapshot_ok: true, append_ok: true, ..Details::default() };
         let (mut product, mut version, mut backups) = ("Redis", "", 0);
@@ -70,7 +70,7 @@ impl Details {
         told
     }
 
-    /// In a word: `ok`, `failing` or `off`.
+    /// The state of the append-only file: `ok`, `failing` or `off`.
     pub fn append_only_file(&self) -> &'static str {
         match (self.appends, self.append_ok) {
             (_, false) => "failing",
@@ -79,12 +79,12 @@ impl Details {
         }
     }
 
-    /// In a word: `ok` or `failing`.
+    /// The state of snapshots: `ok` or `failing`.
     pub fn snapshot(&self) -> &'static str {
         if self.snapshot_ok { "ok" } else { "failing" }
     }
 
-    /// How much of the memory that it may take is in use, from 0 to 1; `None` where it may take all.
+    /// The fraction of `maxmemory` in use; `None` if there is no limit.
     pub fn memory_share(&self) -> Option<f64> {
         (self.memory_max > 0).then(|| self.memory_used as f64 / self.memory_max as f64)
     }
@@ -95,7 +95,7 @@ fn is_backup(name: &str, value: &str) -> bool {
     name.starts_with("slave") && value.split(',').any(|field| field == "port=0")
 }
 
-/// `slave0:ip=…,port=…,state=online,offset=…,lag=0`, of one that still reads a copy of everything, or has been silent.
+/// Whether an `INFO` line like `slave0:ip=…,port=…,state=online,offset=…,lag=0` shows a replica that is in a full sync or lagging.
 fn is_replica_behind(name: &str, value: &str) -> bool {
     let is_replica = name.strip_prefix("slave").is_some_and(|number| number.parse::<u32>().is_ok());
     let field = |wanted: &str| value.split(',').find_map(|field| field.strip_prefix(wanted)?.strip_prefix('='));

@@ -7,19 +7,19 @@ use super::score::{DOWN, of_pool};
 use super::votes::{VoteChecks, VoteProblem};
 use super::{Health, HealthReason, PoolUse, Report, Status};
 
-/// The cost of losing masters while locks are still granted. It always makes the upstream degraded.
+/// The penalty for losing masters while locks are still granted. It always makes the upstream degraded.
 const MASTER_DOWN: u8 = 30;
-/// The cost of a restart guard while the other masters can grant locks. It ends by itself, so the status stays `ok`.
+/// The penalty for a restart guard while the other masters can grant locks. The guard ends by itself, so the status stays `ok`.
 const MASTER_GUARDED: u8 = 15;
-/// The cost of cluster slots without a master.
+/// The penalty for cluster slots without a master.
 const SLOTS_UNSERVED: u8 = 40;
 
 /// How the masters share the locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockSharing {
-    /// Every lock needs a majority of them.
+    /// Every lock needs a majority of the masters.
     Quorum,
-    /// Every lock is on one of them.
+    /// Every lock is on one master.
     Cluster {
         /// Every slot has a master.
         serves_all_slots: bool,
@@ -29,9 +29,8 @@ pub enum LockSharing {
 /// The masters at one point in time.
 #[derive(Debug)]
 pub struct MasterList {
-    /// How they share the locks.
     pub sharing: LockSharing,
-    /// Their addresses and records, sorted by address.
+    /// Each master's address and health record, sorted by address.
     pub masters: Vec<(String, Arc<Health>)>,
 }
 
@@ -58,7 +57,7 @@ impl ProbedMasters {
     }
 }
 
-/// Combines the reports of `masters`. Each kind of problem counts once, at its highest cost, so the score does not depend on the number
+/// Combines the reports of `masters`. Each kind of problem counts once, at its highest penalty, so the score does not depend on the number
 /// of masters. The measurements are those of the reachable master with the lowest score.
 pub fn combine(
     sharing: LockSharing,
@@ -157,7 +156,7 @@ mod tests {
 
     const CLUSTER: LockSharing = LockSharing::Cluster { serves_all_slots: true };
 
-    /// Each master has one problem of the given cost.
+    /// The combined status and score of masters that each have one problem with the given penalty.
     fn combined(sharing: LockSharing, costs: &[u8]) -> (Status, u8) {
         let report = |costs| Report::of(vec![HealthReason { code: "memory", costs, says: String::new() }]);
         let masters = costs.iter().map(|costs| ("host:1".to_owned(), report(*costs))).collect();

@@ -29,33 +29,33 @@ use crate::protocol::frame::Value;
 use crate::tls::{TlsInUse, ValidityPeriod};
 use crate::upstream::servers::{ServerStanding, Servers};
 
-/// Round trips that are kept.
+/// How many round-trip times are recorded.
 const TRIPS_MAX: usize = 12;
-/// Failures that are kept …
+/// How many connection failures are recorded.
 const FAILURES_MAX: usize = 100;
-/// … and for so long they count.
+/// How long a connection failure lowers the score, in ms.
 pub(crate) const FAILURES_COUNT_MS: u64 = 60_000;
-/// What the upstream tells of itself is asked for as long as somebody has asked for it within this.
+/// `INFO` is polled for this long after a client last requested health details, in ms.
 const ASKED_FOR_MS: u64 = 60_000;
-/// How long an answer waits for what the upstream tells of itself.
+/// How long a health request waits for a fresh `INFO` reply.
 const FRESH_MAX: Duration = Duration::from_millis(500);
-/// A question that the upstream refuses is not put again for so long: each refusal stands in its ACL LOG.
+/// How long a denied command is not sent again, in ms. Each denial adds an entry to the upstream's ACL LOG.
 const REFUSED_FOR_MS: u64 = 600_000;
 
-/// From when on something is worth a reason.
+/// The thresholds for lowering the health score and for sending alerts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthLimits {
-    /// How often the upstream is asked what it tells of itself, in ms, while somebody asks for that.
+    /// How often `INFO` is polled while health details are in demand, in ms.
     pub check_interval_ms: u64,
-    /// A round trip longer than this is a reason, in ms.
+    /// A longer round trip lowers the score, in ms.
     pub timeout_threshold_ms: u64,
-    /// So much of `maxmemory` is a reason, in percent.
+    /// Memory use of at least this percentage of `maxmemory` lowers the score.
     pub memory_threshold: u8,
-    /// More slow commands than this from one look to the next are a reason.
+    /// More slow commands than this between two checks lower the score.
     pub max_slow_queries: u64,
-    /// An alert goes out after so many looks in a row that are worse than before …
+    /// An alert is sent after this many consecutive checks with a worse status.
     pub error_threshold: u32,
-    /// … and after so many that are better, the all-clear.
+    /// A recovery is reported after this many consecutive checks with a better status.
     pub recovery_threshold: u32,
 }
 
@@ -72,41 +72,40 @@ impl Default for HealthLimits {
     }
 }
 
-/// What was seen of the upstream.
+/// The measurements of one upstream server from which its score is computed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SeenUpstream {
-    /// Why it cannot be reached; `None` while the watch link stands.
+    /// Why the server is unreachable; `None` while the watch link is connected.
     pub away: Option<String>,
-    /// Why it cannot grant locks although it replies, as found by its probe.
+    /// Why the server cannot grant locks although it replies, as found by its probe.
     pub unusable: Option<&'static str>,
-    /// Whether it was ever reached.
+    /// Whether the server was ever reached.
     pub was_met: bool,
-    /// The last round trips, in µs, the newest last.
+    /// The latest round-trip times in µs, oldest first.
     pub trips_us: VecDeque<u64>,
-    /// When a question was put that has no answer yet.
+    /// When the oldest unanswered probe was sent.
     pub asked_at: Option<Moment>,
-    /// When links or attempts to connect failed.
+    /// The times at which links or connection attempts failed.
     pub failures: VecDeque<Moment>,
-    /// What it told of itself last, and when.
+    /// The latest `INFO` reply and when it arrived.
     pub details: Option<(Moment, Details)>,
-    /// The most replicas it ever had.
+    /// The highest number of replicas seen so far.
     pub replicas_most: u64,
-    /// The newest number of its slow log.
+    /// The ID of the newest slow log entry.
     pub slow_last: Option<i64>,
-    /// Slow commands between the last two looks.
+    /// The number of slow commands between the last two checks.
     pub slow_commands: Option<u64>,
 }
 
-/// How many links serve one client alone, and how many may.
+/// The number of dedicated links in use, and their limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PoolUse {
-    /// Just now.
     pub used: u64,
-    /// At most; 0 where that is not known.
+    /// The limit; 0 if unknown.
     pub most: u64,
 }
 
-/// What is known, for all threads.
+/// The health record of one upstream, shared by all threads.
 #[derive(Debug, Default)]
 pub struct Health {
     limits: HealthLimits,
@@ -119,20 +118,20 @@ pub struct Health {
     came: Notify,
 }
 
-/// Who wants to know, and when the upstream was last asked.
+/// Tracks the demand for health details, and when the upstream was last polled for them.
 #[derive(Debug, Default)]
 struct Interest {
-    /// When somebody last asked for details.
+    /// When a client last requested details.
     wanted_at: Option<Moment>,
-    /// Somebody always wants to know.
+    /// Details are polled even if no client requests them.
     always: bool,
-    /// When the upstream was last asked.
+    /// When the upstream was last polled.
     asked_at: Option<Moment>,
     info_refused_at: Option<Moment>,
     slow_refused_at: Option<Moment>,
 }
 
-/// What the upstream is to be asked.
+/// The commands to send in one health poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Questions {
     /// `INFO`
@@ -142,25 +141,23 @@ pub struct Questions {
 }
 
 impl Health {
-    /// Nothing seen yet.
     pub fn new(limits: HealthLimits) -> Self {
         Health { limits, ..Health::default() }
     }
 
-    /// From when on something is worth a reason.
     pub fn limits(&self) -> &HealthLimits {
         &self.limits
     }
 
-    /// Where the number of links that serve one client alone stands, and their limit.
+    /// Sets the counter of dedicated links in use, and their limit.
     pub fn knows_pool(&self, used: Arc<AtomicUsize>, most: usize) {
-        // Set once, where the proxy starts.
+        // Set once, at startup.
         let _ = self.pool.set((used, most));
     }
 
-    /// Where the servers and their breakers stand.
+    /// Sets the upstream servers whose circuit breakers are reported.
     pub fn knows_servers(&self, servers: Servers) {
-        // Set once, where the proxy starts.
+        // Set once, at startup.
         let _ = self.servers.set(servers);
     }
 
@@ -179,7 +176,7 @@ impl Health {
         self.servers.get().map(Servers::standings).unwrap_or_default()
     }
 
-    /// The watch link stands.
+    /// Records that the watch link or probe is connected.
     pub fn is_there(&self) {
         let mut seen = self.seen();
         (seen.away, seen.was_met, seen.asked_at) = (None, true, None);
@@ -189,7 +186,7 @@ impl Health {
         self.seen().unusable = why;
     }
 
-    /// It was lost, or could not be made.
+    /// Records that the connection was lost or could not be established.
     pub fn failed(&self, why: &str, now: Moment) {
         let mut seen = self.seen();
         (seen.away, seen.asked_at) = (Some(why.to_owned()), None);
@@ -199,12 +196,12 @@ impl Health {
         seen.failures.push_back(now);
     }
 
-    /// The upstream was asked something that it answers at once.
+    /// Records that a probe was sent, which the upstream should answer immediately.
     pub fn asks(&self, now: Moment) {
         self.seen().asked_at.get_or_insert(now);
     }
 
-    /// It has answered what it was asked at `asked`.
+    /// Records the reply to the probe that was sent at `sent_at`.
     pub fn answered(&self, asked: Moment, now: Moment) {
         let mut seen = self.seen();
         seen.asked_at = None;
@@ -214,7 +211,7 @@ impl Health {
         seen.trips_us.push_back(now.since_us(asked));
     }
 
-    /// What the upstream is to be asked now, if anything; it counts as asked then.
+    /// Returns the commands to send if a poll is due, and records the poll as started.
     pub fn questions(&self, now: Moment) -> Option<Questions> {
         let mut asked = self.asked();
         let within = |at: Option<Moment>, ms: u64| at.is_some_and(|at| now.since_us(at) < ms.saturating_mul(1000));
@@ -230,7 +227,7 @@ impl Health {
         (questions.info || questions.slow).then_some(questions)
     }
 
-    /// The reply to `INFO`; `None` where it was refused.
+    /// Records the reply to `INFO`; `None` if the command was denied.
     pub fn told(&self, info: Option<&str>, now: Moment) {
         let Some(info) = info else { return self.asked().info_refused_at = Some(now) };
         let details = Details::read(info);
@@ -241,27 +238,27 @@ impl Health {
         self.came.notify_waiters();
     }
 
-    /// The number of the newest entry of the slow log, from -1; `None` where that was refused.
+    /// Records the ID of the newest slow log entry, which is -1 for an empty log; `None` if the command was denied.
     pub fn told_slow(&self, newest: Option<i64>, now: Moment) {
         let Some(newest) = newest else { return self.asked().slow_refused_at = Some(now) };
         let mut seen = self.seen();
-        // A server that began anew counts from the start.
+        // IDs start again from 0 after a server restart, so the difference can be negative.
         seen.slow_commands = seen.slow_last.map(|last| u64::try_from(newest - last).unwrap_or(0));
         seen.slow_last = Some(newest);
     }
 
-    /// Somebody always wants to know what the upstream tells of itself.
+    /// Keeps polling for details even if no client requests them.
     pub fn is_always_wanted(&self) {
         self.asked().always = true;
     }
 
-    /// Somebody wants to know it now, and later answers are to be as good.
+    /// Records a request for details, which starts polling and keeps it going for later requests.
     pub fn is_asked_for(&self, now: Moment) {
         self.asked().wanted_at = Some(now);
         self.wanted.notify_one();
     }
 
-    /// The same; resolves when it has come, or after half a second.
+    /// Requests details, and waits up to half a second for them unless they are fresh or unobtainable.
     pub async fn is_fresh(&self, now: Moment) {
         let came = self.came.notified();
         self.is_asked_for(now);
@@ -271,17 +268,17 @@ impl Health {
             .as_ref()
             .is_some_and(|(at, _)| now.since_us(*at) < self.limits.check_interval_ms.saturating_mul(1000));
         if !is_known && self.seen().away.is_none() && self.asked().info_refused_at.is_none() {
-            // Late is as good as not at all: the answer says what is known.
+            // On a timeout, the report uses the details that are already known.
             let _ = tokio::time::timeout(FRESH_MAX, came).await;
         }
     }
 
-    /// Resolves when the upstream may have to be asked.
+    /// Resolves when details are requested, so that a poll may be due.
     pub async fn wanted(&self) {
         self.wanted.notified().await;
     }
 
-    /// What was seen comes to.
+    /// Computes the health report from the current measurements.
     pub fn report(&self, misfit: Option<String>, now: Moment) -> Report {
         judge(&self.seen(), misfit.as_deref(), self.pool(), &self.limits, now)
     }
@@ -324,12 +321,12 @@ mod tests {
     #[test]
     fn the_upstream_is_asked_only_while_somebody_wants_to_know_and_not_too_often() {
         let health = Health::default();
-        assert_eq!(health.questions(at(0)), None, "nobody asks");
+        assert_eq!(health.questions(at(0)), None, "no details were requested");
         health.is_asked_for(at(10));
         assert_eq!(health.questions(at(10)), BOTH);
-        assert_eq!(health.questions(at(4000)), None, "it was asked just now");
+        assert_eq!(health.questions(at(4000)), None, "the last poll is too recent");
         assert_eq!(health.questions(at(5100)), BOTH);
-        assert_eq!(health.questions(at(61_000)), None, "nobody has asked for a minute");
+        assert_eq!(health.questions(at(61_000)), None, "the last request was over a minute ago");
         health.is_always_wanted();
         assert_eq!(health.questions(at(61_000)), BOTH);
     }

@@ -24,7 +24,7 @@ use crate::upstream::watch::{Heard, WatchLink};
 
 /// The longest time between two probes of a master; a shorter `health.check_interval` lowers it.
 const PROBE_EVERY_MAX: Duration = Duration::from_secs(3);
-/// The shortest, however often health is requested.
+/// The shortest time between two probes, however often health is requested.
 const PROBE_EVERY_MIN: Duration = Duration::from_millis(100);
 /// The longest pause before a reconnect.
 const RECONNECT_MAX: Duration = Duration::from_secs(1);

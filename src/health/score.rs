@@ -1,21 +1,21 @@
-//! From what was seen to a score with its reasons. Pure.
+//! Computes the health score and its reasons from the measurements. No I/O.
 
 use super::{Details, FAILURES_COUNT_MS, HealthLimits, PoolUse, SeenUpstream};
 use crate::domain::Moment;
 
-/// In a word.
+/// The overall health status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
-    /// Nothing, or little, to complain of.
+    /// There are no problems, or only minor ones.
     Ok,
-    /// It works, and somebody should look.
+    /// Locks work, but the upstream needs attention.
     Degraded,
-    /// Nobody is granted a lock.
+    /// No lock can be granted.
     Down,
 }
 
 impl Status {
-    /// As answers name it.
+    /// The status as it appears in replies.
     pub fn name(self) -> &'static str {
         match self {
             Status::Ok => "ok",
@@ -25,33 +25,32 @@ impl Status {
     }
 }
 
-/// Something to complain of.
+/// One problem that lowers the health score.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthReason {
-    /// In a word, for machines.
+    /// A machine-readable identifier.
     pub code: &'static str,
-    /// How many points it takes.
+    /// The points subtracted from the score.
     pub costs: u8,
-    /// What is wrong, and where to look.
+    /// What is wrong and what to check.
     pub says: String,
 }
 
-/// What all of it comes to.
+/// The health of an upstream: status, score, reasons and measurements.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Report {
-    /// In a word.
     pub status: Status,
     /// From 0 to 100.
     pub score: u8,
-    /// The heaviest first.
+    /// Sorted by penalty, highest first.
     pub reasons: Vec<HealthReason>,
     /// The last round trip, in ms.
     pub round_trip_ms: Option<f64>,
-    /// What the upstream told of itself last, and how long ago, in ms.
+    /// The age in ms and the content of the latest `INFO` reply.
     pub details: Option<(u64, Details)>,
-    /// The most replicas that it ever had.
+    /// The highest number of replicas seen so far.
     pub replicas_most: u64,
-    /// Slow commands between the last two looks.
+    /// The number of slow commands between the last two checks.
     pub slow_commands: Option<u64>,
     /// The address and report of each master of a cluster or a quorum; empty for a single master.
     pub masters: Vec<(String, Report)>,
@@ -88,12 +87,12 @@ impl Report {
     }
 }
 
-/// The cost of a problem that stops all grants.
+/// The penalty for a problem that stops all grants.
 pub(super) const DOWN: u8 = 100;
-/// Below this somebody should look.
+/// A lower score makes the status `degraded`.
 const FINE: u8 = 80;
 
-/// The score of what was seen; `misfit` is why the upstream is of no use to locks, if it is of none.
+/// Scores the measurements. `incompatibility` is the reason why the upstream cannot be used for locks, if there is one.
 pub fn judge(seen: &SeenUpstream, misfit: Option<&str>, pool: PoolUse, limits: &HealthLimits, now: Moment) -> Report {
     let mut reasons = Vec::new();
     let mut because = |code, costs, says: String| reasons.push(HealthReason { code, costs, says });
@@ -135,7 +134,8 @@ pub(super) fn of_pool(PoolUse { used, most }: PoolUse) -> Option<HealthReason> {
     })
 }
 
-/// The middle one of the last three round trips: one hiccup is none. A question that waits for its answer counts as long as it has waited.
+/// The penalty and message for slow replies. Uses the median of the last three round trips, so one outlier is ignored. An unanswered probe
+/// counts with the time that it has waited so far.
 fn of_round_trips(seen: &SeenUpstream, limits: &HealthLimits, now: Moment) -> Option<(u8, String)> {
     let waits_us = seen.asked_at.map(|at| now.since_us(at));
     let limit_us = limits.timeout_threshold_ms.saturating_mul(1000);

@@ -15,21 +15,21 @@ const WAIT_MAX: Duration = Duration::from_millis(800);
 /// Why a reachable master's vote does not count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VoteProblem {
-    /// The restart guard excludes it.
+    /// The restart guard excludes the master.
     Guarded {
-        /// For how much longer.
+        /// The remaining time of the guard.
         left_ms: u64,
-        /// It has never counted, so the quorum may be new.
+        /// The master's vote has never counted, so the quorum may be new.
         is_new: bool,
     },
-    /// It refuses lock scripts with this error.
+    /// The master refuses lock scripts with this error.
     Refusing(String),
 }
 
 /// The masters with a problem, by address.
 pub type VoteProblems = Vec<(String, VoteProblem)>;
 
-/// Shared by the task that checks and by all who report.
+/// Shared between the task that runs the check and the tasks that report health.
 #[derive(Debug, Default)]
 pub struct VoteChecks {
     latest: Mutex<Option<(Moment, VoteProblems)>>,

@@ -1,4 +1,4 @@
-//! What a webhook is told of an alert: a POST of one JSON object. Pure; `coordinator/post.rs` sends it.
+//! Builds the webhook request for a health alert: a POST of one JSON object. No I/O; the lock service sends it.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::{Alert, HealthReason, Report};
 pub use crate::url::webhook::Webhook;
 
 impl Webhook {
-    /// What is sent to tell it `body`.
+    /// The HTTP request that posts `body` to this webhook.
     pub fn request(&self, body: &str) -> Vec<u8> {
         let Webhook { place, path, .. } = self;
         let authorization = self.authorization.as_ref().map(|value| format!("authorization: {}\r\n", value.0));
@@ -21,7 +21,7 @@ impl Webhook {
     }
 }
 
-/// An alert as the webhook is told.
+/// The JSON payload for an alert.
 pub fn told(alert: &Alert, node: &str, at_ms: u64) -> Value {
     let Report { status, score, reasons, .. } = &alert.report;
     let says = reasons.first().map_or("Health has recovered", |reason| &reason.says);
@@ -32,7 +32,7 @@ pub fn told(alert: &Alert, node: &str, at_ms: u64) -> Value {
         "at_ms": at_ms,
         "health_score": score,
         "reasons": reasons.iter().map(reason).collect::<Vec<_>>(),
-        // What chats show of a message.
+        // Chat services display this field as the message.
         "text": format!("Lockgate {node}: {} ({score} of 100). {says}", status.name()),
     })
 }

@@ -1,4 +1,4 @@
-//! A call's own try: it is sent, and its reply grants, queues or ends the call.
+//! Sends a call's attempt (its acquire script) and handles the reply, which grants, queues or ends the call.
 
 use std::sync::Arc;
 
@@ -7,12 +7,13 @@ use super::line::Line;
 use super::rank::Place;
 use super::state::{Call, InQueue, Stage, WaitState, pause_ms};
 use crate::domain::{CallId, Moment};
+use crate::testing::injected_bug;
 
-/// Most tries of a call without a wait while replies are lost. Each can take the whole reply timeout.
+/// Maximum attempts of a non-waiting call whose replies are lost. Each attempt can take the whole reply timeout.
 pub(super) const LOST_TRIES_MAX: u32 = 2;
 
 impl Line {
-    /// A new call replaces the actor's older ones only after its try has returned, because its client may lack access to the key.
+    /// A new call replaces the actor's older ones only after its attempt has returned, because its client may lack access to the key.
     pub(super) fn on_ask(&mut self, asked: AskedFor, now: Moment, out: &mut Vec<Action>) {
         let id = asked.call;
         self.calls.insert(asked, now);
@@ -34,7 +35,7 @@ impl Line {
         }
         let call = &self.calls[id];
         let actor = call.asked.actor.clone();
-        // Without a place to inherit, the upstream stamps the arrival.
+        // If there is no position to inherit, the script takes the arrival time from the upstream's clock.
         let place = self.queued_place(&actor).or_else(|| self.kept.get(&actor, now)).or(call.asked.place);
         let standing = Standing {
             first_call: place.map_or(id, |place| place.first_call),
@@ -61,12 +62,12 @@ impl Line {
                 }
                 self.try_granted(id, grant, true, now, out);
             }
-            // This call's client has left, and it repeated a grant to the owner's older call, which is still waiting for the reply
-            // that reports it. The new value belongs to that call.
+            // This call's client has disconnected, and the call repeated a grant to the owner's older call, which is still waiting for the
+            // reply that reports it. The new value belongs to that older call.
             Tried::Repeated { grant, ours: Some(ours), .. }
                 if !self.calls[id].is_pending() && ours.call != id && self.is_blocked(ours.call) =>
             {
-                // The value names this call, and must count as reported from now on.
+                // The value names this call, so mark the call as granted for the value to count as reported.
                 self.calls[id].stage = Stage::Granted(grant.fence);
                 self.grant_to_waiter(ours.call, grant, !ours.is_repeat, now, out);
             }
@@ -83,7 +84,7 @@ impl Line {
                 self.try_refused(id, arrival_us, frees_before, now, out);
             }
             Tried::Refused { seen, registered, arrival_us } => {
-                // A refused try registers only its own call. Another call's entry, and its rank, is reported by that call's script.
+                // A refused attempt registers only its own call. Another call's entry, and its rank, is reported by that call's script.
                 let is_other = |call: CallId| call != id && self.calls.get(call).is_some();
                 if let Some(registered) = registered.filter(|registered| !registered.is_some_and(is_other)) {
                     self.note_registered(registered, &sent);
@@ -99,7 +100,7 @@ impl Line {
             Tried::Failed { line, .. } => self.reject(id, Answer::Failed(line), now, out),
             Tried::NotReached(why) => self.try_failed(id, false, why, now, out),
             Tried::Lost(why) => {
-                // The call may have timed out since; what matters is how the try was sent.
+                // The call may have timed out since, so use the flag from when the attempt was sent.
                 if would_register {
                     self.registration.invalidate();
                 }
@@ -112,7 +113,7 @@ impl Line {
         self.calls.remove_if_finished(id);
     }
 
-    /// The try found the key free, or held by the same owner.
+    /// Handles an attempt that found the key free, or held by the same owner.
     fn try_granted(&mut self, id: CallId, grant: Grant, is_new: bool, now: Moment, out: &mut Vec<Action>) {
         self.calls[id].unreported.discharge();
         let call = &self.calls[id];
@@ -123,12 +124,12 @@ impl Line {
             out.push(Action::Answer { call: id, answer: Answer::Granted { grant, is_new } });
             return;
         }
-        // A look at the key may have answered a queued call while its try was in flight.
+        // A check of the key may have answered a queued call while its attempt was in flight.
         let is_reported = matches!(call.stage, Stage::Granted(fence) if fence == grant.fence);
         if !is_new || is_reported || call.is_set_nx() {
             return;
         }
-        // No client knows of this grant. It goes to the owner's newer call if there is one, else to the next waiter.
+        // No client knows of this grant. It goes to the owner's newer call if there is one, otherwise to the next waiter.
         match self.calls.find(&call.asked.actor, Call::is_asking) {
             Some(newer) => self.calls[newer].unreported.inherit(grant),
             None => self.jobs.give_back(grant.value, call.cleanup_ms(&self.rules), now),
@@ -136,7 +137,7 @@ impl Line {
     }
 
     fn try_refused(&mut self, id: CallId, arrival_us: u64, frees_before: u64, now: Moment, out: &mut Vec<Action>) {
-        // The call is gone if it was queued and the same reply showed its grant.
+        // The call has been removed if it was queued and the same reply showed its grant.
         let Some(call) = self.calls.get_mut(id) else { return };
         call.unreported.refute();
         let was_released = call.arrival.refused(arrival_us);
@@ -149,8 +150,9 @@ impl Line {
                     self.kept.keep(actor, place, &self.rules, now);
                 }
             }
+            Stage::Granted(_) if injected_bug("requeue-granted-call") => self.join_queue(id, own_place, frees_before, now, out),
             Stage::Gone { .. } | Stage::Granted(_) => {}
-            // The hold that it tried to repeat has ended. It keeps its place.
+            // The hold that the call tried to repeat has ended. The call keeps its position.
             Stage::Waiting(_) => self.end_wait_if_over(id, now, out),
             Stage::Asking { .. } if was_released => self.reject(id, Answer::NotGranted, now, out),
             Stage::Asking { owner_was_granted, .. } if *owner_was_granted => {
@@ -171,7 +173,7 @@ impl Line {
         if !self.calls[id].may_queue() {
             self.reject(id, Answer::NotGranted, now, out);
             if let Some(place) = inherited {
-                // Asking without a wait does not cost the owner its place.
+                // A call without a wait does not cost the owner its position.
                 self.kept.keep(actor, place, &self.rules, now);
             }
         } else if waiting >= queue_max.and_then(|most| usize::try_from(most).ok()).unwrap_or(self.rules.waiting_max) {
@@ -191,7 +193,7 @@ impl Line {
         }
     }
 
-    /// Answers the actor's older calls with nil and returns their place.
+    /// Answers the actor's older calls with nil and returns their queue position.
     fn supersede_older(&mut self, id: CallId, now: Moment, out: &mut Vec<Action>) -> Option<Place> {
         let actor = &self.calls[id].asked.actor;
         let place = self.queued_place(actor);
@@ -201,7 +203,8 @@ impl Line {
         place
     }
 
-    /// The try got no verdict. A call that may wait retries until its deadline; another only to learn the outcome of a lost try.
+    /// Handles an attempt that was neither granted nor refused. A call that may wait retries until its deadline. Any other call retries
+    /// only to learn the outcome of a lost attempt.
     fn try_failed(&mut self, id: CallId, was_lost: bool, why: Arc<str>, now: Moment, out: &mut Vec<Action>) {
         let call = &mut self.calls[id];
         if was_lost {
@@ -210,7 +213,7 @@ impl Line {
         match call.stage {
             Stage::Granted(_) | Stage::Gone { .. } => self.clean_up_after(id, now),
             Stage::Waiting(_) => {
-                // It stays queued. A look shows whether it has repeated its owner's hold.
+                // The call stays queued. A check will show whether it has repeated its owner's hold.
                 self.pacing.request_look();
                 self.end_wait_if_over(id, now, out);
             }

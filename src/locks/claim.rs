@@ -7,9 +7,10 @@ use super::event::{Action, Answer, Grant};
 use super::line::Line;
 use super::state::{InQueue, Stage, WaitState};
 use crate::domain::{CallId, Moment};
+use crate::testing::injected_bug;
 
 impl Line {
-    /// The key holds a claim for a call of this node.
+    /// Handles a claim for a call of this node that was found in the key.
     pub(super) fn note_claim(&mut self, id: CallId, value: Arc<[u8]>, now: Moment) {
         if self.jobs.claim_in_flight().is_some_and(|claim| claim.value == value) {
             return;
@@ -19,7 +20,7 @@ impl Line {
         match &mut call.stage {
             Stage::Waiting(InQueue { state: WaitState::Ticket { reserved, .. }, .. }) => *reserved = Some(value),
             Stage::Waiting(_) => self.jobs.confirm(id, value),
-            // Its try has registered it, and the refusal is still in flight.
+            // The call's attempt has registered it, and the refusal is still in flight.
             Stage::Asking { .. } => self.key.outdate_refusals(),
             Stage::Granted(_) | Stage::Gone { .. } => self.jobs.give_back(value, call.claim_ms(&self.rules), now),
         }
@@ -28,8 +29,11 @@ impl Line {
     pub(super) fn claim_confirmed(&mut self, id: CallId, grant: Grant, now: Moment, out: &mut Vec<Action>) {
         let call = &self.calls[id];
         if matches!(call.stage, Stage::Gone { .. }) && call.is_set_nx() {
-            // Other clients may write the same value, so removing it could free their lock. It stays until it expires, as it does on
+            // Other clients may write the same value, so removing it could free their lock. The key stays until it expires, as it does on
             // Redis when a client dies after its SET NX.
+            if injected_bug("undo-set-nx-by-value") {
+                return self.jobs.give_back(grant.value, 1000, now);
+            }
             self.key.granted(call.asked.form.lease_ms(), now);
         } else {
             self.grant_to_waiter(id, grant, true, now, out);
@@ -48,10 +52,13 @@ impl Line {
                 (false, false) => return self.doubt(id, now),
             }
         }
+        if injected_bug("drop-reply-after-confirmation") {
+            return self.end_wait_if_over(id, now, &mut Vec::new());
+        }
         self.end_wait_if_over(id, now, out);
     }
 
-    /// Decides the `SET NX` calls whose confirmation was lost, given the key's value.
+    /// Resolves the `SET NX` calls whose confirmation reply was lost, given the key's current value.
     pub(super) fn settle_unconfirmed(&mut self, value: Option<&[u8]>, now: Moment, out: &mut Vec<Action>) {
         for id in self.lost.take_unconfirmed() {
             if value == Some(self.calls[id].asked.form.shown_owner()) {
@@ -64,7 +71,7 @@ impl Line {
         }
     }
 
-    /// The call has a confirmation whose outcome is not known yet.
+    /// Whether the call has a confirmation whose outcome is not known yet.
     pub(super) fn awaits_confirmation(&self, id: CallId) -> bool {
         self.jobs.confirms(id) || self.lost.is_unconfirmed(id)
     }

@@ -1,4 +1,4 @@
-//! The wait-for graph and the search for cycles, told by who waits for what.
+//! Tests of the wait-for graph and the cycle search.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
@@ -9,7 +9,7 @@ use super::wait::{HeldBy, Hold, Told, Wait, WaitId};
 use super::wait_graph::WaitGraph;
 use crate::domain::{CallId, Fence, Level, LockKey, OwnerId};
 
-/// A node, its waits, and which connections took what by `SET NX`.
+/// A node with its wait-for graph and, for each key, the connection that took it.
 #[derive(Default)]
 struct Node {
     name: &'static str,
@@ -50,14 +50,14 @@ impl Node {
         CallId(self.last)
     }
 
-    /// `who` waits on a connection of his own for a lock that `holder` has.
+    /// Makes `waiter` wait on a new connection for a lock that `holder` holds.
     fn waits(&mut self, who: &str, key_name: &str, holder: &str) -> CallId {
         let call = self.wait(self.last + 1000, who, false, key_name);
         self.graph.held(&key(key_name), Some(owned(holder)), None);
         call
     }
 
-    /// `connection` waits by a `SET NX` or as an owner for what `by` holds.
+    /// Makes `connection` wait, with a `SET NX` or as an owner, for a lock with the given holder.
     fn waits_on(&mut self, connection: u64, who: &str, is_plain: bool, key_name: &str, by: HeldBy) -> CallId {
         let call = self.wait(connection, who, is_plain, key_name);
         let took = self.took.get(&key(key_name)).copied().filter(|_| matches!(by, HeldBy::Plain { .. }));
@@ -70,7 +70,7 @@ impl Node {
     }
 }
 
-/// What a search over these nodes finds.
+/// Runs a cross-node cycle search from `start` over these nodes.
 fn survey(nodes: &[&Node], start: &Told) -> Option<Cycle> {
     let mut survey = Survey::default();
     let (mut asked, mut todo): (HashSet<Hold>, HashSet<Hold>) = (HashSet::new(), start.hold().into_iter().collect());
@@ -117,7 +117,7 @@ fn two_that_wait_for_each_other_are_a_cycle_and_a_chain_is_none() {
     let cycle = n.survey(b).expect("a cycle");
     assert_eq!(line(&cycle, "n", b), "b -> k2 -> a -> k1 -> b");
     assert_eq!(line(&cycle, "n", a), "a -> k1 -> b -> k2 -> a");
-    assert_eq!(cycle, n.survey(a).expect("a cycle"), "the same from wherever it is looked for");
+    assert_eq!(cycle, n.survey(a).expect("a cycle"), "the cycle does not depend on the start of the search");
     n.graph.ends(a);
     assert_eq!((n.graph.cycle(b), n.survey(b)), (None, None));
     n.graph.ends(b);
@@ -130,7 +130,7 @@ fn a_lock_that_changes_hands_ends_a_cycle_and_may_close_another() {
     let mut n = node("n", 0);
     let (a, b) = (n.waits("a", "k1", "b"), n.waits("b", "k2", "a"));
     assert!(n.graph.held(&key("k2"), Some(owned("z")), None));
-    assert!(!n.graph.held(&key("k2"), Some(owned("z")), None), "that is no news");
+    assert!(!n.graph.held(&key("k2"), Some(owned("z")), None), "the holder is unchanged");
     assert_eq!((n.graph.cycle(a), n.graph.cycle(b)), (None, None));
     assert!(n.graph.held(&key("k2"), None, None));
     assert_eq!(n.graph.cycle(a), None);
@@ -145,7 +145,7 @@ fn an_owner_is_one_actor_and_does_not_wait_for_himself() {
     let again = n.waits("a", "k1", "a");
     let other = n.waits("a", "k2", "b");
     assert_eq!((n.graph.cycle(again), n.survey(again)), (None, None));
-    // One of his threads waits for b, and b waits for what another thread of his has.
+    // One thread of a waits for b, and b waits for a lock that another thread of a holds.
     let b = n.waits("b", "k3", "a");
     assert_eq!(n.graph.cycle(b), Some(vec![b, other]));
     assert_eq!(n.graph.cycle(again), None);
@@ -154,7 +154,7 @@ fn an_owner_is_one_actor_and_does_not_wait_for_himself() {
 #[test]
 fn who_ranks_before_a_waiter_is_no_holder() {
     let mut n = node("n", 0);
-    // c waits before a in the line of k, and for what a holds; h can still let go.
+    // c is ahead of a in the queue of k, and also waits for a lock that a holds. h can still release k.
     let (c, a) = (n.waits("c", "k", "h"), n.waits("a", "k", "h"));
     let c2 = n.waits("c", "k2", "a");
     assert_eq!([c, a, c2].map(|call| n.graph.cycle(call)), [None, None, None]);
@@ -176,7 +176,7 @@ fn a_release_behind_a_blocked_call_waits_for_that_call() {
     assert_eq!(line(&cycle, "n", b), "b -> k -> a -> connection 7 of n -> b");
     n.graph.stands_behind(7, vec![]);
     assert_eq!((n.graph.cycle(b), n.survey(b)), (None, None));
-    // The other way round: the release is there before it is known who holds the lock.
+    // The reverse order: the release is recorded before the lock's holder is known.
     n.graph.stands_behind(8, vec![(key("m"), owner("a"))]);
     let b = n.waits_on(8, "b", false, "m", owned("a"));
     assert_eq!(n.graph.cycle(b), Some(vec![b]));
@@ -189,7 +189,7 @@ fn the_youngest_is_told_by_what_an_owner_holds_himself_and_else_by_his_wait() {
         let c = n.waits_on(8, "c", false, "k", owned("a"));
         let by_c = HeldBy::Owner { owner: owner("c"), fence: Fence(9), since_ms: c_holds_since_ms };
         let b = n.waits_on(7, "b", false, "m", by_c);
-        // What a has held since 1 is none of b's, who only keeps the release from being read.
+        // The age of a's hold does not count for b, whose call only blocks a's release from being read.
         n.graph.stands_behind(7, vec![(key("k"), owner("a"))]);
         let cycle = n.survey(c).expect("a cycle");
         assert_eq!(line(&cycle, "n", c), "c -> k -> a -> connection 7 of n -> b -> m -> c");
@@ -209,7 +209,7 @@ fn a_connection_holds_what_it_took_by_set_nx() {
     let cycle = n.survey(one).expect("a cycle");
     let expected = "w1 -> k2 -> v2 -> connection 2 of n -> w2 -> k1 -> v1 -> connection 1 of n -> w1";
     assert_eq!(line(&cycle, "n", one), expected);
-    // And with LOCK.* mixed in: the connection that took k1 waits as an owner for what a holds.
+    // Mixed with LOCK.*: the connection that took k1 waits as an owner for a lock that a holds.
     let mut n = node("n", 0);
     n.took = HashMap::from([(key("k1"), 1)]);
     let a = n.waits_on(9, "a", false, "k1", HeldBy::plain(b"v1"));
@@ -229,7 +229,7 @@ fn an_owner_whose_connection_is_blocked_by_a_set_nx_waits_for_it() {
     assert_eq!(n.graph.cycle(plain), Some(vec![plain, b]));
     let cycle = n.survey(plain).expect("a cycle");
     assert_eq!(line(&cycle, "n", plain), "w -> k2 -> b -> k1 -> a -> connection 1 of n -> w");
-    // By another owner's call on a connection that both use he may still release over another one.
+    // If another owner's call blocks the shared connection, a can still release on a different connection.
     n.graph.ends(plain);
     let other = n.waits_on(1, "c", false, "k2", owned("b"));
     assert_eq!((n.graph.cycle(other), n.survey(other)), (None, None));
@@ -263,7 +263,7 @@ fn two_connections_that_wrote_the_same_value_are_not_told_apart() {
     x.waits_on(1, "b", false, "k3", owned("a"));
     let told = x.graph.told(a).expect("it waits");
     assert!(survey(&[&x, &y], &told).is_some());
-    // Whichever of them it is, the other one is free.
+    // Either connection could be the holder, so neither of them counts.
     y.took = HashMap::from([(key("k1"), 5)]);
     assert!(survey(&[&x, &y], &told).is_none());
 }
@@ -287,7 +287,7 @@ fn random_waits_with_ordered_keys_never_make_a_cycle_and_random_ones_agree_with_
         let mut edges: Vec<(usize, usize)> = Vec::new();
         let mut calls: Vec<Option<CallId>> = Vec::new();
         for who in 0..12 {
-            // Each waits for one of those before him at most, or, where nothing is ordered, for anybody.
+            // In ordered rounds an owner waits only for a lower-numbered one; otherwise for any other owner.
             let whom = random.usize(0..12);
             let is_wanted = whom != who && (!is_ordered || whom < who);
             calls.push(is_wanted.then(|| {
@@ -334,7 +334,7 @@ fn a_chain_of_a_hundred_is_searched_in_less_than_ten_microseconds() {
         best_ns = best_ns.min(begun.elapsed().as_nanos());
     }
     println!("a chain of 100 waits: {best_ns} ns for a search");
-    // Unoptimized code is given more; `bench/deadlock` measures what is shipped.
+    // Debug builds get a higher limit; `bench/deadlock` measures the release build.
     let limit_ns = if cfg!(debug_assertions) { 100_000 } else { 10_000 };
     assert!(best_ns < limit_ns, "{best_ns} ns");
     let last = n.waits("owner-100", "orders:0", "owner-0");

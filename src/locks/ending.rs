@@ -6,9 +6,10 @@ use super::event::{Action, Actor, Answer};
 use super::line::Line;
 use super::state::{Call, KeptPlaces, Stage, WaitState};
 use crate::domain::{CallId, Moment, OwnerId};
+use crate::testing::injected_bug;
 
 impl Line {
-    /// A script in flight for the call decides its answer. So a wait shorter than a round trip acts like no wait.
+    /// If a script is in flight for the call, its reply decides the result. A wait shorter than a round trip therefore acts like no wait.
     pub(super) fn on_timeout(&mut self, id: CallId, now: Moment, out: &mut Vec<Action>) {
         let awaits_confirmation = self.awaits_confirmation(id);
         let Some(call) = self.calls.get_mut(id) else { return };
@@ -55,7 +56,8 @@ impl Line {
         self.end(id, Stage::Gone { keeps_place: true }, now);
     }
 
-    /// Ends a deadlock victim, unless it is about to get the lock. For a `SET NX` that is an early end of its wait: a ticket blocks nobody.
+    /// Aborts a deadlock victim, unless it is about to get the lock. A `SET NX` only ends its wait early, because a ticket blocks no
+    /// client.
     pub(super) fn on_abort(&mut self, id: CallId, line: Arc<str>, now: Moment, out: &mut Vec<Action>) {
         if !self.is_waiting(id) {
             return;
@@ -94,7 +96,7 @@ impl Line {
         waiting.sort_unstable();
         for id in waiting {
             let call = &self.calls[id];
-            // The write of a SET NX cannot be undone, so its script in flight decides.
+            // The write of a SET NX cannot be undone, so the script in flight decides the result.
             if call.is_set_nx() && !call.has_ticket() && (call.is_trying() || self.awaits_confirmation(id)) {
                 self.calls[id].asked.ticket_ms = 0;
                 self.on_timeout(id, now, out);
@@ -116,7 +118,7 @@ impl Line {
     pub(super) fn reject(&mut self, id: CallId, answer: Answer, now: Moment, out: &mut Vec<Action>) {
         let Some(call) = self.calls.get(id).filter(|call| call.is_pending()) else { return };
         // A poller was answered when it got its ticket.
-        if !call.has_ticket() {
+        if !call.has_ticket() || injected_bug("answer-poller-twice") {
             out.push(Action::Answer { call: id, answer });
         }
         self.end(id, Stage::Gone { keeps_place: false }, now);
@@ -137,7 +139,7 @@ impl Line {
         self.calls.remove_if_finished(id);
     }
 
-    /// Gives back a grant that the call inherited, and schedules a look if one of its replies was lost.
+    /// Undoes a grant that the call inherited, and schedules a check if one of its replies was lost.
     pub(super) fn clean_up_after(&mut self, id: CallId, now: Moment) {
         let call = &mut self.calls[id];
         let (inherited, is_reply_lost) = call.unreported.discharge();

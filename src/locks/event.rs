@@ -1,17 +1,17 @@
-//! The events that a line receives and the actions that it returns.
+//! The events that a `WaitQueue` receives and the actions that it returns.
 
 use std::sync::Arc;
 
 use super::rank::{Place, Rank};
 use crate::domain::{CallId, Fence, Level, Moment, OwnerId, PlainLease};
 
-/// A granted lock. Lockgate renews or gives back a grant only by comparing the whole value.
-/// Repeats share the fence and the owner, so matching on those could free a lock that a client has just been granted.
+/// A granted lock. Renewing or undoing a grant always compares the full value.
+/// Repeated calls of an owner share the fence and the owner, so matching on those could free a lock that a client was just granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
     /// The fencing token; 0 for a `SET NX`, which has none.
     pub fence: Fence,
-    /// What the key holds.
+    /// The full value stored in the key.
     pub value: Arc<[u8]>,
 }
 
@@ -22,27 +22,24 @@ pub enum Actor {
     Owner(OwnerId),
     /// A `SET NX` call. Many clients write the same value, so each call is its own actor.
     Call(CallId),
-    /// A `SET NX` poller with a ticket, identified by its value on any connection.
+    /// A polling `SET NX` client with a ticket, identified by its value on any connection.
     Poller(Arc<[u8]>),
 }
 
 /// What a grant writes to the key.
 #[derive(Debug, Clone)]
 pub enum Form {
-    /// A lock of `LOCK.*`.
+    /// A `LOCK.*` lock.
     Lock {
-        /// Its owner.
         owner: OwnerId,
         /// The requested lease, in ms.
         lease_ms: u64,
         /// Metadata stored in the lock's value.
         meta: Arc<[u8]>,
     },
-    /// Exactly what a `SET NX` writes.
+    /// The unmodified value and expiry of a `SET NX`.
     Plain {
-        /// The value.
         value: Arc<[u8]>,
-        /// Its expiry.
         lease: PlainLease,
     },
 }
@@ -64,7 +61,7 @@ impl Form {
         }
     }
 
-    /// The lease in ms from the grant; `None` where it has none, or ends at a time of day.
+    /// The lease in ms, counted from the grant; `None` if there is no expiry or an absolute one.
     pub fn lease_ms(&self) -> Option<u64> {
         match self {
             Form::Lock { lease_ms, .. } => Some(*lease_ms),
@@ -74,31 +71,28 @@ impl Form {
     }
 }
 
-/// One `LOCK.ACQUIRE` or `SET NX`.
+/// One `LOCK.ACQUIRE` or `SET NX` request.
 #[derive(Debug, Clone)]
 pub struct AskedFor {
-    /// Its unique id.
     pub call: CallId,
-    /// Who asks.
     pub actor: Actor,
-    /// What it would write.
     pub form: Form,
-    /// Its priority.
+    /// The priority level.
     pub level: Level,
-    /// `false` without a wait: a refusal is the answer.
+    /// If `false`, a refused attempt is answered immediately instead of queued.
     pub may_wait: bool,
-    /// For how long a refused poller's place is kept, in ms; 0 for not at all.
+    /// How long a refused poller keeps its queue position, in ms; 0 disables tickets.
     pub ticket_ms: u64,
     /// The queue limit of this key, if a rule overrides the default.
     pub queue_max: Option<u64>,
-    /// The place it had elsewhere; `None` for a newcomer.
+    /// A queue position carried over from elsewhere; `None` for a new arrival.
     pub place: Option<Place>,
     /// The deadline, for listings only. The call's own timer enforces it.
     pub deadline: Option<Moment>,
 }
 
 impl AskedFor {
-    /// Its size in bytes, without the key.
+    /// The size of the owner, metadata or value in bytes. Excludes the key.
     pub fn bytes(&self) -> usize {
         match &self.form {
             Form::Lock { owner, meta, .. } => owner.as_bytes().len() + meta.len(),
@@ -108,7 +102,7 @@ impl AskedFor {
 }
 
 impl Actor {
-    /// How long its name is, in bytes.
+    /// The length of the actor's name in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             Actor::Owner(owner) => owner.as_bytes().len(),
@@ -118,113 +112,105 @@ impl Actor {
     }
 }
 
-/// A waiter whom a script may grant the lock to.
+/// A waiter that a script may grant the lock to.
 #[derive(Debug, Clone)]
 pub struct Offer {
-    /// Its call.
     pub call: CallId,
-    /// Its rank.
     pub rank: Rank,
-    /// Its level.
     pub level: Level,
-    /// What it asks for.
     pub form: Form,
-    /// The lease of an unconfirmed claim for it, in ms.
+    /// The lease of an unconfirmed claim for this waiter, in ms.
     pub claim_ms: u64,
 }
 
-/// Whom a script may grant to, and what was known when it was sent.
+/// Input to a script's grant step: the waiters that it may grant to, and what the node knew when it sent the script.
 #[derive(Debug, Clone, Default)]
 pub struct Turn {
     /// This node's best waiters, best first. The script registers the best one that it does not grant to.
     pub offers: Vec<Offer>,
-    /// When it was decided.
+    /// When the script was sent, by the node's clock.
     pub at: Moment,
-    /// Tries sent after this time may still be in flight, so the script keeps their registrations.
+    /// Attempts sent after this time may still be in flight, so the script keeps their registrations.
     pub knows_until: Moment,
-    /// See [`Sent::epoch`].
+    /// See [`SentScript::epoch`].
     pub epoch: u64,
     /// A call registered under this node's name but unknown here. An earlier run of the node left it, possibly with a
     /// different clock.
     pub left_over: Option<CallId>,
-    /// See [`Sent::line`].
+    /// See [`SentScript::queue_id`].
     pub line: u64,
 }
 
 impl Turn {
-    /// What comes back with the script's reply.
+    /// The context that must be passed back to the queue with the script's reply.
     pub fn sent(&self) -> Sent {
         Sent { offered: self.offers.iter().map(|offer| offer.call).collect(), epoch: self.epoch, line: self.line }
     }
 }
 
-/// What was sent along with a script.
+/// The context of a script in flight, passed back to the queue with its reply.
 #[derive(Debug, Clone, Default)]
 pub struct Sent {
-    /// The waiters it could have granted to.
+    /// The waiters that the script may grant to.
     pub offered: Vec<CallId>,
-    /// The registration epoch when it was sent. Detects replies that were reordered between links.
+    /// The registration epoch when the script was sent. Detects replies that were reordered between links.
     pub epoch: u64,
-    /// The number of the line that sent it; 0 for none. A line that failed is followed by another, which knows nothing of it.
+    /// The ID of the queue that sent the script; 0 for none. A queue that replaces a failed one does not know its predecessor's scripts.
     pub line: u64,
 }
 
-/// How a call ranks if it has to wait.
+/// The values from which the acquire script computes the caller's rank.
 #[derive(Debug, Clone, Copy)]
 pub struct Standing {
-    /// Its first call.
+    /// The actor's first call, which breaks ties.
     pub first_call: CallId,
-    /// Its arrival, Unix time of the upstream in µs; `None` means now.
+    /// The arrival time by the upstream's clock, Unix time in µs; `None` uses the time at which the script runs.
     pub arrival_us: Option<u64>,
-    /// By how much one level outweighs waiting, in µs; 0 for strict levels.
+    /// The waiting time that is worth one priority level, in µs; 0 for strict levels.
     pub promote_after_us: u64,
-    /// A refusal registers it if it is the node's best waiter.
+    /// Whether a refusal registers the call upstream if it is the node's best waiter.
     pub waits: bool,
-    /// The lease of an unconfirmed claim for it, in ms.
+    /// The lease of an unconfirmed claim for this call, in ms.
     pub claim_ms: u64,
 }
 
-/// A held lock as a script saw it.
+/// A held lock, as read by a script or the watch link.
 #[derive(Debug, Clone)]
 pub struct Seen {
-    /// The whole value.
+    /// The key's full value.
     pub value: Arc<[u8]>,
-    /// The rest of the lease in ms; `None` where it has no expiry.
+    /// The remaining lease in ms; `None` if the key has no expiry.
     pub left_ms: Option<u64>,
     /// The call of this node that the value names.
     pub ours: Option<Named>,
-    /// The owner that holds it by `LOCK.*`; `None` for a claim or a plain value.
+    /// The owner of a `LOCK.*` hold; `None` for a claim or a `SET NX` value.
     pub by: Option<OwnerId>,
 }
 
-/// A call of this node, as the value of a lock names it.
+/// A call of this node that is named in a lock's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Named {
-    /// The call.
     pub call: CallId,
-    /// The fence it holds the lock under.
     pub fence: Fence,
-    /// It only repeated: an older call of its owner was granted this fence.
+    /// The call repeated an existing hold: an older call of the same owner was granted this fence.
     pub is_repeat: bool,
-    /// It is a claim, which has no holder until it is confirmed.
+    /// The value is a claim, which has no holder until it is confirmed.
     pub is_claim: bool,
 }
 
-/// Whom a script gave the lock to.
+/// The waiter that a script gave the lock to.
 #[derive(Debug, Clone)]
 pub enum Handed {
-    /// A waiter of this node has it.
+    /// A waiter of this node was granted the lock.
     To {
-        /// Its call.
         call: CallId,
-        /// The grant.
         grant: Grant,
     },
-    /// The key holds a claim.
+    /// The script wrote a claim, which the waiter's node must confirm.
     Claimed {
-        /// The call of this node that is to confirm it; `None` where it is another node's.
+        /// The call of this node that must confirm the claim; `None` if the claim is for another node.
         call: Option<CallId>,
-        /// The whole value.
+        /// The claim's full value.
         value: Arc<[u8]>,
     },
 }
@@ -232,57 +218,53 @@ pub enum Handed {
 /// The call of this node that is registered upstream after a script.
 pub type Registered = Option<CallId>;
 
-/// The result of a call's own try.
+/// The result of a call's attempt, that is, of its acquire script.
 #[derive(Debug, Clone)]
 pub enum Tried {
-    /// The key was free and is the caller's.
+    /// The key was free and was granted to the caller.
     Granted {
-        /// The grant.
         grant: Grant,
-        /// Reported only if the key has waiters on some node.
+        /// The registered call. Reported only if the key has waiters on some node.
         registered: Option<Registered>,
     },
-    /// The owner already held it.
+    /// The owner already held the lock.
     Repeated {
-        /// Same fence, the caller's value.
+        /// The existing fence with the caller's value.
         grant: Grant,
-        /// The whole value until then.
+        /// The full value that the script replaced.
         before: Arc<[u8]>,
-        /// It was a claim, so no client had received its fence.
+        /// The replaced value was a claim, so no client had received its fence.
         was_claim: bool,
-        /// Which call of this node that named.
+        /// The call of this node that the replaced value named.
         ours: Option<Named>,
     },
-    /// The key was free and went to a waiter before the caller.
+    /// The key was free and went to a waiter that ranks ahead of the caller.
     HandedOver {
-        /// To whom.
         handed: Handed,
         /// The call registered afterwards.
         registered: Registered,
         /// The upstream's clock, Unix time in µs.
         arrival_us: u64,
     },
-    /// Another holds it.
+    /// Another owner holds the lock.
     Refused {
-        /// The holder.
         seen: Seen,
-        /// The call registered afterwards; `None` where the script did not look.
+        /// The call registered afterwards; `None` if the script did not read the registration.
         registered: Option<Registered>,
         /// The upstream's clock, Unix time in µs.
         arrival_us: u64,
     },
-    /// It is refused and nothing more is known: a `SET NX` that does not wait.
+    /// A `SET NX` that does not wait was refused. The script reports nothing else.
     NotSet,
-    /// The upstream answered with an error.
+    /// The upstream replied with an error.
     Failed {
-        /// The whole error line.
         line: Arc<str>,
         /// The error is temporary (LOADING, for example), so a call that may wait retries.
         passes: bool,
     },
-    /// The upstream is unreachable and the try was not sent.
+    /// The upstream is unreachable and the attempt was not sent.
     NotReached(Arc<str>),
-    /// The try went out, its reply is lost: it may have been granted.
+    /// The attempt was sent and its reply was lost, so the lock may have been granted.
     Lost(Arc<str>),
 }
 
@@ -291,30 +273,28 @@ pub enum Tried {
 pub enum Released {
     /// The key was free or is free now.
     Freed {
-        /// Who has it next.
+        /// The next holder, if the script handed the lock over.
         handed: Option<Handed>,
         /// The registered call; `None` if the key has no waiters on any node.
         registered: Option<Registered>,
     },
-    /// Nothing changed.
+    /// The script changed nothing.
     Kept,
-    /// The reply is lost: the key may be free, or the waiter's.
+    /// The reply was lost: the key may be free or handed over to a waiter.
     Lost,
 }
 
-/// The result of a hand-over.
+/// The result of the hand-over script.
 #[derive(Debug, Clone)]
 pub enum Handing {
     /// The key was free and went to a waiter.
     To {
-        /// Who.
         handed: Handed,
         /// The call registered afterwards.
         registered: Registered,
     },
-    /// The claim is a lock now.
+    /// The claim was converted into a hold.
     Confirmed {
-        /// What the waiter has.
         grant: Grant,
         /// The call registered afterwards.
         registered: Registered,
@@ -330,60 +310,53 @@ pub enum Handing {
         /// The call registered afterwards.
         registered: Registered,
     },
-    /// Another holds it.
+    /// The key is held.
     Held {
-        /// The holder.
         seen: Seen,
         /// The call registered afterwards.
         registered: Registered,
     },
-    /// The upstream answered with an error.
+    /// The upstream replied with an error.
     Failed {
-        /// The whole error line.
         line: Arc<str>,
         /// The key is not a lock, so waiting is pointless.
         is_final: bool,
     },
     /// The upstream is unreachable and the script was not sent.
     NotReached,
-    /// The reply is lost.
+    /// The reply was lost, so the script may have run.
     Lost,
 }
 
-/// What happened.
+/// An input to [`WaitQueue::step`](super::WaitQueue::step).
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// A call arrives.
+    /// A new call arrives.
     Asks(AskedFor),
-    /// A call retries after [`Action::TryLater`] or [`Action::GoOn`].
+    /// A call retries after [`Action::RetryLater`] or [`Action::ResumeAttempt`].
     TriesAgain(CallId),
-    /// A call's own try has returned.
+    /// The reply to a call's attempt has arrived.
     Tried {
-        /// The call.
         call: CallId,
-        /// What the script was sent with.
         sent: Sent,
-        /// The result.
         outcome: Tried,
     },
-    /// The client has gone, or no longer wants to wait.
+    /// The client has disconnected or stopped waiting.
     Leaves(CallId),
-    /// The call's deadline has passed, or it blocks later commands. A poller keeps its place with a ticket.
+    /// The call's deadline has passed, or the call blocks later commands. A poller keeps its position with a ticket.
     TimesOut(CallId),
     /// The call is the victim of a deadlock.
     Aborts {
-        /// The call.
         call: CallId,
-        /// The whole error line for its client. A `SET NX` gets nil instead.
+        /// The error reply for the client. A `SET NX` gets nil instead.
         line: Arc<str>,
     },
     /// A client cancels this owner's wait.
     Cancels(Arc<[u8]>),
     /// A waiter's level changes; its arrival time stays.
     Promotes {
-        /// The owner it shows.
+        /// The waiter's owner, as shown in listings.
         owner: Arc<[u8]>,
-        /// Its level from here on.
         level: Level,
     },
     /// A RELEASE is about to be sent.
@@ -391,27 +364,24 @@ pub enum Event {
         /// The releasing owner; `None` for a forced release.
         owner: Option<OwnerId>,
     },
-    /// A RELEASE has returned.
+    /// The reply to a RELEASE has arrived.
     Released {
-        /// The owner whose calls end with it. `None` if the release failed or named a stale fence.
+        /// The owner whose pending calls the release ends. `None` if the release failed or named a stale fence.
         ends_calls_of: Option<OwnerId>,
-        /// What the script was sent with.
         sent: Sent,
-        /// The result.
         outcome: Released,
     },
-    /// The owner released the key through another node, which ends its earlier calls.
+    /// The owner released the key through another node, which ends the owner's earlier calls.
     ReleasedElsewhere {
-        /// Who.
         owner: OwnerId,
-        /// When, Unix time of the upstream in µs. Later calls are not affected.
+        /// The time of the release by the upstream's clock, Unix time in µs. Later calls are not affected.
         at_us: u64,
     },
-    /// A grant is given back because no client received it, or because its connection has closed.
+    /// A grant must be undone, because no client received it or because its connection has closed.
     GivesBack {
-        /// The whole value.
+        /// The grant's full value.
         value: Arc<[u8]>,
-        /// Its lease in ms: after that it is gone by itself.
+        /// The grant's lease in ms. After that the key has expired and needs no undo.
         lease_ms: u64,
     },
     /// The holder set a new lease.
@@ -419,11 +389,9 @@ pub enum Event {
         /// The lease in ms from now.
         lease_ms: u64,
     },
-    /// A hand-over has returned.
+    /// The reply to a hand-over script has arrived.
     HandedOver {
-        /// What the script was sent with.
         sent: Sent,
-        /// The result.
         outcome: Handing,
     },
     /// The watch link has read the key and will report its next change.
@@ -433,20 +401,20 @@ pub enum Event {
         /// The call of this node that is registered upstream.
         registered: Registered,
     },
-    /// The watch link was already tracking the key before this line existed.
+    /// The watch link was already tracking the key before this queue existed.
     Watched,
     /// Change notifications have stopped.
     Unwatched,
     /// The key may have changed.
     Hint,
-    /// Time has passed.
+    /// The timer has fired.
     Tick,
     /// All waits end: the node is shutting down, or queues were disabled.
     ShutsDown,
 }
 
 impl Event {
-    /// The number of the line that sent the script whose reply this is; `None` for everything else.
+    /// For a script reply, the ID of the queue that sent the script; `None` for other events.
     pub fn sent_by(&self) -> Option<u64> {
         match self {
             Event::Tried { sent, .. } | Event::Released { sent, .. } | Event::HandedOver { sent, .. } => {
@@ -456,7 +424,7 @@ impl Event {
         }
     }
 
-    /// What a waiter of this node has been granted by it.
+    /// The grant that this event reports for a call of this node, if any.
     pub fn grant(&self) -> Option<&Grant> {
         match self {
             Event::Tried { outcome: Tried::Granted { grant, .. }, .. }
@@ -469,84 +437,71 @@ impl Event {
     }
 }
 
-/// How a call ends.
+/// The final result of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// It has the lock.
     Granted {
-        /// The fence and the value.
         grant: Grant,
-        /// `false` if the owner had received this fence before, so that the hold must outlive this call.
+        /// `false` if the owner had received this fence before, in which case the hold must outlive this call.
         is_new: bool,
     },
-    /// It has not.
     NotGranted,
     /// The queue is full.
     QueueFull {
-        /// How many wait.
         waiting: usize,
     },
     /// The upstream's error line.
     Failed(Arc<str>),
-    /// The upstream was not reached: nothing of the call has run.
+    /// The upstream was not reached, so no script of the call has run.
     Unreached(Arc<str>),
-    /// The upstream did not answer: what was sent may have run.
+    /// The upstream did not reply, so the call's script may have run.
     Unavailable(Arc<str>),
     /// The node is shutting down, or queues were disabled.
     ShuttingDown,
 }
 
-/// What a hand-over is for, besides looking at the key.
+/// What the hand-over script does before it gives a free key to the best waiter.
 #[derive(Debug, Clone)]
 pub enum Task {
-    /// Just look.
+    /// Only check the key.
     Look,
-    /// Take this whole value back.
+    /// Remove the key if it has exactly this value.
     TakeBack(Arc<[u8]>),
-    /// Make a claim the lock of its waiter.
+    /// Convert a claim into a hold of its waiter.
     Confirm {
-        /// The whole value of the claim.
+        /// The claim's full value.
         claim: Arc<[u8]>,
-        /// Its waiter.
         offer: Offer,
     },
 }
 
-/// What the coordinator must do.
+/// An effect that the caller of `WaitQueue::step` must carry out.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// The call's own try goes out, on its client's link.
+    /// Send the call's attempt on its client's link.
     Try {
-        /// The call.
         call: CallId,
-        /// How it would rank among the waiters.
         standing: Standing,
-        /// Whom a free key may go to instead.
+        /// The waiters that a free key may go to instead of the caller.
         turn: Turn,
     },
-    /// The call retries after a pause.
+    /// Retry the call after a pause.
     TryLater {
-        /// The call.
         call: CallId,
-        /// The pause in ms.
         after_ms: u64,
     },
-    /// The try of the owner's older call has returned: this one's may go out.
+    /// Retry the call immediately: its owner's older attempt has returned, or its owner got the lock through another call.
     GoOn(CallId),
-    /// The call ends.
+    /// Deliver the call's final result.
     Answer {
-        /// The call.
         call: CallId,
-        /// How.
         answer: Answer,
     },
-    /// The RELEASE goes out.
+    /// Send the RELEASE script.
     Release(Turn),
-    /// A hand-over goes out on Lockgate's own link. At most one a line.
+    /// Send the hand-over script under Lockgate's own identity. A queue has at most one in flight.
     HandOver {
-        /// What for.
         task: Task,
-        /// Whom a free key may go to.
         turn: Turn,
     },
 }

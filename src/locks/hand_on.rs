@@ -1,10 +1,11 @@
-//! Runs the line's own jobs, one at a time: confirm a claim, give back a grant, or look at the key. Each job also hands a free key to
-//! the best waiter and updates this node's registration.
+//! Runs the queue's own jobs, one at a time: confirm a claim, undo a grant, or check the key. Each job also hands a free key to the best
+//! waiter and updates this node's registration.
 
 use super::event::{Action, Answer, Handing, Seen, Sent, Task};
 use super::line::Line;
 use super::state::{Claim, LineJob};
 use crate::domain::Moment;
+use crate::testing::injected_bug;
 
 impl Line {
     pub(super) fn send_due_job(&mut self, now: Moment, out: &mut Vec<Action>) {
@@ -46,7 +47,7 @@ impl Line {
                 LineJob::Confirm(Claim { call, value }) => {
                     match self.calls.get_mut(call).and_then(|call| call.offer(&self.rules)) {
                         Some(offer) => return (job, Task::Confirm { claim: value, offer }),
-                        // Its waiter has left.
+                        // The claim's waiter has left the queue.
                         None => self.jobs.give_back(value, self.rules.claim_ms, now),
                     }
                 }
@@ -88,7 +89,9 @@ impl Line {
                 self.note_registered(registered, &sent);
                 self.job_succeeded(now);
                 if let Some(claim) = claim {
-                    self.reject(claim.call, Answer::NotGranted, now, out);
+                    if !injected_bug("expired-set-nx-keeps-waiting") {
+                        self.reject(claim.call, Answer::NotGranted, now, out);
+                    }
                     self.jobs.give_back(claim.value.clone(), self.rules.claim_ms, now);
                 }
             }
@@ -107,13 +110,13 @@ impl Line {
     }
 
     fn job_found_holder(&mut self, job: &LineJob, seen: &Seen, now: Moment, out: &mut Vec<Action>) {
-        // A newer call of the owner may have repeated the grant first. If its client leaves too, that call must give it back.
+        // A newer call of the owner may have repeated the grant first. If its client disconnects too, that call must undo the grant.
         if let LineJob::GiveBack(give_back) = job
             && let Some(newer) = seen.ours.and_then(|ours| self.calls.get_mut(ours.call))
         {
             newer.unreported.note_replaced(give_back.value.clone());
         }
-        // In this order: the value may name a call that is kept only until its doubt is settled.
+        // The order matters: the value may name a call that stays in the table only until it is verified.
         self.note_holder(seen, now, out);
         self.job_succeeded(now);
     }
@@ -135,9 +138,9 @@ impl Line {
                 }
                 self.registration.script_failed(!sent.offered.is_empty());
             }
-            // It may have run; the next look shows that.
+            // The confirmation may have run; the next check will show.
             (Handing::Lost, LineJob::Confirm(_)) => {}
-            // A give-back compares the whole value, so it is safe to repeat even if it has run.
+            // An undo compares the full value, so it is safe to repeat even if it has run.
             _ => self.jobs.retry(job),
         }
         self.pacing.job_failed(&self.rules, self.key.looked_at().0, now);

@@ -1,33 +1,34 @@
-//! The line for one lock: the only place that decides between grant, timeout, cancel and disconnect. It exists while there is a
-//! waiter, a kept place or a script in flight. A lock that is only held needs none.
+//! The wait queue of one lock: the only place that decides between grant, timeout, cancellation and disconnect. A queue exists while there
+//! is a waiter, a reserved position or a script in flight. A lock that is only held needs none.
 
 use super::event::{Action, Actor, Event};
 use super::ranking::Ranking;
 use super::state::{CallTable, KeptPlaces, KeyView, LineJobs, LookPacing, LostReplies, NodeRegistration};
 use crate::domain::Moment;
+use crate::testing::injected_bug;
 
-/// The settings for waiting.
+/// The settings of a wait queue.
 #[derive(Debug, Clone, Copy)]
 pub struct LineRules {
     /// The waiting time that is worth one priority level, in µs; 0 for strict levels.
     pub promote_after_us: u64,
-    /// Most waiters of one key.
+    /// Maximum number of waiters per key.
     pub waiting_max: usize,
-    /// How long the place of a disconnected client is kept, in ms.
+    /// How long the position of a disconnected client is reserved, in ms.
     pub place_kept_ms: u64,
-    /// The polling interval for a key without change notifications, in ms; 0 for never.
+    /// The polling interval for a key without change notifications, in ms; 0 disables polling.
     pub look_every_ms: u64,
     /// The pause before the first retry, in ms; it doubles each time.
     pub retry_base_ms: u64,
-    /// The longest such pause, in ms.
+    /// The longest pause before a retry, in ms.
     pub retry_max_ms: u64,
     /// The lease of an unconfirmed claim, in ms.
     pub claim_ms: u64,
-    /// How long the queue upstream outlives its last change, in ms.
+    /// How long the upstream queue key outlives its last change, in ms.
     pub queue_kept_ms: u64,
 }
 
-/// The line for one lock.
+/// The state machine for the calls on one lock key. It does no I/O; see [`WaitQueue::step`].
 #[derive(Debug)]
 pub struct Line {
     pub(super) rules: LineRules,
@@ -44,12 +45,11 @@ pub struct Line {
 }
 
 impl Line {
-    /// An empty line.
     pub fn new(rules: LineRules, now: Moment) -> Self {
         Line::numbered(rules, 0, now)
     }
 
-    /// An empty line whose `number` distinguishes it from earlier lines of the same key.
+    /// Creates an empty queue whose `id` distinguishes it from earlier queues of the same key.
     pub fn numbered(rules: LineRules, number: u64, now: Moment) -> Self {
         Line {
             rules,
@@ -65,15 +65,15 @@ impl Line {
         }
     }
 
-    /// See [`Line::numbered`].
+    /// See [`WaitQueue::with_id`].
     pub fn number(&self) -> u64 {
         self.number
     }
 
     /// Applies `event` and returns what the caller must do.
     ///
-    /// Hints, events of the watch link and [`Event::ShutsDown`] send no script, because their caller may have no link.
-    /// [`Line::wake_at`] then asks for an immediate tick, which sends it.
+    /// Change notifications, other watch link events and [`Event::Shutdown`] send no script, because their caller may have no link.
+    /// [`WaitQueue::wake_at`] then requests an immediate tick, which sends it.
     pub fn step(&mut self, event: Event, now: Moment) -> Vec<Action> {
         let mut out = Vec::new();
         let may_send = may_send_after(&event);
@@ -105,6 +105,7 @@ impl Line {
             Event::HandedOver { sent, outcome } => self.on_job_reply(sent, outcome, now, &mut out),
             Event::Observed { seen, registered } => self.on_observed(seen, registered, now, &mut out),
             Event::Watched => self.key.watch(),
+            Event::Unwatched if injected_bug("ignore-lost-watch-link") => {}
             Event::Unwatched => {
                 self.key.unwatch();
                 self.pacing.request_look();
@@ -128,12 +129,12 @@ impl Line {
         self.rules.waiting_max = waiting_max;
     }
 
-    /// The line has no calls, places or work, and can be dropped.
+    /// Whether the queue has no calls, reserved positions or work, and can be dropped.
     pub fn is_idle(&self) -> bool {
         self.calls.count() == 0 && self.kept.count() == 0 && !self.jobs.is_in_flight() && !self.has_writes()
     }
 
-    /// The line needs a timer, see [`Line::wake_at`].
+    /// Whether the queue needs a timer; see [`WaitQueue::wake_at`].
     pub fn needs_timer(&self) -> bool {
         !self.queue.is_empty() || self.kept.count() > 0 || self.lost.needs_check() || self.has_writes()
     }
@@ -145,7 +146,7 @@ impl Line {
         self.kept.next_expiry().into_iter().chain(job_at).chain(ticket_at).min()
     }
 
-    /// Something has to be given back, confirmed or registered, and the last job did not fail.
+    /// Whether an undo, confirmation or registration is pending and the last job did not fail.
     pub fn has_urgent_work(&self) -> bool {
         self.has_writes() && !self.pacing.is_failing()
     }
@@ -173,7 +174,7 @@ impl Line {
     }
 }
 
-/// Whether the event gives a new reason to look at the key. The line's own jobs cannot cause such an event.
+/// Whether the event gives a new reason to check the key. The queue's own jobs cannot cause such an event.
 fn is_progress(event: &Event) -> bool {
     match event {
         Event::HandedOver { .. } | Event::Hint | Event::Watched | Event::Unwatched | Event::Tick => false,

@@ -1,4 +1,4 @@
-//! Read-only queries on a line.
+//! Read-only queries on a wait queue.
 
 use std::sync::Arc;
 
@@ -10,17 +10,14 @@ use crate::domain::{CallId, Level, Moment, OwnerId};
 /// A waiter as listings show it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiter {
-    /// Its rank among the waiters of all nodes.
+    /// The rank among the waiters of all nodes.
     pub rank: Rank,
-    /// The owner it shows.
+    /// The owner, or the value of a `SET NX`.
     pub owner: Arc<[u8]>,
-    /// Its level.
     pub level: Level,
-    /// How long it has waited, in ms.
     pub waited_ms: u64,
-    /// The time to its deadline in ms, if it has one.
+    /// The time until the waiter's deadline in ms, if it has one.
     pub left_ms: Option<u64>,
-    /// Its metadata.
     pub meta: Arc<[u8]>,
 }
 
@@ -43,17 +40,16 @@ impl Line {
         waiters.collect()
     }
 
-    /// The number of waiters.
     pub fn waiting(&self) -> usize {
         self.queue.len()
     }
 
-    /// The number of calls and kept places, and their size in bytes without the key.
+    /// The number of calls and reserved positions, and their size in bytes without the key.
     pub fn kept(&self) -> (usize, usize) {
         (self.calls.count() + self.kept.count(), self.calls.bytes() + self.kept.bytes())
     }
 
-    /// The queued call that shows this owner; the best one if several `SET NX` write the same value.
+    /// The queued call with this owner or `SET NX` value; the best-ranked one if several `SET NX` calls write the same value.
     pub fn waiting_as(&self, owner: &[u8]) -> Option<CallId> {
         OwnerId::new(owner).and_then(|owner| self.calls.queued(&Actor::Owner(owner))).or_else(|| {
             let calls = self.calls.iter().filter(|call| call.is_set_nx() && call.asked.form.shown_owner() == owner);
@@ -69,13 +65,13 @@ impl Line {
         OwnerId::new(owner).is_some_and(may_wait) || self.waiting_as(owner).is_some_and(can_leave)
     }
 
-    /// Whether this owner has a call or a kept place.
+    /// Whether this owner has a call or a reserved position.
     pub fn knows(&self, owner: &OwnerId) -> bool {
         let actor = Actor::Owner(owner.clone());
         self.calls.knows(&actor) || self.kept.knows(&actor)
     }
 
-    /// The rank of the queued call that shows this owner.
+    /// The rank of the queued call with this owner or `SET NX` value.
     pub fn rank_of(&self, owner: &[u8]) -> Option<Rank> {
         self.calls[self.waiting_as(owner)?].rank(self.rules.promote_after_us)
     }
@@ -106,22 +102,22 @@ impl Line {
         self.gives_back(|other| other == value)
     }
 
-    /// The call is queued, unanswered, and not about to get the lock.
+    /// Whether the call is queued, unanswered, and not about to get the lock.
     pub fn is_waiting(&self, id: CallId) -> bool {
         self.is_blocked(id) && !self.awaits_confirmation(id)
     }
 
-    /// The call is queued and unanswered.
+    /// Whether the call is queued and unanswered.
     pub(super) fn is_blocked(&self, id: CallId) -> bool {
         self.calls.get(id).is_some_and(|call| call.in_queue().is_some() && !call.has_ticket())
     }
 
-    /// The watch link reports changes of the key, so the line does not poll.
+    /// Whether the watch link reports changes of the key, so that the queue need not poll.
     pub fn is_watched(&self) -> bool {
         self.key.is_watched()
     }
 
-    /// The value that the watch link saw last.
+    /// The last value that the watch link read.
     pub fn last_observed(&self) -> Option<&Arc<[u8]>> {
         self.key.last_observed()
     }

@@ -1,4 +1,4 @@
-//! Queues and deadlock detection as pure logic. The coordinator supplies the clock and does all I/O.
+//! Wait queues and deadlock detection as pure logic. The caller supplies the clock and does all I/O.
 
 mod asking;
 mod claim;

@@ -1,32 +1,31 @@
-//! A call that does not wait, at a key that concerns nobody else on this node: its own try decides, and no line has to be made for it. As
-//! soon as anybody else is concerned, it stands in a line as if it always had.
+//! The fast path for a non-waiting call on a key that has no other calls on this node. The call's attempt decides the result, and no
+//! `WaitQueue` is created. As soon as another call is involved, the state is converted into an equivalent queue.
 
 use super::event::{Answer, AskedFor, Event, Standing, Tried, Turn};
 use super::line::{Line, LineRules};
 use crate::domain::{CallId, Moment};
 
-/// Such a call, whose try is under way.
+/// A fast-path call whose attempt is in flight.
 #[derive(Debug)]
 pub struct Passing {
     asked: AskedFor,
     since: Moment,
-    /// The number of the line that it would stand in.
+    /// The ID that the queue gets if the call is converted into one.
     line: u64,
 }
 
 impl Passing {
-    /// `None` for a call that may have to stand in line.
+    /// Returns `None` for a call that may have to be queued.
     pub fn new(asked: &AskedFor, line: u64, now: Moment) -> Option<Passing> {
         let may_stay = asked.may_wait || asked.ticket_ms > 0 || asked.place.is_some();
         (!may_stay).then(|| Passing { asked: asked.clone(), since: now, line })
     }
 
-    /// Its number.
     pub fn call(&self) -> CallId {
         self.asked.call
     }
 
-    /// What its try is sent with.
+    /// The arguments for the call's acquire script.
     pub fn first_try(&self, rules: &LineRules) -> (Standing, Turn) {
         let standing = Standing {
             first_call: self.asked.call,
@@ -38,7 +37,7 @@ impl Passing {
         (standing, Turn { at: self.since, knows_until: self.since, line: self.line, ..Turn::default() })
     }
 
-    /// Somebody else is concerned: the line in which it stands, its try being under way.
+    /// Converts the call into a queue in which its attempt is in flight. Used when another call touches the key.
     pub fn into_line(self, rules: LineRules) -> Line {
         let mut line = Line::numbered(rules, self.line, self.since);
         line.step(Event::Asks(self.asked), self.since);
@@ -47,7 +46,7 @@ impl Passing {
 }
 
 impl Tried {
-    /// The answer to a passing call, where what came of its try concerns nobody else; otherwise its line has to hear of it.
+    /// The result of a fast-path call, if this outcome affects no other call. Otherwise returns the outcome, which a queue must handle.
     pub fn alone(self) -> Result<Answer, Tried> {
         match self {
             Tried::Granted { grant, registered: None } => Ok(Answer::Granted { grant, is_new: true }),
@@ -108,13 +107,13 @@ mod tests {
         for outcome in others {
             let mut line = Line::numbered(RULES, 4, NOW);
             let Some(Action::Try { standing, turn, .. }) = line.step(Event::Asks(asked()), NOW).pop() else {
-                panic!("it tries at once");
+                panic!("no attempt was sent");
             };
             let passing = Passing::new(&asked(), 4, NOW).expect("it does not wait");
             assert_eq!(format!("{:?}", passing.first_try(&RULES)), format!("{:?}", (standing, &turn)));
             let event = Event::Tried { call: CallId(3), sent: turn.sent(), outcome: outcome.clone() };
             let mut told = line.step(event, NOW.plus_ms(1));
-            let Some(Action::Answer { answer, .. }) = told.pop() else { panic!("it is answered") };
+            let Some(Action::Answer { answer, .. }) = told.pop() else { panic!("the call was not answered") };
             assert!(told.is_empty() && line.is_idle() && !line.needs_timer(), "nothing is left: {line:?}");
             assert_eq!(outcome.alone().ok(), Some(answer));
         }

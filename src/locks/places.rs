@@ -1,4 +1,4 @@
-//! Places in the queue: entering, leaving, promotion, pollers' tickets, and the waiters that scripts are offered.
+//! Queue positions: enqueueing, dequeueing, promotion, poll tickets, and the waiters that are offered to scripts.
 
 use std::sync::Arc;
 
@@ -7,15 +7,16 @@ use super::line::Line;
 use super::rank::Place;
 use super::state::Call;
 use crate::domain::{CallId, Level, Moment};
+use crate::testing::injected_bug;
 
-/// A `SET NX` value of this length identifies its client on any connection. Many clients may share a shorter one ("1", "locked").
+/// Minimum length at which a `SET NX` value identifies its client on any connection. Many clients may share a shorter one ("1", "locked").
 pub const NAME_MIN: usize = 16;
 
 /// An expiring ticket is extended by this much while its next poll is in flight, in ms.
 const POLL_MS: u64 = 100;
 
 impl Line {
-    /// The names and places of the waiters that another node could recognize.
+    /// The names and positions of the waiters that another node could recognize.
     pub fn places(&self) -> Vec<(Arc<[u8]>, Place)> {
         let place = |call: &Call| match &call.asked.form {
             Form::Lock { owner, .. } => Some((owner.as_bytes().into(), call.place()?)),
@@ -25,7 +26,7 @@ impl Line {
         self.calls.iter().filter_map(place).collect()
     }
 
-    /// The best waiter.
+    /// The best-ranked waiter.
     pub(super) fn best(&self) -> Option<CallId> {
         self.queue.nth(0).map(|(_, id)| id)
     }
@@ -50,7 +51,7 @@ impl Line {
         if let Some(rank) = self.calls[id].rank(self.rules.promote_after_us) {
             self.registration.queue_changed();
             let was_there = self.queue.remove(rank);
-            assert!(was_there, "a queued call has no place in the queue");
+            assert!(was_there, "a queued call is missing from the rank tree");
         }
     }
 
@@ -59,12 +60,14 @@ impl Line {
         self.dequeue(id);
         self.calls[id].asked.level = level;
         self.enqueue(id);
-        // The entry may name the right call with its old rank.
-        self.registration.invalidate();
+        // The upstream registration may name the right call with its old rank.
+        if !injected_bug("promotion-keeps-old-registration") {
+            self.registration.invalidate();
+        }
         self.calls[id].rank_epoch = self.registration.epoch();
     }
 
-    /// Refuses a queued poller and holds its place for the next poll.
+    /// Refuses a queued poller and reserves its position for the next poll.
     pub(super) fn issue_ticket(&mut self, id: CallId, now: Moment, out: &mut Vec<Action>) {
         self.calls.set_ticket(id, now.plus_ms(self.calls[id].asked.ticket_ms));
         out.push(Action::Answer { call: id, answer: Answer::NotGranted });

@@ -1,13 +1,14 @@
 //! The order of waiters.
 
 use crate::domain::{CallId, Level};
+use crate::testing::injected_bug;
 
-/// When a waiter arrived. Kept when it asks again, at any level.
+/// A waiter's position in arrival order. It is preserved when the waiter retries, at any priority level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
-    /// The upstream's clock when it refused its first try, Unix time in µs.
+    /// The upstream's clock when it refused the waiter's first attempt, Unix time in µs.
     pub arrival_us: u64,
-    /// Its first call, which breaks ties within a microsecond.
+    /// The waiter's first call, which breaks ties within a microsecond.
     pub first_call: CallId,
 }
 
@@ -21,22 +22,24 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// Strict levels where `promote_after_us` is 0. Otherwise a waiter beats one of the next level who came more than that much
-    /// later: everyone's arrival is moved forward by so much for each level.
+    /// Levels are strict if `promote_after_us` is 0. Otherwise each level counts as arriving `promote_after_us` earlier, so a waiter beats
+    /// one of the next higher level that arrived more than that much later.
     pub fn new(level: Level, place: Place, promote_after_us: u64) -> Self {
         let below_critical = Level::Critical.number() - level.number();
         let ahead = i64::from(level.number()).saturating_mul(clamped(promote_after_us));
         let tier = if promote_after_us == 0 { below_critical } else { 0 };
+        let (tier, ahead) = if injected_bug("levels-not-strict") { (0, ahead.max(i64::from(level.number()))) } else { (tier, ahead) };
+        let ahead = if injected_bug("invert-priority-bonus") { -ahead } else { ahead };
         let score = clamped(place.arrival_us).saturating_sub(ahead).max(0);
         Rank { tier, score, below_critical, first_call: place.first_call }
     }
 
-    /// 42 decimal digits that sort as ranks do, also between nodes: tier, score, levels below critical, first call.
+    /// Encodes the rank as 42 decimal digits that sort in rank order, also across nodes: tier, score, levels below critical, first call.
     pub fn text(&self) -> String {
         format!("{}{:020}{}{:020}", self.tier, self.score, self.below_critical, self.first_call.0)
     }
 
-    /// Reads [`Rank::text`]; `None` for anything else.
+    /// Parses the output of [`Rank::encode`]; `None` for any other input.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|digit| digit.is_ascii_digit()))?;
         (text.len() == RANK_DIGITS).then_some(())?;
@@ -50,18 +53,17 @@ impl Rank {
     }
 }
 
-/// What a script needs to rank an asker by the moment of its arrival.
+/// The parts of a rank that do not depend on the arrival time. The acquire script combines them with the upstream's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parts {
-    /// The tier.
     pub tier: u8,
-    /// By how much it is ahead of its arrival, in µs.
+    /// The priority bonus that is subtracted from the arrival time, in µs.
     pub ahead_us: u64,
-    /// What its rank ends with, before its first call of [`CALL_DIGITS`] digits.
+    /// The number of levels below critical. In the encoded rank it precedes the [`CALL_DIGITS`] digits of the first call.
     pub below_critical: u8,
 }
 
-/// Of an asker of this level.
+/// The rank parts for a call of this level.
 pub fn parts(level: Level, promote_after_us: u64) -> Parts {
     let below_critical = Level::Critical.number() - level.number();
     let tier = if promote_after_us == 0 { below_critical } else { 0 };
@@ -69,10 +71,10 @@ pub fn parts(level: Level, promote_after_us: u64) -> Parts {
     Parts { tier, ahead_us: ahead_us.unsigned_abs(), below_critical }
 }
 
-/// Digits of the first call in [`Rank::text`].
+/// The number of digits of the first call in [`Rank::encode`].
 pub const CALL_DIGITS: usize = 20;
 
-/// The length of [`Rank::text`].
+/// The length of the output of [`Rank::encode`].
 pub const RANK_DIGITS: usize = 42;
 
 fn clamped(us: u64) -> i64 {

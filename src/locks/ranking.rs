@@ -6,21 +6,21 @@ use std::cmp::Ordering;
 use super::rank::Rank;
 use crate::domain::CallId;
 
-/// No node.
+/// The index that stands for a missing node.
 const NIL: u32 = u32::MAX;
 
 #[derive(Debug)]
 struct RankNode {
     rank: Rank,
     call: CallId,
-    /// Random enough to keep the tree flat, and the same in every run.
+    /// The treap priority: pseudo-random to keep the tree balanced, and the same in every run.
     weight: u64,
     count: u32,
     left: u32,
     right: u32,
 }
 
-/// Waiters by rank.
+/// The waiting calls, ordered by rank.
 #[derive(Debug)]
 pub struct Ranking {
     nodes: Vec<RankNode>,
@@ -36,12 +36,10 @@ impl Default for Ranking {
 }
 
 impl Ranking {
-    /// How many wait.
     pub fn len(&self) -> usize {
         self.count(self.root) as usize
     }
 
-    /// There are no waiters.
     pub fn is_empty(&self) -> bool {
         self.root == NIL
     }
@@ -64,7 +62,7 @@ impl Ranking {
             self.unused.push(found);
         }
         if self.root == NIL {
-            // A long queue that has gone gives its memory back.
+            // Free the arena once the queue is empty, because it may have grown large.
             *self = Ranking::default();
         }
         was_there
@@ -100,7 +98,7 @@ impl Ranking {
         before
     }
 
-    /// Everyone, best first.
+    /// All waiters, best first.
     pub fn in_order(&self) -> Vec<CallId> {
         let mut calls = Vec::with_capacity(self.len());
         let (mut at, mut above) = (self.root, Vec::new());
@@ -147,7 +145,7 @@ impl Ranking {
         }
     }
 
-    /// Those before `rank` and the others; with `inclusive`, `rank` itself counts as before.
+    /// Splits a subtree into the nodes before `rank` and the rest. With `inclusive`, `rank` itself goes into the first part.
     fn split(&mut self, at: u32, rank: Rank, inclusive: bool) -> (u32, u32) {
         let Some(node) = self.node(at) else { return (NIL, NIL) };
         if node.rank < rank || (inclusive && node.rank == rank) {
@@ -231,6 +229,6 @@ mod tests {
         for number in 0..10_000 {
             assert!(ranking.remove(rank(number)));
         }
-        assert!(ranking.is_empty() && ranking.nodes.capacity() == 0, "an empty line holds no memory");
+        assert!(ranking.is_empty() && ranking.nodes.capacity() == 0, "an empty tree holds no memory");
     }
 }

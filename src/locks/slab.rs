@@ -1,6 +1,6 @@
 //! A slab: values addressed by index, with freed indexes reused.
 
-/// A list whose entries keep their places.
+/// A vector whose entries keep their index until they are removed.
 #[derive(Debug)]
 pub(super) struct Slab<T> {
     entries: Vec<Option<T>>,
@@ -38,17 +38,16 @@ impl<T> Slab<T> {
         Some(entry)
     }
 
-    /// The value at that index.
+    /// Panics if the index is vacant.
     pub fn get(&self, place: usize) -> &T {
-        self.entries[place].as_ref().expect("a number is used only while its entry is there")
+        self.entries[place].as_ref().expect("an index is used only while its entry exists")
     }
 
-    /// The value at that index.
+    /// Panics if the index is vacant.
     pub fn get_mut(&mut self, place: usize) -> &mut T {
-        self.entries[place].as_mut().expect("a number is used only while its entry is there")
+        self.entries[place].as_mut().expect("an index is used only while its entry exists")
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = (usize, &T)> {
         self.entries.iter().enumerate().filter_map(|(place, entry)| Some((place, entry.as_ref()?)))
     }

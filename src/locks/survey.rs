@@ -7,33 +7,32 @@ use super::wait::{HeldBy, Hold, Told, Via, Wait, WaitId, WaitLink};
 use crate::domain::{FastMap, FastSet};
 use crate::text::escape;
 
-/// The description of a cycle cuts names to this many bytes …
+/// Names in a cycle's description are truncated to this many bytes.
 const NAME_MAX: usize = 128;
-/// … and of longer cycles only so many parties are named.
+/// Maximum number of parties listed in a cycle's description.
 const NAMED_MAX: usize = 64;
 
-/// One part of a cycle: this wait waits for a lock that is held like that, and the hold does not end before the next wait does.
+/// One step of a cycle: a wait, the hold that it waits for, and how that hold depends on the next wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CycleStep {
-    /// The wait.
     pub wait: Wait,
-    /// Who holds what it waits for.
+    /// The holder of the awaited key.
     pub by: HeldBy,
-    /// Why that does not end before the next wait.
+    /// Why the hold cannot end before the next wait does.
     pub via: Via,
 }
 
-/// A cycle of waits. Two are the same where each edge reads the same.
+/// A cycle of waits. Two cycles are equal if all their edges are equal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cycle {
     steps: Vec<CycleStep>,
 }
 
-/// All reports.
+/// The wait-for edges reported by all nodes.
 #[derive(Debug, Default)]
 pub struct Survey {
     links: FastMap<Hold, Vec<WaitLink>>,
-    /// The connections that are said to have taken a lock, by node.
+    /// For each hold, the `(node, connection)` pairs that report having taken it.
     claims: FastMap<Hold, FastSet<(Arc<str>, u64)>>,
 }
 
@@ -48,7 +47,7 @@ impl Survey {
         }
     }
 
-    /// `connection` of `node` has at some time taken `hold` by its value, as far as that node knows.
+    /// Records that `connection` of `node` took a lock with the value of `hold` at some time.
     pub fn claim(&mut self, hold: Hold, node: Arc<str>, connection: u64) {
         self.claims.entry(hold).or_default().insert((node, connection));
     }
@@ -58,13 +57,13 @@ impl Survey {
         self.links.values().flatten().filter_map(|link| link.to.hold()).collect()
     }
 
-    /// The waits that some hold cannot end before: no other can be on a cycle.
+    /// The waits that some hold depends on. No other wait can be on a cycle.
     pub fn waits(&self) -> FastSet<&WaitId> {
         self.links.values().flatten().map(|link| &link.to.wait.id).collect()
     }
 
-    /// The waits that `hold` cannot end before. Where several connections have taken a lock by the same value, one after the other and
-    /// through different nodes, the current holder is unknown and none of them counts.
+    /// The edges from `hold` to the waits that it depends on. If connections on several nodes have written the same value, the current
+    /// holder is unknown and none of them counts.
     fn after<'a>(&'a self, hold: &Hold, waiter: &'a Wait) -> impl Iterator<Item = &'a WaitLink> {
         let links = self.links.get(hold).map(Vec::as_slice).unwrap_or_default();
         let claims = self.claims.get(hold).map_or(0, FastSet::len);
@@ -96,7 +95,7 @@ impl Survey {
     }
 }
 
-/// The way from `start` to `last`, whose hold does not end before `start` does.
+/// Builds the cycle from the search path between `start` and `last`, whose awaited hold depends on `start`.
 fn path(start: &Told, last: &Told, via: Via, met: &FastMap<&WaitId, (&Told, &Told, Via)>) -> Option<Cycle> {
     let (mut at, mut via) = (last, via);
     let mut steps = Vec::new();
@@ -120,7 +119,6 @@ impl Cycle {
         Cycle { steps }
     }
 
-    /// Its parts.
     pub fn steps(&self) -> &[CycleStep] {
         &self.steps
     }
@@ -143,8 +141,8 @@ impl Cycle {
         victim(&candidates, policy).map(|place| &self.steps[place].wait)
     }
 
-    /// Describes the cycle from the wait `first`: `a -> orders:1 -> b -> orders:2 -> a`. A connection appears in it
-    /// where a hold cannot end because of the call that blocks it.
+    /// Describes the cycle, starting at the wait `first`: `a -> orders:1 -> b -> orders:2 -> a`. A connection is listed if a hold cannot
+    /// end because of the call that blocks that connection.
     pub fn line(&self, first: &WaitId) -> String {
         let at = self.steps.iter().position(|step| step.wait.id == *first).unwrap_or(0);
         let (until, from) = self.steps.split_at(at);

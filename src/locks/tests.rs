@@ -1,4 +1,4 @@
-//! The line, told by events.
+//! Tests that drive a `WaitQueue` with events and check its actions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ const RULES: LineRules = LineRules {
     queue_kept_ms: 60_000,
 };
 
-/// A line in front of a lock that somebody called "holder" has, unless told otherwise; time passes only when told to.
+/// A wait queue with a manual clock. Unless a test says otherwise, the lock is held by an owner named "holder".
 struct Story {
     line: Line,
     now: Moment,
     last_call: u64,
     last_fence: u64,
     calls: Vec<(CallId, String)>,
-    /// What the scripts under way were sent with.
+    /// The contexts of the scripts in flight.
     tries: HashMap<CallId, (Level, Sent)>,
     release: Sent,
     hand_over: Sent,
@@ -65,29 +65,29 @@ impl Story {
         actions.into_iter().map(|action| self.told(action)).collect()
     }
 
-    /// An action in the words of these tests.
+    /// Formats an action as the short text that the tests compare.
     fn told(&self, action: Action) -> String {
         let name =
             |call: &CallId| self.calls.iter().find(|(id, _)| id == call).map_or("?", |(_, name)| name).to_owned();
         let to = |turn: Turn| turn.offers.first().map_or(String::new(), |offer| format!(" for {}", name(&offer.call)));
         match action {
             Action::Try { call, turn, .. } => format!("{} tries{}", name(&call), to(turn)),
-            Action::TryLater { call, .. } => format!("{} tries later", name(&call)),
-            Action::GoOn(call) => format!("{} goes on", name(&call)),
+            Action::TryLater { call, .. } => format!("{} retries later", name(&call)),
+            Action::GoOn(call) => format!("{} resumes", name(&call)),
             Action::Answer { call, answer } => match answer {
                 Answer::Granted { grant, is_new } => {
                     format!("{} has {}{}", name(&call), grant.fence.0, if is_new { "" } else { " still" })
                 }
                 Answer::NotGranted => format!("{} gets nil", name(&call)),
-                Answer::QueueFull { waiting } => format!("{} finds {waiting} before it", name(&call)),
+                Answer::QueueFull { waiting } => format!("{} gets queue full at {waiting}", name(&call)),
                 Answer::Failed(line) => format!("{} fails: {line}", name(&call)),
-                Answer::Unreached(_) | Answer::Unavailable(_) => format!("{} finds nobody", name(&call)),
-                Answer::ShuttingDown => format!("{} is sent home", name(&call)),
+                Answer::Unreached(_) | Answer::Unavailable(_) => format!("{} gets unavailable error", name(&call)),
+                Answer::ShuttingDown => format!("{} gets shutdown error", name(&call)),
             },
             Action::Release(turn) => format!("release{}", to(turn)),
-            Action::HandOver { task: Task::Look, turn } => format!("look{}", to(turn)),
+            Action::HandOver { task: Task::Look, turn } => format!("check{}", to(turn)),
             Action::HandOver { task: Task::TakeBack(value), turn } => {
-                format!("take back {}{}", String::from_utf8_lossy(&value), to(turn))
+                format!("undo {}{}", String::from_utf8_lossy(&value), to(turn))
             }
             Action::HandOver { task: Task::Confirm { claim, offer }, .. } => {
                 format!("confirm {} of {}", String::from_utf8_lossy(&claim), name(&offer.call))
@@ -95,7 +95,7 @@ impl Story {
         }
     }
 
-    /// A call of that name begins; its owner is the name up to a prime.
+    /// Starts a `LOCK.ACQUIRE` call named `name`. Its owner is `name` without trailing apostrophes.
     fn begins(&mut self, name: &str, level: Level, may_wait: bool) -> Vec<String> {
         self.last_call += 1;
         let call = CallId(self.last_call);
@@ -103,7 +103,7 @@ impl Story {
         self.step(Event::Asks(AskedFor { may_wait, ..asked(call, name, level) }))
     }
 
-    /// A `SET NX` of that name begins; it writes the name up to a prime.
+    /// Starts a `SET NX` call named `name`. Its value is `name` without trailing apostrophes.
     fn sets(&mut self, name: &str, may_wait: bool, ticket_ms: u64) -> Vec<String> {
         self.last_call += 1;
         let call = CallId(self.last_call);
@@ -140,7 +140,7 @@ impl Story {
         self.tried(name, Tried::Refused { seen, registered: Some(registered), arrival_us })
     }
 
-    /// Whom the script of a waiting call leaves registered.
+    /// The call that is registered upstream after this call's attempt was refused.
     fn registered_by(&self, name: &str, arrival_us: u64) -> Registered {
         let (call, promote) = (self.id(name), self.line.rules.promote_after_us);
         let rank = Rank::new(self.tries[&call].0, Place { arrival_us, first_call: call }, promote);
@@ -151,7 +151,7 @@ impl Story {
         }
     }
 
-    /// Asks, is refused and waits.
+    /// Starts a call and refuses its attempt, so that it is queued.
     fn waits(&mut self, name: &str) {
         self.waits_at(name, Level::Normal);
     }
@@ -167,7 +167,7 @@ impl Story {
         Grant { fence: Fence(self.last_fence), value: self.last_fence.to_string().into_bytes().into() }
     }
 
-    /// The holder releases, and the script gives the lock to whoever was offered.
+    /// Releases the holder's lock and hands it to the first offered waiter.
     fn holder_releases(&mut self) -> Vec<String> {
         self.step(Event::Releases { owner: Some(owner("holder")) });
         self.released()
@@ -180,7 +180,7 @@ impl Story {
         self.step(released_by("holder", sent, Released::Freed { handed, registered }))
     }
 
-    /// The hand-over under way gives the lock to whoever was offered.
+    /// Completes the hand-over in flight with a grant to the first offered waiter.
     fn hands_over(&mut self) -> Vec<String> {
         let (call, registered) = (self.hand_over.offered[0], self.hand_over.offered.get(1).copied());
         let handed = Handed::To { call, grant: self.grant() };
@@ -309,9 +309,9 @@ fn a_grant_to_one_who_left_while_it_was_on_its_way_goes_on_to_the_next() {
     story.waits("ann");
     story.waits("bob");
     story.step(Event::Releases { owner: Some(owner("holder")) });
-    assert_eq!(story.leaves("ann"), ["look for bob"], "he is this node's best now");
+    assert_eq!(story.leaves("ann"), ["check for bob"], "bob is now this node's best waiter");
     assert_eq!(story.released(), [""; 0], "one at a time");
-    assert_eq!(story.held(by_stranger()), ["take back 101 for bob"]);
+    assert_eq!(story.held(by_stranger()), ["undo 101 for bob"]);
     assert_eq!(story.hands_over(), ["bob has 102"]);
 }
 
@@ -321,9 +321,9 @@ fn a_timeout_that_races_with_the_grant_leaves_the_lock_to_the_next() {
     story.waits("ann");
     story.step(Event::Releases { owner: Some(owner("holder")) });
     let call = story.id("ann");
-    assert_eq!(story.step(Event::TimesOut(call)), ["ann gets nil", "look"]);
+    assert_eq!(story.step(Event::TimesOut(call)), ["ann gets nil", "check"]);
     assert_eq!(story.released(), [""; 0]);
-    assert_eq!(story.held(by_stranger()), ["take back 101"]);
+    assert_eq!(story.held(by_stranger()), ["undo 101"]);
     assert_eq!(story.free(), [""; 0]);
     assert!(story.line.is_idle());
 }
@@ -335,13 +335,13 @@ fn what_is_freed_while_a_refusal_is_on_its_way_is_looked_at() {
         story.begins("ann", Level::Normal, true);
         story.step(Event::Releases { owner: Some(owner("holder")) });
         let sent = std::mem::take(&mut story.release);
-        // Nobody was in line yet, and who is registered is in no doubt: nothing else asks for a look.
+        // No call was queued yet and the registration is known, so nothing else triggers a check.
         let freed = released_by("holder", sent, Released::Freed { handed: None, registered: None });
         assert_eq!(story.step(freed), [""; 0]);
         if is_hinted {
             assert_eq!(story.step(Event::Hint), [""; 0]);
         }
-        assert_eq!(story.refused("ann"), ["look for ann"]);
+        assert_eq!(story.refused("ann"), ["check for ann"]);
     }
 }
 
@@ -351,11 +351,11 @@ fn at_the_end_of_the_lease_the_key_is_looked_at_and_again_when_it_was_extended()
     story.waits("ann");
     story.line.step(Event::Extended { lease_ms: 300 }, story.now);
     assert_eq!(story.line.wake_at(), Some(story.now.plus_ms(301)));
-    assert_eq!(story.later(301), ["look for ann"]);
+    assert_eq!(story.later(301), ["check for ann"]);
     let seen = Seen { left_ms: Some(200), ..by_stranger() };
     assert_eq!(story.held(seen), [""; 0]);
     assert_eq!(story.later(200), [""; 0]);
-    assert_eq!(story.later(1), ["look for ann"]);
+    assert_eq!(story.later(1), ["check for ann"]);
 }
 
 #[test]
@@ -364,8 +364,8 @@ fn behind_a_new_holder_the_key_is_looked_at_when_his_lease_is_over_and_not_befor
     story.waits("ann");
     story.waits("bob");
     assert_eq!(story.holder_releases(), ["ann has 101"]);
-    assert_eq!(story.later(LEASE_MS), [""; 0], "in its last millisecond a lease stands");
-    assert_eq!(story.later(1), ["look for bob"]);
+    assert_eq!(story.later(LEASE_MS), [""; 0], "a lease includes its last millisecond");
+    assert_eq!(story.later(1), ["check for bob"]);
 }
 
 #[test]
@@ -374,7 +374,7 @@ fn a_key_without_expiry_is_looked_at_now_and_then() {
     story.begins("ann", Level::Normal, true);
     story.refused_by("ann", Seen { left_ms: None, ..by_stranger() });
     assert_eq!(story.later(999), [""; 0]);
-    assert_eq!(story.later(1), ["look for ann"]);
+    assert_eq!(story.later(1), ["check for ann"]);
 }
 
 #[test]
@@ -387,7 +387,7 @@ fn a_watched_key_is_not_looked_at_by_the_clock() {
     let mut story = Story::with(LineRules { look_every_ms: 0, ..RULES });
     story.begins("ann", Level::Normal, true);
     story.refused_by("ann", Seen { left_ms: None, ..by_stranger() });
-    assert_eq!(story.later(RULES.look_every_ms), [""; 0], "nor one that is never to be");
+    assert_eq!(story.later(RULES.look_every_ms), [""; 0], "polling is disabled");
 }
 
 #[test]
@@ -396,10 +396,10 @@ fn a_hint_is_followed_by_the_timer_and_by_one_look_at_a_time() {
     story.waits("ann");
     assert_eq!(story.step(Event::Hint), [""; 0]);
     assert!(story.line.wake_at().unwrap() <= story.now);
-    assert_eq!(story.later(0), ["look for ann"]);
+    assert_eq!(story.later(0), ["check for ann"]);
     story.step(Event::Hint);
     assert_eq!(story.later(0), [""; 0]);
-    assert_eq!(story.held(by_stranger()), ["look for ann"], "the hint may be newer");
+    assert_eq!(story.held(by_stranger()), ["check for ann"], "the notification may be newer than the reply");
 }
 
 #[test]
@@ -408,10 +408,10 @@ fn the_newer_call_of_an_owner_takes_over_his_place_when_its_try_returns() {
     story.waits("ann");
     story.waits("bob");
     assert_eq!(story.begins("ann'", Level::Normal, true), ["ann' tries for bob"], "the script compares their ranks");
-    assert_eq!(story.refused("ann'"), ["ann gets nil", "look for ann'"]);
+    assert_eq!(story.refused("ann'"), ["ann gets nil", "check for ann'"]);
     assert_eq!(story.line.position(b"ann"), Some(1));
     story.leaves("ann");
-    assert_eq!(story.holder_releases(), ["ann' has 101"], "the end of the older connection touches nothing");
+    assert_eq!(story.holder_releases(), ["ann' has 101"], "closing the older connection has no effect");
 }
 
 #[test]
@@ -430,7 +430,7 @@ fn a_newer_call_repeats_what_the_older_was_granted_meanwhile() {
     story.waits("ann");
     story.begins("ann'", Level::Normal, true);
     assert_eq!(story.holder_releases(), ["ann has 101"]);
-    assert_eq!(story.refused("ann'"), ["ann' tries later", "look"], "she is registered, and waits no more");
+    assert_eq!(story.refused("ann'"), ["ann' retries later", "check"], "ann is still registered but no longer waits");
     let call = story.id("ann'");
     assert_eq!(story.step(Event::TriesAgain(call)), ["ann' tries"]);
     let grant = Grant { fence: Fence(101), value: Arc::from(&b"new"[..]) };
@@ -445,8 +445,8 @@ fn a_place_is_kept_for_five_seconds_and_no_longer() {
         story.waits("ann");
         story.waits("bob");
         story.leaves("ann");
-        assert_eq!(story.line.position(b"ann"), None, "he is passed over meanwhile");
-        assert_eq!(story.line.kept(), (2, "annbob".len()), "and what is kept for him counts");
+        assert_eq!(story.line.position(b"ann"), None, "a disconnected waiter is skipped");
+        assert_eq!(story.line.kept(), (2, "annbob".len()), "the reserved position is counted");
         story.now = story.now.plus_ms(pause_ms);
         story.line.step(Event::Extended { lease_ms: LEASE_MS }, story.now);
         story.begins("ann'", Level::Normal, true);
@@ -464,8 +464,8 @@ fn a_release_ends_the_owners_own_calls_and_his_place() {
     let sent = std::mem::take(&mut story.release);
     assert_eq!(
         story.step(released_by("ann", sent, Released::Kept)),
-        ["ann gets nil", "look for bob"],
-        "another holds it, and bob is this node's best from here on"
+        ["ann gets nil", "check for bob"],
+        "the lock is still held, and bob is now this node's best waiter"
     );
     assert_eq!(story.line.position(b"bob"), Some(1));
 }
@@ -475,7 +475,7 @@ fn a_cancelled_call_gets_nil_and_keeps_no_place() {
     let mut story = Story::new();
     story.waits("ann");
     assert!(story.line.waits(b"ann"));
-    assert_eq!(story.step(Event::Cancels(Arc::from(&b"ann"[..]))), ["ann gets nil", "look"]);
+    assert_eq!(story.step(Event::Cancels(Arc::from(&b"ann"[..]))), ["ann gets nil", "check"]);
     story.held(by_stranger());
     assert!(story.line.is_idle());
 }
@@ -485,7 +485,7 @@ fn the_victim_of_a_deadlock_is_told_so_and_a_set_nx_gets_nil() {
     let aborts = |story: &Story, name: &str| Event::Aborts { call: story.id(name), line: "DEADLOCK".into() };
     let mut story = Story::new();
     story.begins("ann", Level::Normal, true);
-    assert_eq!(story.step(aborts(&story, "ann")), [""; 0], "she does not wait yet");
+    assert_eq!(story.step(aborts(&story, "ann")), [""; 0], "ann is not queued yet");
     story.refused("ann");
     story.sets("x", true, 0);
     story.refused("x");
@@ -494,7 +494,7 @@ fn the_victim_of_a_deadlock_is_told_so_and_a_set_nx_gets_nil() {
     assert!(waits(&story, "ann") && waits(&story, "x"));
     let mut told = story.step(aborts(&story, "x"));
     told.extend(story.step(aborts(&story, "ann")));
-    let answers = |told: &[String]| told.iter().filter(|line| !line.starts_with("look")).cloned().collect::<Vec<_>>();
+    let answers = |told: &[String]| told.iter().filter(|line| !line.starts_with("check")).cloned().collect::<Vec<_>>();
     assert_eq!(answers(&told), ["x gets nil", "ann fails: DEADLOCK"]);
     assert!(!waits(&story, "ann") && !waits(&story, "x"));
     assert_eq!(answers(&story.step(aborts(&story, "ann"))), [""; 0], "once");
@@ -511,7 +511,7 @@ fn who_is_as_good_as_granted_is_no_victim_of_a_deadlock() {
     assert_eq!(story.step(aborts), [""; 0]);
     let outcome = Handing::Confirmed { grant: story.grant(), registered: None };
     assert_eq!(story.handed(outcome), ["ann has 101"]);
-    // A poller has been answered, and only his place waits.
+    // A poller has already been answered, and only its ticket is queued.
     let mut story = Story::new();
     story.sets("p", false, 500);
     story.refused("p");
@@ -527,7 +527,7 @@ fn a_full_queue_turns_newcomers_away_but_not_those_who_ask_again() {
         story.waits(name);
     }
     story.begins("eve", Level::Normal, true);
-    assert_eq!(story.refused("eve"), ["eve finds 4 before it"]);
+    assert_eq!(story.refused("eve"), ["eve gets queue full at 4"]);
     story.begins("dan'", Level::Normal, true);
     assert_eq!(story.refused("dan'"), ["dan gets nil"]);
 }
@@ -536,14 +536,14 @@ fn a_full_queue_turns_newcomers_away_but_not_those_who_ask_again() {
 fn a_lost_try_is_asked_again_and_its_ghost_is_laid() {
     let mut story = Story::new();
     story.begins("ann", Level::Normal, false);
-    assert_eq!(story.tried("ann", Tried::Lost("".into())), ["ann tries later"]);
+    assert_eq!(story.tried("ann", Tried::Lost("".into())), ["ann retries later"]);
     let call = story.id("ann");
     assert_eq!(story.step(Event::TriesAgain(call)), ["ann tries"]);
-    assert_eq!(story.tried("ann", Tried::Lost("".into())), ["ann finds nobody", "look"]);
+    assert_eq!(story.tried("ann", Tried::Lost("".into())), ["ann gets unavailable error", "check"]);
     assert_eq!(story.handed(Handing::NotReached), [""; 0], "not in a busy loop");
-    assert_eq!(story.later(100), ["look"]);
+    assert_eq!(story.later(100), ["check"]);
     let seen = held_by(&story, "ann", 7);
-    assert_eq!(story.held(seen), ["take back 7"]);
+    assert_eq!(story.held(seen), ["undo 7"]);
     assert_eq!(story.free(), [""; 0]);
     assert!(story.line.is_idle());
 }
@@ -553,10 +553,10 @@ fn who_is_told_to_try_again_for_nothing_stays_where_he_stands() {
     let mut story = Story::new();
     story.waits("ann");
     let ann = story.id("ann");
-    assert_eq!(story.step(Event::TriesAgain(ann)), [""; 0], "ann waits in line");
+    assert_eq!(story.step(Event::TriesAgain(ann)), [""; 0], "ann is queued");
     story.begins("bob", Level::Normal, true);
     let bob = story.id("bob");
-    assert_eq!(story.step(Event::TriesAgain(bob)), [""; 0], "bob's try is under way");
+    assert_eq!(story.step(Event::TriesAgain(bob)), [""; 0], "bob's attempt is in flight");
     assert_eq!(story.refused("bob"), [""; 0]);
     assert_eq!(story.holder_releases(), ["ann has 101"]);
     assert_eq!(story.step(Event::TriesAgain(ann)), [""; 0], "ann has it");
@@ -568,7 +568,7 @@ fn a_lost_try_whose_wait_is_over_may_still_have_registered_its_call() {
     story.begins("ann", Level::Normal, true);
     let call = story.id("ann");
     assert_eq!(story.step(Event::TimesOut(call)), [""; 0]);
-    assert_eq!(story.tried("ann", Tried::Lost("".into())), ["ann tries later", "look"]);
+    assert_eq!(story.tried("ann", Tried::Lost("".into())), ["ann retries later", "check"]);
     assert_eq!(story.step(Event::TriesAgain(call)), ["ann tries"]);
     let seen = by_stranger();
     assert_eq!(story.tried("ann", Tried::Refused { seen, registered: None, arrival_us: 7 }), ["ann gets nil"]);
@@ -581,11 +581,11 @@ fn what_a_lost_try_may_have_given_to_a_waiter_who_left_is_taken_back() {
     let mut story = Story::new();
     story.waits("ann");
     assert_eq!(story.begins("bob", Level::Normal, false), ["bob tries for ann"]);
-    assert_eq!(story.leaves("ann"), ["look"]);
+    assert_eq!(story.leaves("ann"), ["check"]);
     assert_eq!(story.held(by_stranger()), [""; 0]);
-    assert_eq!(story.tried("bob", Tried::Lost("".into())), ["bob tries later", "look"]);
+    assert_eq!(story.tried("bob", Tried::Lost("".into())), ["bob retries later", "check"]);
     let seen = held_by(&story, "ann", 7);
-    assert_eq!(story.held(seen), ["take back 7"]);
+    assert_eq!(story.held(seen), ["undo 7"]);
 }
 
 #[test]
@@ -593,7 +593,7 @@ fn a_lost_try_may_have_removed_the_registration_of_the_owners_own_waiter() {
     let mut story = Story::new();
     story.waits("ann");
     assert_eq!(story.begins("ann'", Level::Normal, false), ["ann' tries"], "without her older call");
-    assert_eq!(story.tried("ann'", Tried::Lost("".into())), ["ann' tries later", "look for ann"]);
+    assert_eq!(story.tried("ann'", Tried::Lost("".into())), ["ann' retries later", "check for ann"]);
 }
 
 #[test]
@@ -603,7 +603,7 @@ fn a_lost_hand_over_is_found_by_looking() {
     story.step(Event::Releases { owner: Some(owner("holder")) });
     let sent = std::mem::take(&mut story.release);
     let lost = Event::Released { ends_calls_of: None, sent, outcome: Released::Lost };
-    assert_eq!(story.step(lost), ["look for ann"]);
+    assert_eq!(story.step(lost), ["check for ann"]);
     let seen = held_by(&story, "ann", 7);
     let outcome = Handing::Held { seen, registered: None };
     assert_eq!(story.handed(outcome), ["ann has 7"]);
@@ -616,13 +616,13 @@ fn an_older_try_under_way_holds_the_owners_newer_call_back() {
     story.begins("ann", Level::Normal, true);
     story.leaves("ann");
     assert_eq!(story.begins("ann'", Level::Normal, true), [""; 0]);
-    assert_eq!(story.granted("ann"), ["ann' goes on"], "nobody was told, and nobody else gets it");
+    assert_eq!(story.granted("ann"), ["ann' resumes"], "the undelivered grant is left for the owner's newer call");
     let call = story.id("ann'");
     assert_eq!(story.step(Event::TriesAgain(call)), ["ann' tries"]);
     let grant = Grant { fence: Fence(101), value: Arc::from(&b"new"[..]) };
     story.leaves("ann'");
     let outcome = Tried::Repeated { grant, before: Arc::from(&b"101"[..]), was_claim: false, ours: None };
-    assert_eq!(story.tried("ann'", outcome), ["take back new"], "nobody was told of this fence ever");
+    assert_eq!(story.tried("ann'", outcome), ["undo new"], "no client has received this fence");
 }
 
 #[test]
@@ -631,14 +631,14 @@ fn a_grant_that_nobody_was_told_of_here_may_have_been_told_by_another_node() {
     story.begins("ann", Level::Normal, true);
     story.leaves("ann");
     story.begins("ann'", Level::Normal, true);
-    assert_eq!(story.granted("ann"), ["ann' goes on"]);
+    assert_eq!(story.granted("ann"), ["ann' resumes"]);
     let call = story.id("ann'");
     story.step(Event::TriesAgain(call));
     story.leaves("ann'");
     let grant = Grant { fence: Fence(101), value: Arc::from(&b"new"[..]) };
     let outcome =
         Tried::Repeated { grant, before: Arc::from(&b"101 of the other node"[..]), was_claim: false, ours: None };
-    assert_eq!(story.tried("ann'", outcome), [""; 0], "its owner holds it by what the other node told him");
+    assert_eq!(story.tried("ann'", outcome), [""; 0], "the other node has reported the hold to its owner");
 }
 
 #[test]
@@ -652,7 +652,7 @@ fn what_a_gone_call_repeated_belongs_to_the_older_call_that_is_just_being_told()
     let ours = Some(named(&story, "ann", 101));
     let outcome = Tried::Repeated { grant, before: Arc::from(&b"101"[..]), was_claim: false, ours };
     assert_eq!(story.tried("ann'", outcome).first().map(String::as_str), Some("ann has 101"));
-    assert!(story.released().iter().all(|told| !told.starts_with("take back")), "she was told of that fence already");
+    assert!(story.released().iter().all(|told| !told.starts_with("undo")), "ann has already received that fence");
 }
 
 #[test]
@@ -670,7 +670,7 @@ fn what_a_gone_call_repeated_belongs_to_the_older_call_that_was_just_confirmed()
         let before = Arc::from(if was_claim { &b"ann?"[..] } else { b"ann" });
         assert_eq!(story.tried("ann'", Tried::Repeated { grant, before, was_claim, ours }), ["ann has 7"]);
         let outcome = if was_claim {
-            // Where the repeat came first, the confirmation has found another value.
+            // If the repeat ran first, the confirmation finds a different value.
             let seen =
                 Seen { value: Arc::from(&b"new"[..]), left_ms: None, ours: Some(named(&story, "ann'", 7)), by: None };
             Handing::Held { seen, registered: None }
@@ -678,7 +678,7 @@ fn what_a_gone_call_repeated_belongs_to_the_older_call_that_was_just_confirmed()
             let grant = Grant { fence: Fence(7), value: Arc::from(&b"ann"[..]) };
             Handing::Confirmed { grant, registered: None }
         };
-        assert_eq!(story.handed(outcome), [""; 0], "she was told of that fence already");
+        assert_eq!(story.handed(outcome), [""; 0], "ann has already received that fence");
         assert!(story.line.is_idle());
     }
 }
@@ -714,7 +714,7 @@ fn a_waiter_stays_while_the_upstream_is_away() {
     for attempt in 1..6 {
         assert_eq!(story.handed(Handing::NotReached), [""; 0]);
         assert_eq!(story.later((50 << (attempt - 1)) - 1), [""; 0]);
-        assert_eq!(story.later(50 << attempt), ["look for ann"]);
+        assert_eq!(story.later(50 << attempt), ["check for ann"]);
     }
     assert_eq!(story.hands_over(), ["ann has 101"]);
 }
@@ -741,9 +741,9 @@ fn a_newer_call_whose_time_is_up_before_its_owners_older_try_is_back_gets_nil() 
 fn a_call_whose_time_is_up_before_it_could_ask_says_that_nobody_was_there() {
     let mut story = Story::new();
     story.begins("ann", Level::Normal, true);
-    assert_eq!(story.tried("ann", Tried::NotReached("it is away".into())), ["ann tries later"]);
+    assert_eq!(story.tried("ann", Tried::NotReached("it is away".into())), ["ann retries later"]);
     let call = story.id("ann");
-    assert_eq!(story.step(Event::TimesOut(call)), ["ann finds nobody"]);
+    assert_eq!(story.step(Event::TimesOut(call)), ["ann gets unavailable error"]);
 }
 
 #[test]
@@ -752,7 +752,7 @@ fn shutting_down_answers_those_who_wait() {
     story.waits("ann");
     story.begins("bob", Level::Normal, true);
     story.begins("cat", Level::Normal, false);
-    assert_eq!(story.step(Event::ShutsDown), ["ann is sent home", "bob is sent home"]);
+    assert_eq!(story.step(Event::ShutsDown), ["ann gets shutdown error", "bob gets shutdown error"]);
 }
 
 #[test]
@@ -762,7 +762,7 @@ fn ten_thousand_waiters_are_served_in_order_quickly() {
     for number in 0..10_000u64 {
         let call = CallId(number + 1);
         let tries = story.line.step(Event::Asks(asked(call, &format!("o{number}"), Level::Normal)), story.now);
-        let Some(Action::Try { turn, .. }) = tries.into_iter().next() else { panic!("no try") };
+        let Some(Action::Try { turn, .. }) = tries.into_iter().next() else { panic!("no attempt was sent") };
         let registered = Some(Some(CallId(1)));
         let outcome = Tried::Refused { seen: by_stranger(), registered, arrival_us: number };
         story.line.step(Event::Tried { call, sent: turn.sent(), outcome }, story.now);
@@ -770,7 +770,7 @@ fn ten_thousand_waiters_are_served_in_order_quickly() {
     assert_eq!(story.line.position(b"o5000"), Some(5001));
     for number in 0..10_000u64 {
         let actions = story.line.step(Event::Releases { owner: Some(owner("holder")) }, story.now);
-        let Some(Action::Release(turn)) = actions.into_iter().next() else { panic!("no turn") };
+        let Some(Action::Release(turn)) = actions.into_iter().next() else { panic!("no release was sent") };
         assert_eq!(turn.offers[0].call, CallId(number + 1));
         let handed = Some(Handed::To { call: turn.offers[0].call, grant: story.grant() });
         let registered = Some(turn.offers.get(1).map(|offer| offer.call));
@@ -778,7 +778,7 @@ fn ten_thousand_waiters_are_served_in_order_quickly() {
         assert!(matches!(story.line.step(event, story.now)[..], [Action::Answer { .. }]));
     }
     assert!(story.line.is_idle());
-    // Not how fast: that no step goes through all who wait. That would take many minutes.
+    // Not a benchmark: this only detects a step that is linear in the number of waiters, which would take many minutes.
     assert!(began.elapsed().as_secs() < 60, "{:?}", began.elapsed());
 }
 
@@ -794,7 +794,7 @@ fn a_claim_of_another_nodes_making_is_confirmed_before_anybody_is_told() {
     let mut story = Story::new();
     story.waits("ann");
     let seen = Some(claim_of(&story, "ann"));
-    assert_eq!(story.step(Event::Observed { seen, registered: None }), [""; 0], "the timer sends it");
+    assert_eq!(story.step(Event::Observed { seen, registered: None }), [""; 0], "the next tick sends the confirmation");
     assert_eq!(story.later(0), ["confirm ann? of ann"]);
     let outcome = Handing::Confirmed { grant: story.grant(), registered: None };
     assert_eq!(story.handed(outcome), ["ann has 101"]);
@@ -808,7 +808,7 @@ fn a_claim_for_one_who_left_goes_on_and_so_does_one_for_a_call_that_nobody_knows
     story.waits("bob");
     let seen = Some(claim_of(&story, "ann"));
     story.step(Event::Observed { seen, registered: None });
-    assert_eq!(story.leaves("ann"), ["take back ann? for bob"]);
+    assert_eq!(story.leaves("ann"), ["undo ann? for bob"]);
     assert_eq!(story.hands_over(), ["bob has 101"]);
 
     let mut story = Story::new();
@@ -816,7 +816,7 @@ fn a_claim_for_one_who_left_goes_on_and_so_does_one_for_a_call_that_nobody_knows
     let ours = Some(Named { call: CallId(99), fence: Fence(7), is_repeat: false, is_claim: true });
     let seen = Some(Seen { value: Arc::from(&b"ghost?"[..]), left_ms: Some(1000), ours, by: None });
     story.step(Event::Observed { seen, registered: Some(story.id("ann")) });
-    assert_eq!(story.later(0), ["take back ghost? for ann"]);
+    assert_eq!(story.later(0), ["undo ghost? for ann"]);
 }
 
 #[test]
@@ -845,7 +845,7 @@ fn a_time_out_during_the_confirmation_waits_for_its_outcome() {
             let outcome = Handing::Confirmed { grant: story.grant(), registered: None };
             assert_eq!(story.handed(outcome), ["ann has 101"]);
         } else {
-            assert_eq!(story.held(by_stranger()), ["ann gets nil", "look"], "and she is registered no more");
+            assert_eq!(story.held(by_stranger()), ["ann gets nil", "check"], "ann's registration is removed");
         }
     }
 }
@@ -857,9 +857,9 @@ fn who_is_registered_upstream_is_put_right_when_the_best_leaves() {
     story.waits("bob");
     assert_eq!(story.leaves("bob"), [""; 0], "ann is registered as before");
     story.waits("cat");
-    assert_eq!(story.leaves("ann"), ["look for cat"]);
+    assert_eq!(story.leaves("ann"), ["check for cat"]);
     assert_eq!(story.held(by_stranger()), [""; 0]);
-    assert_eq!(story.leaves("cat"), ["look"]);
+    assert_eq!(story.leaves("cat"), ["check"]);
 }
 
 #[test]
@@ -871,7 +871,7 @@ fn replies_that_overtook_one_another_leave_nobody_sure_and_one_look_settles_it()
     let (ann, bob) = (story.id("ann"), story.id("bob"));
     let refused = |registered| Tried::Refused { seen: seen.clone(), registered: Some(Some(registered)), arrival_us: 5 };
     assert_eq!(story.tried("bob", refused(bob)), [""; 0]);
-    assert_eq!(story.tried("ann", refused(ann)), ["look for ann"]);
+    assert_eq!(story.tried("ann", refused(ann)), ["check for ann"]);
     assert_eq!(story.held(by_stranger()), [""; 0]);
 }
 
@@ -880,31 +880,31 @@ fn looks_that_bring_nothing_are_made_again_with_growing_pauses_only() {
     let mut story = Story::new();
     story.waits("ann");
     story.waits("bob");
-    assert_eq!(story.leaves("ann"), ["look for bob"]);
-    // Whatever this node says, another call stays registered under its name.
+    assert_eq!(story.leaves("ann"), ["check for bob"]);
+    // Whatever this node writes, another call stays registered under its name.
     let odd = || Handing::Held { seen: by_stranger(), registered: Some(CallId(999)) };
     let mut at_once = 0;
-    while story.handed(odd()) == ["look for bob"] {
+    while story.handed(odd()) == ["check for bob"] {
         at_once += 1;
-        assert!(at_once <= 3, "it looks without end");
+        assert!(at_once <= 3, "the checks do not back off");
     }
     assert_eq!(
         story.line.registration.turn(Vec::new(), 0, Moment(0)).left_over,
         Some(CallId(999)),
-        "nobody here knows that call"
+        "the unknown call is reported as stale"
     );
     let mut pauses = Vec::new();
     for _ in 0..8 {
         let at = story.line.wake_at().unwrap();
         pauses.push(at.since_us(story.now) / 1000);
         story.now = at;
-        assert_eq!(story.step(Event::Tick), ["look for bob"]);
+        assert_eq!(story.step(Event::Tick), ["check for bob"]);
         assert_eq!(story.handed(odd()), [""; 0]);
     }
     assert!(pauses[0] >= RULES.retry_base_ms && pauses[7] >= RULES.look_every_ms, "{pauses:?}");
-    // The key is seen to be free: that is a new reason.
+    // Observing a free key resets the backoff.
     story.step(Event::Observed { seen: None, registered: Some(CallId(999)) });
-    assert_eq!(story.step(Event::Tick), ["look for bob"]);
+    assert_eq!(story.step(Event::Tick), ["check for bob"]);
     assert_eq!(story.hands_over(), ["bob has 101"]);
 }
 
@@ -917,17 +917,17 @@ fn a_waiting_call_repeats_what_its_owner_came_to_hold_elsewhere() {
         let ann = story.id("ann");
         let by_ann = || Seen { by: Some(owner("ann")), ..by_stranger() };
         let observed = || Event::Observed { seen: Some(by_ann()), registered: Some(ann) };
-        assert_eq!(story.step(observed()), ["ann goes on"]);
+        assert_eq!(story.step(observed()), ["ann resumes"]);
         assert_eq!(story.step(observed()), [""; 0], "once");
         assert_eq!(story.step(Event::TriesAgain(ann)), ["ann tries for bob"]);
         assert_eq!(story.step(observed()), [""; 0]);
         if is_lost {
-            // The owner has let go of it before, and the call stands where it stood.
+            // The owner released the lock before the repeat ran, so the call keeps its position.
             assert_eq!(story.refused("ann"), [""; 0]);
             assert_eq!(story.line.position(b"ann"), Some(1));
-            assert_eq!(story.step(observed()), ["ann goes on"]);
+            assert_eq!(story.step(observed()), ["ann resumes"]);
             assert_eq!(story.step(Event::TriesAgain(ann)), ["ann tries for bob"]);
-            assert_eq!(story.step(Event::TimesOut(ann)), [""; 0], "the try decides");
+            assert_eq!(story.step(Event::TimesOut(ann)), [""; 0], "the attempt decides");
             assert_eq!(story.refused("ann")[0], "ann gets nil");
         } else {
             let (grant, before) = (story.grant(), by_stranger().value);
@@ -937,7 +937,8 @@ fn a_waiting_call_repeats_what_its_owner_came_to_hold_elsewhere() {
     }
 }
 
-/// Life 22706: it was told as new, given back undelivered, and the owner's other call told of it afterwards.
+/// Regression test for seed 22706: the repeat was reported as a new grant and undone as undelivered, and the owner's other call reported
+/// the same hold afterwards.
 #[test]
 fn a_look_that_finds_a_repeat_whose_try_is_still_on_its_way_back_tells_nobody() {
     let mut story = Story::new();
@@ -951,7 +952,7 @@ fn a_look_that_finds_a_repeat_whose_try_is_still_on_its_way_back_tells_nobody() 
     let observed = |registered| Event::Observed { seen: Some(repeat()), registered };
     assert_eq!(story.step(observed(Some(ann))), [""; 0]);
     let why = "lost".into();
-    assert_eq!(story.tried("ann", Tried::Lost(why)), ["look for ann"]);
+    assert_eq!(story.tried("ann", Tried::Lost(why)), ["check for ann"]);
     assert_eq!(story.held(repeat())[0], "ann has 7 still");
 }
 
@@ -986,16 +987,16 @@ fn a_release_through_another_node_ends_what_its_owner_had_asked_for_by_then() {
     story.waits("bob");
     story.waits("ann");
     let arrived_us = story.now.0;
-    assert_eq!(story.step(released(arrived_us - 1)), [""; 0], "she has come since");
+    assert_eq!(story.step(released(arrived_us - 1)), [""; 0], "ann arrived after the release");
     assert_eq!(story.step(released(arrived_us)), ["ann gets nil"]);
-    // What she asks for after that is a new wish, be it at the older call's place.
+    // A call after the release is a new request, even if it inherits an older call's position.
     story.waits("ann'");
     story.begins("ann''", Level::Normal, true);
     let before_us = story.now.0;
     assert_eq!(story.refused("ann''"), ["ann' gets nil"]);
     assert_eq!(story.step(released(before_us)), [""; 0]);
     assert_eq!(story.line.position(b"ann"), Some(2));
-    // A place that is kept for her goes as well.
+    // The release also drops the owner's reserved position.
     story.leaves("ann''");
     assert!(story.line.knows(&owner("ann")));
     let now_us = story.now.0;
@@ -1008,7 +1009,7 @@ fn a_release_through_another_node_may_be_told_before_the_try_has_returned() {
     for (later_us, leaves) in [(0, false), (0, true), (1, false), (1, true)] {
         let mut story = Story::new();
         story.begins("ann", Level::Normal, true);
-        // The refusal bears a time 10 ms after this.
+        // The refusal is timestamped 10 µs after the current time.
         let at_us = story.now.0 + 10 - later_us;
         assert_eq!(story.step(Event::ReleasedElsewhere { owner: owner("ann"), at_us }), [""; 0]);
         if leaves {
@@ -1028,7 +1029,7 @@ fn a_promoted_waiter_passes_those_below() {
     story.waits("ann");
     story.waits("bob");
     let told = story.step(Event::Promotes { owner: Arc::from(&b"bob"[..]), level: Level::High });
-    assert_eq!(told, ["look for bob"]);
+    assert_eq!(told, ["check for bob"]);
     assert_eq!(story.line.position(b"bob"), Some(1));
 }
 
@@ -1036,12 +1037,12 @@ fn a_promoted_waiter_passes_those_below() {
 fn who_is_promoted_while_a_look_is_under_way_is_written_anew_whatever_a_refused_try_tells() {
     let mut story = Story::new();
     story.waits_at("low", Level::Low);
-    assert_eq!(story.later(LEASE_MS), ["look for low"]);
+    assert_eq!(story.later(LEASE_MS), ["check for low"]);
     assert_eq!(story.step(Event::Promotes { owner: b"low"[..].into(), level: Level::Critical }), [""; 0]);
     story.begins("bob", Level::Normal, true);
-    assert_eq!(story.refused("bob"), [""; 0], "low stands there, under the rank that he had");
-    assert_eq!(story.held(by_stranger()), ["look for low"]);
-    assert_eq!(story.held(by_stranger()), [""; 0], "this one has written his new rank");
+    assert_eq!(story.refused("bob"), [""; 0], "low is still registered with the old rank");
+    assert_eq!(story.held(by_stranger()), ["check for low"]);
+    assert_eq!(story.held(by_stranger()), [""; 0], "this check has written the new rank");
 }
 
 #[test]
@@ -1049,12 +1050,12 @@ fn what_was_sent_before_a_promotion_may_write_the_old_rank_again() {
     let mut story = Story::new();
     story.waits_at("low", Level::Low);
     story.step(Event::Releases { owner: Some(owner("holder")) });
-    assert_eq!(story.step(Event::Promotes { owner: b"low"[..].into(), level: Level::Critical }), ["look for low"]);
+    assert_eq!(story.step(Event::Promotes { owner: b"low"[..].into(), level: Level::Critical }), ["check for low"]);
     assert_eq!(story.held(by_stranger()), [""; 0]);
     let handed = Handed::Claimed { call: None, value: b"another"[..].into() };
     let outcome = Released::Freed { handed: Some(handed), registered: Some(Some(story.id("low"))) };
     let sent = std::mem::take(&mut story.release);
-    assert_eq!(story.step(released_by("holder", sent, outcome)), ["look for low"]);
+    assert_eq!(story.step(released_by("holder", sent, outcome)), ["check for low"]);
     assert_eq!(story.held(by_stranger()), [""; 0]);
 }
 
@@ -1087,13 +1088,13 @@ fn a_set_nx_whose_absolute_expiry_has_passed_upstream_ends_and_its_claim_goes_on
     story.step(Event::Observed { seen, registered: None });
     assert_eq!(story.later(0), ["confirm x? of x"]);
     let registered = Some(story.id("ann"));
-    assert_eq!(story.handed(Handing::Over { registered }), ["x gets nil", "take back x? for ann"]);
+    assert_eq!(story.handed(Handing::Over { registered }), ["x gets nil", "undo x? for ann"]);
     assert_eq!(story.hands_over(), ["ann has 101"]);
 }
 
 #[test]
 fn a_set_nx_whose_confirmation_was_lost_is_never_told_what_nobody_knows() {
-    for (value, told) in [(&b"x"[..], "x finds nobody"), (b"y", "")] {
+    for (value, told) in [(&b"x"[..], "x gets unavailable error"), (b"y", "")] {
         let mut story = Story::new();
         story.sets("x", true, 0);
         story.refused("x");
@@ -1103,7 +1104,7 @@ fn a_set_nx_whose_confirmation_was_lost_is_never_told_what_nobody_knows() {
         story.handed(Handing::Lost);
         let seen = Seen { value: Arc::from(value), ..by_stranger() };
         let looks = story.later(100);
-        assert_eq!(looks, ["look for x"]);
+        assert_eq!(looks, ["check for x"]);
         let answers = story.held(seen);
         assert_eq!(answers.first().map_or("", String::as_str), told);
     }
@@ -1120,7 +1121,7 @@ fn a_refused_poller_with_a_ticket_gets_the_lock_at_his_next_poll() {
     assert_eq!(sent.offered, [story.id("x"), story.id("ann")]);
     let handed = Some(Handed::Claimed { call: Some(story.id("x")), value: Arc::from(&b"x?"[..]) });
     let outcome = Released::Freed { handed, registered: Some(Some(story.id("ann"))) };
-    assert_eq!(story.step(released_by("holder", sent, outcome)), ["look for x"], "he stays this node's best");
+    assert_eq!(story.step(released_by("holder", sent, outcome)), ["check for x"], "the poller stays this node's best waiter");
     let seen = claim_of(&story, "x");
     story.held(seen);
     story.sets("x'", false, 500);
@@ -1155,7 +1156,7 @@ fn a_poller_whose_wait_runs_out_during_a_failed_confirmation_keeps_its_position(
     let mut story = Story::new();
     story.sets("x", true, 500);
     let told = story.refused_by("x", claim_of(&story, "x"));
-    assert_eq!(told, ["look for x"]);
+    assert_eq!(told, ["check for x"]);
     let seen = claim_of(&story, "x");
     assert_eq!(story.held(seen), ["confirm x? of x"]);
     assert_eq!(story.step(Event::TimesOut(story.id("x"))), [""; 0]);
@@ -1173,10 +1174,10 @@ fn what_is_kept_for_a_ticket_goes_on_when_it_runs_out() {
     let seen = Some(claim_of(&story, "x"));
     let registered = Some(story.id("ann"));
     story.step(Event::Observed { seen, registered });
-    assert_eq!(story.later(0), ["look for x"], "the ticket stays this node's best");
+    assert_eq!(story.later(0), ["check for x"], "the ticket stays this node's best");
     let seen = claim_of(&story, "x");
     assert_eq!(story.held(seen), [""; 0]);
-    assert_eq!(story.later(500), ["take back x? for ann"]);
+    assert_eq!(story.later(500), ["undo x? for ann"]);
 }
 
 #[test]
@@ -1184,7 +1185,7 @@ fn a_lost_try_may_have_given_way_to_whom_another_try_has_registered() {
     let mut story = Story::new();
     story.begins("ann", Level::Normal, false);
     story.begins("bob", Level::Normal, true);
-    assert_eq!(story.tried("ann", Tried::Lost("".into())), ["ann tries later", "look"]);
+    assert_eq!(story.tried("ann", Tried::Lost("".into())), ["ann retries later", "check"]);
 }
 
 #[test]
@@ -1195,8 +1196,8 @@ fn a_poll_that_came_in_time_has_its_place_however_late_its_answer() {
     story.waits("ann");
     story.later(499);
     story.sets("x'", false, 500);
-    assert_eq!(story.later(300), [""; 0], "the answer is on its way");
-    assert_eq!(story.refused("x'"), ["x' gets nil", "look for x'"]);
+    assert_eq!(story.later(300), [""; 0], "the reply is in flight");
+    assert_eq!(story.refused("x'"), ["x' gets nil", "check for x'"]);
     story.step(Event::Releases { owner: Some(owner("holder")) });
     let sent = std::mem::take(&mut story.release);
     assert_eq!(sent.offered, [story.id("x'"), story.id("ann")]);

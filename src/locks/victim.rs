@@ -1,9 +1,10 @@
-//! Which call of a deadlock is ended: a pure function of the cycle, the same wherever it is asked.
+//! Chooses the call to abort in a deadlock. The choice is a pure function of the cycle, so all nodes agree.
 
 use std::cmp::Reverse;
 
 use super::wait::WaitId;
 use crate::domain::Level;
+use crate::testing::injected_bug;
 
 /// How the victim of a deadlock is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -13,14 +14,14 @@ pub enum VictimPolicy {
     LowestPriority,
     /// The party that took its lock last, and so loses the least work.
     Youngest,
-    /// Who holds the fewest locks.
+    /// The party that holds the fewest locks.
     FewestLocks,
-    /// Whose wait began last, and so closed the cycle.
+    /// The most recent waiter, which closed the cycle.
     Requester,
 }
 
 impl VictimPolicy {
-    /// Its name in the configuration.
+    /// The policy's name in the configuration.
     pub fn name(self) -> &'static str {
         match self {
             VictimPolicy::LowestPriority => "lowest_priority",
@@ -31,25 +32,24 @@ impl VictimPolicy {
     }
 }
 
-/// A party to a cycle.
+/// A waiter on a cycle that could be chosen as the victim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its wait.
     pub id: WaitId,
-    /// A `SET NX`, for which an early nil is harmless.
+    /// The call is a `SET NX`, for which an early nil is harmless.
     pub is_plain: bool,
-    /// At what level it waits.
     pub level: Level,
-    /// Since when it waits, Unix time in µs.
+    /// When the wait started, Unix time in µs.
     pub since_us: u64,
-    /// Since when it holds what the one before it in the cycle waits for, Unix time in ms; `None` where the value does not tell.
+    /// When the party acquired the lock that its predecessor in the cycle waits for, Unix time in ms; `None` if the value does not record
+    /// it.
     pub holds_since_ms: Option<u64>,
-    /// How many locks it holds.
+    /// How many locks the party holds.
     pub locks: u64,
 }
 
-/// The place of the victim among the parties to a cycle. Where a `SET NX` waits in it, that one. What the policy leaves open is decided
-/// by the lowest level, then by the latest wait, then by its name.
+/// Returns the index of the victim in `cycle`. A waiting `SET NX` is always preferred. Ties under `policy` are broken by lowest level, then
+/// most recent wait, then ID.
 pub fn victim(cycle: &[Candidate], policy: VictimPolicy) -> Option<usize> {
     let has_plain = cycle.iter().any(|party| party.is_plain);
     let parties = cycle.iter().enumerate().filter(|(_, party)| party.is_plain == has_plain);
@@ -60,7 +60,8 @@ pub fn victim(cycle: &[Candidate], policy: VictimPolicy) -> Option<usize> {
             VictimPolicy::FewestLocks => party.locks,
             VictimPolicy::Requester => u64::MAX - party.since_us,
         };
-        (first, party.level, Reverse((party.since_us, party.id.clone())))
+        let id = (!injected_bug("victim-tie-ignores-id")).then(|| party.id.clone());
+        (first, party.level, Reverse((party.since_us, id)))
     };
     parties.min_by_key(|(_, party)| rank(party)).map(|(place, _)| place)
 }
@@ -84,7 +85,7 @@ mod tests {
         }
     }
 
-    /// The victim's node, whichever party is named first.
+    /// Returns the victim's node, and checks that it is the same for every rotation of the cycle.
     fn chosen(cycle: &[Candidate], policy: VictimPolicy) -> String {
         let mut cycle = cycle.to_vec();
         let mut found = Vec::new();
@@ -94,7 +95,7 @@ mod tests {
             cycle.rotate_left(1);
         }
         found.dedup();
-        assert_eq!(found.len(), 1, "the victim depends on where one begins to count: {found:?}");
+        assert_eq!(found.len(), 1, "the victim depends on the rotation of the cycle: {found:?}");
         found.remove(0)
     }
 

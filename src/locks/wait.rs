@@ -9,55 +9,49 @@ use crate::domain::{CallId, Fence, Level, LockKey, OwnerId};
 pub struct WaitId {
     /// The node where the call waits.
     pub node: Arc<str>,
-    /// The call.
     pub call: CallId,
 }
 
 /// A call that waits for a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wait {
-    /// Its name.
     pub id: WaitId,
-    /// The connection that it blocks, by the number its node gave it.
+    /// The ID, on its node, of the connection that the call blocks.
     pub connection: u64,
-    /// Who waits; `None` for a `SET NX`, which is an actor of its own.
+    /// The waiting owner; `None` for a `SET NX`, which is its own actor.
     pub owner: Option<OwnerId>,
-    /// The owner that others see.
+    /// The owner as shown in listings and error messages.
     pub shown: Arc<[u8]>,
-    /// What it waits for.
     pub key: LockKey,
-    /// How urgently.
     pub level: Level,
-    /// Since when, Unix time in µs by the upstream's clock.
+    /// When the wait started, Unix time in µs by the upstream's clock.
     pub since_us: u64,
 }
 
-/// Who holds a lock, as its value says.
+/// The holder of a lock, according to the key's value.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum HeldBy {
     /// An owner, with the fence that identifies this hold.
     Owner {
-        /// Who.
         owner: OwnerId,
-        /// Under which fence.
         fence: Fence,
-        /// Since when, Unix time in ms.
+        /// When the lock was acquired, Unix time in ms.
         since_ms: u64,
     },
-    /// The client that wrote this value by `SET NX`.
+    /// The client that wrote this value with `SET NX`.
     Plain {
-        /// The value, or its beginning.
+        /// The value, truncated to `DISPLAY_MAX_BYTES`.
         shown: Arc<[u8]>,
         /// A hash of the whole value.
         print: u64,
     },
 }
 
-/// Longer values of `SET NX` are shown by their beginning, in bytes.
+/// `SET NX` values are truncated to this many bytes for display.
 const SHOWN_MAX: usize = 256;
 
 impl HeldBy {
-    /// The holder by a value that is none of `LOCK.*`'s.
+    /// The holder for a value that is not in the `LOCK.*` format.
     pub fn plain(value: &[u8]) -> Self {
         HeldBy::Plain { shown: value[..value.len().min(SHOWN_MAX)].into(), print: print(value) }
     }
@@ -70,7 +64,7 @@ impl HeldBy {
         }
     }
 
-    /// The owner that others see.
+    /// The holder as shown in listings and error messages.
     pub fn shown(&self) -> &[u8] {
         match self {
             HeldBy::Owner { owner, .. } => owner.as_bytes(),
@@ -79,7 +73,7 @@ impl HeldBy {
     }
 }
 
-/// The same on all nodes and in all versions (FNV-1a).
+/// The FNV-1a hash of `value`. It must be the same on all nodes and in all versions.
 pub fn print(value: &[u8]) -> u64 {
     value.iter().fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01B3))
 }
@@ -87,47 +81,43 @@ pub fn print(value: &[u8]) -> u64 {
 /// One hold on one key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Hold {
-    /// The key.
     pub key: LockKey,
-    /// Who holds it.
     pub by: HeldBy,
 }
 
-/// Why a hold does not end before a wait does.
+/// Why a hold cannot end before a wait does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Via {
     /// The holder itself is waiting, on any connection or node.
     Owner,
     /// The connection that took the lock is blocked by the waiting call.
     Took,
-    /// A `SET NX` blocks the connection over which the owner got the lock, so it cannot release the lock there.
+    /// A `SET NX` blocks the connection on which the owner got the lock, so the owner cannot release the lock there.
     Over,
     /// The holder's release is pipelined behind the waiting call.
     Behind,
 }
 
-/// A wait, and who holds what it waits for as far as its node knows.
+/// A wait and the holder of the awaited key, as known to the wait's node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
-    /// The wait.
     pub wait: Wait,
     /// `None` if the key is free or its holder is unknown.
     pub by: Option<HeldBy>,
 }
 
 impl Told {
-    /// What it waits for to end.
+    /// The hold that the call waits for, if the holder is known.
     pub fn hold(&self) -> Option<Hold> {
         Some(Hold { key: self.wait.key.clone(), by: self.by.clone()? })
     }
 }
 
-/// An edge: `hold` does not end before `to` does.
+/// A wait-for edge: `hold` cannot end before `to` does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitLink {
     /// The hold being waited for.
     pub hold: Hold,
-    /// Why it does not end.
     pub via: Via,
     /// The wait that has to end first.
     pub to: Told,

@@ -1,45 +1,46 @@
-//! Who waits for whom on one node: kept up to date with every wait, and searched when one begins.
+//! The wait-for graph of one node. It is updated with every wait and searched when a wait starts.
 //!
-//! An edge goes from a waiting call to the calls that have to end before its lock can come free:
-//! - the waiting calls of the owner who holds the lock (one actor, wherever it acts);
-//! - the call that blocks the connection which took the lock by `SET NX`;
-//! - the `SET NX` that blocks the connection over which the lock's owner got it;
-//! - the call behind which the holder's release is pipelined.
+//! An edge goes from a waiting call to each call that must end before the awaited lock can be released:
+//! - the waiting calls of the lock's owner, on any connection;
+//! - the call that blocks the connection that took the lock with `SET NX`;
+//! - the `SET NX` that blocks the connection on which the owner got the lock;
+//! - the call that the holder's release is pipelined behind.
 //!
-//! There are no edges to waiters further ahead in the same queue. Every waiter also waits for the holder, so a cycle over such an
-//! edge has a shorter one through the holder, unless the waiter ahead is in several queues at once. That cycle is not a deadlock
-//! while the holder is outside it: the holder releases, the queue moves, and the edge then leads to a holder. No call is aborted
-//! because of an order that could still change.
+//! There are no edges to waiters further ahead in the same queue. Every waiter also waits for the holder, so a cycle over such an edge has
+//! a shorter form through the holder, unless the waiter ahead is in several queues at once. That cycle is not a deadlock while the holder
+//! is outside it: the holder releases, the queue moves, and the edge then leads to a holder. No call is aborted because of an order that
+//! could still change.
 
 use std::collections::HashMap;
 
 use super::slab::Slab;
 use super::wait::{HeldBy, Hold, Told, Via, Wait, WaitLink};
 use crate::domain::{CallId, LockKey, OwnerId};
+use crate::testing::injected_bug;
 
-/// Most releases that are tracked behind one blocked call.
+/// Maximum number of releases tracked behind one blocked call.
 pub const BEHIND_MAX: usize = 256;
-/// How often a change is reported. Other nodes may learn their part of a cycle only after the first report.
+/// How many times a change is reported. Other nodes may learn their part of a cycle only after the first report.
 const NEWS_TOLD: u8 = 2;
-/// The place of the connection over which an owner got its lock, among the parties that hold it.
+/// Index of the granting connection in the array `[holder, release_connection, grant_connection]`.
 const OVER: usize = 2;
-/// Links that one question is answered with at most.
+/// Maximum number of edges returned for one query.
 pub const LINKS_MAX: usize = 4096;
 
-/// Whose end ends a hold.
+/// An owner or connection that can hold locks and wait for them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Party {
     Owner(OwnerId),
     Connection(u64),
 }
 
-/// A party that waits, or is waited for.
+/// A party that waits or is waited for.
 #[derive(Debug)]
 struct KnownParty {
     name: Party,
-    /// Its waits: a connection has one at most.
+    /// Indexes of the party's waits. A connection has at most one.
     waits: Vec<usize>,
-    /// How many awaited keys it holds.
+    /// How many awaited keys the party holds.
     holds: usize,
 }
 
@@ -48,25 +49,24 @@ struct KnownParty {
 struct Awaited {
     key: LockKey,
     by: Option<HeldBy>,
-    /// The holder: an owner, or the connection that took it …
+    /// The owner, or the connection that took the lock with `SET NX`.
     holder: Option<usize>,
-    /// … the connection on which the holder's release is blocked …
+    /// The connection on which the holder's release is pipelined behind a blocked call.
     behind: Option<usize>,
-    /// … and the one over which it got it.
+    /// The connection on which the owner was granted the lock.
     over: Option<usize>,
     waits: usize,
-    /// How often its waits were reported since the last change.
+    /// How many times the key's waits were reported since the last change.
     told: u8,
 }
 
-/// A wait.
 #[derive(Debug)]
 struct WaitEntry {
     wait: Wait,
     key: usize,
     owner: Option<usize>,
     connection: usize,
-    /// In which search it was met, and coming from where.
+    /// The last search that visited this wait, and the index of its predecessor in that search.
     met: (u32, usize),
 }
 
@@ -87,7 +87,7 @@ pub struct WaitGraph {
 }
 
 impl WaitGraph {
-    /// A call begins to wait. One that is known already is left as it is.
+    /// Adds a wait. Does nothing if the call is already in the graph.
     pub fn begins(&mut self, wait: Wait) {
         if self.by_call.contains_key(&wait.id.call) {
             return;
@@ -112,7 +112,8 @@ impl WaitGraph {
         let awaited = self.keys.get_mut(key);
         awaited.waits += 1;
         awaited.told = 0;
-        let owner = wait.owner.clone().map(|owner| self.party(Party::Owner(owner)));
+        let owner = wait.owner.clone().filter(|_| !injected_bug("wait-graph-omits-owners"));
+        let owner = owner.map(|owner| self.party(Party::Owner(owner)));
         let connection = self.party(Party::Connection(wait.connection));
         let call = wait.id.call;
         let entry = self.waits.add(WaitEntry { wait, key, owner, connection, met: (0, 0) });
@@ -122,7 +123,6 @@ impl WaitGraph {
         self.by_call.insert(call, entry);
     }
 
-    /// A call waits no more.
     pub fn ends(&mut self, call: CallId) {
         let Some(place) = self.by_call.remove(&call) else { return };
         let Some(WaitEntry { key, owner, connection, .. }) = self.waits.take(place) else { return };
@@ -140,8 +140,8 @@ impl WaitGraph {
         }
     }
 
-    /// Records the holder of `key`; `taken_by` is the connection of this node that took it. `true` if the key has waiters and
-    /// the holder has changed.
+    /// Records the holder of `key`; `taken_by` is the connection of this node that took it. Returns `true` if the key has waiters and the
+    /// holder has changed.
     pub fn held(&mut self, key: &LockKey, by: Option<HeldBy>, taken_by: Option<u64>) -> bool {
         let Some(place) = self.by_key.get(key).copied() else { return false };
         let taken_by = taken_by.map(Party::Connection);
@@ -164,7 +164,9 @@ impl WaitGraph {
         let awaited = self.keys.get_mut(place);
         awaited.by = by;
         awaited.told = 0;
-        self.set_holders(place, parties);
+        if !injected_bug("ignore-holder-change") {
+            self.set_holders(place, parties);
+        }
         true
     }
 
@@ -195,14 +197,14 @@ impl WaitGraph {
         }
     }
 
-    /// Whether a call on this node waits for a lock that this call's party holds. If not, its wait closes no cycle here.
+    /// Whether a call on this node waits for a lock held by this call's owner or connection. If not, the call closes no local cycle.
     pub fn is_awaited(&self, call: CallId) -> bool {
         let Some(place) = self.by_call.get(&call) else { return false };
         let entry = self.waits.get(*place);
         entry.owner.into_iter().chain([entry.connection]).any(|party| self.parties.get(party).holds > 0)
     }
 
-    /// The calls on a cycle through the wait of `call`, beginning with it.
+    /// The calls on a cycle through the wait of `call`, starting with `call`.
     pub fn cycle(&mut self, call: CallId) -> Option<Vec<CallId>> {
         let start = *self.by_call.get(&call)?;
         self.search = self.search.wrapping_add(1).max(1);
@@ -223,7 +225,7 @@ impl WaitGraph {
                     if kind == OVER && self.waits.get(next).owner.is_some() {
                         continue;
                     }
-                    if next == start {
+                    if next == start || (next > start + 50 && injected_bug("long-chain-is-deadlock")) {
                         last = Some(at);
                         break 'search;
                     }
@@ -243,12 +245,11 @@ impl WaitGraph {
         Some(path.iter().rev().map(|place| self.waits.get(*place).wait.id.call).collect())
     }
 
-    /// The wait of `call`, and who holds what it waits for.
+    /// The wait of `call` and the holder of the awaited key.
     pub fn told(&self, call: CallId) -> Option<Told> {
         self.by_call.get(&call).map(|place| self.tell(*place))
     }
 
-    /// All waits.
     pub fn all(&self) -> impl Iterator<Item = Told> {
         self.waits.iter().map(|(place, _)| self.tell(place))
     }
@@ -273,7 +274,7 @@ impl WaitGraph {
         self.keys.get(*self.by_key.get(key)?).by.as_ref()
     }
 
-    /// The waits of which something has changed since this was asked twice, or `all` of them.
+    /// Returns the waits whose last change was reported fewer than `REPORTS_PER_CHANGE` times (every wait if `all`), and counts one report.
     pub fn news(&mut self, all: bool) -> Vec<CallId> {
         let is_news = |entry: &&WaitEntry| all || self.keys.get(entry.key).told < NEWS_TOLD;
         let news = self.waits.iter().map(|(_, entry)| entry).filter(is_news);
@@ -294,13 +295,12 @@ impl WaitGraph {
         }
     }
 
-    /// There are no waits.
     pub fn is_empty(&self) -> bool {
         self.by_call.is_empty()
     }
 
-    /// The waits of this node that these holds cannot end before, and those that those wait for in turn, as far as this node knows.
-    /// `took` tells which connection of this node took a lock.
+    /// The edges from `holds` to the waits of this node that they depend on, followed transitively as far as this node can.
+    /// `taking_connection` returns the connection of this node that took a lock.
     pub fn behind(&self, holds: &[Hold], took: impl Fn(&Hold) -> Option<u64>) -> Vec<WaitLink> {
         let mut links = Vec::new();
         let mut seen: std::collections::HashSet<Hold> = holds.iter().cloned().collect();
@@ -355,7 +355,7 @@ impl WaitGraph {
         place
     }
 
-    /// Holder, behind, over.
+    /// `parties` is `[holder, release_connection, grant_connection]`.
     fn set_holders(&mut self, key: usize, parties: [Option<usize>; 3]) {
         let awaited = self.keys.get_mut(key);
         let before = [awaited.holder, awaited.behind, awaited.over];

@@ -1,5 +1,5 @@
-//! Faults of Lockgate itself. A panic ends the piece of work in which it happens and no more: whoever waits for that work is told, and
-//! what goes on for as long as the process does begins anew. The panic's own words are on standard error.
+//! Panic isolation. A panic ends only the task in which it happens: a caller that awaits the task gets an error, and a permanent background
+//! task is restarted. The panic message goes to standard error.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Pause after the first fault; it doubles.
+/// The pause before the first restart; it doubles with each panic.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Longest pause. What ran for longer begins anew after the shortest one.
+/// The longest pause. A task that ran for longer than this restarts after `PAUSE_MIN` again.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The work has panicked. Nothing that it alone had is used after that.
+/// The future panicked. State that only the future owned is not used afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fault;
 
-/// What `work` comes to, or that it panicked.
+/// Awaits `work`, and converts a panic into an error.
 pub async fn caught<T>(work: impl Future<Output = T>) -> Result<T, Fault> {
     let mut work = pin!(work);
     std::future::poll_fn(|cx| match catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(cx))) {
@@ -27,7 +27,7 @@ pub async fn caught<T>(work: impl Future<Output = T>) -> Result<T, Fault> {
     .await
 }
 
-/// Carries out what `work` makes until that comes to its end. Where it panics instead, the log says so, and it is made anew.
+/// Runs the future returned by `work` to completion. After a panic, logs an error, pauses, and calls `work` again.
 pub async fn kept_up(what: &'static str, mut work: impl AsyncFnMut()) {
     let mut pause = PAUSE_MIN;
     loop {
@@ -43,13 +43,13 @@ pub async fn kept_up(what: &'static str, mut work: impl AsyncFnMut()) {
             again_in_ms = pause.as_millis() as u64,
             "internal error in a background task; restarting it; please report this with the panic above"
         );
-        // On the heap: many wait for something else, and few for this.
+        // Boxed so that the rarely needed timer does not enlarge every such future.
         Box::pin(tokio::time::sleep(pause)).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 
-/// A panic, where a test wants one.
+/// Failpoints that let a test trigger a panic.
 #[cfg(test)]
 pub mod failpoint {
     use std::cell::Cell;
@@ -58,21 +58,21 @@ pub mod failpoint {
         static ARMED: Cell<Option<&'static str>> = const { Cell::new(None) };
     }
 
-    /// The next pass of this thread at `place` panics.
+    /// Makes this thread panic the next time that it reaches the failpoint `name`.
     pub fn arm(place: &'static str) {
         ARMED.set(Some(place));
     }
 
-    /// Whether it has done so.
+    /// Whether the armed failpoint has been reached.
     pub fn has_happened() -> bool {
         ARMED.get().is_none()
     }
 
-    /// Called at each place.
+    /// Marks a failpoint, and panics if it is armed.
     pub fn pass(place: &'static str) {
         if ARMED.get() == Some(place) {
             ARMED.set(None);
-            panic!("a test wants a fault: {place}");
+            panic!("failpoint reached: {place}");
         }
     }
 }

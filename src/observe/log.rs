@@ -1,7 +1,7 @@
 //! Log lines on standard error, as text or JSON.
 //!
-//! A worker serves many clients, so it must not wait for whoever reads the log: lines go through a bounded queue to a thread
-//! of their own, and are counted and left out when that falls behind.
+//! A worker serves many clients, so it must not block on the reader of the log. Lines go through a bounded queue to a dedicated thread, and
+//! are dropped and counted if that thread falls behind.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use tracing_subscriber::{Registry, reload};
 use crate::config::{LogConfig, LogFormat, LogLevel};
 use crate::text::{escape, escape_json};
 
-/// Lines that may be on their way to standard error.
+/// Maximum number of queued log lines.
 const QUEUE_MAX: usize = 8192;
-/// How long the end of the process waits for them.
+/// How long shutdown waits for the queued lines to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 
-/// The running log. Dropping it writes out what is on its way.
+/// A handle to the running logger. Dropping it flushes the queued lines.
 pub struct LogHandle {
     level: reload::Handle<LevelFilter, Registry>,
     lines: SyncSender<LogMessage>,
@@ -36,13 +36,13 @@ enum LogMessage {
     Flush(SyncSender<()>),
 }
 
-/// Starts logging. To be called once; a second call leaves the first in force.
+/// Starts logging. Call it once; a second call leaves the first logger in place.
 pub fn start(log: &LogConfig) -> LogHandle {
     let (lines, queue) = mpsc::sync_channel(QUEUE_MAX);
     let left_out = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&left_out);
     let format = log.format;
-    // Should the thread not start, try_send fails and the lines are only left out.
+    // If the thread fails to start, `try_send` fails and the lines are dropped.
     let _ = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
         for message in queue {
             write_out(message, format, &counter);
@@ -61,7 +61,7 @@ pub fn start(log: &LogConfig) -> LogHandle {
 }
 
 impl LogHandle {
-    /// Changes the level from now on.
+    /// Changes the log level at runtime.
     pub fn set_level(&self, level: LogLevel) {
         let _ = self.level.reload(filter_of(level));
     }
@@ -88,7 +88,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
 }
 
 fn write_out(message: LogMessage, format: LogFormat, left_out: &AtomicU64) {
-    // Nobody can be told that standard error is gone, so its errors are not looked at.
+    // Write errors are ignored, because there is nowhere to report them.
     let mut stderr = io::stderr().lock();
     match message {
         LogMessage::Line(line) if format == LogFormat::Json => {
@@ -135,7 +135,7 @@ impl<'a> MakeWriter<'a> for LineWriter {
 }
 
 impl Write for &LineWriter {
-    /// `tracing` writes each line whole.
+    /// `tracing` passes one complete line per call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         match self.lines.try_send(LogMessage::Line(line.to_vec())) {
             Ok(()) => {}

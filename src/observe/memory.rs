@@ -1,16 +1,16 @@
-//! Memory that was needed and is no more goes back to the system. The allocator gives pages back only while it is asked for others, and
-//! a worker that falls quiet after a storm asks for nothing.
+//! Returns freed memory to the operating system. The allocator releases pages only during later allocations, and a worker that becomes idle
+//! after a burst makes none.
 
-// Links the allocator that declares what is called below.
+// Links the allocator library that defines `mi_collect`.
 use libmimalloc_sys as _;
 
 #[allow(unsafe_code, reason = "the binding for it costs another dependency")]
 unsafe extern "C" {
-    /// Any thread may call it at any time; it frees only what nobody holds.
+    /// Safe to call from any thread at any time; it releases only unused memory.
     safe fn mi_collect(force: bool);
 }
 
-/// Gives back what this thread has freed. Costs a walk over the thread's pages.
+/// Returns the memory that this thread has freed to the operating system. Walks all of the thread's pages.
 pub fn give_back() {
     mi_collect(true);
 }

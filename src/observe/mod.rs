@@ -1,4 +1,4 @@
-//! What the outside sees of the inside: logs, and the memory that the process holds.
+//! Logging, panic isolation, and returning freed memory to the operating system.
 
 pub mod fault;
 pub mod log;

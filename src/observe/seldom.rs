@@ -1,32 +1,31 @@
-//! Log lines that would repeat as often as what they tell of: told at most every ten seconds, with how often it happened.
+//! Rate limiting for repetitive log lines: at most one line every ten seconds, with the number of occurrences.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The log tells of one thing at most so often.
+/// The minimum time between two log lines of one limiter.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
-/// How often something happened, and when the log told of it.
+/// Counts the occurrences of one condition, and decides when to log it.
 #[derive(Debug, Default)]
 pub struct Seldom {
     count: AtomicU64,
-    /// When the log told of it last, and the count at that time.
+    /// When the condition was last logged, and the count at that time.
     told: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Seldom {
-    /// It has not happened yet.
     pub const fn new() -> Seldom {
         Seldom { count: AtomicU64::new(0), told: Mutex::new(None) }
     }
 
-    /// It happened once more: how often since the log told of it, when it is time to tell again.
+    /// Counts one occurrence. If a log line is due, returns the number of occurrences since the previous line.
     pub fn happened(&self) -> Option<u64> {
         self.happened_at(Instant::now())
     }
 
-    /// How often it happened so far.
+    /// The total number of occurrences.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }

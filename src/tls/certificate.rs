@@ -1,25 +1,25 @@
-//! Who a client is by its certificate.
+//! Derives a client's user name from its certificate.
 
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Longer names are nobody's.
+/// Maximum length of a user name taken from a certificate, in bytes.
 const NAME_MAX: usize = 256;
 
-/// What in a certificate is the name of its user.
+/// The certificate field that holds the user name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CertificateUser {
-    /// Nothing: a certificate opens the door and says no more.
+    /// No field: the certificate only permits the connection.
     Nobody,
-    /// The common name (CN) of its subject.
+    /// The subject's common name (CN).
     CommonName,
-    /// The first DNS name, else the first e-mail address, of its alternative names (SAN).
+    /// The first DNS name among the subject alternative names (SAN), or else the first e-mail address.
     AlternativeName,
 }
 
 impl CertificateUser {
-    /// The user that the holder of this certificate is, after the certificate was verified. `None` where it names nobody, or more than
-    /// one: a name that can be read in two ways is nobody's.
+    /// The user name in a certificate that has already been verified. `None` if the name is missing, invalid, or ambiguous because there
+    /// are several common names.
     pub fn of(self, certificate: &[u8]) -> Option<String> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
         let name = match self {
@@ -38,7 +38,7 @@ impl CertificateUser {
     }
 }
 
-/// The servers that a certificate is for, in small letters.
+/// The DNS names that a certificate is valid for, in lowercase.
 pub(super) fn dns_names(certificate: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return Vec::new() };
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
@@ -64,7 +64,7 @@ fn alternative_name(certificate: &X509Certificate<'_>) -> Option<String> {
     dns.or_else(mail).map(str::to_owned)
 }
 
-/// What an ACL takes for the name of a user: neither spaces nor zeros.
+/// Whether `name` is a valid ACL user name: not empty or too long, and without whitespace or NUL bytes.
 fn is_user(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_MAX && !name.bytes().any(|byte| byte == 0 || byte.is_ascii_whitespace())
 }

@@ -1,4 +1,4 @@
-//! Finds everything that is wrong with the TLS files of a configuration, where loading them stops at the first error.
+//! Reports all problems with the TLS files of a configuration, unlike loading, which stops at the first error.
 
 use std::path::Path;
 
@@ -11,9 +11,9 @@ use crate::config::Config;
 /// Messages, each with the setting that it is about.
 #[derive(Debug, Default)]
 pub struct TlsFindings {
-    /// What prevents a start, or makes every handshake fail.
+    /// Problems that prevent startup or make every handshake fail.
     pub problems: Vec<(&'static str, String)>,
-    /// What is out of date but still works.
+    /// Warnings about files that are out of date but still work.
     pub notes: Vec<(&'static str, String)>,
 }
 

@@ -1,4 +1,4 @@
-//! TLS towards the upstream: what `[upstream_tls]` names, read anew when its files change.
+//! TLS for upstream connections, configured by `[upstream_tls]` and reloaded when its files change.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +11,7 @@ use super::files::{Looks, authorities, certificates, certified_key, provider};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use crate::config::{Config, UpstreamTls};
 
-/// Shared by all that connects to the upstream.
+/// The TLS client configuration, shared by all upstream connections.
 pub struct ClientTls {
     wanted: UpstreamTls,
     server_name: Option<ServerName<'static>>,
@@ -31,7 +31,7 @@ impl std::fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Reads the files that `wanted` names; without `ca`, the system's authorities.
+    /// Loads the files named in `settings`. Without `ca`, the system's CA certificates are used.
     pub fn load(wanted: &UpstreamTls) -> Result<Arc<ClientTls>, TlsError> {
         let server_name = wanted
             .server_name
@@ -43,17 +43,17 @@ impl ClientTls {
         Ok(Arc::new(ClientTls { wanted: wanted.clone(), server_name: server_name.transpose()?, in_force }))
     }
 
-    /// What `config` asks for: `None` where its upstream is reached in the clear.
+    /// Loads the TLS configuration for the upstream in `config`; `None` if that upstream does not use TLS.
     pub fn for_upstream(config: &Config) -> Result<Option<Arc<ClientTls>>, TlsError> {
         config.upstream.speaks_tls().then(|| ClientTls::load(&config.upstream_tls)).transpose()
     }
 
-    /// The beginning of a connection to `host`, or to what is set as the upstream's name.
+    /// Starts a handshake with `host`. A configured `server_name` overrides `host`.
     pub fn begin(&self, stream: tokio::net::TcpStream, host: &str) -> Result<Handshake, TlsError> {
         Ok(Handshake::new(stream, self.session(host)?))
     }
 
-    /// The same without a socket, for those who block.
+    /// Creates the TLS state for a connection to `host` without a socket, for callers that use blocking I/O.
     pub fn session(&self, host: &str) -> Result<ClientConnection, TlsError> {
         let name = match &self.server_name {
             Some(name) => name.clone(),
@@ -68,7 +68,7 @@ impl ClientTls {
         self.in_force.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
     }
 
-    /// What is in force, read anew where the files have changed: links are dialled seldom.
+    /// The current configuration, reloaded first if the files have changed. New links are rare, so checking the files each time is cheap.
     fn config(&self) -> Arc<ClientConfig> {
         let looks = Looks::of(&files(&self.wanted));
         let mut in_force = self.in_force.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! Certificates and keys in PEM files, and whether these have changed.
+//! Reads certificates and keys from PEM files, and detects changes to those files.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,20 +15,20 @@ use super::TlsError;
 use super::pem::{self, PemKind};
 use crate::text;
 
-/// A longer file holds no certificates.
+/// Maximum size of a PEM file, in MB.
 const FILE_MAX_MB: u64 = 1;
 
-/// The ciphers and key exchanges of TLS 1.2 and 1.3 that are taken.
+/// The provider of the cipher suites and key exchanges for TLS 1.2 and 1.3.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// How files look from outside: where that has not changed, they have not.
+/// The modification time, size and inode of each file. Equal stamps mean that the files are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Looks(Vec<Option<[i64; 4]>>);
 
 impl Looks {
-    /// Links are followed, so that a folder that is swapped by a link counts as changed.
+    /// Follows symlinks, so that swapping a directory through a symlink counts as a change.
     pub(super) fn of(files: &[impl AsRef<Path>]) -> Looks {
         let looks = files.iter().map(|path| {
             let meta = fs::metadata(path).ok()?;
@@ -38,28 +38,28 @@ impl Looks {
     }
 }
 
-/// The items of a file, at least one.
+/// Reads the PEM items in a file. Fails if there are none.
 fn read<T: PemObject>(path: &Path, kind: PemKind) -> Result<Vec<T>, TlsError> {
     let content = text::read(path, FILE_MAX_MB)?;
     pem::parse(&content, kind, path).map_err(|why| TlsError::Empty { path: path.to_owned(), what: kind.name(), why })
 }
 
-/// All certificates of a file, at least one.
+/// Reads all certificates in a file. Fails if there are none.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     read(path, PemKind::Certificate)
 }
 
-/// The private key of a file.
+/// Reads the first private key in a file.
 pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     read(path, PemKind::PrivateKey).map(|mut keys| keys.swap_remove(0))
 }
 
-/// The lists of revoked certificates of a file, at least one.
+/// Reads the certificate revocation lists in a file. Fails if there are none.
 pub(super) fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     read(path, PemKind::RevocationList)
 }
 
-/// A certificate chain with its key, from two files or one.
+/// Reads a certificate chain and its key. Both paths may name the same file.
 pub(super) fn certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
     CertifiedKey::from_der(certificates(cert)?, private_key(key)?, &provider()).map_err(|error| {
         let (cert_file, key_file) = (cert.display(), key.display());
@@ -78,7 +78,7 @@ pub(super) fn certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, Tls
     })
 }
 
-/// The authorities of a file.
+/// Reads a file of trusted CA certificates.
 pub(super) fn authorities(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {

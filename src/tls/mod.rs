@@ -1,4 +1,4 @@
-//! TLS: what is read from files, and a connection that is encrypted by it. Clients and upstreams use the same kind of connection.
+//! TLS configuration and encrypted streams. Client and upstream connections use the same stream type.
 
 mod certificate;
 mod check;
@@ -21,31 +21,28 @@ use std::path::PathBuf;
 
 use crate::text::TextFileError;
 
-/// Why TLS cannot be spoken.
+/// An error in the TLS configuration or its files.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file that cannot be read.
     #[error(transparent)]
     Unreadable(#[from] TextFileError),
-    /// A file without what it should hold.
+    /// A file that contains no PEM item of the expected kind.
     #[error("{path} contains no {what} in PEM format: {why}", path = .path.display())]
     Empty {
-        /// Which.
         path: PathBuf,
-        /// What was looked for.
+        /// The kind of item that was expected.
         what: &'static str,
         /// The cause and the fix.
         why: String,
     },
-    /// A file with something in it that makes no sense.
+    /// A file with invalid content.
     #[error("{path} is invalid: {why}", path = .path.display())]
     Broken {
-        /// Which.
         path: PathBuf,
-        /// What is wrong with it.
         why: String,
     },
-    /// Certificate and key that do not belong together, or that cannot be used.
+    /// A certificate and key that do not match or cannot be used.
     #[error("{cert} and {key} cannot be used together: {why}", cert = .cert.display(), key = .key.display())]
     Pair {
         /// The certificate's file.
@@ -55,24 +52,22 @@ pub enum TlsError {
         /// The cause and the fix.
         why: String,
     },
-    /// One of two files that go together.
+    /// Only one of two settings that require each other is set.
     #[error("{given} is set, but {missing} is not; set both or neither")]
     Half {
-        /// The key that is set.
         given: &'static str,
-        /// The key that is not.
         missing: &'static str,
     },
-    /// No authority that could vouch for anybody.
+    /// The system has no CA certificates.
     #[error(
         "this system has no CA certificates{0}; install the package ca-certificates, or name a CA file in SSL_CERT_FILE \
          (upstream_tls.ca for the upstream, --connect-ca for --connect)"
     )]
     NoAuthorities(String),
-    /// What is set as the name of the upstream is no name.
+    /// The upstream's server name is not a valid host name or address.
     #[error("'{0}' is not a host name or address; correct upstream_tls.server_name")]
     ServerName(String),
-    /// Anything else.
+    /// Any other rustls error.
     #[error(transparent)]
     Other(#[from] rustls::Error),
 }

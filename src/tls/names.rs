@@ -1,4 +1,4 @@
-//! Which certificate a client is shown: that of the server which it names (SNI), where there is one for it.
+//! Selects the server certificate by the name that the client requests (SNI).
 
 use std::sync::Arc;
 
@@ -7,16 +7,16 @@ use rustls::sign::CertifiedKey;
 
 use super::certificate::dns_names;
 
-/// The certificates that clients may be shown.
+/// The certificates that the listener can present.
 #[derive(Debug)]
 pub(super) struct ShownCertificates {
-    /// Whom no other one is for.
+    /// Presented if no other certificate matches.
     pub usual: Arc<CertifiedKey>,
-    /// In the order in which they are looked at.
+    /// Checked in order; the first match is presented.
     pub more: Vec<NamedCertificate>,
 }
 
-/// One that is for some names.
+/// A certificate and the DNS names that it is valid for.
 #[derive(Debug)]
 pub(super) struct NamedCertificate {
     names: Vec<String>,
@@ -24,7 +24,7 @@ pub(super) struct NamedCertificate {
 }
 
 impl NamedCertificate {
-    /// For the names that stand in it.
+    /// Takes the names from the leaf certificate.
     pub fn new(shown: CertifiedKey) -> NamedCertificate {
         let names = shown.cert.first().map(|first| dns_names(first)).unwrap_or_default();
         NamedCertificate { names, shown: Arc::new(shown) }
@@ -39,7 +39,7 @@ impl ResolvesServerCert for ShownCertificates {
     }
 }
 
-/// A name, or `*.` and a domain for each name right below it.
+/// Whether the certificate name `name` matches `requested`. A leading `*.` matches exactly one label.
 fn covers(name: &str, asked: &str) -> bool {
     match name.strip_prefix("*.") {
         Some(domain) => asked.split_once('.').is_some_and(|(first, rest)| !first.is_empty() && rest == domain),

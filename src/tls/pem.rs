@@ -1,4 +1,4 @@
-//! PEM text as people save and paste it, and what to do about a file that holds something else.
+//! Lenient parsing of PEM files, with advice on how to fix a file that contains something else.
 
 use std::path::Path;
 
@@ -72,7 +72,7 @@ fn explain_encrypted(file: &str) -> String {
     format!("its private key is encrypted; remove the passphrase with `openssl pkey -in {file} -out decrypted.key`")
 }
 
-/// `der` begins with an ASN.1 sequence.
+/// Explains how to convert a binary file. `der` must begin with an ASN.1 sequence.
 fn explain_binary(der: &[u8], kind: PemKind, file: &str) -> String {
     const PKCS12_VERSION: &[u8] = &[0x02, 0x01, 0x03];
     let length_bytes = der.get(1).map_or(0, |first| usize::from(first.saturating_sub(0x80)));

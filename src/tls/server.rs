@@ -1,4 +1,4 @@
-//! TLS for clients: what `[tls]` names, read anew when its files change. Connections that stand keep what they began with.
+//! TLS for client connections, configured by `[tls]` and reloaded when its files change. Open connections keep their configuration.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,10 +13,10 @@ use super::names::{NamedCertificate, ShownCertificates};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use crate::config::{ClientAuth, ClientUser, Tls};
 
-/// How often the files are looked at.
+/// How often the files are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Shared by all workers.
+/// The TLS server configuration, shared by all workers.
 pub struct ServerTls {
     wanted: Tls,
     in_force: Mutex<ServerInForce>,
@@ -25,7 +25,7 @@ pub struct ServerTls {
 struct ServerInForce {
     config: Arc<ServerConfig>,
     periods: Vec<ValidityPeriod>,
-    /// How the files looked when they were last read, whatever came of it.
+    /// The file stamps at the last load, whether or not it succeeded.
     looks: Looks,
 }
 
@@ -36,16 +36,16 @@ impl std::fmt::Debug for ServerTls {
 }
 
 impl ServerTls {
-    /// Reads the files that `wanted` names.
+    /// Loads the files named in `settings`.
     pub fn load(wanted: &Tls) -> Result<Arc<ServerTls>, TlsError> {
-        // Looked at first: what changes while they are read is read again.
+        // Stat before reading, so that a concurrent change triggers another reload.
         let looks = Looks::of(&files(wanted));
         let (config, periods) = read(wanted)?;
         let in_force = Mutex::new(ServerInForce { config, periods, looks });
         Ok(Arc::new(ServerTls { wanted: wanted.clone(), in_force }))
     }
 
-    /// The beginning of a client's connection.
+    /// Starts the handshake with a client.
     pub fn begin(&self, stream: tokio::net::TcpStream) -> Result<Handshake, TlsError> {
         let config = self.in_force.lock().unwrap_or_else(PoisonError::into_inner).config.clone();
         Ok(Handshake::new(stream, ServerConnection::new(config)?))
@@ -55,7 +55,7 @@ impl ServerTls {
         self.in_force.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
     }
 
-    /// How a client's certificate says who the client is.
+    /// The field of a client certificate that holds the user name.
     pub fn user_is(&self) -> CertificateUser {
         match self.wanted.client_user {
             ClientUser::None => CertificateUser::Nobody,
@@ -64,7 +64,7 @@ impl ServerTls {
         }
     }
 
-    /// Reads the files where they have changed. What is wrong with them is told once, and what was in force stays so.
+    /// Reloads the files if they have changed. An error is logged once, and the previous configuration stays in use.
     pub fn look_again(&self) {
         let looks = Looks::of(&files(&self.wanted));
         let mut in_force = self.in_force.lock().unwrap_or_else(PoisonError::into_inner);
@@ -84,7 +84,7 @@ impl ServerTls {
     }
 }
 
-/// Looks at the files again and again, for as long as the process lives.
+/// Spawns a thread that reloads changed files until `tls` is dropped.
 pub fn follow(tls: &Arc<ServerTls>) -> std::io::Result<()> {
     let tls = Arc::downgrade(tls);
     std::thread::Builder::new().name("certificates".to_owned()).spawn(move || {
@@ -121,7 +121,7 @@ fn read(wanted: &Tls) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsErr
             if let Some(lists) = &wanted.client_crl {
                 let crls = revocations(lists)?;
                 periods.extend(ValidityPeriod::all(TlsRole::RevocationList, "tls.client_crl", lists, &crls));
-                // Authorities that have none in there revoke nothing.
+                // Accept certificates whose CA has no revocation list in the file.
                 verifier = verifier.with_crls(crls).allow_unknown_revocation_status();
             }
             let verifier = verifier.build().map_err(|error| {
@@ -140,7 +140,7 @@ fn read(wanted: &Tls) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsErr
     }
     let more = more.into_iter().map(NamedCertificate::new).collect();
     let mut config = builder.with_cert_resolver(Arc::new(ShownCertificates { usual: Arc::new(usual), more }));
-    // Of its own for each reading: nobody resumes a session that other authorities let in.
+    // Use new ticket keys on each load, so that a session accepted under the previous CAs cannot be resumed.
     config.ticketer = rustls::crypto::ring::Ticketer::new()?;
     Ok((Arc::new(config), periods))
 }

@@ -1,4 +1,4 @@
-//! One encrypted connection over TCP: the handshake, and then the two directions, each used as its socket would be.
+//! A TLS connection over TCP: the handshake, then non-blocking reads and writes that behave like those of the socket.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice, Read, Write};
@@ -7,27 +7,27 @@ use std::task::{Context, Poll, ready};
 use rustls::Connection;
 use tokio::net::TcpStream;
 
-/// Most encrypted bytes that are read at a time.
+/// Maximum number of encrypted bytes per read.
 const CHUNK: usize = 32 << 10;
 
 thread_local! {
-    /// Where encrypted bytes arrive, for all connections of the thread.
+    /// The read buffer for encrypted bytes, shared by all connections of the thread.
     static ARRIVING: RefCell<Box<[u8]>> = RefCell::new(vec![0; CHUNK].into_boxed_slice());
 }
 
-/// A connection whose handshake is under way.
+/// A connection whose handshake is in progress.
 pub struct Handshake {
     stream: TcpStream,
     connection: Connection,
 }
 
 impl Handshake {
-    /// Over `stream`, on the side that `connection` says.
+    /// `connection` determines whether this is the client or the server side.
     pub fn new(stream: TcpStream, connection: impl Into<Connection>) -> Handshake {
         Handshake { stream, connection: connection.into() }
     }
 
-    /// Shakes hands. Whoever has waited long enough drops this.
+    /// Performs the handshake. There is no timeout; the caller drops the future to give up.
     pub async fn done(mut self) -> io::Result<(TcpStream, Secured)> {
         while self.connection.is_handshaking() || self.connection.wants_write() {
             if !flushed(&mut self.connection, &self.stream)? {
@@ -45,7 +45,7 @@ impl Handshake {
                 Err(error) => return Err(error),
             }
             if let Err(error) = self.connection.process_new_packets() {
-                // The other side is told why, if there is room for that.
+                // Send the TLS alert to the peer if the socket has room.
                 let _ = flushed(&mut self.connection, &self.stream);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
@@ -56,23 +56,23 @@ impl Handshake {
     }
 }
 
-/// A connection whose handshake is through. It reads and writes over the socket that it is handed, always the same.
+/// The TLS state of an established connection. Every call must pass the same socket.
 #[derive(Debug)]
 pub struct Secured {
     connection: RefCell<Connection>,
-    /// Encrypted bytes that came and were not looked at, because the plain ones before them had not been taken.
+    /// Encrypted bytes that were received but not processed, because earlier plaintext had not been read yet.
     held: RefCell<Vec<u8>>,
-    /// The first byte of what is to be written next is encrypted already: see [`Secured::try_write`].
+    /// The first byte of the next write is already encrypted; see [`TlsSession::try_write`].
     is_ahead: Cell<bool>,
 }
 
 impl Secured {
-    /// Who the other side is, the certificate of its own first; `None` where it has shown none.
+    /// The peer's leaf certificate; `None` if it presented none.
     pub fn peer_certificate(&self) -> Option<rustls::pki_types::CertificateDer<'static>> {
         Some(self.connection.borrow().peer_certificates()?.first()?.clone().into_owned())
     }
 
-    /// Reads what has come into `buffer`: the number of bytes, 0 at the end of the stream.
+    /// Reads plaintext into `buffer`. Returns the number of bytes, or 0 at the end of the stream.
     pub fn poll_read(&self, stream: &TcpStream, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
             if let Some(n) = self.take_plain(buffer)? {
@@ -91,19 +91,19 @@ impl Secured {
                 Err(error) => Err(error),
             })?;
             if !arrived {
-                // Many clients just leave. What they sent was whole, or the scanner sees that it was not.
+                // Many clients close without `close_notify`. Treat that as a normal end: the RESP scanner detects a truncated frame.
                 return Poll::Ready(Ok(0));
             }
         }
     }
 
-    /// What is decrypted already; `None` where nothing is.
+    /// Copies already decrypted bytes into `buffer`; `None` if there are none.
     fn take_plain(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         let mut connection = self.connection.borrow_mut();
         let mut filled = 0;
         while filled < buffer.len() {
             match connection.reader().read(&mut buffer[filled..]) {
-                // The other side has said that nothing more comes.
+                // The peer has sent `close_notify`.
                 Ok(0) => return Ok(Some(filled)),
                 Ok(n) => filled += n,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -113,15 +113,15 @@ impl Secured {
         Ok((filled > 0).then_some(filled))
     }
 
-    /// Takes in encrypted bytes, as many as there is room for; the rest is held.
+    /// Decrypts as many of `bytes` as rustls has room for, and stores the rest in `pending_ciphertext`.
     fn decrypt(&self, stream: &TcpStream, mut bytes: &[u8]) -> io::Result<()> {
         let mut connection = self.connection.borrow_mut();
         while !bytes.is_empty() {
             match connection.read_tls(&mut bytes) {
-                // Nothing counts behind the end.
+                // Data after `close_notify` is ignored.
                 Ok(0) => break,
                 Ok(_) => {}
-                // What is decrypted has to be taken first.
+                // The plaintext buffer is full and must be read first.
                 Err(_) => {
                     self.held.borrow_mut().extend_from_slice(bytes);
                     break;
@@ -135,10 +135,10 @@ impl Secured {
         Ok(())
     }
 
-    /// Writes what fits at once; `WouldBlock` when nothing does.
+    /// Writes as much as fits without blocking; `WouldBlock` if nothing does.
     ///
-    /// What is encrypted has to go out, also where the socket takes only a part of it. So that the caller knows that something is left,
-    /// the last byte counts as not written then: when it comes again, it is skipped.
+    /// Encrypted bytes must all be sent, even if the socket accepts only some. To make the caller retry in that case, the last byte is
+    /// reported as unwritten, and is skipped when the caller passes it again.
     pub fn try_write(&self, stream: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
         let mut connection = self.connection.borrow_mut();
         if !flushed(&mut connection, stream)? {
@@ -155,9 +155,9 @@ impl Secured {
         Ok(taken)
     }
 
-    /// Tells the other side that nothing more comes, if there is room for that.
+    /// Sends `close_notify` if the socket has room.
     pub fn say_goodbye(&self, stream: &TcpStream) {
-        // A panic may have left it in the middle of something.
+        // The connection may still be borrowed if this runs during a panic.
         if let Ok(mut connection) = self.connection.try_borrow_mut() {
             connection.send_close_notify();
             let _ = flushed(&mut connection, stream);
@@ -165,7 +165,7 @@ impl Secured {
     }
 }
 
-/// Writes what is encrypted; `false`: the rest waits for the socket.
+/// Writes the pending encrypted bytes. Returns `false` if the socket would block before all are written.
 fn flushed(connection: &mut Connection, stream: &TcpStream) -> io::Result<bool> {
     while connection.wants_write() {
         match connection.write_tls(&mut Raw(stream)) {
@@ -177,7 +177,7 @@ fn flushed(connection: &mut Connection, stream: &TcpStream) -> io::Result<bool> 
     Ok(true)
 }
 
-/// The socket, as what never waits.
+/// Adapts the socket to non-blocking `Read` and `Write`.
 struct Raw<'a>(&'a TcpStream);
 
 impl Read for Raw<'_> {

@@ -24,12 +24,12 @@ impl TlsInUse {
     }
 }
 
-/// What a file is used for. It decides what happens outside the validity period.
+/// What a file is used for, which determines the effect of being outside its validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsRole {
-    /// A certificate that clients are shown, or an intermediate in its chain.
+    /// A certificate presented to clients, or an intermediate in its chain.
     Listener,
-    /// The certificate that the upstream is shown, or an intermediate in its chain.
+    /// The certificate presented to the upstream, or an intermediate in its chain.
     UpstreamClient,
     /// A trusted CA.
     Authority,
@@ -40,11 +40,9 @@ pub enum TlsRole {
 /// The validity period of one certificate or revocation list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValidityPeriod {
-    /// What the file is used for.
     pub role: TlsRole,
     /// The setting that names the file.
     pub setting: &'static str,
-    /// The file.
     pub path: PathBuf,
     /// The subject of a certificate, or the issuer of a revocation list.
     pub name: String,

@@ -1,14 +1,14 @@
-//! What clients do in a life: they come by every kind of rule, wait, lose patience, are hurried, cancelled, promoted or ended, go, ask
-//! again, hold, and let go in every way there is.
+//! Simulated clients. They acquire with every combination of options, wait, time out, are cancelled, promoted or aborted, disconnect,
+//! retry, and release in every supported way.
 
 use std::sync::Arc;
 
 use super::upstream::{Holder, Key, PLAIN};
 use super::*;
 
-/// How long a poller's place is kept, in ms.
+/// How long a poller's position is reserved, in ms.
 const TICKET_MS: u64 = 500;
-/// Who is patient waits longer than any lease, in µs.
+/// The range of long waits, which exceed every lease, in µs.
 const PATIENCE_US: std::ops::Range<u64> = 8_000_000..25_000_000;
 
 impl World {
@@ -37,7 +37,7 @@ impl World {
                 self.forget_waits(node, |client| client.owner == owner);
                 self.step(node, Event::Releases { owner: Some(owner_id(owner)) });
             }
-            // FORCE: from whoever holds it.
+            // LOCK.FORCE, which releases any holder's lock.
             23 => self.step(node, Event::Releases { owner: None }),
             24 => self.with_somebody_who_waits(node, |world, call| world.promotes(node, call)),
             25 => self.with_somebody_who_waits(node, |world, call| {
@@ -65,10 +65,10 @@ impl World {
         }
     }
 
-    /// A claim is confirmed within moments: who deletes it then frees what nobody has.
+    /// Deletes the key directly upstream. Claims are skipped: they are confirmed within moments and have no holder yet.
     fn is_deleted_around_us(&mut self, node: usize) {
         if let Some(key) = self.upstream.key.take_if(|key| !key.is_claim()) {
-            self.ends(key, "deleted around us");
+            self.ends(key, "deleted externally");
         }
         if self.dice.bool() {
             self.step(node, Event::Hint);
@@ -94,8 +94,8 @@ impl World {
         }
     }
 
-    /// Whoever waits by LOCK.* comes to another level, up or down. In orderly lives it is plain whose call is meant: it stands there at once,
-    /// and the upstream knows of it as soon as of a waiter who has just come.
+    /// Moves a waiting `LOCK.*` call to a random level. In runs with unique owners the affected call is unambiguous: its level must change
+    /// immediately, and the upstream must learn of it as fast as of a new waiter.
     fn promotes(&mut self, node: usize, call: u64) {
         let level = self.level();
         let owner = Arc::from(owner_id(self.calls[&call].owner).as_bytes());
@@ -115,12 +115,12 @@ impl World {
         [Level::Low, Level::Normal, Level::High, Level::Critical][self.dice.usize(..4)]
     }
 
-    /// Somebody asks, by a rule that may let him wait, keep his place, both or neither, in a queue that may be narrow for him.
+    /// Starts a call with random options: with or without a wait, a poll ticket and a lower queue limit.
     fn asks(&mut self, node: usize, owner: u64) {
         self.last_call += 1;
         let call = self.last_call;
         let owner = if self.is_orderly { 1000 + call } else { owner };
-        // A node that leaves lets nobody begin to wait.
+        // A node that is shutting down accepts no new waiters.
         let may_wait = self.dice.u8(..4) > 0 && !self.nodes[node].is_leaving;
         let is_plain = self.dice.u8(..4) == 0;
         let has_ticket = is_plain && !self.nodes[node].is_leaving && self.dice.u8(..if may_wait { 4 } else { 2 }) == 0;
@@ -152,8 +152,8 @@ impl World {
     fn plain_lease(&mut self, lease_ms: u64) -> PlainLease {
         match self.dice.u8(..5) {
             0 | 1 => PlainLease::Ms(lease_ms),
-            // Until a moment of the upstream's clock, which may have passed when the lock comes. Where another master with another
-            // clock takes over, that moment means nothing.
+            // An absolute expiry by the upstream's clock, which may have passed by the time of the grant. Not used with failovers, because
+            // the new master has a different clock.
             2 if !self.failovers => PlainLease::AtMs(self.upstream.time(self.now) / 1000 + self.dice.u64(..3000)),
             _ => PlainLease::Forever,
         }
@@ -161,7 +161,7 @@ impl World {
 
     fn leaves(&mut self, call: u64) {
         self.waiting.remove(&call);
-        let client = self.calls.get_mut(&call).expect("it asked");
+        let client = self.calls.get_mut(&call).expect("the call was started");
         client.told = Told::Over;
         let node = client.node;
         self.step(node, Event::Leaves(CallId(call)));
@@ -170,10 +170,10 @@ impl World {
     pub(super) fn answered(&mut self, node: usize, call: CallId, answer: Answer) {
         let seed = self.seed;
         if matches!(answer, Answer::Granted { .. }) {
-            // Before anybody is told of a fence that runs far ahead, the other nodes know (life 638591).
+            // A node informs the others of a fence jump before it returns such a fence to a client (seed 638591).
             self.all_hear_how_far_fences_are();
         }
-        let client = self.calls.get_mut(&call.0).expect("it asked");
+        let client = self.calls.get_mut(&call.0).expect("the call was started");
         let (told, owner) = (client.told, client.owner);
         assert_eq!(told, Told::Waiting, "seed {seed}: call {call:?} is answered twice, or after it left: {answer:?}");
         client.told = Told::Over;
@@ -186,30 +186,31 @@ impl World {
         state.fence_max = state.fence_max.max(fence);
         let hold = match &self.upstream.key {
             Some(key) if is_plain && !key.is_claim() && key.call() == Some(call.0) => key.hold,
-            // It has ended meanwhile.
+            // The hold has already ended.
             _ if is_plain => return,
             _ => match self.holds.get(&fence) {
                 Some(hold) => *hold,
-                None => panic!("seed {seed}: {owner} was told of the fence {fence}, which nobody gave"),
+                None => panic!("seed {seed}: {owner} received the fence {fence}, which was never issued"),
             },
         };
-        // One client in eight has gone just now, and its grant is given back undelivered.
+        // One client in eight disconnects just before delivery, so its grant is undone.
         if !is_plain && self.dice.u8(..8) == 0 && !self.told.contains_key(&hold) && is_new {
             self.step(node, Event::GivesBack { value: grant.value, lease_ms });
             return;
         }
         self.upstream.fence_told = self.upstream.fence_told.max(fence);
         let before = self.told.insert(hold, owner);
-        assert!(before.is_none_or(|before| before == owner), "seed {seed}: {hold} was given to two");
+        assert!(before.is_none_or(|before| before == owner), "seed {seed}: {hold} was granted to two owners");
         let is_held = self.upstream.key.as_ref().is_some_and(|key| key.hold == hold && !key.is_claim());
         let ended = self.upstream.ended.get(&hold);
-        assert!(is_held || ended.is_some(), "seed {seed}: {owner} was told of {hold}, which was taken from him");
-        assert_ne!(ended, Some(&"taken back"), "seed {seed}: {owner} was told of {hold}, which was taken back");
+        assert!(is_held || ended.is_some(), "seed {seed}: {owner} was granted {hold}, which no longer exists");
+        assert_ne!(ended, Some(&"undone"), "seed {seed}: {owner} was granted {hold}, which was undone");
         self.told_last.insert(hold, (call.0, false));
         self.lets_go_later(node, (call.0, owner), hold, (grant, lease_ms));
     }
 
-    /// One in ten crashes and leaves it to the lease; without one, somebody deletes it. Some hold it for as long as their connection lives.
+    /// Schedules the end of a hold. A `SET NX` client deletes its key. Of the others, one in ten crashes and lets the lease expire, two
+    /// hold the lock until their connection closes, and the rest release it.
     fn lets_go_later(&mut self, node: usize, (call, owner): (u64, u64), hold: u64, (grant, lease_ms): (Grant, u64)) {
         let holds_us = self.dice.u64(1000..1_200_000);
         let is_plain = matches!(self.calls[&call].form, Form::Plain { .. });
@@ -227,7 +228,7 @@ impl World {
         }
     }
 
-    /// The connection has ended that held the lock for as long as it lived. What its owner was told of since, over another, is that one's.
+    /// Closes the connection of an ephemeral lock. If a later call of the owner was granted the same hold, the hold belongs to that call.
     pub(super) fn closes(&mut self, node: usize, (call, hold): (u64, u64), value: Arc<[u8]>, lease_ms: u64) {
         if let Some((_, is_over)) = self.told_last.get_mut(&hold).filter(|(last, _)| *last == call) {
             *is_over = true;
@@ -236,7 +237,7 @@ impl World {
         self.step(node, Event::GivesBack { value, lease_ms });
     }
 
-    /// What he has let go of through one node he waits for on no other.
+    /// Notifies the other nodes of a release, which ends the owner's waits there.
     pub(super) fn others_hear_of_release(&mut self, by: usize, owner: u64, at_us: u64) {
         for node in (0..self.nodes.len()).filter(|node| *node != by) {
             let life = self.nodes[node].life;

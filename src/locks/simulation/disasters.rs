@@ -1,14 +1,15 @@
-//! What goes wrong in a life: nodes die or leave, their watch links break, a stale replica takes over, everything is flushed.
+//! Simulated faults: node crashes and shutdowns, lost watch links, failovers to a stale replica, and `FLUSHALL`.
 
 use super::*;
+use crate::testing::injected_bug;
 
-/// After a failover a flush may follow within this, in µs.
+/// A flush may follow a failover within this time, in µs.
 const FLUSHED_TOO_US: u64 = 1_500_000;
-/// A node that is asked to end goes on for so long at most, in µs.
+/// How long a node keeps running after it is told to shut down, in µs.
 const LEAVES_WITHIN_US: u64 = 500_000;
 
 impl World {
-    /// A disaster, if the life has such, or the end of a node.
+    /// Injects a random crash, shutdown, failover or flush, if the run allows that kind of fault.
     pub(super) fn something_goes_wrong(&mut self, node: usize) {
         match self.dice.u8(..4) {
             0 | 1 if self.crashes && !(self.failovers && self.is_last(node)) => match self.dice.u8(..3) {
@@ -17,7 +18,7 @@ impl World {
             },
             2 if self.failovers && self.is_calm() => {
                 self.fails_over();
-                // What has just been lost by the one is lost by the other as well: the counter of fences twice in a row.
+                // A flush right after the failover loses the fence counter twice in a row.
                 if self.dice.u8(..3) == 0 {
                     let soon = self.dice.u64(..FLUSHED_TOO_US);
                     self.after(soon, Due::Flushes);
@@ -28,7 +29,7 @@ impl World {
         }
     }
 
-    /// The nodes tell one another at once how far ahead their fences run: whoever is there has heard it.
+    /// Runs `FLUSHALL`. Nodes announce fence jumps immediately, so every live node already knows the current fence offset.
     pub(super) fn is_flushed(&mut self) {
         self.disaster = self.now;
         self.all_hear_how_far_fences_are();
@@ -52,7 +53,7 @@ impl World {
         }
     }
 
-    /// SIGTERM: whoever waits is told, and what is under way is brought to its end.
+    /// Simulates SIGTERM: waiters are answered, and scripts in flight get time to complete.
     fn is_to_leave(&mut self, node: usize) {
         if !std::mem::replace(&mut self.nodes[node].is_leaving, true) {
             let life = self.nodes[node].life;
@@ -62,8 +63,8 @@ impl World {
         }
     }
 
-    /// Two disasters do not come within a few heartbeats of each other: how far fences had come would be known to one node alone.
-    /// After that every node has heard it from the others.
+    /// Records a data loss and returns `true`, unless the previous one was within a few heartbeats, when only one node might know the fence
+    /// offset. After that interval, every node has learned the offset from the others.
     pub(super) fn is_calm(&mut self) -> bool {
         if self.now < self.disaster.plus_ms(DISASTERS_APART_MS) {
             return false;
@@ -73,7 +74,7 @@ impl World {
         true
     }
 
-    /// Every node has heard from the others how far fences run ahead of the clock.
+    /// Gives every node the largest fence offset (lead of the fences over the clock) that a live node knows.
     pub(super) fn all_hear_how_far_fences_are(&mut self) {
         let known = self.nodes.iter().filter(|node| node.is_up).map(|node| node.ahead).max().unwrap_or(0);
         for node in 0..self.nodes.len() {
@@ -84,7 +85,7 @@ impl World {
         }
     }
 
-    /// A replica takes over that has not heard of the newest writes.
+    /// Promotes a replica that lacks the newest writes.
     pub(super) fn fails_over(&mut self) {
         let Some((key, queue, counter)) = self.replica.take() else { return };
         self.say(|| format!("the master fails; its replica has {key:?}"));
@@ -94,7 +95,7 @@ impl World {
             self.upstream.ended.insert(lost.hold, "lost with its master");
         }
         if let Some(key) = &self.upstream.key {
-            // What it holds may have ended before; nobody acts on it any more.
+            // The replica's hold may already have ended on the old master, so no client relies on it any more.
             self.upstream.ended.insert(key.hold, "seen by a replica");
         }
         (self.upstream.queue, self.upstream.counter) = (queue, counter);
@@ -113,13 +114,13 @@ impl World {
         }
     }
 
-    /// Mostly soon; now and then lines have to look by themselves for a long time.
+    /// A random reconnect delay for a watch link, in µs: usually short, but sometimes long enough that queues must poll for a while.
     pub(super) fn watch_is_back_after(&mut self) -> u64 {
         let longest = if self.dice.u8(..4) == 0 { 20_000_000 } else { 1_000_000 };
         self.dice.u64(1000..longest)
     }
 
-    /// As `Store::met_fence` does it, for every value that this node sees.
+    /// Models `Store::met_fence`, which runs for every value that the node reads.
     pub(super) fn learns(&mut self, node: usize, value: &[u8]) {
         let text = String::from_utf8_lossy(value);
         let Some(fence) = text.split(' ').nth(1).and_then(|fence| fence.parse::<u64>().ok()) else { return };
@@ -131,21 +132,21 @@ impl World {
         state.fence_max = state.fence_max.max(fence);
     }
 
-    /// As `Store::met_master` does it.
+    /// Models `Store::met_master`.
     pub(super) fn met_master(&mut self, node: usize, other_history: bool) {
         let state = &mut self.nodes[node];
-        if other_history {
+        if other_history && !injected_bug("no-fence-jump-after-failover") {
             state.ahead += 1 << 32;
         }
         state.floor = state.floor.max((self.upstream.time(self.now) + state.ahead).max(state.fence_max + 1));
     }
 
-    /// No other node is there, and stays, to remember how far fences had come.
+    /// Whether no other node is up and staying up to remember the fence offset.
     pub(super) fn is_last(&self, node: usize) -> bool {
         self.nodes.iter().enumerate().all(|(other, state)| other == node || !state.is_up || state.is_leaving)
     }
 
-    /// `kill -9`.
+    /// Simulates `kill -9`.
     pub(super) fn crash(&mut self, node: usize) {
         self.say(|| format!("node {node} dies"));
         self.forget_waits(node, |_| true);
@@ -159,12 +160,12 @@ impl World {
         self.after(NODE_TIMEOUT_US, Due::Cleans { node, last_call: self.last_call });
     }
 
-    /// Under its old name.
+    /// Restarts a crashed node under the same name.
     pub(super) fn begins_anew(&mut self, node: usize) {
         let life = self.nodes[node].life + 1;
-        self.say(|| format!("node {node} begins anew"));
-        // Its watch link reads the counter, and the other nodes tell how far fences had come, over links on which they
-        // have met the present master. That all are new when the counter is lost as well is not played: nobody would know.
+        self.say(|| format!("node {node} restarts"));
+        // The node's watch link reads the counter, and the other nodes, which have identified the current master, send their fence offset.
+        // Restarting all nodes while the counter is also lost is not simulated, because the offset would be unrecoverable.
         self.disaster = self.now;
         for other in 0..self.nodes.len() {
             if self.nodes[other].is_up && std::mem::take(&mut self.nodes[other].has_other_history) {
@@ -175,7 +176,7 @@ impl World {
         let ahead = known.max(self.upstream.counter.saturating_sub(self.upstream.time(self.now)));
         let living = self.nodes.iter().filter(|node| node.is_up);
         let fence_max = living.map(|node| node.fence_max).max().unwrap_or(0);
-        // Its clock may be behind that of its earlier life.
+        // The node's clock may be behind that of its previous run.
         let skew_us = self.dice.u64(..SKEW_MAX_US);
         self.nodes[node] = Node::new(self.rules, life, self.now, skew_us);
         (self.nodes[node].ahead, self.nodes[node].fence_max) = (ahead, fence_max);

@@ -1,9 +1,11 @@
-//! Many short lives of one lock on several nodes, seeded: a model of the upstream with delays, lost replies, expiry, hints that are
-//! late, doubled or lost, keys changed around us, nodes that crash and come back, masters that fail over, slots that move, and clients
-//! that come, wait, leave, ask again, release or vanish. After each life nothing may have been promised twice, nobody may sleep before a free key, nobody may have been
-//! overtaken, and nothing may be held or registered that nobody was told of.
+//! A seeded simulation of one lock on several nodes, against a model of the upstream. It covers delays, lost replies, expiry, late,
+//! duplicated or lost notifications, direct changes to the key, node crashes and restarts, failovers, slot moves, and clients that wait,
+//! retry, release or disconnect.
 //!
-//! A failure names its seed; `LOCKGATE_SEED=n cargo test --lib simulation` replays it with its story, `LOCKGATE_SEEDS=n` runs more.
+//! Each run checks that no hold is granted twice, no waiter stays blocked on a free key, no waiter is overtaken, and no undelivered grant
+//! or registration is left behind.
+//!
+//! A failure prints its seed. `LOCKGATE_SEED=n cargo test --lib simulation` replays it with a trace; `LOCKGATE_SEEDS=n` runs more seeds.
 
 mod clients;
 mod disasters;
@@ -22,20 +24,20 @@ use crate::domain::{CallId, Level, Moment, OwnerId, PlainLease};
 
 const OWNERS: u64 = 5;
 const BEGINS: Moment = Moment(1_000_000);
-/// Clients come until then; in one life of sixteen for much longer.
+/// Clients stop acting at this time. One run in sixteen uses the longer limit below.
 const ACT_UNTIL: Moment = Moment(20_000_000);
 const ACT_LONG_UNTIL: Moment = Moment(60_000_000);
-/// How far the clocks of nodes, and of one node before and after it began anew, are apart.
+/// Maximum clock skew between nodes, and between two runs of the same node.
 const SKEW_MAX_US: u64 = 60_000_000;
 const CLAIM_MS: u64 = 1000;
-/// Two of the longest round trips: so long may a node's registration lag behind what it knows.
+/// How long a node's registration may lag behind its queue: two of the longest round trips.
 const SETTLES_US: u64 = 320_000;
 const DISASTERS_APART_MS: u64 = 3000;
-/// After so long behind one every node has had a heartbeat of each other.
+/// How long after a data loss every node has received a heartbeat from every other node.
 const HEARD_AFTER_MS: u64 = 2000;
 const NODE_TIMEOUT_US: u64 = 3_000_000;
 
-/// What is certain to happen in a life, on top of what its seed draws.
+/// The kind of fault that a run enables in addition to those chosen by its seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LifeKind {
     Any,
@@ -45,7 +47,7 @@ enum LifeKind {
 
 #[derive(Debug)]
 enum Due {
-    /// A script that was sent, with the lowest fence that it may give, to that master.
+    /// A script reaches the master that it was sent to. `floor` is its fence floor and fence offset.
     Runs {
         node: usize,
         life: u32,
@@ -62,24 +64,24 @@ enum Due {
         sent: Sent,
         tag: Tag,
     },
-    /// The watch link's look reaches the upstream.
+    /// The watch link's read reaches the upstream.
     Looks {
         node: usize,
         life: u32,
     },
-    /// What it saw comes back.
+    /// The result of the watch link's read reaches the node.
     Observes {
         node: usize,
         life: u32,
         seen: Option<Seen>,
         registered: Registered,
     },
-    /// The upstream tells that the key has changed.
+    /// An invalidation of the key reaches the node.
     Invalidated {
         node: usize,
         life: u32,
     },
-    /// The watch link stands again.
+    /// The watch link has reconnected.
     WatchReturns {
         node: usize,
         life: u32,
@@ -92,7 +94,7 @@ enum Due {
         node: usize,
         hold: u64,
     },
-    /// The connection ends that held a lock for as long as it lived.
+    /// The connection of an ephemeral lock closes.
     Closes {
         node: usize,
         life: u32,
@@ -101,7 +103,7 @@ enum Due {
         value: Arc<[u8]>,
         lease_ms: u64,
     },
-    /// Another node tells that this owner has let go of the key.
+    /// Another node reports that this owner has released the key.
     HearsOfRelease {
         node: usize,
         life: u32,
@@ -109,14 +111,14 @@ enum Due {
         at_us: u64,
     },
     Flushes,
-    /// The last key of the slot is on its new master.
+    /// The last key of the slot has arrived on its new master.
     SlotHasMoved,
-    /// A node that was asked to end does.
+    /// A node that is shutting down exits.
     Dies {
         node: usize,
         life: u32,
     },
-    /// A SET NX's client deletes the key, if it still is his.
+    /// A `SET NX` client deletes the key if it still holds it.
     Deletes {
         hold: u64,
     },
@@ -127,19 +129,19 @@ enum Due {
     Restarts {
         node: usize,
     },
-    /// The leader has noticed that a node died, and clears away what it had registered by then.
+    /// The leader has detected a dead node, and removes the registration that the node had made before it died.
     Cleans {
         node: usize,
         last_call: u64,
     },
 }
 
-/// Whose a script is.
+/// Identifies what a script was sent for, so that its reply can be routed.
 #[derive(Debug, Clone, Copy)]
 enum Tag {
     Try(CallId),
     HandOver,
-    /// By that owner; FORCE names none.
+    /// A release by this owner; `None` for FORCE.
     Release(Option<u64>),
 }
 
@@ -147,11 +149,11 @@ enum Tag {
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fate {
     Arrives,
-    /// It runs, and its reply is lost.
+    /// The script runs, and its reply is lost.
     LosesReply,
-    /// It is lost before it runs, and nobody knows that.
+    /// The script is lost before it runs, which the sender cannot distinguish from a lost reply.
     LosesScript,
-    /// The link is down: it was never sent.
+    /// The link is down, so the script is never sent.
     NeverSent,
 }
 
@@ -163,34 +165,34 @@ enum Told {
 
 struct Node {
     line: Line,
-    /// By how much its steady clock is ahead of the world's, in µs; it drifts.
+    /// How far the node's monotonic clock is ahead of simulation time, in µs, not counting drift.
     skew_us: u64,
-    /// Grows with every restart.
+    /// Incremented on every restart.
     life: u32,
     is_up: bool,
-    /// It was asked to end: nobody begins to wait there.
+    /// The node is shutting down and accepts no new waiters.
     is_leaving: bool,
     has_watch: bool,
     is_looking: bool,
     is_armed: bool,
-    /// As the store has them.
+    /// This and the next four fields model the store's fence state.
     floor: u64,
     ahead: u64,
     fence_max: u64,
     must_dial: bool,
     has_other_history: bool,
-    /// What the watch link brings comes in the order in which the upstream sent it.
+    /// The delivery time of the last watch link message. Later messages are never delivered before it, which keeps them in order.
     watch_at: Moment,
-    /// When its line is told of the time. One tick at a moment is enough: each asks for the next, and they would never be fewer.
+    /// The scheduled ticks. Duplicates are dropped, because each tick schedules the next and their number would never shrink.
     ticks: BTreeSet<Moment>,
 }
 
-/// What is known of somebody who waits.
+/// The checker's record of a waiting call.
 #[derive(Debug)]
 struct Waits {
     place: Place,
     level: Level,
-    /// Since when his node knows, and has him at that level.
+    /// Since when the call's node has had it queued at this level.
     known: Option<Moment>,
 }
 
@@ -206,7 +208,7 @@ struct Client {
     told: Told,
     form: Form,
     level: Level,
-    /// He is one with all who write the same value.
+    /// The client polls with a ticket, and is the same actor as all pollers that write the same value.
     is_poller: bool,
 }
 
@@ -222,38 +224,38 @@ struct World {
     upstream: Upstream,
     last_call: u64,
     calls: BTreeMap<u64, Client>,
-    /// Which hold has which fence.
+    /// Maps each fence to its hold.
     holds: HashMap<u64, u64>,
-    /// Who was told of which hold.
+    /// Maps each hold to the owner that it was reported to.
     told: HashMap<u64, u64>,
-    /// The call that was told last of each hold, and whether its connection has ended since: the hold ends with that.
+    /// For each hold, the last call that it was reported to, and whether that call's connection has closed, which ends the hold.
     told_last: HashMap<u64, (u64, bool)>,
-    /// Values that ended with the connection whose grant they were.
+    /// The values of ephemeral grants whose connection has closed.
     closed: HashSet<Arc<[u8]>>,
     acts_until: Moment,
-    /// A free key and a waiter, since when.
+    /// Since when the key has been free while a call is waiting.
     idle_since: Option<Moment>,
     faults: bool,
     crashes: bool,
     failovers: bool,
     kind: LifeKind,
-    /// How often the slot has moved.
+    /// How many times the slot has moved.
     moves: u64,
     move_bug: Option<moves::MoveBug>,
-    /// The slot is on its way until then.
+    /// When the current slot move ends.
     moves_until: Moment,
-    /// When the last disaster was.
+    /// The time of the last data loss.
     disaster: Moment,
-    /// Which master rules, and what its replica had a moment ago.
+    /// The number of the current master. `replica` is a recent snapshot of its state.
     master: u32,
     replica: Option<(Option<Key>, BTreeMap<usize, upstream::Entry>, u64)>,
-    /// Every call has an owner of its own, so that its rank is plain: level and arrival.
+    /// Every call has its own owner, so its rank depends only on its level and arrival.
     is_orderly: bool,
-    /// Whom the upstream has refused and who still waits.
+    /// The calls that the upstream has refused and that are still waiting.
     waiting: HashMap<u64, Waits>,
     is_told: bool,
     changes: u64,
-    /// Scripts that were sent only to look.
+    /// The number of scripts that were sent only to check the key.
     looks: u64,
 }
 
@@ -339,7 +341,7 @@ impl World {
     fn run(&mut self) {
         self.after(0, Due::Acts);
         while let Some(Reverse((at, number))) = self.due.pop() {
-            assert!(at.0 < 600_000_000, "seed {}: it never comes to rest", self.seed);
+            assert!(at.0 < 600_000_000, "seed {}: the run does not terminate", self.seed);
             self.now = at;
             self.expire();
             if let Some(due) = self.todo.remove(&number).and_then(|due| self.unless_held(due)) {
@@ -354,11 +356,11 @@ impl World {
         }
         for (number, node) in self.nodes.iter().enumerate() {
             let (seed, line) = (self.seed, &node.line);
-            assert!(!node.is_up || line.is_idle(), "seed {seed}: node {number} keeps something {line:?}");
+            assert!(!node.is_up || line.is_idle(), "seed {seed}: node {number} has a queue that is not idle: {line:?}");
         }
         let living = |node: &usize| self.nodes[*node].is_up;
         let left: Vec<_> = self.upstream.queue.keys().filter(|node| living(node)).collect();
-        // A replica may bring back what was registered long ago: it goes with the queue's expiry, or costs one claim.
+        // A failover can restore an old registration. It expires with the queue key, or costs one claim.
         let is_excused = self.failovers;
         assert!(
             is_excused || left.is_empty(),
@@ -368,11 +370,11 @@ impl World {
         );
     }
 
-    /// A node asks for a reason: that a call has come or gone, that the key has changed, or that time has passed.
+    /// Checks that nodes do not busy-loop: the number of key checks is bounded by the calls, the key changes and the elapsed time.
     fn nobody_looks_without_end(&self) {
         let seconds = self.now.since_us(BEGINS) / 1_000_000 + 1;
         let most = 20 * (self.last_call + self.upstream.holds + 10) + 4 * seconds * self.nodes.len() as u64;
-        assert!(self.looks <= most, "seed {}: {} looks where {most} would do", self.seed, self.looks);
+        assert!(self.looks <= most, "seed {}: {} checks exceed the limit of {most}", self.seed, self.looks);
     }
 
     fn is_of(&self, node: usize, life: u32) -> bool {
@@ -382,9 +384,9 @@ impl World {
     fn happens(&mut self, due: Due) {
         match due {
             Due::Runs { node, life, script, fate, tag, floor, master } => {
-                // What was on its way to a master that is no more is lost.
-                // So is, for our purposes, what comes behind a FLUSHALL and was sent before its node heard how far fences are: it would
-                // give one below them (life 705468; docs/locks.md, "Corner cases").
+                // A script in flight to a failed master is lost.
+                // So is a script that runs after a FLUSHALL but was sent before its node learned the fence offset, because it would issue a
+                // lower fence (seed 705468; docs/locks.md, "Corner cases").
                 let is_outdated = self.upstream.counter == 0 && floor.0 < self.nodes[node].floor;
                 let is_lost = (master != self.master || is_outdated) && fate != Fate::NeverSent;
                 let fate = if is_lost { Fate::LosesScript } else { fate };
@@ -426,7 +428,7 @@ impl World {
             Due::Closes { node, life, call, hold, value, lease_ms } if self.is_of(node, life) => {
                 self.closes(node, (call, hold), value, lease_ms);
             }
-            // Without a link nobody tells it.
+            // Without a watch link, the node does not receive the message.
             Due::HearsOfRelease { node, life, owner, at_us }
                 if self.is_of(node, life) && self.nodes[node].has_watch =>
             {
@@ -473,15 +475,15 @@ impl World {
         let Some(key) = self.upstream.expire(self.now) else { return };
         self.changes += 1;
         self.say(|| format!("upstream: {key:?} expires"));
-        // A ghost must not be left to its lease, unless the link was bad or its node died. What a SET NX wrote is its client's.
-        // An owner who repeats, on another node, a grant that nobody was told of and vanishes then as well leaves the hold to its
-        // lease: that node cannot know that he was not told by the first.
+        // An undelivered grant must not be left to expire, unless a link failed or its node died. A SET NX value is never undone.
+        // One more exception: if an owner repeats an undelivered grant on another node and disconnects there too, the hold is left to
+        // expire, because that node cannot know that the first node never delivered the grant.
         let has_wandered = matches!(key.holder, Holder::Lock { is_repeat: true, .. }) && self.nodes.len() > 1;
         let is_lock = matches!(key.holder, Holder::Lock { .. }) && !has_wandered;
         let is_ghost = is_lock && !self.told.contains_key(&key.hold) && !key.is_claim();
-        // While its slot moves it cannot be given back.
+        // A grant cannot be undone while its slot is moving.
         let is_excused = self.faults || self.crashes || self.failovers || self.is_move_felt();
-        assert!(!is_ghost || is_excused, "seed {}: {key:?} was left to its lease, and nobody had it", self.seed);
+        assert!(!is_ghost || is_excused, "seed {}: {key:?} expired without having been delivered or undone", self.seed);
         self.told_of_changes();
     }
 
@@ -491,7 +493,7 @@ impl World {
         self.changes += 1;
     }
 
-    /// Invalidations go out to whoever is armed.
+    /// If the key has changed, sends an invalidation to every node that is tracking it.
     fn told_of_changes(&mut self) {
         if std::mem::take(&mut self.changes) == 0 {
             return;
@@ -514,7 +516,7 @@ impl World {
             }
         };
         if self.failovers && self.dice.u8(..4) == 0 {
-            // So far the replica has come.
+            // The replica catches up to the current state.
             let upstream = &self.upstream;
             self.replica = Some((upstream.key.clone(), upstream.queue.clone(), upstream.counter));
         }
@@ -523,11 +525,11 @@ impl World {
         if is_run && before != self.upstream.key {
             self.changes += 1;
             if let Some(before) = before {
-                // His own connection has ended it: who repeats it meanwhile may be told so.
+                // The hold ended because its own connection closed, so a concurrent repeat may still be granted it.
                 if self.closed.contains(&before.value())
                     && let Some(why) = self.upstream.ended.get_mut(&before.hold)
                 {
-                    *why = "over with its connection";
+                    *why = "ended with its connection";
                 }
                 self.nothing_is_taken_from_its_holder(&before, &script);
             }
@@ -566,7 +568,7 @@ impl World {
         self.after(back, Due::Returns { node, life, reply, sent, tag });
     }
 
-    // ---- The coordinators.
+    // ---- The nodes.
 
     fn delay(&mut self) -> u64 {
         if self.dice.u8(..20) == 0 { self.dice.u64(1000..80_000) } else { self.dice.u64(50..800) }
@@ -592,7 +594,7 @@ impl World {
             let other_history = std::mem::take(&mut self.nodes[node].has_other_history);
             self.met_master(node, other_history);
         }
-        // What is on its way when the next disaster comes was sent by a node that had heard it as well (life 377804).
+        // A script that is in flight at the next data loss must come from a node that already knew the fence offset (seed 377804).
         if self.failovers && self.now >= self.disaster.plus_ms(HEARD_AFTER_MS) {
             self.all_hear_how_far_fences_are();
         }
@@ -648,7 +650,7 @@ impl World {
         if line.needs_timer()
             && let Some(at) = line.wake_at()
         {
-            // A tick too many does no harm, one too few would.
+            // An extra tick is harmless, but a missing one is not.
             let life = *life;
             let at = self.nodes[node].world(at).max(Moment(self.now.0 + 1));
             if self.nodes[node].ticks.insert(at) {
@@ -658,7 +660,7 @@ impl World {
         self.watch(node);
     }
 
-    /// Where somebody waits, the watch link looks at the key, and so is told of its next change.
+    /// If the node has waiters, makes its watch link read the key, which arms tracking for the next change.
     fn watch(&mut self, node: usize) {
         let state = &mut self.nodes[node];
         if state.has_watch && !state.is_armed && !state.is_looking && state.line.waiting() > 0 {
@@ -708,12 +710,12 @@ impl World {
         }
     }
 
-    // ---- What must always be true.
+    // ---- Invariants.
 
-    /// By a script that was sent at that moment.
+    /// Checks that a grant, made by a script sent at `sent`, did not overtake a better-ranked waiter.
     fn nobody_is_overtaken(&mut self, given: &Given, sent: Moment) {
         self.waiting.remove(&given.call);
-        // A claim that was not confirmed in time costs its waiter his turn, and only then.
+        // Faults can let a claim expire unconfirmed, which is the only case in which a waiter may be overtaken.
         if !self.is_orderly || self.faults || self.crashes || self.failovers {
             return;
         }
@@ -725,12 +727,12 @@ impl World {
         }
     }
 
-    /// A script has changed the key that `before` stood in.
+    /// Checks that a script that changed the key from `before` did not undo a hold that a client still relies on.
     fn nothing_is_taken_from_its_holder(&self, before: &Key, script: &Script) {
         let is_same_hold = self.upstream.key.as_ref().is_some_and(|key| key.hold == before.hold);
         let ended = self.upstream.ended.get(&before.hold);
-        let is_due = is_same_hold || ended.is_some_and(|why| *why != "taken back");
-        // An ephemeral end or an undelivered grant is given back by its whole value, and only that.
+        let is_due = is_same_hold || ended.is_some_and(|why| *why != "undone");
+        // Only an undelivered grant, or an ephemeral one whose connection has closed, may be undone.
         let was_told = self.told_last.get(&before.hold).is_some_and(|(_, is_over)| !is_over);
         let seed = self.seed;
         assert!(is_due || !was_told, "seed {seed}: {before:?} was taken from its holder by {script:?}");
@@ -749,18 +751,18 @@ impl World {
         if let Some(since) = since {
             let slept_us = self.now.since_us(since);
             let seed = self.seed;
-            assert!(slept_us < patience_ms * 1000, "seed {seed}: {waits:?} slept before a free key for {slept_us} µs");
+            assert!(slept_us < patience_ms * 1000, "seed {seed}: {waits:?} stayed blocked on a free key for {slept_us} µs");
         }
     }
 }
 
 impl Node {
-    /// What its clock shows: it is as much ahead as it is, and a thousandth fast.
+    /// Converts simulation time to the node's clock, which is ahead by `skew_us` and runs 0.1 % fast.
     fn clock(&self, now: Moment) -> Moment {
         Moment(now.0 + self.skew_us + now.0 / 1000)
     }
 
-    /// When its clock shows that; a moment too late rather than too early.
+    /// Converts the node's clock to simulation time, rounding up.
     fn world(&self, at: Moment) -> Moment {
         Moment((at.0.saturating_sub(self.skew_us)) * 1000 / 1001 + 2)
     }
@@ -787,7 +789,7 @@ impl Node {
     }
 }
 
-/// How many lives `cargo test` plays when nobody asks for more.
+/// The default number of simulation runs in `cargo test`.
 const SEEDS: u64 = 1500;
 
 #[test]
@@ -805,7 +807,7 @@ fn no_life_with_moving_slots_breaks_a_promise() {
     play(LifeKind::Moves, SEEDS / 5);
 }
 
-/// An owner was told of its hold through one node, and another node took it back after losing the reply to a repeat.
+/// Regression test: a hold was reported to its owner through one node, and another node undid it after losing the reply to a repeat.
 #[test]
 fn a_hold_reported_through_another_node_is_not_taken_back() {
     World::new(8356, LifeKind::Moves, false).run();
@@ -817,7 +819,7 @@ fn a_second_grant_to_an_answered_call_is_given_back_after_a_repeat() {
     World::new(54_889, LifeKind::Moves, false).run();
 }
 
-/// Plays seeds until enough lives were of that kind: one without a failover or a move is checked, but does not count.
+/// Runs seeds until enough runs were of this kind. A run without the required failover or move is checked, but not counted.
 fn play(kind: LifeKind, usual: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     if let Some(seed) = number("LOCKGATE_SEED") {
@@ -849,10 +851,10 @@ fn play(kind: LifeKind, usual: u64) {
             });
         }
     });
-    println!("{kind:?}: {} lives of {} seeds", played.into_inner(), next.into_inner() - first);
+    println!("{kind:?}: {} runs of {} seeds", played.into_inner(), next.into_inner() - first);
     let failed = failed.into_inner();
     assert!(
         failed == u64::MAX,
-        "seed {failed} failed; LOCKGATE_SEED={failed} cargo test --lib simulation tells its story"
+        "seed {failed} failed; LOCKGATE_SEED={failed} cargo test --lib simulation prints its trace"
     );
 }

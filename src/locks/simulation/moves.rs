@@ -6,7 +6,7 @@ use super::*;
 const LAG_APART_US: u64 = 1_000_000;
 /// The longest usual move, in µs.
 const MOVE_MAX_US: u64 = 500_000;
-/// The longest move in a life with faults, in µs.
+/// The longest move in a run with faults, in µs.
 const SLOW_MOVE_MAX_US: u64 = 4_000_000;
 /// A script that was held for this long fails without having run (`links.hold`), in µs.
 const HOLD_US: u64 = 2_000_000;
@@ -32,7 +32,7 @@ impl World {
         self.after(lasts_us, Due::SlotHasMoved);
     }
 
-    /// Postpones a request while the slot moves. Returns what happens now.
+    /// Postpones a request while the slot moves. Returns the event if it should happen immediately.
     pub(super) fn unless_held(&mut self, mut due: Due) -> Option<Due> {
         let left_us = self.moves_until.0.saturating_sub(self.now.0);
         let held_us = match &mut due {
@@ -48,7 +48,7 @@ impl World {
         None
     }
 
-    /// The new master has another clock. The old one invalidates the keys that it gave away.
+    /// Completes the move. The new master has a different clock, and the old one invalidates the migrated keys.
     pub(super) fn slot_has_moved(&mut self) {
         self.say(|| "the slot has moved".into());
         let lag_us = self.dice.u64(..2 * LAG_APART_US) + self.upstream.lag_us;
@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    /// A move is under way, or the requests that it held may still be.
+    /// Whether a move is in progress, or requests that it delayed may still be in flight.
     pub(super) fn is_move_felt(&self) -> bool {
         self.now.0 < self.moves_until.0 + SETTLES_US
     }
@@ -75,7 +75,7 @@ impl World {
 
 #[test]
 fn bugs_in_a_move_are_caught() {
-    for (bug, complaint) in [(MoveBug::CounterStays, "comes after"), (MoveBug::WatchStays, "slept before a free key")] {
+    for (bug, complaint) in [(MoveBug::CounterStays, "comes after"), (MoveBug::WatchStays, "stayed blocked on a free key")] {
         let caught = (0..SEEDS).find_map(|seed| {
             let life = || World { move_bug: Some(bug), ..World::new(seed, LifeKind::Moves, false) }.run();
             std::panic::catch_unwind(life).err()?.downcast::<String>().ok()

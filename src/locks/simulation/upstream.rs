@@ -1,4 +1,4 @@
-//! The scripts' semantics on one key, in Rust: what `lua/*.lua` do on a real server.
+//! A Rust model of what the scripts in `lua/*.lua` do to one key on a real server.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -6,13 +6,14 @@ use std::sync::Arc;
 use super::super::rank::{Place, Rank};
 use super::super::*;
 use crate::domain::{CallId, Fence, Moment, PlainLease};
+use crate::testing::injected_bug;
 
-/// What stands in the key. Every hold has a number of its own, which a real key does not have: the checks need it.
+/// The content of the lock key. Unlike a real key, it numbers each hold, which the invariant checks need.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Key {
-    /// Grows with every change of holder.
+    /// Incremented with every change of holder.
     pub hold: u64,
-    /// The fence that the holder is told; 0 for what SET NX wrote.
+    /// The holder's fence; 0 for a `SET NX` value.
     pub fence: u64,
     pub holder: Holder,
     pub until: Option<Moment>,
@@ -20,7 +21,7 @@ pub struct Key {
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Holder {
-    /// Taken around us, or by nobody that the story knows.
+    /// A client that bypassed Lockgate, or one that the simulation does not know.
     Stranger,
     Lock {
         owner: u64,
@@ -29,7 +30,7 @@ pub enum Holder {
         is_repeat: bool,
         is_claim: bool,
     },
-    /// What a SET NX wrote, and for whom, which nobody can read off the key.
+    /// A `SET NX` value. `call` is for the checks only: the real value does not contain it.
     Plain {
         call: u64,
     },
@@ -38,7 +39,7 @@ pub enum Holder {
 /// Masters' clocks differ by less than an hour.
 pub const LAG_MAX_US: u64 = 3_600_000_000;
 
-/// The value that all SET NX of the story write.
+/// The value that every simulated `SET NX` writes.
 pub const PLAIN: &[u8] = b"v";
 
 impl Key {
@@ -88,15 +89,15 @@ impl Key {
 #[derive(Debug, Clone)]
 pub struct Entry {
     pub offer: Offer,
-    /// When the try was sent that registered it; `None` where its node did, knowing it.
+    /// When the attempt that registered the waiter was sent; `None` if the node offered a waiter that it had already queued.
     pub sent: Option<Moment>,
 }
 
-/// What has just been granted, for the checks.
+/// A grant, recorded for the grant order check.
 #[derive(Debug, Clone)]
 pub struct Given {
     pub call: u64,
-    /// When the asker came, for one who never waited.
+    /// The call's rank. A call that never waited is ranked by its arrival.
     pub rank: Rank,
 }
 
@@ -105,25 +106,25 @@ pub struct Upstream {
     pub key: Option<Key>,
     pub queue: BTreeMap<usize, Entry>,
     pub holds: u64,
-    /// What INCR counts.
+    /// The fence counter.
     pub counter: u64,
-    /// The lowest fence that the script under way may give.
+    /// The lowest fence that the running script may issue.
     pub floor: u64,
-    /// By how much its node lets fences run ahead of the clock.
+    /// How far the running script's node keeps fences ahead of the clock, in µs.
     pub ahead: u64,
-    /// By how much this master's clock is behind that of the world.
+    /// How far this master's clock is behind simulation time, in µs.
     pub lag_us: u64,
-    /// The highest fence that anybody was told of: unlike the rest, no failover takes it back.
+    /// The highest fence reported to any client. Unlike the other state, a failover does not roll it back.
     pub fence_told: u64,
-    /// Nodes that are told of the next change of the key.
+    /// The nodes that will be notified of the next change of the key.
     pub armed: Vec<usize>,
-    /// Grants since they were last taken.
+    /// The grants that have not been checked yet.
     pub given: Vec<Given>,
     /// Holds that ended, and why.
     pub ended: HashMap<u64, &'static str>,
 }
 
-/// A script as it travels.
+/// A script call with its arguments.
 #[derive(Debug, Clone)]
 pub enum Script {
     Acquire {
@@ -135,19 +136,19 @@ pub enum Script {
         task: Task,
         turn: Turn,
     },
-    /// By that owner, or (FORCE) by whoever it is.
+    /// A release by `owner`, or a FORCE if that is `None`.
     Release {
         owner: Option<u64>,
         turn: Turn,
     },
 }
 
-/// What it answers.
+/// The reply of a script.
 #[derive(Debug, Clone)]
 pub enum Answered {
     Acquire(Tried),
     HandOver(Handing),
-    /// And when that was, where other nodes have waiters.
+    /// The outcome, and the time of the release if other nodes have waiters.
     Release(Released, Option<u64>),
 }
 
@@ -173,7 +174,7 @@ impl Upstream {
         }
     }
 
-    /// What its clock says, in µs.
+    /// The master's clock, in µs.
     pub fn time(&self, now: Moment) -> u64 {
         now.0 + LAG_MAX_US - self.lag_us
     }
@@ -210,13 +211,13 @@ impl Upstream {
         self.counter
     }
 
-    /// A hold has begun, or a claim for one.
+    /// Checks that a new hold or claim has a higher fence than any reported before.
     fn grows(&self) {
         let Some(key) = &self.key else { return };
         assert!(key.fence > self.fence_told, "the fence {} comes after {}", key.fence, self.fence_told);
     }
 
-    /// When its clock shows that, in Unix ms.
+    /// Converts a time on the master's clock (Unix time in ms) to simulation time.
     fn when(&self, at_ms: u64) -> Moment {
         Moment((at_ms * 1000).saturating_sub(LAG_MAX_US - self.lag_us))
     }
@@ -253,7 +254,7 @@ impl Upstream {
     fn with_newcomer(&self, node: usize, turn: &Turn) -> Vec<Entry> {
         let mut own: Vec<Entry> = turn.offers.iter().map(|offer| Entry { offer: offer.clone(), sent: None }).collect();
         if let Some(mine) = self.queue.get(&node)
-            && mine.sent.is_some_and(|sent| sent > turn.knows_until)
+            && mine.sent.is_some_and(|sent| sent > if injected_bug("unregister-attempt-in-flight") { turn.at } else { turn.knows_until })
             && turn.left_over != Some(mine.offer.call)
             && own.iter().all(|entry| entry.offer.call != mine.offer.call)
         {
@@ -324,7 +325,8 @@ impl Upstream {
 
     fn acquire(&mut self, node: usize, asked: &AskedFor, standing: &Standing, turn: &Turn, now: Moment) -> Tried {
         let arrival_us = now.0;
-        let place = Place { arrival_us: standing.arrival_us.unwrap_or(now.0), first_call: standing.first_call };
+        let now_us = if injected_bug("arrival-from-node-clock") { turn.at.0 } else { now.0 };
+        let place = Place { arrival_us: standing.arrival_us.unwrap_or(now_us), first_call: standing.first_call };
         let rank = Rank::new(asked.level, place, standing.promote_after_us);
         let asker = Entry {
             offer: Offer {
@@ -357,7 +359,7 @@ impl Upstream {
                 own.truncate(2);
             }
             let Some((handed, registered)) = self.take_turns(node, own, now) else {
-                unreachable!("somebody ranks before the asker")
+                unreachable!("a waiter ranks ahead of the caller")
             };
             return Tried::HandedOver { handed, registered, arrival_us };
         };
@@ -397,8 +399,8 @@ impl Upstream {
         if let Some(key) = self.key.clone() {
             match task {
                 Task::Confirm { claim, .. } if **claim == *key.value() && (1..self.floor).contains(&key.fence) => {
-                    // A failover may have brought it back, see `Store::hand_over`.
-                    self.ended.entry(key.hold).or_insert("taken back");
+                    // A failover may have restored this claim; see `Store::hand_over`.
+                    self.ended.entry(key.hold).or_insert("undone");
                     self.key = None;
                 }
                 Task::Confirm { claim, offer } if **claim == *key.value() => {
@@ -425,7 +427,7 @@ impl Upstream {
                     return Handing::Confirmed { grant: self.grant(is_plain), registered: self.registered(node) };
                 }
                 Task::TakeBack(value) if **value == *key.value() => {
-                    self.ended.entry(key.hold).or_insert("taken back");
+                    self.ended.entry(key.hold).or_insert("undone");
                     self.key = None;
                 }
                 _ => {
@@ -445,7 +447,7 @@ impl Upstream {
         if let Some(key) = self.key.clone().filter(|key| ends(key, owner))
             && let Some(of) = key.claimant().filter(|of| *of != node)
         {
-            // Only its node knows who is next there.
+            // Only the claim's node knows its next waiter.
             self.ended.insert(key.hold, "released");
             self.holds += 1;
             let holder = Holder::Lock { owner: u64::MAX, node: of, call: 0, is_repeat: false, is_claim: true };
@@ -473,7 +475,7 @@ impl Upstream {
     }
 }
 
-/// What this owner lets go of, and what is taken from whoever holds it where none is named.
+/// Whether a release by `owner` ends the hold in `key`. A FORCE (`None`) ends any hold.
 fn ends(key: &Key, owner: Option<u64>) -> bool {
     owner.is_none_or(|owner| matches!(key.holder, Holder::Lock { owner: by, .. } if by == owner))
 }

@@ -6,8 +6,9 @@ use crate::domain::{Fence, Moment};
 use crate::locks::event::{Answer, AskedFor, Form, Grant, Offer};
 use crate::locks::line::LineRules;
 use crate::locks::rank::{Place, Rank};
+use crate::testing::injected_bug;
 
-/// One call. Its stage is what the client sees. The rest can outlive the answer, because scripts may still be in flight.
+/// One call. `stage` is what the client sees. The other fields can outlive the answer, because scripts may still be in flight.
 #[derive(Debug)]
 pub struct Call {
     pub asked: AskedFor,
@@ -15,23 +16,23 @@ pub struct Call {
     pub stage: Stage,
     pub arrival: CallArrival,
     pub unreported: UnreportedGrant,
-    /// The registration epoch of its last promotion. Scripts sent earlier register its old rank.
+    /// The registration epoch of the call's last promotion. Scripts sent earlier register its old rank.
     pub rank_epoch: u64,
     pub(super) own_try: OwnTry,
-    /// Scripts in flight that may grant to it, plus one while a lost reply may have.
+    /// The number of scripts in flight that may grant to this call, plus one while a script whose reply was lost may have done so.
     pub(super) pins: u32,
 }
 
-/// How far a call has come.
+/// The stage of a call's lifecycle.
 #[derive(Debug)]
 pub enum Stage {
-    /// Not queued yet. No other script of this node grants to it: only its own try proves that the client may access the key.
+    /// Not queued yet. No other script of this node grants to the call: only its own attempt proves that the client may access the key.
     Asking {
-        /// Tries sent so far.
+        /// Attempts sent so far.
         tries: u32,
-        /// Why the last try failed.
+        /// Why the last attempt failed.
         last_error: Option<Arc<str>>,
-        /// An older call of the same owner was granted during its try, so a refusal is out of date.
+        /// An older call of the same owner was granted during this attempt, so a refusal is out of date.
         owner_was_granted: bool,
     },
     /// Refused once, and queued.
@@ -40,7 +41,7 @@ pub enum Stage {
     Granted(Fence),
     /// Ended without reporting a grant.
     Gone {
-        /// The client disconnected and may come back for its place.
+        /// The client disconnected and may return to its queue position.
         keeps_place: bool,
     },
 }
@@ -50,39 +51,37 @@ pub enum Stage {
 pub struct InQueue {
     pub place: Place,
     pub state: WaitState,
-    /// Its owner got the lock through another call, so it tries again to repeat that hold.
+    /// The owner got the lock through another call, so this call must send an attempt to repeat that hold.
     pub must_repeat: bool,
 }
 
 /// What the client of a queued call is doing.
 #[derive(Debug)]
 pub enum WaitState {
-    /// It is blocked on the answer.
+    /// The client is waiting for the answer.
     Blocked,
-    /// Its deadline has passed; the try or confirmation in flight decides the answer.
+    /// The deadline has passed; the attempt or confirmation in flight decides the answer.
     Overdue,
-    /// It was refused and will poll again. The call only holds its place.
+    /// The client was refused and will poll again. The call only reserves its queue position.
     Ticket {
-        /// When the place is given up.
+        /// When the ticket expires.
         until: Moment,
         /// A claim reserved for the next poll.
         reserved: Option<Arc<[u8]>>,
     },
 }
 
-/// The state of the call's own script.
+/// The state of the call's own acquire script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnTry {
-    /// None is in flight.
+    /// No attempt is in flight.
     Idle,
-    /// It waits for the try of an older call of the same actor. Two tries on different links could be reordered, and the older call
-    /// would overwrite the newer one's value.
+    /// The attempt waits for that of an older call of the same actor. Two attempts on different links could be reordered, and the older
+    /// call would overwrite the newer one's value.
     Deferred,
-    /// It has been sent.
     InFlight {
-        /// When.
         sent: Moment,
-        /// The key's count of frees at that time.
+        /// `KeyView::free_count` when the attempt was sent.
         frees_before: u64,
     },
 }
@@ -90,11 +89,11 @@ pub enum OwnTry {
 /// Orders a call against releases by its owner through other nodes. Times are the upstream's Unix time in µs.
 #[derive(Debug, Clone, Copy)]
 pub enum CallArrival {
-    /// No refusal has come back yet.
+    /// No refusal has arrived yet.
     Unknown,
-    /// No refusal has come back yet, and the owner's latest release was at this time.
+    /// No refusal has arrived yet, and the owner's latest release was at this time.
     RacesRelease(u64),
-    /// The time of its first refusal. Its place may be older, inherited from another call.
+    /// The time of the call's first refusal. Its queue position may be older, inherited from another call.
     At(u64),
 }
 
@@ -113,7 +112,7 @@ impl CallArrival {
     /// Records a release. Returns whether it is known to end the call.
     pub fn released(&mut self, at_us: u64) -> bool {
         *self = match *self {
-            CallArrival::At(arrived_us) => return arrived_us <= at_us,
+            CallArrival::At(arrived_us) => return arrived_us <= at_us || injected_bug("remote-release-ends-later-call"),
             CallArrival::Unknown => CallArrival::RacesRelease(at_us),
             CallArrival::RacesRelease(earlier_us) => CallArrival::RacesRelease(earlier_us.max(at_us)),
         };
@@ -121,18 +120,18 @@ impl CallArrival {
     }
 }
 
-/// Evidence that the key may hold a grant for this call that no client knows about. Such a grant must be reported or given back.
+/// Evidence that the key may hold a grant for this call that no client knows about. Such a grant must be reported or undone.
 #[derive(Debug, Default)]
 pub struct UnreportedGrant {
     is_reply_lost: bool,
-    /// The value of a grant to an older call of the same owner, whose client had left. This call must repeat it or give it back.
+    /// The value granted to an older call of the same owner, whose client had disconnected. This call must repeat or undo that grant.
     inherited: Option<Arc<[u8]>>,
-    /// A value that the line failed to give back, because this call's repeat had just replaced it.
+    /// A value that the queue failed to undo, because this call's repeat had just replaced it.
     replaced: Option<Arc<[u8]>>,
 }
 
 impl UnreportedGrant {
-    /// The reply to a try or confirmation was lost.
+    /// Records that the reply to an attempt or confirmation was lost.
     pub fn lose_reply(&mut self) {
         self.is_reply_lost = true;
     }
@@ -149,20 +148,21 @@ impl UnreportedGrant {
         self.replaced = Some(value);
     }
 
-    /// A refusal proves that the owner does not hold the key.
+    /// Clears the evidence after a refusal, which proves that the owner does not hold the key.
     pub fn refute(&mut self) {
         (self.is_reply_lost, self.inherited) = (false, None);
     }
 
-    /// Hands what is open to the caller: the inherited value, and whether a reply was lost.
+    /// Clears and returns the inherited value and whether a reply was lost.
     pub fn discharge(&mut self) -> (Option<Arc<[u8]>>, bool) {
         (self.inherited.take(), std::mem::take(&mut self.is_reply_lost))
     }
 
-    /// Whether the value `before`, which this call's repeat replaced, was unreported. The whole value must match: the fence alone
-    /// proves nothing, because the owner may have learned it from a repeat through another node.
+    /// Whether the value `before`, which this call's repeat replaced, was unreported. The full value must match: the fence alone proves
+    /// nothing, because the owner may have learned it from a repeat through another node.
     pub fn covers(&self, before: &Arc<[u8]>) -> bool {
-        self.inherited.as_ref() == Some(before) || self.replaced.as_ref() == Some(before)
+        self.inherited.as_ref().is_some_and(|value| value == before || injected_bug("undo-grant-reported-elsewhere"))
+            || self.replaced.as_ref() == Some(before)
     }
 }
 
@@ -180,12 +180,12 @@ impl Call {
         }
     }
 
-    /// The answer for a call that the upstream never replied to.
+    /// The result for a call that the upstream never replied to.
     pub fn no_answer(&self, why: Arc<str>) -> Answer {
         if self.unreported.is_reply_lost { Answer::Unavailable(why) } else { Answer::Unreached(why) }
     }
 
-    /// It is asking or queued.
+    /// Whether the call is attempting or queued.
     pub fn is_pending(&self) -> bool {
         matches!(self.stage, Stage::Asking { .. } | Stage::Waiting(_))
     }
@@ -198,7 +198,7 @@ impl Call {
         matches!(self.asked.form, Form::Plain { .. })
     }
 
-    /// A refusal puts it in the queue, blocked or with a ticket.
+    /// Whether a refusal queues the call, blocked or with a ticket.
     pub fn may_queue(&self) -> bool {
         self.asked.may_wait || self.asked.ticket_ms > 0
     }
@@ -211,7 +211,7 @@ impl Call {
         if let Stage::Waiting(in_queue) = &mut self.stage { Some(in_queue) } else { None }
     }
 
-    /// When its ticket expires, if it has one.
+    /// When the call's ticket expires, if it has one.
     pub fn ticket_until(&self) -> Option<Moment> {
         if let WaitState::Ticket { until, .. } = self.in_queue()?.state { Some(until) } else { None }
     }
@@ -220,7 +220,7 @@ impl Call {
         self.ticket_until().is_some()
     }
 
-    /// Takes the claim reserved on its ticket.
+    /// Takes the claim that is reserved for the call's next poll.
     pub fn take_reserved(&mut self) -> Option<Arc<[u8]>> {
         if let WaitState::Ticket { reserved, .. } = &mut self.in_queue_mut()?.state { reserved.take() } else { None }
     }
@@ -237,27 +237,27 @@ impl Call {
         self.own_try == OwnTry::Deferred
     }
 
-    /// It has ended, and no reply can refer to it any more.
+    /// Whether the call has ended and no reply can refer to it any more.
     pub(super) fn is_finished(&self) -> bool {
         !self.is_pending() && !self.is_trying() && self.pins == 0
     }
 
-    /// Its place, while it is queued.
+    /// The call's position; `None` unless it is queued.
     pub fn place(&self) -> Option<Place> {
         self.in_queue().map(|in_queue| in_queue.place)
     }
 
-    /// Its rank, while it is queued.
+    /// The call's rank; `None` unless it is queued.
     pub fn rank(&self, promote_after_us: u64) -> Option<Rank> {
         Some(Rank::new(self.asked.level, self.place()?, promote_after_us))
     }
 
-    /// The lease of an unconfirmed claim for it, in ms.
+    /// The lease of an unconfirmed claim for this call, in ms.
     pub fn claim_ms(&self, rules: &LineRules) -> u64 {
         self.asked.ticket_ms.max(rules.claim_ms)
     }
 
-    /// For how long an unreported grant to it is worth giving back, in ms.
+    /// How long an unreported grant to this call can exist and is therefore worth undoing, in ms.
     pub fn cleanup_ms(&self, rules: &LineRules) -> u64 {
         self.asked.form.lease_ms().unwrap_or(rules.claim_ms)
     }

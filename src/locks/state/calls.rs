@@ -1,4 +1,4 @@
-//! The calls of one line, indexed by id, by actor and by ticket expiry.
+//! The calls of one wait queue, indexed by ID, by actor and by ticket expiry.
 
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
@@ -13,11 +13,11 @@ struct ActorCalls {
     /// Oldest first. At most one of them is queued.
     pending: Vec<CallId>,
     has_try_in_flight: bool,
-    /// All of its calls in the table, ended ones included.
+    /// The number of the actor's calls in the table, including ended ones.
     count: usize,
 }
 
-/// Keeps each call for as long as a reply may refer to it, and allows each actor one try at a time.
+/// Keeps each call for as long as a reply may refer to it, and allows each actor one attempt at a time.
 #[derive(Debug, Default)]
 pub struct CallTable {
     by_id: FastMap<CallId, Call>,
@@ -43,7 +43,7 @@ impl IndexMut<CallId> for CallTable {
 }
 
 impl CallTable {
-    /// Adds a call. It is deferred if an older call of its actor is trying or deferred.
+    /// Adds a call. Its attempt is deferred if an older call of the same actor has one in flight or deferred.
     pub fn insert(&mut self, asked: AskedFor, now: Moment) {
         let own = self.by_actor.entry(asked.actor.clone()).or_default();
         let is_deferred = own.has_try_in_flight || own.pending.iter().any(|id| self.by_id[id].is_deferred());
@@ -55,7 +55,7 @@ impl CallTable {
         assert!(before.is_none(), "a call id was used twice");
     }
 
-    /// Marks the call's try as sent. Defers it and returns `false` if its actor has another in flight.
+    /// Marks the call's attempt as sent. Defers it and returns `false` if the actor has another attempt in flight.
     pub fn begin_try(&mut self, id: CallId, frees_before: u64, now: Moment) -> bool {
         let (call, own) = self.with_actor(id);
         if std::mem::replace(&mut own.has_try_in_flight, true) {
@@ -66,16 +66,16 @@ impl CallTable {
         match &mut call.stage {
             Stage::Asking { tries, .. } => *tries += 1,
             Stage::Waiting(in_queue) => in_queue.must_repeat = false,
-            Stage::Granted(_) | Stage::Gone { .. } => unreachable!("an ended call sends no try"),
+            Stage::Granted(_) | Stage::Gone { .. } => unreachable!("an ended call sends no attempt"),
         }
         true
     }
 
-    /// The try has returned. Returns when it was sent, and the key's count of frees at that time.
+    /// Marks the attempt as completed. Returns when it was sent, and the key's free count at that time.
     pub fn end_try(&mut self, id: CallId) -> (Moment, u64) {
         let (call, own) = self.with_actor(id);
         let OwnTry::InFlight { sent, frees_before } = std::mem::replace(&mut call.own_try, OwnTry::Idle) else {
-            unreachable!("a try returned that was never sent");
+            unreachable!("an attempt returned that was never sent");
         };
         own.has_try_in_flight = false;
         (sent, frees_before)
@@ -141,7 +141,7 @@ impl CallTable {
         self.by_actor.get(actor).map_or_else(Vec::new, |own| own.pending.clone())
     }
 
-    /// The actor's oldest pending call that `is_wanted`.
+    /// The actor's oldest pending call that satisfies `predicate`.
     pub fn find(&self, actor: &Actor, is_wanted: impl Fn(&Call) -> bool) -> Option<CallId> {
         self.by_actor.get(actor)?.pending.iter().copied().find(|id| is_wanted(&self[*id]))
     }
@@ -159,7 +159,7 @@ impl CallTable {
         self.by_id.len()
     }
 
-    /// The size of all owners, values and metadata.
+    /// The total size of all owners, values and metadata, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

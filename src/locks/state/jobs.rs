@@ -1,4 +1,4 @@
-//! The scripts that a line sends on its own behalf.
+//! The jobs of a wait queue: scripts that the queue sends itself, not on behalf of a client.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ pub struct Claim {
     pub value: Arc<[u8]>,
 }
 
-/// A value to remove from the key, until it has expired by itself.
+/// A grant to undo. `until` is when it has expired and no longer needs undoing.
 #[derive(Debug, Clone)]
 pub struct GiveBack {
     pub value: Arc<[u8]>,
@@ -64,7 +64,7 @@ impl LineJobs {
         self.give_backs.retain(|give_back| give_back.until > now);
     }
 
-    /// Takes the most urgent job from the backlog, or a look if it is empty.
+    /// Takes the most urgent job from the backlog, or returns a plain check if the backlog is empty.
     pub fn pop(&mut self) -> LineJob {
         match self.to_confirm.take() {
             Some(claim) => LineJob::Confirm(claim),
@@ -73,11 +73,11 @@ impl LineJobs {
     }
 
     pub fn begin(&mut self, job: LineJob, lease_version: u64) {
-        assert!(!self.is_in_flight(), "a line has two jobs in flight");
+        assert!(!self.is_in_flight(), "a queue has two jobs in flight");
         self.slot = JobSlot::InFlight { job, lease_version };
     }
 
-    /// Returns what was passed to [`LineJobs::begin`].
+    /// Marks the job as completed, and returns what was passed to [`QueueJobs::begin`].
     pub fn finish(&mut self) -> (LineJob, u64) {
         match std::mem::take(&mut self.slot) {
             JobSlot::InFlight { job, lease_version } => (job, lease_version),
@@ -106,12 +106,12 @@ impl LineJobs {
         if let JobSlot::InFlight { job: LineJob::Confirm(claim), .. } = &self.slot { Some(claim) } else { None }
     }
 
-    /// A confirmation for the call is in flight or in the backlog.
+    /// Whether a confirmation for the call is in flight or in the backlog.
     pub fn confirms(&self, id: CallId) -> bool {
         self.claim_in_flight().into_iter().chain(&self.to_confirm).any(|claim| claim.call == id)
     }
 
-    /// A give-back of a matching value is in flight or in the backlog.
+    /// Whether an undo of a matching value is in flight or in the backlog.
     pub fn gives_back(&self, is_it: impl Fn(&[u8]) -> bool) -> bool {
         matches!(&self.slot, JobSlot::InFlight { job: LineJob::GiveBack(sent), .. } if is_it(&sent.value))
             || self.give_backs.iter().any(|give_back| is_it(&give_back.value))

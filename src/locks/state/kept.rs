@@ -1,4 +1,4 @@
-//! The places of waiters that disconnected, kept for a short time in case they ask again.
+//! Queue positions of disconnected waiters, reserved for a short time in case they retry.
 
 use std::collections::VecDeque;
 
@@ -7,18 +7,18 @@ use crate::locks::event::Actor;
 use crate::locks::line::LineRules;
 use crate::locks::rank::Place;
 
-/// At most one place for each actor, and no more places than the queue has.
+/// Holds at most one position per actor, and no more positions than the queue limit.
 #[derive(Debug, Default)]
 pub struct KeptPlaces {
     by_actor: FastMap<Actor, (Place, Moment)>,
-    /// May name places that were taken or replaced since.
+    /// May contain entries whose position has since been taken or replaced.
     by_expiry: VecDeque<(Moment, Actor)>,
     bytes: usize,
 }
 
 impl KeptPlaces {
     pub fn keep(&mut self, actor: Actor, place: Place, rules: &LineRules, now: Moment) {
-        // An anonymous call cannot be recognized when it comes back.
+        // An anonymous call cannot be recognized when its client retries.
         if matches!(actor, Actor::Call(_)) {
             return;
         }
@@ -48,7 +48,7 @@ impl KeptPlaces {
         }
     }
 
-    /// Removes the actor's place if it dates from `at_us` or earlier, by the upstream's clock.
+    /// Removes the actor's position if it dates from `at_us` or earlier, by the upstream's clock.
     pub fn remove_up_to(&mut self, actor: &Actor, at_us: u64) {
         if self.by_actor.get(actor).is_some_and(|(place, _)| place.arrival_us <= at_us) {
             self.remove(actor);
@@ -73,7 +73,7 @@ impl KeptPlaces {
         self.by_actor.len()
     }
 
-    /// The size of the actors' names.
+    /// The total size of the actors' names, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -1,22 +1,24 @@
-//! What a line knows about its key upstream, and so when it has to look again.
+//! What a wait queue knows about its upstream key, which determines when it must check the key again.
 
 use std::sync::Arc;
 
 use crate::domain::Moment;
+use crate::testing::injected_bug;
 
-/// How the line learns of changes made by others.
+/// How the queue learns of changes made by other nodes or clients.
 #[derive(Debug)]
 enum ChangeSource {
-    /// It has to poll.
+    /// The queue polls the key.
     Polling,
-    /// The watch link reports them.
+    /// The watch link reports changes.
     Notifications {
-        /// The value that link saw last. Script replies may be older.
+        /// The last value that the watch link read. Script replies may be older.
         last_value: Option<Arc<[u8]>>,
     },
 }
 
-/// Replies on different links can be reordered. A script notes a counter when it is sent, to detect that its reply is out of date.
+/// The last known state of the key. Replies on different links can be reordered, so each script records a counter when it is sent, to
+/// detect that its reply is out of date.
 #[derive(Debug)]
 pub struct KeyView {
     source: ChangeSource,
@@ -31,7 +33,7 @@ impl KeyView {
         KeyView { source: ChangeSource::Polling, expires: None, looked_at: now, frees: 0, lease_version: 0 }
     }
 
-    /// The key has a new holder or claim.
+    /// Records that the key has a new holder or claim.
     pub fn granted(&mut self, lease_ms: Option<u64>, now: Moment) {
         self.lease_version += 1;
         self.looked_at = now;
@@ -43,14 +45,14 @@ impl KeyView {
         self.expires_in(Some(lease_ms), now);
     }
 
-    /// The key is free, or may be.
+    /// Records that the key is free, or may be.
     pub fn freed(&mut self) {
         self.outdate_refusals();
         self.lease_version += 1;
         self.expires = None;
     }
 
-    /// Makes each try in flight look at the key again if it comes back refused.
+    /// Makes the queue check the key again if an attempt that is currently in flight is refused.
     pub fn outdate_refusals(&mut self) {
         self.frees += 1;
     }
@@ -60,18 +62,18 @@ impl KeyView {
         self.expires = left_ms.map(|left_ms| now.plus_ms(left_ms));
     }
 
-    /// A refused try saw this much of the lease left.
+    /// Records the remaining lease that a refused attempt reported.
     pub fn seen_by_try(&mut self, left_ms: Option<u64>, now: Moment) {
         self.expires_at_earlier(self.expires.filter(|known| *known > now), left_ms, now);
         self.looked_at = now;
     }
 
-    /// A job sent at `lease_version` saw this much of the lease left.
+    /// Records the remaining lease that a job sent at `lease_version` reported.
     pub fn seen_by_job(&mut self, left_ms: Option<u64>, lease_version: u64, now: Moment) {
         self.expires_at_earlier(self.expires.filter(|_| self.lease_version != lease_version), left_ms, now);
     }
 
-    /// Of two reports in unknown order the earlier expiry is safe: at worst it costs one more look.
+    /// If two reports are in unknown order, the earlier expiry is the safe one: at worst it costs one more check.
     fn expires_at_earlier(&mut self, known: Option<Moment>, left_ms: Option<u64>, now: Moment) {
         self.expires = known.into_iter().chain(left_ms.map(|left_ms| now.plus_ms(left_ms))).min();
     }
@@ -80,7 +82,7 @@ impl KeyView {
         self.looked_at = now;
     }
 
-    /// The watch link saw this value and reports the next change.
+    /// Records the value that the watch link read. The link will report the next change.
     pub fn observed(&mut self, last_value: Option<Arc<[u8]>>) {
         self.source = ChangeSource::Notifications { last_value };
     }
@@ -103,25 +105,25 @@ impl KeyView {
         if let ChangeSource::Notifications { last_value } = &self.source { last_value.as_ref() } else { None }
     }
 
-    /// When the lease has expired or the next poll is due.
+    /// When the lease expires or the next poll is due, whichever is earlier.
     pub fn next_look_at(&self, look_every_ms: u64) -> Option<Moment> {
         // A lease includes its last millisecond.
         let expired_at = self.expires.map(|expires| expires.plus_ms(1));
-        let is_polled = look_every_ms > 0 && !self.is_watched();
+        let is_polled = look_every_ms > 0 && (!self.is_watched() || injected_bug("poll-watched-key"));
         expired_at.into_iter().chain(is_polled.then(|| self.looked_at.plus_ms(look_every_ms))).min()
     }
 
-    /// When the holder was last known.
+    /// When the key's holder was last read.
     pub fn looked_at(&self) -> Moment {
         self.looked_at
     }
 
-    /// Grows whenever the key may have become available.
+    /// A counter that is incremented whenever the key may have become free.
     pub fn frees(&self) -> u64 {
         self.frees
     }
 
-    /// Grows whenever the holder or the lease changes.
+    /// A counter that is incremented whenever the holder or the lease changes.
     pub fn lease_version(&self) -> u64 {
         self.lease_version
     }

@@ -5,21 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::expired_by;
 use crate::domain::{CallId, Moment};
 
-/// A doubt is settled by the reply to a job that was sent after the loss, or when the possible grant has expired.
+/// The calls whose outcome is unverified. A call is verified by the reply to a job that was sent after the loss, or dropped when its
+/// possible grant has expired.
 #[derive(Debug, Default)]
 pub struct LostReplies {
-    /// Doubts for the next job, with their expiry.
+    /// Calls that the next job will verify, with the expiry of their possible grant.
     open: BTreeMap<CallId, Moment>,
-    /// Doubts that the job in flight settles. Disjoint from `open`.
+    /// Calls that the job in flight verifies. Disjoint from `unverified`.
     checking: BTreeMap<CallId, Moment>,
     /// Queued `SET NX` calls whose confirmation was lost. Their value does not name the call, so it cannot prove a grant.
     unconfirmed: BTreeSet<CallId>,
 }
 
 impl LostReplies {
-    /// Returns `true` if the call was not in doubt before.
+    /// Marks the call as unverified. Returns `true` if it was not marked before.
     pub fn doubt(&mut self, id: CallId, lease_ms: u64, now: Moment) -> bool {
-        // The job in flight may have run before the script that was lost just now.
+        // The job in flight may have run before the script whose reply was just lost, so it cannot verify this call.
         let is_new = self.checking.remove(&id).is_none() && !self.open.contains_key(&id);
         self.open.entry(id).or_insert(expired_by(lease_ms, now));
         is_new
@@ -37,7 +38,7 @@ impl LostReplies {
         self.open.append(&mut self.checking);
     }
 
-    /// Removes and returns the calls that the job has settled.
+    /// Removes and returns the calls that the completed job has verified.
     pub fn take_checked(&mut self) -> impl Iterator<Item = CallId> {
         std::mem::take(&mut self.checking).into_keys()
     }

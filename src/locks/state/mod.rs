@@ -1,4 +1,4 @@
-//! The parts of a line's state. Each part guards its own invariants; the transitions that span several parts are methods of `Line`.
+//! The parts of a wait queue's state. Each part guards its own invariants; transitions that span several parts are methods of `WaitQueue`.
 
 mod call;
 mod calls;
@@ -20,7 +20,7 @@ pub use registration::NodeRegistration;
 
 use crate::domain::Moment;
 
-/// When a grant with this lease has certainly expired, so that the line can stop cleaning up after it.
+/// When a grant with this lease has certainly expired, so that the queue can stop trying to undo it.
 fn expired_by(lease_ms: u64, now: Moment) -> Moment {
     const MARGIN_MS: u64 = 1000;
     now.plus_ms(lease_ms.saturating_add(MARGIN_MS))

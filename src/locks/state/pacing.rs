@@ -1,12 +1,13 @@
-//! Keeps a line from flooding the upstream when its jobs fail or change nothing.
+//! Backoff that keeps a wait queue from flooding the upstream when its jobs fail or change nothing.
 
 use crate::domain::Moment;
 use crate::locks::line::LineRules;
+use crate::testing::injected_bug;
 
-/// Consecutive fruitless looks that need no pause.
+/// How many consecutive checks may make no progress before the backoff starts.
 const FRUITLESS_LOOKS_MAX: u32 = 3;
 
-/// A run of bad outcomes.
+/// Backoff state for a series of consecutive bad outcomes.
 #[derive(Debug, Default, Clone, Copy)]
 enum BadStreak {
     #[default]
@@ -18,7 +19,7 @@ enum BadStreak {
 }
 
 impl BadStreak {
-    /// Adds an outcome. The first `tolerated` ones cause no pause.
+    /// Records a bad outcome. The first `tolerated` ones cause no pause.
     fn extend(&mut self, tolerated: u32, rules: &LineRules, jitter: u64, now: Moment) {
         let length = match *self {
             BadStreak::None => 1,
@@ -41,18 +42,19 @@ impl BadStreak {
     }
 }
 
-/// Whether a look is wanted, and how soon a job may be sent.
+/// Whether the key needs a check, and the earliest time at which a job may be sent.
 #[derive(Debug, Default)]
 pub struct LookPacing {
     wants_look: bool,
     /// Delays every job.
     failures: BadStreak,
-    /// Delays only looks that the line's own doubt asks for. A doubt can persist, for example if another process uses this node's name.
+    /// Delays only checks that are caused by unverified state. That state can persist, for example if another process uses this node's
+    /// name.
     fruitless: BadStreak,
 }
 
 impl LookPacing {
-    /// The key may be free.
+    /// Requests a check because the key may be free.
     pub fn request_look(&mut self) {
         self.wants_look = true;
     }
@@ -77,10 +79,11 @@ impl LookPacing {
     }
 
     pub fn look_was_fruitless(&mut self, rules: &LineRules, now: Moment) {
-        self.fruitless.extend(FRUITLESS_LOOKS_MAX, rules, now.0, now);
+        let tolerated = if injected_bug("no-check-backoff") { u32::MAX } else { FRUITLESS_LOOKS_MAX };
+        self.fruitless.extend(tolerated, rules, now.0, now);
     }
 
-    /// Something has changed, so the next look has a new reason.
+    /// Resets the no-progress backoff, because a change gives a new reason to check the key.
     pub fn progressed(&mut self) {
         self.fruitless = BadStreak::None;
     }

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use super::CallTable;
 use crate::domain::{CallId, Moment};
 use crate::locks::event::{Offer, Registered, Turn};
+use crate::testing::injected_bug;
 
-/// What the entry names.
+/// The call that the upstream entry is known to name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QueueEntry {
-    /// This call, or none.
+    /// The entry names this call, or does not exist.
     Known(Registered),
     /// Replies were reordered or lost.
     Unsure,
@@ -21,38 +22,39 @@ impl Default for QueueEntry {
     }
 }
 
-/// What the line knows about the entry, from replies that may arrive in any order.
+/// What the queue knows about the entry, from replies that may arrive in any order.
 #[derive(Debug, Default)]
 pub struct NodeRegistration {
     entry: QueueEntry,
-    /// Grows with each report. A reply is trusted only if no other report arrived while it was in flight.
+    /// Incremented with each report. A reply is trusted only if no other report arrived while it was in flight.
     epoch: u64,
-    /// Tries in flight that register their call if refused, by the time they were sent.
+    /// Attempts in flight that register their call if refused, ordered by the time they were sent.
     tries: BTreeSet<(Moment, CallId)>,
-    /// The entry looks wrong, but one of `tries` may explain it.
+    /// The entry seems wrong, but one of `attempts` may explain it.
     awaits_try: bool,
-    /// Since when there is an entry but no waiter.
+    /// Since when the entry has existed without a local waiter.
     orphaned_since: Option<Moment>,
-    /// A registered call that is unknown here. An earlier run of this node may have left it with a time stamp in the future, which
-    /// scripts would otherwise mistake for a try in flight.
+    /// A registered call that is unknown here. An earlier run of this node may have left it with a timestamp in the future, which scripts
+    /// would otherwise mistake for an attempt in flight.
     left_over: Option<CallId>,
 }
 
 impl NodeRegistration {
-    /// A script sent at `sent_epoch` reports the entry. `best` is what it should be.
+    /// Applies the entry reported by a script that was sent at `sent_epoch`. `best` is the call that should be registered.
     pub fn reported(&mut self, registered: Registered, sent_epoch: u64, best: Registered, calls: &CallTable) {
         let rank_epoch = registered.and_then(|id| calls.get(id)).map_or(0, |call| call.rank_epoch);
-        if sent_epoch < rank_epoch {
+        if sent_epoch < rank_epoch && !injected_bug("trust-reply-from-before-promotion") {
             self.entry = QueueEntry::Unsure;
         } else if self.entry != QueueEntry::Known(registered) {
-            self.entry = if sent_epoch == self.epoch { QueueEntry::Known(registered) } else { QueueEntry::Unsure };
+            let is_trusted = sent_epoch == self.epoch || injected_bug("trust-reordered-replies");
+            self.entry = if is_trusted { QueueEntry::Known(registered) } else { QueueEntry::Unsure };
         }
         self.epoch += 1;
         self.note_left_over(registered, calls);
         self.awaits_try = !self.tries.is_empty() && self.entry != QueueEntry::Known(best);
     }
 
-    /// The watch link reports the entry. Its report may be older than a script's, so it can only raise a doubt.
+    /// Applies the entry read by the watch link. That read may be older than a script's reply, so it can only invalidate what is known.
     pub fn observed(&mut self, registered: Registered, calls: &CallTable) {
         if self.entry != QueueEntry::Known(registered) {
             self.note_left_over(registered, calls);
@@ -60,7 +62,7 @@ impl NodeRegistration {
         }
     }
 
-    /// The entry may have changed in an unknown way.
+    /// Records that the entry may have changed in an unknown way.
     pub fn invalidate(&mut self) {
         self.entry = QueueEntry::Unsure;
         self.epoch += 1;
@@ -82,7 +84,7 @@ impl NodeRegistration {
         self.tries.insert((now, id));
     }
 
-    /// Returns whether the try was one that registers its call.
+    /// Marks the attempt as completed. Returns whether it was one that registers its call.
     pub fn try_returned(&mut self, id: CallId, sent: Moment) -> bool {
         self.awaits_try = false;
         self.tries.remove(&(sent, id))
@@ -92,12 +94,12 @@ impl NodeRegistration {
         self.awaits_try = false;
     }
 
-    /// The entry has to be rewritten to name `best`.
+    /// Whether the entry must be rewritten to name `best`.
     pub fn is_stale(&self, best: Registered) -> bool {
-        !self.awaits_try && self.entry != QueueEntry::Known(best)
+        !self.awaits_try && !(best.is_none() && injected_bug("keep-orphaned-registration")) && self.entry != QueueEntry::Known(best)
     }
 
-    /// Stops trying to remove an entry after `kept_ms`, when the upstream has expired it.
+    /// Stops trying to remove an orphaned entry after `ttl_ms`, by which time the upstream has expired it.
     pub fn expire_orphan(&mut self, best: Registered, kept_ms: u64, now: Moment) {
         if best.is_some() || !self.is_stale(best) {
             self.orphaned_since = None;
@@ -110,7 +112,7 @@ impl NodeRegistration {
         self.epoch
     }
 
-    /// What a script needs in order to update the entry.
+    /// Builds the input that a script needs to grant the lock and update the entry.
     pub fn turn(&self, offers: Vec<Offer>, line: u64, now: Moment) -> Turn {
         let knows_until = self.tries.first().map_or(now, |(sent, _)| Moment(sent.0.saturating_sub(1)).min(now));
         Turn { offers, at: now, knows_until, epoch: self.epoch, left_over: self.left_over, line }
