@@ -1,4 +1,4 @@
-//! What operators do by hand: elect another leader, dial links, measure. And what is told of the nodes as a whole.
+//! Operator actions (leader election, link warm-up, benchmark) and the status summary of all nodes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -17,14 +17,13 @@ use super::{json as as_json, problem, reply};
 use crate::config::units::parse_duration;
 use crate::coordinator::LockReply;
 
-/// The lock that is taken and let go of by a measurement.
+/// The lock that the benchmark acquires and releases.
 const BENCHMARK_KEY: &str = "lockgate-benchmark";
-/// The longest measurement.
 const BENCHMARK_MAX: Duration = Duration::from_secs(10);
-/// Longest time that is told apart, in µs.
+/// Upper bound of the latency histograms, in µs.
 const LONGEST_US: u64 = 60_000_000;
 
-/// The nodes as a whole.
+/// `/api/cluster/status`: totals over all Lockgate nodes.
 pub(super) async fn cluster(State(shared): State<Shared>) -> Response {
     let desk = &shared.0;
     let nodes = match desk.ask(None, vec![b"LOCK.NODES".to_vec()]).await {
@@ -48,25 +47,25 @@ pub(super) async fn cluster(State(shared): State<Shared>) -> Response {
     .into_response()
 }
 
-/// Another node is to lead, where there is one.
+/// Moves leadership to another node, if there is one.
 pub(super) async fn election(State(shared): State<Shared>) -> Response {
     let (before, leader) = shared.0.handle.coordinator().elects().await;
     Json(json!({ "before": before.as_deref(), "leader": leader.as_deref() })).into_response()
 }
 
-/// Shared links are dialled now.
+/// Opens the shared upstream links ahead of their first use.
 pub(super) async fn warmup(State(shared): State<Shared>) -> Response {
     Json(json!({ "dialled": shared.0.handle.warm_up().await })).into_response()
 }
 
-/// How long a measurement is to take.
+/// Query parameters of `/api/benchmark`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct BenchQuery {
     duration: Option<String>,
 }
 
-/// One measurement at a time.
+/// Guard that allows only one benchmark at a time.
 struct Measuring;
 
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
@@ -84,7 +83,7 @@ impl Drop for Measuring {
     }
 }
 
-/// Takes one lock and lets go of it, again and again, and tells how long that took.
+/// Acquires and releases one lock in a loop, and reports the latencies.
 pub(super) async fn benchmark(State(shared): State<Shared>, Query(asked): Query<BenchQuery>) -> Response {
     let desk = &shared.0;
     if !desk.may_benchmark {
@@ -97,9 +96,9 @@ pub(super) async fn benchmark(State(shared): State<Shared>, Query(asked): Query<
     let Some(_running) = Measuring::begins() else {
         return problem(StatusCode::CONFLICT, "a benchmark is already running");
     };
-    // Bounds and digits are constants that fit one another.
+    // Cannot fail: the bounds and the precision are valid constants.
     let [mut acquire, mut release] =
-        [(); 2].map(|()| Histogram::<u64>::new_with_bounds(1, LONGEST_US, 2).expect("bounds that fit"));
+        [(); 2].map(|()| Histogram::<u64>::new_with_bounds(1, LONGEST_US, 2).expect("valid histogram bounds"));
     let owner = format!("benchmark of {}", desk.handle.coordinator().node());
     let begun = Instant::now();
     while begun.elapsed() < duration {

@@ -1,4 +1,4 @@
-//! From the handlers, which may run anywhere, to the lock engine, whose work stays on the admin server's thread.
+//! State shared by the HTTP handlers. Handlers must be `Send` but lock calls are not, so the calls run as jobs on the admin thread.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -18,9 +18,9 @@ use crate::proxy::Handle;
 use crate::upstream::call::Caller;
 use crate::upstream::router::Router;
 
-/// Who asks, in the log and to the rules.
+/// The user name of admin requests, for logging and lock rules.
 const USER: &[u8] = b"(admin)";
-/// An upstream that does not answer within this is not ready.
+/// The upstream is not ready if a `PING` takes longer than this.
 const READY_MAX: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
@@ -30,17 +30,17 @@ tokio::task_local! {
 
 pub(super) type Job = Box<dyn FnOnce(Rc<Router>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// What the handlers share.
+/// Gives the HTTP handlers access to the proxy and the lock service.
 #[derive(Clone)]
 pub(super) struct Desk {
     pub handle: Handle,
     pub jobs: mpsc::UnboundedSender<Job>,
-    /// Measuring is allowed.
+    /// The `admin_benchmark` setting.
     pub may_benchmark: bool,
 }
 
 impl Desk {
-    /// One `LOCK.*` command in `db`, by default that of the upstream's URL. Dropping the future ends the call, as a client that leaves does.
+    /// Runs one `LOCK.*` command in `db` (default: the upstream URL's). Dropping the future cancels the call like a client disconnect.
     pub async fn ask(&self, db: Option<Db>, words: Vec<Vec<u8>>) -> LockReply {
         let (db, session) = (db.unwrap_or_else(|| self.handle.default_db()), CLIENT_ID.get());
         let coordinator = self.handle.coordinator().clone();
@@ -102,7 +102,7 @@ impl Desk {
                     () = answer.closed() => return,
                     done = work(router) => done,
                 };
-                // Whoever asked may have left.
+                // The caller may have been cancelled.
                 let _ = answer.send(done);
             })
         });
@@ -111,5 +111,5 @@ impl Desk {
     }
 }
 
-/// Where everything that the admin server does begins.
+/// The axum state of every route.
 pub(super) type Shared = Arc<(Desk, super::door::AdminDoor)>;

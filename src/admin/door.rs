@@ -1,24 +1,24 @@
-//! Who may ask: pure, from the headers of a request.
+//! Authorizes admin requests from their method, path and headers. No I/O.
 
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use subtle::ConstantTimeEq;
 
-/// Paths that tell no more than whether the process lives, for probes that have no token.
+/// Health probe paths, which need no token.
 const OPEN: [&str; 2] = ["/healthz", "/readyz"];
-/// Figures, without the name of any lock.
+/// Exempt from the `Host` check, because metrics contain no lock names.
 const METRICS: &str = "/metrics";
 
-/// How the admin server is reached, and what it asks for.
+/// The access rules of the admin server.
 #[derive(Clone, Debug)]
 pub(super) struct AdminDoor {
-    /// Only this machine reaches it.
+    /// The server listens on a loopback address.
     pub is_loopback: bool,
-    /// What requests have to bring.
+    /// The `admin_token` setting.
     pub token: Option<String>,
 }
 
 impl AdminDoor {
-    /// Why a request is not served; `None` where it is.
+    /// Returns the status and message with which to reject a request, or `None` if it is allowed.
     pub(super) fn refuses(
         &self,
         method: &Method,
@@ -34,11 +34,11 @@ impl AdminDoor {
         {
             return Some((StatusCode::UNAUTHORIZED, "missing or wrong admin_token; send Authorization: Bearer …"));
         }
-        // A page of another site may make a browser send what changes something here; it cannot choose these headers.
+        // CSRF protection: another site can make a browser send a write request, but cannot forge `Origin` or `Host`.
         if changes && !self.is_from_here(headers) {
             return Some((StatusCode::FORBIDDEN, "cross-site request rejected: Origin or Host does not match"));
         }
-        // A page of a name that leads to this machine for the moment could read what it is answered.
+        // DNS rebinding protection: a site whose name resolves to this host could otherwise read the response.
         let may_look =
             || self.is_for_here(headers) || self.token.as_ref().is_some_and(|token| has_token(headers, token));
         if !changes && path != METRICS && !may_look() {
@@ -60,7 +60,7 @@ impl AdminDoor {
         same_origin && self.is_for_here(headers)
     }
 
-    /// A name that leads to this machine for the moment is not this machine's.
+    /// On a loopback listener, `Host` must be `localhost` or a loopback address. Any other name may be DNS rebinding.
     fn is_for_here(&self, headers: &HeaderMap) -> bool {
         let host = headers.get(header::HOST).map(|host| host.to_str().unwrap_or_default());
         !self.is_loopback || host.is_none_or(is_loopback_host)
@@ -81,7 +81,7 @@ fn has_token(headers: &HeaderMap, token: &str) -> bool {
         use base64::Engine;
         let encoded = given.strip_prefix("Basic ")?;
         let bytes = base64::engine::general_purpose::STANDARD.decode(encoded.trim()).ok()?;
-        // Terraform's HTTP backend knows user and password only; the password counts.
+        // Terraform's HTTP backend supports only basic authentication, so its password is the token.
         String::from_utf8(bytes).ok()?.split_once(':').map(|(_, password)| password.to_owned())
     };
     let given = given.strip_prefix("Bearer ").map(str::to_owned).or_else(basic).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `/api/events`: what happens to locks on all nodes, as server-sent events.
+//! `/api/events`: the lock events of all nodes, as server-sent events.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -20,13 +20,13 @@ use crate::events::{Ears, Notice, of_notice};
 use crate::upstream::links::Links;
 use crate::upstream::watch::{Heard, WatchLink};
 
-/// Streams at a time; each has a link of its own.
+/// Maximum concurrent streams. Each uses a dedicated upstream link.
 const STREAMS_MAX: usize = 64;
-/// Events that wait for one reader; what comes beyond them is left out, and the reader is told how much that was.
+/// Maximum buffered events per reader. Further events are dropped, and the reader is sent their count.
 const WAITING_MAX: usize = 1000;
 const CHANNEL: &[u8] = b"lockgate:events";
 
-/// Connecting and subscribing may take this long.
+/// Timeout for connecting and subscribing.
 const SUBSCRIBE_MAX: Duration = Duration::from_secs(5);
 
 static STREAMS: Semaphore = Semaphore::const_new(STREAMS_MAX);
@@ -81,7 +81,7 @@ async fn subscribe(links: &Rc<Links>) -> Result<WatchLink<()>, String> {
     }
 }
 
-/// Passes on what is published, until the link is lost or the reader leaves.
+/// Forwards published events to the reader until the link is lost or the reader disconnects.
 async fn pass_on(mut link: WatchLink<()>, coordinator: Arc<Coordinator>, tell: &mpsc::Sender<String>) {
     let mut missing = 0;
     loop {

@@ -1,4 +1,4 @@
-//! What is counted and measured: `/metrics`, `/api/latency`, `/api/queue-status`, `/api/pool-stats`.
+//! Statistics endpoints: `/metrics`, `/api/latency`, `/api/queue-status`, `/api/pool-stats`.
 
 use axum::Json;
 use axum::extract::State;
@@ -14,13 +14,13 @@ use super::{json as as_json, metrics, problem};
 use crate::coordinator::{Buckets, LockReply};
 use crate::events::shown;
 
-/// Queues that are listed at most.
+/// Maximum queues in one response.
 const QUEUES_MAX: usize = 10_000;
-/// Queues whose next waiters are told with them at most, and how many of each.
+/// Maximum queues whose next waiters are included, and maximum waiters for each of them.
 const SHOWN_MAX: usize = 20;
 const NEXT_MAX: &[u8] = b"6";
 
-/// Everything for Prometheus.
+/// `/metrics`: the Prometheus scrape endpoint.
 pub(super) async fn scrape(State(shared): State<Shared>, headers: HeaderMap) -> Response {
     const OPEN: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -48,13 +48,13 @@ pub(super) async fn scrape(State(shared): State<Shared>, headers: HeaderMap) -> 
     }
 }
 
-/// As Prometheus does.
+/// Whether the `Accept` header asks for OpenMetrics, as Prometheus' does.
 fn wants_open(headers: &HeaderMap) -> bool {
     let wanted = headers.get(header::ACCEPT).and_then(|wanted| wanted.to_str().ok());
     wanted.is_some_and(|wanted| wanted.contains("application/openmetrics-text"))
 }
 
-/// The measured times of this node in buckets.
+/// `/api/latency`: this node's latency histograms.
 pub(super) async fn latency(State(shared): State<Shared>) -> Response {
     let figures = shared.0.handle.coordinator().figures();
     Json(json!({
@@ -73,11 +73,11 @@ fn told(Buckets { sum_seconds, count, buckets }: &Buckets) -> Value {
     json!({ "count": count, "sum_seconds": sum_seconds, "buckets": buckets })
 }
 
-/// What `/api/queue-status` may be asked for.
+/// Query parameters of `/api/queue-status`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Shown {
-    /// For so many of the longest queues, who is next.
+    /// Include the next waiters for this many of the longest queues.
     show: usize,
 }
 
@@ -93,7 +93,7 @@ pub(super) async fn queues(State(shared): State<Shared>, Query(asked): Query<Sho
         queue.insert("waiters".to_owned(), json!(waiting));
         if number < asked.show.min(SHOWN_MAX) {
             let words = [b"LOCK.QUEUE", &*key.name, b"COUNT", NEXT_MAX].map(<[u8]>::to_vec).to_vec();
-            // One that cannot be looked at now is shown without.
+            // If `LOCK.QUEUE` fails, the queue is listed without its waiters.
             if let waiters @ LockReply::Array(_) = desk.ask(Some(key.db), words).await {
                 queue.insert("next".to_owned(), as_json::of(&waiters));
             }
@@ -104,7 +104,7 @@ pub(super) async fn queues(State(shared): State<Shared>, Query(asked): Query<Sho
     Json(json!({ "queue_depth": found.depth, "queues": told, "silent_nodes": silent })).into_response()
 }
 
-/// Clients, and the links that serve one of them alone.
+/// `/api/pool-stats`: the number of clients and dedicated links.
 pub(super) async fn pool(State(shared): State<Shared>) -> Response {
     Json(pool_of(&shared)).into_response()
 }

@@ -1,4 +1,4 @@
-//! `/readyz`, `/api/health`, `/api/health/detailed`: how the upstream is.
+//! Upstream health endpoints: `/readyz`, `/api/health`, `/api/health/detailed`.
 
 use axum::Json;
 use axum::extract::State;
@@ -22,13 +22,13 @@ pub(super) async fn readyz(State(shared): State<Shared>) -> Response {
     desk.readiness().await.map_or_else(|why| not_ready(&why), |()| "ready\n".into_response())
 }
 
-/// Score and reasons; 503 where nobody is granted a lock.
+/// The health score and its reasons. The status is 503 if no lock can be granted.
 pub(super) async fn health(State(shared): State<Shared>) -> Response {
     let report = shared.0.handle.coordinator().fresh_health_report().await;
     answer(&report, told(&shared, &report))
 }
 
-/// The same, with all that is known.
+/// Like [`health`], plus details of the upstream servers, the link pool, locks and nodes.
 pub(super) async fn detailed(State(shared): State<Shared>) -> Response {
     let coordinator = shared.0.handle.coordinator();
     let report = coordinator.fresh_health_report().await;

@@ -1,11 +1,10 @@
-//! Answers as JSON.
+//! Converts `LOCK.*` replies to JSON.
 
 use serde_json::{Map, Value, json};
 
 use crate::coordinator::LockReply;
 use crate::events::shown;
 
-/// An answer of the lock engine.
 pub(super) fn of(reply: &LockReply) -> Value {
     match reply {
         LockReply::Simple(text) => json!(text),

@@ -1,4 +1,4 @@
-//! `/api/locks/…` and `/api/terraform/…`: one lock, whose key stands percent-encoded in the path.
+//! `/api/locks/…` and `/api/terraform/…`: operations on one lock, whose key is percent-encoded in the path.
 
 use std::time::Duration;
 
@@ -21,10 +21,10 @@ use crate::domain::Db;
 
 const LOCKS: &str = "/api/locks/";
 const TERRAFORM: &str = "/api/terraform/";
-/// A lock that Terraform takes and nobody renews ends after so long.
+/// The default lease of a Terraform lock. Terraform never renews it.
 const TERRAFORM_TTL: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// What may stand behind the `?`.
+/// Query parameters of the single-lock endpoints.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct LockQuery {
@@ -46,7 +46,7 @@ fn words(words: &[&[u8]]) -> Vec<Vec<u8>> {
     words.iter().map(|word| word.to_vec()).collect()
 }
 
-/// `GET`, `DELETE` and `POST …/promote`.
+/// Inspects a lock (`GET`), force-releases it (`DELETE`) or promotes a waiter (`POST …/promote`).
 pub(super) async fn one(
     State(shared): State<Shared>,
     uri: Uri,
@@ -98,8 +98,8 @@ pub(super) async fn one(
     }
 }
 
-/// Terraform's and OpenTofu's HTTP backend: `LOCK` and `UNLOCK`, or `POST` and `DELETE`, with their lock info in the body. Its `ID` is the
-/// owner, the whole of it the meta.
+/// The locking API of Terraform's and OpenTofu's HTTP backend: `LOCK` and `UNLOCK`, or `POST` and `DELETE`. The body is JSON lock info. Its
+/// `ID` becomes the owner, and the whole body is stored as the lock's meta.
 pub(super) async fn terraform(
     State(shared): State<Shared>,
     uri: Uri,
@@ -152,7 +152,7 @@ async fn lock(shared: &Shared, key: &[u8], asked: &LockQuery, id: Option<&str>, 
     }
 }
 
-/// The lock info of whoever holds the lock, as Terraform wrote it; another holder is put into its form.
+/// The holder's lock info as Terraform sent it. For any other holder, lock info is built from the owner name.
 fn holder(fields: &[(&'static str, LockReply)]) -> String {
     let field = |name: &str| fields.iter().find(|(known, _)| *known == name).map(|(_, value)| value);
     if let Some(LockReply::Bulk(meta)) = field("meta")
@@ -175,7 +175,7 @@ async fn unlock(shared: &Shared, key: &[u8], asked: &LockQuery, id: Option<&str>
         };
     };
     match desk.ask(asked.db, words(&[b"LOCK.RELEASE", key, id.as_bytes()])).await {
-        // Nobody holds it, so that it is free, as was wished.
+        // -1 means that the lock was already free, which counts as success.
         LockReply::Integer(1 | -1) => StatusCode::OK.into_response(),
         LockReply::Integer(_) => match desk.ask(asked.db, words(&[b"LOCK.INFO", key])).await {
             LockReply::Map(fields) => (StatusCode::CONFLICT, holder(&fields)).into_response(),

@@ -1,4 +1,4 @@
-//! `/metrics` in Prometheus' text form. No label has a key, an owner or anything else that a client chooses.
+//! `/metrics` in the Prometheus text format. Labels never contain keys, owners or other client-supplied values.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::health::Report;
 use crate::upstream::breaker::BreakerState;
 use crate::upstream::servers::ServerStanding;
 
-/// What a scrape shows.
+/// The values reported by one scrape.
 #[derive(Debug)]
 pub(super) struct Scrape {
     pub figures: Figures,
@@ -32,7 +32,7 @@ pub(super) struct Scrape {
 }
 
 impl Scrape {
-    /// The whole answer; `upstream` is how the upstream is.
+    /// Encodes these metrics and the upstream's health report as OpenMetrics text.
     pub(super) fn text(self, upstream: Report) -> Result<String, fmt::Error> {
         let mut registry = Registry::with_prefix("lockgate");
         registry.register_collector(Box::new(self));
@@ -43,7 +43,7 @@ impl Scrape {
     }
 }
 
-/// OpenMetrics' text as the older text form has it: a counter is described by the name that its samples have, and there is no end mark.
+/// Converts OpenMetrics text to the classic Prometheus format: counter descriptors get the `_total` suffix, and `# EOF` is removed.
 pub(super) fn plain(open: &str) -> String {
     let of_counter = |line: &str| line.strip_prefix("# TYPE ")?.strip_suffix(" counter").map(str::to_owned);
     let counters: HashSet<String> = open.lines().filter_map(of_counter).collect();
@@ -52,7 +52,7 @@ pub(super) fn plain(open: &str) -> String {
         let described = line.strip_prefix("# HELP ").or_else(|| line.strip_prefix("# TYPE "));
         let name = described.and_then(|rest| rest.split(' ').next()).filter(|name| counters.contains(*name));
         match name {
-            // "# HELP " and "# TYPE " are as long as each other.
+            // "# HELP " and "# TYPE " have the same length.
             Some(name) => {
                 let (kind, rest) = line.split_at("# HELP ".len());
                 plain.extend([kind, name, "_total", &rest[name.len()..]]);
@@ -134,7 +134,7 @@ impl Collector for Scrape {
 }
 
 impl Scrape {
-    /// By server; there are as many as the topology has had.
+    /// Encodes the circuit breaker metrics, with one series for each server that has been part of the topology.
     fn upstreams(&self, to: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let label = |upstream: &ServerStanding| [("upstream", upstream.server.clone())];
         let help = "Circuit breaker state: 0 closed, 1 half-open, 2 open";

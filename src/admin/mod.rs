@@ -1,5 +1,5 @@
-//! The admin HTTP server: health for probes, metrics for Prometheus, locks and queues as JSON, events as they happen, and Terraform's
-//! locking. On a thread of its own, with links of its own, so that nothing here holds up a client.
+//! The admin HTTP server: health probes, Prometheus metrics, locks and queues as JSON, live events, and Terraform locking. It has its own
+//! thread and upstream links, so it never delays a client.
 
 mod acts;
 mod desk;
@@ -39,7 +39,7 @@ use crate::coordinator::LockReply;
 use crate::proxy::Handle;
 use crate::upstream::url::Address;
 
-/// Why there is no admin server.
+/// The admin server could not start.
 #[derive(Debug, thiserror::Error)]
 #[error("the admin server cannot listen on {address}: {error}; set 'admin' to a free address, or to \"off\"")]
 pub struct AdminError {
@@ -47,7 +47,7 @@ pub struct AdminError {
     error: io::Error,
 }
 
-/// The running admin server; it ends when this is dropped.
+/// The running admin server. Dropping it stops the server.
 pub struct Admin {
     address: SocketAddr,
     socket: Option<OwnedFd>,
@@ -56,18 +56,17 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// A handle on its socket, for a process that takes over from this one.
+    /// Takes a duplicate of the listening socket, to pass to a successor process.
     pub fn take_handle(&mut self) -> Option<OwnedFd> {
         self.socket.take()
     }
 }
 
-/// Listens on `address`, and serves what `handle` shows. `open` is a socket that listens there already.
+/// Starts the admin server on `address`. If `inherited` is given, that listening socket is used instead of a new one.
 pub fn start(
     address: &Address,
     open: Option<std::net::TcpListener>,
@@ -161,19 +160,19 @@ async fn guard(State(shared): State<Shared>, request: Request, next: Next) -> Re
         shared.0.audit_wrong_token();
     }
     let mut refusal = problem(status, says);
-    // A browser asks for the token then, as the password of any user, and brings it with all that the page asks for.
+    // Makes the browser prompt for the token (as the password of any user) and send it with all of the dashboard's requests.
     if status == StatusCode::UNAUTHORIZED && page::is_of(path) {
         refusal.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"Lockgate\""));
     }
     refusal
 }
 
-/// An error, as every path tells it.
+/// The JSON error response that all endpoints use.
 fn problem(status: StatusCode, says: &str) -> Response {
     (status, Json(json!({ "error": says }))).into_response()
 }
 
-/// An answer of the lock engine; its errors with the status that fits.
+/// Converts a `LOCK.*` reply to a response, and maps errors to HTTP status codes.
 fn reply(reply: &LockReply) -> Response {
     let LockReply::Error(line) = reply else { return Json(json::of(reply)).into_response() };
     let status = match line.split(' ').next().unwrap_or_default() {

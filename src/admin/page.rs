@@ -1,4 +1,4 @@
-//! The page that shows it all to people: a few files, which are part of the binary. It loads nothing from elsewhere.
+//! The web dashboard: a few files embedded in the binary. It loads no external resources.
 
 use axum::Router as Routes;
 use axum::extract::State;
@@ -8,11 +8,11 @@ use axum::routing::get;
 
 use super::desk::Shared;
 
-/// What the page may load and run: these files. No script or style stands in the markup, so that none which came with a key's name would run.
+/// Allows only the dashboard's own files. Inline scripts and styles are forbidden, so markup injected through a key name cannot run.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A file of the page.
+/// A static file of the dashboard.
 #[derive(Clone, Copy)]
 struct File {
     path: &'static str,
@@ -50,12 +50,12 @@ const FILES: [File; 15] = [
     file!("uPlot.min.css", STYLE),
 ];
 
-/// Whether a browser that comes there is asked for the token in its own way.
+/// Whether `path` is a dashboard file, for which browsers get a basic authentication challenge.
 pub(super) fn is_of(path: &str) -> bool {
     FILES.iter().any(|file| file.path == path)
 }
 
-/// The files, where browsers ask for them.
+/// One route for each dashboard file.
 pub(super) fn routes() -> Routes<Shared> {
     FILES.into_iter().fold(Routes::new(), |routes, file| {
         routes.route(
@@ -67,7 +67,7 @@ pub(super) fn routes() -> Routes<Shared> {
                     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
                     (header::X_FRAME_OPTIONS, "DENY"),
                     (header::REFERRER_POLICY, "no-referrer"),
-                    // Another version of Lockgate has other files under the same names.
+                    // File names stay the same across Lockgate versions, so browsers must revalidate.
                     (header::CACHE_CONTROL, "no-cache"),
                 ];
                 match file.path {

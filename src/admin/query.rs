@@ -1,4 +1,4 @@
-//! What stands behind the `?`, and an error in the form of all others where it makes no sense.
+//! Query string extraction with JSON error responses.
 
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::problem;
 
-/// As axum's own, but for the form of its error.
+/// Like axum's `Query`, but rejects with the API's JSON error format.
 pub(super) struct Query<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {

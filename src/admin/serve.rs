@@ -1,4 +1,4 @@
-//! Connections to the admin server. Each costs a file, which clients need as well: so there are only so many, and none may say nothing for long.
+//! The admin server's accept loop. Connections compete with clients for file descriptors, so their number and idle time are limited.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use crate::observe::seldom::Seldom;
 use crate::proxy::Handle;
 use crate::upstream::socket::keep_alive;
 
-/// Most connections at a time; others wait until one ends.
+/// Maximum concurrent connections. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 256;
-/// The head of a request has to be there so long after the connection began, or the answer before.
+/// Timeout for a request's headers, counted from the accept or from the previous response.
 const HEAD_WITHIN: Duration = Duration::from_secs(30);
-/// A peer that has vanished is given up after about so long: it may wait for a lock.
+/// TCP keepalive detects a dead peer after about this long. That matters because the peer may be waiting for a lock.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// After an error of the system, which may be out of files.
+/// Delay after a failed accept, which may mean that the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves whoever connects, for as long as it is awaited.
+/// Accepts and serves connections until the future is dropped.
 pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: Handle) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
@@ -49,10 +49,10 @@ pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: Handle)
 }
 
 async fn converse(stream: TcpStream, routes: Routes) {
-    // Without them the connection is as good, but for a peer that vanishes.
+    // Best effort: the connection works without these options, but a dead peer goes unnoticed.
     let _ = stream.set_nodelay(true).and_then(|()| keep_alive(&stream, SILENCE_MAX));
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN);
-    // Whatever ends it is the client's.
+    // Connection errors are caused by the client, so they are not logged.
     let _ = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes)).await;
 }

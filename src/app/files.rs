@@ -1,21 +1,21 @@
-//! Open files: every connection is one, and many systems allow only 1,024 until asked for more.
+//! The open file limit. Every connection needs a file descriptor, and many systems default to a soft limit of 1,024.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::config::Config;
 use crate::upstream::pools::Lane;
 
-/// Files beside connections: listeners, logs, the runtime's own.
+/// File descriptors for everything but connections: listeners, logs and the runtime.
 const RESERVE: usize = 128;
 
-/// The most links that this configuration can open to its upstream, for one identity and database.
+/// The maximum number of upstream links that this configuration can open for one identity and database.
 pub(super) fn upstream_links_max(config: &Config) -> usize {
     let of_clients = if config.links.shared == 0 { config.limits.connections } else { 0 };
     let shared = Lane::COUNT * config.links.shared.max(1) * config.worker_count();
     of_clients + config.links.own_max + shared + RESERVE
 }
 
-/// Raises the soft limit to the hard one, and says so when that is still too little.
+/// Raises the soft limit to the hard limit, and warns if that is still too low.
 pub(super) fn raise_limit(config: &Config) {
     let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok(limits) => limits,

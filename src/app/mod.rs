@@ -1,4 +1,4 @@
-//! Wiring: configuration, upstream and proxy become a running Lockgate, and a signal ends it.
+//! Starts Lockgate from its configuration (upstream, proxy, admin server) and runs it until a shutdown signal.
 
 mod files;
 mod notify;
@@ -22,50 +22,49 @@ use crate::upstream::url::Upstream;
 use signals::{OperatorEvent, Signals};
 use take_over::{SocketOffer, TakenOver};
 
-/// How long the embedded server may take to write out and exit. It needs milliseconds; a disk that hangs needs a limit.
+/// How long the embedded server may take to flush and exit. It normally needs milliseconds, but its disk may hang.
 const EMBEDDED_STOP_MAX: Duration = Duration::from_secs(5);
-/// Nodes learn of one another within so long, or go on without.
+/// How long the old and the new process wait to discover each other during a take-over. After that they continue anyway.
 const MEETS_WITHIN: Duration = Duration::from_secs(5);
-/// What is put behind a node's name where the one before has the same.
+/// Appended to the node ID if the predecessor process has the same ID.
 const NEXT_LIFE: &str = ".2";
 
 /// Why Lockgate did not start.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// Every problem of the configuration.
+    /// All problems found in the configuration.
     #[error("the configuration has {} problem(s)", .0.len())]
     Config(Vec<Problem>),
-    /// No embedded server.
+    /// The embedded Redis server did not start.
     #[error(transparent)]
     Embedded(#[from] EmbeddedError),
-    /// No listener.
+    /// The proxy did not start.
     #[error(transparent)]
     Proxy(#[from] StartError),
-    /// No admin server, where one was asked for.
+    /// An explicitly configured admin server did not start.
     #[error(transparent)]
     Admin(#[from] AdminError),
-    /// The Lockgate that runs does not let itself be succeeded.
+    /// The take-over from the running process failed.
     #[error("cannot take over from the running Lockgate: {0}; stop it, and start this one without --take-over")]
     TakeOver(std::io::Error),
-    /// No thread for the signals.
     #[error("cannot start the signal thread: {0}")]
     Signals(std::io::Error),
 }
 
-/// What `lockgate serve` was asked for.
+/// The options of `lockgate serve`.
 pub struct Serve {
-    /// Where the configuration comes from, at the start and at every SIGHUP.
+    /// The configuration sources, read at startup and on every SIGHUP.
     pub sources: Sources,
-    /// Tell what to type next also where standard output is no terminal.
+    /// Print getting-started hints even if standard output is not a terminal.
     pub hint: bool,
-    /// Take over from the Lockgate that serves at this place, if there is one.
+    /// Take over from the Lockgate process on the same address, if there is one.
     pub takes_over: bool,
 }
 
 /// Runs until SIGTERM or SIGINT, drains, and returns.
 pub fn serve(serve: &Serve) -> Result<(), ServeError> {
     let mut loaded = config::load(&serve.sources).map_err(ServeError::Config)?;
-    // Before any other thread is there: they inherit which signals are blocked.
+    // Must run before any other thread starts, because threads inherit the signal mask.
     let signals = Signals::watch().map_err(ServeError::Signals)?;
     let log = Arc::new(log::start(&loaded.config.log));
     if let Some(file) = &loaded.file {
@@ -102,7 +101,7 @@ pub fn serve(serve: &Serve) -> Result<(), ServeError> {
     });
 
     let is_succeeded = wait_for_end(&signals, &serve.sources, &live, &running.handle());
-    // Of a service that goes on in another process this is not the end.
+    // After a take-over the service continues in the successor, so systemd must not be told that it is stopping.
     if !is_succeeded {
         notify::is_stopping();
     }
@@ -118,7 +117,7 @@ pub fn serve(serve: &Serve) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// What was open before this process: systemd's sockets, and those of the Lockgate that this one takes over from.
+/// Collects the listening sockets inherited from systemd and, with `--take-over`, from the predecessor process.
 fn comes_after(takes_over: bool, config: &mut Config) -> Result<(Option<TakenOver>, Before), ServeError> {
     let mut before = Before::default();
     before.inherited.keep(sockets_of_systemd());
@@ -139,14 +138,14 @@ fn comes_after(takes_over: bool, config: &mut Config) -> Result<(Option<TakenOve
     tracing::info!(node = taken_over.node, sockets = sockets.len(), "taking over from the Lockgate on {place}");
     before.inherited.extend(sockets);
     before.has_predecessor = true;
-    // Both are there for a while, and nodes are told from one another by their names.
+    // Both processes run for a while, and node IDs must be unique.
     if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == taken_over.node) {
         *id = format!("{id}{NEXT_LIFE}");
     }
     Ok((Some(taken_over), before))
 }
 
-/// Those that systemd has opened for this process (`LISTEN_FDS`).
+/// The sockets passed by systemd socket activation (`LISTEN_FDS`).
 fn sockets_of_systemd() -> Vec<OwnedFd> {
     let mut given = listenfd::ListenFd::from_env();
     let sockets = (0..given.len()).filter_map(|number| match given.take_tcp_listener(number) {
@@ -156,13 +155,13 @@ fn sockets_of_systemd() -> Vec<OwnedFd> {
     sockets.collect()
 }
 
-/// The Lockgate before this one may end; its clients find their places in line here, so the two have to know each other first.
+/// Tells the predecessor to shut down. The nodes must discover each other first, so that its waiters keep their queue positions here.
 fn succeeds(taken_over: TakenOver, handle: &Handle) {
     meets(handle, &taken_over.node);
     taken_over.ends(handle.coordinator().node());
 }
 
-/// Returns once this node knows the one of that name, or seems not to.
+/// Blocks until this node has discovered `node`, or until the timeout.
 fn meets(handle: &Handle, node: &str) {
     let until = Instant::now() + MEETS_WITHIN;
     while !handle.coordinator().knows_node(node) && Instant::now() < until {
@@ -188,7 +187,7 @@ fn reach_upstream(config: &Config) -> Result<(Option<Embedded>, Authority), Embe
     }
 }
 
-/// The admin server, if there is to be one. Where its default place is taken, by another Lockgate say, there is none: nobody asked for it.
+/// Starts the admin server, if enabled. Failing to bind the default address (another Lockgate may have it) is only a warning.
 fn start_admin(
     config: &Config,
     is_wished: bool,
@@ -222,10 +221,10 @@ fn describe_upstream(config: &Config, embedded: Option<&Embedded>) -> String {
     }
 }
 
-/// The one line on standard output that scripts wait for; for people, also what to type next.
+/// Prints the readiness line that scripts wait for and, for interactive users, getting-started hints.
 fn announce(address: &str, upstream: &str, hint: bool) {
     let mut out = std::io::stdout().lock();
-    // Whoever started us may have closed standard output, which is no reason not to serve.
+    // Write errors are ignored: the parent process may have closed standard output.
     let _ = writeln!(out, "Lockgate is listening on {address} (upstream: {upstream})");
     if hint || out.is_terminal() {
         let client = client_command(address);
@@ -253,7 +252,7 @@ fn client_command(address: &str) -> String {
     }
 }
 
-/// Whether another Lockgate serves at this place by then.
+/// Handles reloads until shutdown. Returns `true` if another process has taken over.
 fn wait_for_end(signals: &Signals, sources: &Sources, live: &LiveConfig, handle: &Handle) -> bool {
     loop {
         match signals.next() {
@@ -275,7 +274,7 @@ fn wait_for_end(signals: &Signals, sources: &Sources, live: &LiveConfig, handle:
     }
 }
 
-/// SIGHUP. What was wrong stays as it was; what can change changes; the rest is named.
+/// Handles SIGHUP: applies the keys that can change at run time and logs those that need a restart. An invalid configuration is ignored.
 fn reload(sources: &Sources, live: &LiveConfig) {
     let mut wanted = match config::load(sources) {
         Ok(wanted) => wanted,
@@ -286,7 +285,7 @@ fn reload(sources: &Sources, live: &LiveConfig) {
             return;
         }
     };
-    // A node that took over has another name than it was given.
+    // After a take-over the node ID may have a suffix, which is not a configuration change.
     let id = live.read(|config| config.nodes.id.clone());
     if id.is_some() && id == wanted.config.nodes.id.as_ref().map(|id| format!("{id}{NEXT_LIFE}")) {
         wanted.config.nodes.id = id;

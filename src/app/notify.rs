@@ -1,15 +1,14 @@
-//! Tells systemd (`Type=notify`) how far this process is. Without `NOTIFY_SOCKET` nobody wants to know.
+//! Service state notifications for systemd (`Type=notify`). Nothing is sent unless `NOTIFY_SOCKET` is set.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Clients can connect. After a take-over the service is another process than before.
+/// Reports that clients can connect. Includes `MAINPID`, because a take-over changes the service's main process.
 pub(super) fn is_ready() {
     tell(&format!("READY=1\nMAINPID={}", std::process::id()));
 }
 
-/// It ends.
 pub(super) fn is_stopping() {
     tell("STOPPING=1");
 }

@@ -1,29 +1,29 @@
-//! SIGTERM and SIGINT end Lockgate, a second one at once; SIGHUP reloads.
+//! Signal handling: SIGTERM and SIGINT start a graceful shutdown, a second one exits immediately, and SIGHUP reloads.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, Sender};
 
 use nix::sys::signal::{SigSet, Signal};
 
-/// What the operator wants.
+/// A request to reload or shut down.
 pub(super) enum OperatorEvent {
     /// SIGHUP.
     Reload,
-    /// SIGTERM or SIGINT, by name.
+    /// SIGTERM or SIGINT, with the signal's name.
     End(&'static str),
-    /// Another Lockgate serves at this place, under that name.
+    /// Another process has taken over, with this node ID.
     Succeeded(String),
 }
 
-/// Signals as events, in order.
+/// Delivers signals as a sequence of [`OperatorEvent`]s.
 pub(super) struct Signals {
     events: Receiver<OperatorEvent>,
     sender: Sender<OperatorEvent>,
 }
 
 impl Signals {
-    /// Blocks the signals in this thread and all that it will start, and waits for them on one of its own: no code of ours
-    /// ever runs inside a signal handler.
+    /// Blocks the signals in this thread and in all threads that it starts, and waits for them on a dedicated thread. No code runs inside a
+    /// signal handler.
     pub fn watch() -> io::Result<Self> {
         let watched = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
         watched.thread_block()?;
@@ -33,14 +33,14 @@ impl Signals {
         Ok(Signals { events, sender })
     }
 
-    /// Where else events come from.
+    /// A sender for events that are not signals.
     pub fn sender(&self) -> Sender<OperatorEvent> {
         self.sender.clone()
     }
 
-    /// The next event; waits for it.
+    /// Blocks until the next event.
     pub fn next(&self) -> OperatorEvent {
-        // There is always a sender: this has one itself.
+        // `recv` cannot fail, because `self` holds a sender.
         self.events.recv().unwrap_or(OperatorEvent::End("the signal channel is closed"))
     }
 }
@@ -52,9 +52,9 @@ fn forward(watched: SigSet, events: &Sender<OperatorEvent>) {
         let event = match signal {
             Signal::SIGHUP => OperatorEvent::Reload,
             _ if is_ending => {
-                // Not through the log, which would not be written out any more.
+                // Bypasses the logger, whose buffer would not be flushed.
                 eprintln!("lockgate: {signal} again: stopping immediately");
-                // The embedded server is told by the kernel, and writes out what it has.
+                // The kernel signals the embedded server when this process exits, and the server flushes its data.
                 std::process::exit(128 + signal as i32);
             }
             _ => {

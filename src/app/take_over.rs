@@ -1,14 +1,14 @@
-//! One Lockgate takes over from another on the same machine (`lockgate serve --take-over`): the new one is given the sockets at which
-//! clients arrive, and the old one ends once the new one serves. No connection is refused, since the sockets are never closed.
+//! Zero-downtime restart on one host (`lockgate serve --take-over`). The new process receives the listening sockets, and the old one shuts
+//! down once the new one is serving. No connection is refused, because the sockets are never closed.
 //!
-//! They meet on an abstract unix socket that is named after `listen`, in the network namespace that the address belongs to. Only
-//! processes of the same user, and root, are given anything.
+//! The processes communicate over an abstract unix socket named after `listen`, in the same network namespace as that address. Only
+//! processes of the same user, and root, receive the sockets.
 //!
 //! ```text
-//! old → new    node <name>        who it is
-//! old → new    socket (+ file)    once for each listening socket
+//! old → new    node <name>        the old process's node ID
+//! old → new    socket (+ fd)      once for each listening socket
 //! old → new    end
-//! new → old    serving <name>     the old one drains
+//! new → old    serving <name>     the old process starts draining
 //! ```
 
 use std::io::{self, IoSlice, IoSliceMut};
@@ -24,35 +24,34 @@ use rustix::net::{
     socket_with,
 };
 
-/// Longer messages are none of ours.
+/// Maximum message length, in bytes.
 const MESSAGE_MAX: usize = 512;
-/// The new one has so long to begin to serve; a message has so long to come.
+/// Timeout for each message, including the one that reports that the successor is serving.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A Lockgate that listens lets itself be succeeded after so long at the latest.
+/// How long a Lockgate that has just bound its listener may take to open its take-over socket.
 const BEGINS_WITHIN: Duration = Duration::from_secs(5);
-/// How often the place is tried that a process which is about to end still has.
+/// Delay between attempts to bind or connect to the take-over socket.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// What a Lockgate offers to its successor, for as long as it listens itself.
+/// The listening sockets that a successor may take, until this process stops listening.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SocketOffer(Arc<Mutex<Option<Offered>>>);
 
-/// The node's name, and the sockets.
+/// The node ID and the listening sockets.
 type Offered = (String, Vec<OwnedFd>);
 
 impl SocketOffer {
-    /// The node's name, and all sockets at which clients arrive.
     pub fn new(node: &str, sockets: Vec<OwnedFd>) -> Self {
         SocketOffer(Arc::new(Mutex::new(Some((node.to_owned(), sockets)))))
     }
 
-    /// It listens no more: sockets that are kept here would go on taking connections that nobody serves.
+    /// Closes the offered sockets. If they stayed open after shutdown began, they would queue connections that are never served.
     pub fn withdraw(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
 
-/// Waits on a thread of its own for a successor; `is_succeeded` is told its name once there is one that serves.
+/// Waits for a successor on a separate thread. Calls `on_taken_over` with its node ID once it is serving.
 pub(super) fn await_successor(address: &str, offer: SocketOffer, is_succeeded: impl FnOnce(String) + Send + 'static) {
     let address = address.to_owned();
     let waiting =
@@ -68,7 +67,7 @@ pub(super) fn await_successor(address: &str, offer: SocketOffer, is_succeeded: i
 fn succeeded(address: &str, offer: &SocketOffer) -> io::Result<String> {
     let door = channel()?;
     let name = name_of(address)?;
-    // The one before may still be about to end.
+    // The predecessor keeps the name bound until it has finished the take-over.
     while let Err(error) = bind(&door, &name) {
         if error != rustix::io::Errno::ADDRINUSE {
             return Err(error.into());
@@ -87,7 +86,7 @@ fn succeeded(address: &str, offer: &SocketOffer) -> io::Result<String> {
     }
 }
 
-/// Returns the successor's name once it serves.
+/// Sends the sockets to the successor, and returns its node ID once it is serving.
 fn give(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> {
     is_allowed(successor, true)?;
     set_socket_timeout(successor, Timeout::Recv, Some(PATIENCE))?;
@@ -111,16 +110,16 @@ fn give(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> {
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 
-/// What was taken over; the one before goes on until it is told that this one serves.
+/// A take-over in progress. The predecessor keeps serving until [`PendingTakeOver::confirm`].
 #[derive(Debug)]
 pub(super) struct TakenOver {
     predecessor: OwnedFd,
-    /// What the node before is called.
+    /// The predecessor's node ID.
     pub node: String,
 }
 
-/// Takes over from the Lockgate that listens on `address`; `None` where there is none. While somebody listens there (`is_taken`) it may be one that
-/// has just begun, and is waited for.
+/// Receives the sockets of the Lockgate on `address`, or returns `None` if there is none. While `is_address_in_use` is true, connecting is
+/// retried, because that process may have only just started.
 pub(super) fn take_over(address: &str, is_taken: impl Fn() -> bool) -> io::Result<Option<(TakenOver, Vec<OwnedFd>)>> {
     let predecessor = channel()?;
     let until = Instant::now() + BEGINS_WITHIN;
@@ -142,7 +141,7 @@ pub(super) fn take_over(address: &str, is_taken: impl Fn() -> bool) -> io::Resul
             (b"socket", Some(socket)) => sockets.push(socket),
             (b"end", _) => return Ok(Some((TakenOver { predecessor, node }, sockets))),
             (word, _) if word.starts_with(b"node ") => node = String::from_utf8_lossy(&word[5..]).into_owned(),
-            // It ends already, or speaks of something that this version does not know.
+            // The predecessor closed the connection because it is already shutting down. Unknown messages are ignored.
             (b"", _) => return Ok(None),
             _ => {}
         }
@@ -150,7 +149,7 @@ pub(super) fn take_over(address: &str, is_taken: impl Fn() -> bool) -> io::Resul
 }
 
 impl TakenOver {
-    /// This process serves under that name: the one before may end.
+    /// Tells the predecessor that this process is serving as node `name`, so that it can shut down.
     pub fn ends(self, name: &str) {
         if let Err(error) = send(&self.predecessor, format!("serving {name}").as_bytes(), SendFlags::NOSIGNAL) {
             tracing::warn!(%error, "could not ask the previous Lockgate to shut down");
@@ -166,7 +165,8 @@ fn name_of(address: &str) -> io::Result<SocketAddrUnix> {
     Ok(SocketAddrUnix::new_abstract_name(format!("lockgate/{address}").as_bytes())?)
 }
 
-/// Whoever has these sockets is this Lockgate to its clients. The new one takes nothing from another user; the old one gives to root, too.
+/// Checks the peer's user ID, because a process with these sockets can impersonate Lockgate. The successor accepts only its own user; the
+/// predecessor also accepts root.
 fn is_allowed(other: &OwnedFd, is_root_too: bool) -> io::Result<()> {
     let theirs = socket_peercred(other)?.uid;
     if theirs == rustix::process::geteuid() || (is_root_too && theirs.is_root()) {
@@ -175,7 +175,7 @@ fn is_allowed(other: &OwnedFd, is_root_too: bool) -> io::Result<()> {
     Err(io::Error::other(format!("it runs as another user ({})", theirs.as_raw())))
 }
 
-/// A message, and the file that came with it; an empty one is the end.
+/// Receives a message and its attached file descriptor, if any. An empty message means end of file.
 fn receive(from: &OwnedFd) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     let mut bytes = [0; MESSAGE_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -200,12 +200,12 @@ mod tests {
         let first = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = first.local_addr().unwrap();
         let name = format!("test-{address}");
-        assert!(take_over(&name, || false).unwrap().is_none(), "nobody is there");
+        assert!(take_over(&name, || false).unwrap().is_none(), "there is no predecessor yet");
         let (told, heard) = mpsc::channel();
         let offer = SocketOffer::new("north", vec![first.into()]);
         await_successor(&name, offer.clone(), move |name| told.send(name).unwrap());
-        let taken = || take_over(&name, || true).unwrap().expect("it is there in a moment");
-        // One that ends before it serves changes nothing.
+        let taken = || take_over(&name, || true).unwrap().expect("the predecessor offers its sockets");
+        // A successor that exits before it serves has no effect.
         drop(taken());
         assert!(heard.try_recv().is_err());
         let (taken_over, sockets) = taken();

@@ -8,7 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use super::exec::TRAMPOLINE;
 use crate::config::{CliFlags, units};
 
-/// As `--version` tells it; `build.rs` knows the commit.
+/// The `--version` text. `build.rs` supplies the commit.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"), ")");
 
 /// A Redis-protocol lock proxy: queues, priorities and fencing for locks, everything else passes untouched.

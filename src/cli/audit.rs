@@ -1,4 +1,4 @@
-//! `lockgate audit verify`: whether an audit is what was written.
+//! `lockgate audit verify`: checks the hash chain of an audit log.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

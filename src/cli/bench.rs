@@ -1,5 +1,5 @@
-//! `lockgate bench`: how fast locks are here; alone, in line for one key, and, for comparison, by polling `SET NX` as clients do without a
-//! queue. Each connection is a thread of its own, as a client is.
+//! `lockgate bench`: measures lock throughput and latency when uncontended, when queued on one key and, for comparison, when polling with
+//! `SET NX`. Each connection runs on its own thread.
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -16,36 +16,36 @@ use super::{FAILURE, print};
 use crate::protocol::frame::{Value, decode};
 use crate::text::print_error;
 
-/// Connecting, and an answer that needs no wait, may take so long.
+/// Timeout for connecting and for each reply.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// The lease of every lock, in ms: what a killed bench leaves behind.
+/// The lease of every lock, in ms. It bounds how long the locks of a killed benchmark remain.
 const LEASE_MS: &str = "10000";
-/// How long somebody who polls waits between two tries, as libraries do.
+/// Average delay between `SET NX` attempts, typical of lock libraries.
 const POLLS_EVERY: Duration = Duration::from_millis(50);
-/// How long the lock is held where all want the same; as long each does something else behind it.
+/// How long a contended lock is held. Each client also pauses this long after releasing it.
 const HOLD: Duration = Duration::from_millis(5);
-/// Releases a polled lock, if it is still one's own.
+/// Compare-and-delete script that releases a `SET NX` lock.
 const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
-/// What was asked for.
+/// The options of `lockgate bench`.
 pub(super) struct Bench {
     pub place: ServerPlace,
-    /// Of each of the three parts.
+    /// The duration of each of the three phases.
     pub duration: Duration,
     pub connections: usize,
-    /// Locks a second in all in the first part, whatever the answers take; `None`: each connection asks when it has its answer.
+    /// Total requests per second in the first phase (open loop). `None` sends each request after the previous reply (closed loop).
     pub rate: Option<u32>,
     pub as_json: bool,
 }
 
-/// The three parts.
+/// The three phases of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BenchPart {
-    /// Each connection has a key of its own.
+    /// Each connection locks its own key.
     Alone,
-    /// All stand in line for one key.
+    /// All connections queue for one key.
     InLine,
-    /// All poll one key.
+    /// All connections poll one key with `SET NX`.
     Polling,
 }
 
@@ -59,22 +59,22 @@ impl BenchPart {
     }
 }
 
-/// What was measured. Times are in µs.
+/// The results of one phase. Histogram values are in µs.
 struct Measured {
-    /// From asking to the lock.
+    /// Time from request to grant.
     waits: Histogram<u64>,
-    /// From one holder's release to the next one's answer.
+    /// Time from a release to the next grant.
     gaps: Histogram<u64>,
     locks: u64,
     commands: u64,
     took: Duration,
 }
 
-/// What the threads of a part share.
+/// State shared by the threads of one phase.
 struct BenchShared {
     began: Instant,
     is_over: AtomicBool,
-    /// When the lock was last released, in ns since the beginning; 0 while nobody has.
+    /// Time of the last release, in ns since the phase started; 0 before the first release.
     released_ns: AtomicU64,
     locks: AtomicU64,
 }
@@ -85,7 +85,7 @@ impl BenchShared {
     }
 }
 
-/// Measures, and prints a table, or JSON.
+/// Runs all phases and prints the results as a table or as JSON.
 pub(super) fn bench(bench: &Bench) -> ExitCode {
     let mut all = Vec::new();
     for part in [BenchPart::Alone, BenchPart::InLine, BenchPart::Polling] {
@@ -119,7 +119,7 @@ fn measured(bench: &Bench, part: BenchPart) -> io::Result<Measured> {
             scope.spawn(move || {
                 let mut runner = Runner::new(bench, part, number, client, shared);
                 let done = runner.run();
-                // The others stop as well where one cannot go on.
+                // An error in one thread stops the others.
                 shared.is_over.fetch_or(done.is_err(), Ordering::SeqCst);
                 done.map(|()| runner)
             })
@@ -141,7 +141,7 @@ fn measured(bench: &Bench, part: BenchPart) -> io::Result<Measured> {
     Ok(Measured { waits, gaps, locks, commands, took })
 }
 
-/// Lets the time pass, and shows it on a terminal.
+/// Waits for the phase's duration, with a progress bar on a terminal, and then stops the threads.
 fn wait(bench: &Bench, part: BenchPart, shared: &BenchShared) {
     let steps = u64::try_from(bench.duration.as_millis()).unwrap_or(u64::MAX);
     let bar = if io::stderr().is_terminal() { ProgressBar::new(steps) } else { ProgressBar::hidden() };
@@ -159,11 +159,11 @@ fn wait(bench: &Bench, part: BenchPart, shared: &BenchShared) {
 }
 
 fn histogram() -> Histogram<u64> {
-    // A minute is longer than any wait here.
+    // The upper bound, one minute, exceeds any wait in the benchmark.
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are in order")
 }
 
-/// One connection.
+/// The benchmark loop and measurements of one connection.
 struct Runner<'a> {
     bench: &'a Bench,
     part: BenchPart,
@@ -199,7 +199,7 @@ impl<'a> Runner<'a> {
             let mut began = Instant::now();
             if let (BenchPart::Alone, Some(pause)) = (self.part, pause) {
                 std::thread::sleep(due.saturating_duration_since(began));
-                // What comes late counts as late: from when it was due.
+                // Latency is measured from the scheduled time, to avoid coordinated omission.
                 began = due;
                 due += pause;
             }
@@ -215,7 +215,7 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Holds the lock for a while, and lets go of it.
+    /// Records a grant, holds the lock briefly if it is contended, and releases it.
     fn has_it(&mut self, began: Instant) -> io::Result<()> {
         self.waits.saturating_record(us(began.elapsed()));
         self.locks += 1;
@@ -270,7 +270,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// As a library does that knows no queue: tries until it has it, with pauses.
+    /// Retries `SET NX` with pauses, as lock libraries do. Returns `false` if the phase ends first.
     fn polls(&mut self) -> io::Result<bool> {
         let (key, owner) = (self.key.clone(), self.owner.clone());
         let words: [&[u8]; 6] = [b"SET", key.as_bytes(), owner.as_bytes(), b"NX", b"PX", LEASE_MS.as_bytes()];
@@ -279,7 +279,7 @@ impl<'a> Runner<'a> {
             match decode(&reply) {
                 Ok(Value::Simple(_)) => return Ok(true),
                 Ok(Value::Error(line)) => return Err(io::Error::other(String::from_utf8_lossy(line).into_owned())),
-                // With jitter, so that they do not march in step.
+                // Jitter keeps the clients from retrying in lockstep.
                 _ => std::thread::sleep(POLLS_EVERY.mul_f64(0.5 + fastrand::f64())),
             }
         }

@@ -1,4 +1,4 @@
-//! A client of a running Lockgate, for the commands that speak to one. Blocking: there is one conversation, and nothing else to do.
+//! A minimal blocking Redis client for the subcommands that connect to Lockgate or its upstream.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -15,7 +15,7 @@ use crate::text::escape;
 use crate::tls::ClientTls;
 use crate::upstream::url::{Address, Endpoint};
 
-/// What one read takes at most, in bytes.
+/// Size of the read buffer, in bytes.
 const READ: usize = 16_384;
 
 enum ClientStream {
@@ -25,7 +25,7 @@ enum ClientStream {
 }
 
 impl ClientStream {
-    /// Reads what has come, and waits for it so long at most.
+    /// Reads the available bytes, waiting up to `timeout` for the first.
     fn read_within(&mut self, left: Duration, chunk: &mut [u8]) -> io::Result<usize> {
         match self {
             ClientStream::Tcp(stream) => stream.set_read_timeout(Some(left)).and_then(|()| stream.read(chunk)),
@@ -35,21 +35,21 @@ impl ClientStream {
     }
 }
 
-/// Where a server is, and how it is spoken to.
+/// A server's endpoint and the TLS settings for connecting to it.
 #[derive(Clone, Debug)]
 pub(super) struct ServerPlace {
     pub endpoint: Endpoint,
-    /// Set where the endpoint asks for TLS.
+    /// Set if the endpoint uses TLS.
     pub tls: Option<Arc<ClientTls>>,
 }
 
 impl ServerPlace {
-    /// Connects and authenticates within `limit`.
+    /// Connects and authenticates within `timeout`.
     pub(super) fn connect(&self, limit: Duration) -> io::Result<Client> {
         self.open(limit)?.handshake(&self.endpoint, limit)
     }
 
-    /// Connects within `limit` and sends nothing, so the connection is in RESP2 and unauthenticated.
+    /// Connects within `timeout` and sends nothing, so the connection is in RESP2 and unauthenticated.
     pub(super) fn open(&self, limit: Duration) -> io::Result<Client> {
         Client::connect(&self.endpoint, self.tls.as_deref(), limit)
     }
@@ -61,11 +61,11 @@ impl std::fmt::Display for ServerPlace {
     }
 }
 
-/// A connection in RESP3.
+/// A blocking connection. It uses RESP3 after the handshake.
 pub(super) struct Client {
     stream: ClientStream,
     scanner: ReplyScanner,
-    /// What came of the present frame, and behind it.
+    /// Received bytes, starting at the current frame.
     input: Vec<u8>,
     seen: usize,
 }
@@ -131,7 +131,7 @@ impl Client {
         self.send_raw(&command)
     }
 
-    /// Sends what is encoded already.
+    /// Sends bytes that are already RESP-encoded.
     pub(super) fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.stream {
             ClientStream::Tcp(stream) => stream.write_all(bytes),
@@ -140,7 +140,7 @@ impl Client {
         }
     }
 
-    /// The next frame that is no push, as it came.
+    /// Returns the next reply as raw RESP, skipping push messages.
     pub(super) fn reply(&mut self, until: Instant) -> io::Result<Vec<u8>> {
         loop {
             let frame = self.frame(until)?;
@@ -150,7 +150,7 @@ impl Client {
         }
     }
 
-    /// The next frame, as it came; fails with [`io::ErrorKind::TimedOut`] where none is whole by then.
+    /// Returns the next frame as raw RESP. Fails with [`io::ErrorKind::TimedOut`] if no frame is complete by `deadline`.
     pub(super) fn frame(&mut self, until: Instant) -> io::Result<Vec<u8>> {
         loop {
             if let Some(frame) = self.whole_frame()? {

@@ -15,7 +15,7 @@ use crate::tls::{TlsFindings, check_files};
 use crate::upstream::embedded;
 use crate::url::Upstream;
 
-/// The name that people expect to be read without `--config`.
+/// The file name that users may wrongly expect to be read without `--config`.
 const USUAL_FILE: &str = "lockgate.toml";
 
 /// Loads everything that `serve` loads before it listens, and changes nothing.

@@ -30,7 +30,7 @@ use super::{FAILURE, USAGE};
 /// With a shorter lease, an ordinary scheduling delay would be enough to stop the job.
 const TTL_MIN: Duration = Duration::from_secs(1);
 
-/// What `exec` was asked for.
+/// The options of `lockgate exec`.
 #[derive(Clone)]
 pub(super) struct Exec {
     pub key: String,
@@ -41,7 +41,7 @@ pub(super) struct Exec {
     pub command: Vec<OsString>,
 }
 
-/// Runs as the wrapper or as the supervisor. `place` is evaluated late, because it may read files that can be read only once (pipes).
+/// Runs as the wrapper or as the supervisor. `server` is evaluated late, because it may read files that can be read only once (pipes).
 pub(super) fn exec(exec: Exec, place: impl FnOnce() -> Result<ServerPlace, ExitCode>) -> ExitCode {
     if exec.key.is_empty() {
         report("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");

@@ -1,4 +1,4 @@
-//! Arguments → config → runtime → wiring → exit code.
+//! The command line interface: parses the arguments, runs the subcommand and returns its exit code.
 
 mod args;
 mod audit;
@@ -32,12 +32,12 @@ use crate::upstream::url::{Endpoint, Upstream};
 use args::{Arguments, AuditCommand, CliCommand, ConfigCommand, Connect, LocksCommand};
 use client::ServerPlace;
 
-/// A blocker or a failure.
+/// Exit code for a failure, or for a blocker found by `lockgate check`.
 const FAILURE: u8 = 1;
-/// The command line itself is wrong.
+/// Exit code for an invalid command line.
 const USAGE: u8 = 2;
 
-/// Reads the arguments, runs what they ask for and tells the exit code: 0 fine, 1 a failure, 2 wrong usage.
+/// Runs the subcommand that the arguments select. The exit code is 0 for success, 1 for a failure and 2 for a usage error.
 pub fn run() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
@@ -49,7 +49,7 @@ pub fn run() -> ExitCode {
         }
     };
     let mut sources = Sources::of_process(arguments.sources.into());
-    // Like every other variable, it counts as unset if it is empty.
+    // Like every other variable, `LOCKGATE_CONNECT` counts as unset if it is empty.
     sources.environment.retain(|name, value| name != CONNECT_VARIABLE || !value.is_empty());
     match arguments.command.unwrap_or_default() {
         CliCommand::Serve { hint, take_over } => serve(&Serve { sources, hint, takes_over: take_over }),
@@ -61,7 +61,7 @@ pub fn run() -> ExitCode {
             Err(code) => code,
         },
         CliCommand::Learn { duration, json, connect } => {
-            // Without a configuration of its own it judges by the rules that a Lockgate begins with.
+            // Falls back to the default lock rules if the configuration cannot be loaded.
             let config = crate::config::load(&sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
             match running_lockgate(&sources, connect) {
                 Ok(place) => learn::learn(&place, duration, &Rules::of(&config.lock_keys), json),
@@ -110,7 +110,7 @@ fn serve(wanted: &Serve) -> ExitCode {
     }
 }
 
-/// Where a running Lockgate is: as `--connect` or LOCKGATE_CONNECT says, else where the configuration lets it listen.
+/// The Lockgate to connect to: `--connect`, else `LOCKGATE_CONNECT`, else the configured listen address.
 fn running_lockgate(sources: &Sources, connect: Connect) -> Result<ServerPlace, ExitCode> {
     match connect.connect.or_else(|| sources.environment.get(CONNECT_VARIABLE).cloned()) {
         Some(url) => match Upstream::parse(&url) {
@@ -133,7 +133,7 @@ fn running_lockgate(sources: &Sources, connect: Connect) -> Result<ServerPlace, 
     }
 }
 
-/// How that one is spoken to; its certificate is one that the system, or the authorities in the file `ca`, vouch for.
+/// Adds TLS settings if the endpoint needs them. The server certificate is verified against `ca`, or else the system trust store.
 fn with_tls(endpoint: Endpoint, ca: Option<PathBuf>) -> Result<ServerPlace, ExitCode> {
     let wanted = UpstreamTls { ca, ..UpstreamTls::default() };
     match endpoint.is_tls.then(|| ClientTls::load(&wanted)).transpose() {
@@ -145,7 +145,7 @@ fn with_tls(endpoint: Endpoint, ca: Option<PathBuf>) -> Result<ServerPlace, Exit
     }
 }
 
-/// Prints `text` with its control characters escaped. A reader that has seen enough, as `head` has, is no failure.
+/// Prints `text` with its control characters escaped. A closed pipe, as with `| head`, is not a failure.
 fn print(text: &str) -> ExitCode {
     let mut out = io::stdout().lock();
     match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
@@ -157,7 +157,7 @@ fn print(text: &str) -> ExitCode {
     }
 }
 
-/// Every problem on a line of its own, its place first.
+/// Prints each configuration problem on its own line. A problem in a flag is a usage error.
 fn refuse(problems: &[Problem]) -> ExitCode {
     for problem in problems {
         print_error(problem);

@@ -1,4 +1,4 @@
-//! Tells a node that is down from one whose upstream is down. Both look like a timeout or a closed connection, because a node holds
+//! Distinguishes a node that is down from one whose upstream is down. Both look like a timeout or a closed connection, because a node holds
 //! commands during an outage and then disconnects.
 
 use std::io;
@@ -8,7 +8,7 @@ use super::client::ServerPlace;
 
 /// What every subcommand prints about a live node during an outage.
 pub(super) const UPSTREAM_DOWN: &str = "Lockgate answers, but its upstream does not";
-/// The time limit of each probe that [`ServerPlace::explain`] adds.
+/// The time limit of each probe that [`ServerTarget::diagnose_error`] adds.
 const PROBE_MAX: Duration = Duration::from_secs(1);
 
 impl ServerPlace {

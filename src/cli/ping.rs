@@ -1,4 +1,4 @@
-//! `lockgate ping`: whether a running Lockgate, and the upstream behind it, answer, and whether that upstream is of use to it.
+//! `lockgate ping`: checks that a running Lockgate and its upstream reply, and that the upstream is usable for locks.
 
 use std::io;
 use std::process::ExitCode;
@@ -24,10 +24,10 @@ use crate::upstream::url::{Address, Endpoint, Upstream};
 /// How long after a failed `PING` the node may take to give the reason. Probes allow a second more than `--timeout`.
 const REASON_MAX: Duration = Duration::from_millis(300);
 
-/// What a direct connection to the configured upstream finds.
+/// The result of checking the configured upstream over a direct connection.
 enum UpstreamCheck {
     Passed,
-    /// No reply, for this reason. The node may still have a way to it, such as a cluster node that is not in the URL.
+    /// No reply, for this reason. The node may still reach the upstream, for example through a cluster node that is not in the URL.
     Unreachable(String),
     /// The node cannot grant locks, for this reason, even if it answers `PING`.
     Unusable(String),
@@ -67,7 +67,7 @@ pub(super) fn ping(sources: &Sources, timeout: Duration) -> ExitCode {
     })
 }
 
-/// The same for a Lockgate that is named, as a client with its password; with `is_strict` its upstream has to be well, too.
+/// Pings the given Lockgate as an authenticated client. With `is_strict`, its upstream must also be healthy.
 pub(super) fn ping_place(place: &ServerPlace, timeout: Duration, is_strict: bool) -> ExitCode {
     let deadline = Instant::now() + timeout;
     let exchange = || {
@@ -128,7 +128,7 @@ fn call(client: &mut Client, command: &[u8], deadline: Instant) -> io::Result<Ve
     client.reply(deadline)
 }
 
-/// Never zero, which sockets reject as a timeout.
+/// The time until `deadline`. Never zero, which sockets reject as a timeout.
 fn left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
 }
@@ -137,7 +137,7 @@ fn line_of(reply: &[u8]) -> String {
     String::from_utf8_lossy(reply).trim_end().to_owned()
 }
 
-/// What the reply to LOCK.HEALTH complains of; `None` where all is well.
+/// The problem that a `LOCK.HEALTH` reply reports, or `None` if the status is ok.
 pub(super) fn trouble_in(reply: &[u8]) -> Option<String> {
     let text = |value: &Value<'_>| value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned());
     let Ok(health) = decode(reply) else { return Some("invalid reply to LOCK.HEALTH".to_owned()) };
@@ -150,7 +150,7 @@ pub(super) fn trouble_in(reply: &[u8]) -> Option<String> {
     Some(format!("health is {status}: {}", says.join("; ")))
 }
 
-/// Examines the upstream as Lockgate itself would, within `limit` in total.
+/// Examines the upstream as Lockgate itself would, within `timeout` in total.
 fn check_upstream(upstream: &Upstream, connector: &Connector, limit: Duration) -> UpstreamCheck {
     let deadline = Instant::now() + limit;
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
@@ -217,7 +217,7 @@ impl From<Result<Option<Misfit>, String>> for UpstreamCheck {
     }
 }
 
-/// "Every network" is an address to listen on, not one to connect to.
+/// Replaces a wildcard listen address with the loopback address, so that it can be connected to.
 pub(super) fn reachable(listen: Address) -> Address {
     match listen {
         Address::Tcp { host, port } if host == "0.0.0.0" => Address::Tcp { host: "127.0.0.1".to_owned(), port },

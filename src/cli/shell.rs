@@ -1,4 +1,4 @@
-//! What shells and `man` want to know of the command line, made from the command line itself.
+//! Shell completions and man pages, generated from the clap definitions.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -10,14 +10,13 @@ use super::args::Arguments;
 use super::{FAILURE, print};
 use crate::text::print_error;
 
-/// Prints completions.
 pub(super) fn completions(shell: Shell) -> ExitCode {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "lockgate", &mut script);
     print(&String::from_utf8_lossy(&script))
 }
 
-/// Writes a page for the program and one for each command.
+/// Writes one man page for the program and one for each subcommand.
 pub(super) fn man_pages(folder: &Path) -> ExitCode {
     let written = std::fs::create_dir_all(folder).and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
     match written {

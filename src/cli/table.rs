@@ -1,8 +1,8 @@
-//! Tables for people.
+//! Formats tables, durations and untrusted text for a terminal.
 
 use crate::text::escape;
 
-/// Lines with `head` above them; each column as wide as its widest cell, numbers (columns in `right`) to the right.
+/// Formats a table whose columns fit their widest cell. The columns listed in `right_aligned` are aligned to the right.
 pub(super) fn table(head: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(escape).collect()).collect();
     let wide = |text: &str| text.chars().count();
@@ -33,7 +33,7 @@ pub(super) fn table(head: &[&str], right: &[usize], rows: &[Vec<String>]) -> Str
     text
 }
 
-/// A time for people: two units at most.
+/// Formats a duration with at most two units, such as `1m01s`.
 pub(super) fn time(ms: u64) -> String {
     let (s, m, h, d) = (ms / 1000, ms / 60_000, ms / 3_600_000, ms / 86_400_000);
     match ms {
@@ -46,7 +46,7 @@ pub(super) fn time(ms: u64) -> String {
     }
 }
 
-/// Bytes for a terminal: what is no plain text is escaped, and long texts are cut.
+/// Escapes bytes for a terminal and truncates the result to `max_chars`.
 pub(super) fn text(bytes: &[u8], most: usize) -> String {
     let shown = escape(bytes);
     if shown.chars().count() <= most {

@@ -1,4 +1,4 @@
-//! A connection to the upstream of the configuration, for the commands that speak to it around Lockgate.
+//! Direct connections to the configured upstream, for subcommands that bypass Lockgate.
 
 use std::cell::RefCell;
 use std::future::ready;
@@ -25,10 +25,10 @@ use crate::upstream::dial::Connector;
 use crate::upstream::url::{Address, Endpoint, Upstream};
 use crate::upstream::{embedded, sentinel};
 
-/// Connecting, and each answer, may take so long.
+/// Timeout for connecting and for each reply.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// One connection, used by one command after the other.
+/// A blocking connection to one upstream server.
 #[derive(Clone)]
 pub(super) struct Direct {
     client: Rc<RefCell<Client>>,
@@ -36,18 +36,18 @@ pub(super) struct Direct {
     pub db: Db,
 }
 
-/// The masters that have the locks, each over a connection of its own.
+/// One connection to each master that stores locks.
 pub(super) struct LockMasters {
-    /// All of a cluster, those of a quorum that answer, or the only one.
+    /// All masters of a cluster, the reachable masters of a quorum, or the single master.
     pub all: Vec<Direct>,
-    /// A lock stands on so many of them.
+    /// The number of masters that must have a lock for it to count as held.
     pub most: usize,
-    /// Who of a cluster has which keys.
+    /// The slot map, if the upstream is a cluster.
     slots: Option<SlotMap>,
 }
 
 impl LockMasters {
-    /// Reads the configuration and connects to its upstream; says on standard error why where it cannot.
+    /// Loads the configuration and connects to its upstream. Prints any error to standard error.
     pub(super) fn open(sources: &Sources) -> Result<(Config, LockMasters), ExitCode> {
         let config = config::load(sources).map_err(|problems| refuse(&problems))?.config;
         match LockMasters::connect(&config) {
@@ -88,19 +88,19 @@ impl LockMasters {
         }
     }
 
-    /// The master that has `key`.
+    /// The master that serves `key`.
     pub(super) fn of(&self, key: &[u8]) -> &Direct {
         let place = self.slots.as_ref().and_then(|slots| slots.place(Slot::of(key)));
         &self.all[place.unwrap_or(0)]
     }
 
-    /// How the keys beside locks are named there.
+    /// The naming scheme of companion keys on this upstream.
     pub(super) fn layout(&self) -> Layout {
         if self.slots.is_some() { Layout::BySlot } else { Layout::Plain }
     }
 }
 
-/// Who serves which slots, according to the cluster that most of the listed nodes belong to.
+/// Fetches the slot map of the cluster that most of the seed nodes belong to.
 pub(super) fn slots_of(seeds: &Seeds, tls: &Option<Arc<ClientTls>>, limit: Duration) -> Result<SlotMap, String> {
     let mut identity = ClusterIdentity::new(&seeds.addresses);
     let (mut views, mut why) = (Vec::new(), Vec::new());
@@ -132,7 +132,7 @@ pub(super) fn slots_of(seeds: &Seeds, tls: &Option<Arc<ClientTls>>, limit: Durat
     Ok(SlotMap::of(&views))
 }
 
-/// Where the masters of a cluster are, in the order of `slots`.
+/// The masters of a cluster, in the order of `slots`.
 pub(super) fn nodes_of(seeds: &Seeds, slots: &SlotMap, tls: &Option<Arc<ClientTls>>) -> Vec<ServerPlace> {
     let masters = slots.masters.iter().map(|master| ServerPlace {
         endpoint: Endpoint { address: master.address.clone(), ..seeds.like.clone() },
@@ -141,19 +141,19 @@ pub(super) fn nodes_of(seeds: &Seeds, slots: &SlotMap, tls: &Option<Arc<ClientTl
     masters.collect()
 }
 
-/// How the upstream of this configuration is spoken to, where it asks for TLS.
+/// The TLS settings for the upstream, or `None` if it does not use TLS.
 pub(super) fn tls_of(config: &Config) -> Result<Option<Arc<ClientTls>>, String> {
     ClientTls::for_upstream(config).map_err(|error| error.to_string())
 }
 
 impl Direct {
-    /// Connects within `limit`.
+    /// Connects within `timeout`.
     pub(super) fn connect(place: &ServerPlace, limit: Duration) -> io::Result<Direct> {
         let client = place.connect(limit)?;
         Ok(Direct { client: Rc::new(RefCell::new(client)), db: place.endpoint.db })
     }
 
-    /// Sends all of these commands at once; their replies as they came, in that order.
+    /// Pipelines the commands and returns their raw replies in order.
     pub(super) fn ask_all<W: AsRef<[u8]>>(&self, commands: &[Vec<W>]) -> io::Result<Vec<Vec<u8>>> {
         let mut client = self.client.borrow_mut();
         for words in commands {
@@ -163,7 +163,7 @@ impl Direct {
         commands.iter().map(|_| client.reply(Instant::now() + ANSWER_MAX)).collect()
     }
 
-    /// Subscribes to a channel and lets go of it again; the confirmation, or the error.
+    /// Subscribes to a channel and unsubscribes again. Returns the raw confirmation or error.
     pub(super) fn subscribes(&self, channel: &str) -> io::Result<Vec<u8>> {
         let mut client = self.client.borrow_mut();
         client.send(&[b"SUBSCRIBE", channel.as_bytes()])?;
@@ -175,7 +175,7 @@ impl Direct {
         Ok(told)
     }
 
-    /// Sends one command; its reply as it came.
+    /// Sends one command and returns its raw reply.
     pub(super) fn ask<W: AsRef<[u8]>>(&self, words: &[W]) -> io::Result<Vec<u8>> {
         let mut client = self.client.borrow_mut();
         let words: Vec<&[u8]> = words.iter().map(AsRef::as_ref).collect();
@@ -184,7 +184,7 @@ impl Direct {
     }
 }
 
-/// It waits where it is called: there is nothing else to do.
+/// Blocks inside `call` and returns a future that is already complete.
 impl Caller for Direct {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
         let mut client = self.client.borrow_mut();
@@ -195,12 +195,12 @@ impl Caller for Direct {
     }
 }
 
-/// Runs what asks by [`Direct`] only, and thus never waits.
+/// Runs a future to completion on a temporary single-threaded runtime.
 pub(super) fn run<T>(work: impl Future<Output = T>) -> io::Result<T> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work))
 }
 
-/// Where the only master of this configuration is, or the first of several; else why that is not known.
+/// Resolves the configured upstream's master, or the first one if there are several.
 pub(super) fn master_of(config: &Config) -> Result<ServerPlace, String> {
     let tls = tls_of(config)?;
     let endpoint = match &config.upstream {

@@ -1,4 +1,4 @@
-//! Errors in the command line, which quote an argument.
+//! Sanitizes command line errors that quote an argument.
 
 use clap::error::{ContextKind, ContextValue};
 
@@ -14,7 +14,7 @@ pub(super) fn sanitize(mut error: clap::Error, arguments: &[String]) -> clap::Er
         };
         if shown != *quoted {
             error.insert(kind, ContextValue::String(shown));
-            // Tips repeat the argument.
+            // Clap's suggestions would repeat the argument.
             error.remove(ContextKind::Suggested);
         }
     }

@@ -1,4 +1,4 @@
-//! `[acl]`: users of Lockgate's own, and what each of them may take.
+//! `[acl]`: Lockgate's own users and their limits.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,23 +10,23 @@ use super::tree::{TreeValue, parse_variable};
 use crate::access::normalize_acl;
 use crate::domain::Level;
 
-/// Users of Lockgate's own. Without a file and without lines there are none, and the upstream judges its own.
+/// Lockgate's own users. If neither `file` nor `users` is set there are none, and the upstream authorizes its own users.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Acl {
-    /// A file with a line for each user, as Redis has them.
+    /// A Redis-style ACL file with one line per user.
     pub file: Option<PathBuf>,
-    /// The same lines, written here.
+    /// ACL lines given inline instead of in a file.
     pub users: AclLines,
-    /// As whom clients act upstream.
+    /// The identity that clients have upstream.
     pub upstream_auth: UpstreamAuth,
-    /// So many refusals are kept for `ACL LOG`.
+    /// Maximum entries in `ACL LOG`.
     pub log_max: usize,
-    /// What users may take, by name.
+    /// Limits by user name.
     pub limits: BTreeMap<String, UserLimitsConfig>,
 }
 
 impl Acl {
-    /// Lockgate has users of its own.
+    /// Whether Lockgate manages its own users.
     pub fn has_users(&self) -> bool {
         self.file.is_some() || !self.users.0.is_empty()
     }
@@ -49,13 +49,13 @@ impl Default for Acl {
 pub struct AclLines(pub Vec<String>);
 
 impl AclLines {
-    /// The lines as a file in Redis' syntax.
+    /// The lines joined into an ACL file in Redis syntax.
     pub fn text(&self) -> String {
         let lines: String = self.0.iter().map(|line| format!("{line}\n")).collect();
         String::from_utf8_lossy(&normalize_acl(lines.as_bytes())).into_owned()
     }
 
-    /// The lines without their secrets.
+    /// The lines with passwords and password hashes masked.
     pub(super) fn masked(&self) -> Vec<String> {
         let word = |word: &str| match word.chars().next() {
             Some(sign @ ('>' | '<' | '#' | '!')) => format!("{sign}***"),
@@ -68,7 +68,7 @@ impl AclLines {
             .collect()
     }
 
-    /// A list of lines; also one text, as it comes from the environment: a list in TOML, or lines.
+    /// Accepts a list of lines, or a single string from the environment that contains a TOML list or newline-separated lines.
     pub(super) fn of(value: &TreeValue) -> Option<AclLines> {
         match value {
             TreeValue::Text(text) if text.trim_start().starts_with('[') => {
@@ -95,29 +95,29 @@ impl fmt::Debug for AclLines {
     }
 }
 
-/// As whom clients act upstream, where Lockgate has users of its own.
+/// The identity that clients have upstream when Lockgate manages its own users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpstreamAuth {
-    /// As Lockgate itself, which has judged before.
+    /// Lockgate's service account. Only Lockgate authorizes the client's commands.
     Service,
-    /// As themselves: the upstream knows them, too, and judges once more.
+    /// The client's own user, which must also exist upstream. Both Lockgate and the upstream authorize its commands.
     Passthrough,
 }
 
-/// What a user may take. `None` and 0 are no limit.
+/// The limits of one user. `None` and 0 mean no limit.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct UserLimitsConfig {
-    /// Calls at a higher level are refused.
+    /// Requests with a higher priority are refused.
     pub max_priority: Option<Level>,
-    /// Longer leases are cut to this.
+    /// Longer leases are capped at this.
     pub max_ttl: Option<Duration>,
-    /// No lock is held for longer, however often its lease is renewed.
+    /// Maximum hold time, including renewals.
     pub max_hold: Option<Duration>,
-    /// Locks at a time, over all nodes.
+    /// Maximum locks held across all nodes.
     pub max_locks: usize,
-    /// Calls that wait at a time, on one node.
+    /// Maximum waiting calls per node.
     pub max_waiting: usize,
-    /// Connections at a time, to one node.
+    /// Maximum connections per node.
     pub max_connections: usize,
 }
 

@@ -1,5 +1,5 @@
-//! What a configuration says that cannot be meant: rules that never count, times that are cut, settings that nothing looks at. Each with its
-//! place; none of it keeps Lockgate from starting.
+//! Warnings about settings that are probably mistakes: unreachable rules, capped durations and keys without effect. Each warning has a
+//! source location. None prevents startup.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use super::tree::{Origin, Problem};
 use super::{Config, DeadlockConfig, Mode, RuleConfig, units};
 use crate::url::Upstream;
 
-/// A key that is set, and is without effect because of another one.
+/// Detects a key that is set but has no effect because of another setting.
 struct Idle {
     key: &'static str,
     is_idle: fn(&Config) -> bool,
@@ -63,13 +63,13 @@ const IDLE: &[Idle] = &[
     },
 ];
 
-/// Everything that may be a slip. `rules` are the places of the rules, in their order.
+/// Returns all warnings. `rule_origins` has the source location of each `lock_keys` rule, in order.
 pub(super) fn advice(config: &Config, origins: &HashMap<&'static str, Origin>, rules: &[Origin]) -> Vec<Problem> {
     let (mut found, default): (Vec<Problem>, _) = (Vec::new(), Config::default());
     for Idle { key, is_idle, says } in IDLE {
-        // A file with every key at its default (`config dump --defaults`) says nothing by them.
+        // A key set to its default is not reported: `config dump --defaults` produces a file that sets every key.
         let is_default = KEYS.iter().find(|known| known.name == *key).is_none_or(|key| (key.same)(config, &default));
-        // Units and images set the folder whatever the upstream is.
+        // The systemd unit and container images set `data_dir` through the environment, whatever the upstream is.
         let is_of_place = |origin: &Origin| *key == "data_dir" && matches!(origin, Origin::Environment(_));
         let is_said = |origin: &&Origin| !is_default && is_idle(config) && !is_of_place(origin);
         if let Some(origin) = origins.get(key).filter(is_said) {
@@ -95,7 +95,7 @@ pub(super) fn advice(config: &Config, origins: &HashMap<&'static str, Origin>, r
     found
 }
 
-/// A setting of a rule that another one leaves without effect.
+/// Finds a key of the rule that another of its keys makes ineffective. Returns the key and the warning.
 fn idle_in_rule(rule: &RuleConfig) -> Option<(&'static str, &'static str)> {
     let waits = rule.wait.is_some();
     if rule.barge && (waits || rule.poll_ticket.is_some()) {
@@ -131,23 +131,23 @@ fn never_counts(rule: &RuleConfig, earlier: &RuleConfig, number: usize, origin: 
     )
 }
 
-/// No call ever comes to `later`, since `earlier` counts first for all of its keys and users.
+/// Whether `later` is unreachable, because `earlier` matches all of its keys and users first.
 fn hides(earlier: &RuleConfig, later: &RuleConfig) -> bool {
     let has_all_users = earlier.users.is_empty()
         || (!later.users.is_empty() && later.users.iter().all(|user| earlier.users.contains(user)));
     has_all_users && covers(&tokens(earlier.pattern.as_bytes()), &tokens(later.pattern.as_bytes()))
 }
 
-/// A part of a glob.
+/// One element of a glob pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GlobToken<'a> {
-    /// Any number of any bytes.
+    /// `*`: any sequence of bytes.
     Star,
-    /// Any byte.
+    /// `?`: any single byte.
     One,
-    /// This byte.
+    /// A literal byte.
     Byte(u8),
-    /// One of a set, as it is written.
+    /// `[…]`: a character class, unparsed.
     Set(&'a [u8]),
 }
 
@@ -172,7 +172,7 @@ fn tokens(glob: &[u8]) -> Vec<GlobToken<'_>> {
     tokens
 }
 
-/// Whatever `inner` matches `outer` matches as well. Where that is hard to tell the answer is no.
+/// Whether `outer` matches everything that `inner` matches. Conservative: returns `false` in cases that are hard to decide.
 fn covers(outer: &[GlobToken<'_>], inner: &[GlobToken<'_>]) -> bool {
     // `reached[i]`: the part of `outer` read so far covers the first i tokens of `inner`.
     let mut reached = vec![false; inner.len() + 1];

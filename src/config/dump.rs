@@ -5,13 +5,13 @@ use std::fmt::Write;
 use super::keys::{KEYS, RULE_KEYS, SCRIPT_KEYS};
 use super::{Config, Loaded, RuleConfig, ScriptConfig, USER_LIMIT_KEYS, UserLimitsConfig};
 
-/// What is in force, each line with the place that said it. Passwords are masked.
+/// The effective configuration, with the origin of each value in a comment. Passwords are masked.
 pub fn dump(loaded: &Loaded) -> String {
     let said_by = |key: &str| loaded.origins.get(key).map(|origin| format!("  # {origin}")).unwrap_or_default();
     write_all(&loaded.config, &|_| String::new(), &said_by)
 }
 
-/// The defaults, each with what it is for: a file to begin with.
+/// The defaults with their descriptions, as a template for a configuration file.
 pub fn dump_defaults() -> String {
     write_all(&Config::default(), &|says| format!("# {says}\n"), &|_| String::new())
 }
@@ -23,7 +23,8 @@ fn write_all(config: &Config, above: &dyn Fn(&str) -> String, beside: &dyn Fn(&s
         let (its_table, name) = key.name.rsplit_once('.').unwrap_or(("", key.name));
         if its_table != table {
             if table.is_empty() {
-                // Rules stand between the plain keys and the tables: after a [table] they would read as part of it.
+                // The rules go between the top-level keys and the first table, because `lock_keys = []` after a header would belong to that
+                // table.
                 out.push_str(&rules(&config.lock_keys, beside("lock_keys")));
                 out.push_str(&scripts(&config.lock_scripts, &beside("lock_scripts")));
             }

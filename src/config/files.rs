@@ -6,7 +6,7 @@ use crate::access::normalize_acl;
 use crate::text::{self, TextFileError};
 
 const CONFIG_MAX_MB: u64 = 4;
-/// `ACL SAVE` can write more than anybody types.
+/// The limit is high because `ACL SAVE` can write large files.
 const ACL_MAX_MB: u64 = 256;
 
 pub(super) fn read_toml(path: &Path) -> Result<String, TextFileError> {
@@ -26,12 +26,12 @@ pub(super) fn read_password(path: &Path) -> Result<String, String> {
     }
 }
 
-/// The ACL file as it is written, with its comments.
+/// Reads the ACL file verbatim, including comments.
 pub fn read_acl_source(path: &Path) -> Result<Vec<u8>, TextFileError> {
     text::read(path, ACL_MAX_MB)
 }
 
-/// The ACL file in Redis' syntax.
+/// Reads the ACL file and normalizes it to Redis syntax.
 pub fn read_acl(path: &Path) -> Result<Vec<u8>, TextFileError> {
     Ok(normalize_acl(&read_acl_source(path)?))
 }

@@ -1,4 +1,4 @@
-//! Every key as data: its name, what it means, how it is read and shown.
+//! The table of all configuration keys: name, description, parser and formatter.
 
 use std::time::Duration;
 
@@ -6,38 +6,38 @@ use super::tree::TreeValue;
 use super::units::LONGEST;
 use super::{ByteSize, Config, RuleConfig, ScriptConfig};
 
-/// One key of the configuration, or of a rule.
+/// Describes one configuration key of the struct `C`.
 pub struct Key<C: 'static> {
-    /// Its name with its table: "links.shared".
+    /// The dotted name, such as "links.shared".
     pub name: &'static str,
-    /// What it is for, in a sentence.
+    /// A one-sentence description.
     pub says: &'static str,
-    /// When a change of it takes effect.
+    /// When a change takes effect.
     pub applies: Applies,
-    /// Reads it; the error says what is wrong and what to write.
+    /// Parses and stores a value. The error says what is wrong and how to fix it.
     pub(super) set: fn(&mut C, &TreeValue) -> Result<(), String>,
-    /// Its value as TOML, secrets masked.
+    /// Formats the value as TOML, with secrets masked.
     pub(super) show: fn(&C) -> String,
-    /// Whether two configurations agree on it.
+    /// Whether two configurations have the same value for this key.
     pub(super) same: fn(&C, &C) -> bool,
-    /// Takes it over from another configuration.
+    /// Copies the value from the second configuration to the first.
     pub(super) copy: fn(&mut C, &C),
 }
 
-/// When a change of a key takes effect.
+/// When a change to a key takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applies {
-    /// With SIGHUP or LOCK.CONFIG SET, or at the next start.
+    /// On `LOCK.CONFIG SET`, SIGHUP or a restart.
     AtRunTime,
-    /// With SIGHUP, or at the next start.
+    /// On SIGHUP or a restart.
     WithReload,
-    /// At the next start.
+    /// Only on a restart.
     AtStart,
-    /// The key is read and checked, and the version that acts on it is yet to come. Setting it is noted in the log.
+    /// Never: the key is parsed and validated, but not implemented yet. Setting it logs a warning.
     Later,
 }
 
-/// `key!("links.shared", links.shared, 1..64, "sentence")`: the range is for numbers, times and sizes.
+/// Defines a [`Key`], as in `key!("links.shared", links.shared, 0 => 64, "Description.")`. The optional range is inclusive.
 macro_rules! key {
     ($name:literal, $($field:ident).+, $says:literal) => {
         key!(@ AtStart $name, $($field).+, $says, |value| $crate::config::setting::Setting::read(value))
@@ -81,7 +81,7 @@ pub(super) use key;
 const MS: Duration = Duration::from_millis(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Every key but `lock_keys`, whose rules have [`RULE_KEYS`].
+/// All scalar keys. Lists and maps have their own tables, such as [`RULE_KEYS`] for `lock_keys`.
 pub const KEYS: &[Key<Config>] = &[
     key!("listen", listen, "Client address: host:port or unix:///path."),
     key!(
@@ -345,10 +345,10 @@ pub const SCRIPT_KEYS: &[Key<ScriptConfig>] = &[
     key!("refused", refused, "The script's reply if the lock is held."),
 ];
 
-/// The variable that sets `key`: LOCKGATE_LINKS__SHARED for links.shared.
+/// The environment variable that sets `key`, such as `LOCKGATE_LINKS__SHARED` for `links.shared`.
 pub(super) fn variable_of(key: &str) -> String {
     format!("{VARIABLE_PREFIX}{}", key.replace('.', "__").to_ascii_uppercase())
 }
 
-/// What the names of Lockgate's environment variables begin with.
+/// The prefix of Lockgate's environment variables.
 pub(super) const VARIABLE_PREFIX: &str = "LOCKGATE_";

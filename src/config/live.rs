@@ -1,4 +1,4 @@
-//! The configuration that is in force: what Lockgate was started with, and what was changed since, by SIGHUP or `LOCK.CONFIG SET`.
+//! The effective configuration: the startup values plus later changes by SIGHUP or `LOCK.CONFIG SET`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,39 +8,39 @@ use super::load::{misfit, misfits, set_list};
 use super::tree::TreeValue;
 use super::{Changes, Config, Mode, RuleConfig, ScriptConfig, USER_LIMIT_KEYS, UserLimitsConfig, changes, suggest};
 
-/// Does what a changed configuration asks for.
+/// A callback that applies a changed configuration.
 type Heed = Box<dyn Fn(&Config) + Send + Sync>;
 
-/// Shared by whoever reads or changes the configuration of a running Lockgate.
+/// The configuration of a running Lockgate, shared between threads.
 pub struct LiveConfig {
     config: Mutex<Config>,
     heeds: Mutex<Vec<Heed>>,
-    /// Those who are told of a configuration that was read anew only.
+    /// Listeners that are called only on a reload.
     reloads: Mutex<Vec<Heed>>,
 }
 
 impl LiveConfig {
-    /// What Lockgate starts with.
     pub fn new(config: Config) -> Self {
         LiveConfig { config: Mutex::new(config), heeds: Mutex::default(), reloads: Mutex::default() }
     }
 
-    /// Calls `heed` after every change, with all that is in force then, in the order of the changes; it must not ask back.
+    /// Calls `listener` with the new configuration after every change, in order. It runs under the lock, so it must not call back into
+    /// `self`.
     pub fn on_change(&self, heed: impl Fn(&Config) + Send + Sync + 'static) {
         self.heeds.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(heed));
     }
 
-    /// Calls `heed` whenever file and environment were read anew, also where nothing in them has changed: files that they name may have.
+    /// Calls `listener` after every reload, even if no key changed, because files that the keys refer to may have changed.
     pub fn on_reload(&self, heed: impl Fn(&Config) + Send + Sync + 'static) {
         self.reloads.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(heed));
     }
 
-    /// Reads something off what is in force.
+    /// Calls `read` with the current configuration.
     pub fn read<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
         read(&self.config())
     }
 
-    /// Every key with its value as one would write it, secrets masked.
+    /// Every key with its value in configuration syntax, with secrets masked.
     pub fn values(&self) -> Vec<(&'static str, String)> {
         let config = self.config();
         let mut values: Vec<_> = KEYS.iter().map(|key| (key.name, bare((key.show)(&config)))).collect();
@@ -50,7 +50,7 @@ impl LiveConfig {
         values
     }
 
-    /// Sets keys that can change while Lockgate runs, all or none. The error is one sentence, with what to do.
+    /// Atomically sets keys that can change at run time. The error is one sentence that includes the fix.
     pub fn set<N: AsRef<str>, V: AsRef<str>>(&self, pairs: &[(N, V)]) -> Result<(), String> {
         let mut config = self.config();
         let mut wanted = config.clone();
@@ -77,7 +77,7 @@ impl LiveConfig {
         Ok(())
     }
 
-    /// Takes over what can change while Lockgate runs from a configuration that was read anew, and tells what differs.
+    /// Applies the keys of a reloaded configuration that can change at run time, and returns all keys that differ.
     pub fn reload(&self, wanted: &Config) -> Changes {
         let mut config = self.config();
         let changes = changes(&config, wanted);
@@ -101,7 +101,7 @@ impl LiveConfig {
     }
 }
 
-/// What is set as a whole: TOML tables in one line.
+/// Keys whose value is an inline TOML array of tables, and is replaced as a whole.
 const LISTS: [&str; 2] = ["lock_keys", "lock_scripts"];
 
 fn is_new<'a>(seen: &mut Vec<&'a str>, name: &'a str) -> Result<(), String> {
@@ -112,7 +112,7 @@ fn is_new<'a>(seen: &mut Vec<&'a str>, name: &'a str) -> Result<(), String> {
     Ok(())
 }
 
-/// The key of that name, if it can change while Lockgate runs.
+/// Looks up a key that `LOCK.CONFIG SET` may change.
 fn settable(name: &str) -> Result<&'static Key<Config>, String> {
     let Some(key) = KEYS.iter().find(|key| key.name == name) else {
         if name == "acl.limits" {
@@ -135,7 +135,7 @@ fn at_start(name: &str) -> String {
     format!("{name} cannot change while Lockgate runs; change the configuration file and restart")
 }
 
-/// A text without the quotes that TOML writes around it.
+/// Removes the TOML quotes from a string value. Other values are returned unchanged.
 fn bare(shown: String) -> String {
     let table: Option<toml::Table> = format!("v = {shown}").parse().ok();
     match table.as_ref().and_then(|table| table.get("v")) {
@@ -144,7 +144,7 @@ fn bare(shown: String) -> String {
     }
 }
 
-/// The rules as TOML would have them in one line, with what is set in them.
+/// Formats the rules as an inline TOML array, omitting keys that are not set.
 fn rules(rules: &[RuleConfig]) -> String {
     let unset = RuleConfig::matching("");
     let rule = |rule: &RuleConfig| {

@@ -1,4 +1,4 @@
-//! File, environment and flags become one checked [`Config`], or every problem found, each with its place and its fix.
+//! Merges the file, the environment and the flags into a validated [`Config`], or returns every problem with its location and fix.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -16,42 +16,37 @@ use crate::domain::Replicas;
 use crate::text;
 use crate::url::{Address, Endpoint, Secret, Seeds, Sentinels, Upstream, secret_oddity};
 
-/// The file's variable, for when there is no `--config`.
+/// Names the configuration file if `--config` is not given.
 const FILE_VARIABLE: &str = "LOCKGATE_CONFIG";
-/// Where commands that speak to a running Lockgate find it.
+/// The URL of the running Lockgate that subcommands connect to.
 pub const CONNECT_VARIABLE: &str = "LOCKGATE_CONNECT";
-/// What `lockgate exec` tells its command, which may be another Lockgate.
+/// Variables that `lockgate exec` sets for its command, which may itself be Lockgate. They are not settings.
 const OF_EXEC: [&str; 3] = ["LOCKGATE_FENCE", "LOCKGATE_KEY", "LOCKGATE_OWNER"];
-/// Sends LOCK.* to the upstream as it is (SPEC 8, modes).
+/// Makes Lockgate a plain proxy that forwards `LOCK.*` to the upstream unchanged.
 const PASS_ALL_VARIABLE: &str = "DISABLE_ENHANCED_LOCKING";
 
-/// Longest name of a node, in bytes.
+/// Maximum length of a node ID, in bytes.
 const NODE_ID_MAX: usize = 64;
 
-/// What the flags say; a flag that was not given says nothing.
+/// The command line flags that affect the configuration. `None` means that the flag was not given.
 #[derive(Clone, Debug, Default)]
 pub struct CliFlags {
-    /// `--config`
     pub config: Option<PathBuf>,
-    /// `--listen`
     pub listen: Option<String>,
-    /// `--admin`
     pub admin: Option<String>,
-    /// `--upstream`
     pub upstream: Option<String>,
 }
 
-/// Where settings come from.
+/// The inputs from which the configuration is loaded.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// The command line.
     pub flags: CliFlags,
-    /// The environment; all of it, as `${VAR}` may name any variable.
+    /// The whole environment, because `${VAR}` may name any variable.
     pub environment: HashMap<String, String>,
 }
 
 impl Sources {
-    /// These flags and this process' environment. Variables that are no UTF-8 cannot be named and are left out.
+    /// Combines the flags with this process's environment. Variables that are not valid UTF-8 are skipped.
     pub fn of_process(flags: CliFlags) -> Self {
         let text = |os: std::ffi::OsString| os.into_string().ok();
         let environment = std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect();
@@ -59,27 +54,26 @@ impl Sources {
     }
 }
 
-/// A checked configuration, and what was noticed on the way.
+/// A validated configuration, with the origins of its values and any warnings.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// The result.
     pub config: Config,
-    /// The file that was read.
+    /// The configuration file that was read, if any.
     pub file: Option<PathBuf>,
-    /// Where each key that is not at its default was said.
+    /// The origin of each key that was set explicitly.
     pub origins: HashMap<&'static str, Origin>,
-    /// What works but may not be meant, as sentences for the log.
+    /// Warnings about settings that are valid but probably unintended.
     pub notes: Vec<String>,
 }
 
 impl Loaded {
-    /// A problem with `key`, at the place where it was set.
+    /// Creates a problem for `key`, located where the key was set.
     pub fn problem(&self, key: &str, says: String) -> Problem {
         Problem { origin: self.origins.get(key).cloned().unwrap_or(Origin::Default), key: Some(key.to_owned()), says }
     }
 }
 
-/// Reads and checks everything. Never stops at the first problem.
+/// Loads and validates the configuration. Reports all problems, not only the first.
 pub fn load(sources: &Sources) -> Result<Loaded, Vec<Problem>> {
     let (loaded, problems) = load_partial(sources);
     if problems.is_empty() { Ok(loaded) } else { Err(problems) }
@@ -102,7 +96,7 @@ pub fn load_partial(sources: &Sources) -> (Loaded, Vec<Problem>) {
     (Loaded { config: reader.config, file, origins: reader.origins, notes: reader.notes }, reader.problems)
 }
 
-/// A variable that is set to something: an empty one counts as not set, as compose files leave them.
+/// Reads an environment variable. An empty one counts as unset, because Compose files often leave variables empty.
 fn variable<'a>(sources: &'a Sources, name: &str) -> Option<&'a str> {
     sources.environment.get(name).map(String::as_str).filter(|value| !value.is_empty())
 }
@@ -113,13 +107,13 @@ struct ConfigReader {
     origins: HashMap<&'static str, Origin>,
     problems: Vec<Problem>,
     notes: Vec<String>,
-    /// Where each rule stands.
+    /// The source location of each `lock_keys` rule.
     rules: Vec<Origin>,
     /// Options of the upstream URL that have no effect.
     ignored_options: Vec<&'static str>,
 }
 
-/// Sets one of the lists (`lock_keys`, `lock_scripts`), written as a TOML value on one line. The error is one sentence, with what to do.
+/// Replaces `lock_keys` or `lock_scripts` with an inline TOML value. The error is one sentence that includes the fix.
 pub(super) fn set_list(config: &mut Config, name: &str, text: &str) -> Result<(), String> {
     let mut reader = ConfigReader { config: config.clone(), ..ConfigReader::default() };
     let node = parse_variable(name, text).map_err(|problem| format!("{name}: {}", problem.says))?;
@@ -159,7 +153,7 @@ impl ConfigReader {
         self.read_pass_all(sources);
     }
 
-    /// The switch that needs no file and no running Lockgate: whoever sets it wants nothing but a proxy.
+    /// Reads `DISABLE_ENHANCED_LOCKING`, a kill switch that turns Lockgate into a plain proxy without editing the file.
     fn read_pass_all(&mut self, sources: &Sources) {
         let Some(value) = variable(sources, PASS_ALL_VARIABLE) else { return };
         let origin = Origin::Environment(PASS_ALL_VARIABLE.to_owned());
@@ -203,7 +197,7 @@ impl ConfigReader {
             let says = format!("unknown variable; did you mean {}?", variable_of(meant));
             self.problems.push(Problem { origin, key: None, says });
         } else if !is_from_kubernetes(name) {
-            // Others may use the prefix for things of their own, so a stranger is no reason not to start.
+            // Other software may use the same prefix, so an unknown variable is only a warning.
             self.notes.push(format!("ignoring the unknown environment variable {name}"));
         }
     }
@@ -315,7 +309,7 @@ impl ConfigReader {
         self.origins.insert(NAME, node.origin.clone());
     }
 
-    /// Reads a table of the list `list`, such as `example`, onto `item`.
+    /// Parses one table of `list` into `item`. `example` is shown in the error if the node is not a table.
     fn read_item<T>(
         &mut self,
         node: &TreeNode,
@@ -357,7 +351,7 @@ impl ConfigReader {
                 format!("default_ttl ({small}) is longer than max_ttl ({large}); lower default_ttl or raise max_ttl");
             self.problem(&node.origin, "lock_keys.default_ttl", says);
         }
-        // A match that was misspelt or wrong has been named already.
+        // A misspelt or invalid `match` has already been reported.
         if rule.pattern.is_empty() && self.problems.len() == problems_before {
             let says = "is missing or empty; give a key pattern, such as match = \"orders:*\"".to_owned();
             self.problem(&node.origin, "lock_keys.match", says);
@@ -365,7 +359,7 @@ impl ConfigReader {
         Some(rule)
     }
 
-    /// What only several keys together can get wrong.
+    /// Validates constraints that involve several keys.
     fn check(&mut self) {
         self.take_password_file();
         self.check_secrets();
@@ -374,7 +368,7 @@ impl ConfigReader {
             self.problem(&self.origin(said), said, misfit(small, large));
         }
         if let Some(id) = &self.config.nodes.id {
-            // The name stands in the value of every lock, between separators of its own.
+            // The node ID is stored in every lock value, so it must not contain that format's separators.
             let is_plain =
                 id.len() <= NODE_ID_MAX && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
             if !is_plain {
@@ -431,7 +425,7 @@ impl ConfigReader {
         self.note_what_may_not_be_meant();
     }
 
-    /// What is asked for in part would be believed in as a whole.
+    /// Rejects incomplete TLS settings, which would give a false sense of security.
     fn check_tls(&mut self) {
         let Config { listen_tls, tls, upstream_tls, upstream, .. } = &self.config;
         let mut wrong: Vec<(&str, &str)> = Vec::new();
@@ -469,7 +463,7 @@ impl ConfigReader {
         }
     }
 
-    /// Rules that are not understood would let in whom they are to keep out.
+    /// Parses the ACL rules at load time, because ignoring an invalid rule could grant access that it was meant to deny.
     fn check_users(&mut self) {
         let acl = &self.config.acl;
         let (key, name, text) = match &acl.file {
@@ -504,7 +498,7 @@ impl ConfigReader {
         }
     }
 
-    /// `places` are asked or connected to, as whom `endpoint` says.
+    /// Validates the upstream's `addresses` and the credentials in `endpoint`.
     fn check_upstream(&mut self, places: &[Address], endpoint: &Endpoint) {
         let is_own = |place: &&Address| **place == self.config.listen && !matches!(place, Address::Tcp { port: 0, .. });
         if let Some(own) = places.iter().find(is_own) {
@@ -552,7 +546,7 @@ impl ConfigReader {
         }
     }
 
-    /// Secrets often come with a line end from the file that they were copied from.
+    /// Trims or warns about stray whitespace in secrets, such as a newline copied from a file.
     fn check_secrets(&mut self) {
         // No HTTP header can carry whitespace around a token.
         if let Some(Secret(token)) = &mut self.config.admin_token {
@@ -562,7 +556,7 @@ impl ConfigReader {
                 trimmed => *token = trimmed.to_owned(),
             }
         }
-        // These two are used byte for byte: the upstream and the other nodes may have the same bytes.
+        // These two secrets are not trimmed, because the upstream and the other nodes may use exactly the same bytes.
         let password_key =
             if self.config.upstream_password_file.is_some() { "upstream_password_file" } else { "upstream" };
         let node_secret = self.config.nodes.secret.as_ref().map(|secret| secret.0.as_str());
@@ -624,7 +618,7 @@ impl ConfigReader {
 
 type NamedDuration = (&'static str, std::time::Duration);
 
-/// Pairs of times of which the first is longer than the second, and must not be.
+/// The pairs of settings in which the first duration exceeds the second, although it must not.
 pub(super) fn misfits(config: &Config) -> Vec<(NamedDuration, NamedDuration)> {
     let pairs = [
         (("default_ttl", config.default_ttl), ("max_ttl", config.max_ttl)),
@@ -634,7 +628,7 @@ pub(super) fn misfits(config: &Config) -> Vec<(NamedDuration, NamedDuration)> {
     pairs.into_iter().filter(|(small, large)| small.1 > large.1).collect()
 }
 
-/// Such a pair in words.
+/// The error message for one pair from [`duration_conflicts`].
 pub(super) fn misfit((small, small_is): NamedDuration, (large, large_is): NamedDuration) -> String {
     let (small_is, large_is) = (units::show_duration(small_is), units::show_duration(large_is));
     format!("{small} ({small_is}) is longer than {large} ({large_is}); lower {small} or raise {large}")
@@ -649,7 +643,7 @@ fn is_table(name: &str) -> bool {
 }
 
 fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> String {
-    // A key in the wrong table is as common as a misspelt one: "shared" for "links.shared".
+    // A key in the wrong table, such as "shared" for "links.shared", is as common as a typo.
     let last = name.rsplit('.').next().unwrap_or(name);
     let elsewhere = known.clone().find(|candidate| candidate.rsplit('.').next() == Some(last));
     match suggest::nearest(name, known).or(elsewhere) {
@@ -665,7 +659,7 @@ fn is_loopback(host: &str) -> bool {
     }
 }
 
-/// Kubernetes gives every pod variables of this form for each service, and a service may well be called lockgate.
+/// Kubernetes sets variables of this form for each Service, and a Service may well be named lockgate.
 fn is_from_kubernetes(name: &str) -> bool {
     name.ends_with("_SERVICE_HOST")
         || name.contains("_SERVICE_PORT")

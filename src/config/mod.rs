@@ -1,7 +1,7 @@
-//! What the operator wants: TOML file < environment < flags, checked before anything starts (SPEC 9).
+//! The configuration. Flags override the environment, which overrides the TOML file. Everything is validated before startup.
 //!
-//! [`Config`] is the checked result that the rest of the house reads. `keys` is the table of every key with its meaning,
-//! from which reading, `config dump`, the environment's names and the suggestions for misspelt keys all come.
+//! [`Config`] is the validated result. The table in `keys` drives parsing, `config dump`, environment variable names and suggestions for
+//! misspelt keys.
 
 mod acl;
 mod advice;
@@ -37,111 +37,99 @@ pub use networks::Networks;
 pub use reload::{Changes, changes};
 pub use tree::{Origin, Problem};
 
-/// The permissions of a file, as `chmod` takes them.
+/// Unix permission bits, as for `chmod`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileMode(pub u32);
 
-/// Everything that can be set. Times of `None` mean "no limit", written "0s".
+/// All settings. A duration of `None` means no limit, and is written as "0s".
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// Where clients connect.
+    /// The address for client connections.
     pub listen: Address,
-    /// Who may connect to `listen` where that is a unix socket; `None` leaves it to the process' umask.
+    /// Permissions of `listen` if it is a unix socket; `None` uses the umask.
     pub listen_mode: Option<FileMode>,
-    /// Where clients connect that speak TLS; `None` is nowhere.
+    /// The address for TLS clients; `None` disables the TLS listener.
     pub listen_tls: Option<Address>,
-    /// Where the admin HTTP server listens; `None` is nowhere.
+    /// The address of the admin HTTP server; `None` disables it.
     pub admin: Option<Address>,
-    /// What the admin server asks of those who change something, and, off the loopback, of everybody.
+    /// The token that admin requests need to change state. Off the loopback, reads need it too.
     pub admin_token: Option<Secret>,
-    /// The admin server may measure.
+    /// Enables `POST /api/benchmark`.
     pub admin_benchmark: bool,
-    /// What stands behind; carries the password, also where that came from `upstream_password_file`.
+    /// The upstream, including its password even if that came from `upstream_password_file`.
     pub upstream: Upstream,
-    /// A file that holds nothing but the upstream's password.
+    /// A file that contains only the upstream's password.
     pub upstream_password_file: Option<PathBuf>,
-    /// The embedded server's folder; `None` is the one in the user's state folder.
+    /// The embedded server's data directory; `None` uses one in the user's state directory.
     pub data_dir: Option<PathBuf>,
-    /// Threads; 0 is one per core. See [`Config::worker_count`].
+    /// Worker threads; 0 means one per core. See [`Config::worker_count`].
     pub workers: usize,
-    /// How much of Lockgate is at work for the locks.
+    /// Whether locks are queued, only observed, or not queued.
     pub mode: Mode,
-    /// `LOCK.*` reaches the upstream as it is, as every other command. Only the environment says so, for a whole run.
+    /// Forward `LOCK.*` to the upstream like any other command. Set only by `DISABLE_ENHANCED_LOCKING`, and fixed until a restart.
     pub passes_lock_commands: bool,
-    /// The lease of a lock whose call names none.
+    /// The lease for calls without a TTL.
     pub default_ttl: Duration,
-    /// Longer leases are cut to this.
+    /// Longer leases are capped at this.
     pub max_ttl: Duration,
-    /// Longer waits are cut to this.
+    /// Longer waits are capped at this.
     pub max_wait: Duration,
-    /// Waiters per key and node, beyond which a call is refused.
+    /// Maximum waiters per key and node. Further calls are refused.
     pub max_queue: usize,
-    /// After this much longer a waiter beats one of the next level.
+    /// Priority aging: a waiter outranks one of the next higher level that arrived more than this much later.
     pub promote_after: Option<Duration>,
-    /// How many replicas have to have a grant before its client is told.
+    /// How many replicas must have a grant before the client gets its reply.
     pub wait_replicas: Replicas,
-    /// Where the queue cannot be kept, a `SET NX` passes as the plain command; else it is refused.
+    /// If a `SET NX` cannot be queued, forward it as a plain command instead of returning an error.
     pub fallback: bool,
-    /// What clients see once the upstream has been away for [`LinksConfig::hold`], or where what they sent may have run.
+    /// What clients see once the upstream has been unavailable for [`LinksConfig::hold`], or if a command's outcome is unknown.
     pub when_away: WhenAway,
     /// How long a shutdown waits for running commands.
     pub drain_timeout: Duration,
-    /// `true`: clients act with the credentials of the upstream URL without giving any.
+    /// Gives unauthenticated clients the credentials of the upstream URL.
     pub trust_clients: bool,
-    /// When a connection with bound locks that has gone silent is given up.
+    /// Closes a connection with bound locks if its host is unreachable for this long.
     pub client_timeout: Option<Duration>,
-    /// Which keys are locks for plain `SET NX`; the first that matches counts.
+    /// Rules that select which keys are locks for plain `SET NX`. The first matching rule applies.
     pub lock_keys: Vec<RuleConfig>,
-    /// Further scripts that are taken for a `SET NX`.
+    /// Additional client scripts that are treated as `SET NX`.
     pub lock_scripts: Vec<ScriptConfig>,
-    /// What happens to locks, for those who listen.
     pub events: EventsConfig,
-    /// The look at the upstream's health.
     pub health: HealthConfig,
-    /// Links to the upstream.
     pub links: LinksConfig,
-    /// This node among others.
     pub nodes: NodesConfig,
-    /// What is done about deadlocks.
     pub deadlock: Deadlock,
-    /// What one client, and all together, may take.
     pub limits: LimitsConfig,
-    /// TLS for clients, on `listen_tls`.
     pub tls: Tls,
-    /// TLS to the upstream, where its URL asks for it.
     pub upstream_tls: UpstreamTls,
-    /// Users of Lockgate's own, and what each may take.
     pub acl: Acl,
-    /// Who did what to which lock.
     pub audit: AuditConfig,
-    /// Logs.
     pub log: LogConfig,
 }
 
-/// Who did what to which lock, written down.
+/// `[audit]`: the audit log of lock operations.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AuditConfig {
-    /// The file; `None` is no audit.
+    /// `None` disables the audit log.
     pub file: Option<PathBuf>,
-    /// A longer one gets a number, and another one begins.
+    /// The size at which the file is rotated.
     pub max_size: ByteSize,
-    /// So many with a number are kept.
+    /// The number of rotated files to keep.
     pub keep: usize,
-    /// What happens to locks while it cannot be written.
     pub on_failure: OnFailure,
 }
 
-/// What happens to locks while the audit cannot be written.
+/// What happens to lock requests while the audit log cannot be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnFailure {
-    /// Nobody gets one.
+    /// No locks are granted.
     Refuse,
-    /// All goes on, and the audit says how much it does not hold.
+    /// Locks are still granted, and the log later records how many entries were dropped.
     Drop,
 }
 
 impl OnFailure {
-    /// As the configuration has it.
+    /// The value's name in the configuration.
     pub fn name(self) -> &'static str {
         match self {
             OnFailure::Refuse => "refuse",
@@ -150,121 +138,119 @@ impl OnFailure {
     }
 }
 
-/// TLS for clients.
+/// `[tls]`: TLS for clients on `listen_tls`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tls {
-    /// The file with Lockgate's certificate, and those between it and its authority.
+    /// The server certificate, followed by its intermediates.
     pub cert: Option<PathBuf>,
-    /// The file with its key.
+    /// The private key of `cert`.
     pub key: Option<PathBuf>,
-    /// Files with further certificates, each with its key: a client is shown the one for the server that it names.
+    /// Additional certificate files, each with its key, selected by SNI.
     pub more_certs: Vec<String>,
-    /// The file with the authorities that vouch for clients; `None`: clients are asked for no certificate.
+    /// CA certificates for verifying clients. With `None`, no client certificate is requested.
     pub client_ca: Option<PathBuf>,
-    /// The file with lists of certificates that these authorities have revoked.
+    /// Certificate revocation lists of the client CAs.
     pub client_crl: Option<PathBuf>,
-    /// Whether a client has to have one.
     pub client_auth: ClientAuth,
-    /// What in it is the name of a user.
     pub client_user: ClientUser,
 }
 
-/// Whether clients have to have a certificate, where they are asked for one.
+/// Whether clients must present a certificate when `tls.client_ca` is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// Those without one are turned away.
+    /// Clients without a certificate are rejected.
     #[default]
     Required,
-    /// Those without one are served; one that nobody vouches for is turned away.
+    /// Clients without a certificate are accepted, but an untrusted certificate is rejected.
     Optional,
 }
 
-/// What in a client's certificate is the name of a user.
+/// The field of a client certificate that names the user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientUser {
-    /// Nothing.
+    /// Certificates do not identify a user.
     #[default]
     None,
     /// The common name.
     Cn,
-    /// The first of the alternative names.
+    /// The first subject alternative name.
     San,
 }
 
-/// TLS to the upstream.
+/// `[upstream_tls]`: TLS to the upstream, if its URL asks for it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct UpstreamTls {
-    /// The file with the authorities that vouch for it; `None`: those of the system.
+    /// CA certificates for verifying the upstream; `None` uses the system trust store.
     pub ca: Option<PathBuf>,
-    /// The file with the certificate that is shown to it.
+    /// The client certificate to present to the upstream.
     pub cert: Option<PathBuf>,
-    /// The file with the key of that.
+    /// The private key of `cert`.
     pub key: Option<PathBuf>,
-    /// What it is called in its certificate; `None`: as in its URL.
+    /// The name expected in the upstream's certificate; `None` uses the URL's host.
     pub server_name: Option<String>,
 }
 
-/// What clients see while the upstream is away.
+/// What clients see while the upstream is unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WhenAway {
-    /// The end of their connection, as of a Redis that has gone.
+    /// The connection is closed, as if Redis itself were down.
     Close,
-    /// `-UNAVAILABLE`.
+    /// Commands fail with `-UNAVAILABLE`.
     Error,
 }
 
-/// Which keys are locks, and what holds for them. Empty or `None` fields leave the general setting.
+/// A `[[lock_keys]]` rule: which keys are locks, and their settings. Empty or `None` fields use the global setting.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RuleConfig {
     /// A glob as in `KEYS`.
     pub pattern: String,
-    /// How long a refused `SET NX` queues before it answers nil.
+    /// How long a `SET NX` on a held lock waits before it returns nil.
     pub wait: Option<Duration>,
-    /// The level that its calls wait at.
+    /// The default priority of calls on these keys.
     pub priority: Option<Level>,
-    /// Whether the rule acts, only counts, or rests.
+    /// Whether the rule is active, only observes, or is disabled.
     pub mode: Mode,
-    /// The share of matching keys, by hash, for which it acts.
+    /// The percentage of matching keys that the rule applies to, chosen by hash.
     pub percent: usize,
-    /// How long a refused poller's place is kept.
+    /// How long a client keeps its queue position after a failed `SET NX`.
     pub poll_ticket: Option<Duration>,
     /// Lets a connection that holds a lock wait for another.
     pub wait_while_holding: bool,
-    /// Lets a `SET NX` pass waiters.
+    /// Lets a `SET NX` overtake waiters.
     pub barge: bool,
-    /// A waiting `SET NX` ends when anything else arrives behind it on its connection.
+    /// A waiting `SET NX` returns nil when another command arrives on its connection.
     pub yields: bool,
-    /// Whose calls it is for; empty is everybody's.
+    /// The users that the rule applies to; empty means all.
     pub users: Vec<String>,
     /// Overrides [`Config::max_ttl`].
     pub max_ttl: Option<Duration>,
     /// The lease of a `SET NX` without expiry.
     pub default_ttl: Option<Duration>,
-    /// Overrides [`Config::max_queue`]; 0 leaves it.
+    /// Overrides [`Config::max_queue`] unless it is 0.
     pub max_queue: usize,
-    /// No lock is held for longer, however often its lease is renewed.
+    /// Maximum hold time, including renewals.
     pub max_hold: Option<Duration>,
 }
 
 /// A `[[lock_scripts]]` entry: a script that takes one lock as `SET key value NX PX ms` does.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScriptConfig {
-    /// Of its text.
+    /// The SHA1 of the script's text.
     pub sha1: Digest,
     /// How many arguments follow the key.
     pub arguments: usize,
-    /// Which of them is written, from 1.
+    /// The `ARGV` index of the lock value, from 1.
     pub value: usize,
-    /// Which of them is the lease in ms, from 1.
+    /// The `ARGV` index of the lease in ms, from 1.
     pub ttl: usize,
-    /// What it answers where the lock was taken.
+    /// The script's reply if the lock was acquired.
     pub granted: Saying,
-    /// What it answers where another holds it.
+    /// The script's reply if the lock is already held.
     pub refused: Saying,
 }
 
 impl Default for ScriptConfig {
-    /// With the arguments and answers of npm's redlock.
+    /// The arguments and replies of npm's redlock.
     fn default() -> Self {
         let (granted, refused) = (Saying(ScriptSays::Integer(1)), Saying(ScriptSays::Integer(0)));
         ScriptConfig { sha1: Digest([0; 20]), arguments: 2, value: 1, ttl: 2, granted, refused }
@@ -275,169 +261,164 @@ impl Default for ScriptConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest(pub [u8; 20]);
 
-/// What a script says, written as `"OK"`, `"nil"` or a number.
+/// A configured script reply: `"OK"`, `"nil"` or a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Saying(pub ScriptSays);
 
-/// What happens to locks, for those who listen.
+/// `[events]`: the delivery of lock events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventsConfig {
-    /// Most events that wait to be sent.
+    /// Maximum unsent events.
     pub buffer: usize,
-    /// Where this node's events are posted.
+    /// The URL that this node's events are posted to.
     pub webhook: Option<Webhook>,
 }
 
-/// A share of something, from 1 to 100.
+/// A percentage from 1 to 100.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Percent(pub u8);
 
-/// The look at the upstream's health.
+/// `[health]`: upstream health checks and alerts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthConfig {
-    /// How often the upstream is asked what it tells of itself.
+    /// The interval between upstream health checks.
     pub check_interval: Duration,
-    /// Longer round trips cost points.
+    /// Longer round trips lower the health score.
     pub timeout_threshold: Duration,
-    /// So many looks in a row that are worse send an alert …
+    /// Consecutive failures that open a circuit breaker, and consecutive worse checks that trigger an alert.
     pub error_threshold: u32,
-    /// … and so many that are better the all-clear.
+    /// Consecutive successes that close the breaker, and consecutive better checks that trigger a recovery alert.
     pub recovery_threshold: u32,
-    /// So much of `maxmemory` costs points.
+    /// The share of `maxmemory` at which the health score drops.
     pub memory_threshold: Percent,
-    /// More slow commands between two looks cost points.
+    /// More slow commands than this between two checks lower the health score.
     pub max_slow_queries: usize,
-    /// Where alerts go.
+    /// The URL that alerts are posted to.
     pub webhook: Option<Webhook>,
 }
 
-/// Links to the upstream.
+/// `[links]`: connections to the upstream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LinksConfig {
-    /// Shared links per worker, identity, database and protocol; 0 gives every client a link of its own for as long as it is there.
+    /// Shared links per worker, identity, database and protocol. With 0, every client keeps a dedicated link until it disconnects.
     pub shared: usize,
-    /// Most own links at a time, over all workers.
+    /// Maximum dedicated links across all workers.
     pub own_max: usize,
-    /// Longest time to connect.
     pub connect_timeout: Duration,
-    /// Longest time for an answer to Lockgate's own questions.
+    /// Timeout for replies to Lockgate's own commands.
     pub reply_timeout: Duration,
-    /// When a link nobody uses is closed.
+    /// Links that are unused for this long are closed.
     pub idle_timeout: Option<Duration>,
     /// TCP keepalive on links.
     pub keepalive: Option<Duration>,
-    /// How long what was not sent yet is held while the upstream is away.
+    /// How long unsent commands are held while the upstream is unavailable.
     pub hold: Duration,
-    /// How often a command of Lockgate's own is tried again.
+    /// The number of retries for Lockgate's own commands.
     pub retries: u32,
-    /// First pause between tries; each next one is twice as long.
+    /// The first retry delay. It doubles with each attempt.
     pub retry_base: Duration,
-    /// Longest pause between tries.
+    /// The maximum retry delay.
     pub retry_max: Duration,
 }
 
-/// This node among others.
+/// `[nodes]`: this node's identity and its communication with other nodes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodesConfig {
-    /// Its name; `None` is the host name and a random part.
+    /// The node ID; `None` uses the host name plus a random suffix.
     pub id: Option<String>,
-    /// How often it shows that it lives.
+    /// The heartbeat interval.
     pub heartbeat: Duration,
-    /// After which silence the others take it for dead.
+    /// Other nodes consider this one dead after this long without a heartbeat.
     pub timeout: Duration,
-    /// Under which nodes sign what they say to one another; `None` is made from the upstream's password.
+    /// The secret that signs messages between nodes; `None` derives it from the upstream's password.
     pub secret: Option<Secret>,
-    /// The address that clients are told; `None` is the one they connected to.
+    /// The address advertised to clients; `None` uses the address that they connected to.
     pub announce: Option<String>,
-    /// What the master is called to clients that take Lockgate for a Sentinel; `None` is what the upstream's URL says, or `mymaster`.
+    /// The master name reported to Sentinel clients; `None` uses the name in the upstream URL, or `mymaster`.
     pub master_name: Option<String>,
 }
 
-/// What is done about deadlocks.
+/// `[deadlock]`: deadlock detection.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Deadlock {
-    /// Whether they are broken, refused, or left alone.
     pub mode: DeadlockConfig,
-    /// Whose call is ended.
     pub victim: VictimConfig,
 }
 
-/// What is done about deadlocks.
+/// How deadlocks are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeadlockConfig {
-    /// One call of each is ended.
+    /// One call in each cycle is aborted.
     Detect,
-    /// The call that would close one is refused.
+    /// The call that would close a cycle is refused.
     Prevent,
-    /// Nothing.
+    /// Deadlocked calls wait until they time out.
     Off,
 }
 
-/// Whose call is ended to break a deadlock.
+/// Selects the call that is aborted to break a deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VictimConfig {
-    /// Who waits at the lowest level.
+    /// The waiter with the lowest priority.
     LowestPriority,
-    /// Whose lock in the cycle was taken last.
+    /// The owner whose lock in the cycle was acquired last.
     Youngest,
-    /// Who holds the fewest locks.
+    /// The owner with the fewest locks.
     FewestLocks,
-    /// Whose wait began last.
+    /// The most recent waiter.
     Requester,
 }
 
-/// What one client, and all together, may take.
+/// `[limits]`: resource limits, per client and in total.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LimitsConfig {
-    /// Client connections at a time.
+    /// Maximum client connections.
     pub connections: usize,
-    /// Client connections from one address; 0 is no limit.
+    /// Maximum client connections per address; 0 means no limit.
     pub connections_per_address: usize,
-    /// Calls of one connection that wait at a time.
+    /// Maximum waiting calls per connection.
     pub waiting_per_connection: usize,
-    /// Bytes of keys, owners and meta that all waiting calls together keep.
+    /// Maximum total size of the keys, owners and meta of all waiting calls.
     pub waiting_bytes: ByteSize,
-    /// Longest owner that a `LOCK.*` call may name, in bytes.
+    /// Maximum length of the owner in a `LOCK.*` call.
     pub owner: ByteSize,
-    /// Longest META of a lock, in bytes.
+    /// Maximum length of a lock's `META`.
     pub meta: ByteSize,
-    /// Bytes of replies kept for one client that does not read; beyond it the client is closed.
+    /// Maximum size of unread replies per client. Beyond it, the client is disconnected.
     pub output_buffer: ByteSize,
-    /// How long a handshake may take before a client may speak.
+    /// Timeout for the TLS handshake and the PROXY header.
     pub handshake_timeout: Option<Duration>,
-    /// When a client that sends nothing is disconnected.
+    /// Clients that are idle for this long are disconnected.
     pub idle_timeout: Option<Duration>,
-    /// The longest that a try waits because of wrong passwords of its address.
+    /// Maximum delay of an authentication attempt after wrong passwords from the same address.
     pub auth_delay: Option<Duration>,
     /// Connections from `proxy_trusted` begin with a PROXY header.
     pub proxy_protocol: bool,
-    /// Where the load balancers are.
+    /// The addresses of the load balancers that send the PROXY header.
     pub proxy_trusted: Networks,
 }
 
-/// Logs.
+/// `[log]`: the log level and format.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
-    /// The least important line that is written.
     pub level: LogLevel,
-    /// For people or for machines.
     pub format: LogFormat,
 }
 
-/// How much of Lockgate is at work for the locks, from all of it to nothing: of two modes that concern a call the later one counts.
+/// The locking mode, ordered from most to least active. If the global mode and a rule's mode differ, the less active one applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
-    /// All of it.
+    /// Lock requests are queued.
     #[default]
     On,
-    /// Only observes and counts.
+    /// `SET NX` is only observed and counted, not queued.
     Shadow,
-    /// A plain proxy.
+    /// Nothing is queued.
     Off,
 }
 
 impl Mode {
-    /// As a number: the more, the more is done.
+    /// The value of the `mode` metric: 2 for on, 1 for shadow, 0 for off.
     pub fn level(self) -> u64 {
         match self {
             Mode::On => 2,
@@ -446,7 +427,7 @@ impl Mode {
         }
     }
 
-    /// As the configuration has it.
+    /// The value's name in the configuration.
     pub fn name(self) -> &'static str {
         match self {
             Mode::On => "on",
@@ -456,29 +437,27 @@ impl Mode {
     }
 }
 
-/// The least important line that is written.
+/// The minimum severity that is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
-    /// None at all.
     Off,
-    /// What needs somebody.
+    /// Failures that need an operator's attention.
     Error,
-    /// What may need somebody soon.
+    /// Conditions that may need attention soon.
     Warn,
-    /// What one wants to know afterwards.
+    /// Notable events in normal operation.
     Info,
-    /// What helps to find a fault.
+    /// Details for troubleshooting.
     Debug,
-    /// Every step.
     Trace,
 }
 
-/// For people or for machines.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// A line of text.
+    /// Human-readable text.
     Text,
-    /// A JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 

@@ -2,16 +2,16 @@
 
 use std::net::IpAddr;
 
-/// Some of the addresses that there are.
+/// A set of IP networks, optionally including unix socket peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks {
     all: Vec<(IpAddr, u8)>,
-    /// Whoever comes over a unix socket is meant, too.
+    /// The set includes peers on a unix socket.
     pub have_unix: bool,
 }
 
 impl Networks {
-    /// Reads a list of them; the error says what to write.
+    /// Parses a list of addresses, CIDR networks and `unix`. The error shows the valid forms.
     pub(super) fn parse(words: &[String]) -> Result<Networks, String> {
         let mut networks = Networks::default();
         for word in words {
@@ -34,12 +34,11 @@ impl Networks {
         Ok(networks)
     }
 
-    /// Nobody is meant.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty() && !self.have_unix
     }
 
-    /// Whether `address` is one of them. An IPv4 address counts as such also where an IPv6 socket writes it its own way.
+    /// Whether `address` is in one of the networks. An IPv4-mapped IPv6 address is treated as IPv4.
     pub fn contain(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.all.iter().any(|(network, bits)| match (network, address) {
@@ -71,7 +70,7 @@ mod tests {
     #[test]
     fn a_network_holds_its_addresses_and_no_others() {
         let parse = |words: &[&str]| Networks::parse(&words.iter().map(ToString::to_string).collect::<Vec<_>>());
-        let some = parse(&["10.0.0.0/8", "192.0.2.7", "fd00::/8", "unix"]).expect("good ones");
+        let some = parse(&["10.0.0.0/8", "192.0.2.7", "fd00::/8", "unix"]).expect("valid networks");
         let has = |address: &str| some.contain(address.parse().expect("an address"));
         for address in ["10.255.0.1", "192.0.2.7", "::ffff:10.1.1.1", "fdff::1"] {
             assert!(has(address), "{address}");
@@ -80,7 +79,7 @@ mod tests {
             assert!(!has(address), "{address}");
         }
         assert_eq!(some.words(), ["10.0.0.0/8", "192.0.2.7", "fd00::/8", "unix"]);
-        let all = parse(&["0.0.0.0/0"]).expect("a good one");
+        let all = parse(&["0.0.0.0/0"]).expect("a valid network");
         assert!(all.contain("203.0.113.9".parse().expect("an address")) && !all.have_unix);
         for bad in ["10.0.0.0/33", "10.0.0", "", "::1/129", "host", "10.0.0.0/x"] {
             assert!(parse(&[bad]).is_err_and(|says| says.contains("10.0.0.0/8")), "{bad}");

@@ -1,4 +1,4 @@
-//! What SIGHUP changes: some keys at once, the others with the next start.
+//! Compares configurations on SIGHUP: some changes apply immediately, and the others need a restart.
 
 use super::Config;
 use super::keys::{Applies, KEYS};
@@ -6,13 +6,13 @@ use super::keys::{Applies, KEYS};
 /// The keys in which two configurations differ.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Those that can change while Lockgate runs.
+    /// Changed keys that apply immediately.
     pub at_run_time: Vec<&'static str>,
-    /// Those that need a restart.
+    /// Changed keys that need a restart.
     pub after_restart: Vec<&'static str>,
 }
 
-/// Compares what runs with what was read anew.
+/// Compares the running configuration with a reloaded one.
 pub fn changes(running: &Config, wanted: &Config) -> Changes {
     let mut changes = Changes::default();
     if running.lock_keys != wanted.lock_keys {

@@ -1,4 +1,4 @@
-//! How the values of keys are read and shown: one trait, and an implementation for each kind of value.
+//! Parses and formats configuration values: the [`Setting`] trait, implemented for each value type.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use crate::text::{escape, escape_json};
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Upstream};
 
-/// A kind of value that a key can have.
+/// A type that a configuration key can have.
 pub(super) trait Setting: Sized + PartialEq {
-    /// Reads it; the error says what is wrong and what to write instead, as in "is a list; write …".
+    /// Parses a value. The error says what is wrong and what to write instead, as in "is a list; use …".
     fn read(value: &TreeValue) -> Result<Self, String>;
-    /// Writes it as TOML, secrets masked.
+    /// Formats the value as TOML, with secrets masked.
     fn show(&self) -> String;
 }
 
@@ -62,7 +62,7 @@ fn quoted(text: &str) -> String {
     escape_json(&serde_json::Value::from(text).to_string())
 }
 
-/// One of a few words, in any case.
+/// Implements [`Setting`] for an enum whose values are case-insensitive keywords.
 macro_rules! words {
     ($kind:ty, $write:literal, $($word:literal => $variant:expr),+) => {
         impl Setting for $kind {
@@ -158,7 +158,7 @@ impl Setting for Saying {
     }
 }
 
-/// A wrong one is not repeated in the error.
+/// Errors never quote the value.
 impl Setting for Option<Secret> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
@@ -199,7 +199,7 @@ impl Setting for Percent {
     }
 }
 
-/// An empty text is none. The address is not shown: it may hold what lets people write there.
+/// An empty string means `None`. The URL is masked, because it may contain credentials or a token.
 impl Setting for Option<Webhook> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
@@ -216,7 +216,7 @@ impl Setting for Option<Webhook> {
     }
 }
 
-/// Numbers may also be texts: that is how they come from the environment and out of `${VAR}`.
+/// Also accepts strings, because values from the environment and from `${VAR}` are strings.
 impl Setting for usize {
     fn read(value: &TreeValue) -> Result<Self, String> {
         let number = match value {
@@ -273,7 +273,7 @@ impl Setting for Duration {
     }
 }
 
-/// "0s" is none.
+/// "0s" means `None`.
 impl Setting for Option<Duration> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         Ok(Some(Duration::read(value)?).filter(|duration| !duration.is_zero()))
@@ -307,7 +307,7 @@ impl Setting for String {
     }
 }
 
-/// An empty text is none.
+/// An empty string means `None`.
 impl Setting for Option<String> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         Ok(Some(String::read(value)?).filter(|text| !text.is_empty()))
@@ -355,7 +355,7 @@ impl Setting for Vec<String> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         let write = "a list of strings such as [\"a\", \"b\"]";
         match value {
-            // From the environment.
+            // An environment variable holds the list as TOML text.
             TreeValue::Text(text) if text.trim_start().starts_with('[') => match parse_variable("", text) {
                 Ok(TreeNode { value: value @ TreeValue::List(_), .. }) => Self::read(&value),
                 Ok(_) => Err(not_a(value, write)),
@@ -379,7 +379,7 @@ impl Setting for Vec<String> {
     }
 }
 
-/// What is wrong with a line is said when all of it is read.
+/// The ACL syntax is validated later, once the whole configuration is loaded.
 impl Setting for AclLines {
     fn read(value: &TreeValue) -> Result<Self, String> {
         AclLines::of(value).ok_or_else(|| {
@@ -405,7 +405,7 @@ impl Setting for Address {
         match value {
             TreeValue::Text(text) if text.is_empty() => Err(not_a(value, "host:port or unix:///path")),
             TreeValue::Text(text) => Address::parse(text).map_err(|error| match text.contains(['@', '=']) {
-                // It may be a URL with a password.
+                // The text is not quoted, because it may be a URL with a password.
                 true => error.to_string(),
                 false => format!("'{text}' {error}"),
             }),
@@ -420,7 +420,7 @@ impl Setting for Address {
 impl Setting for Upstream {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
-            // The URL is not repeated: it may hold a password.
+            // The URL is not quoted, because it may contain a password.
             TreeValue::Text(url) => Upstream::parse(url).map_err(|error| format!("the URL {error}")),
             _ => Err(not_a(value, "a URL such as \"redis://10.0.0.5:6379\", or \"embedded\"")),
         }
@@ -430,7 +430,7 @@ impl Setting for Upstream {
     }
 }
 
-/// A value that has to lie in a range; numbers and durations do.
+/// Parses a value and checks that it is within the inclusive range.
 pub(super) fn within<T: Setting + PartialOrd>(value: &TreeValue, least: T, most: T) -> Result<T, String> {
     let read = T::read(value)?;
     if read < least || read > most {

@@ -1,8 +1,8 @@
-//! "Did you mean": the known word that is nearest to one nobody knows.
+//! "Did you mean" suggestions for misspelt names.
 
-/// The nearest of `known` that is near enough to be meant by `word`.
+/// The entry of `known` that is closest to `word`, if it is close enough to be a typo.
 pub(super) fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    // A very long word is none of ours, and not worth a large table.
+    // No known name is this long, and the distance table would be large.
     if word.len() > 64 {
         return None;
     }
@@ -14,7 +14,7 @@ pub(super) fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> O
         .map(|(_, candidate)| candidate)
 }
 
-/// How many letters were added, left out, mistaken or swapped with their neighbour.
+/// Edit distance, counting insertions, deletions, substitutions and swaps of adjacent characters.
 fn distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut table = vec![vec![0; b.len() + 1]; a.len() + 1];

@@ -1,4 +1,4 @@
-//! What was said, and where: the values of the file, the environment and the flags, each with its place.
+//! Untyped configuration values from the file, the environment and the flags, each with its source location.
 
 use std::fmt;
 use std::ops::Range;
@@ -8,18 +8,18 @@ use std::sync::Arc;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Where a value was said. Errors name it, `config dump` shows it.
+/// Where a value was set. Shown in errors and by `config dump`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// Nobody said anything.
+    /// The value was not set.
     Default,
     /// In the configuration file.
     File {
-        /// The file as it was named.
+        /// The path as the user gave it.
         path: Arc<Path>,
-        /// From 1.
+        /// 1-based.
         line: usize,
-        /// From 1, in characters.
+        /// 1-based, counted in characters.
         column: usize,
     },
     /// In this environment variable.
@@ -39,25 +39,22 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A value as it was written.
+/// An untyped configuration value.
 #[derive(Clone, Debug)]
 pub enum TreeValue {
-    /// A string; also all that comes from the environment and from flags.
+    /// A string. Scalar values from the environment and from flags are always strings.
     Text(String),
-    /// A whole number.
     Integer(i64),
-    /// `true` or `false`.
     Bool(bool),
-    /// An array.
     List(Vec<TreeNode>),
-    /// A table, in the order of the file.
+    /// A table, with its entries in file order.
     Table(Vec<TreeEntry>),
-    /// What no key takes: a float, a date, a number past 64 bits. Named for the error.
+    /// A type that no key accepts (a float, a date, an integer beyond 64 bits), with its description for the error.
     Other(&'static str),
 }
 
 impl TreeValue {
-    /// For errors: "a string", "a table" …
+    /// Describes the value's type for error messages, as in "a string" or "a table".
     pub fn kind(&self) -> &'static str {
         match self {
             TreeValue::Text(_) => "a string",
@@ -70,32 +67,28 @@ impl TreeValue {
     }
 }
 
-/// A value and its place.
+/// A value and its source location.
 #[derive(Clone, Debug)]
 pub struct TreeNode {
-    /// What was said.
     pub value: TreeValue,
-    /// Where.
     pub origin: Origin,
 }
 
-/// A key of a table, its own place, and its value.
+/// One key-value pair of a table.
 #[derive(Clone, Debug)]
 pub struct TreeEntry {
     /// The key as written.
     pub name: String,
-    /// Where the key stands, as opposed to its value.
+    /// The location of the key. The value's location is in `node`.
     pub origin: Origin,
-    /// What it is set to.
     pub node: TreeNode,
 }
 
-/// Something wrong in a place, with what to do about it.
+/// A configuration error or warning, with its location and fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Where.
     pub origin: Origin,
-    /// The key, where one is known: "links.shared".
+    /// The dotted key name, such as "links.shared", if it is known.
     pub key: Option<String>,
     /// What is wrong and what to write instead.
     pub says: String,
@@ -140,7 +133,7 @@ pub fn parse_file(
     let places = TextPlaces { path: path.into(), text };
     let (table, errors) = DeTable::parse_recoverable(text);
     if !errors.is_empty() {
-        // The first error is the one to mend; those after it on the same line are its echo.
+        // Only the first error on each line is reported, because the others usually follow from it.
         let mut problems: Vec<Problem> = Vec::new();
         for error in errors {
             let span = error.span().unwrap_or(0..0);
@@ -238,12 +231,12 @@ fn value_node(
     TreeNode { value, origin }
 }
 
-/// `links` and `shared` make `links.shared`.
+/// Joins `links` and `shared` into `links.shared`.
 pub fn join(prefix: &str, name: &str) -> String {
     if prefix.is_empty() { name.to_owned() } else { format!("{prefix}.{name}") }
 }
 
-/// Puts the variables' values in the place of `${NAME}`; `$$` is a dollar sign.
+/// Expands `${NAME}` to the variable's value and `$$` to a dollar sign.
 fn substitute(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -292,7 +285,7 @@ fn first_line(message: &str) -> &str {
     message.lines().next().unwrap_or(message)
 }
 
-/// The parser's word and the usual reason for it. The line itself is not repeated: it may hold a password.
+/// The parser's message plus the likely cause. The line itself is not quoted, because it may contain a password.
 fn explain_syntax(message: &str, line: &str) -> String {
     let message = first_line(message);
     let value = line.split_once('=').map(|(_, value)| value.trim()).unwrap_or("");

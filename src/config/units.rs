@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The longest time that a setting takes. Far below what a clock could overflow at.
+/// The maximum duration of any setting. It is small enough that adding it to a clock cannot overflow.
 pub const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 const TIME_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
@@ -19,13 +19,13 @@ pub enum UnitError {
     /// A minus sign.
     #[error("it is negative")]
     Negative,
-    /// Over [`LONGEST`], or over 64 bits.
+    /// Above [`MAX_DURATION`], or beyond 64 bits.
     #[error("it is too large")]
     TooLarge,
-    /// Rounding would change it, perhaps to the zero that disables a setting.
+    /// Rounding would change the value, perhaps to the zero that disables a setting.
     #[error("it is not a whole number of milliseconds")]
     FractionOfMillisecond,
-    /// It would round to zero.
+    /// The size would round to zero.
     #[error("it is less than one byte")]
     FractionOfByte,
     /// `1,5` and `1,500` mean different things in different countries.
@@ -101,7 +101,7 @@ fn split_number(text: &str) -> (&str, &str) {
     (number, rest.trim_start())
 }
 
-/// Writes a duration as [`parse_duration`] reads it, in the largest unit that is exact.
+/// Formats a duration in the largest unit that is exact. [`parse_duration`] can parse the result.
 pub fn show_duration(duration: Duration) -> String {
     let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     if ms == 0 {
@@ -135,7 +135,7 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
     }
 }
 
-/// Writes a size as [`parse_size`] reads it, in the largest unit that is exact.
+/// Formats a size in the largest unit that is exact. [`parse_size`] can parse the result.
 pub fn show_size(bytes: u64) -> String {
     if bytes == 0 {
         return "0b".to_owned();

@@ -6,7 +6,7 @@ use percent_encoding::percent_decode_str;
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct UrlPassword {
     pub text: String,
-    /// Percent-decoding changed it.
+    /// Percent-decoding changed the password.
     pub was_decoded: bool,
 }
 
@@ -54,7 +54,7 @@ pub(super) fn rejection_hint(password: &str, was_decoded: bool) -> Option<&'stat
     secret_oddity(password)
 }
 
-/// Something in a secret that is allowed, but usually comes from an editor or a shell. The text reveals none of its characters.
+/// Warns about content that is valid in a secret but was probably added by an editor or a shell. The warning never quotes the secret.
 pub fn secret_oddity(secret: &str) -> Option<&'static str> {
     if secret.trim().contains(['\n', '\r']) {
         Some("the secret has several lines, and all of them count, including comments; keep only the secret")

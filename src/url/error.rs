@@ -1,10 +1,10 @@
-//! Why a URL does not name an upstream.
+//! Errors in an upstream URL.
 
 use thiserror::Error;
 
 use super::AddressError;
 
-/// Why a URL does not name an upstream. Never repeats what may be a secret.
+/// Why an upstream URL is invalid. The messages never quote text that may be a secret.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum UrlError {
     /// Neither a URL nor an address.
@@ -12,7 +12,7 @@ pub enum UrlError {
         "is not an upstream URL; use redis://host:port, redis://:password@host:port, unix:///path/to.sock, or embedded"
     )]
     NoScheme,
-    /// A scheme that no version knows.
+    /// An unknown scheme.
     #[error(
         "has the unknown scheme '{0}://'; use redis://, rediss://, redis-sentinel://, redis-cluster://, \
          redis-quorum://, unix:///path/to.sock, or embedded"
@@ -21,10 +21,10 @@ pub enum UrlError {
     /// `redis://` and no host.
     #[error("has no host; use redis://host:port, or redis://:password@host:port")]
     NoHost,
-    /// A character that no host name has.
+    /// The host name contains an invalid character.
     #[error("has an invalid host name; use redis://[user:password@]host:port, and commas between several hosts")]
     Host,
-    /// Something else in the port's place.
+    /// The port is not a valid number.
     #[error("has a port that is not a number from 0 to 65535; use redis://[user:password@]host:port")]
     Port,
     /// A list of hosts under a scheme for one server.
@@ -33,25 +33,25 @@ pub enum UrlError {
          redis-cluster:// (nodes of a cluster) or redis-quorum:// (independent masters)"
     )]
     SeveralHosts,
-    /// Something else in the database number's place; `None` if it may be a secret.
+    /// The database is not a number. Holds the text, or `None` if that may be a secret.
     #[error(
         "has {} where the database number should be; use a number such as /0",
         .0.as_ref().map_or_else(|| "something else".to_owned(), |text| format!("'{text}'"))
     )]
     Database(Option<String>),
-    /// It is invalid wherever its password is taken to end.
+    /// The URL is invalid for every possible end of its password.
     #[error("{0}; if the password contains special characters, write % as %25, @ as %40, / as %2F and ? as %3F")]
     Ambiguous(Box<UrlError>),
     /// `redis-sentinel://` and no host, or an empty one between commas.
     #[error("has an empty Sentinel address; use redis-sentinel://host:port,host:port/master-name")]
     NoSentinel,
-    /// `redis-sentinel://` without what the master is called.
+    /// `redis-sentinel://` without a master name.
     #[error("has no master name; use redis-sentinel://host:port,host:port/master-name")]
     NoName,
     /// `redis-quorum://` and no host, or an empty one between commas.
     #[error("has an empty master address; use redis-quorum://host:port,host:port,host:port")]
     NoMember,
-    /// The same master in two places.
+    /// A quorum lists the same master twice.
     #[error("lists {0} twice; the masters of a quorum must be independent")]
     MemberTwice(String),
     /// Neither three nor five masters.
@@ -60,7 +60,7 @@ pub enum UrlError {
     /// `redis-cluster://` and no host, or an empty one between commas.
     #[error("has an empty node address; use redis-cluster://host:port,host:port")]
     NoNode,
-    /// An option that is not known; `None` if its name may be a secret.
+    /// An unknown option. Holds its name, or `None` if that may be a secret.
     #[error(
         "has an unknown option{}; remove it, or use db=NUMBER, ssl=true, user, password, sentinel_user, \
          sentinel_password, sentinel_tls or persistent=1",
@@ -76,25 +76,22 @@ pub enum UrlError {
     /// An option with a value of the wrong kind.
     #[error("has an invalid value for the option {name}; use {wanted}")]
     OptionValue {
-        /// The option.
         name: &'static str,
-        /// What it takes.
+        /// A description of the valid values.
         wanted: &'static str,
     },
-    /// An option for another kind of URL.
+    /// An option that is valid only with another scheme.
     #[error("has the option {name}, which needs {url}; change the scheme, or remove the option")]
     OptionNeeds {
-        /// The option.
         name: &'static str,
-        /// The URL that takes it.
+        /// The form of URL that supports the option.
         url: &'static str,
     },
-    /// An option that is a setting in Lockgate.
+    /// An option that must be given as a Lockgate setting instead.
     #[error("has the option {name}; remove it, and use rediss:// with the setting {setting}")]
     OptionIsSetting {
-        /// The option.
         name: &'static str,
-        /// The setting.
+        /// The configuration key to use.
         setting: &'static str,
     },
     /// An option that disables certificate verification.
@@ -109,13 +106,13 @@ pub enum UrlError {
     /// TLS on a unix socket.
     #[error("asks for TLS on a unix socket; use rediss://host:port, or unix:///path without TLS")]
     UnixTls,
-    /// The part that says where.
+    /// The address part is invalid.
     #[error(transparent)]
     Address(#[from] AddressError),
 }
 
 impl UrlError {
-    /// The same error for a URL in which any piece may belong to the password.
+    /// Removes quoted URL text from the error, for a URL in which any part may belong to the password.
     pub(super) fn without_quotation(self) -> UrlError {
         let error = match self {
             UrlError::Database(_) => UrlError::Database(None),

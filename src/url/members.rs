@@ -1,15 +1,15 @@
-//! The independent masters of a quorum, as a URL names them.
+//! The independent masters listed in a `redis-quorum://` URL.
 
 use std::fmt;
 
 use super::{Endpoint, UrlError};
 
-/// Three or five masters that know nothing of one another. A lock is held by whoever holds it on most of them.
+/// Three or five independent masters. A client holds a lock if it holds it on a majority of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
-    /// In the order of the URL. All are reached with the same credentials, and in the same database.
+    /// In URL order. All use the same credentials and database.
     pub endpoints: Vec<Endpoint>,
-    /// They lose nothing when they end, however they do: one that has begun anew counts at once.
+    /// The masters lose no writes even in a crash, so a restarted master can vote immediately.
     pub are_persistent: bool,
 }
 
@@ -27,14 +27,14 @@ impl Members {
         }
     }
 
-    /// The one that everything goes to which is not about locks.
+    /// The master that receives all commands that are not about locks.
     pub fn first(&self) -> &Endpoint {
         &self.endpoints[0]
     }
 }
 
 impl fmt::Display for Members {
-    /// The URL, with `***` in the password's place.
+    /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let first = self.first();
         f.write_str(if first.is_tls { "rediss-quorum://" } else { "redis-quorum://" })?;

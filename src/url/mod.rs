@@ -1,4 +1,4 @@
-//! Where the upstream is, as a URL says it (SPEC 6).
+//! Addresses and upstream URLs.
 
 mod credentials;
 mod error;
@@ -20,27 +20,25 @@ pub use self::error::UrlError;
 pub use self::members::Members;
 pub use self::seeds::Seeds;
 
-/// Longest path of a unix socket in bytes: `sun_path` holds 108 with the closing zero.
+/// Maximum length of a unix socket path in bytes: `sun_path` holds 108, including the terminating NUL.
 pub const SOCKET_PATH_MAX: usize = 107;
 
-/// The port of a Redis whose URL names none.
+/// The Redis port if the URL has none.
 pub const DEFAULT_PORT: u16 = 6379;
-/// The port of a Sentinel whose URL names none.
+/// The Sentinel port if the URL has none.
 pub const DEFAULT_SENTINEL_PORT: u16 = 26379;
 
-/// A place to connect to or to listen on.
+/// An address to connect to or to listen on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
-    /// `host` is a name, an IPv4 address, or an IPv6 address without its brackets.
     Tcp {
-        /// Name or address.
+        /// A host name, an IPv4 address, or an IPv6 address without brackets.
         host: String,
-        /// Port; 0, when listening, takes a free one.
+        /// For a listener, 0 selects a free port.
         port: u16,
     },
-    /// A unix socket.
     Unix(PathBuf),
-    /// Not known yet, for this reason: no connection is tried.
+    /// The address is not known yet, for the given reason. No connection is attempted.
     Nowhere(Arc<str>),
 }
 
@@ -77,53 +75,52 @@ impl fmt::Display for Address {
     }
 }
 
-/// Why a text is no address.
+/// Why an address is invalid.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AddressError {
     /// A bare port, or `:port`.
     #[error("has no host; use \"127.0.0.1:{port}\" for this machine only, or \"0.0.0.0:{port}\" for all interfaces")]
     NoHost {
-        /// The port that was given.
         port: u16,
     },
     /// A bare host.
     #[error("has no port; use host:port, for example \"127.0.0.1:7379\"")]
     NoPort,
-    /// What stands where the port should.
+    /// The port is not a valid number. Holds the text.
     #[error("has '{0}' where the port should be; use a number from 0 to 65535")]
     Port(String),
-    /// An opening bracket without its end, or more after it.
+    /// A missing `]`, or text other than a port after it.
     #[error("has an IPv6 address without proper brackets; write it as \"[::1]:7379\"")]
     Brackets,
     /// An IPv6 address that is not in brackets at all.
     #[error("looks like an IPv6 address; put it in brackets: \"[::1]:7379\"")]
     NeedsBrackets,
-    /// Another URL, or a bare path.
+    /// A URL with another scheme, or a bare path.
     #[error("is not an address; use host:port, for example \"127.0.0.1:7379\", or unix:///path/to.sock")]
     Shape,
     /// `unix://` without an absolute path.
     #[error("needs an absolute path after unix://, for example unix:///run/lockgate.sock")]
     SocketPath,
-    /// More than the kernel takes.
+    /// The path is longer than [`SOCKET_PATH_MAX`].
     #[error("has a socket path of {length} bytes; the system allows at most {SOCKET_PATH_MAX}")]
     SocketPathLength {
-        /// Bytes of the path that was given.
+        /// The path's length in bytes.
         length: usize,
     },
 }
 
-/// What stands behind Lockgate.
+/// The Redis deployment behind Lockgate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Upstream {
-    /// A private redis-server that Lockgate starts and minds.
+    /// A private redis-server that Lockgate starts and supervises.
     Embedded,
     /// One Redis or Valkey.
     Standalone(Endpoint),
-    /// The master that Sentinels name.
+    /// A master discovered through Sentinels.
     Sentinel(Sentinels),
-    /// Independent masters, most of which decide about locks.
+    /// Independent masters that grant locks by majority.
     Quorum(Members),
-    /// All masters of a cluster, as if they were one.
+    /// A Redis Cluster, presented to clients as one server.
     Cluster(Seeds),
 }
 
@@ -149,7 +146,7 @@ impl Upstream {
         }
     }
 
-    /// Whether any of it is reached by TLS.
+    /// Whether any connection to this upstream uses TLS.
     pub fn speaks_tls(&self) -> bool {
         match self {
             Upstream::Embedded => false,
@@ -173,26 +170,26 @@ impl fmt::Display for Upstream {
     }
 }
 
-/// Sentinels, and the master that they are asked for.
+/// The Sentinels to query, and the settings for the master that they monitor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sentinels {
-    /// Those that the URL names, at least one.
+    /// The Sentinels listed in the URL, at least one.
     pub addresses: Vec<Address>,
-    /// What they call the master.
+    /// The master's name in the Sentinel configuration.
     pub name: String,
-    /// Who Lockgate is to the Sentinels themselves.
+    /// The user for authenticating to the Sentinels.
     pub user: Option<String>,
-    /// A secret: `Display` does not show it.
+    /// The password for the Sentinels. `Display` masks it.
     pub password: Option<Secret>,
     /// Percent-decoding changed `password`.
     pub is_password_decoded: bool,
-    /// They speak TLS; whether the master does, `master` says.
+    /// The Sentinels use TLS. The master has its own flag in `master`.
     pub is_tls: bool,
-    /// Who Lockgate is to the master; its address is what the Sentinels say.
+    /// The credentials, database and TLS flag for the master. Its address comes from the Sentinels.
     pub master: Endpoint,
 }
 
-/// A text that neither `Debug` nor `Display` shows.
+/// A string that is masked in `Debug` output and has no `Display`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
 
@@ -212,7 +209,7 @@ impl Sentinels {
 }
 
 impl fmt::Display for Sentinels {
-    /// The URL, with `***` in the passwords' places.
+    /// Formats the URL with the passwords masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.master.is_tls { "rediss-sentinel://" } else { "redis-sentinel://" })?;
         self.master.show_credentials(f)?;
@@ -231,20 +228,18 @@ impl fmt::Display for Sentinels {
     }
 }
 
-/// One server and who Lockgate is to it.
+/// A server's address, with the credentials, database and TLS flag for connecting to it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Where it listens.
     pub address: Address,
     /// The user to authenticate as; `None` with a password is the user `default`.
     pub user: Option<String>,
-    /// A secret: neither `Debug` nor `Display` shows it.
+    /// Masked by both `Debug` and `Display`.
     pub password: Option<String>,
     /// Percent-decoding changed `password`.
     pub is_password_decoded: bool,
-    /// The logical database that connections begin with.
+    /// The database that new connections select.
     pub db: u32,
-    /// It speaks TLS.
     pub is_tls: bool,
 }
 
@@ -278,7 +273,7 @@ impl Endpoint {
 }
 
 impl fmt::Display for Endpoint {
-    /// The URL, with `***` in the password's place.
+    /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (scheme, place) = match &self.address {
             Address::Tcp { .. } if self.is_tls => ("rediss", self.address.to_string()),
@@ -311,7 +306,7 @@ fn strip_prefix_ignoring_case<'a>(text: &'a str, prefix: &str) -> Option<&'a str
     text.split_at_checked(prefix.len()).filter(|(head, _)| head.eq_ignore_ascii_case(prefix)).map(|(_, rest)| rest)
 }
 
-/// `host[:port]`, the brackets of an IPv6 address taken off.
+/// Splits `host[:port]`, and removes the brackets of an IPv6 address.
 fn split_port(place: &str) -> Result<(String, Option<u16>), AddressError> {
     let (host, port) = if let Some(rest) = place.strip_prefix('[') {
         let (host, after) = rest.split_once(']').ok_or(AddressError::Brackets)?;

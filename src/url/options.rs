@@ -19,15 +19,15 @@ enum OptionKind {
     Persistent,
     /// Turns certificate verification on.
     Verify,
-    /// Turns it off.
+    /// Turns certificate verification off.
     SkipVerify,
-    /// Corresponds to this setting.
+    /// Must be given as this Lockgate setting instead.
     Setting(&'static str),
     /// Tunes a client library.
     Ignored,
 }
 
-/// Names are compared without case, `_` and `-`.
+/// The accepted names of each option. Comparison ignores case, `_` and `-`.
 const OPTIONS: &[(OptionKind, &str)] = &[
     (OptionKind::Db, "db database defaultDatabase"),
     (OptionKind::User, "user username"),
@@ -106,7 +106,7 @@ fn pairs(text: &str, separator: char) -> Vec<String> {
     pairs
 }
 
-/// What the options say.
+/// The parsed options of a URL.
 #[derive(Default)]
 pub(super) struct UrlOptions {
     pub db: Option<u32>,

@@ -30,7 +30,7 @@ pub(super) fn parse(text: &str) -> Result<ParsedUrl, UrlError> {
     if text.is_empty() || trimmed.eq_ignore_ascii_case("embedded") {
         return Ok((Upstream::Embedded, Vec::new()));
     }
-    // These would be valid host names, but nobody means them as such.
+    // These are valid host names, but almost certainly a mistake.
     let is_keyword = ["off", "none", "true", "false", "embed", "embeded"].contains(&&*trimmed.to_ascii_lowercase());
     if is_keyword || trimmed.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(UrlError::NoScheme);
@@ -116,7 +116,7 @@ fn database(text: &str) -> Result<Option<u32>, UrlError> {
     }
 }
 
-/// A value that an option, another part of the URL, or both may give.
+/// Merges a value that two parts of the URL can give. Fails if both give it and they differ.
 fn either<T: PartialEq>(first: Option<T>, second: Option<T>, what: &'static str) -> Result<Option<T>, UrlError> {
     match (first, second) {
         (Some(first), Some(second)) if first != second => Err(UrlError::Conflict(what)),

@@ -38,7 +38,7 @@ impl Scheme {
                 return Err(UrlError::NoScheme);
             }
         }
-        // Such as a variable's name or a command that was pasted along with the URL.
+        // Rejects text before the scheme, such as a variable name or a command that was pasted along with the URL.
         if url.split_once(':').is_some_and(|(_, rest)| rest.starts_with("//")) && !url.starts_with(':') {
             return Err(UrlError::NoScheme);
         }

@@ -1,20 +1,20 @@
-//! The nodes of a cluster that a URL names: some of them are enough to find the others.
+//! The seed nodes listed in a `redis-cluster://` URL, from which the other nodes are discovered.
 
 use std::fmt;
 
 use super::{Address, Endpoint};
 
-/// Where a cluster is asked who belongs to it.
+/// The nodes that are queried first for the cluster's topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seeds {
-    /// Those that the URL names, at least one.
+    /// The nodes listed in the URL, at least one.
     pub addresses: Vec<Address>,
-    /// Who Lockgate is to every node; its address is the first of them.
+    /// The credentials, database and TLS flag for every node. Its address is that of the first seed.
     pub like: Endpoint,
 }
 
 impl fmt::Display for Seeds {
-    /// The URL, with `***` in the password's place.
+    /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.like.is_tls { "rediss-cluster://" } else { "redis-cluster://" })?;
         self.like.show_credentials(f)?;

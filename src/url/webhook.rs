@@ -1,4 +1,4 @@
-//! Where alerts go, as the configuration writes it.
+//! Parses the webhook URLs for alerts and events.
 
 use base64::Engine;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -6,25 +6,23 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use super::credentials::{self, UrlPassword, decode};
 use super::{Secret, strip_prefix_ignoring_case, without_quotes};
 
-/// What an address has to be.
+/// The expected URL format, for error messages.
 const FORM: &str = "http:// or https://host[:port]/path, optionally with user:password@ before the host";
-/// Encoded in a path, along with everything that is not ASCII.
+/// Characters that are percent-encoded in a path, in addition to all non-ASCII ones.
 const PATH_ESCAPES: &AsciiSet = &CONTROLS.add(b' ');
 
-/// Where alerts go: `http://host[:port]/path`, or `https://…`.
+/// A webhook URL: `http://host[:port]/path` or `https://…`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Webhook {
-    /// The whole address.
+    /// The complete URL.
     pub url: String,
-    /// It speaks TLS.
     pub is_tls: bool,
-    /// A name, or an address without brackets.
+    /// A host name, or an IP address without brackets.
     pub host: String,
-    /// The port.
     pub port: u16,
-    /// Host and port, as they stand in it.
+    /// `host[:port]` as written in the URL.
     pub place: String,
-    /// From its first slash on.
+    /// The path and query, starting with a slash.
     pub path: String,
     /// The value of the `Authorization` header, if the URL has credentials.
     pub authorization: Option<Secret>,
@@ -33,14 +31,14 @@ pub struct Webhook {
 }
 
 impl std::fmt::Debug for Webhook {
-    /// Without the credentials and the path, which often contains a token.
+    /// Omits the credentials and the path, which often contains a token.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Webhook({})", self.place)
     }
 }
 
 impl Webhook {
-    /// Reads an address; what is wrong with it otherwise.
+    /// Parses a URL. The error describes the expected form.
     pub fn parse(url: &str) -> Result<Webhook, &'static str> {
         let url = without_quotes(url.trim());
         let https = strip_prefix_ignoring_case(url, "https://");

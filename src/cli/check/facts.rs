@@ -1,4 +1,4 @@
-//! Asks an upstream about itself.
+//! Collects an upstream server's version, settings and measurements for `lockgate check`.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -13,16 +13,16 @@ use crate::store::companion;
 use crate::store::value::Fields;
 use crate::upstream::misfit::{is_cluster, trial};
 
-/// Round trips that are measured.
+/// Number of round trips to measure.
 const PINGS: usize = 100;
-/// They take no longer than this, however far the server is.
+/// Time limit for all pings together, in case the server is far away.
 const PINGS_MAX: Duration = Duration::from_millis(800);
-/// So long locks without an expiry are looked for.
+/// Time limit of the scan for locks without an expiry.
 const SCAN_MAX: Duration = Duration::from_millis(1200);
-/// So many of them are named.
+/// Maximum locks without an expiry that the report lists by name.
 const NAMED: usize = 3;
 
-/// All that it tells. Fails where it does not answer at all.
+/// Queries the server. Fails only on I/O errors; refused commands are recorded as facts.
 pub(super) fn gather(direct: &Direct, rules: &Rules) -> io::Result<ServerFacts> {
     let mut facts = ServerFacts::default();
     let info = direct.ask(&["INFO", "everything"])?;
@@ -38,7 +38,7 @@ pub(super) fn gather(direct: &Direct, rules: &Rules) -> io::Result<ServerFacts> 
         let there = secs.saturating_mul(1_000_000).saturating_add(micros);
         facts.clock_ahead_ms = i64::try_from((i128::from(there) - i128::from(here)) / 1000).ok();
     }
-    // A master of a cluster that does not have the key of the trial would have run it otherwise.
+    // `MOVED` also shows that scripts are allowed: the cluster master only lacks the probe key's slot.
     let would_run = |line: &String| line.starts_with("NOSCRIPT") || line.starts_with("MOVED");
     facts.scripts_refused = refusal(&direct.ask(&trial())?).filter(|line| !would_run(line));
     facts.tracking_refused = refusal(&direct.ask(&["CLIENT", "TRACKING", "ON"])?);
@@ -101,7 +101,7 @@ fn of_config(facts: &mut ServerFacts, direct: &Direct) -> io::Result<()> {
     Ok(())
 }
 
-/// Looks for locks without an expiry, as long as there is time.
+/// Scans for locks without an expiry, up to the time limit.
 fn endless(facts: &mut ServerFacts, direct: &Direct, rules: &Rules) -> io::Result<()> {
     let began = Instant::now();
     let mut cursor = b"0".to_vec();
@@ -142,7 +142,7 @@ fn number(text: Option<&[u8]>) -> Option<u64> {
     std::str::from_utf8(text?).ok()?.parse().ok()
 }
 
-/// The error line of a reply, if it is one.
+/// The error text, if the reply is an error.
 fn refusal(reply: &[u8]) -> Option<String> {
     match decode(reply) {
         Ok(Value::Error(line)) => Some(String::from_utf8_lossy(line).into_owned()),

@@ -1,4 +1,4 @@
-//! `lockgate check`: whether this upstream, set up as it is, is good for locks; what to change, and why.
+//! `lockgate check`: reports whether the upstream's settings are safe for locks, what to change, and why.
 
 mod facts;
 mod quorum;
@@ -23,12 +23,12 @@ use crate::upstream::cluster::map::SlotMap;
 use crate::upstream::url::{Sentinels, Upstream};
 use verdict::{Finding, Weight, findings};
 
-/// A Sentinel, and the server itself, may take so long to connect.
+/// Timeout for connecting to a server or a Sentinel.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
 /// The deadline for the whole check; servers that have not finished by then are reported as timed out.
 const CHECK_MAX: Duration = Duration::from_secs(4);
 
-/// Asks, and prints a report, or with `as_json` an array of findings. Exits with 1 where there is a blocker.
+/// Checks the upstream and prints the findings as text or as a JSON array. Exits with 1 if there is a blocker.
 pub(super) fn check(sources: &Sources, as_json: bool) -> ExitCode {
     let config = match config::load(sources) {
         Ok(loaded) => loaded.config,
@@ -55,10 +55,10 @@ pub(super) fn check(sources: &Sources, as_json: bool) -> ExitCode {
     if is_blocked { ExitCode::from(FAILURE) } else { is_told }
 }
 
-/// Findings about one server, whose address stands with them where there are several.
+/// The findings for one server, with its address if there are several servers.
 type OfServer = (Option<String>, Vec<Finding>);
 
-/// Asks all servers that have locks.
+/// Checks every server that stores locks.
 fn all_found(config: &Config, until: Instant) -> Vec<OfServer> {
     let rules = &Rules::of(&config.lock_keys);
     let tls = tls_of(config).ok().flatten();
@@ -79,7 +79,7 @@ fn all_found(config: &Config, until: Instant) -> Vec<OfServer> {
         Upstream::Cluster(seeds) => match slots_from_any(seeds, &tls, until) {
             Ok(slots) => {
                 let mut all = of_each(nodes_of(seeds, &slots, &tls), rules, until);
-                // Of a cluster is what it is to be.
+                // The role finding flags cluster nodes, which are expected here.
                 all.iter_mut().for_each(|(_, found)| found.retain(|finding| finding.about != "role"));
                 all.insert(0, (None, vec![slots_served(&slots)]));
                 all
@@ -96,7 +96,7 @@ fn all_found(config: &Config, until: Instant) -> Vec<OfServer> {
     }
 }
 
-/// Whether every key has a master.
+/// Reports whether every cluster slot has a master.
 fn slots_served(slots: &SlotMap) -> Finding {
     let says = format!("{} masters", slots.masters.len());
     match slots.is_whole() {
@@ -110,7 +110,7 @@ fn slots_served(slots: &SlotMap) -> Finding {
     }
 }
 
-/// Asks one server about itself.
+/// Connects to one server and evaluates its settings.
 fn judged(place: Result<ServerPlace, String>, rules: &Rules) -> Vec<Finding> {
     let asked = place.and_then(|place| {
         let told = |error: std::io::Error| format!("{place}: {error}");
@@ -178,7 +178,7 @@ fn slots_from_any(seeds: &Seeds, tls: &Option<Arc<ClientTls>>, until: Instant) -
     Err(errors.join("; "))
 }
 
-/// A master of a quorum that does not answer is no blocker while most of them do.
+/// Unreachable quorum masters are only a warning while a majority is reachable.
 fn minority_may_be_away(all: &mut [OfServer]) {
     let is_away = |(_, found): &OfServer| found.iter().any(|finding| finding.about == "upstream");
     let away = all.iter().filter(|server| is_away(server)).count();
@@ -195,7 +195,7 @@ fn line(finding: &Finding) -> String {
     format!("{:<8}  {about}: {}{advice}\n", weight.name(), escape(says))
 }
 
-/// Whether enough of them answer and know the master.
+/// Reports how many Sentinels reply and know the master.
 fn sentinels_found(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>, until: Instant) -> Finding {
     let knows = |address| {
         let endpoint = sentinels.endpoint(address);

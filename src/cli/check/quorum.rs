@@ -11,10 +11,10 @@ use crate::protocol::frame::{Value, decode};
 use crate::store::companion;
 use crate::upstream::misfit::{Misfit, trial};
 
-/// What decides whether a master's vote counts.
+/// The state of a quorum master that determines whether its vote counts.
 #[derive(Debug, Default)]
 pub(super) struct VoteFacts {
-    /// The error with which it refuses writes or scripts.
+    /// Set if the master refuses writes or scripts.
     refusal: Option<String>,
     run_id: String,
     /// The fields of `lockgate:life`: run ID, end of the guard in Unix ms, 1 if it has never counted, the run IDs at the first lock.
@@ -27,7 +27,8 @@ impl VoteFacts {
         self.record.get(2).is_none_or(|is_new| is_new == "1")
     }
 
-    /// The ms until its vote counts. The guard of a run without a record lasts for up to `guard_ms` from the next request.
+    /// Time until this master's vote counts, in ms. If its run ID is not recorded yet, the restart guard lasts up to `guard_ms` from the
+    /// next request.
     fn guard_left_ms(&self, guard_ms: u64) -> u64 {
         match &self.record[..] {
             [run_id, until_ms, ..] if *run_id == self.run_id || self.run_id.is_empty() => {
@@ -38,7 +39,7 @@ impl VoteFacts {
     }
 }
 
-/// Asks one master.
+/// Reads the voting state of one master.
 pub(super) fn read_vote(place: &ServerPlace) -> io::Result<VoteFacts> {
     let direct = Direct::connect(place, CONNECT_MAX)?;
     let text = |value: &Value<'_>| value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned());

@@ -1,17 +1,17 @@
-//! What the facts about an upstream mean for locks: pure, so that every rule has its test.
+//! Turns the facts about an upstream server into findings. No I/O, so that every rule has a unit test.
 
 use std::time::Duration;
 
-/// How much it matters.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Weight {
-    /// As it should be.
+    /// No change is needed.
     Fine,
-    /// Worth knowing.
+    /// Informational.
     Note,
-    /// Locks work, and something is worse than it could be.
+    /// Locks work, but with reduced reliability or performance.
     Warning,
-    /// Locks do not work, or two may hold one.
+    /// Locks do not work, or one lock can have two holders.
     Blocker,
 }
 
@@ -31,13 +31,12 @@ impl Weight {
 pub(super) struct Finding {
     pub weight: Weight,
     pub about: &'static str,
-    /// What was found.
     pub says: String,
-    /// What to change, and why; empty where nothing is to be.
+    /// What to change and why. Empty if no change is needed.
     pub advice: &'static str,
 }
 
-/// What was found out about one server. `None` where it does not tell.
+/// The settings and measurements of one server. A field is `None` if the server does not report it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ServerFacts {
     pub is_valkey: bool,
@@ -45,40 +44,40 @@ pub(super) struct ServerFacts {
     pub version: Option<(u32, u32)>,
     pub is_replica: bool,
     pub is_cluster: bool,
-    /// In bytes; 0 is no limit.
+    /// In bytes; 0 means no limit.
     pub maxmemory: Option<u64>,
     pub maxmemory_policy: Option<String>,
     /// In bytes.
     pub used_memory: Option<u64>,
     pub has_aof: Option<bool>,
     pub fsync: Option<String>,
-    /// `save` has a line.
+    /// The `save` setting is not empty.
     pub has_rdb: Option<bool>,
     pub replicas: Option<u32>,
     pub min_replicas: Option<u32>,
-    /// After so many seconds the server closes idle connections; 0 is never.
+    /// The server closes connections that are idle for this many seconds; 0 disables that.
     pub idle_timeout_s: Option<u64>,
     pub clients: Option<u64>,
     pub max_clients: Option<u64>,
-    /// How far its clock is ahead of this machine's, in ms.
+    /// How far the server's clock is ahead of this host's, in ms.
     pub clock_ahead_ms: Option<i64>,
-    /// The errors, where these are refused.
+    /// The error replies, if the server refuses scripts, `CLIENT TRACKING` or `SUBSCRIBE`.
     pub scripts_refused: Option<String>,
     pub tracking_refused: Option<String>,
     pub subscribe_refused: Option<String>,
     pub config_refused: bool,
-    /// Round trips, sorted.
+    /// `PING` round-trip times, sorted.
     pub round_trips: Vec<Duration>,
-    /// Lock keys without an expiry, a few of them, and how many in all.
+    /// Locks without an expiry: a few sample keys, and the total count.
     pub endless: (Vec<String>, usize),
-    /// The look for these has not come to its end.
+    /// The scan for locks without an expiry reached its time limit.
     pub is_scan_cut: bool,
 }
 
-/// Links of a Lockgate with two workers: shared ones in three lanes, and some own ones.
+/// Approximate upstream connections of a Lockgate with two workers: shared links in three lanes, plus some dedicated links.
 const LINKS: u64 = 50;
 
-/// Everything that is to be said.
+/// Evaluates all rules for one server.
 pub(super) fn findings(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = vec![version(facts)];
     all.extend(role(facts));
@@ -346,7 +345,7 @@ mod tests {
     fn is(weight: Weight, about: &str, facts: &ServerFacts) {
         let all = findings(facts);
         let found = all.iter().find(|finding| finding.about == about);
-        let found = found.unwrap_or_else(|| panic!("nothing is said about {about}: {all:?}"));
+        let found = found.unwrap_or_else(|| panic!("no finding about {about}: {all:?}"));
         assert_eq!(found.weight, weight, "{found:?}");
         assert_eq!(found.advice.is_empty(), weight == Weight::Fine, "{found:?}");
     }

@@ -1,5 +1,5 @@
-//! All processes that a command has started, whoever is their parent by now: a shell that ends leaves behind what it has started, and that must
-//! not work on without the lock either.
+//! Finds and reaps all descendants of the command, including orphans. A shell that exits leaves its children running, and they must not
+//! continue without the lock either.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use rustix::process::{WaitId, WaitIdOptions, WaitOptions, WaitStatus, wait, wait
 /// The pause between two scans of `/proc` while processes are being stopped.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// A process, as `/proc` tells of it. A zombie counts, because its other threads may still run.
+/// A process as listed in `/proc`. Zombies are included, because their other threads may still run.
 #[derive(Clone, Copy)]
 pub(super) struct Relative {
     pub pid: Pid,
@@ -21,13 +21,13 @@ pub(super) struct Relative {
 
 /// The result of [`reap`].
 pub(super) struct Reaped {
-    /// The exit status of the child that was asked about, if it has exited.
+    /// The exit status of the given child, if it has exited.
     pub status: Option<WaitStatus>,
     /// A subreaper without children has no descendants. Unlike a scan of `/proc`, this cannot miss a process that is forking.
     pub has_children: bool,
 }
 
-/// From here on whoever is left behind by its parent becomes a child of this process.
+/// Makes this process a subreaper, so that orphaned descendants become its children.
 pub(super) fn adopts() -> io::Result<()> {
     Ok(prctl::set_child_subreaper(true)?)
 }
@@ -52,7 +52,7 @@ pub(super) fn children() -> Vec<Pid> {
     relatives(&[]).filter(|relative| relative.parent == getpid()).map(|child| child.pid).collect()
 }
 
-/// Everybody who descends from this process, parents first, without `except` and their descendants.
+/// All descendants of this process, parents first, excluding `except` and their descendants.
 pub(super) fn relatives(except: &[Pid]) -> impl Iterator<Item = Relative> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -63,7 +63,7 @@ fn relative(pid: i32) -> Option<Relative> {
     read(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// A name may hold any bytes, brackets and blanks as well; what follows it does not.
+/// Parses `/proc/PID/stat`. The process name may contain any byte, including spaces and `)`, so fields are counted from the last `)`.
 fn read(pid: i32, stat: &[u8]) -> Option<Relative> {
     let parent = String::from_utf8_lossy(stat).rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?;
     Some(Relative { pid: Pid::from_raw(pid), parent: Pid::from_raw(parent) })

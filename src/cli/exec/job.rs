@@ -16,8 +16,8 @@ use super::wrapper::Handoff;
 use super::{escaped, failure, family, report};
 use crate::cli::USAGE;
 
-/// The hidden command that becomes the one to be run: signals are blocked in whatever this process starts, and cannot be unblocked there
-/// from outside.
+/// The hidden subcommand that unblocks signals and then execs the user's command. Children inherit this process's blocked signals, and only
+/// the child itself can unblock them.
 pub(in crate::cli) const TRAMPOLINE: &str = "exec-command";
 /// Lets the trampoline run the command. The supervisor blocks it, so that the trampoline starts with it blocked.
 pub(super) const START_SIGNAL: Signal = Signal::SIGURG;
@@ -64,7 +64,7 @@ impl SupervisedJob {
         self.status
     }
 
-    /// Reaps what has exited, and returns whether any process is left.
+    /// Reaps exited processes, and returns whether any process is left.
     pub fn reap(&mut self) -> bool {
         let reaped = family::reap(self.command);
         self.status = self.status.or(reaped.status.map(shell_status));
@@ -124,7 +124,7 @@ fn send_sigkill(pid: Pid) {
     let _ = kill(pid, Signal::SIGKILL);
 }
 
-/// What `exec` starts, in a process of its own: with no signal blocked, it becomes the command.
+/// The trampoline process: waits for the start signal, unblocks all signals and execs the command.
 pub(in crate::cli) fn become_command(command: &[OsString]) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else { return ExitCode::from(USAGE) };
     // The last resort if the wrapper and the supervisor are both killed.
@@ -137,6 +137,6 @@ pub(in crate::cli) fn become_command(command: &[OsString]) -> ExitCode {
     }
     let error = Command::new(program).args(arguments).env_remove(SUPERVISOR_VARIABLE).exec();
     report(&format!("cannot run {}: {error}", escaped(&program.to_string_lossy())));
-    // As a shell says it.
+    // The exit codes that a shell uses for "not found" and "cannot execute".
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
 }

@@ -8,9 +8,9 @@ const SHORT_LEASE_MARGIN: Duration = Duration::from_millis(250);
 /// A lease that the upstream has confirmed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConfirmedLease {
-    /// The full length, which a limit on the server may have made shorter than `--ttl`.
+    /// The full lease duration. A server-side limit may have made it shorter than `--ttl`.
     pub length: Duration,
-    /// Its earliest end: the time left, counted from when the request was sent.
+    /// The earliest time at which the lease can end: the remaining TTL, counted from when the request was sent.
     pub ends_at: Instant,
 }
 
@@ -37,11 +37,11 @@ impl ConfirmedLease {
 /// Why the lock can no longer be relied on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum LockLoss {
-    /// It was freed or taken, for this reason. Its lease no longer matters.
+    /// The lock was released or taken by another client, so its lease no longer matters. Holds the reason.
     Revoked(String),
-    /// Its lease ends now, for this reason.
+    /// The lease has ended. Holds the reason.
     Expired(String),
-    /// It cannot be renewed, for this reason. It lasts until its lease ends.
+    /// The lock cannot be renewed, but is held until its lease ends. Holds the reason.
     Unrenewed(String),
 }
 
@@ -65,7 +65,7 @@ pub(super) enum JobAction {
 pub(super) struct StopSchedule {
     grace: Duration,
     lease: ConfirmedLease,
-    /// Since when the job is being stopped.
+    /// When the grace period started.
     stopping_since: Option<Instant>,
     /// The first loss. It is final, even if the lease is confirmed again.
     loss: Option<LockLoss>,
@@ -99,7 +99,7 @@ impl StopSchedule {
         self.stop(now);
     }
 
-    /// What is due now, and when that changes unless something else happens first.
+    /// Returns the action that is due, and the time at which to poll again.
     pub fn poll(&mut self, now: Instant) -> (JobAction, Option<Instant>) {
         self.check_lease(now);
         let Some(since) = self.stopping_since else {

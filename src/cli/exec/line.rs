@@ -1,4 +1,4 @@
-//! How `lockgate exec` comes to its lock, keeps it while Lockgate nodes are replaced, and releases it.
+//! Acquires the lock for `lockgate exec`, keeps it while Lockgate nodes are replaced, and releases it.
 
 use std::io::{self, IsTerminal, PipeReader, Write};
 use std::sync::Arc;
@@ -17,38 +17,38 @@ use crate::domain::WallClock;
 use crate::protocol::frame::{Value, decode};
 use crate::upstream::url::{Address, Endpoint};
 
-/// Connecting, and an answer that needs no wait, may take so long.
+/// Timeout for connecting, and for a reply beyond the call's own `WAIT`.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// For a read that should only take what has already arrived.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_millis(1);
-/// So much of the holder's name fits beside the place, on a terminal.
+/// Maximum characters of the holder's name in the progress line.
 const HOLDER_SHOWN: usize = 40;
-/// How often the place in line is told on a terminal.
+/// How often the queue position is refreshed on a terminal.
 const PLACE_EVERY: Duration = Duration::from_secs(1);
-/// The pause before a node that has gone is asked again. Places in line are kept in mind for five seconds.
+/// Delay before reconnecting. The server reserves a disconnected waiter's position for five seconds.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
 /// How long `exec` tries to reach a node again while the command runs.
 const MOVES_WITHIN: Duration = Duration::from_secs(1);
 
-/// Why the lock was not got.
+/// Why the lock was not acquired.
 pub(super) enum NoLock {
     InTime,
     Refused(String),
-    /// The node went away meanwhile; another one, or the next process, may know the place in line.
+    /// The connection was lost or the node is shutting down. Another node, or its successor, may still have the queue position.
     Cut(String),
-    /// The supervisor no longer wants it. It may have been granted all the same.
+    /// The supervisor cancelled the wait. The lock may have been granted anyway.
     Cancelled,
 }
 
-/// Which lock is wanted, where, and under which owner.
+/// The lock to acquire, the server to ask, and the owner name.
 pub(super) struct LockTarget {
     pub exec: Exec,
     pub place: ServerPlace,
     pub owner: String,
 }
 
-/// A lock that is renewed for as long as its connection stands. It is `KEEPALIVE` and not `EPHEMERAL`, so that a broken connection leaves
-/// the rest of the lease for stopping the job.
+/// A lock that is renewed while its connection is open. It is `KEEPALIVE` and not `EPHEMERAL`, so that a broken connection leaves the rest
+/// of the lease for stopping the job.
 pub(super) struct ExecLock {
     pub client: Client,
     pub fence: i64,
@@ -58,14 +58,14 @@ pub(super) struct ExecLock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReleaseOutcome {
     Released,
-    /// The lock had been lost before.
+    /// The lock had already been lost.
     NotHeld,
-    /// It may stay until its lease ends.
+    /// The lock may stay held until its lease ends.
     Failed,
 }
 
 impl LockTarget {
-    /// Releases the lock, or ends the wait for it. Uses `client` if there is one, and retries on new connections until `until`.
+    /// Releases the lock, or ends the wait for it. Uses `client` if there is one, and retries on new connections until `deadline`.
     /// With a `fence`, the event and the audit record of the release name it.
     pub fn release(&self, mut client: Option<Client>, fence: Option<i64>, until: Instant) -> ReleaseOutcome {
         let fence = fence.map(|fence| fence.to_string());
@@ -104,13 +104,13 @@ impl LockTarget {
     }
 }
 
-/// Nobody else goes by that name, and a person can tell whose it is.
+/// A unique owner name that includes the host name and process ID.
 pub(super) fn owner() -> String {
     let host = gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
     format!("exec@{host}:{}:{:08x}", std::process::id(), fastrand::u32(..))
 }
 
-/// Stands in line until the lock is had, the time is over, or the other end of `cancel` is closed.
+/// Waits until the lock is granted, the wait times out, or the other end of `cancel` is closed.
 pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLock, NoLock> {
     let until = Instant::now() + target.exec.wait;
     let mut client = target
@@ -144,7 +144,7 @@ pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLo
     }
 }
 
-/// Whether a call that has waited for so long had no answer because no call may wait for longer.
+/// Whether a call that returned nil after `waited` was cut short by the server's `max_wait`.
 fn is_cut(client: &mut Client, waited: Duration) -> bool {
     let mut ask = || {
         client.send(&[b"LOCK.CONFIG", b"GET", b"max_wait"])?;
@@ -158,7 +158,7 @@ fn is_cut(client: &mut Client, waited: Duration) -> bool {
     most.is_some_and(|most| waited + Duration::from_millis(1) >= most)
 }
 
-/// Asks once; beyond `wait` the answer may take `answer_max`.
+/// Sends one `LOCK.ACQUIRE`. The reply may take `reply_timeout` longer than `wait`.
 fn ask(
     target: &LockTarget,
     mut client: Client,
@@ -168,7 +168,7 @@ fn ask(
 ) -> Result<ExecLock, NoLock> {
     let LockTarget { exec, owner, .. } = target;
     let cut = |error: io::Error| NoLock::Cut(format!("{}: {error}", target.place));
-    // Refused by name, and kept in mind: see `proxy/session/moving.rs`.
+    // Subscribes to `MOVING` pushes. Lockgate replies with an error, but still records the request (`proxy/session/moving.rs`).
     client.send(&[b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"]).map_err(cut)?;
     client.reply(Instant::now() + answer_max).map_err(cut)?;
     let (ttl, wait_ms) = (exec.ttl.as_millis().to_string(), wait.as_millis().to_string());
@@ -212,8 +212,8 @@ fn reply_unless_cancelled(client: &mut Client, cancel: &PipeReader, until: Insta
     }
 }
 
-/// Waits until `client` has input or `until` has come. Returns `false` once the other end of `cancel` is closed. The client buffers input,
-/// so this must follow a read that has timed out.
+/// Waits until `client` has input or `deadline` has come. Returns `false` once the other end of `cancel` is closed. The client buffers
+/// input, so this must follow a read that has timed out.
 pub(super) fn wait_for_input(client: &Client, cancel: &PipeReader, until: Option<Instant>) -> bool {
     let timeout = until.and_then(|until| Timespec::try_from(until.saturating_duration_since(Instant::now())).ok());
     let mut fds = [PollFd::new(cancel, PollFlags::IN), PollFd::new(client, PollFlags::IN)];
@@ -228,7 +228,8 @@ pub(super) enum MoveError {
 }
 
 impl ExecLock {
-    /// The node ends, or has ended: the same hold goes on over a connection to another one, which is `to` where the node has named it.
+    /// Continues the same hold on a new connection after the node has announced its shutdown or disconnected. Tries `replacement`
+    /// first, if the node named one.
     pub(super) fn moves(&mut self, target: &LockTarget, to: Option<&str>) -> Result<(), MoveError> {
         let until = Instant::now() + MOVES_WITHIN;
         let named = to.and_then(|to| to.rsplit_once(':')).and_then(|(host, port)| {
@@ -248,7 +249,7 @@ impl ExecLock {
                         *self = kept;
                         return Ok(());
                     }
-                    // It was free, or another's, in between. A new grant is released like the old one, after the job.
+                    // The lock was free or held by another owner in between. A new grant is released like the old one, after the job.
                     Ok(_) | Err(NoLock::InTime) => return Err(MoveError::NotHeld),
                     Err(_) => {}
                 }
@@ -259,7 +260,7 @@ impl ExecLock {
     }
 }
 
-/// Tells the place in line on the terminal, until it is dropped.
+/// Shows the queue position on the terminal until it is dropped.
 struct PlaceTeller(Arc<AtomicBool>, Option<std::thread::JoinHandle<()>>);
 
 impl PlaceTeller {
@@ -293,7 +294,7 @@ impl PlaceTeller {
     }
 }
 
-/// Who has the lock and since when, as the reply to LOCK.INFO tells it at `now_ms`.
+/// Describes the holder and its hold time at `now_ms`, from a `LOCK.INFO` reply.
 fn holder_in(info: &[u8], now_ms: u64) -> Option<String> {
     let info = decode(info).ok()?;
     let owner = text(info.get("owner")?.as_bytes()?, HOLDER_SHOWN);
@@ -320,6 +321,6 @@ mod tests {
     fn who_waits_is_told_who_has_the_lock() {
         let info = b"%2\r\n$5\r\nowner\r\n$4\r\na\x1b[J\r\n$11\r\nacquired_at\r\n:1000\r\n";
         assert_eq!(holder_in(info, 62_000).as_deref(), Some("; held by a\\x1b[J for 1m01s"));
-        assert_eq!(holder_in(b"%1\r\n$5\r\nowner\r\n_\r\n", 0), None, "it is free by now");
+        assert_eq!(holder_in(b"%1\r\n$5\r\nowner\r\n_\r\n", 0), None, "a free lock has no holder");
     }
 }

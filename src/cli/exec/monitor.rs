@@ -1,5 +1,5 @@
-//! The supervisor's connection thread: it acquires the lock, confirms its lease again and again, and releases it. It may block for any
-//! time, because the deadlines are kept by another thread.
+//! The supervisor's connection thread: acquires the lock, confirms its lease periodically, and releases it. This thread may block
+//! indefinitely, because the main thread enforces the deadlines.
 
 use std::collections::VecDeque;
 use std::io::{self, PipeReader};
@@ -11,14 +11,14 @@ use super::line::{self, ANSWER_MAX, ExecLock, LockTarget, MoveError, NoLock, REA
 use super::supervisor::SupervisorEvent;
 use crate::protocol::frame::{Value, decode};
 
-/// How often Lockgate is asked, at least, whether the lock is still held: a command must not run on for long without it.
+/// Maximum interval between checks that the lock is still held. It bounds how long a command runs without the lock.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// The shortest pause between two requests.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The node renews at half of the lease. Extending this often leaves nearly a whole lease for any outage.
 const EXTENSIONS_PER_LEASE: u32 = 10;
 
-/// Runs until the lock is released, which closing the other end of `job_running` asks for.
+/// Acquires and monitors the lock, and releases it when the other end of `job_running` is closed.
 pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_running: &PipeReader) {
     let send = |event| drop(events.send(event));
     let release =
@@ -33,7 +33,7 @@ pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_run
     match monitor.watch(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
         Ok(()) => {
             let fence = monitor.lock.fence;
-            // With replies outstanding, the next one would not be that of the release.
+            // Outstanding replies are read first, or one of them would be taken for the reply to the release.
             release(monitor.skip_replies().ok().map(|()| monitor.lock.client), Some(fence));
         }
         Err(loss) => {
@@ -129,7 +129,7 @@ impl<'a> LeaseMonitor<'a> {
                 self.length = Some(ttl);
                 ttl / 2
             }
-            // The lease runs on, and the request is repeated.
+            // The previous lease still applies, and the request is repeated later.
             (LeaseRequest::Position | LeaseRequest::Extend, _) | (_, Value::Error(_)) => return Ok(None),
             (LeaseRequest::Info, info) => {
                 if info.get("fence").and_then(Value::as_integer) != Some(self.lock.fence) {

@@ -18,14 +18,14 @@ pub(super) const FORWARDED: [Signal; 6] =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ReceivedSignal {
     pub signal: Signal,
-    /// The terminal sent it to the whole foreground process group.
+    /// The terminal sent the signal to the whole foreground process group.
     pub is_from_terminal: bool,
 }
 
 impl ReceivedSignal {
     const TERMINAL_BIT: u8 = 0x80;
 
-    /// Its form on the pipe from the wrapper to the supervisor.
+    /// Encodes the signal for the pipe from the wrapper to the supervisor.
     pub fn to_byte(self) -> u8 {
         self.signal as u8 | if self.is_from_terminal { Self::TERMINAL_BIT } else { 0 }
     }
@@ -36,7 +36,7 @@ impl ReceivedSignal {
     }
 }
 
-/// Receives [`FORWARDED`] and SIGCHLD.
+/// Receives [`FORWARDED_SIGNALS`] and SIGCHLD.
 pub(super) struct SignalReader(SignalFd);
 
 impl SignalReader {
@@ -47,7 +47,7 @@ impl SignalReader {
         Ok(SignalReader(SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?))
     }
 
-    /// Waits for the next one. Of those that are pending, the lowest number comes first.
+    /// Blocks until the next signal. If several are pending, the lowest number comes first.
     pub fn receive(&self) -> ReceivedSignal {
         const SI_KERNEL: i32 = 0x80;
         loop {

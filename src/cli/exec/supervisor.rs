@@ -22,7 +22,7 @@ use crate::cli::FAILURE;
 use crate::cli::client::ServerPlace;
 use crate::config::units::show_duration;
 
-/// The lock was not got in time; `sysexits.h` calls it a temporary failure.
+/// Exit code for a wait that timed out: `EX_TEMPFAIL` from `sysexits.h`.
 const NOT_IN_TIME: u8 = 75;
 /// How long a release may delay the exit after a loss or an interrupted wait.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,7 +91,7 @@ impl JobSupervisor {
         thread::Builder::new().spawn(move || work(&target, &sender)).map(drop)
     }
 
-    /// `None` at the deadline.
+    /// Waits for the next event. Returns `None` at the deadline.
     fn next_event(&self, deadline: Option<Instant>) -> Option<SupervisorEvent> {
         match deadline {
             Some(deadline) => self.events.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok(),
@@ -172,7 +172,7 @@ impl JobSupervisor {
         if let Some(reporter) = self.reporter.take() {
             let _ = reporter.join();
         }
-        // A lock that was lost is no success.
+        // Losing the lock is a failure even if the command succeeded.
         status.map(|status| ExitCode::from(if is_lost && status == 0 { FAILURE } else { status }))
     }
 

@@ -1,14 +1,14 @@
-//! One line of `MONITOR`.
+//! Parses one line of `MONITOR` output.
 
-/// What a client, or a script, sent.
+/// A command that a client or a script ran.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SentLine {
-    /// In µs of Unix time.
+    /// Unix time in µs.
     pub at_us: u64,
     pub db: u32,
-    /// A script did.
+    /// The command was called from a Lua script.
     pub by_script: bool,
-    /// The command's name in capitals, then its arguments.
+    /// The command name in upper case, followed by its arguments.
     pub words: Vec<Vec<u8>>,
 }
 
@@ -18,7 +18,7 @@ impl SentLine {
         let space = memchr::memchr(b' ', text)?;
         let at_us = time(&text[..space])?;
         let rest = text.get(space + 1..)?.strip_prefix(b"[")?;
-        // An IPv6 address has brackets of its own.
+        // Searching for `]` alone would stop inside an IPv6 address.
         let end = memchr::memmem::find(rest, b"] \"")?;
         let mut head = std::str::from_utf8(&rest[..end]).ok()?.splitn(2, ' ');
         let (db, from) = (head.next()?.parse().ok()?, head.next()?);
@@ -34,7 +34,7 @@ fn time(text: &[u8]) -> Option<u64> {
     secs.parse::<u64>().ok()?.checked_mul(1_000_000)?.checked_add(micros.get(..6)?.parse().ok()?)
 }
 
-/// Words in double quotes, with the escapes that `MONITOR` writes.
+/// Parses double-quoted arguments, with the escape sequences that `MONITOR` writes.
 fn quoted(mut text: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     loop {

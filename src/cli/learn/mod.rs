@@ -1,4 +1,4 @@
-//! `lockgate learn`: watches `MONITOR` for a while and says which keys are locks, what polling for them costs, and which rules would
+//! `lockgate learn`: watches `MONITOR` for a while and reports which keys are locks, what polling for them costs, and which rules would
 //! queue them.
 
 mod line;
@@ -21,17 +21,16 @@ use crate::text::{escape_json, print_error};
 use line::SentLine;
 use study::{Family, Study};
 
-/// Connecting may take so long.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// How often somebody may be found to want the end of it.
+/// How often to check for Ctrl-C.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How long a queued `SET NX` waits in the rules that are proposed: below the read timeouts of redis-py (5 s) and go-redis (3 s).
+/// The `wait` of the suggested rules. It is below the read timeouts of redis-py (5 s) and go-redis (3 s).
 const WAIT: &str = "2s";
 /// A TOML comment, so that it can be pasted with the rules.
 const WAIT_ADVICE: &str =
     "# Keep 'wait' below your clients' read timeout. A try-lock on a held key also blocks for that long.";
 
-/// Watches for `length`. `rules` are those in force, so that what they match already is said to be.
+/// Watches for `duration` and prints the report. Keys that the configured `rules` already match are marked as such.
 pub(super) fn learn(place: &ServerPlace, length: Duration, rules: &Rules, as_json: bool) -> ExitCode {
     match watched(place, length) {
         Ok(study) if as_json => print(&escape_json(&format!("{}\n", as_array(&study, rules)))),
@@ -79,14 +78,14 @@ fn watched(place: &ServerPlace, length: Duration) -> io::Result<Study> {
     }
 }
 
-/// Ctrl-C ends the watch before its time; what was seen until then is told.
+/// Blocks SIGINT and SIGTERM and returns a descriptor that receives them, so that Ctrl-C ends the run early with a report.
 fn interrupts() -> io::Result<SignalFd> {
     let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
     signals.thread_block()?;
     Ok(SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?)
 }
 
-/// The rule that matches it already.
+/// The name of the configured rule that already matches the group's keys.
 fn matched<'a>(family: &Family, rules: &'a Rules) -> Option<&'a str> {
     rules.find(&family.example, b"").map(|rule| &*rule.name)
 }

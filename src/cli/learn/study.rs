@@ -1,39 +1,39 @@
-//! Which keys are locks, by what clients do with them: they are set with NX and let go of again, and nobody reads them as data.
+//! Detects lock keys in observed traffic: keys that are set with NX, deleted again, and not used as data.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::line::SentLine;
 
-/// Keys that are kept in mind; those beyond it are not looked at.
+/// Maximum keys tracked. Further keys are ignored.
 const KEYS_MAX: usize = 200_000;
-/// A value of a lock is the name of its holder.
+/// A longer value is taken to be data rather than an owner name. In bytes.
 const VALUE_MAX: usize = 256;
-/// Words in a name that say what it is for.
+/// Words besides "lock" that mark a key name as a lock.
 const TELLING: [&str; 5] = ["mutex", "semaphore", "leader", "lease", "exclusive"];
 
-/// What happened to one key.
+/// The observed operations on one key.
 #[derive(Debug, Default)]
 struct KeyStory {
-    /// Tries with NX.
+    /// `SET NX` attempts, successful or not.
     tries: u64,
     taken: u64,
-    /// Tries in vain under the name of another than its holder.
+    /// Failed attempts whose value differs from the holder's.
     rivals: u64,
-    /// Times it was deleted after it was taken.
+    /// Deletes while the key was held.
     freed: u64,
-    /// Times it was deleted by somebody who had compared its value.
+    /// Deletes that first compared the value.
     compared: u64,
-    /// Times it was read or written as data is.
+    /// Commands that used the key as data.
     used: u64,
     reads: u64,
     values: HashSet<Vec<u8>>,
     has_long_values: bool,
-    /// Until when it is taken, as far as can be told, in µs.
+    /// The estimated start and end of the current hold.
     held: Option<HeldSpan>,
-    /// By whom.
+    /// The value written by the current holder.
     holder: Vec<u8>,
     held_us: Vec<u64>,
-    /// A script, or a transaction that watches it, has read it, and nothing else has happened since.
+    /// The last operation was a read by a script or under `WATCH`, so a delete that follows is a compare-and-delete.
     was_read: bool,
     is_watched: bool,
 }
@@ -44,42 +44,41 @@ struct HeldSpan {
     until_us: u64,
 }
 
-/// What was seen so far.
+/// Accumulates per-key statistics from `MONITOR` lines.
 #[derive(Debug, Default)]
 pub(super) struct Study {
     keys: HashMap<Vec<u8>, KeyStory>,
-    /// Keys that Lockgate's own scripts were about.
+    /// Keys that were passed to Lockgate's own scripts.
     queued: HashSet<Vec<u8>>,
-    /// The script that runs is Lockgate's.
+    /// The current script is one of Lockgate's.
     is_ours: bool,
-    /// Keys that the script that runs has found to be there or not, and has done nothing about yet.
+    /// Keys that the current script has tested with `EXISTS` and not yet written.
     looked_for: Vec<Vec<u8>>,
-    /// Keys that it has read, and has done nothing about yet.
+    /// Keys that the current script has read with `GET` and not yet written.
     looked_into: Vec<Vec<u8>>,
     pub lines: u64,
     first_us: Option<u64>,
     last_us: u64,
 }
 
-/// Keys whose names are alike.
+/// Keys whose names differ only in IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Family {
-    /// What all their names match.
+    /// A glob that matches all keys of the group.
     pub pattern: String,
-    /// One of them.
+    /// One key of the group.
     pub example: Vec<u8>,
     pub keys: usize,
     pub taken: u64,
-    /// Tries that found it taken: what polling costs.
+    /// Attempts that found the lock held, which is the cost of polling.
     pub refused: u64,
-    /// In µs.
     pub median_hold_us: Option<u64>,
-    /// Lockgate queues for them already.
+    /// Lockgate already queues requests for these keys.
     pub is_queued: bool,
 }
 
 impl Study {
-    /// Takes in a line.
+    /// Updates the statistics with one `MONITOR` line.
     pub(super) fn saw(&mut self, line: &SentLine) {
         self.lines += 1;
         self.first_us.get_or_insert(line.at_us);
@@ -132,7 +131,7 @@ impl Study {
             let lease_us = lease_us.or_else(|| after(b"EX").map(|s| s.saturating_mul(1_000_000)));
             self.tries(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else if has(b"XX") || has(b"IFEQ") || self.is_renewed(line, name, value, after(b"PX")) {
-            // Only its lease is another one.
+            // A renewal: only the lease changes.
         } else if self.has_found_free(name) {
             let lease_us = after(b"PX").map_or(u64::MAX, |ms| ms.saturating_mul(1000));
             self.tries(line, name, value, lease_us);
@@ -141,7 +140,8 @@ impl Study {
         }
     }
 
-    /// The script that sets the key has looked before: npm's redlock and Spring's registry of locks do without NX.
+    /// Returns whether the current script checked the key before setting it, and if so marks the key as free. npm's redlock and Spring's
+    /// lock registry do that instead of using NX.
     fn has_found_free(&mut self, name: &[u8]) -> bool {
         let looks = [&mut self.looked_for, &mut self.looked_into];
         let has_looked = looks.into_iter().any(|looks| {
@@ -154,7 +154,7 @@ impl Study {
         has_looked
     }
 
-    /// The holder writes his name once more.
+    /// If a script rewrites the holder's own value, extends the hold and returns `true`.
     fn is_renewed(&mut self, line: &SentLine, name: &[u8], value: &[u8], lease_ms: Option<u64>) -> bool {
         let Some(key) = self.keys.get_mut(name) else { return false };
         let Some(held) = key.held.as_mut().filter(|_| line.by_script && key.holder == value) else { return false };
@@ -162,7 +162,7 @@ impl Study {
         true
     }
 
-    /// What a script looked for and did not set then was taken: a try in vain.
+    /// Ends the current script. Each held key that it tested with `EXISTS` and did not set counts as a failed attempt.
     fn script_is_over(&mut self, line: &SentLine) {
         self.looked_into.clear();
         for name in std::mem::take(&mut self.looked_for) {
@@ -174,14 +174,14 @@ impl Study {
         }
     }
 
-    /// A try with NX. Whether it was granted does not stand in the line: it was if nobody is known to hold the key.
+    /// Records a `SET NX`. `MONITOR` shows no replies, so the attempt counts as granted if the key has no known holder.
     fn tries(&mut self, line: &SentLine, name: &[u8], value: &[u8], lease_us: u64) {
         let Some(key) = self.key(name) else { return };
         key.tries += 1;
         key.was_read = false;
         key.has_long_values |= value.len() > VALUE_MAX;
         if key.held.is_some_and(|held| held.until_us > line.at_us) {
-            // A time, as those write who are to wait between two tries, is no name.
+            // A numeric value is probably a rate limiter's timestamp rather than an owner name.
             key.rivals += u64::from(key.holder != value && value.iter().any(u8::is_ascii_alphabetic));
             return;
         }
@@ -193,7 +193,7 @@ impl Study {
         key.holder = value.to_vec();
     }
 
-    /// Somebody deletes it. A script, or a transaction, that has read it before has compared it.
+    /// Records a delete. It is a compare-and-delete if a script or a transaction has just read the key.
     fn freed(&mut self, line: &SentLine, name: &[u8], is_compared: bool) {
         let Some(key) = self.keys.get_mut(name) else { return };
         let was_read = std::mem::take(&mut key.was_read);
@@ -207,7 +207,7 @@ impl Study {
 
     fn read(&mut self, line: &SentLine, name: &[u8]) {
         if let Some(key) = self.key(name) {
-            // Who reads it in a script, or watches it, compares it with something: that is no use of data.
+            // A read in a script or under `WATCH` is a comparison, and does not count as reading data.
             key.was_read = line.by_script || std::mem::take(&mut key.is_watched);
             key.reads += u64::from(!key.was_read);
         }
@@ -228,12 +228,12 @@ impl Study {
         }
     }
 
-    /// How long it was looked at, in µs.
+    /// Time between the first and the last line, in µs.
     pub(super) fn length_us(&self) -> u64 {
         self.first_us.map_or(0, |first| self.last_us - first)
     }
 
-    /// The families that are locks, those first for which clients poll most.
+    /// The key groups that are locks, ordered by failed attempts, highest first.
     pub(super) fn locks(&self) -> Vec<Family> {
         let mut families: BTreeMap<String, Vec<(&Vec<u8>, &KeyStory)>> = BTreeMap::new();
         for (name, key) in &self.keys {
@@ -282,7 +282,7 @@ impl Study {
     }
 }
 
-/// Keys are locks if they are taken with NX and given back, under names of holders, and are not used as data.
+/// Keys are locks if they are set with NX to an owner name, are released again, and are not used as data.
 fn is_lock<'a>(pattern: &str, keys: impl Iterator<Item = &'a KeyStory>) -> bool {
     let (mut tries, mut taken, mut freed, mut compared, mut used, mut reads, mut values) = (0, 0, 0, 0, 0, 0, 0);
     let mut rivals = 0;
@@ -304,30 +304,30 @@ fn is_lock<'a>(pattern: &str, keys: impl Iterator<Item = &'a KeyStory>) -> bool 
     if compared > 0 {
         return true;
     }
-    // What is read more often than it is taken is data that is made once.
+    // A key that is read more often than it is set is probably a cache entry.
     let is_read = reads > taken;
     if is_telling(pattern) {
         return !is_read || freed > 0 || tries > taken;
     }
-    // Who runs a job that is due: each time others come too late, and nobody ever looks at it.
+    // A scheduled job's lock: the other hosts fail to set it, and it is never read or deleted.
     if freed == 0 && reads == 0 && rivals >= taken {
         return true;
     }
-    // A holder each time; a set that marks something as done has one value for all. Marks are taken back now and then, locks nearly always;
-    // and where nobody was ever turned away, what is read before it is deleted may be a ticket or a password that is used once.
-    // Where others are turned away in the meantime it may be anything, as a task's `cache.add(name, true)` is.
+    // Locks have varying values, whereas "done" markers share one. Locks are nearly always deleted, markers only sometimes. An uncontended
+    // key that is read before its deletion may be a one-time token. A contended lock may have a constant value, as with `cache.add(name,
+    // true)`.
     let has_holders = values > 1 || values * 2 > taken || (tries > taken && reads == 0 && freed * 4 >= taken * 3);
     !is_read && freed > 0 && freed * 2 >= taken && has_holders && (tries > taken || reads == 0)
 }
 
-/// The name says that it is a lock; a block, a clock and a flock are none.
+/// Whether the key name suggests a lock. "block", "clock" and "flock" do not count.
 fn is_telling(pattern: &str) -> bool {
     let name = pattern.to_ascii_lowercase();
     let is_word = |(at, _): (usize, &str)| !name[..at].ends_with(['b', 'c', 'f']);
     name.match_indices("lock").any(is_word) || TELLING.iter().any(|word| name.contains(word))
 }
 
-/// The name with `*` where a part of it is a number or an id.
+/// Turns a key name into a glob by replacing numbers and IDs with `*`.
 fn pattern(name: &[u8]) -> String {
     let text = String::from_utf8_lossy(name);
     let mut rest = &*text;
@@ -341,7 +341,7 @@ fn pattern(name: &[u8]) -> String {
         if is_id(part) {
             out.push('*');
         } else {
-            // What is special to a glob stands for itself.
+            // Escapes glob metacharacters.
             out.extend(
                 part.chars().flat_map(|letter| "*?[]\\".contains(letter).then_some('\\').into_iter().chain([letter])),
             );
@@ -351,10 +351,10 @@ fn pattern(name: &[u8]) -> String {
     out
 }
 
-/// How many hex digits the parts of a UUID have.
+/// The number of hex digits in each group of a UUID.
 const UUID: [usize; 5] = [8, 4, 4, 4, 12];
 
-/// A UUID stands at the beginning.
+/// Whether `text` starts with a UUID.
 fn is_uuid(text: &str) -> bool {
     let mut parts = text.splitn(UUID.len(), '-');
     UUID.iter().enumerate().all(|(at, length)| {
@@ -364,7 +364,7 @@ fn is_uuid(text: &str) -> bool {
     })
 }
 
-/// It has a digit in it, or is a long row of hex digits.
+/// Whether `part` contains a digit or is a long hex string.
 fn is_id(part: &str) -> bool {
     part.bytes().any(|byte| byte.is_ascii_digit())
         || (part.len() >= 8 && part.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-'))
@@ -377,7 +377,7 @@ mod tests {
     fn study(story: &str) -> Study {
         let mut study = Study::default();
         for (at, line) in story.lines().map(str::trim).filter(|line| !line.is_empty()).enumerate() {
-            let (from, words) = line.split_once(": ").expect("who: what");
+            let (from, words) = line.split_once(": ").expect("a line of the form `source: command`");
             let words: String = words.split(' ').map(|word| format!(" \"{word}\"")).collect();
             let text = format!("{}.0 [0 {from}]{words}", at + 1);
             study.saw(&SentLine::parse(text.as_bytes()).expect("a line"));
@@ -392,27 +392,27 @@ mod tests {
     #[test]
     fn what_libraries_do_is_a_lock() {
         for story in [
-            // redis-py, ioredis' redlock: compared in a script.
+            // redis-py and ioredis' redlock: compare-and-delete in a script.
             "a: SET orders:17 x1 NX PX 5000\n a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n lua: DEL orders:17",
             // Redis 8.4 and Valkey 9.
             "a: SET orders:17 x1 NX PX 5000\n a: DELEX orders:17 IFEQ x1",
             "a: SET orders:17 x1 NX PX 5000\n a: DELIFEQ orders:17 x1",
-            // By hand.
+            // Hand-written locking.
             "a: SETNX orders:17 host1\n b: SETNX orders:17 host2\n a: DEL orders:17",
             "a: SET orders:17 x1 NX EX 5\n a: WATCH orders:17\n a: GET orders:17\n a: DEL orders:17",
-            // Asked about again and again, and renewed.
+            // Polled with GET, then released by a script.
             "a: SET orders:17 x1 NX PX 5000\n a: GET orders:17\n b: GET orders:17\n a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n \
              lua: DEL orders:17",
-            // npm's redlock: no NX, but a look before; extended by the same value.
+            // npm's redlock: EXISTS instead of NX, and renewal by rewriting the same value.
             "a: EVALSHA f 1 orders:17 x1\n lua: EXISTS orders:17\n lua: SET orders:17 x1 PX 5000\n a: EVALSHA g 1 orders:17 x1\n \
              lua: GET orders:17\n lua: SET orders:17 x1 PX 5000\n a: EVALSHA h 1 orders:17 x1\n lua: GET orders:17\n lua: DEL orders:17",
-            // Under no name, and always let go of.
+            // A constant value, but contended and always released.
             "a: SET orders:17 true NX PX 5000\n b: SET orders:17 true NX PX 5000\n a: DEL orders:17\n a: SET orders:17 true NX PX 5000\n \
              a: DEL orders:17",
-            // Spring's registry of locks: no NX either, and it reads before.
+            // Spring's lock registry: GET instead of NX.
             "a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n lua: SET orders:17 x1 PX 5000\n b: EVALSHA f 1 orders:17 x2\n \
              lua: GET orders:17\n a: EVALSHA g 1 orders:17 x1\n lua: GET orders:17\n lua: UNLINK orders:17",
-            // A job that one of several machines runs; its key only expires.
+            // A job that one of several hosts runs. Its key is never deleted and only expires.
             "a: SET orders:17 web-a NX EX 60\n b: SET orders:17 web-b NX EX 60",
         ] {
             assert_eq!(patterns(story), ["orders:*"], "{story}");
@@ -432,10 +432,10 @@ mod tests {
             "a: SET seen:8f3a 1 NX EX 86400\n a: SET seen:8f3b 1 NX EX 86400",
             "a: SETNX counter:1 0\n a: INCR counter:1\n a: DEL counter:1",
             "a: GET k\n a: DEL k",
-            // A password that is used once, marks of which some are taken back, and a block.
+            // One-time passwords, and "done" markers of which some are deleted.
             "a: SET otp:1 123456 NX EX 60\n a: GET otp:1\n a: DEL otp:1\n a: SET otp:2 654321 NX EX 60\n a: GET otp:2\n a: DEL otp:2",
             "a: SET done:1 a NX\n a: SET done:2 b NX\n a: SET done:3 c NX\n a: DEL done:3",
-            // Once in so many seconds, and a cache that a script fills.
+            // A rate limiter, a cache that a script fills, and a key named "block".
             "a: SET mail:1 1797950371 NX EX 60\n a: SET mail:1 1797950372 NX EX 60",
             "a: EVALSHA f 1 page:1 html\n lua: GET page:1\n lua: SET page:1 html EX 60\n b: EVALSHA f 1 page:1 html\n lua: GET page:1",
             "a: SET block:1 data NX\n a: GET block:1\n a: GET block:1",
@@ -448,7 +448,7 @@ mod tests {
     fn polling_is_counted_and_so_is_how_long_it_is_held() {
         let story = "a: SET job:1:lock x NX PX 60000\n b: SET job:1:lock y NX PX 60000\n b: SET job:1:lock y NX PX 60000\n \
                      a: EVALSHA f 1 job:1:lock x\n lua: GET job:1:lock\n lua: DEL job:1:lock\n b: SET job:1:lock y NX PX 60000";
-        let [family] = &study(story).locks()[..] else { panic!("one family") };
+        let [family] = &study(story).locks()[..] else { panic!("expected one key group") };
         assert_eq!((family.taken, family.refused, family.median_hold_us), (2, 2, Some(5_000_000)));
         assert!(!family.is_queued);
     }
@@ -457,14 +457,14 @@ mod tests {
     fn a_script_that_finds_the_lock_taken_has_tried_in_vain() {
         let story = "a: EVALSHA f 1 k:1 x\n lua: exists k:1\n lua: set k:1 x PX 60000\n b: EVALSHA f 1 k:1 y\n lua: exists k:1\n \
                      a: EVALSHA h 1 k:1 x\n lua: get k:1\n lua: del k:1";
-        let [family] = &study(story).locks()[..] else { panic!("one family") };
+        let [family] = &study(story).locks()[..] else { panic!("expected one key group") };
         assert_eq!((family.taken, family.refused, family.median_hold_us), (1, 1, Some(5_000_000)));
     }
 
     #[test]
     fn what_lockgate_queues_for_is_known_as_such() {
         let story = "a: EVALSHA f 3 job:1:lock lockgate:fence lockgate:q:job:1:lock w\n lua: SET job:1:lock w PX 5000";
-        let [family] = &study(story).locks()[..] else { panic!("one family") };
+        let [family] = &study(story).locks()[..] else { panic!("expected one key group") };
         assert!(family.is_queued && family.pattern == "job:*:lock", "{family:?}");
     }
 

@@ -1,4 +1,4 @@
-//! `lockgate locks`: the locks that stand upstream, listed, written out, read in, taken away. Works without a running Lockgate.
+//! `lockgate locks`: lists, exports, imports and force-releases locks directly on the upstream. Needs no running Lockgate.
 
 mod record;
 
@@ -22,16 +22,16 @@ use crate::text::{self, escape, escape_json, print_error};
 use crate::upstream::url::Upstream;
 use record::{LockKind, Record};
 
-/// Keys that are looked at in one round trip.
+/// The `COUNT` of each `SCAN` call.
 const PAGE: &str = "1000";
-/// No lock has a longer value, in bytes: what has is data, and may be very long.
+/// A value of this many bytes or more is data, not a lock, and is not read in full.
 const VALUE_MAX: usize = 64 << 10;
-/// The place of the last byte that is asked for.
+/// The inclusive end offset for `GETRANGE`.
 const VALUE_END: &[u8] = b"65535";
-/// Cells of the table are cut to this.
+/// Maximum characters in a table cell.
 const CELL: usize = 60;
 
-/// Which locks are meant.
+/// Selects locks by key pattern and owner.
 #[derive(Debug, Default)]
 pub(super) struct LockFilter {
     /// Keys that match this glob, as in `KEYS`.
@@ -66,7 +66,7 @@ pub(super) fn list(sources: &Sources, wanted: &LockFilter, as_json: bool) -> Exi
     told
 }
 
-/// `locks export`: a line of JSON for each.
+/// `locks export`: prints one line of JSON per lock.
 pub(super) fn export(sources: &Sources, wanted: &LockFilter) -> ExitCode {
     let mut out = io::BufWriter::new(io::stdout().lock());
     let told = each(sources, wanted, |record, _| writeln!(out, "{}", escape_json(&record.to_json().to_string())));
@@ -76,7 +76,7 @@ pub(super) fn export(sources: &Sources, wanted: &LockFilter) -> ExitCode {
     }
 }
 
-/// `locks import`: reads what `export` writes. Keys in which something stands are left as they are.
+/// `locks import`: reads the format that `export` writes. Existing keys are skipped.
 pub(super) fn import(sources: &Sources) -> ExitCode {
     let (_, masters) = match writable(sources) {
         Ok(opened) => opened,
@@ -134,7 +134,7 @@ fn written_by(store: &Store, direct: &Direct, record: &Record) -> Result<Importe
     run(store.import(direct, &key, &import)).map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// `locks force`: ends each of these locks, whoever holds it; the next waiter has it at once.
+/// `locks force`: releases each lock regardless of its holder, and hands it over to the next waiter.
 pub(super) fn force(sources: &Sources, keys: &[String]) -> ExitCode {
     let (config, masters) = match writable(sources) {
         Ok(opened) => opened,
@@ -169,7 +169,7 @@ pub(super) fn force(sources: &Sources, keys: &[String]) -> ExitCode {
     if is_fine { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) }
 }
 
-/// Opens an upstream where one server decides about a lock: what is written to one master of a quorum alone is no lock.
+/// Connects to the upstream for writing. Rejects a quorum, where a write to a single master does not make a lock.
 fn writable(sources: &Sources) -> Result<(Config, LockMasters), ExitCode> {
     let (config, masters) = LockMasters::open(sources)?;
     if matches!(config.upstream, Upstream::Quorum(_)) {
@@ -179,12 +179,12 @@ fn writable(sources: &Sources) -> Result<(Config, LockMasters), ExitCode> {
     Ok((config, masters))
 }
 
-/// What these commands write bears a name that no node has.
+/// A store that writes under a node ID that no running node uses.
 fn store(masters: &LockMasters) -> Store {
     Store::new(Arc::from("lockgate-locks"), WallClock::default(), 60_000).with_layout(masters.layout())
 }
 
-/// Goes through all locks of the database: strings of the long form, and those whose key matches a rule.
+/// Calls `visit` for every lock in the database: values in the `LOCK.*` format, and strings whose key matches a rule.
 fn each(sources: &Sources, wanted: &LockFilter, mut tell: impl FnMut(&Record, u64) -> io::Result<()>) -> ExitCode {
     let (config, masters) = match LockMasters::open(sources) {
         Ok(opened) => opened,
@@ -206,7 +206,7 @@ fn each(sources: &Sources, wanted: &LockFilter, mut tell: impl FnMut(&Record, u6
             };
             let now_ms = WallClock::default().unix_us() / 1000;
             for record in page.records.iter().filter(|record| is_wanted(record)) {
-                // A key that changes hands meanwhile may come twice.
+                // A key whose holder changes during the scan may be seen twice.
                 if seen.is_on(record, at) == masters.most
                     && told.insert(record.key.clone())
                     && let Err(error) = tell(record, now_ms)
@@ -223,15 +223,16 @@ fn each(sources: &Sources, wanted: &LockFilter, mut tell: impl FnMut(&Record, u6
     ExitCode::SUCCESS
 }
 
-/// Key, owner, and how it was taken.
+/// Identifies a hold by key, owner and kind.
 type SeenHold = (Vec<u8>, Vec<u8>, LockKind);
 
-/// On how many masters each hold has been seen, and on which one last.
+/// For each hold, the number of masters that have it and the index of the last one.
 #[derive(Default)]
 struct HoldsSeen(HashMap<SeenHold, (usize, usize)>);
 
 impl HoldsSeen {
-    /// The master at that place has it as well. Returns how many have it; 0 where this one has told of it before, as `SCAN` may.
+    /// Records that `master` has this hold. Returns how many masters have it, or 0 for a duplicate from the same master, which `SCAN`
+    /// allows.
     fn is_on(&mut self, record: &Record, master: usize) -> usize {
         let hold = (record.key.clone(), record.owner.clone(), record.kind.clone());
         match self.0.entry(hold) {
@@ -251,7 +252,7 @@ struct RecordPage {
     records: Vec<Record>,
 }
 
-/// `pattern` keeps the server from telling of keys that are not meant; whether one is, the caller judges.
+/// Reads one `SCAN` page with its values. `pattern` only reduces traffic; the caller still applies the filter.
 fn page_from(direct: &Direct, cursor: &[u8], pattern: Option<&str>) -> io::Result<RecordPage> {
     let mut words: Vec<&[u8]> = vec![b"SCAN", cursor, b"COUNT", PAGE.as_bytes(), b"TYPE", b"string"];
     words.extend(pattern.iter().flat_map(|pattern| [&b"MATCH"[..], pattern.as_bytes()]));
@@ -272,7 +273,7 @@ fn page_from(direct: &Direct, cursor: &[u8], pattern: Option<&str>) -> io::Resul
     let told = direct.ask_all(&asked)?;
     let mut records = Vec::new();
     for (key, told) in keys.iter().zip(told.chunks_exact(2)) {
-        // It may be gone by now, or another type.
+        // The key may have been deleted or changed its type since the scan.
         if let (Ok(Value::Bulk(value)), Ok(Value::Integer(left))) = (decode(&told[0]), decode(&told[1]))
             && left != -2
             && value.len() < VALUE_MAX
@@ -284,7 +285,7 @@ fn page_from(direct: &Direct, cursor: &[u8], pattern: Option<&str>) -> io::Resul
 }
 
 fn failed(error: &io::Error) -> ExitCode {
-    // A reader that has seen enough is no failure.
+    // A closed pipe, as with `| head`, is not a failure.
     if error.kind() == io::ErrorKind::BrokenPipe {
         return ExitCode::SUCCESS;
     }

@@ -7,27 +7,27 @@ use crate::domain::{Fence, Level};
 use crate::events::shown;
 use crate::store::value::Fields;
 
-/// A lock that stands upstream, or is to.
+/// A lock that was read from the upstream or is to be imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
     pub key: Vec<u8>,
     pub owner: Vec<u8>,
-    /// What is left of its lease; `None` for a lock without expiry.
+    /// The remaining lease; `None` for a lock without expiry.
     pub ttl_ms: Option<u64>,
     pub kind: LockKind,
 }
 
-/// How it was taken.
+/// How a lock was acquired, which determines the format of its value.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum LockKind {
-    /// By `SET NX`: the value is the owner.
+    /// Acquired with `SET NX`. The value is the owner.
     Plain,
-    /// By LOCK.*. A fence of `None` is given on import.
+    /// Acquired with `LOCK.*`. If `fence` is `None`, the import assigns a new one.
     Long { fence: Option<Fence>, level: Level, acquired_at_ms: Option<u64>, meta: Vec<u8> },
 }
 
 impl Record {
-    /// What `value` says. A claim is nobody's lock yet.
+    /// Parses a lock key's value. Returns `None` for a claim, which is not a granted lock yet.
     pub(super) fn of_value(key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Option<Record> {
         let Some(fields) = Fields::read(value) else {
             return Some(Record { key: key.into(), owner: value.into(), ttl_ms, kind: LockKind::Plain });
@@ -56,7 +56,7 @@ impl Record {
         Value::Object(object)
     }
 
-    /// Reads one line. Without `fence` the lock gets a new one; with `"fence": null` it is one of `SET NX`.
+    /// Parses one line. Without `fence` the lock gets a new one; with `"fence": null` it is a `SET NX` lock.
     pub(super) fn of_json(line: &str) -> Result<Record, String> {
         let object = match serde_json::from_str(line) {
             Ok(Value::Object(object)) => object,

@@ -1,4 +1,4 @@
-//! `lockgate top`: the locks of a running Lockgate, live, on a terminal; once, as a table, where there is none.
+//! `lockgate top`: a live view of the locks of a running Lockgate. Without a terminal, it prints one table.
 
 mod snapshot;
 mod view;
@@ -19,10 +19,9 @@ use crate::text::{escape_json, print_error};
 use snapshot::{LockRow, Snapshot, look};
 use view::{LOCK_HEAD, Press, TopView, lock_cells};
 
-/// Connecting may take so long.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// Shows, and looks again `every` so often, until `q`.
+/// Runs the live view until the user quits, or prints one snapshot for JSON output or without a terminal.
 pub(super) fn top(place: &ServerPlace, every: Duration, as_json: bool) -> ExitCode {
     let done = match !as_json && io::stdout().is_terminal() && io::stdin().is_terminal() {
         true => live(place, every).map(|()| ExitCode::SUCCESS),
@@ -65,7 +64,7 @@ fn once(place: &ServerPlace, as_json: bool) -> io::Result<ExitCode> {
 }
 
 fn live(place: &ServerPlace, every: Duration) -> io::Result<()> {
-    // The first look shows an error as a line, not on a screen that is gone at once.
+    // Connects before switching to the alternate screen, so that a connection error stays visible.
     let mut client = Some(place.connect(CONNECT_MAX)?);
     let mut view = TopView::new(place.to_string());
     let mut terminal = ratatui::init();
@@ -108,7 +107,7 @@ fn live(place: &ServerPlace, every: Duration) -> io::Result<()> {
     done
 }
 
-/// Looks again; a Lockgate that has gone is tried anew at the next look.
+/// Fetches a new snapshot. After an error the connection is dropped, and the next refresh reconnects.
 fn refresh(place: &ServerPlace, client: &mut Option<Client>, view: &mut TopView) {
     let looked = client.take().map_or_else(|| place.connect(CONNECT_MAX), Ok).and_then(|mut open| {
         let snapshot = look(&mut open, view.selected().as_deref(), now_ms())?;

@@ -1,4 +1,4 @@
-//! What a running Lockgate tells of its locks in one look.
+//! Fetches a snapshot of the locks, queues and statistics of a running Lockgate.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,14 +9,13 @@ use crate::cli::ping::trouble_in;
 use crate::protocol::frame::{Value, decode};
 use crate::text::escape;
 
-/// An answer may take so long.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// So many locks are shown.
+/// Maximum locks listed.
 pub(super) const LOCKS_MAX: usize = 1000;
-/// Up to this many more are shown if they have waiters.
+/// Maximum locks with waiters that are added to a truncated list.
 const CONTENDED_MAX: usize = 100;
 
-/// One lock.
+/// One row of the lock table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LockRow {
     pub key: Vec<u8>,
@@ -24,24 +23,24 @@ pub(super) struct LockRow {
     pub fence: u64,
     pub priority: String,
     pub waiters: u64,
-    /// What is left of its lease; `None` for ever.
+    /// The remaining lease; `None` for a lock without expiry.
     pub ttl_ms: Option<u64>,
     pub held_ms: Option<u64>,
     pub meta: Vec<u8>,
 }
 
-/// One waiter of a lock.
+/// One row of the selected lock's queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct WaiterRow {
     pub owner: Vec<u8>,
     pub priority: String,
     pub waited_ms: u64,
-    /// Until it gives up.
+    /// Time until the wait times out.
     pub left_ms: u64,
     pub node: Vec<u8>,
 }
 
-/// Somebody waits for somebody.
+/// An edge of the wait-for graph: `waiter` waits for `resource`, which `holder` holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct WaitRow {
     pub waiter: Vec<u8>,
@@ -50,7 +49,7 @@ pub(super) struct WaitRow {
     pub waited_ms: u64,
 }
 
-/// All of it.
+/// The data shown by one refresh.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Snapshot {
     pub locks: Vec<LockRow>,
@@ -61,7 +60,7 @@ pub(super) struct Snapshot {
     /// What is wrong with the upstream, if anything.
     pub health: Option<String>,
     pub edges: Vec<WaitRow>,
-    /// The queue of the lock that was asked for.
+    /// The wait queue of the selected lock.
     pub queue: Vec<WaiterRow>,
     pub version: String,
     pub uptime_s: u64,
@@ -69,18 +68,18 @@ pub(super) struct Snapshot {
     pub timeouts: u64,
     pub deadlocks: u64,
     pub waiting: u64,
-    /// In ms, as it is written.
+    /// Median hand-over time in ms, as the server formats it.
     pub hand_over_p50: String,
     pub hand_over_p99: String,
 }
 
-/// Looks; the queue is that of `selected`. `now_ms` is Unix time.
+/// Fetches a snapshot, including the wait queue of `selected`. `now_ms` is Unix time.
 pub(super) fn look(client: &mut Client, selected: Option<&[u8]>, now_ms: u64) -> io::Result<Snapshot> {
     let mut snapshot = Snapshot::default();
     stats(&mut snapshot, &ask(client, &[b"LOCK.STATS"])?)?;
     snapshot.health = trouble_in(&ask(client, &[b"LOCK.HEALTH"])?);
     list(client, &mut snapshot, now_ms)?;
-    // Who may not see these sees the rest.
+    // Errors are ignored, so that a user without permission for these commands still sees the rest.
     if let Ok(Value::Array(edges)) = decode(&ask(client, &[b"LOCK.GRAPH"])?) {
         snapshot.edges = edges.iter().map(edge_of).collect();
     }

@@ -1,4 +1,4 @@
-//! What is shown of a look, and what keys do to it: no terminal in here.
+//! The state, key handling and rendering of `lockgate top`. No terminal I/O.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -10,7 +10,7 @@ use super::snapshot::{LockRow, Snapshot, WaitRow};
 use crate::cli::table::{text, time};
 use crate::text::escape;
 
-/// By what the locks are ordered.
+/// The sort order of the lock table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
     Waiters,
@@ -54,15 +54,15 @@ pub(super) enum Press {
 #[derive(Debug)]
 pub(super) struct TopView {
     pub snapshot: Snapshot,
-    /// Grants a second since the look before.
+    /// Grants per second since the previous refresh.
     pub rate: Option<f64>,
     pub order: Order,
     pub filter: String,
     is_typing: bool,
-    /// Who waits for whom is shown in place of the locks.
+    /// Show the wait-for graph instead of the lock table.
     pub shows_graph: bool,
     selected: usize,
-    /// Why the last look failed.
+    /// The error of the last refresh, if it failed.
     pub trouble: Option<String>,
     place: String,
 }
@@ -82,7 +82,7 @@ impl TopView {
         }
     }
 
-    /// `true` to end.
+    /// Handles a key press. Returns `true` to quit.
     pub(super) fn pressed(&mut self, press: Press) -> bool {
         match (self.is_typing, press) {
             (true, Press::Letter(letter)) => self.filter.push(letter),
@@ -105,7 +105,7 @@ impl TopView {
         false
     }
 
-    /// The locks to show, in order.
+    /// The locks that match the filter, sorted.
     pub(super) fn locks(&self) -> Vec<&LockRow> {
         let wanted = self.filter.to_lowercase();
         let has = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_lowercase().contains(&wanted);
@@ -233,10 +233,10 @@ impl TopView {
     }
 }
 
-/// The heads of the locks' columns.
+/// The column headers of the lock table.
 pub(super) const LOCK_HEAD: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
 
-/// What stands in them.
+/// The cells of one row of the lock table.
 pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
     let fence = if lock.fence == 0 { String::new() } else { lock.fence.to_string() };
     [
@@ -250,7 +250,7 @@ pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
     ]
 }
 
-/// A tree for each who blocks others and waits for nobody: those who wait for him stand below. Cycles begin with their first name.
+/// Renders the wait-for graph as trees. Each root is a holder that is not waiting, with its waiters below it. Cycles come last.
 pub(super) fn chains(edges: &[WaitRow]) -> Vec<String> {
     let waits = |name: &[u8]| edges.iter().any(|edge| edge.waiter == name);
     let mut roots: Vec<&[u8]> = edges.iter().map(|edge| &edge.holder[..]).filter(|name| !waits(name)).collect();
@@ -262,7 +262,7 @@ pub(super) fn chains(edges: &[WaitRow]) -> Vec<String> {
         lines.push(format!("{} holds", text(root, 60)));
         below(edges, root, 1, &mut shown, &mut lines);
     }
-    // What is left over waits in circles.
+    // The remaining waiters are in a cycle or wait for one.
     for edge in edges {
         if !shown.contains(&&edge.waiter[..]) {
             lines.push(format!("{} (in a cycle)", text(&edge.holder, 60)));
@@ -277,7 +277,7 @@ fn below<'a>(edges: &'a [WaitRow], name: &[u8], depth: usize, shown: &mut Vec<&'
         let WaitRow { waiter, resource, waited_ms, .. } = edge;
         let step = "  ".repeat(depth);
         lines.push(format!("{step}└ {}: {} has waited {}", text(resource, 60), text(waiter, 60), time(*waited_ms)));
-        // Nobody is shown twice with all that is below, however many paths lead there.
+        // Each waiter's subtree is shown only once, even if several paths lead to it.
         if !shown.contains(&&waiter[..]) {
             shown.push(waiter);
             below(edges, waiter, depth + 1, shown, lines);
