@@ -1,4 +1,4 @@
-//! The words of the trade: what a key, an owner, a fence and a level are. Bytes become these once, at the edge.
+//! Core domain types: lock keys, owners, fences, priority levels and clocks. Raw bytes are parsed into these once, at the boundary.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -14,32 +14,29 @@ use foldhash::quality::RandomState as Seeded;
 /// A Redis logical database, as `SELECT` numbers it.
 pub type Db = u32;
 
-/// Hashes what clients name, often: several times faster than the standard library's, and seeded anew in each process all the same.
-/// Unit tests use a fixed seed, so that maps iterate in the same order and a simulated day can be replayed.
+/// The hasher for client-supplied names on hot paths. It is several times faster than the standard one, and still randomly seeded per
+/// process. Unit tests use a fixed seed, so that map iteration is deterministic and a simulation run can be replayed.
 pub type Hashing = Seeded;
-/// A map that every lock command uses, or whose order of iteration has an effect.
+/// A map for hot paths, or for cases where iteration order affects behaviour.
 pub type FastMap<K, V> = HashMap<K, V, Hashing>;
-/// A set of that kind.
+/// The set counterpart of [`FastMap`].
 pub type FastSet<K> = HashSet<K, Hashing>;
 
-/// The lock on a resource is the Redis key of that name, in one logical database. Binary-safe, may be empty.
+/// Identifies a lock: a Redis key in one logical database. The name is binary-safe and may be empty.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockKey {
-    /// The logical database of the connection that names the key.
     pub db: Db,
-    /// The key itself.
     pub name: Arc<[u8]>,
-    /// Its hash: a lock command looks into a dozen maps.
+    /// Cached, because one lock command looks the key up in about a dozen maps.
     hash: u64,
 }
 
 impl LockKey {
-    /// The key `name` in database `db`.
     pub fn new(db: Db, name: &[u8]) -> Self {
         LockKey::at(db, name.into())
     }
 
-    /// The same, without a copy of the name.
+    /// Like [`LockKey::new`], without copying the name.
     pub fn at(db: Db, name: Arc<[u8]>) -> Self {
         static HASHING: LazyLock<Hashing> = LazyLock::new(Hashing::default);
         let hash = HASHING.hash_one((db, &*name));
@@ -70,7 +67,7 @@ impl fmt::Display for LockKey {
     }
 }
 
-/// One actor. Any bytes but 0x1F, which separates the fields of a lock's value.
+/// Identifies a lock owner. It may contain any byte except 0x1F, which separates the fields of a lock's value.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct OwnerId(Arc<[u8]>);
 
@@ -78,12 +75,11 @@ pub struct OwnerId(Arc<[u8]>);
 pub const FIELD_SEPARATOR: u8 = 0x1F;
 
 impl OwnerId {
-    /// `None` where `bytes` contain 0x1F.
+    /// Returns `None` if `bytes` contains 0x1F.
     pub fn new(bytes: &[u8]) -> Option<Self> {
         (!bytes.contains(&FIELD_SEPARATOR)).then(|| OwnerId(bytes.into()))
     }
 
-    /// The owner as the client wrote it.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -101,20 +97,20 @@ impl fmt::Display for OwnerId {
     }
 }
 
-/// How many replicas have to have a grant before anybody is told of it.
+/// How many replicas must acknowledge a grant before the client gets its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Replicas {
-    /// None has to.
     #[default]
     NotAsked,
-    /// So many, at least one.
+    /// A fixed number of replicas, at least one.
     AtLeast(u32),
-    /// So many that they and the master are more than half of all servers.
+    /// Enough replicas to form a majority of all servers together with the master.
     Majority,
 }
 
 impl Replicas {
-    /// How many that is, where the master has had `seen` replicas at most: one that has gone makes no majority smaller.
+    /// The number of acknowledgements required. `max_replicas_seen` is the most replicas that the master has had, so a lost replica does
+    /// not shrink the majority.
     pub fn needed(self, seen: u64) -> u64 {
         match self {
             Replicas::NotAsked => 0,
@@ -124,37 +120,34 @@ impl Replicas {
     }
 }
 
-/// Grows with every change of holder, so that storage can turn away a holder of the past. Below 2^53.
+/// A fencing token. It increases with every change of holder, so that storage can reject a stale holder. Always below 2^53.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct Fence(pub u64);
 
-/// The expiry that a `SET NX` asks for.
+/// The expiry requested by a `SET NX`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum PlainLease {
-    /// So many ms from the grant.
+    /// Expires this many milliseconds after the grant.
     Ms(u64),
-    /// At that Unix time in ms.
+    /// Expires at this Unix time in milliseconds.
     AtMs(u64),
-    /// Until somebody deletes the key.
+    /// Never expires.
     Forever,
 }
 
-/// How urgent a call is; a higher level is granted first.
+/// The priority of a lock request. Higher levels are granted first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
 pub enum Level {
-    /// 0
     Low,
-    /// 1, what a call without `PRIORITY` gets.
+    /// The default for a request without `PRIORITY`.
     #[default]
     Normal,
-    /// 2
     High,
-    /// 3
     Critical,
 }
 
 impl Level {
-    /// `low|normal|high|critical` in any case, or `0..3`.
+    /// Parses `low`, `normal`, `high` or `critical` (case-insensitive), or a number from 0 to 3.
     pub fn parse(word: &[u8]) -> Option<Self> {
         match word.to_ascii_lowercase().as_slice() {
             b"low" | b"0" => Some(Level::Low),
@@ -165,12 +158,11 @@ impl Level {
         }
     }
 
-    /// The level as it stands in a lock's value.
+    /// The numeric level (0 to 3), as stored in a lock's value.
     pub fn number(self) -> u8 {
         self as u8
     }
 
-    /// The word for people.
     pub fn name(self) -> &'static str {
         match self {
             Level::Low => "low",
@@ -181,27 +173,27 @@ impl Level {
     }
 }
 
-/// Which frames a session or a link speaks.
+/// The RESP protocol version of a session or link.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Resp {
-    /// RESP2, what every connection begins with.
+    /// RESP2, the default for a new connection.
     #[default]
     V2,
     /// RESP3, after `HELLO 3`.
     V3,
 }
 
-/// The time of day, Unix time in µs: the system's, unless another is given.
+/// A source of Unix time in µs. Defaults to the system clock; tests can inject another.
 #[derive(Clone, Default)]
 pub struct WallClock(Option<Arc<dyn Fn() -> u64 + Send + Sync>>);
 
 impl WallClock {
-    /// A clock that tells what `tell` returns.
+    /// Creates a clock that reads the time from `now_us`.
     pub fn new(tell: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         WallClock(Some(Arc::new(tell)))
     }
 
-    /// What it says now. It may go back, as the system's may.
+    /// The current Unix time in µs. It is not monotonic.
     pub fn unix_us(&self) -> u64 {
         match &self.0 {
             Some(tell) => tell(),
@@ -219,29 +211,28 @@ impl fmt::Debug for WallClock {
     }
 }
 
-/// A point on this node's steady clock, in microseconds since the node began. Never goes back, never leaves the node.
+/// A point on this node's monotonic clock, in µs since the node started. It is meaningless on other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
 pub struct Moment(pub u64);
 
 impl Moment {
-    /// So many milliseconds later.
     pub fn plus_ms(self, ms: u64) -> Self {
         Moment(self.0.saturating_add(ms.saturating_mul(1000)))
     }
 
-    /// Microseconds from `earlier` until this moment, 0 where it is not earlier.
+    /// Microseconds elapsed since `earlier`, saturating at 0.
     pub fn since_us(self, earlier: Moment) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// One `LOCK.ACQUIRE` of one client on this node. Never given twice, not even after a restart: the numbers begin at the Unix
-/// time in microseconds, and no node takes a million calls a second. Written in base 36, to keep a lock's value short.
+/// Identifies one `LOCK.ACQUIRE` call on this node. IDs are never reused, even after a restart: they start at the Unix time in µs, and a
+/// node serves fewer than a million calls per second. They are encoded in base 36 to keep lock values short.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct CallId(pub u64);
 
 impl CallId {
-    /// The number as it stands in a lock's value; `None` for anything else.
+    /// Parses the base-36 form used in a lock's value.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let is_plain = !text.is_empty() && text.iter().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase());
         let number = u64::from_str_radix(std::str::from_utf8(text).ok()?, 36).ok()?;
@@ -250,7 +241,7 @@ impl CallId {
 }
 
 impl CallId {
-    /// Appends the number as it stands in a lock's value.
+    /// Appends the base-36 form used in a lock's value.
     pub fn push(self, out: &mut Vec<u8>) {
         let mut digits = [0u8; 13];
         out.extend_from_slice(self.written(&mut digits));

@@ -1,5 +1,5 @@
-//! The one way for what a client says: nothing of it is carried out or sent that was not judged here first. [`Permitted`] is made in this
-//! file alone, and what sends commands takes nothing else.
+//! The authorization gate for all client commands. Only this file can construct a [`Permitted`], and code that executes or forwards a
+//! command requires one, so no command can bypass the check.
 
 use std::ops::Deref;
 use std::rc::Rc;
@@ -8,7 +8,7 @@ use super::rights::{Begun, Refusal, Rights};
 use crate::domain::Db;
 use crate::protocol::request::RequestFrame;
 
-/// A whole command that its client may run, or whose judge is the upstream.
+/// Proof that a complete command was authorized, or that its authorization is left to the upstream.
 #[derive(Clone, Debug)]
 pub struct Permitted(RequestFrame);
 
@@ -21,33 +21,33 @@ impl Deref for Permitted {
 }
 
 impl Permitted {
-    /// The same command in other bytes, which end there.
+    /// Transfers the authorization to a re-encoded form of the same command.
     #[must_use]
     pub fn written_as(&self, frame: RequestFrame) -> Permitted {
         Permitted(frame)
     }
 
-    /// To be judged once more where it runs.
+    /// Discards the authorization, so that the command must be authorized again before it runs.
     pub fn again(self) -> RequestFrame {
         self.0
     }
 }
 
-/// The same of a command of which only the beginning has come.
+/// Like [`Permitted`], for a partially received command.
 #[derive(Debug)]
 pub struct PermittedBeginning(());
 
-/// Who says what a client may do.
+/// Decides which commands a client may run.
 #[derive(Clone)]
 pub enum Judge {
-    /// The upstream, over the client's own identity.
+    /// The upstream's ACL decides, under the client's own identity.
     Upstream,
-    /// Lockgate's own users.
+    /// Lockgate's own users decide.
     Own(Rc<Rights>),
 }
 
 impl Judge {
-    /// Judges the whole multibulk command that `frame` cuts out of `command`, in the database `db`.
+    /// Authorizes the complete multibulk command `command`, described by `frame`, in the database `db`.
     #[inline]
     pub fn permits(&self, command: &[u8], frame: RequestFrame, db: Db) -> Result<Permitted, Box<Refusal>> {
         match self {
@@ -56,7 +56,7 @@ impl Judge {
         }
     }
 
-    /// Judges a command of which `bytes` have come, and which will have `count` arguments.
+    /// Authorizes a partially received command. `bytes` is the part received so far, and `count` is the declared number of arguments.
     pub fn permits_beginning(&self, bytes: &[u8], count: u32, db: Db) -> Begun<PermittedBeginning> {
         match self {
             Judge::Upstream => Begun::Permitted(PermittedBeginning(())),
@@ -64,7 +64,8 @@ impl Judge {
         }
     }
 
-    /// Whether it may be told what stands under `key` in the database `db`. The upstream says so itself, where it is asked as the client.
+    /// Whether the client may read `key` in the database `db`. Always `true` for `Upstream`, which checks reads under the client's
+    /// identity.
     pub fn lets_read(&self, key: &[u8], db: Db) -> bool {
         match self {
             Judge::Upstream => true,
@@ -72,7 +73,7 @@ impl Judge {
         }
     }
 
-    /// The upstream judges what this command does, as whom the client acts there.
+    /// Whether the upstream checks this command's accesses, under the client's upstream identity.
     pub fn leaves_to_upstream(&self, command: &[u8]) -> bool {
         match self {
             Judge::Upstream => true,
@@ -80,7 +81,7 @@ impl Judge {
         }
     }
 
-    /// Lockgate has users of its own.
+    /// Whether Lockgate's own users are in effect.
     pub fn is_own(&self) -> bool {
         matches!(self, Judge::Own(_))
     }

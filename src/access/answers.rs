@@ -1,4 +1,4 @@
-//! The answers of `ACL …` as frames.
+//! Encodes the replies to `ACL` subcommands.
 
 use super::describe::SelectorText;
 use super::dialect::Dialect;
@@ -7,14 +7,14 @@ use super::users::Users;
 use crate::domain::Resp;
 use crate::protocol::frame;
 
-/// An array of strings.
+/// Appends an array of bulk strings.
 pub(super) fn bulks(items: impl Iterator<Item = impl AsRef<[u8]>>, out: &mut Vec<u8>) {
     let items: Vec<_> = items.collect();
     frame::array(items.len(), out);
     items.iter().for_each(|item| frame::bulk(item, out));
 }
 
-/// `ACL GETUSER`.
+/// Appends the reply to `ACL GETUSER`.
 pub(super) fn user(users: &Users, name: &[u8], resp: Resp, out: &mut Vec<u8>) {
     let (catalog, dialect) = (users.catalog(), users.dialect());
     let Some(user) = users.get(name) else { return frame::null(resp, out) };
@@ -51,7 +51,7 @@ fn selector(text: &SelectorText, out: &mut Vec<u8>) {
     }
 }
 
-/// `ACL LOG`. Servers before 7.2 tell no ids and no times.
+/// Appends the reply to `ACL LOG`. Servers before 7.2 omit entry IDs and timestamps.
 pub(super) fn log(entries: &[&LogEntry], dialect: Dialect, resp: Resp, now_ms: u64, out: &mut Vec<u8>) {
     frame::array(entries.len(), out);
     for entry in entries {
@@ -117,7 +117,7 @@ const HELP: &[&str] = &[
     "    Print this help.",
 ];
 
-/// `ACL HELP`.
+/// Appends the reply to `ACL HELP`.
 pub(super) fn help(out: &mut Vec<u8>) {
     frame::array(HELP.len(), out);
     HELP.iter().for_each(|line| frame::simple(line, out));

@@ -1,6 +1,6 @@
-//! Arguments as the servers read them: numbers, words up to a zero byte, lists with quotes.
+//! Parses ACL arguments exactly as Redis does: integers, NUL-terminated strings and quoted argument lists.
 
-/// An integer in exactly the form in which the servers write one.
+/// Parses an integer in the canonical form that Redis requires.
 pub(super) fn whole_number(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let is_plain = match digits {
@@ -11,7 +11,7 @@ pub(super) fn whole_number(text: &[u8]) -> Option<i64> {
     if is_plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }
 
-/// The number at the front of a text, behind blanks and a sign; 0 where there is none.
+/// Parses like C's `atoi`: optional whitespace, an optional sign, then digits. Returns 0 if there are no digits.
 pub(super) fn leading_number(text: &[u8]) -> i64 {
     let text = text.trim_ascii_start();
     let (is_negative, digits) = match text.split_first() {
@@ -26,12 +26,12 @@ pub(super) fn leading_number(text: &[u8]) -> i64 {
     if is_negative { -number } else { number }
 }
 
-/// Up to the first zero byte: what a server that takes it for a C string sees.
+/// Truncates `text` at its first NUL, as Redis does when it treats an argument as a C string.
 pub(super) fn up_to_zero(text: &[u8]) -> &[u8] {
     memchr::memchr(0, text).map_or(text, |end| &text[..end])
 }
 
-/// A blank as C sees it, or a zero byte: neither may stand in names and patterns.
+/// Whether `text` contains whitespace (C's `isspace`) or a NUL. Neither is allowed in user names and patterns.
 pub(super) fn has_blank(text: &[u8]) -> bool {
     text.iter().any(|byte| is_blank(*byte) || *byte == 0)
 }
@@ -40,7 +40,7 @@ fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r')
 }
 
-/// Splits at blanks; quotes hold words together, as on the servers' own command lines. `None`: quotes do not match.
+/// Splits `line` at whitespace, honouring quotes like Redis' `sdssplitargs`. Returns `None` for unbalanced quotes.
 pub(super) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let line = up_to_zero(line);
     let (mut words, mut at) = (Vec::new(), 0);
@@ -63,7 +63,7 @@ pub(super) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// Reads on from just behind an opening quote; gives the place behind the closing one, which must end the word.
+/// Reads a quoted string, starting just after the opening quote. Returns the index after the closing quote, which must end the argument.
 fn quoted(line: &[u8], mut at: usize, quote: u8, word: &mut Vec<u8>) -> Option<usize> {
     loop {
         match (*line.get(at)?, line.get(at + 1)) {

@@ -1,5 +1,5 @@
-//! Judging a command of which only the beginning has come: a value of 512 MB is not kept until its end is seen. What can be told early is told
-//! by the arguments that are whole.
+//! Authorizes a partially received command from its complete arguments, so that a value of up to 512 MB can be streamed instead of
+//! buffered.
 
 use super::catalog::Catalog;
 use super::channels::Channels;
@@ -7,7 +7,8 @@ use super::keys::{KeyRefs, Touch};
 use super::user::User;
 use super::verdict::{Denied, Request, judge_with};
 
-/// As [`super::judge`], where `request.args` are the first of `count`; `None` where that depends on what is still to come.
+/// Like [`super::authorize`], where `request.args` holds only the first of `count` arguments. Returns `None` if the decision depends on the
+/// rest.
 pub(super) fn judge_beginning(
     user: &User,
     catalog: &Catalog,
@@ -15,7 +16,7 @@ pub(super) fn judge_beginning(
     count: usize,
 ) -> Option<Result<(), Denied>> {
     let command = catalog.command(request.command);
-    // Where its keys are does not matter to who may touch all.
+    // Key positions are irrelevant if a selector allows the command on all keys, channels and databases.
     let touches_all = user.selectors.iter().any(|selector| {
         selector.all_keys
             && selector.all_channels
@@ -25,7 +26,7 @@ pub(super) fn judge_beginning(
     if touches_all && command.inner_at.is_none() {
         return Some(Ok(()));
     }
-    // Which databases it names may still be to come.
+    // A database argument may not have arrived yet.
     if user.selectors.iter().any(|selector| !selector.all_databases) && command.reach.is_named() {
         return None;
     }
@@ -35,12 +36,11 @@ pub(super) fn judge_beginning(
     }
     let (keys, may_be_less) = command.keys.find_early(request.args, count)?;
     let verdict = judge_with(user, catalog, request, Some(keys));
-    // Less may happen to its keys than was assumed.
+    // The key permissions were a worst-case assumption, so a denial is not final.
     if may_be_less && verdict.is_err() { None } else { Some(verdict) }
 }
 
-/// The keys among the first arguments of a command that will have `count`, where more cannot be among the others; and whether less may happen to
-/// them than is told.
+/// A key list with the single key at index `at`, or `None` if that argument is not among the `seen` ones received so far.
 pub(super) fn only_key(at: usize, seen: usize, touch: Touch) -> Option<KeyRefs> {
     let mut keys = KeyRefs::default();
     (at < seen).then(|| {

@@ -1,13 +1,13 @@
-//! What Redis 8.2 has, and Valkey 9.1 and Redis 7.0 besides: for rules that are read before an upstream has told of its commands.
+//! The built-in command list (Redis 8.2, Redis 7.0 and Valkey 9.1), used to parse ACL rules before the upstream's `COMMAND` reply is known.
 
 use super::keys::{Begin, Find, KeySpec, Touch};
 use super::told::ToldCommand;
 
-/// A command a line: name, arity, flags, categories, and its key specifications: what happens to the key, where the search begins, which
-/// arguments are keys. Written down from the servers' answers to `COMMAND`; a test compares it with them.
+/// One command per line: name, arity, flags, categories, and key specifications as `flags/begin_search/find_keys`. The data comes from real
+/// `COMMAND` replies, and a test compares it with them.
 const LIST: &str = include_str!("builtin.txt");
 
-/// All of them.
+/// Parses the built-in list, nesting subcommands under their parents.
 pub(super) fn commands() -> Vec<ToldCommand> {
     let mut all: Vec<ToldCommand> = Vec::new();
     for told in LIST.lines().filter_map(command) {
@@ -67,8 +67,8 @@ mod tests {
         let all = commands();
         let count: usize = all.iter().map(|told| 1 + told.subcommands.len()).sum();
         assert_eq!(count, LIST.lines().count());
-        assert!(all.iter().all(|told| !told.name.contains('|')), "a subcommand stands behind its command");
-        let set = all.iter().find(|told| &*told.name == "set").expect("it is there");
+        assert!(all.iter().all(|told| !told.name.contains('|')), "a subcommand must follow its parent");
+        let set = all.iter().find(|told| &*told.name == "set").expect("SET is listed");
         assert_eq!((set.specs.len(), set.specs[0].touch, set.specs[0].is_variable), (1, Touch::BOTH, true));
     }
 }

@@ -1,4 +1,4 @@
-//! The commands of an upstream as rules see them: subcommands are commands of their own, each with its categories and its keys.
+//! The command catalog for ACL checks. Each subcommand is a separate entry with its own categories and keys.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -12,7 +12,7 @@ use super::learn;
 use super::told::{self, ToldCommand};
 use crate::commands::LearnError;
 
-/// The place of a command in its [`Catalog`].
+/// The index of a command in its [`Catalog`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CommandId(u16);
 
@@ -22,47 +22,44 @@ impl CommandId {
     }
 }
 
-/// A command or a subcommand.
+/// The ACL metadata of a command or subcommand.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Command {
-    /// As refusals write it: `config|get`.
+    /// The name as it appears in errors, such as `config|get`.
     pub name: Box<str>,
-    /// Number of arguments with the name; negative: at least that many.
+    /// The number of arguments, including the name. A negative value means at least that many.
     pub arity: i32,
-    /// What it belongs to.
     pub categories: Categories,
-    /// Anybody may run it, also before `AUTH`.
+    /// Whether the command needs no permission and is allowed before `AUTH`.
     pub is_free: bool,
     pub(super) is_module: bool,
-    /// Its keys cannot be told.
+    /// Whether only the command's module can locate its keys.
     pub(super) is_opaque: bool,
     pub(super) parent: Option<CommandId>,
     pub(super) subcommands: Vec<CommandId>,
-    /// What a rule for this command gives or takes along.
+    /// Lockgate commands that a rule for this command also allows or denies.
     pub(super) followers: Vec<CommandId>,
     pub(super) keys: KeyFinder,
     pub(super) channels: Option<Channels>,
     pub(super) reach: Reach,
-    /// Where a command within this one begins, which is judged too.
+    /// The argument index of a nested command (`LOCK.GUARD`), which is authorized as well.
     pub(super) inner_at: Option<usize>,
-    /// What it does beyond its arguments.
     pub(super) beyond: Beyond,
 }
 
-/// What a command reaches that its arguments do not tell.
+/// Data that a command can access without naming it in its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Beyond {
-    /// Nothing.
     #[default]
     Nothing,
-    /// Keys by patterns: `SORT … BY` and `GET`.
+    /// Keys selected by a pattern: `SORT … BY` and `SORT … GET`.
     KeysByPattern,
-    /// Whatever its script does.
+    /// Anything that the command's script or function accesses.
     Script,
 }
 
 impl Beyond {
-    /// That of the command of this name, in lower case.
+    /// Classifies a lowercase command name.
     fn of(name: &str) -> Beyond {
         match name {
             "sort" | "sort_ro" => Beyond::KeysByPattern,
@@ -73,58 +70,58 @@ impl Beyond {
 }
 
 impl Command {
-    /// The keys among `args`, which begin with the command's name.
+    /// Finds the keys in `args`, which includes the command name.
     pub fn keys(&self, args: &[&[u8]]) -> KeyRefs {
         self.keys.find(args)
     }
 
-    /// `false` if a server would refuse that many arguments, the name included.
+    /// Whether Redis accepts `args` arguments for this command, including its name.
     pub fn takes(&self, args: usize) -> bool {
         let least = self.arity.unsigned_abs() as usize;
         if self.arity < 0 { args >= least } else { args == least }
     }
 }
 
-/// What arguments name.
+/// The result of looking up a command in a [`Catalog`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
     /// A command or subcommand.
     Command(CommandId),
-    /// A command that has subcommands, and this one is not among them.
+    /// The command exists, but the given subcommand does not.
     NoSubcommand(CommandId),
-    /// The upstream has told of no such command.
+    /// The command is not in the catalog.
     Nothing,
 }
 
-/// All commands of an upstream, and those of Lockgate.
+/// All commands of an upstream, plus Lockgate's own.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Catalog {
     commands: Vec<Command>,
     by_name: HashMap<Box<[u8]>, CommandId, BuildHasherDefault<NameHasher>>,
     categories: CategoryNames,
-    /// No upstream has told yet: modules may bring more.
+    /// Whether this is the built-in catalog, which lacks the commands of the upstream's modules.
     is_builtin: bool,
 }
 
-/// Categories that the modules of Redis 8 bring.
+/// The categories added by the modules bundled with Redis 8.
 const OF_MODULES: [&str; 9] =
     ["search", "json", "timeseries", "bloom", "cuckoo", "cms", "topk", "tdigest", "vectorset"];
 
-/// No command of any server has a longer name.
+/// Upper bound on the length of a command name on any server.
 const NAME_MAX: usize = 64;
 
 impl Catalog {
-    /// What Redis 8.2 and Valkey 9.1 have, until the upstream has told.
+    /// The catalog of Redis 8.2 and Valkey 9.1, used until the upstream's `COMMAND` reply is known.
     pub fn builtin() -> Catalog {
         Catalog { is_builtin: true, ..Catalog::from_told(builtin::commands()) }
     }
 
-    /// From the upstream's answer to `COMMAND`, in either protocol.
+    /// Builds a catalog from the upstream's `COMMAND` reply (RESP2 or RESP3), and adds Lockgate's commands.
     pub fn learn(reply: &[u8]) -> Result<Catalog, LearnError> {
         Ok(Catalog::from_told(learn::commands(reply)?))
     }
 
-    /// The same without the commands that Lockgate adds: what the upstream itself judges by.
+    /// Like [`Catalog::from_command_reply`], but without Lockgate's commands, so that it matches the upstream's own ACL checks.
     pub fn learn_bare(reply: &[u8]) -> Result<Catalog, LearnError> {
         Ok(Catalog::of(learn::commands(reply)?.into_iter()))
     }
@@ -157,7 +154,7 @@ impl Catalog {
         }
     }
 
-    /// `None` for a name that stands there already or is too long for one.
+    /// Adds one entry. Returns `None` if the name is a duplicate or too long, or the catalog is full.
     fn add_one(&mut self, told: ToldCommand, parent: Option<CommandId>) -> Option<CommandId> {
         let lower = told.name.to_ascii_lowercase();
         if lower.len() > NAME_MAX || self.by_name.contains_key(lower.as_bytes()) {
@@ -190,7 +187,7 @@ impl Catalog {
         Some(id)
     }
 
-    /// Some commands of Lockgate need what a command of the upstream needs: they have its categories, and go with it in rules.
+    /// Makes some Lockgate commands inherit the categories and rules of an upstream command, as `LOCK.STATS` does from `INFO`.
     fn let_follow(&mut self) {
         for (leader, follower) in told::FOLLOWERS {
             let (Some(leader), Some(follower)) = (self.named(leader.as_bytes()), self.named(follower.as_bytes()))
@@ -202,27 +199,25 @@ impl Catalog {
         }
     }
 
-    /// The command with that id, which must come from this catalog.
+    /// Returns the command for `id`, which must come from this catalog.
     pub fn command(&self, id: CommandId) -> &Command {
         &self.commands[id.index()]
     }
 
-    /// All of them; a subcommand comes behind its command.
+    /// Iterates over all commands. Subcommands follow their parent.
     pub fn iter(&self) -> impl Iterator<Item = (CommandId, &Command)> {
         (0..).map(CommandId).zip(&self.commands)
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.commands.len()
     }
 
-    /// Never: there are always those of Lockgate.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
 
-    /// Whether a rule may name what is not known: what the modules of an upstream bring that has told nothing yet.
+    /// Whether a rule may use this unknown name, because it could belong to a module of an upstream that has not been queried yet.
     pub(super) fn may_come(&self, name: &[u8]) -> bool {
         self.is_builtin
             && match name.strip_prefix(b"@") {
@@ -231,12 +226,11 @@ impl Catalog {
             }
     }
 
-    /// The names of categories.
     pub fn categories(&self) -> &CategoryNames {
         &self.categories
     }
 
-    /// The command that a rule names, `get` or `config|get`, in any case.
+    /// Looks up a name as written in a rule, such as `get` or `config|get`, ignoring case.
     pub fn named(&self, name: &[u8]) -> Option<CommandId> {
         let mut lower = [0; NAME_MAX];
         let lower = lower.get_mut(..name.len())?;
@@ -245,7 +239,7 @@ impl Catalog {
         self.by_name.get(&*lower).copied()
     }
 
-    /// The command that `args` call, as a server looks it up. Never allocates.
+    /// Looks up the command or subcommand that `args` invokes, as Redis does. Never allocates.
     pub fn find(&self, args: &[&[u8]]) -> Found {
         let Some((name, rest)) = args.split_first() else { return Found::Nothing };
         let Some(id) = self.named(name).filter(|id| self.command(*id).parent.is_none()) else { return Found::Nothing };
@@ -263,7 +257,7 @@ impl Catalog {
     }
 }
 
-/// FNV-1a: names are short, and nobody but the upstream chooses them.
+/// An FNV-1a hasher. It is sufficient because names are short and only the upstream chooses the table's keys.
 #[derive(Clone, Copy)]
 struct NameHasher(u64);
 
@@ -285,7 +279,7 @@ impl Hasher for NameHasher {
     }
 
     fn finish(&self) -> u64 {
-        // The table looks at the upper bits, which FNV leaves poor.
+        // The hash table uses the upper bits, which FNV mixes poorly.
         self.0 ^ self.0.rotate_left(32)
     }
 }

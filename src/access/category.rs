@@ -1,32 +1,27 @@
-//! Categories of commands: a bit each.
+//! ACL command categories, stored as a bit set.
 
 /// A set of categories.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Categories(u64);
 
 impl Categories {
-    /// None of them.
     pub const NONE: Categories = Categories(0);
-    /// `@keyspace`
     pub const KEYSPACE: Categories = Categories(1);
-    /// `@read`
     pub const READ: Categories = Categories(1 << 1);
-    /// `@write`
     pub const WRITE: Categories = Categories(1 << 2);
 
-    /// `true` if one of `others` is among these.
+    /// Whether the two sets have a category in common.
     pub const fn has_any(self, others: Categories) -> bool {
         self.0 & others.0 != 0
     }
 
-    /// Both.
     #[must_use]
     pub const fn and(self, others: Categories) -> Categories {
         Categories(self.0 | others.0)
     }
 }
 
-/// In the order in which `ACL CAT` tells them.
+/// The built-in categories, in `ACL CAT` order.
 const KNOWN: [&str; 22] = [
     "keyspace",
     "read",
@@ -49,14 +44,14 @@ const KNOWN: [&str; 22] = [
     "connection",
     "transaction",
     "scripting",
-    // Ours.
+    // Added by Lockgate.
     "lock",
 ];
 
-/// As many as a set has bits.
+/// The number of bits in [`Categories`].
 const MAX: usize = 64;
 
-/// The names: those of every server, `lock`, and those that an upstream's modules brought.
+/// Maps category names to bits: the standard categories, `lock`, and those added by the upstream's modules.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CategoryNames(Vec<Box<str>>);
 
@@ -67,13 +62,13 @@ impl Default for CategoryNames {
 }
 
 impl CategoryNames {
-    /// The category of that name, without its `@` and in any case.
+    /// Looks up a category by name, without the `@` prefix and ignoring case.
     pub fn find(&self, name: &[u8]) -> Option<Categories> {
         let place = self.0.iter().position(|known| known.as_bytes().eq_ignore_ascii_case(name))?;
         Some(Categories(1 << place))
     }
 
-    /// The same; a name not heard of before is one more category, as long as there is room.
+    /// Like [`CategoryNames::find`], but registers an unknown name. Returns the empty set if the name is invalid or all 64 bits are in use.
     pub fn find_or_add(&mut self, name: &[u8]) -> Categories {
         if let Some(found) = self.find(name) {
             return found;
@@ -87,7 +82,7 @@ impl CategoryNames {
         }
     }
 
-    /// Each with its name, in the order of `ACL CAT`.
+    /// Iterates over the names and their categories, in `ACL CAT` order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, Categories)> {
         self.0.iter().enumerate().map(|(place, name)| (&**name, Categories(1 << place)))
     }

@@ -1,18 +1,18 @@
-//! Which arguments of a command are channels.
+//! Identifies the arguments of a command that are pub/sub channels.
 
-/// What a command does with channels. Leaving one needs no right.
+/// How a command uses channels. Unsubscribing needs no permission, so it has no variant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Channels {
-    /// The first argument, published to.
+    /// The command publishes to its first argument.
     Published,
-    /// All arguments, each the name of a channel.
+    /// Every argument is a channel to subscribe to.
     Subscribed,
-    /// All arguments, each a pattern, and compared as it stands: what it would match is not looked at.
+    /// Every argument is a pattern, which must equal an allowed pattern literally.
     Patterns,
 }
 
 impl Channels {
-    /// Those of the command of this name, in lower case.
+    /// Returns the channel usage for a lowercase command name, if any.
     pub fn of(name: &str) -> Option<Channels> {
         match name {
             "publish" | "spublish" => Some(Channels::Published),
@@ -22,7 +22,7 @@ impl Channels {
         }
     }
 
-    /// The places of the channels among so many arguments.
+    /// The indices of the channel arguments in a command with `args` arguments.
     pub fn places(self, args: usize) -> std::ops::Range<usize> {
         match self {
             Channels::Published => 1..args.min(2),

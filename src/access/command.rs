@@ -1,4 +1,4 @@
-//! `ACL …` and `AUTH`: what is asked, what changes, and the answer. Files are the caller's to read and write.
+//! Executes `ACL` and `AUTH` for Lockgate's own users. The caller performs all file I/O.
 
 use std::sync::Arc;
 
@@ -13,31 +13,29 @@ use super::verdict::{Request, judge};
 use crate::domain::Resp;
 use crate::protocol::frame;
 
-/// Who asks.
+/// The connection that runs an `ACL` command.
 #[derive(Clone, Copy, Debug)]
 pub struct AclAsker<'a> {
-    /// The user of the connection.
     pub user: &'a User,
-    /// Its database.
+    /// The connection's selected database.
     pub db: u32,
-    /// How many databases the upstream has.
+    /// The number of databases on the upstream.
     pub databases: u32,
-    /// How it is answered.
     pub resp: Resp,
 }
 
-/// What comes of `ACL …`.
+/// The result of an `ACL` command, including any follow-up work for the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AclAnswer {
-    /// A whole frame.
+    /// An encoded reply; nothing else is needed.
     Says(Vec<u8>),
-    /// `+OK`, and a user is made or has other rights: its connections are to be looked at.
+    /// This user was created or modified. The caller replies `+OK` and rechecks the user's connections.
     Set(Box<[u8]>),
-    /// The frame, and users that are gone, whose connections end.
+    /// The encoded reply and the deleted users, whose connections the caller closes.
     Deleted(Vec<u8>, Vec<Box<[u8]>>),
-    /// The file is to be read, and [`Users::load`] has the word.
+    /// The caller must read the ACL file and pass it to [`Users::load`].
     Load,
-    /// The file is to be written, with what [`Users::save`] tells.
+    /// The caller must write the output of [`Users::save`] to the ACL file.
     Save,
 }
 
@@ -47,7 +45,7 @@ fn error(text: impl AsRef<[u8]>) -> AclAnswer {
     AclAnswer::Says(out)
 }
 
-/// What the servers say of words that they do not know.
+/// Redis' error for an unknown subcommand, or for one with the wrong number of arguments.
 fn unknown(word: &[u8], is_count_at_fault: bool) -> AclAnswer {
     let what =
         if is_count_at_fault { "unknown subcommand or wrong number of arguments for" } else { "unknown subcommand" };
@@ -55,7 +53,7 @@ fn unknown(word: &[u8], is_count_at_fault: bool) -> AclAnswer {
     error([what.as_bytes(), b" '", word, b"'. Try ACL HELP."].concat())
 }
 
-/// Carries out `ACL …`, whose arguments begin with its name; `dice` makes passwords.
+/// Executes an `ACL` command. `args` includes the command name, and `fill_random` supplies the bytes for `GENPASS`.
 pub fn acl(
     args: &[&[u8]],
     asker: AclAsker<'_>,
@@ -173,26 +171,24 @@ fn password(bits: i64, dice: impl FnOnce(&mut [u8])) -> AclAnswer {
     }
 }
 
-/// Why `AUTH` was refused.
+/// The reason why `AUTH` failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AuthError {
-    /// No argument at all.
     #[error("ERR wrong number of arguments for 'auth' command")]
     TooFew,
-    /// More than a name and a password.
     #[error("ERR syntax error")]
     TooMany,
-    /// A password alone, and the default user needs none.
+    /// Only a password was given, but the default user has `nopass`.
     #[error(
         "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
     )]
     NeedsNone,
-    /// No such user, another password, or a user that is off. Belongs in the log, under the name that was given.
+    /// The user is unknown or disabled, or the password is wrong. The caller records this in `ACL LOG` under the given name.
     #[error("WRONGPASS invalid username-password pair or user is disabled.")]
     WrongPassword,
 }
 
-/// Who comes in by `AUTH …`, whose arguments begin with its name.
+/// Executes `AUTH` and returns the authenticated user. `args` includes the command name.
 pub fn auth<'a>(args: &[&[u8]], users: &'a Users) -> Result<&'a Arc<User>, AuthError> {
     let (name, password) = match args {
         [_, password] if users.get(DEFAULT).is_some_and(|user| !user.needs_no_password()) => (DEFAULT, *password),

@@ -1,27 +1,26 @@
-//! Which databases a command reaches, for rules with `db=`. `COMMAND` does not tell; found by asking Valkey 9.1 for every command.
+//! Determines which databases a command accesses, for `db=` rules. `COMMAND` does not report this, so the classification was derived by
+//! testing every command on Valkey 9.1.
 
 use super::arguments::whole_number;
 use super::category::Categories;
 
-/// Which databases a command reaches.
+/// The databases that a command accesses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Reach {
-    /// None.
     Nowhere,
-    /// That of the connection.
+    /// The connection's selected database.
     Current,
-    /// All of them.
     Everywhere,
-    /// Those that its arguments name and no other: `SELECT`, `SWAPDB`.
+    /// Only the databases named in the arguments (`SELECT`, `SWAPDB`).
     Named,
-    /// That of the connection, and the one that the argument 2 names: `MOVE`.
+    /// The selected database and the one in the second argument (`MOVE`).
     CurrentAndSecond,
-    /// That of the connection, and those behind each `DB`: `COPY`.
+    /// The selected database and those in `DB` options (`COPY`).
     CurrentAndOption,
 }
 
 impl Reach {
-    /// That of the command of this name, in lower case.
+    /// Classifies a command by its lowercase name, its categories and whether it has keys.
     pub fn of(name: &str, categories: Categories, has_keys: bool) -> Reach {
         const DATA: Categories = Categories::KEYSPACE.and(Categories::READ).and(Categories::WRITE);
         match name {
@@ -36,17 +35,18 @@ impl Reach {
         }
     }
 
-    /// Its arguments may name databases.
+    /// Whether the command's arguments can name databases.
     pub fn is_named(self) -> bool {
         matches!(self, Reach::Named | Reach::CurrentAndSecond | Reach::CurrentAndOption)
     }
 
-    /// The place of the argument that names a database which is not `allowed`, of so many there are; 0 for the connection's own.
+    /// Returns the index of the first argument that names a database which is not `allowed`, or 0 if an implicitly used database is denied.
+    /// `db` is the selected database, and `databases` is the number of databases.
     pub fn first_denied(self, args: &[&[u8]], db: u32, databases: u32, allowed: impl Fn(u32) -> bool) -> Option<usize> {
         let number = |arg: &&[u8]| {
             whole_number(arg).and_then(|number| u32::try_from(number).ok()).filter(|number| *number < databases)
         };
-        // Where one of the numbers is none, the command is going to refuse all of them.
+        // If any database number is invalid, the command fails anyway, so nothing is denied.
         let named = |places: &mut dyn Iterator<Item = usize>| {
             let mut denied = None;
             for at in places {
@@ -71,7 +71,7 @@ impl Reach {
     }
 }
 
-/// The places behind each `DB` among the options of `COPY`; `None` if it is going to refuse them.
+/// The indices of the `DB` option values of a `COPY` command, or `None` if its options are invalid.
 fn option_places(args: &[&[u8]]) -> Option<Vec<usize>> {
     let (mut places, mut at) = (Vec::new(), 3);
     while let Some(arg) = args.get(at) {
@@ -100,7 +100,7 @@ mod tests {
     fn arguments_that_name_databases_are_looked_at() {
         assert_eq!(denied(Reach::Named, "SELECT 1", &[1]), None);
         assert_eq!(denied(Reach::Named, "SELECT 1", &[0]), Some(1));
-        assert_eq!(denied(Reach::Named, "SELECT 99", &[]), None, "there is none: the command refuses it");
+        assert_eq!(denied(Reach::Named, "SELECT 99", &[]), None, "no such database, so the command itself fails");
         assert_eq!(denied(Reach::Named, "SWAPDB 1 2", &[1]), Some(2));
         assert_eq!(denied(Reach::Named, "SWAPDB 1 x", &[]), None);
         assert_eq!(denied(Reach::CurrentAndSecond, "MOVE k 1", &[1]), Some(0));

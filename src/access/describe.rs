@@ -1,4 +1,4 @@
-//! Rights as text: what `ACL LIST`, `ACL GETUSER` and `ACL SAVE` show, and what makes the same rights again.
+//! Formats permissions as ACL rules for `ACL LIST`, `ACL GETUSER` and `ACL SAVE`. Parsing the output restores the same permissions.
 
 use super::catalog::{Catalog, CommandId};
 use super::category::Categories;
@@ -6,16 +6,13 @@ use super::dialect::Dialect;
 use super::keys::Touch;
 use super::selector::{Commands, KeyPattern, Selector};
 
-/// The fields of `ACL GETUSER` that a set of rights has.
+/// The `ACL GETUSER` fields of one selector.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SelectorText {
-    /// `commands`
     pub commands: Vec<u8>,
-    /// `keys`
     pub keys: Vec<u8>,
-    /// `channels`
     pub channels: Vec<u8>,
-    /// `databases`, of which not all servers know.
+    /// `None` if the dialect has no `db=` rules.
     pub databases: Option<Vec<u8>>,
 }
 
@@ -34,14 +31,14 @@ impl SelectorText {
     }
 }
 
-/// The rules that make these rights, on one line.
+/// Formats the rules that recreate `selector`, on one line.
 pub(super) fn rules(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
     let mut words = reach(selector);
     words.push(command_rules(&selector.commands, catalog, dialect));
     joined(words.into_iter())
 }
 
-/// Those for keys, channels and databases.
+/// The key, channel and database rules of `selector`.
 pub(super) fn reach(selector: &Selector) -> Vec<Vec<u8>> {
     let mut words: Vec<Vec<u8>> = Vec::new();
     if selector.all_keys {
@@ -91,8 +88,8 @@ fn signed(allows: bool, name: &[u8]) -> Vec<u8> {
     [if allows { b"+" } else { b"-" }, name].concat()
 }
 
-/// Redis 7.0 keeps no rules: categories are taken as long as one of them says more right than wrong, the best first; what is still wrong is
-/// put right command by command.
+/// Reconstructs command rules as Redis 7.0 does, since it does not store them. Greedily adds the best category while one fixes more
+/// commands than it breaks, then corrects the remaining commands individually.
 fn worked_out(commands: &Commands, catalog: &Catalog, dialect: Dialect, words: &mut Vec<Vec<u8>>) {
     let adds = !commands.future;
     let mut made = Commands::none(catalog);
@@ -123,7 +120,8 @@ fn first_args(commands: &Commands, id: CommandId, name: &[u8], words: &mut Vec<V
     }
 }
 
-/// The category with the fewest wrong commands among those that have more right ones; of equals the one with more right ones, then the first.
+/// Picks the category with the fewest mismatched commands, among those with more matches than mismatches. Ties go to the one with more
+/// matches, then to the first.
 fn best_category<'c>(
     left: &Commands,
     taken: Categories,

@@ -1,41 +1,38 @@
-//! What servers differ in where they keep users. Lockgate plays the one it stands before.
+//! ACL behaviour that differs between server products and versions. Lockgate imitates its upstream.
 
-/// Whose server it is.
+/// The upstream's server product.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Product {
-    /// Redis.
     Redis,
-    /// Valkey.
     Valkey,
 }
 
-/// How a server keeps whether `RESTORE` looks into payloads.
+/// How a server stores the `sanitize-payload` flag, which makes `RESTORE` validate payloads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Payload {
-    /// Shown once it was set.
+    /// The flag is listed only after a rule has set it.
     WhenSet,
-    /// Every user begins with `sanitize-payload`.
+    /// Every new user has `sanitize-payload`.
     FromTheStart,
-    /// The words are taken and forgotten.
+    /// The rules are accepted and ignored.
     Forgotten,
 }
 
-/// How users are kept, shown and refused.
+/// How a server version parses, lists and enforces ACL rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dialect {
-    /// Rules for commands are shown as they were given, but for those that later ones cancel out. Otherwise they are worked out anew.
+    /// Whether command rules are listed as given, minus overridden ones. Otherwise they are recomputed from the allowed commands.
     pub keeps_rules: bool,
-    /// A refusal says which user may not.
+    /// Whether `NOPERM` errors include the user name.
     pub names_the_user: bool,
-    /// `db=` is known.
+    /// Whether `db=` rules are supported.
     pub has_databases: bool,
-    /// Rules for a category leave modules' commands alone.
+    /// Whether category rules skip module commands.
     pub spares_modules: bool,
-    /// A bracket that opens within another one begins again, and what stood before is lost.
+    /// Whether a `(` inside an open selector starts a new selector and discards the open one.
     pub brackets_begin_anew: bool,
-    /// How `sanitize-payload` is kept.
     pub payload: Payload,
-    /// Who has not authenticated does not hear which commands there are.
+    /// Whether an unauthenticated client gets `NOAUTH` even for unknown commands, so that it cannot discover which commands exist.
     pub hides_commands: bool,
 }
 
@@ -63,10 +60,10 @@ impl Dialect {
     /// Valkey from 9.1.
     pub const VALKEY_9_1: Dialect =
         Dialect { has_databases: true, payload: Payload::Forgotten, hides_commands: true, ..Dialect::REDIS_7_2 };
-    /// For an upstream that was not seen yet: all rules that any server knows.
+    /// The dialect used until the upstream is known. It accepts every rule that any server accepts.
     pub const NEWEST: Dialect = Dialect::VALKEY_9_1;
 
-    /// That of a product in a version, as `INFO server` tells them.
+    /// Selects the dialect for the product and version reported by `INFO server`.
     pub const fn of(product: Product, major: u32, minor: u32) -> Dialect {
         match product {
             Product::Valkey if major > 9 || major == 9 && minor >= 1 => Dialect::VALKEY_9_1,

@@ -1,4 +1,4 @@
-//! ACL files: a line `user name rule…` for each user. What is wrong is told line by line, all of it at once.
+//! Parses ACL files, which have one `user name rule…` line per user. The errors of all lines are reported together.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(super) fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dial
                 let mut user = User::new(user_name, &catalog, dialect);
                 let problems = apply(&mut user, rules, &catalog, dialect);
                 problems.iter().for_each(|problem| problem.tell(name, number, &mut errors));
-                // Also with errors, as the name is taken.
+                // Insert the user even if it has errors, so that a duplicate name is still detected.
                 users.insert(user);
             }
             Err(problem) => problem.tell(name, number, &mut errors),
@@ -38,13 +38,13 @@ pub(super) fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dial
     Err(errors)
 }
 
-/// What is wrong with a line.
+/// An error in one line of an ACL file.
 enum LineProblem {
     NoUser,
     BadName(Vec<u8>),
     Duplicate(Vec<u8>),
     OpenBracket,
-    /// Named, as it holds no secret.
+    /// A rule with an unknown command or category. It contains no secret, so the error message quotes it.
     Unknown(Vec<u8>),
     Rule(RuleError),
 }
@@ -75,7 +75,7 @@ impl LineProblem {
     }
 }
 
-/// The name and the rules of a line.
+/// Validates a line's `user name` prefix and returns the name and the rules.
 fn new_user<'l>(words: &'l [&'l [u8]], known: &Users) -> Result<(&'l [u8], &'l [&'l [u8]]), LineProblem> {
     let [b"user", name, rules @ ..] = words else { return Err(LineProblem::NoUser) };
     if has_blank(name) {
@@ -94,7 +94,7 @@ fn apply(user: &mut User, rules: &[&[u8]], catalog: &Catalog, dialect: Dialect) 
         match user.apply(rule, catalog, dialect) {
             Ok(()) => {}
             Err(RuleError::Unknown) => problems.push(LineProblem::Unknown(rule.to_vec())),
-            // One is enough: the others may come of it.
+            // Report only the first such error, because it may have caused the later ones.
             Err(error) if !problems.iter().any(|problem| matches!(problem, LineProblem::Rule(_))) => {
                 problems.push(LineProblem::Rule(error));
             }

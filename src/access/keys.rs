@@ -1,47 +1,45 @@
-//! Which arguments of a command are keys, and what happens to them, by the key specifications that `COMMAND` tells.
+//! Finds the keys of a command and the permissions that they need, using the key specifications from `COMMAND`.
 
 use super::arguments::whole_number;
 use super::keys_by_hand::ByHand;
 
-/// What happens to a key, as far as rules ask.
+/// A set of ACL key permissions (read, write), either required by a command or granted by a rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Touch(u8);
 
 impl Touch {
-    /// It is only named.
+    /// The command neither reads nor modifies the key's data.
     pub const NONE: Touch = Touch(0);
-    /// Its data is read, and comes back or goes elsewhere.
+    /// The command returns or copies the key's data.
     pub const READ: Touch = Touch(1);
-    /// Its data is changed.
+    /// The command modifies the key's data.
     pub const WRITE: Touch = Touch(1 << 1);
-    /// Both.
     pub const BOTH: Touch = Touch(3);
 
-    /// `true` if all of `other` is in this.
+    /// Whether this set includes all permissions in `other`.
     pub const fn has(self, other: Touch) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// Both.
     #[must_use]
     pub const fn and(self, other: Touch) -> Touch {
         Touch(self.0 | other.0)
     }
 }
 
-/// A key of a command.
+/// A key argument of a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct KeyRef {
-    /// Its place among the arguments, from 0 for the command's name.
+    /// The argument index; the command name has index 0.
     pub at: usize,
-    /// What happens to it.
+    /// The permission that the command needs on this key.
     pub touch: Touch,
 }
 
-/// As many keys as fit without an allocation.
+/// The number of keys that [`KeyRefs`] stores without allocating.
 const INLINE: usize = 8;
 
-/// The keys of a command, in the order in which the servers look at them.
+/// The keys of a command, in the order in which Redis checks them.
 #[derive(Clone, Debug, Default)]
 pub struct KeyRefs {
     inline: [KeyRef; INLINE],
@@ -50,7 +48,6 @@ pub struct KeyRefs {
 }
 
 impl KeyRefs {
-    /// One more.
     pub(super) fn push(&mut self, at: usize, touch: Touch) {
         let key = KeyRef { at, touch };
         if self.spilled.is_empty() && self.count < INLINE {
@@ -69,49 +66,47 @@ impl KeyRefs {
         self.spilled.clear();
     }
 
-    /// All of them.
     pub fn as_slice(&self) -> &[KeyRef] {
         if self.spilled.is_empty() { &self.inline[..self.count] } else { &self.spilled }
     }
 }
 
-/// Where the search for keys begins.
+/// The `begin_search` step of a key specification: where the search for keys starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Begin {
-    /// At that argument.
+    /// At a fixed argument index.
     Index(i64),
-    /// Behind that word, which is looked for from there on; a negative place counts from the end, and the search goes backwards.
+    /// After a keyword, which is searched for starting at `from`. A negative `from` counts from the end and searches backwards.
     Keyword { word: Box<[u8]>, from: i64 },
-    /// The specification does not say.
     Unknown,
 }
 
-/// Which arguments from there on are keys.
+/// The `find_keys` step of a key specification: which arguments after the start are keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Find {
-    /// Up to `last`, counted from the first or, where negative, from the end; with a limit, only that part of what is left.
+    /// Keys run to `last`, which is relative to the first key or, if negative, to the end. A nonzero `limit` restricts them to 1/`limit` of
+    /// the remaining arguments.
     Range { last: i64, step: i64, limit: i64 },
-    /// As many as the argument `index` behind the beginning says, from `first` behind it on.
+    /// The argument at offset `index` is the number of keys, and the keys start at offset `first`.
     Count { index: i64, first: i64, step: i64 },
-    /// The specification does not say.
     Unknown,
 }
 
-/// One key specification.
+/// A key specification as reported by `COMMAND`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct KeySpec {
     pub touch: Touch,
-    /// What it finds is routed like a key and is none: a sharded channel.
+    /// Whether the argument is routed like a key without being one, such as a shard channel.
     pub is_not_key: bool,
-    /// There may be more keys than it finds.
+    /// Whether the command may have keys that this specification does not find.
     pub is_incomplete: bool,
-    /// What happens to the key depends on other arguments.
+    /// Whether the required permission depends on other arguments.
     pub is_variable: bool,
     pub begin: Begin,
     pub find: Find,
 }
 
-/// A specification does not fit these arguments.
+/// A key specification cannot determine the keys of the given arguments.
 struct SpecMisfit;
 
 impl KeySpec {
@@ -141,7 +136,7 @@ impl KeySpec {
         if self.is_incomplete { Err(SpecMisfit) } else { Ok(()) }
     }
 
-    /// The place where the search begins; `None` if its word does not stand there.
+    /// The argument index at which the search starts, or `None` if the keyword is absent.
     fn beginning(&self, args: &[&[u8]]) -> Result<Option<i64>, SpecMisfit> {
         let (word, from) = match &self.begin {
             Begin::Index(at) => return Ok(Some(*at)),
@@ -149,7 +144,7 @@ impl KeySpec {
             Begin::Keyword { word, from } => (word, *from),
         };
         let count = i64::try_from(args.len()).map_err(|_| SpecMisfit)?;
-        // As the servers do it: the last argument looked at is the one before the end.
+        // As in Redis, the search stops before the argument at `end`.
         let (start, end) = if from > 0 { (from, count - 1) } else { (count + from, 1) };
         let step = if start <= end { 1 } else { -1 };
         let mut at = start;
@@ -164,7 +159,7 @@ impl KeySpec {
     }
 }
 
-/// All that is known of where a command's keys stand.
+/// Locates a command's keys, using its key specifications or a command-specific finder.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct KeyFinder {
     specs: Box<[KeySpec]>,
@@ -178,7 +173,8 @@ impl KeyFinder {
         let by_hand = ByHand::of(name);
         let has_spec = specs.iter().any(|spec| !spec.is_not_key);
         KeyFinder {
-            // Variable flags do not move the keys, so the specifications also serve a command without code of its own, such as `DELEX`.
+            // Variable flags do not change key positions, so the specifications also work for a command without a custom finder, such as
+            // `DELEX`.
             prefers_specs: has_spec && (by_hand.is_none() || !specs.iter().any(|spec| spec.is_variable)),
             has_keys: has_spec || by_hand.is_some(),
             by_hand,
@@ -191,8 +187,8 @@ impl KeyFinder {
         self.has_keys
     }
 
-    /// The keys of a command of whose `count` arguments `seen` have come, where no more can follow; and whether less may happen to them than is
-    /// told here.
+    /// Finds the keys of a command when only `seen` of its `count` arguments have arrived. Returns `None` if more keys may follow. The flag
+    /// is `true` if the permissions are a worst-case assumption.
     pub fn find_early(&self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
         if !self.has_keys {
             return Some((KeyRefs::default(), false));
@@ -213,7 +209,7 @@ impl KeyFinder {
         Some((keys, false))
     }
 
-    /// The keys among `args`. Where there are none, or the command is going to refuse its arguments, none.
+    /// Finds the keys in `args`. The result is empty if there are none, or if the arguments are invalid and the command will fail.
     pub fn find(&self, args: &[&[u8]]) -> KeyRefs {
         let mut keys = KeyRefs::default();
         if self.prefers_specs {

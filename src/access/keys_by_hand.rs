@@ -1,13 +1,13 @@
-//! Keys that specifications cannot tell: the servers look for them command by command, and so do we.
+//! Command-specific key extraction for cases that key specifications cannot describe, like Redis' `getkeys` procedures.
 
 use super::arguments::leading_number;
 use super::beginning::only_key;
 use super::keys::{KeyRefs, Touch};
 
-/// How the keys of a command are found without its specifications.
+/// A command-specific way to find keys without key specifications.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ByHand {
-    /// An argument tells how many keys follow.
+    /// A `numkeys` argument gives the number of keys that follow.
     Counted {
         store: Option<usize>,
         count: usize,
@@ -27,7 +27,7 @@ const fn counted(count: usize) -> ByHand {
 }
 
 impl ByHand {
-    /// That of the command of this name, in lower case.
+    /// Returns the finder for a lowercase command name, if the command has one.
     pub fn of(name: &str) -> Option<ByHand> {
         Some(match name {
             "eval" | "eval_ro" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro" | "blmpop" | "bzmpop" => counted(2),
@@ -44,10 +44,10 @@ impl ByHand {
         })
     }
 
-    /// See [`super::keys::KeyFinder::find_early`].
+    /// See [`super::keys::KeyFinder::find_in_prefix`].
     pub fn find_early(self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
         match self {
-            // What is done to the key the options tell, which may be still to come.
+            // The required key permission depends on options, which may not have arrived yet.
             ByHand::Set if count <= 3 => Some((only_key(1, seen.len(), Touch::WRITE)?, false)),
             ByHand::Set | ByHand::BitField => Some((only_key(1, seen.len(), Touch::BOTH)?, true)),
             _ => None,
@@ -81,7 +81,7 @@ fn count_keys(args: &[&[u8]], store: Option<usize>, count: usize, first: usize, 
     }
 }
 
-/// The key, and the one behind the last `STORE` that is an option and no argument of another one.
+/// Finds the keys of `SORT`: the source, and the destination of the last `STORE` option.
 fn sort(args: &[&[u8]], keys: &mut KeyRefs) {
     keys.push(1, Touch::READ);
     let (mut at, mut store) = (2, None);
@@ -155,12 +155,12 @@ fn stream_read(args: &[&[u8]], keys: &mut KeyRefs) {
     }
 }
 
-/// `SET … GET` gives out what was there.
+/// Whether a `SET` has the `GET` option, which returns the old value and so needs read permission.
 fn has_get(args: &[&[u8]]) -> bool {
     args.iter().skip(3).any(|arg| is(arg, "get"))
 }
 
-/// A `BITFIELD` of `GET`s alone. With anything that is not understood it is taken to write.
+/// Whether a `BITFIELD` only reads. Any unrecognized argument counts as a write.
 fn only_gets(args: &[&[u8]]) -> bool {
     let mut at = 2;
     while let Some(arg) = args.get(at) {

@@ -1,19 +1,20 @@
-//! What people add to an ACL file and Redis refuses: comments, aligned columns, byte-order marks. `file.rs` parses the result as Redis does.
+//! Accepts ACL file formatting that Redis rejects: comments, aligned columns and byte-order marks. The normalized text is then parsed as
+//! Redis would parse it.
 
 use crate::text::{strip_bom, with_line_feeds};
 
 /// The length of a password hash in hexadecimal digits.
 const HASH_LENGTH: usize = 64;
 
-/// `text` in Redis' syntax, with the same line numbers. A line that Redis accepts keeps its meaning.
+/// Converts `text` to Redis' ACL syntax, preserving line numbers. A line that Redis accepts keeps its meaning.
 pub fn normalize_acl(text: &[u8]) -> Vec<u8> {
     let text = with_line_feeds(text.to_vec());
     let lines = text.split(|byte| *byte == b'\n').map(|line| normalize_rules(split_comment(line).0));
     lines.collect::<Vec<_>>().join(&b'\n')
 }
 
-/// What `ACL SAVE` writes: the lines of `saved`, merged into the `previous` file if that has comments. Each user's line is replaced in
-/// place, deleted users are removed, and new users are appended.
+/// Merges the `saved` users into the `previous` file for `ACL SAVE`, if that file has comments. Each user's line is replaced in place,
+/// deleted users are removed, and new users are appended.
 pub fn keep_acl_comments(previous: &[u8], saved: &[u8]) -> Vec<u8> {
     let previous = with_line_feeds(previous.to_vec());
     let lines: Vec<_> = previous.trim_ascii_end().split(|byte| *byte == b'\n').map(split_comment).collect();
@@ -50,8 +51,8 @@ fn trim(text: &[u8]) -> &[u8] {
     &text[start..text.iter().rposition(is_content).map_or(start, |last| last + 1)]
 }
 
-/// Divides a line into rules and comment. `#<hash>` is a rule, so a comment after rules needs a space behind its `#`.
-/// A hash that is separated from its `#` or its line stays, and is reported instead of dropped.
+/// Splits a line into rules and comment. `#<hash>` is a rule, so a trailing comment needs a space after its `#`. A hash that is separated
+/// from its `#` or is on its own line is kept, so that it causes an error instead of being dropped.
 fn split_comment(line: &[u8]) -> (&[u8], &[u8]) {
     let line = trim(strip_bom(line));
     let is_hash = |word: &[u8]| word.len() == HASH_LENGTH && word.iter().all(u8::is_ascii_hexdigit);
@@ -71,7 +72,7 @@ fn split_comment(line: &[u8]) -> (&[u8], &[u8]) {
     (0..line.len()).find(starts_comment).map_or((line, b""), |at| (trim(&line[..at]), &line[at..]))
 }
 
-/// Separates the words by single spaces, unless Redis reads the line as it is: there, a tab may be part of a password.
+/// Joins the tokens with single spaces, unless the line is already valid Redis syntax, in which a tab may be part of a password.
 fn normalize_rules(line: &[u8]) -> Vec<u8> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let is_redis_syntax = match &words[..] {
@@ -86,7 +87,7 @@ fn normalize_rules(line: &[u8]) -> Vec<u8> {
     let spaced = str::from_utf8(line).map_or_else(|_| line.to_vec(), |text| text.replace('\u{a0}', " ").into_bytes());
     let mut words: Vec<&[u8]> = spaced.split(is_blank).filter(|word| !word.is_empty()).collect();
     match &mut words[..] {
-        // Without a name, the password would become one, and names are not secret.
+        // If the name is missing, do not let a `>password` rule become the user name, because names are not secret.
         [keyword, name, ..] if !is_redis_syntax && keyword.eq_ignore_ascii_case(b"user") && name[0] != b'>' => {
             *keyword = b"user";
             words.join(&b' ')

@@ -1,14 +1,14 @@
-//! Reads the upstream's answer to `COMMAND`, as far as rules ask: names, categories, key specifications, subcommands.
+//! Parses the parts of a `COMMAND` reply that ACL rules need: names, categories, key specifications and subcommands.
 
 use super::keys::{Begin, Find, KeySpec, Touch};
 use super::told::ToldCommand;
 use crate::commands::LearnError;
 use crate::commands::wire::{Cursor, Malformed, Token};
 
-/// More than any server has, and each with no more subcommands.
+/// Limit on the number of commands, and of subcommands per command. No real server comes close.
 const COMMANDS_MAX: usize = 10_000;
 
-/// All commands in `reply`, in RESP2 or RESP3, sorted by name. A server lists them in hash table order, which changes even while it runs.
+/// Parses a RESP2 or RESP3 `COMMAND` reply. The result is sorted by name, because a server's hash table order can change while it runs.
 pub(super) fn commands(reply: &[u8]) -> Result<Vec<ToldCommand>, LearnError> {
     let mut cursor = Cursor::new(reply);
     let count = match cursor.next().map_err(LearnError::Malformed)? {
@@ -29,7 +29,7 @@ fn sort_by_name(commands: &mut [ToldCommand]) {
     commands.iter_mut().for_each(|command| sort_by_name(&mut command.subcommands));
 }
 
-/// One element; `None` for a name that is none. Servers before Redis 7.0 tell seven fields of a command, later ones ten.
+/// Parses one entry, which has 7 fields before Redis 7.0 and 10 since. Returns `None` if its name is not UTF-8.
 fn command(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Option<ToldCommand>, Malformed> {
     let fields = cursor.values()?;
     if fields < 6 {
@@ -78,7 +78,8 @@ fn command(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Option
     Ok(Some(ToldCommand { name, arity, categories, is_free, is_module, is_opaque, specs, subcommands, inner_at: None }))
 }
 
-/// A server that tells no specifications tells first key, last key and step. What happens to the keys it does not say: the worst is assumed.
+/// Builds a key specification from the first key, last key and step of a server before Redis 7.0. The access type is unknown, so both read
+/// and write permission are required.
 fn by_place([first, last, step]: [i64; 3]) -> Option<KeySpec> {
     (first > 0).then(|| KeySpec {
         touch: Touch::BOTH,
@@ -114,10 +115,10 @@ fn key_spec(cursor: &mut Cursor<'_>) -> Result<KeySpec, Malformed> {
     Ok(spec)
 }
 
-/// The fields of a search, each with its value.
+/// The name-value pairs in the `spec` of a `begin_search` or `find_keys` map.
 type SearchFields<'a> = Vec<(&'a [u8], Token<'a>)>;
 
-/// `type` and `spec` of a search.
+/// Parses a `begin_search` or `find_keys` map into its `type` and `spec`.
 fn search<'a>(cursor: &mut Cursor<'a>) -> Result<(&'a [u8], SearchFields<'a>), Malformed> {
     let (mut kind, mut fields) = (&[][..], Vec::new());
     for _ in 0..cursor.values()? / 2 {

@@ -1,24 +1,20 @@
-//! What `ACL LOG` tells: refusals, the newest first, equal ones within a minute as one.
+//! The `ACL LOG`: denials, newest first. Identical denials within a minute are merged into one entry.
 
 use std::collections::VecDeque;
 
-/// What was refused.
+/// The `reason` field of a log entry: the kind of access that was denied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// The command.
     Command,
-    /// A key.
     Key,
-    /// A channel.
     Channel,
-    /// A name with its password.
+    /// A failed authentication.
     Auth,
-    /// A database.
     Database,
 }
 
 impl Reason {
-    /// As `ACL LOG` writes it.
+    /// The name used in `ACL LOG` replies.
     pub const fn name(self) -> &'static str {
         match self {
             Reason::Command => "command",
@@ -30,10 +26,10 @@ impl Reason {
     }
 }
 
-/// Where it was asked for.
+/// The context in which a denied command was issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Context {
-    /// By itself.
+    /// Outside a transaction or script.
     TopLevel,
     /// In a transaction, when queued or at `EXEC`.
     Multi,
@@ -42,7 +38,7 @@ pub enum Context {
 }
 
 impl Context {
-    /// As `ACL LOG` writes it.
+    /// The name used in `ACL LOG` replies.
     pub const fn name(self) -> &'static str {
         match self {
             Context::TopLevel => "toplevel",
@@ -52,31 +48,27 @@ impl Context {
     }
 }
 
-/// A refusal, and how often it came.
+/// A denial, with the number of times that it occurred.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogEntry {
-    /// How often.
     pub count: u64,
-    /// What was refused.
     pub reason: Reason,
-    /// Where it was asked for.
     pub context: Context,
-    /// The command, key, channel or database.
+    /// The denied command, key, channel or database.
     pub object: Box<[u8]>,
-    /// Who asked.
     pub user: Box<[u8]>,
-    /// The last client that asked, as `CLIENT INFO` writes it.
+    /// The `CLIENT INFO` line of the most recently denied client.
     pub client_info: Box<[u8]>,
-    /// Grows with every entry.
+    /// An ID that increases with every new entry.
     pub id: u64,
-    /// When it first came, Unix time in ms.
+    /// The Unix time of the first occurrence.
     pub created_ms: u64,
-    /// When it last came.
+    /// The Unix time of the latest occurrence.
     pub updated_ms: u64,
 }
 
 impl LogEntry {
-    /// How long ago it last came.
+    /// Seconds since the latest occurrence.
     pub fn age_s(&self, now_ms: u64) -> f64 {
         now_ms.saturating_sub(self.updated_ms) as f64 / 1000.0
     }
@@ -91,10 +83,10 @@ impl LogEntry {
 }
 
 const GROUPED_WITHIN_MS: u64 = 60_000;
-/// So many of the newest are looked at for an equal one.
+/// How many of the newest entries are searched for one to merge with.
 const LOOKED_AT: usize = 10;
 
-/// The log. It has a bounded number of entries.
+/// A bounded log of ACL denials.
 #[derive(Clone, Debug)]
 pub struct Log {
     entries: VecDeque<LogEntry>,
@@ -103,15 +95,15 @@ pub struct Log {
 }
 
 impl Log {
-    /// The servers' own bound.
+    /// Redis' default for `acllog-max-len`.
     pub const ENTRIES_MAX: usize = 128;
 
-    /// An empty log of that size at most; with 0 nothing is kept.
+    /// Creates a log of at most `entries_max` entries; 0 disables logging.
     pub fn new(entries_max: usize) -> Self {
         Log { entries: VecDeque::new(), entries_max, next_id: 0 }
     }
 
-    /// Notes a refusal.
+    /// Records a denial, merging it with a recent identical one if there is one.
     pub fn add(
         &mut self,
         now_ms: u64,
@@ -151,12 +143,12 @@ impl Log {
         }
     }
 
-    /// The newest first.
+    /// Iterates over the entries, newest first.
     pub fn entries(&self) -> impl ExactSizeIterator<Item = &LogEntry> {
         self.entries.iter()
     }
 
-    /// Forgets all of them. Their numbers go on.
+    /// Removes all entries. Entry IDs keep increasing.
     pub fn reset(&mut self) {
         self.entries.clear();
     }

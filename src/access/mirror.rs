@@ -1,5 +1,5 @@
-//! A user's rights as rules for the upstream. What a script does nobody but the server sees, and it judges by the user of the connection: so who may
-//! run scripts, and not everything, acts there as a user of the same rights.
+//! Translates a Lockgate user into rules for a *mirror* user on the upstream. Only the server sees the commands in a script, and it checks
+//! them against the connection's user. A restricted user that may run scripts therefore connects as a mirror with the same permissions.
 
 use std::sync::Arc;
 
@@ -10,16 +10,16 @@ use super::told::is_of_lockgate;
 use super::user::User;
 use super::verdict::may_all;
 
-/// What Lockgate says on links of clients, and no script can.
+/// Commands that Lockgate itself sends on a client's links. Allowing them gives scripts no access to data.
 const FOR_LOCKGATE: [&[u8]; 7] = [b"+multi", b"+exec", b"+discard", b"+watch", b"+unwatch", b"+ping", b"+client"];
 
-/// Whether the upstream has to judge what this user's scripts do.
+/// Whether the user is restricted and may run scripts, so that the upstream must check the scripts' commands.
 pub fn needs_mirror(user: &User, catalog: &Catalog) -> bool {
     let mut scripts = catalog.iter().filter(|(_, command)| command.beyond == Beyond::Script);
     !may_all(user) && scripts.any(|(id, _)| user.selectors.iter().any(|selector| selector.commands.allows_some(id)))
 }
 
-/// The rules by which `ACL SETUSER` makes a user of the same rights, but for its password.
+/// The `ACL SETUSER` rules that create the mirror of `user`, excluding its password.
 pub fn mirror_of(user: &User, catalog: &Arc<Catalog>) -> Vec<Vec<u8>> {
     let mut rules = vec![b"reset".to_vec(), b"on".to_vec()];
     for (place, selector) in user.selectors.iter().enumerate() {
@@ -41,7 +41,7 @@ fn selector_rules(selector: &Selector, catalog: &Catalog) -> Vec<Vec<u8>> {
     rules
 }
 
-/// Each command by its name: whatever groups them differs from server to server, and holds commands of Lockgate's.
+/// Lists allowed commands individually, because categories differ between servers and include Lockgate's own commands.
 fn commands(commands: &Commands, catalog: &Catalog) -> Vec<Vec<u8>> {
     let mut rules = vec![if commands.all { b"+@all".to_vec() } else { b"-@all".to_vec() }];
     if commands.all {
@@ -49,7 +49,7 @@ fn commands(commands: &Commands, catalog: &Catalog) -> Vec<Vec<u8>> {
     }
     for (id, command) in catalog.iter().filter(|(_, command)| !is_of_lockgate(&command.name)) {
         let is_allowed = commands.allowed.has(id);
-        // A rule for a command is one for its subcommands, too.
+        // A rule for a command also covers its subcommands.
         let is_given = command.parent.is_some_and(|parent| commands.allowed.has(parent));
         match (is_allowed, is_given) {
             (true, false) => rules.push([b"+", command.name.as_bytes()].concat()),

@@ -1,8 +1,8 @@
-//! Who may do what, where Lockgate has users of its own: rules in Redis' own syntax, the users they make, and the judgement of one command.
-//! Pure: time, dice and files are handed in. `docs/access.md` gives the reasons.
+//! Access control for Lockgate's own users: Redis ACL rules, the user table, and command authorization. The module is pure: callers supply
+//! time, randomness and file contents. See `docs/access.md` for the rationale.
 //!
-//! A [`Catalog`] is what an upstream says of its commands, [`Users`] are made against it, and [`judge`] asks both. What servers differ in is
-//! a [`Dialect`].
+//! A [`Catalog`] describes the upstream's commands, the rules of [`Users`] are resolved against it, and [`authorize`] checks a command
+//! using both. A [`Dialect`] captures the differences between server versions.
 
 mod admission;
 mod answers;

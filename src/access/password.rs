@@ -1,21 +1,20 @@
-//! Passwords are kept as their SHA-256, as the servers keep them, and compared in constant time.
+//! Password hashing and generation. As in Redis, passwords are stored as SHA-256 hashes and compared in constant time.
 
 use sha2::{Digest, Sha256};
 use subtle::{Choice, ConstantTimeEq};
 
 use super::rule::RuleError;
 
-/// The hash of a password.
+/// The SHA-256 hash of a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PasswordHash([u8; 32]);
 
 impl PasswordHash {
-    /// That of a password.
     pub fn of(password: &[u8]) -> Self {
         PasswordHash(Sha256::digest(password).into())
     }
 
-    /// One written out: 64 hexadecimal digits in lower case.
+    /// Parses 64 lowercase hex digits.
     pub fn parse(text: &[u8]) -> Result<Self, RuleError> {
         let digit = |byte: u8| match byte {
             b'0'..=b'9' => Ok(byte - b'0'),
@@ -32,12 +31,11 @@ impl PasswordHash {
         Ok(PasswordHash(hash))
     }
 
-    /// The same hash? Takes as long whatever the answer.
+    /// Compares two hashes in constant time.
     pub fn is(&self, other: &PasswordHash) -> Choice {
         self.0.ct_eq(&other.0)
     }
 
-    /// The 64 digits.
     pub fn hex(&self) -> String {
         hex(&self.0)
     }
@@ -49,16 +47,16 @@ impl std::fmt::Debug for PasswordHash {
     }
 }
 
-/// `true` if `password` is one of these. Looks at all of them.
+/// Whether `password` matches any of `hashes`. Always compares all of them, so that timing reveals nothing.
 pub(super) fn is_among(password: &[u8], hashes: &[PasswordHash]) -> bool {
     let given = PasswordHash::of(password);
     hashes.iter().fold(Choice::from(0), |found, hash| found | hash.is(&given)).into()
 }
 
-/// The longest password that `ACL GENPASS` makes.
+/// The maximum number of bits for `ACL GENPASS`.
 pub const GENPASS_BITS_MAX: i64 = 4096;
 
-/// What `ACL GENPASS bits` answers, with `fill` for dice; `None` for a number of bits that is refused.
+/// Generates a hex password for `ACL GENPASS bits`, using `fill` for random bytes. Returns `None` if `bits` is out of range.
 pub fn genpass(bits: i64, fill: impl FnOnce(&mut [u8])) -> Option<String> {
     if bits <= 0 || bits > GENPASS_BITS_MAX {
         return None;

@@ -1,8 +1,8 @@
-//! A pattern for keys or channels, looked at once: most are a prefix and a star, and cost a comparison.
+//! ACL patterns for keys and channels. They are classified once, so that the common `prefix*` form needs only a prefix comparison.
 
 use crate::commands::glob;
 
-/// A glob, taken apart as far as it helps.
+/// A glob pattern with its precomputed matching strategy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct AclPattern {
     text: Box<[u8]>,
@@ -12,9 +12,9 @@ pub(super) struct AclPattern {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PatternKind {
     Everything,
-    /// The text itself.
+    /// The pattern has no wildcards.
     Exactly,
-    /// The text but for the star at its end.
+    /// The only wildcard is a trailing `*`.
     Prefix,
     Glob,
 }
@@ -36,7 +36,7 @@ impl AclPattern {
     }
 
     pub fn matches(&self, text: &[u8]) -> bool {
-        // As the servers have it: not even a star matches what is empty.
+        // As in Redis, even `*` does not match an empty string.
         if text.is_empty() {
             return self.text.is_empty();
         }

@@ -1,5 +1,4 @@
-//! What one connection may do: its user, and all that a command of it is judged by. Refusals are told in the servers' words and order: what
-//! nobody knows, wrong numbers of arguments, no password given, no right.
+//! Authorizes the commands of one connection. Errors have Redis' wording and precedence: unknown command, wrong arity, `NOAUTH`, `NOPERM`.
 
 use std::sync::Arc;
 
@@ -12,15 +11,15 @@ use super::verdict::{Denied, Request, judge, may_all};
 use crate::domain::Db;
 use crate::protocol::args::args;
 
-/// So many arguments are looked at without an allocation.
+/// Commands with up to this many arguments are authorized without allocating.
 const INLINE: usize = 16;
 
-/// Commands that a server takes from anybody, and that older ones do not list: it answers `QUIT`, and closes where a browser was made to speak.
+/// Commands that need no permission and that older servers omit from `COMMAND`: `QUIT`, and the HTTP keywords that close the connection.
 const OUTSIDE: [&[u8]; 3] = [b"quit", b"post", b"host:"];
 
 const NOAUTH: &str = "NOAUTH Authentication required.";
 
-/// Who a connection is, among which users.
+/// The permissions of one connection: its user, its authentication state and a snapshot of all users.
 #[derive(Clone, Debug)]
 pub struct Rights {
     users: Arc<Users>,
@@ -31,34 +30,33 @@ pub struct Rights {
     scripts: Scripts,
 }
 
-/// Who judges what a script does.
+/// Whether a connection may run scripts, whose commands Lockgate cannot check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Scripts {
-    /// Nobody needs to, or the upstream does, as whom the connection acts there.
+    /// Scripts need no check, or the upstream checks them under the connection's upstream identity.
     Judged,
-    /// Nobody can: they are refused, for that reason.
+    /// Scripts cannot be checked, so they are rejected with this reason.
     Refused(Arc<str>),
 }
 
-/// Why a command is not carried out.
+/// The reason why a command is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
-    /// What the client is told: an error's text from its first word on.
+    /// The error text for the client, without the leading `-`.
     pub line: Vec<u8>,
-    /// What `ACL LOG` notes of it: why, and the command, key, channel or database.
+    /// The reason and object (command, key, channel or database) to record in `ACL LOG`, if any.
     pub noted: Option<(Reason, Vec<u8>)>,
-    /// What is told where the command was queued when it was allowed.
+    /// The error text to use if the command was permitted when it was queued and is rejected at `EXEC`.
     pub at_exec: String,
 }
 
-/// What is known of a command of which only the beginning has come.
+/// The authorization decision for a partially received command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Begun<T> {
-    /// Whatever follows, it may be carried out.
+    /// The command is permitted, whatever its remaining arguments are.
     Permitted(T),
-    /// It may not.
     Refused(Box<Refusal>),
-    /// That depends on what is still to come.
+    /// The decision depends on arguments that have not arrived yet.
     Unclear,
 }
 
@@ -77,44 +75,41 @@ fn refusal(line: impl Into<Vec<u8>>) -> Box<Refusal> {
 }
 
 impl Rights {
-    /// Those of `user`; with `is_authenticated` it has shown who it is, or need not.
+    /// `is_authenticated` is also `true` for a connection that does not need to authenticate.
     pub fn new(users: Arc<Users>, user: Arc<User>, is_authenticated: bool, databases: u32) -> Rights {
         let may_all = may_all(&user);
         Rights { users, user, is_authenticated, may_all, databases, scripts: Scripts::Judged }
     }
 
-    /// The same, with scripts judged in that way.
     #[must_use]
     pub fn with_scripts(self, scripts: Scripts) -> Rights {
         Rights { scripts, ..self }
     }
 
-    /// The user.
     pub fn user(&self) -> &Arc<User> {
         &self.user
     }
 
-    /// All users, as they were when this was made.
+    /// The snapshot of all users from when these permissions were created.
     pub fn users(&self) -> &Arc<Users> {
         &self.users
     }
 
-    /// How many databases the upstream has.
+    /// The number of databases on the upstream.
     pub fn databases(&self) -> u32 {
         self.databases
     }
 
-    /// It has shown who it is, or need not.
+    /// Whether the connection has authenticated or does not need to.
     pub fn is_authenticated(&self) -> bool {
         self.is_authenticated
     }
 
-    /// Who judges what its scripts do.
     pub fn scripts(&self) -> &Scripts {
         &self.scripts
     }
 
-    /// Whether the whole multibulk command may be carried out in the database `db`.
+    /// Authorizes a complete multibulk command in the database `db`.
     pub(super) fn judge(&self, command: &[u8], db: Db) -> Result<(), Box<Refusal>> {
         if self.may_all && self.is_authenticated {
             return Ok(());
@@ -161,13 +156,13 @@ impl Rights {
         }
     }
 
-    /// Whether a script runs by this command.
+    /// Whether `command` runs a script or function.
     pub(super) fn runs_script(&self, command: &[u8]) -> bool {
         let (words, catalog) = (args(command).take(2).collect::<Vec<_>>(), self.users.catalog());
         matches!(catalog.find(&words), Found::Command(id) if catalog.command(id).beyond == Beyond::Script)
     }
 
-    /// What is refused whoever asks, or who asks too early.
+    /// Checks the arity, then that the connection is authenticated if the command requires it.
     fn judge_form(&self, command: &Command, words: usize) -> Result<(), Box<Refusal>> {
         if !command.takes(words) {
             return Err(refusal(format!("ERR wrong number of arguments for '{}' command", command.name)));
@@ -187,7 +182,7 @@ impl Rights {
         })
     }
 
-    /// What its arguments do not tell.
+    /// Checks access to keys that the arguments do not name: by scripts, and by `SORT … BY` or `GET`.
     fn judge_beyond(&self, command: &Command, words: &[&[u8]]) -> Result<(), Box<Refusal>> {
         match command.beyond {
             Beyond::Nothing => Ok(()),
@@ -211,7 +206,7 @@ impl Rights {
         let seen: Vec<&[u8]> = args(bytes).collect();
         let catalog = self.users.catalog();
         let id = match catalog.find(&seen) {
-            // Which of its subcommands it is may still be to come.
+            // The subcommand may not have arrived yet.
             _ if seen.len() < 2 && seen.len() < count => return Begun::Unclear,
             Found::Command(id) => id,
             _ => return Begun::Refused(refusal(unknown(&seen, catalog))),
@@ -232,7 +227,7 @@ impl Rights {
     }
 }
 
-/// What the servers say of a command, or a subcommand, that they do not know.
+/// Redis' error for an unknown command or subcommand.
 fn unknown(words: &[&[u8]], catalog: &Catalog) -> Vec<u8> {
     const SHOWN_MAX: usize = 128;
     let cut = |word: &[u8], most: usize| word[..word.len().min(most)].to_vec();
@@ -253,7 +248,7 @@ fn unknown(words: &[&[u8]], catalog: &Catalog) -> Vec<u8> {
     [b"ERR unknown command '", cut(name, SHOWN_MAX).as_slice(), b"', with args beginning with: ", &shown].concat()
 }
 
-/// The first option of a `SORT` by which it reads keys that a pattern names.
+/// Returns the first `SORT` option, `BY` or `GET`, that reads other keys by pattern.
 fn read_by_pattern(words: &[&[u8]]) -> Option<&'static str> {
     let is = |at: usize, word: &str| words.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
     let mut at = 2;

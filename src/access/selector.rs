@@ -1,4 +1,4 @@
-//! One set of rights: commands, keys, channels, databases. A user has one, and one more for each pair of brackets.
+//! ACL selectors: sets of allowed commands, keys, channels and databases. A user has a root selector, plus one per parenthesized rule.
 
 use super::arguments::{has_blank, up_to_zero};
 use super::catalog::{Catalog, CommandId};
@@ -8,7 +8,7 @@ use super::keys::Touch;
 use super::pattern::AclPattern;
 use super::rule::RuleError;
 
-/// A bit for each command of a catalog.
+/// A bit set with one bit per command in a catalog.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Bits(Vec<u64>);
 
@@ -29,22 +29,22 @@ impl Bits {
     }
 }
 
-/// A rule for commands as it was given: the name of a command or, with its `@`, of a category.
+/// A `+name` or `-name` rule as it was given. The name is a command, or a category with its `@` prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct CommandRule {
     pub allows: bool,
     pub name: Box<[u8]>,
 }
 
-/// Which commands.
+/// The commands that a selector allows.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Commands {
-    /// All of them, without a look at the bits.
+    /// Whether all commands are allowed, so that the bit set need not be checked.
     pub all: bool,
-    /// Those too that the upstream is still to learn: the rules began with `+@all`.
+    /// Whether the rules start with `+@all`, which also allows commands that the upstream adds later.
     pub future: bool,
     pub allowed: Bits,
-    /// First arguments with which a command is allowed that is not.
+    /// Otherwise denied commands that are allowed with specific first arguments, as in `+select|0`.
     pub first_args: Vec<(CommandId, Vec<Box<[u8]>>)>,
     pub rules: Vec<CommandRule>,
 }
@@ -55,7 +55,7 @@ impl Commands {
         Commands { all: false, future: false, allowed, first_args: Vec::new(), rules: Vec::new() }
     }
 
-    /// `+@all` or `-@all`.
+    /// Applies `+@all` or `-@all`.
     pub fn set_all(&mut self, value: bool, catalog: &Catalog) {
         *self =
             Commands { all: value, future: value, allowed: Bits::all(catalog.len(), value), ..Commands::none(catalog) };
@@ -68,7 +68,7 @@ impl Commands {
         }
     }
 
-    /// A command with its subcommands, and what goes with them.
+    /// Allows or denies a command, its subcommands, and the Lockgate commands that inherit from them.
     pub fn set(&mut self, id: CommandId, value: bool, catalog: &Catalog) {
         let command = catalog.command(id);
         self.first_args.retain(|(of, _)| *of != id);
@@ -88,7 +88,7 @@ impl Commands {
         }
     }
 
-    /// Notes a rule, and forgets those before it that it makes void.
+    /// Records a rule and drops the earlier rules that it overrides.
     fn note(&mut self, allows: bool, name: &[u8]) {
         let name = name.to_ascii_lowercase();
         self.rules.retain(|rule| {
@@ -98,22 +98,22 @@ impl Commands {
         self.rules.push(CommandRule { allows, name: name.into() });
     }
 
-    /// The same rules, as far as another catalog knows what they name.
+    /// Reapplies the recorded rules to a new catalog.
     pub fn relearn(&mut self, catalog: &Catalog, dialect: Dialect) {
         let rules = std::mem::take(&mut self.rules);
         self.set_all(self.future, catalog);
         for rule in &rules {
-            // What is not there any more may come back.
+            // Keep the rule, because its command may exist again in a later catalog.
             if self.apply(rule.allows, &rule.name, catalog, dialect).is_err() {
                 self.rules.push(rule.clone());
             }
         }
     }
 
-    /// `+name` or `-name`; the name may be that of a category, and is not `@all`.
+    /// Applies `+name` or `-name`, where `name` is a command or a category other than `@all`.
     pub fn apply(&mut self, allows: bool, name: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         match self.apply_known(allows, name, catalog, dialect) {
-            // It rests until an upstream has told.
+            // The rule stays inactive until the upstream's commands are known.
             Err(RuleError::Unknown) if catalog.may_come(name) => {
                 self.note(allows, name);
                 Ok(())
@@ -138,14 +138,14 @@ impl Commands {
         Ok(())
     }
 
-    /// `+command|word`: a subcommand or, for a command that has none, its first argument.
+    /// Applies `+command|arg`, which allows a subcommand or, for a command without subcommands, a first argument.
     fn allow_part(&mut self, name: &[u8], bar: usize, catalog: &Catalog) -> Result<(), RuleError> {
         let id = catalog.named(&name[..bar]).ok_or(RuleError::Unknown)?;
         let (command, word) = (catalog.command(id), &name[bar + 1..]);
         if command.parent.is_some() {
             return Err(RuleError::FirstArgOfSubcommand);
         }
-        // What has a blank in it could not be read back.
+        // An argument with whitespace could not be parsed back from a saved file.
         if word.is_empty() || has_blank(word) {
             return Err(RuleError::Syntax);
         }
@@ -166,12 +166,12 @@ impl Commands {
         }
     }
 
-    /// Whether the command may be run with these arguments, its name among them.
+    /// Whether the command is allowed with `args`, which includes its name.
     pub fn allows(&self, id: CommandId, args: &[&[u8]]) -> bool {
         self.all || self.allowed.has(id) || (!self.first_args.is_empty() && self.allows_first_arg(id, args))
     }
 
-    /// Whether it may be run with any arguments at all.
+    /// Whether the command is allowed with at least some arguments.
     pub fn allows_some(&self, id: CommandId) -> bool {
         self.all || self.allowed.has(id) || self.first_args.iter().any(|(of, _)| *of == id)
     }
@@ -183,14 +183,14 @@ impl Commands {
     }
 }
 
-/// Which keys a pattern allows, and what may be done with them.
+/// A key pattern and the permissions that it grants.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct KeyPattern {
     pub touch: Touch,
     pub pattern: AclPattern,
 }
 
-/// A set of rights.
+/// A set of allowed commands, keys, channels and databases.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Selector {
     pub commands: Commands,
@@ -199,7 +199,7 @@ pub(super) struct Selector {
     pub all_channels: bool,
     pub channels: Vec<AclPattern>,
     pub all_databases: bool,
-    /// In order.
+    /// Sorted, for binary search.
     pub databases: Vec<u32>,
 }
 
@@ -298,7 +298,7 @@ impl Selector {
         self.all_channels || self.channels.iter().any(|known| known.matches(channel))
     }
 
-    /// A pattern is allowed as it stands: what it would match is not looked at.
+    /// Whether a `PSUBSCRIBE` pattern is allowed. It must equal an allowed pattern literally.
     pub fn allows_channel_pattern(&self, pattern: &[u8]) -> bool {
         self.all_channels || self.channels.iter().any(|known| up_to_zero(pattern) == known.text())
     }
@@ -308,8 +308,8 @@ impl Selector {
     }
 }
 
-/// `~pattern`, `%R~pattern`, `%W~pattern`, `%RW~pattern`: what may be done, and the pattern. As the servers take it, what ends before its `~`
-/// has an empty pattern.
+/// Parses `~pattern`, `%R~pattern`, `%W~pattern` or `%RW~pattern` into permissions and a pattern. As in Redis, a rule that ends before the
+/// `~` has an empty pattern.
 fn key_rule(rule: &[u8]) -> Result<(Touch, &[u8]), RuleError> {
     if rule[0] == b'~' {
         return Ok((Touch::BOTH, &rule[1..]));
@@ -326,7 +326,7 @@ fn key_rule(rule: &[u8]) -> Result<(Touch, &[u8]), RuleError> {
     if touch == Touch::NONE { Err(RuleError::Syntax) } else { Ok((touch, &[])) }
 }
 
-/// The numbers of `db=`, in order.
+/// Parses the list of a `db=` rule into sorted, distinct database numbers.
 fn databases(list: &[u8]) -> Result<Vec<u32>, RuleError> {
     let mut numbers = list.split(|byte| *byte == b',').map(database).collect::<Result<Vec<u32>, _>>()?;
     numbers.sort_unstable();
@@ -334,7 +334,7 @@ fn databases(list: &[u8]) -> Result<Vec<u32>, RuleError> {
     Ok(numbers)
 }
 
-/// One of them: blanks and a sign may stand before it.
+/// Parses one database number, which may have leading whitespace and a sign.
 fn database(text: &[u8]) -> Result<u32, RuleError> {
     let start = text.iter().position(|byte| !matches!(byte, b' ' | b'\t'..=b'\r')).unwrap_or(text.len());
     let number = &text[start..];

@@ -1,9 +1,9 @@
-//! What becomes of subscriptions when a user's rights change.
+//! Rechecks a connection's subscriptions when its user's permissions change.
 
 use super::user::User;
 
-/// Whether a connection of `before`, with these subscriptions, may go on now that its user is `after`. As on the servers nothing is looked at
-/// where all rules for channels that held before still stand.
+/// Whether a connection may keep its subscriptions after its user changes from `before` to `after`. As in Redis, the subscriptions are not
+/// checked if all previous channel rules still exist.
 pub fn may_stay_subscribed<'a>(
     before: &User,
     after: &User,

@@ -1,4 +1,4 @@
-//! Users and their rights, from rules to verdicts.
+//! Tests of ACL users, from parsing rules to authorizing commands.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ fn with(rules: &str) -> Users {
 }
 
 fn roles() -> Users {
-    Users::load(ROLES, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("they are right")
+    Users::load(ROLES, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("valid roles")
 }
 
-/// "ok", or what is wrong and where.
+/// Authorizes `line` for the user `name`. Returns "ok", or the kind of denial and the denied argument.
 fn says_in(users: &Users, name: &str, line: &str, db: u32) -> String {
     let args = bytes(line);
     let Found::Command(command) = users.catalog().find(&args) else { panic!("no such command: {line}") };
@@ -43,7 +43,7 @@ fn says(users: &Users, name: &str, line: &str) -> String {
 
 fn text(rules: &str) -> String {
     let users = with(rules);
-    let line = users.list().into_iter().find(|line| line.starts_with(b"user u ")).expect("it is there");
+    let line = users.list().into_iter().find(|line| line.starts_with(b"user u ")).expect("the user is listed");
     String::from_utf8_lossy(&line["user u ".len()..]).into_owned()
 }
 
@@ -128,12 +128,12 @@ fn a_guarded_command_is_judged_as_if_it_came_by_itself() {
 #[test]
 fn what_nobody_can_judge_is_for_those_who_may_do_everything() {
     let users = with("on ~* &* +@all");
-    assert!(may_all(users.get(b"u").expect("made")));
+    assert!(may_all(users.get(b"u").expect("the user exists")));
     assert_eq!(says(&users, "u", "LOCK.GUARD a 1 nosuch"), "ok");
     for rules in ["on ~* &* +@all -get", "on ~a* &* +@all", "on ~* +@all", "on ~* &* +@all db=0", "on ~* &* (+@all)"] {
-        assert!(!may_all(with(rules).get(b"u").expect("made")), "{rules}");
+        assert!(!may_all(with(rules).get(b"u").expect("the user exists")), "{rules}");
     }
-    // A module that finds its keys by itself.
+    // A module command with movable keys, which only the module can locate.
     let reply = b"*1\r\n*10\r\n$8\r\nmine.get\r\n:-2\r\n*2\r\n+module\r\n+movablekeys\r\n:1\r\n:1\r\n:1\r\n*0\r\n*0\r\n*0\r\n*0\r\n";
     let mut users = Users::new(Arc::new(Catalog::learn(reply).expect("good")), Dialect::NEWEST);
     users.set(b"u", &bytes("on ~a* +mine.get")).expect("good rules");
@@ -147,7 +147,7 @@ fn one_set_of_rights_must_allow_the_whole_command() {
     let users = with("on +get ~a* (+set ~b* &news) (+publish &n*)");
     assert_eq!(says(&users, "u", "GET ab"), "ok");
     assert_eq!(says(&users, "u", "SET b 1"), "ok");
-    assert_eq!(says(&users, "u", "GET b"), "Key b", "the key is told rather than the command");
+    assert_eq!(says(&users, "u", "GET b"), "Key b", "the key is reported rather than the command");
     assert_eq!(says(&users, "u", "SET a 1"), "Key a");
     assert_eq!(says(&users, "u", "PUBLISH other x"), "Channel other");
     assert_eq!(says(&users, "u", "DEL a"), "Command DEL");
@@ -197,9 +197,9 @@ fn what_cannot_be_read_back_is_refused() {
 fn what_could_not_be_read_again_is_not_written() {
     let load = |text: &str| {
         Users::load(text.as_bytes(), "users", Arc::clone(roles().catalog()), roles().dialect())
-            .expect("these are rules")
+            .expect("valid rules")
     };
-    // Within the selector the pattern comes first, and its bracket would end it.
+    // When saved, the channel pattern is not last in the selector, so its `)` closes the selector early.
     let why = load("user app on nopass (+set ~a* &x))").save().expect_err("Redis saves it and does not start again");
     assert!(why.contains("Unknown command or category name in ACL"), "{why}");
     assert!(load("user app on nopass (+set ~a*) ~b)").save().is_ok());
@@ -229,24 +229,24 @@ fn another_upstream_has_the_same_rules_as_far_as_it_knows_them() {
 
 #[test]
 fn subscriptions_end_with_the_rule_that_allowed_them() {
-    let user = |rules: &str| Arc::clone(with(rules).get(b"u").expect("made"));
+    let user = |rules: &str| Arc::clone(with(rules).get(b"u").expect("the user exists"));
     let stays = |before: &str, after: &str| {
         let (channels, patterns) = ([&b"news:1"[..]], [&b"a*"[..]]);
         may_stay_subscribed(&user(before), &user(after), channels.into_iter(), patterns.into_iter())
     };
     assert!(stays("&news:* &a*", "&a* &news:* &more"), "nothing was taken away");
     assert!(stays("&*", "&*") && stays("&x", "&*"));
-    assert!(stays("&*", "&news:? &a*"), "what there is, is still allowed");
+    assert!(stays("&*", "&news:? &a*"), "existing subscriptions are still allowed");
     assert!(!stays("&*", "&news:*"), "the pattern is not");
     assert!(!stays("&*", "&a*"), "the channel is not");
     assert!(!stays("&news:* &a*", "on"));
-    assert!(stays("&news:* &a*", "(&a*) (&news:*)"), "brackets count together");
+    assert!(stays("&news:* &a*", "(&a*) (&news:*)"), "selectors are combined");
 }
 
 #[test]
 fn refusals_have_each_servers_words() {
     let users = with("on ~a +get");
-    let user = users.get(b"u").expect("made");
+    let user = users.get(b"u").expect("the user exists");
     let noperm = |what, dialect| {
         let command = users.catalog().named(b"config|get").expect("known");
         let denied = Denied { what, command, at: 0, from: 0 };
@@ -262,7 +262,7 @@ fn refusals_have_each_servers_words() {
     assert_eq!(noperm(DeniedWhat::Database, Dialect::NEWEST), "NOPERM No permissions to access database");
 }
 
-/// Bytes of which rules are made, and others.
+/// Generates rules from valid fragments mixed with random bytes.
 fn rule() -> impl Strategy<Value = Vec<u8>> {
     let words = prop_oneof![
         Just("+@all"),
@@ -310,27 +310,27 @@ proptest! {
         let mut users = Users::new(Arc::clone(&catalog), dialect);
         let _ = users.set(&name, &rules.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let _ = Users::load(&rules.join(&b' '), "file", Arc::clone(&catalog), dialect);
-        let (id, command) = catalog.iter().nth(at % catalog.len()).expect("there are so many");
+        let (id, command) = catalog.iter().nth(at % catalog.len()).expect("index in range");
         let words = command.name.split('|').map(|word| word.as_bytes().to_vec());
         let args: Vec<Vec<u8>> = words.chain(arguments).collect();
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let _ = command.keys(&args);
         for user in users.iter() {
-            // Also with arguments of which there are too few.
+            // Authorization must not panic with too few arguments either.
             let _ = judge(user, &catalog, Request { command: id, args: &args, db, databases: 16 });
             let _ = judge(user, &catalog, Request { command: id, args: &args[..1], db, databases: 16 });
         }
         let words: Vec<&[u8]> = [&b"ACL"[..], b"SETUSER"].into_iter().chain(rules.iter().map(Vec::as_slice)).collect();
         let mut log = Log::new(2);
         for subcommand in ["SETUSER", "DRYRUN", "GETUSER", "DELUSER", "LOG", "CAT", "GENPASS", "", "x"] {
-            let me = Arc::clone(users.get(b"default").expect("always there"));
+            let me = Arc::clone(users.get(b"default").expect("the default user exists"));
             let asker = AclAsker { user: &me, db, databases: 16, resp: Resp::V3 };
             let words = [&[words[0], subcommand.as_bytes()], &words[2..]].concat();
             let _ = acl(&words, asker, &mut users, &mut log, 0, |_| ());
             let _ = auth(&words[1..], &users);
         }
         let _ = users.save();
-        // As a session asks, for whole commands and for the beginnings of big ones.
+        // Authorize as a session does: both the complete command and a prefix, as for a streamed command.
         let mut said = Vec::new();
         encode_command(&args, &mut said);
         let users = Arc::new(users);
@@ -338,10 +338,10 @@ proptest! {
             let _ = mirror_of(user, &catalog);
             let judge = Judge::Own(Rc::new(Rights::new(users.clone(), user.clone(), db % 2 == 0, 16)));
             let limits = RequestLimits { args_max: 1 << 20, bulk_max: 1 << 20, unauthenticated: false };
-            let frame = RequestScanner::new().advance(&said, &limits).expect("a good command").expect("a whole one");
+            let frame = RequestScanner::new().advance(&said, &limits).expect("a good command").expect("a complete command");
             let is_permitted = judge.permits(&said, frame, db).is_ok();
             let begun = judge.permits_beginning(&said[..said.len() / 2], args.len() as u32, db);
-            prop_assert!(!matches!(begun, Begun::Permitted(_)) || is_permitted, "what was let through early is refused");
+            prop_assert!(!matches!(begun, Begun::Permitted(_)) || is_permitted, "the prefix was permitted but the complete command is denied");
         }
     }
 

@@ -1,25 +1,25 @@
-//! A command as somebody told of it: an upstream, the built-in list, or Lockgate itself.
+//! Command descriptions from which a catalog is built. They come from the upstream, the built-in list, or Lockgate's own commands.
 
 use super::keys::{Begin, Find, KeySpec, Touch};
 use crate::commands::{Keys, LOCK_COMMANDS, LockSpec};
 
-/// A command with its subcommands.
+/// The `COMMAND` metadata of a command and its subcommands.
 #[derive(Clone, Debug)]
 pub(super) struct ToldCommand {
     pub name: Box<str>,
     pub arity: i32,
-    /// Without their `@`.
+    /// ACL category names, without the `@` prefix.
     pub categories: Vec<String>,
     pub is_free: bool,
     pub is_module: bool,
-    /// Where its keys stand a module knows, and nobody else.
+    /// Whether only the command's module can locate its keys.
     pub is_opaque: bool,
     pub specs: Vec<KeySpec>,
     pub subcommands: Vec<ToldCommand>,
     pub inner_at: Option<usize>,
 }
 
-/// Who goes with whom: the command of the upstream, and ours that needs what it needs.
+/// Pairs of an upstream command and a Lockgate command that inherits its ACL permissions.
 pub(super) const FOLLOWERS: [(&str, &str); 9] = [
     ("info", "lock.stats"),
     ("info", "lock.health"),
@@ -32,14 +32,14 @@ pub(super) const FOLLOWERS: [(&str, &str); 9] = [
     ("slowlog|get", "lock.deadlocks"),
 ];
 
-/// Of ours those with words that rules can name like subcommands.
+/// The Lockgate commands that have subcommands for ACL rules to name.
 const WITH_WORDS: [(&str, &[&str]); 2] =
     [("lock.slowlog", &["get", "len", "reset"]), ("lock.config", &["get", "set", "setall"])];
 
-/// What a client asks that takes Lockgate for a Sentinel. Only where to connect is told.
+/// Lockgate serves `SENTINEL` for discovery only, which reveals nothing but addresses to connect to.
 const SENTINEL: &str = "sentinel";
 
-/// No upstream knows a command of this name, or needs to.
+/// Whether Lockgate provides this command, so that the upstream need not know it.
 pub(super) fn is_of_lockgate(name: &str) -> bool {
     name.starts_with("lock.") || name == SENTINEL
 }
@@ -79,7 +79,7 @@ pub(super) fn of_lockgate() -> impl Iterator<Item = ToldCommand> {
 fn specs(spec: &LockSpec) -> Vec<KeySpec> {
     let (flags, find) = match spec.keys {
         Keys::None => return Vec::new(),
-        // The inner command's keys are found when that one is judged.
+        // The keys of a guarded command are checked when that command is authorized.
         Keys::First(flags) | Keys::FirstAndInner(flags) => (flags, Find::Range { last: 0, step: 1, limit: 0 }),
         Keys::Counted(flags) => (flags, Find::Count { index: 0, first: 1, step: 1 }),
     };
@@ -96,7 +96,7 @@ fn specs(spec: &LockSpec) -> Vec<KeySpec> {
 }
 
 impl KeySpec {
-    /// Takes note of one of the flags that `COMMAND` tells of a specification.
+    /// Applies one of the key specification flags reported by `COMMAND`.
     pub fn flag(&mut self, flag: &[u8]) {
         match flag {
             b"access" => self.touch = self.touch.and(Touch::READ),

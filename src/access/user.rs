@@ -1,4 +1,4 @@
-//! One user: whether it may come in, with which passwords, and its rights.
+//! An ACL user: its enabled flag, passwords and selectors.
 
 use super::arguments::{split, up_to_zero};
 use super::catalog::{Catalog, Found};
@@ -10,16 +10,16 @@ use super::rule::RuleError;
 use super::selector::Selector;
 use super::users::Users;
 
-/// A user. A new one may do nothing, and nobody can come in as it.
+/// An ACL user. A new user is disabled and has no permissions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct User {
     name: Box<[u8]>,
     is_on: bool,
     needs_no_password: bool,
-    /// Whether payloads are looked into, where that was said.
+    /// The `sanitize-payload` flag; `None` if it is not listed.
     sanitizes: Option<bool>,
     passwords: Vec<PasswordHash>,
-    /// The first one is the user's own, those of brackets follow.
+    /// The root selector, followed by the parenthesized ones.
     pub(super) selectors: Vec<Selector>,
 }
 
@@ -35,32 +35,30 @@ impl User {
         }
     }
 
-    /// One that may do nothing, with no name.
+    /// Creates an unnamed user without permissions.
     pub fn nobody(users: &Users) -> User {
         User::new(b"", users.catalog(), users.dialect())
     }
 
-    /// Its name.
     pub fn name(&self) -> &[u8] {
         &self.name
     }
 
-    /// Somebody can come in as it.
     pub fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// Any password will do.
+    /// Whether the user has `nopass`, so that any password is accepted.
     pub fn needs_no_password(&self) -> bool {
         self.needs_no_password
     }
 
-    /// `true` if somebody who says this password may come in.
+    /// Whether the user is enabled and `password` is valid.
     pub fn accepts(&self, password: &[u8]) -> bool {
         self.is_on && (self.needs_no_password || is_among(password, &self.passwords))
     }
 
-    /// The hashes of its passwords, as `ACL GETUSER` tells them.
+    /// The password hashes in hex, as `ACL GETUSER` reports them.
     pub fn passwords(&self) -> impl Iterator<Item = String> {
         self.passwords.iter().map(PasswordHash::hex)
     }
@@ -73,23 +71,23 @@ impl User {
         flags
     }
 
-    /// One set of its rights lets it read this key in the database `db`.
+    /// Whether any selector allows reading `key` in the database `db`.
     pub(super) fn reads_key(&self, key: &[u8], db: u32) -> bool {
         self.selectors.iter().any(|selector| selector.allows_database(db) && selector.allows_key(key, Touch::READ))
     }
 
-    /// One set of its rights allows this command, and all keys to be read.
+    /// Whether a single selector allows both this command and reading all keys.
     pub(super) fn reads_all_keys(&self, args: &[&[u8]], catalog: &Catalog) -> bool {
         let Found::Command(id) = catalog.find(args) else { return false };
         self.selectors.iter().any(|selector| selector.commands.allows(id, args) && selector.reads_all_keys())
     }
 
-    /// Its rights as `ACL GETUSER` tells them: its own first, then those in brackets.
+    /// The selectors as `ACL GETUSER` reports them, starting with the root selector.
     pub fn selectors(&self, catalog: &Catalog, dialect: Dialect) -> Vec<SelectorText> {
         self.selectors.iter().map(|selector| SelectorText::of(selector, catalog, dialect)).collect()
     }
 
-    /// The rules that make this user again, on one line: what `ACL LIST` shows behind the name.
+    /// The rules that recreate this user, as `ACL LIST` shows them after the name.
     pub fn describe(&self, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
         let mut line = Vec::new();
         for flag in self.flags() {
@@ -109,14 +107,14 @@ impl User {
         line
     }
 
-    /// The same rules before another catalog.
+    /// Reapplies the command rules to a new catalog.
     pub(super) fn relearn(&mut self, catalog: &Catalog, dialect: Dialect) {
         for selector in &mut self.selectors {
             selector.commands.relearn(catalog, dialect);
         }
     }
 
-    /// Applies one rule, brackets being one.
+    /// Applies one ACL rule. A parenthesized selector counts as one rule.
     pub(super) fn apply(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         let Some(&first) = rule.first() else { return Ok(()) };
         match up_to_zero(rule).to_ascii_lowercase().as_slice() {
@@ -162,7 +160,7 @@ impl User {
     }
 }
 
-/// `(rule …)`. As on the servers, quotes that do not match leave nothing of it.
+/// Parses a selector `(rule …)`. As in Redis, unbalanced quotes yield an empty selector.
 fn bracket(rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<Selector, RuleError> {
     let mut selector = Selector::nothing(catalog);
     let inner = rule.get(1..rule.len() - 1).unwrap_or_default();

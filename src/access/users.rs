@@ -1,4 +1,4 @@
-//! All users, by name, and the commands that list and change them.
+//! The ACL user table, with the operations that list and modify users.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use super::file;
 use super::user::User;
 use super::verdict::may_all;
 
-/// The user that a connection has before it names another.
+/// The name of the user that a new connection starts as.
 pub const DEFAULT: &[u8] = b"default";
 
-/// All users. Each stands behind a counter, so that a session can hold on to its own.
+/// All ACL users by name. Each is in an `Arc`, so that a session can keep a reference to its user.
 #[derive(Clone, Debug)]
 pub struct Users {
     catalog: Arc<Catalog>,
@@ -22,19 +22,19 @@ pub struct Users {
 }
 
 impl Users {
-    /// The default user alone, who may do everything.
+    /// Creates a table with only the default user, which has all permissions.
     pub fn new(catalog: Arc<Catalog>, dialect: Dialect) -> Users {
         let mut users = Users::nobody(catalog, dialect);
         users.add_default();
         users
     }
 
-    /// No user at all: nobody can come in.
+    /// Creates a table without users, so that no client can authenticate.
     pub fn nobody(catalog: Arc<Catalog>, dialect: Dialect) -> Users {
         Users { catalog, dialect, by_name: BTreeMap::new() }
     }
 
-    /// Unless there is one.
+    /// Adds an unrestricted default user if there is no default user yet.
     pub(super) fn add_default(&mut self) {
         if self.by_name.contains_key(DEFAULT) {
             return;
@@ -46,23 +46,22 @@ impl Users {
         self.insert(user);
     }
 
-    /// Those of an ACL file, or of lines of configuration; `name` stands for it in errors. All of what is wrong is told at once, and then nobody
-    /// is loaded. Without a default user in it, that one may do everything.
+    /// Parses an ACL file or inline configuration; `name` identifies the source in errors. If any line is invalid, all errors are returned
+    /// and no user is loaded. A missing default user is added with all permissions.
     pub fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dialect) -> Result<Users, Vec<u8>> {
         file::load(text, name, catalog, dialect)
     }
 
-    /// Whoever connects may do everything, without a password.
+    /// Whether the default user is enabled, needs no password and has all permissions.
     pub fn are_open(&self) -> bool {
         self.get(DEFAULT).is_some_and(|user| user.is_on() && user.needs_no_password() && may_all(user))
     }
 
-    /// The commands against which the rules stand.
+    /// The command catalog that the rules refer to.
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.catalog
     }
 
-    /// How they are shown and refused.
     pub fn dialect(&self) -> Dialect {
         self.dialect
     }
@@ -75,22 +74,21 @@ impl Users {
         self.by_name.contains_key(name)
     }
 
-    /// The user of that name.
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.by_name.get(name)
     }
 
-    /// Whoever says this name and this password may come in as: `AUTH name password`.
+    /// Returns the user `name` if it is enabled and accepts `password`.
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
         self.get(name).filter(|user| user.accepts(password))
     }
 
-    /// In order of their names.
+    /// Iterates over the users in name order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
         self.by_name.values()
     }
 
-    /// `ACL SETUSER name rule…`: all rules, or none and an error's text. A user that is not there is made.
+    /// Implements `ACL SETUSER`, creating the user if necessary. Applies either all rules or none; the error is the reply text.
     pub fn set(&mut self, name: &[u8], rules: &[&[u8]]) -> Result<(), Vec<u8>> {
         if has_blank(name) {
             return Err(b"Usernames can't contain spaces or null characters".to_vec());
@@ -112,7 +110,7 @@ impl Users {
         Ok(())
     }
 
-    /// `ACL DELUSER name…`: how many were there, or an error's text.
+    /// Implements `ACL DELUSER`. Returns the number of users deleted, or the error text.
     pub fn delete(&mut self, names: &[&[u8]]) -> Result<usize, &'static str> {
         if names.iter().any(|name| up_to_zero(name) == DEFAULT) {
             return Err("The 'default' user cannot be removed");
@@ -128,8 +126,8 @@ impl Users {
         self.iter().map(line).collect()
     }
 
-    /// What `ACL SAVE` writes. The error tells why that could not be read again, as where a pattern within a selector ends with a bracket:
-    /// Redis writes it all the same, and does not start with it any more.
+    /// Serializes the users for `ACL SAVE`. Fails if the result would not load back identically, for example if a pattern in a selector
+    /// ends with `)`. Redis writes such a file and then fails to start.
     pub fn save(&self) -> Result<Vec<u8>, String> {
         let text: Vec<u8> = self.list().into_iter().flat_map(|line| [line.as_slice(), b"\n"].concat()).collect();
         match Users::load(&text, "line", self.catalog.clone(), self.dialect) {
@@ -139,7 +137,7 @@ impl Users {
         }
     }
 
-    /// The same users before an upstream that has told of other commands. Rules whose commands it does not know rest.
+    /// Reapplies all rules to a new catalog and dialect. Rules for commands that the catalog lacks are kept but inactive.
     pub fn relearn(&mut self, catalog: Arc<Catalog>, dialect: Dialect) {
         for user in self.by_name.values_mut() {
             Arc::make_mut(user).relearn(&catalog, dialect);
@@ -148,7 +146,7 @@ impl Users {
     }
 }
 
-/// Brackets may be spread over several arguments: here each is one. The error is the place of a bracket that is not closed.
+/// Joins each parenthesized selector that spans several arguments into one rule. The error is the index of an unclosed `(`.
 pub(super) fn merge_brackets(rules: &[&[u8]], dialect: Dialect) -> Result<Vec<Vec<u8>>, usize> {
     let mut merged = Vec::new();
     let mut open: Option<(usize, Vec<u8>)> = None;
@@ -174,7 +172,7 @@ pub(super) fn merge_brackets(rules: &[&[u8]], dialect: Dialect) -> Result<Vec<Ve
     }
 }
 
-/// An error is one line.
+/// Replaces line breaks with spaces, because an error reply must be a single line.
 pub(super) fn one_line(mut text: Vec<u8>) -> Vec<u8> {
     text.iter_mut().filter(|byte| matches!(byte, b'\r' | b'\n')).for_each(|byte| *byte = b' ');
     text

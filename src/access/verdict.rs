@@ -1,4 +1,4 @@
-//! May this user run this command? Without an allocation, but for what has very many keys.
+//! Decides whether a user may run a command. Allocates only for commands with many keys.
 
 use super::catalog::{Catalog, Command, CommandId, Found};
 use super::channels::Channels;
@@ -9,46 +9,41 @@ use super::selector::Selector;
 use super::user::User;
 use super::users::one_line;
 
-/// A command that somebody wants to run.
+/// A command to authorize.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// Which one, as [`Catalog::find`] tells.
+    /// The command's ID from [`Catalog::find`].
     pub command: CommandId,
-    /// All arguments, from the name on.
+    /// All arguments, including the command name.
     pub args: &'a [&'a [u8]],
-    /// The database of the connection.
+    /// The connection's selected database.
     pub db: u32,
-    /// How many the upstream has.
+    /// The number of databases on the upstream.
     pub databases: u32,
 }
 
-/// What is not allowed. Of several that different sets of rights find, the greatest is told.
+/// The kind of permission that is missing. If selectors deny a command for different reasons, the greatest variant is reported.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DeniedWhat {
-    /// A database.
     Database,
-    /// The command.
     Command,
-    /// A key.
     Key,
-    /// A channel.
     Channel,
 }
 
-/// Why not.
+/// The details of a denied command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Denied {
-    /// What is not allowed.
     pub what: DeniedWhat,
-    /// The command that was judged: within another one, the inner one.
+    /// The denied command. For `LOCK.GUARD`, this can be the guarded command.
     pub command: CommandId,
-    /// The place of the key, channel or database among all arguments, or of the command itself.
+    /// The argument index of the denied key, channel, database or command name.
     pub at: usize,
-    /// Where the command that was judged begins.
+    /// The argument index at which the denied command starts; nonzero for a guarded command.
     pub from: usize,
 }
 
-/// Whether `user` may do what is asked for. One of the user's sets of rights must allow all of it.
+/// Checks whether `user` may run `request`. A single selector must allow the command with all its keys, channels and databases.
 pub fn judge(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(), Denied> {
     judge_one(user, catalog, request)?;
     let Some(inner_at) = catalog.command(request.command).inner_at else { return Ok(()) };
@@ -57,7 +52,7 @@ pub fn judge(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(),
         let denied = Denied { what: DeniedWhat::Command, command: request.command, at: inner_at, from: inner_at };
         return if may_all(user) { Ok(()) } else { Err(denied) };
     };
-    // A guard within a guard is refused for what it is.
+    // A nested `LOCK.GUARD` is rejected later as invalid, not as a permission error.
     if catalog.command(command).inner_at.is_some() {
         return Ok(());
     }
@@ -68,8 +63,8 @@ pub fn judge(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(),
     })
 }
 
-/// Whether `user` may do whatever there is, in one set of rights: who may not, runs nothing that the upstream has not told of. It may know more
-/// commands by now, and nobody could say what they reach.
+/// Whether one of the user's selectors allows everything. Only such a user may run commands that are missing from the catalog: the upstream
+/// may have gained them since, and their keys are unknown.
 pub fn may_all(user: &User) -> bool {
     user.selectors
         .iter()
@@ -80,7 +75,7 @@ fn judge_one(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(),
     judge_with(user, catalog, request, None)
 }
 
-/// Judges one command, with its `keys` where they are known already.
+/// Authorizes one command, ignoring any nested command. `keys` holds its keys if they are already known.
 pub(super) fn judge_with(
     user: &User,
     catalog: &Catalog,
@@ -99,7 +94,8 @@ pub(super) fn judge_with(
     Err(Denied { what, command: request.command, at, from: 0 })
 }
 
-/// What one set of rights does not allow, and where; `None` if it allows all. The keys are looked for once for all sets.
+/// Returns the kind and argument index of the first thing that `selector` denies, if any. `keys` caches the command's keys across
+/// selectors.
 fn denied_by(
     selector: &Selector,
     command: &Command,
@@ -135,10 +131,10 @@ fn denied_by(
 }
 
 impl Denied {
-    /// What a client is answered that wanted to run it: an error's text from its first word on.
+    /// The `NOPERM` error text for the client, without the leading `-`.
     pub fn noperm(&self, user: &User, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
         let name = catalog.command(self.command).name.as_bytes();
-        // A refused EXEC ends the transaction.
+        // A denied `EXEC` aborts the transaction.
         let ends: &[u8] = if name == b"exec" { b"EXECABORT Transaction discarded because of: " } else { b"" };
         let says = self.refusal(name, user, dialect);
         one_line([ends, &says].concat())
@@ -164,7 +160,7 @@ impl Denied {
         }
     }
 
-    /// What is answered for a command that was queued while it was allowed, and is not any more at `EXEC`.
+    /// The error text for a command that was permitted when it was queued and is denied at `EXEC`.
     pub fn at_exec(&self) -> String {
         let reason = match self.what {
             DeniedWhat::Command => "no permission to execute the command or subcommand",
@@ -178,7 +174,7 @@ impl Denied {
         )
     }
 
-    /// What `ACL DRYRUN` answers, a string and no error.
+    /// The message for `ACL DRYRUN`, which returns it as a bulk string rather than an error.
     pub fn dry_run(&self, user: &User, catalog: &Catalog, dialect: Dialect, args: &[&[u8]]) -> Vec<u8> {
         let who: &[u8] = if dialect.names_the_user { b"User " } else { b"This user" };
         let name: &[u8] = if dialect.names_the_user { user.name() } else { b"" };
@@ -192,7 +188,7 @@ impl Denied {
         }
     }
 
-    /// Its reason in `ACL LOG`.
+    /// The `reason` field for `ACL LOG`.
     pub fn reason(&self) -> Reason {
         match self.what {
             DeniedWhat::Database => Reason::Database,
@@ -202,7 +198,7 @@ impl Denied {
         }
     }
 
-    /// Its object in `ACL LOG`: the command's name, or the key, channel or database.
+    /// The `object` field for `ACL LOG`: the command name, key, channel or database.
     pub fn object<'a>(&self, catalog: &'a Catalog, args: &[&'a [u8]]) -> &'a [u8] {
         match self.what {
             DeniedWhat::Command => catalog.command(self.command).name.as_bytes(),

@@ -1,26 +1,26 @@
-//! What Lockgate knows about the commands of Redis from 6.2 and Valkey from 7.2: every one has a treatment that somebody
-//! decided on. A server's own `COMMAND` adds what is newer (see [`CommandTable::learn`](super::CommandTable::learn)).
+//! The built-in table of commands in Redis 6.2+ and Valkey 7.2+, each with an explicitly chosen handling. Newer commands are added from the
+//! upstream's `COMMAND` reply (see [`CommandTable::from_command_reply`](super::CommandTable::from_command_reply)).
 
 use super::table::Flags;
 use super::treatment::{Channel, Effect, Here, Look, Treatment, Why};
 
-/// A command as this page knows it; the upstream's own word on arity, keys and flags goes before it.
+/// A built-in command definition. The upstream's arity, key positions and flags take precedence once they are known.
 pub(super) struct Known {
     pub name: &'static str,
     pub treatment: Treatment,
     pub effect: Effect,
     pub arity: i32,
     pub flags: Flags,
-    /// First key, last key, step between keys, as `COMMAND` tells them.
+    /// First key, last key and key step, as reported by `COMMAND`.
     pub keys: [i32; 3],
 }
 
 const N: Flags = Flags::NONE;
 const R: Flags = Flags::READONLY;
 const W: Flags = Flags::WRITE;
-/// Reads, and may have to tell replicas. `COMMAND` does not say so.
+/// Read-only, but may be propagated to replicas. `COMMAND` does not report this.
 const RR: Flags = R.and(Flags::MAY_REPLICATE);
-/// The keys stand where other arguments say.
+/// The key positions depend on other arguments.
 const NM: Flags = Flags::MOVABLE_KEYS;
 const RM: Flags = R.and(NM);
 const WM: Flags = W.and(NM);
@@ -33,8 +33,7 @@ const fn script(name: &'static str, arity: i32, flags: Flags, keys: [i32; 3]) ->
     Known { name, treatment: Treatment::Script, effect: Effect::None, arity, flags, keys }
 }
 
-/// On a connection in its default state (no transaction, no watches, no `READONLY`) these change nothing: they share a
-/// link there.
+/// Defines a command that is a no-op in the default connection state (no `MULTI`, `WATCH` or `READONLY`), where it can use a shared link.
 const fn harmless(name: &'static str, effect: Effect, arity: i32) -> Known {
     Known { name, treatment: Treatment::Share, effect, arity, flags: N, keys: [0, 0, 0] }
 }
@@ -55,7 +54,7 @@ const fn hang(name: &'static str) -> Known {
     Known { name, treatment: Treatment::Hang, effect: Effect::None, arity: -1, flags: N, keys: [0, 0, 0] }
 }
 
-/// Those that speak of the connection itself.
+/// Commands that concern the connection itself.
 pub(super) const ABOUT_THE_CONNECTION: &[Known] = &[
     here("auth", Here::Auth, -2),
     here("client", Here::Client, -2),
@@ -72,7 +71,7 @@ pub(super) const ABOUT_THE_CONNECTION: &[Known] = &[
     hang("post"),
 ];
 
-/// Those that need a link of their own.
+/// Commands that need a dedicated link.
 pub(super) const ON_AN_OWN_LINK: &[Known] = &[
     own("asking", Why::ClientFlags, Effect::Flag, 1, N, [0, 0, 0]),
     own("blmove", Why::Blocking, Effect::None, 6, W, [1, 2, 1]),
@@ -113,7 +112,7 @@ pub(super) const ON_AN_OWN_LINK: &[Known] = &[
     own("watch", Why::Watch, Effect::Watch, -2, N, [1, -1, 1]),
 ];
 
-/// Those whose arguments decide.
+/// Commands whose handling depends on their arguments.
 pub(super) const BY_ARGUMENTS: &[Known] = &[
     look("acl", Look::Acl, -2, N, [0, 0, 0]),
     look("cluster", Look::Cluster, -2, N, [0, 0, 0]),
@@ -132,7 +131,7 @@ pub(super) const BY_ARGUMENTS: &[Known] = &[
     look("xreadgroup", Look::StreamRead, -7, WM, [0, 0, 0]),
 ];
 
-/// Stateless ones, answered at once with exactly one reply.
+/// Stateless, non-blocking commands with exactly one reply.
 pub(super) const SHARED: &[Known] = &[
     share("append", 3, W, [1, 1, 1]),
     share("bgrewriteaof", 1, N, [0, 0, 0]),

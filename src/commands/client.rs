@@ -1,59 +1,51 @@
-//! `CLIENT …` as far as Lockgate answers it: it speaks of Lockgate's own clients, but whether it may be asked, and in this form, is the
-//! upstream's to judge. So a *stand-in* goes upstream, under the client's identity: the same subcommand, with the same number of
-//! arguments or as many as are checked alike, that tells nothing and changes nothing there. What is refused has no effect here either,
-//! and the refusal is the reply.
+//! Parses the `CLIENT` subcommands that Lockgate executes for its own clients.
+//!
+//! The upstream still decides on permissions and syntax. Lockgate first sends it a *probe* under the client's identity: the same subcommand
+//! with arguments that are validated the same way, but that affect no upstream client. If the upstream rejects the probe, the command has
+//! no effect and the client gets that error.
 
 use crate::protocol::args::encode_command;
 
-/// A client's number that no server ever gives out.
+/// A client ID that no server ever assigns.
 const NOBODY: &[u8] = b"9223372036854775807";
-/// An address that no client ever has.
+/// An address that no client can have.
 const NOWHERE: &[u8] = b"255.255.255.255:0";
 
-/// A `CLIENT` command that Lockgate answers once the upstream has accepted its stand-in.
+/// A `CLIENT` command that Lockgate executes once the upstream has accepted its probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientCall<'a> {
-    /// `ID`
     Id,
-    /// `GETNAME`
     GetName,
-    /// `INFO`
     Info,
-    /// `GETREDIR`
     GetRedir,
-    /// `TRACKINGINFO`
     TrackingInfo,
     /// `LIST`, with its filters.
     List(&'a [&'a [u8]]),
-    /// `SETNAME`, with a name that servers take.
+    /// `SETNAME`, with a valid name.
     SetName(&'a [u8]),
-    /// `SETINFO`, with a field and a value that servers take.
+    /// `SETINFO`, with an attribute name and a valid value.
     SetInfo(&'a [u8], &'a [u8]),
-    /// `CAPA`, with what the client says that it can do.
+    /// `CAPA`, with the capabilities that the client announces.
     Capa(&'a [&'a [u8]]),
-    /// `KILL`, with an address alone (the old form) or filters.
+    /// `KILL`, with either a single address (the legacy form) or filters.
     Kill(&'a [&'a [u8]]),
-    /// `UNBLOCK`
     Unblock {
-        /// Whom.
+        /// The ID of the client to unblock.
         id: i64,
-        /// `ERROR` instead of a time-out.
+        /// Whether the blocked command ends with an error instead of a timeout.
         with_error: bool,
     },
-    /// `PAUSE`, for so many milliseconds.
     Pause {
-        /// For how long.
         ms: u64,
-        /// Nothing is answered, not even what only reads.
+        /// Whether reads are paused as well as writes.
         is_of_all: bool,
     },
-    /// `UNPAUSE`
     Unpause,
 }
 
 impl<'a> ClientCall<'a> {
-    /// Reads the arguments, the name first. `None` for what the upstream answers in every respect; no such form of a subcommand that is
-    /// answered here has an effect, for it is refused.
+    /// Parses a command, including its name. Returns `None` if it should be forwarded unchanged: the subcommand is not handled locally, or
+    /// is malformed and will be rejected by the upstream.
     pub fn read(args: &'a [&'a [u8]]) -> Option<Self> {
         let [name, subcommand, rest @ ..] = args else { return None };
         if !name.eq_ignore_ascii_case(b"client") {
@@ -70,7 +62,7 @@ impl<'a> ClientCall<'a> {
             (b"setinfo", [field, value]) if is_plain_word(value) => ClientCall::SetInfo(field, value),
             (b"capa", [_, ..]) => ClientCall::Capa(rest),
             (b"kill", [_, ..]) => ClientCall::Kill(rest),
-            // With a word too many Valkey looks at none of them, and everybody else refuses it.
+            // Extra arguments need no check here: Valkey then ignores the mode, and other servers reject the command.
             (b"unblock", [id, how @ ..]) => {
                 let with_error = matches!(how, [how] if how.eq_ignore_ascii_case(b"error"));
                 ClientCall::Unblock { id: integer(id)?, with_error }
@@ -84,21 +76,21 @@ impl<'a> ClientCall<'a> {
         })
     }
 
-    /// What goes upstream in the place of the command with these arguments.
+    /// Encodes the probe that is sent upstream in place of the command `args`.
     pub fn stand_in(&self, args: &[&[u8]]) -> Vec<u8> {
         let mut words = args.to_vec();
         match self {
-            // As they are they change nothing, or are to be carried out upstream as well.
+            // These are sent unchanged, because they are read-only or must also take effect upstream.
             ClientCall::Id | ClientCall::GetName | ClientCall::Info | ClientCall::GetRedir => {}
             ClientCall::TrackingInfo | ClientCall::Pause { .. } | ClientCall::Unpause => {}
             ClientCall::List([]) => words.extend([&b"ID"[..], NOBODY]),
             ClientCall::List(_) => {}
             ClientCall::SetName(_) => words[2] = b"",
             ClientCall::SetInfo(..) => words[3] = b"",
-            // Capabilities that nobody has heard of are taken, and forgotten.
+            // The upstream accepts and ignores unknown capabilities.
             ClientCall::Capa(_) => words.splice(2.., [&b"lockgate"[..]]).for_each(drop),
             ClientCall::Kill([_]) => words[2] = NOWHERE,
-            // Behind the last filter, so that none of theirs counts in its place; but a filter that has no value must not get this one.
+            // The `LADDR` filter goes last so that it overrides the client's, unless the last filter lacks a value and would consume it.
             ClientCall::Kill(filters) if ends_without_value(filters) => {
                 words.splice(2..2, [&b"LADDR"[..], NOWHERE]).for_each(drop);
             }
@@ -110,17 +102,17 @@ impl<'a> ClientCall<'a> {
         out
     }
 
-    /// Whether `reply` to the stand-in lets the command be carried out; else it is the answer.
+    /// Whether the upstream's `reply` to the probe allows the command to run. If not, `reply` is returned to the client.
     pub fn is_accepted(&self, reply: &[u8]) -> bool {
         match self {
-            // Nobody has the address that was asked for.
+            // The probe's address matches no client, so this error means that the command was permitted.
             ClientCall::Kill([_]) => reply.starts_with(b"-ERR No such client"),
             _ => !matches!(reply.first(), None | Some(b'-' | b'!')),
         }
     }
 }
 
-/// The last filter is named and has no value. Behind `ID` and its number there may be more of them.
+/// Whether the last filter lacks its value. `ID` and `NOT-ID` can take several values.
 fn ends_without_value(filters: &[&[u8]]) -> bool {
     let mut rest = filters;
     while let [word, _, behind @ ..] = rest {
@@ -131,20 +123,20 @@ fn ends_without_value(filters: &[&[u8]]) -> bool {
     !rest.is_empty()
 }
 
-/// Longest name or value of a client that is kept, in bytes; of a longer one the beginning.
+/// Client names and attribute values are truncated to this many bytes.
 const NAME_KEPT: usize = 4 << 10;
 
-/// What is kept of a client's name.
+/// Truncates a client name or attribute value to the stored length.
 pub fn kept_name(name: &[u8]) -> &[u8] {
     &name[..name.len().min(NAME_KEPT)]
 }
 
-/// What servers take for a name or a value: printable ASCII without blanks, or nothing.
+/// Whether servers accept this client name or attribute value: printable ASCII without spaces, possibly empty.
 pub fn is_plain_word(word: &[u8]) -> bool {
     word.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 
-/// An integer in the one spelling that Redis takes.
+/// Parses an integer in the canonical form that Redis requires.
 pub fn integer(text: &[u8]) -> Option<i64> {
     let number: i64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     (number.to_string().as_bytes() == text).then_some(number)

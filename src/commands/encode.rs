@@ -1,34 +1,34 @@
-//! Writes the entries of `LOCK.*` in the shape of the upstream's own entries, which differs by version and protocol.
+//! Encodes `COMMAND` entries for `LOCK.*` in the same format as the upstream's entries, which depends on the server version and protocol.
 
 use super::lock_spec::{Argument, GROUP, Keys, Kind, LockSpec};
 use super::wire::{Cursor, Malformed};
 use crate::domain::Resp;
 use crate::protocol::{args, frame};
 
-/// How the upstream writes its entries.
+/// The format of the upstream's `COMMAND` entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Shape {
     pub resp: Resp,
-    /// Elements of an entry of `COMMAND INFO`: 6 at first, 7 with ACL categories, 10 from Redis 7.0.
+    /// Fields per `COMMAND INFO` entry: originally 6, 7 with ACL categories, and 10 since Redis 7.0.
     pub fields: usize,
-    /// The empty list of subcommands is a set in Redis, an array in Valkey.
+    /// Whether an empty subcommand list is a set (Redis) or an array (Valkey).
     pub has_subcommand_set: bool,
-    /// Arguments carry what to show for them, from Redis 7.2.
+    /// Whether argument descriptions include `display_text` (Redis 7.2 and later).
     pub has_display_text: bool,
 }
 
 impl Shape {
-    /// What the newest servers write; for an upstream that shows no entry to go by.
+    /// The format of the newest servers. Used when the upstream returns no entry to copy the format from.
     pub fn newest(resp: Resp) -> Shape {
         Shape { resp, fields: 10, has_subcommand_set: true, has_display_text: true }
     }
 
-    /// The shape of one entry of `COMMAND` or `COMMAND INFO`, at the front of `entry`.
+    /// Detects the format from the `COMMAND INFO` entry at the start of `entry`.
     pub fn of_info(resp: Resp, entry: &[u8]) -> Result<Shape, Malformed> {
         Shape::of_infos(resp, entry, 1)
     }
 
-    /// The shape of `count` such entries. How an empty list of subcommands looks, only a command without subcommands tells.
+    /// Detects the format from up to `count` entries, stopping at the first command without subcommands, which shows the empty list's type.
     pub fn of_infos(resp: Resp, entries: &[u8], count: usize) -> Result<Shape, Malformed> {
         let mut cursor = Cursor::new(entries);
         let mut shape = Shape::newest(resp);
@@ -47,13 +47,13 @@ impl Shape {
         Ok(shape)
     }
 
-    /// The shape of the entries of `COMMAND DOCS`.
+    /// Detects the format from a `COMMAND DOCS` reply.
     pub fn of_docs(resp: Resp, docs: &[u8]) -> Shape {
         Shape { has_display_text: memchr::memmem::find(docs, b"display_text").is_some(), ..Shape::newest(resp) }
     }
 }
 
-/// One entry of `COMMAND INFO`.
+/// Encodes one `COMMAND INFO` entry.
 pub(super) fn info(spec: &LockSpec, shape: Shape) -> Vec<u8> {
     let mut out = FrameWriter::new(shape.resp);
     out.array(shape.fields.clamp(6, 10));
@@ -106,7 +106,7 @@ fn key_specifications(out: &mut FrameWriter, keys: Keys) {
     }
 }
 
-/// Keys that are found from the first argument on.
+/// Encodes a key specification whose search begins at the first argument.
 fn key_specification(out: &mut FrameWriter, flags: &[&str], kind: &str, find: &[(&str, i64)]) {
     out.map(3);
     out.bulk(b"flags");
@@ -129,11 +129,11 @@ fn key_specification(out: &mut FrameWriter, flags: &[&str], kind: &str, find: &[
     }
 }
 
-/// One entry of `COMMAND DOCS`: the name and what is said about it.
+/// Encodes one `COMMAND DOCS` entry: the command name and its documentation map.
 pub(super) fn docs(spec: &LockSpec, shape: Shape) -> Vec<u8> {
     let mut out = FrameWriter::new(shape.resp);
     out.bulk(spec.name.as_bytes());
-    // As Redis has it, a command without arguments has none to tell of.
+    // Like Redis, omit the `arguments` field for a command without arguments.
     let has_arguments = !spec.arguments.is_empty();
     out.map(4 + usize::from(has_arguments));
     out.pair("summary", spec.summary);
@@ -193,21 +193,21 @@ fn argument(out: &mut FrameWriter, argument: &Argument, shape: Shape) {
     }
 }
 
-/// The element of `COMMAND LIST`.
+/// Encodes one element of a `COMMAND LIST` reply.
 pub(super) fn name(spec: &LockSpec) -> Vec<u8> {
     let mut out = FrameWriter::new(Resp::V2);
     out.bulk(spec.name.as_bytes());
     out.bytes
 }
 
-/// The elements of the answer of `COMMAND GETKEYS`.
+/// Encodes the elements of a `COMMAND GETKEYS` reply.
 pub(super) fn keys(keys: &[&[u8]]) -> Vec<u8> {
     let mut out = FrameWriter::new(Resp::V2);
     keys.iter().for_each(|key| out.bulk(key));
     out.bytes
 }
 
-/// The elements of the answer of `COMMAND GETKEYSANDFLAGS`.
+/// Encodes the elements of a `COMMAND GETKEYSANDFLAGS` reply.
 pub(super) fn keys_and_flags(keys: &[&[u8]], flags: &[&str], resp: Resp) -> Vec<u8> {
     let mut out = FrameWriter::new(resp);
     for key in keys {
@@ -218,14 +218,14 @@ pub(super) fn keys_and_flags(keys: &[&[u8]], flags: &[&str], resp: Resp) -> Vec<
     out.bytes
 }
 
-/// A request to the upstream.
+/// Encodes a request to the upstream.
 pub(super) fn request(words: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::new();
     args::encode_command(words, &mut out);
     out
 }
 
-/// The head of an array, or of a map of so many pairs.
+/// Encodes the header of an array of `count` elements or a map of `count` pairs.
 pub(super) fn head(count: usize, is_map: bool, resp: Resp) -> Vec<u8> {
     let mut out = FrameWriter::new(resp);
     if is_map {
@@ -236,7 +236,7 @@ pub(super) fn head(count: usize, is_map: bool, resp: Resp) -> Vec<u8> {
     out.bytes
 }
 
-/// Frames in one protocol.
+/// A buffer that encodes frames in one RESP version.
 struct FrameWriter {
     bytes: Vec<u8>,
     resp: Resp,
@@ -272,7 +272,7 @@ impl FrameWriter {
         self.bulk(text.as_bytes());
     }
 
-    /// A set of simple strings.
+    /// Appends a set of simple strings.
     fn words(&mut self, words: &[&str]) {
         self.set(words.len());
         for word in words {

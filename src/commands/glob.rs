@@ -1,18 +1,18 @@
-//! Redis' glob patterns: `*`, `?`, `[a-z]`, `[^…]`, and `\` before a character that stands for itself.
+//! Redis glob patterns: `*`, `?`, `[a-z]`, `[^…]`, and `\` to escape a character.
 
-/// `true` if all of `text` matches `pattern`. Time is at most the product of the two lengths.
+/// Whether `pattern` matches all of `text`. Runs in O(pattern length × text length).
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     matches_folded(pattern, text, |byte| byte)
 }
 
-/// As [`matches`], and ASCII letters match in any case.
+/// Like [`matches`], but ignores ASCII case.
 pub fn matches_in_any_case(pattern: &[u8], text: &[u8]) -> bool {
     matches_folded(pattern, text, |byte| byte.to_ascii_lowercase())
 }
 
 fn matches_folded(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
     let (mut p, mut t) = (0, 0);
-    // Where to go on when a byte does not fit: just after the last star, which then takes one byte more.
+    // Backtracking point: on a mismatch, resume after the last `*` and let it consume one more byte.
     let mut star: Option<(usize, usize)> = None;
     loop {
         if pattern.get(p) == Some(&b'*') {
@@ -40,7 +40,7 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
     }
 }
 
-/// If the element of `pattern` at `p` takes `byte`: where the next element stands.
+/// Matches the pattern element at `p` against `byte`. On a match, returns the index of the next element.
 fn one(pattern: &[u8], p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
     let byte = fold(byte);
     match pattern[p] {
@@ -51,7 +51,7 @@ fn one(pattern: &[u8], p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> 
     }
 }
 
-/// `[…]` from just after its bracket. As in Redis, one that is not closed ends with the pattern.
+/// Matches a `[…]` class, with `p` just after the `[`. As in Redis, an unclosed class ends at the end of the pattern.
 fn class(pattern: &[u8], mut p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
     let is_negated = pattern.get(p) == Some(&b'^');
     if is_negated {

@@ -1,6 +1,5 @@
-//! `COMMAND …`: the upstream answers, and what concerns `LOCK.*` is put in. The upstream is always asked, so that its
-//! refusals (no such subcommand in this version, not authenticated, not permitted) stay its own, and its answer is
-//! patched at its head instead of being taken apart: it has some 200 KB.
+//! Adds the `LOCK.*` commands to the upstream's `COMMAND` replies. The request always goes to the upstream, so that its errors (unknown
+//! subcommand, `NOAUTH`, `NOPERM`) reach the client. The reply can be 200 KB, so it is patched instead of decoded.
 
 use super::encode::{self, Shape};
 use super::glob;
@@ -8,21 +7,19 @@ use super::lock_spec::{Keys, LOCK_COMMANDS, LockSpec, lock_command};
 use super::wire::{Cursor, Malformed};
 use crate::domain::Resp;
 
-/// What to do for `COMMAND …`.
+/// How to serve a `COMMAND` request.
 #[derive(Debug)]
 pub enum Plan {
-    /// Nothing of it concerns `LOCK.*`: pass it as it is.
+    /// The request does not involve `LOCK.*` and is forwarded unchanged.
     Forward,
-    /// Send `request` in place of the client's, and answer with what `merge` makes of the reply.
+    /// Send `request` instead of the client's request, and pass the reply through `merge`.
     Ask {
-        /// The whole request.
         request: Vec<u8>,
-        /// Turns the upstream's reply into the client's.
         merge: CommandMerge,
     },
 }
 
-/// How an upstream's reply becomes the client's.
+/// Rewrites an upstream reply into the reply for the client.
 #[derive(Debug)]
 pub struct CommandMerge {
     resp: Resp,
@@ -31,23 +28,23 @@ pub struct CommandMerge {
 
 #[derive(Debug)]
 enum MergeKind {
-    /// `INFO` or `ROLE`, with this address in place of those of the servers.
+    /// Replaces the server addresses in an `INFO` or `ROLE` reply with this one.
     Addresses(super::sentinel::SentinelPlace),
-    /// An integer, plus our number of commands.
+    /// Adds the number of `LOCK.*` commands to the upstream's count.
     Count,
-    /// Our entries behind the upstream's.
+    /// Appends the `LOCK.*` entries to the upstream's.
     InfoOfAll,
     DocsOfAll,
     List(Vec<&'static LockSpec>),
-    /// The names the client asked for, in order; the upstream was asked for its own and for [`SAMPLE`].
+    /// The commands that the client requested, in order. The upstream is queried for its own commands plus [`SAMPLE_COMMAND`].
     InfoOf(Vec<AskedCommand>),
     DocsOf(Vec<AskedCommand>),
-    /// The upstream was asked about a command of its own, and did not refuse.
+    /// Returns this reply if the upstream accepts an equivalent request for one of its own commands.
     Instead(Vec<u8>),
-    /// A guarded command's keys behind this element, that of the lock.
+    /// For `LOCK.GUARD`: prepends the lock key to the guarded command's keys.
     KeysBehind {
         lock: Vec<u8>,
-        /// The command has no arguments, for which the upstream would refuse to answer; it was asked with one.
+        /// Whether a dummy argument was added, because the upstream rejects `GETKEYS` for a command without arguments.
         is_padded: bool,
     },
 }
@@ -58,10 +55,10 @@ enum AskedCommand {
     Theirs(Vec<u8>),
 }
 
-/// Every upstream has it; its entry, asked for after the client's, shows the shape of entries in this version.
+/// A command that every upstream has. It is appended to the request so that its entry reveals the server's entry format.
 const SAMPLE: &[u8] = b"get";
 
-/// What to do for `COMMAND …` (`args` with the name) from a client that speaks `resp`.
+/// Decides how to serve a `COMMAND` request. `args` includes the command name.
 pub fn plan(args: &[&[u8]], resp: Resp) -> Plan {
     let Some(subcommand) = args.get(1) else { return ask(args, resp, MergeKind::InfoOfAll) };
     let names = &args[2..];
@@ -105,7 +102,7 @@ fn list(args: &[&[u8]], resp: Resp) -> Plan {
             b"aclcat" => Box::new(|spec| {
                 spec.categories.iter().any(|category| category.as_bytes()[1..].eq_ignore_ascii_case(what))
             }),
-            // LOCK.* comes with no module.
+            // `LOCK.*` commands do not belong to a module.
             _ => return Plan::Forward,
         },
         _ => return Plan::Forward,
@@ -114,12 +111,12 @@ fn list(args: &[&[u8]], resp: Resp) -> Plan {
     if ours.is_empty() { Plan::Forward } else { ask(args, resp, MergeKind::List(ours)) }
 }
 
-/// What Redis says where a command cannot have so many arguments.
+/// Redis' `COMMAND GETKEYS` error for a wrong argument count.
 const WRONG_NUMBER: &[u8] = b"-ERR Invalid number of arguments specified for command\r\n";
-/// What Redis says where a command has no keys.
+/// Redis' `COMMAND GETKEYS` error for a command without keys.
 const NO_KEYS: &[u8] = b"-ERR The command has no key arguments\r\n";
 
-/// `COMMAND GETKEYS lock.… key …` and its sister; `inner` is what follows the lock command's name.
+/// Plans `COMMAND GETKEYS` or `GETKEYSANDFLAGS` for a `LOCK.*` command. `inner` holds the arguments after that command's name.
 fn keys(args: &[&[u8]], spec: &'static LockSpec, inner: &[&[u8]], resp: Resp) -> Plan {
     let elements = |keys: &[&[u8]], flags: &[&str]| match args[1].len() {
         7 => encode::keys(keys),
@@ -136,7 +133,7 @@ fn keys(args: &[&[u8]], spec: &'static LockSpec, inner: &[&[u8]], resp: Resp) ->
             None => b"-ERR Invalid arguments specified for command\r\n".to_vec(),
         },
         Keys::FirstAndInner(flags) => {
-            // Whatever stands behind key and fence the upstream knows.
+            // The upstream finds the keys of the guarded command, which follows the key and the fence.
             let mut request = [&args[..2], &inner[2..]].concat();
             let is_padded = inner.len() == 3;
             if is_padded {
@@ -148,20 +145,19 @@ fn keys(args: &[&[u8]], spec: &'static LockSpec, inner: &[&[u8]], resp: Resp) ->
     ask(&[args[0], args[1], SAMPLE, b"k"], resp, MergeKind::Instead(answer))
 }
 
-/// The keys behind their number.
+/// Returns the keys of a `numkeys key…` argument list.
 fn counted_keys<'a, 'b>(args: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
     let count: usize = std::str::from_utf8(args.first()?).ok()?.parse().ok().filter(|count| *count > 0)?;
     args.get(1..count.checked_add(1)?)
 }
 
 impl CommandMerge {
-    /// For `INFO` and `ROLE` in a transaction: `own` replaces the addresses of the servers.
+    /// For `INFO` and `ROLE` in a transaction: replaces the server addresses in the reply with `own`.
     pub fn hiding_addresses(own: super::sentinel::SentinelPlace, resp: Resp) -> CommandMerge {
         CommandMerge { resp, kind: MergeKind::Addresses(own) }
     }
 
-    /// The client's reply, made from the upstream's raw one, which is one whole frame. An error, and whatever is not understood, passes
-    /// through as it is.
+    /// Converts the upstream's reply, one complete frame, into the client's. Errors and unparsable replies pass through unchanged.
     pub fn apply(self, upstream: Vec<u8>) -> Vec<u8> {
         if let (MergeKind::KeysBehind { lock, .. }, NO_KEYS) = (&self.kind, upstream.as_slice()) {
             return [encode::head(1, false, self.resp), lock.clone()].concat();
@@ -195,7 +191,7 @@ fn info_of_all(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, Malformed> {
     let mut cursor = Cursor::new(upstream);
     let theirs = cursor.values()?;
     if theirs == 0 {
-        // Redis 6.2 takes `COMMAND INFO` without names at its word.
+        // Redis 6.2 returns an empty list for `COMMAND INFO` without names.
         return Ok(upstream.to_vec());
     }
     let entries = &upstream[cursor.position()..];
@@ -226,14 +222,14 @@ fn listed(upstream: &[u8], ours: &[&LockSpec]) -> Result<Vec<u8>, Malformed> {
     Ok(reply)
 }
 
-/// The upstream's list with one element before the others.
+/// Prepends the encoded element `first` to the upstream's array.
 fn keys_behind(first: &[u8], upstream: &[u8], resp: Resp) -> Result<Vec<u8>, Malformed> {
     let mut cursor = Cursor::new(upstream);
     let theirs = cursor.values()?;
     Ok([&encode::head(theirs + 1, false, resp), first, &upstream[cursor.position()..]].concat())
 }
 
-/// One entry for each name, nil for an unknown one.
+/// Builds a `COMMAND INFO` reply with one entry per requested name, and nil for unknown names.
 fn info_of(upstream: &[u8], asked: &[AskedCommand], resp: Resp) -> Result<Vec<u8>, Malformed> {
     let mut cursor = Cursor::new(upstream);
     let count = cursor.values()?;
@@ -243,7 +239,7 @@ fn info_of(upstream: &[u8], asked: &[AskedCommand], resp: Resp) -> Result<Vec<u8
     if theirs.len() != of_theirs {
         return Err(Malformed { at: upstream.len() });
     }
-    // Nil where somebody renamed the sample away.
+    // The sample's entry is nil if that command was renamed or disabled.
     let shape = Shape::of_info(resp, sample).unwrap_or(Shape::newest(resp));
     let mut theirs = theirs.iter();
     let mut reply = encode::head(asked.len(), false, resp);
@@ -256,7 +252,7 @@ fn info_of(upstream: &[u8], asked: &[AskedCommand], resp: Resp) -> Result<Vec<u8
     Ok(reply)
 }
 
-/// Name and description of each known name, in the order asked for; unknown ones are left out.
+/// Builds a `COMMAND DOCS` reply in request order, omitting unknown names.
 fn docs_of(upstream: &[u8], asked: &[AskedCommand], resp: Resp) -> Result<Vec<u8>, Malformed> {
     let mut cursor = Cursor::new(upstream);
     let count = cursor.values()? / 2;
@@ -282,7 +278,7 @@ fn docs_of(upstream: &[u8], asked: &[AskedCommand], resp: Resp) -> Result<Vec<u8
             }
         }
     }
-    // A renamed command is described under its first name, and so was not recognized.
+    // A renamed command is listed under its original name, so it matched no requested name. Append such entries.
     entries.extend(theirs.map(|(_, entry)| entry.to_vec()));
     Ok([encode::head(entries.len(), true, resp), entries.concat()].concat())
 }
@@ -293,7 +289,7 @@ mod tests {
 
     fn answered(line: &str, resp: Resp, upstream: &str) -> String {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let Plan::Ask { merge, .. } = plan(&args, resp) else { panic!("'{line}' is passed as it is") };
+        let Plan::Ask { merge, .. } = plan(&args, resp) else { panic!("'{line}' is forwarded") };
         String::from_utf8(merge.apply(upstream.replace(' ', "\r\n").into_bytes())).expect("text")
     }
 
@@ -347,7 +343,7 @@ mod tests {
     fn names_keep_the_order_in_which_they_were_asked_for() {
         let asked = "COMMAND INFO set lock.info nosuch";
         let args: Vec<&[u8]> = asked.split(' ').map(str::as_bytes).collect();
-        let Plan::Ask { request, .. } = plan(&args, Resp::V2) else { panic!("passed as it is") };
+        let Plan::Ask { request, .. } = plan(&args, Resp::V2) else { panic!("unexpectedly forwarded") };
         let expected = b"*5\r\n$7\r\nCOMMAND\r\n$4\r\nINFO\r\n$3\r\nset\r\n$6\r\nnosuch\r\n$3\r\nget\r\n";
         assert_eq!(request, expected);
         let reply = answered(asked, Resp::V2, "*3 *6 $3 set :-3 *0 :1 :1 :1 $-1 *6 $3 get :2 *0 :1 :1 :1 ");
@@ -394,15 +390,15 @@ mod tests {
     fn a_guarded_commands_keys_stand_behind_the_locks() {
         let guard = "COMMAND GETKEYS lock.guard K 7 mset a 1 b 2";
         let args: Vec<&[u8]> = guard.split(' ').map(str::as_bytes).collect();
-        let Plan::Ask { request, .. } = plan(&args, Resp::V2) else { panic!("passed as it is") };
+        let Plan::Ask { request, .. } = plan(&args, Resp::V2) else { panic!("unexpectedly forwarded") };
         assert!(request.starts_with(b"*7\r\n$7\r\nCOMMAND\r\n$7\r\nGETKEYS\r\n$4\r\nmset\r\n"));
         let lone = answered("COMMAND GETKEYS lock.guard K 7 get", Resp::V2, "*1 $1 k ");
         assert_eq!(lone.as_bytes(), WRONG_NUMBER);
         let theirs = "*2 $1 a $1 b ";
         assert_eq!(answered(guard, Resp::V2, theirs), "*3\r\n$1\r\nK\r\n$1\r\na\r\n$1\r\nb\r\n");
-        let Plan::Ask { merge, .. } = plan(&args, Resp::V2) else { panic!("passed as it is") };
+        let Plan::Ask { merge, .. } = plan(&args, Resp::V2) else { panic!("unexpectedly forwarded") };
         assert_eq!(merge.apply(NO_KEYS.to_vec()), b"*1\r\n$1\r\nK\r\n");
-        let Plan::Ask { merge, .. } = plan(&args, Resp::V2) else { panic!("passed as it is") };
+        let Plan::Ask { merge, .. } = plan(&args, Resp::V2) else { panic!("unexpectedly forwarded") };
         assert_eq!(merge.apply(b"-ERR Invalid command specified\r\n".to_vec()), b"-ERR Invalid command specified\r\n");
     }
 

@@ -1,16 +1,16 @@
-//! Whom the upstream lets run what, where a `LOCK.*` command is not about a key: as long as there are no users of Lockgate's own, the
-//! upstream judges a command of its own that tells or does the like, under the client's identity.
+//! Permissions for administrative `LOCK.*` commands when Lockgate has no users of its own. The upstream decides: Lockgate sends it a
+//! comparable Redis command as a probe, under the client's identity.
 
 use super::lock_args::{ConfigArgs, LockCommand, LockRequest, SlowLogArgs};
 
-/// What a client must be allowed to run upstream.
+/// An upstream permission that a client needs in order to run a `LOCK.*` command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Needed {
-    /// As an ACL names it.
+    /// The command name as written in an ACL rule.
     pub permission: &'static str,
-    /// The command that is judged.
+    /// The command sent upstream to test the permission.
     pub question: &'static [&'static str],
-    /// It has an effect, and is only to be queued in a transaction that is discarded.
+    /// Whether the probe has a side effect, so that it must only be queued in a transaction that is then discarded.
     pub has_effect: bool,
 }
 
@@ -23,10 +23,10 @@ const SLOWLOG_GET: Needed = needed("slowlog|get", &["SLOWLOG", "GET", "0"]);
 const SLOWLOG_LEN: Needed = needed("slowlog|len", &["SLOWLOG", "LEN"]);
 const SLOWLOG_RESET: Needed = Needed { has_effect: true, ..needed("slowlog|reset", &["SLOWLOG", "RESET"]) };
 const CONFIG_GET: Needed = needed("config|get", &["CONFIG", "GET", "lockgate"]);
-// No server has a parameter of that name.
+// No server has a `lockgate` parameter, so this probe changes nothing.
 const CONFIG_SET: Needed = needed("config|set", &["CONFIG", "SET", "lockgate", ""]);
 
-/// What `request` needs; `None` where keys are touched, which the upstream judges by itself, or nothing is told.
+/// The upstream permission that `request` needs. `None` if the upstream already checks its keys, or it reveals nothing.
 pub fn needed_for(request: &LockRequest) -> Option<Needed> {
     let command = match request {
         LockRequest::Config(ConfigArgs::Get(_)) => return Some(CONFIG_GET),
@@ -57,13 +57,13 @@ pub fn needed_for(request: &LockRequest) -> Option<Needed> {
 }
 
 impl Needed {
-    /// It is asked for what tells how Lockgate and its upstream are, and no more than `INFO` tells.
+    /// Whether this is the `INFO` permission, which covers read-only status commands.
     pub fn is_for_a_look(&self) -> bool {
         self.permission == INFO.permission
     }
 
-    /// What the client is answered, a whole error line without its `-`, where `judged` is the upstream's reply to the question;
-    /// `None` where it may.
+    /// Interprets the upstream's reply to the probe. Returns the error text for the client, without `-`, or `None` if the command is
+    /// permitted.
     pub fn refusal(&self, name: &[u8], judged: &[u8]) -> Option<Vec<u8>> {
         let line = judged.strip_prefix(b"-")?;
         if line.starts_with(b"NOPERM") {
@@ -75,7 +75,7 @@ impl Needed {
             );
             return Some(says.into_bytes());
         }
-        // It does not know the parameter, or has had the command taken away from everybody: there are no rights to go by.
+        // `ERR` counts as permitted: the probe's parameter is unknown, or the command is disabled for everyone and so has no ACL to apply.
         (!line.starts_with(b"ERR ")).then(|| line.trim_ascii_end().to_vec())
     }
 }

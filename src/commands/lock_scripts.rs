@@ -1,57 +1,53 @@
-//! Acquire scripts of lock libraries, known by their SHA1: on one lock key each of them is a `SET … NX PX`, and is queued as such. What it
-//! answers stays the script's own.
+//! Recognizes the acquire scripts of lock libraries by SHA1. For a single lock key, each is equivalent to `SET … NX PX` and is queued like
+//! one. The client still gets the reply that the script would return.
 
 use sha1_smol::Sha1;
 
 use super::set_nx::{PlainCall, PlainForm, positive};
 use crate::domain::PlainLease;
 
-/// Leases beyond this (in ms) go to the upstream as they came: scripts could not count that far.
+/// A call with a longer lease is forwarded unchanged, because Lua numbers cannot represent the lease exactly.
 const LEASE_MAX_MS: u64 = (1 << 53) - 1;
 
-/// How a script says something.
+/// A value that a lock script returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum ScriptSays {
-    /// `+OK`
     Ok,
-    /// nil
     Nil,
-    /// A number.
     Integer(i64),
 }
 
-/// What a script answers.
+/// The replies of a lock script for each outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub struct ScriptAnswers {
-    /// Where the lock was taken.
+    /// The reply when the lock was acquired.
     pub granted: ScriptSays,
-    /// Where another holds it.
+    /// The reply when another owner holds the lock.
     pub refused: ScriptSays,
 }
 
-/// A script that takes one lock as `SET key value NX PX ms` does.
+/// Describes a script that acquires one lock, like `SET key value NX PX ms`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockScript {
-    /// The SHA1 of its text.
     pub sha1: [u8; 20],
-    /// How many arguments follow the key.
+    /// The number of arguments after the key.
     pub arguments: usize,
-    /// Which of them is written, from 1.
+    /// The 1-based `ARGV` index of the value to write.
     pub value: usize,
-    /// Which of them is the lease in ms, from 1.
+    /// The 1-based `ARGV` index of the lease in ms.
     pub ttl: usize,
-    /// Which of them says how many bytes of the value name the holder, from 1: he may take his lock again.
+    /// The 1-based `ARGV` index of the token length. That many leading bytes of the value identify the holder, which may reacquire the
+    /// lock.
     pub token_length: Option<usize>,
-    /// What it answers.
     pub answers: ScriptAnswers,
 }
 
-/// `OK` or nil, as `SET` says it.
+/// Replies `OK` or nil, like `SET NX`.
 const AS_SET: ScriptAnswers = ScriptAnswers { granted: ScriptSays::Ok, refused: ScriptSays::Nil };
-/// How many keys were taken.
+/// Replies with the number of keys acquired.
 const AS_COUNT: ScriptAnswers = ScriptAnswers { granted: ScriptSays::Integer(1), refused: ScriptSays::Integer(0) };
 
-/// What every Lockgate knows: npm `redlock` 2 to 5, and bsm/redislock for Go 0.9.4 and later.
+/// The built-in scripts: npm `redlock` 2 to 5, and bsm/redislock for Go 0.9.4 and later.
 pub const KNOWN: [(&str, LockScript); 8] = [
     ("862f31bf38e9b63ce28d6e9e5143551bb34ef981", redlock(AS_SET)),
     ("d01fb69e6ecc8bad3ca9bacba9f4f9e96862313f", redlock(AS_COUNT)),
@@ -70,21 +66,21 @@ const fn redlock(answers: ScriptAnswers) -> LockScript {
 const REDISLOCK: LockScript =
     LockScript { sha1: [0; 20], arguments: 3, value: 1, ttl: 3, token_length: Some(2), answers: AS_SET };
 
-/// The scripts that are taken for a `SET NX`.
+/// The scripts that are treated as `SET NX`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockScripts(Vec<LockScript>);
 
-/// A call of one of them.
+/// A parsed call of a recognized lock script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScriptCall<'a> {
-    /// What it stands for.
+    /// The equivalent `SET NX`.
     pub call: PlainCall<'a>,
-    /// How many bytes of the value name the holder, where the script lets him take his lock again.
+    /// The prefix of the value that identifies the holder, if the script lets a holder reacquire its lock.
     pub token: Option<&'a [u8]>,
 }
 
 impl LockScripts {
-    /// The known ones, and `more`.
+    /// Combines the built-in scripts with `extra`, which takes precedence.
     pub fn with(more: impl IntoIterator<Item = LockScript>) -> LockScripts {
         let known = KNOWN
             .iter()
@@ -92,7 +88,8 @@ impl LockScripts {
         LockScripts(more.into_iter().chain(known).collect())
     }
 
-    /// Reads `EVAL` or `EVALSHA` with its name; `None` for anything but a known script for one key, with arguments that it takes.
+    /// Parses an `EVAL` or `EVALSHA` command, including its name. Returns `None` unless it calls a recognized script with one key and valid
+    /// arguments.
     pub fn read<'a>(&self, mut words: impl Iterator<Item = &'a [u8]>) -> Option<ScriptCall<'a>> {
         let (name, script, count, key) = (words.next()?, words.next()?, words.next()?, words.next()?);
         if count != b"1" {
@@ -124,7 +121,7 @@ impl Default for LockScripts {
     }
 }
 
-/// Whether a command of that name runs a script that may be one of these.
+/// Whether `name` is `EVAL` or `EVALSHA`, the commands that can run a lock script.
 pub fn is_script(name: &[u8]) -> bool {
     match name.len() {
         4 => name.eq_ignore_ascii_case(b"eval"),
@@ -133,7 +130,7 @@ pub fn is_script(name: &[u8]) -> bool {
     }
 }
 
-/// A SHA1 in 40 hexadecimal digits of any case.
+/// Parses a SHA1 digest from 40 hex digits in either case.
 pub fn digest_of(text: &[u8]) -> Option<[u8; 20]> {
     let mut digest = [0; 20];
     if text.len() != 40 {

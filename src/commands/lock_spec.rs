@@ -1,81 +1,74 @@
-//! The `LOCK.*` commands as data: what `COMMAND` and `COMMAND DOCS` tell of them, and so what redis-cli completes and
-//! hints. A new command is one entry in [`LOCK_COMMANDS`].
+//! Metadata for the `LOCK.*` commands, as reported by `COMMAND` and `COMMAND DOCS` and used by redis-cli for completion and hints. To add a
+//! command, add an entry to [`LOCK_COMMANDS`].
 
-/// A command that Lockgate adds.
+/// Metadata for one `LOCK.*` command.
 #[derive(Debug)]
 pub struct LockSpec {
-    /// In lower case, as Redis writes names.
+    /// The lowercase command name.
     pub name: &'static str,
-    /// Number of arguments with the name; negative: at least that many.
+    /// The number of arguments, including the name. A negative value means at least that many.
     pub arity: i32,
-    /// The flags of `COMMAND`.
+    /// The flags reported by `COMMAND`.
     pub flags: &'static [&'static str],
-    /// ACL categories, with their `@`.
+    /// ACL categories, including the `@` prefix.
     pub categories: &'static [&'static str],
-    /// Where its keys stand, and what happens to them.
     pub keys: Keys,
-    /// One sentence.
+    /// A one-sentence description.
     pub summary: &'static str,
-    /// The version of Lockgate that brought it.
+    /// The Lockgate version that introduced the command.
     pub since: &'static str,
-    /// What a call costs.
+    /// The time complexity, as shown by `COMMAND DOCS`.
     pub complexity: &'static str,
-    /// In the order in which they are documented.
     pub arguments: &'static [Argument],
-    /// What comes back.
+    /// A description of the reply.
     pub returns: &'static str,
 }
 
-/// Where the keys of a command stand, each with the flags of its key specification: what happens to them.
+/// The positions of a command's keys. Each variant carries the key specification's flags, such as `RW` or `access`.
 #[derive(Clone, Copy, Debug)]
 pub enum Keys {
-    /// It has none.
     None,
-    /// The first argument is the only one.
+    /// The first argument is the only key.
     First(&'static [&'static str]),
-    /// The first argument tells how many follow it.
+    /// The first argument is the number of keys that follow it.
     Counted(&'static [&'static str]),
-    /// The first argument, and those of the command behind the second.
+    /// The first argument is a key, and a nested command with its own keys follows the second argument (`LOCK.GUARD`).
     FirstAndInner(&'static [&'static str]),
 }
 
-/// An argument as `COMMAND DOCS` tells it.
+/// An argument description for `COMMAND DOCS`.
 #[derive(Debug)]
 pub struct Argument {
     /// Unique within the command.
     pub name: &'static str,
-    /// What hints show in its place.
+    /// The placeholder shown in redis-cli hints.
     pub display: &'static str,
-    /// What may stand there.
     pub kind: Kind,
-    /// The word before it (or, for [`Kind::Word`], the word itself).
+    /// The keyword that precedes the value, or for [`ArgumentKind::Token`] the keyword itself.
     pub token: Option<&'static str>,
-    /// May be left out.
     pub is_optional: bool,
-    /// May be given several times, one behind the other.
+    /// Whether the argument can be repeated.
     pub is_multiple: bool,
 }
 
-/// What may stand in an argument's place.
+/// The type of an argument in `COMMAND DOCS`.
 #[derive(Debug)]
 pub enum Kind {
-    /// The key.
     Key,
-    /// Any bytes.
+    /// A binary-safe string.
     Text,
-    /// A number.
     Integer,
-    /// Just its token.
+    /// A keyword without a value.
     Word,
-    /// A glob.
+    /// A glob pattern.
     Pattern,
-    /// One of these.
+    /// Exactly one of the nested arguments.
     OneOf(&'static [Argument]),
-    /// All of these, in this order.
+    /// All of the nested arguments, in order.
     Block(&'static [Argument]),
 }
 
-/// The group under which `HELP @lock` lists them.
+/// The command group, as in redis-cli's `HELP @lock`.
 pub const GROUP: &str = "lock";
 
 const fn plain(name: &'static str, kind: Kind) -> Argument {
@@ -94,7 +87,7 @@ const fn word(name: &'static str, token: &'static str) -> Argument {
     Argument { name, display: name, kind: Kind::Word, token: Some(token), is_optional: false, is_multiple: false }
 }
 
-/// A subcommand with what follows it.
+/// Describes a subcommand and its arguments.
 const fn block(name: &'static str, token: &'static str, arguments: &'static [Argument]) -> Argument {
     let kind = Kind::Block(arguments);
     Argument { name, display: name, kind, token: Some(token), is_optional: false, is_multiple: false }
@@ -121,7 +114,7 @@ const COUNT: Argument = option("COUNT", "count", "count", Kind::Integer);
 const NUMKEYS: Argument = plain("numkeys", Kind::Integer);
 const KEYS: Argument = several("key", Kind::Key);
 
-// A script cannot call what Lockgate answers, and a transaction cannot wait for it.
+// All are `noscript` and `no_multi`: Lockgate executes these commands, so they cannot run in an upstream script or transaction.
 const WAITING: &[&str] = &["write", "denyoom", "noscript", "blocking", "no_multi"];
 const WAITING_FOR_MANY: &[&str] = &["write", "denyoom", "noscript", "blocking", "movablekeys", "no_multi"];
 const CHANGING: &[&str] = &["write", "noscript", "fast", "no_multi"];
@@ -138,9 +131,9 @@ const CHANGES_SLOWLY: &[&str] = &["@write", "@slow", "@lock"];
 const LOOKS: &[&str] = &["@read", "@fast", "@lock"];
 const LOOKS_LONG: &[&str] = &["@read", "@slow", "@lock"];
 const TELLS: &[&str] = &["@fast", "@lock"];
-// Neither `+@lock` nor `+@write` is to give these away.
+// Administrative commands must not be granted by `+@lock` or `+@write`.
 const RULES: &[&str] = &["@admin", "@dangerous"];
-// What tells of everybody needs what `INFO` or `SLOWLOG` needs, and has their categories.
+// Commands that reveal other clients' activity have the same categories as `INFO` or `SLOWLOG`.
 const LIKE_INFO: &[&str] = &["@slow", "@dangerous"];
 const LIKE_SLOW_LOG: &[&str] = &["@admin", "@slow", "@dangerous"];
 
@@ -151,7 +144,7 @@ const ACCESS: &[&str] = &["RO", "access"];
 const BY_WAITERS: &str = "O(log(N)) with N being the number of waiters for the key";
 const BY_KEYS: &str = "O(N) with N being the number of keys";
 
-/// All of them, in the order of the documentation.
+/// All `LOCK.*` commands, in documentation order.
 pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.acquire",
@@ -490,14 +483,13 @@ const COUNT_OF_ENTRIES: Argument = Argument {
     is_multiple: false,
 };
 
-/// The command of that name, in any case.
+/// Looks up a `LOCK.*` command by name, ignoring case.
 pub fn lock_command(name: &[u8]) -> Option<&'static LockSpec> {
     LOCK_COMMANDS.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 impl Keys {
-    /// The place of the key that stands in the same place always; 0 where none does, as `COMMAND` writes it. It is also that of
-    /// the last one, and the step.
+    /// The index of the command's fixed key, or 0 if it has none. `COMMAND` reports this value as first key, last key and step.
     pub(super) fn fixed_place(self) -> i32 {
         match self {
             Keys::First(_) | Keys::FirstAndInner(_) => 1,
@@ -507,7 +499,7 @@ impl Keys {
 }
 
 impl LockSpec {
-    /// `false` if the command refuses that many arguments (the name included).
+    /// Whether the command accepts `args` arguments, including its name.
     pub fn takes(&self, args: usize) -> bool {
         super::table::arity_allows(self.arity, args)
     }
@@ -517,7 +509,7 @@ impl LockSpec {
 mod tests {
     use super::*;
 
-    /// The fewest and the most words that an argument can be.
+    /// The minimum and maximum number of command arguments that `argument` can expand to.
     fn words(argument: &Argument) -> (usize, usize) {
         let has_token = usize::from(argument.token.is_some());
         let (least, most) = match argument.kind {

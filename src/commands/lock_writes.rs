@@ -1,13 +1,13 @@
-//! What a command can do to lock keys. A quorum needs this to decide on which masters it runs.
+//! Classifies how a command can affect lock keys. A quorum uses this to decide on which masters the command runs.
 
-/// What a command does to its keys. The writes on strings are ordered by how much they can do.
+/// How a command accesses its keys. The order matters: string writes, `Update` to `Create`, go from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeyAccess {
     /// Reads strings, or keys of any type.
     Read,
     /// Deletes existing keys or changes their expiry.
     Update,
-    /// Writes strings whatever they held.
+    /// Writes strings unconditionally.
     Overwrite,
     /// Runs a script or a function.
     Script,
@@ -15,15 +15,14 @@ pub enum KeyAccess {
     Create,
     /// Works on a hash, a list or another type that plain locks do not use.
     Collection {
-        /// It can change the collection.
         is_write: bool,
     },
-    /// Waits for a collection to change.
+    /// Blocks until a collection changes.
     Blocking,
 }
 
 impl KeyAccess {
-    /// The access of a command that writes strings or keys of any type.
+    /// Classifies a command that writes strings or keys of any type.
     pub fn of_write(words: &[&[u8]]) -> KeyAccess {
         const UPDATES: [&str; 13] = [
             "del",
@@ -52,17 +51,17 @@ impl KeyAccess {
         }
     }
 
-    /// Whether it can change a key.
+    /// Whether the command can modify a key.
     pub fn is_write(self) -> bool {
         !matches!(self, KeyAccess::Read | KeyAccess::Collection { is_write: false })
     }
 
-    /// Whether it can change a string.
+    /// Whether the command can modify a string key.
     pub fn writes_strings(self) -> bool {
         (KeyAccess::Update..=KeyAccess::Create).contains(&self)
     }
 
-    /// Whether a client can take its reply for a grant.
+    /// Whether a client could interpret the command's reply as a lock grant.
     pub fn may_acquire(self) -> bool {
         matches!(self, KeyAccess::Script | KeyAccess::Create)
     }
@@ -71,29 +70,28 @@ impl KeyAccess {
 /// How a command uses its lock keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LockKeyUse {
-    /// What it does to them.
     pub access: KeyAccess,
-    /// It can only run on the first master, because it uses data or the state of its connection.
+    /// Whether the command must run on the first master, because it uses data keys or connection state.
     pub needs_first: bool,
-    /// It also names a [signal key](is_signal_key).
+    /// Whether the command also names a [signal key](is_signal_key).
     pub has_signal: bool,
-    /// It is the `EXEC` of a transaction that writes them.
+    /// Whether the command is the `EXEC` of a transaction that writes lock keys.
     pub is_exec: bool,
 }
 
 impl LockKeyUse {
-    /// A command that uses nothing but lock keys.
+    /// Describes a command that uses only lock keys.
     pub fn of(access: KeyAccess) -> LockKeyUse {
         LockKeyUse { access, needs_first: false, has_signal: false, is_exec: false }
     }
 }
 
-/// Whether a command of this name runs a script: its keys are counted, and it answers as it likes.
+/// Whether the command runs a script or function. Such a command has a `numkeys` argument and an arbitrary reply.
 pub fn is_script(name: &[u8]) -> bool {
     is_one_of(name, &["eval", "evalsha", "fcall", "eval_ro", "evalsha_ro", "fcall_ro"])
 }
 
-/// Whether the command loads or removes scripts, which every master needs.
+/// Whether the command loads or removes scripts, and therefore has to run on every master.
 pub fn manages_scripts(name: &[u8], subcommand: &[u8]) -> bool {
     (is_one_of(name, &["script"]) && is_one_of(subcommand, &["load", "flush"]))
         || (is_one_of(name, &["function"]) && is_one_of(subcommand, &["load", "delete", "flush", "restore"]))

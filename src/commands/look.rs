@@ -1,8 +1,8 @@
-//! Commands whose arguments decide how they are treated.
+//! Resolves the handling of commands for which it depends on the arguments.
 
 use super::treatment::{Effect, Here, Look, Treatment, Why};
 
-/// Channels that begin so are Lockgate's own.
+/// Channels with this prefix are reserved for Lockgate.
 const OWN_CHANNELS: &[u8] = b"lockgate:";
 
 const SHARE: (Treatment, Effect) = (Treatment::Share, Effect::None);
@@ -11,8 +11,8 @@ const fn own(why: Why) -> (Treatment, Effect) {
     (Treatment::Own(why), Effect::None)
 }
 
-/// Settles `look` for a whole argument list, the command's name included. What it does not understand takes an own
-/// link: that is only slower.
+/// Determines the handling and effect of a command from its complete arguments, including the name. In case of doubt it chooses a dedicated
+/// link, which is slower but always correct.
 pub fn resolve(look: Look, args: &[&[u8]]) -> (Treatment, Effect) {
     match look {
         Look::Acl if subcommand_is(args, &["deluser"]) => (Treatment::Here(Here::DeleteUsers), Effect::None),
@@ -25,7 +25,7 @@ pub fn resolve(look: Look, args: &[&[u8]]) -> (Treatment, Effect) {
         Look::Flush if args.last().is_some_and(|last| last.eq_ignore_ascii_case(b"async")) => SHARE,
         Look::Flush => own(Why::Blocking),
         Look::Cluster => cluster(args),
-        // For who knows no rules. Sessions ask theirs first.
+        // The fallback when no lock or routing rule applies. Sessions check those rules first.
         Look::Set | Look::SetNx | Look::LockWrite | Look::Anybody | Look::Addresses => SHARE,
         Look::Publish if args.get(1).is_some_and(|channel| is_own_channel(channel)) => {
             (Treatment::Here(Here::OwnChannel), Effect::None)
@@ -36,18 +36,18 @@ pub fn resolve(look: Look, args: &[&[u8]]) -> (Treatment, Effect) {
         }
         Look::Info => SHARE,
         Look::Module if subcommand_is(args, &["list", "help"]) => SHARE,
-        // Whatever it stands for, it is a script.
+        // A lock script that is not intercepted runs like any other script.
         Look::LockScript => (Treatment::Script, Effect::None),
         Look::Module => own(Why::Admin),
     }
 }
 
-/// Whether only Lockgate publishes there.
+/// Whether only Lockgate may publish to `channel`.
 pub fn is_own_channel(channel: &[u8]) -> bool {
     channel.starts_with(OWN_CHANNELS)
 }
 
-/// What `CLIENT …` does to the connection that runs it, for sessions that pass it to an own link.
+/// The effect of a `CLIENT` command that a session forwards on a dedicated link.
 pub fn client_effect(args: &[&[u8]]) -> Effect {
     let word = |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
     if word(1, "reply") {
@@ -74,15 +74,14 @@ fn script(args: &[&[u8]]) -> (Treatment, Effect) {
     } else if subcommand_is(args, &["debug"]) && args.get(2).is_some_and(|mode| mode.eq_ignore_ascii_case(b"no")) {
         own(Why::ClientFlags)
     } else if subcommand_is(args, &["debug"]) {
-        // The next EVAL on this connection talks the debugger's own protocol.
+        // The next `EVAL` on this connection switches to the script debugger's protocol.
         (Treatment::Own(Why::ClientFlags), Effect::Replication)
     } else {
         SHARE
     }
 }
 
-/// `CLUSTER` subcommands that only look. Of the others some wait for replicas (`SETSLOT` on Valkey) and one becomes a
-/// replication stream (`SYNCSLOTS`).
+/// The read-only `CLUSTER` subcommands. Some others wait for replicas (`SETSLOT` on Valkey) or start a replication stream (`SYNCSLOTS`).
 const CLUSTER_LOOKS: [&str; 16] = [
     "count-failure-reports",
     "countkeysinslot",
@@ -116,7 +115,7 @@ fn subcommand_is(args: &[&[u8]], names: &[&str]) -> bool {
     args.get(1).is_some_and(|arg| names.iter().any(|name| arg.eq_ignore_ascii_case(name.as_bytes())))
 }
 
-/// `true` if `BLOCK` is among the options of an `XREAD` or `XREADGROUP`. A group or consumer may bear that name.
+/// Whether an `XREAD` or `XREADGROUP` has the `BLOCK` option. Skips option values, because a group or consumer may be named "block".
 fn has_block(args: &[&[u8]]) -> bool {
     let mut rest = args.get(1..).unwrap_or_default();
     while let Some(word) = rest.first() {

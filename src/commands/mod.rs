@@ -1,5 +1,5 @@
-//! Every command as data: how a session treats it, what it does to its connection, where its keys stand, and what
-//! `COMMAND` says about the ones that Lockgate adds. No I/O here; `docs/passthrough.md` gives the reasons.
+//! Command metadata and parsing: how a session handles each command, its effect on connection state, its key positions, and the `COMMAND`
+//! entries of Lockgate's own commands. This module does no I/O. See `docs/passthrough.md` for the rationale.
 
 mod builtin;
 pub mod client;

@@ -1,50 +1,48 @@
-//! What a client is told that takes Lockgate for a Sentinel: the master is Lockgate itself, and the other Sentinels are the other nodes. And
-//! what a server tells of its replicas, with Lockgate's address in the place of theirs.
+//! Emulates Sentinel discovery: Lockgate reports itself as the master and the other nodes as Sentinels. Also replaces upstream addresses in
+//! `INFO` and `ROLE` replies with Lockgate's.
 
 use crate::domain::Resp;
 use crate::protocol::frame::{self, Value};
 
-/// Where somebody listens.
+/// A host and port reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SentinelPlace {
-    /// A name, an IPv4 address, or an IPv6 address without its brackets.
+    /// A hostname, an IPv4 address, or an IPv6 address without brackets.
     pub host: String,
-    /// The port.
     pub port: u16,
 }
 
-/// Another node.
+/// Another Lockgate node, reported as a Sentinel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Other {
-    /// Its name.
     pub id: String,
-    /// Where its clients connect.
+    /// The address at which the node accepts clients.
     pub place: SentinelPlace,
 }
 
-/// What there is to tell.
+/// The topology that Lockgate reports in `SENTINEL` replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SentinelTold<'a> {
-    /// What the master is called where nobody names it.
+    /// The master name reported by `SENTINEL MASTERS`.
     pub name: &'a str,
-    /// This node's name.
+    /// This node's ID.
     pub id: &'a str,
-    /// Where the client reaches it.
+    /// The address at which the client reaches this node.
     pub own: SentinelPlace,
-    /// The other nodes that are there.
+    /// The other live nodes.
     pub others: Vec<Other>,
-    /// After which silence a node counts as gone, in ms.
+    /// How long a node may be silent before it is considered down.
     pub down_after_ms: u64,
 }
 
-/// What is said to a client that wants to change what the Sentinels do.
+/// The error for `SENTINEL` subcommands that are not about discovery.
 const ONLY_TOLD: &str = "ERR Lockgate supports only the SENTINEL subcommands for master discovery; send others to \
                          the Sentinels directly";
 
 type SentinelFields<'a> = Vec<(&'a str, String)>;
 
 impl SentinelTold<'_> {
-    /// The answer to `SENTINEL …`, the name of the command included in `args`.
+    /// Builds the reply to a `SENTINEL` command. `args` includes the command name.
     pub fn answer(&self, args: &[&[u8]], resp: Resp) -> Vec<u8> {
         let mut out = Vec::new();
         let word = args.get(1).map(|word| word.to_ascii_lowercase()).unwrap_or_default();
@@ -134,7 +132,7 @@ impl SentinelTold<'_> {
     }
 }
 
-/// 40 hexadecimal digits, as servers are known by.
+/// Derives a run ID in Redis' format, 40 hex digits, from a node ID.
 fn run_id(node: &str) -> String {
     sha1_smol::Sha1::from(node).digest().to_string()
 }
@@ -152,7 +150,7 @@ fn all(instances: &[SentinelFields<'_>], resp: Resp, out: &mut Vec<u8>) {
     instances.iter().for_each(|fields| one(fields, resp, out));
 }
 
-/// The reply to `ROLE` or `INFO`, with `own` in the place of other servers' addresses. What names none stays as it came.
+/// Replaces the server addresses in a `ROLE` or `INFO` reply with `own`. A reply without addresses is returned unchanged.
 pub fn hides_addresses(reply: Vec<u8>, own: &SentinelPlace) -> Vec<u8> {
     let hidden = match frame::decode(&reply) {
         Ok(Value::Array(role)) => role_of(&role, own),
@@ -164,7 +162,7 @@ pub fn hides_addresses(reply: Vec<u8>, own: &SentinelPlace) -> Vec<u8> {
     hidden.unwrap_or(reply)
 }
 
-/// A master tells its replicas, and a replica its master.
+/// Rewrites a `ROLE` reply, in which a master lists its replicas and a replica names its master.
 fn role_of(role: &[Value<'_>], own: &SentinelPlace) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     match role {
@@ -194,7 +192,7 @@ fn role_of(role: &[Value<'_>], own: &SentinelPlace) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// `None` where nobody is named.
+/// Rewrites the text of an `INFO` reply. Returns `None` if it contains no address.
 fn info_of(text: &[u8], own: &SentinelPlace) -> Option<Vec<u8>> {
     const BEGINNINGS: [&[u8]; 5] = [b"slave", b"master_host:", b"master_port:", b"tcp_port:", b"listener"];
     let mut has_hidden = false;
@@ -215,7 +213,8 @@ fn info_of(text: &[u8], own: &SentinelPlace) -> Option<Vec<u8>> {
     has_hidden.then_some(out)
 }
 
-/// `slave0:ip=…,port=…,state=online,…`, `master_host:…`, `master_port:…`, `tcp_port:…`, `listener0:name=tcp,bind=…,port=…`
+/// Rewrites one `INFO` line with an address: `slave0:ip=…,port=…`, `master_host:…`, `master_port:…`, `tcp_port:…` or
+/// `listener0:name=tcp,bind=…,port=…`.
 fn hidden_line(line: &[u8], own: &SentinelPlace) -> Option<String> {
     let line = std::str::from_utf8(line).ok()?.trim_end();
     let (name, value) = line.split_once(':')?;
@@ -236,7 +235,7 @@ fn hidden_line(line: &[u8], own: &SentinelPlace) -> Option<String> {
     Some(format!("{name}:{}", fields.collect::<Vec<_>>().join(",")))
 }
 
-/// `text` as a string of the kind that `reply` is: RESP3 marks text for people, and what format it has.
+/// Encodes `text` with the same type as `reply`: a RESP3 verbatim string or a bulk string.
 fn told_as(reply: &[u8], text: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     if reply.first() != Some(&b'=') {

@@ -1,5 +1,5 @@
-//! `SET K v NX` and `SETNX K v`, read as Redis reads them. What Redis would refuse, and every other form of `SET`, is not told
-//! apart here: it goes to the upstream as it came, which answers for itself.
+//! Parses `SET key value NX` and `SETNX` exactly as Redis does. Invalid commands and all other forms of `SET` are forwarded to the
+//! upstream unchanged.
 //!
 //! ```text
 //! SET   key value NX [EX s | PX ms | EXAT unix-s | PXAT unix-ms]    (options in any order and any case)
@@ -9,35 +9,31 @@
 use super::lock_scripts::ScriptAnswers;
 use crate::domain::PlainLease;
 
-/// Times beyond this (in ms) go to the upstream as they came: scripts could not count that far.
+/// A command with a larger expiry is forwarded unchanged, because Lua numbers cannot represent the expiry exactly.
 const TIME_MAX_MS: i64 = (1 << 53) - 1;
 
-/// Which command it was: the two answer in different words.
+/// The command that a `SET NX` call came from, which determines its reply format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PlainForm {
-    /// `SET … NX`: `+OK`, or nil.
+    /// `SET … NX`, which replies `+OK` or nil.
     Set,
-    /// `SETNX`: `:1`, or `:0`.
+    /// `SETNX`, which replies `:1` or `:0`.
     SetNx,
-    /// A library's script that stands for a `SET … NX`, and what it answers.
+    /// A lock library's script that is equivalent to `SET … NX`, with its replies.
     Script(ScriptAnswers),
 }
 
-/// A `SET … NX` or `SETNX`.
+/// A parsed `SET … NX`, `SETNX` or equivalent script call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PlainCall<'a> {
-    /// The key.
     pub key: &'a [u8],
-    /// What the key is to hold.
     pub value: &'a [u8],
-    /// For how long.
     pub lease: PlainLease,
-    /// How it is answered.
     pub form: PlainForm,
 }
 
 impl<'a> PlainCall<'a> {
-    /// Reads the arguments of `SET`, without the name. `None` for anything but a `SET … NX` that Redis would carry out.
+    /// Parses the arguments of `SET`, excluding the name. Returns `None` unless this is a `SET … NX` that Redis would accept.
     pub fn of_set(mut args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
         let (key, value) = (args.next()?, args.next()?);
         let mut has_nx = false;
@@ -52,7 +48,7 @@ impl<'a> PlainCall<'a> {
             if expiry.is_some_and(|(other, _)| other != unit) {
                 return None;
             }
-            // As in Redis, of the same option several times the last one counts, and the others are not looked at.
+            // As in Redis, the last value of a repeated option wins, and earlier values are not validated.
             expiry = Some((unit, args.next()?));
         }
         let lease = match expiry {
@@ -62,7 +58,7 @@ impl<'a> PlainCall<'a> {
         has_nx.then_some(PlainCall { key, value, lease, form: PlainForm::Set })
     }
 
-    /// Reads the arguments of `SETNX`, without the name; `None` where there are not exactly two.
+    /// Parses the arguments of `SETNX`, excluding the name. Returns `None` unless there are exactly two.
     pub fn of_setnx(mut args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
         let (key, value) = (args.next()?, args.next()?);
         args.next().is_none().then_some(PlainCall { key, value, lease: PlainLease::Forever, form: PlainForm::SetNx })
@@ -89,7 +85,7 @@ impl Unit {
         }
     }
 
-    /// `None` for times that Redis refuses, and for those beyond [`TIME_MAX_MS`].
+    /// Converts the option's value to an expiry. Returns `None` if Redis would reject it or it exceeds [`TIME_MAX_MS`].
     fn lease(self, time: &[u8]) -> Option<PlainLease> {
         let time = positive(time)?;
         let ms = match self {
@@ -104,16 +100,16 @@ impl Unit {
     }
 }
 
-/// Redis compares option words as C strings, which end at their first zero byte.
+/// Truncates an option name at its first NUL, because Redis compares option names as C strings.
 fn c_string(word: &[u8]) -> &[u8] {
-    // No option that we know is longer than this, with the zero byte.
+    // The longest known option has 4 bytes, so only the first 5 need to be searched.
     match word.iter().take(5).position(|&byte| byte == 0) {
         Some(end) => &word[..end],
         None => word,
     }
 }
 
-/// An integer above 0 in the one spelling that Redis takes.
+/// Parses a positive integer in the canonical form that Redis requires.
 pub(super) fn positive(text: &[u8]) -> Option<i64> {
     let is_plain = text.first()? != &b'0' && text.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(text).ok().filter(|_| is_plain)?.parse().ok()
@@ -135,7 +131,7 @@ mod tests {
     fn options_come_in_any_order_and_any_case() {
         let plain = PlainCall { key: b"k", value: b"v", lease: PlainLease::Forever, form: PlainForm::Set };
         assert_eq!(set("k v NX"), Some(plain));
-        assert_eq!(set("k v nx NX"), Some(plain), "Redis takes it twice");
+        assert_eq!(set("k v nx NX"), Some(plain), "Redis accepts a repeated NX");
         for line in ["k v NX PX 1500", "k v px 1500 nx", "k v Px 1500 Nx", "k v PX 1 NX PX 1500", "k v PX x PX 1500 NX"]
         {
             assert_eq!(lease(line), Some(PlainLease::Ms(1500)), "{line}");
@@ -143,7 +139,7 @@ mod tests {
         assert_eq!(lease("k v ex 2 nx"), Some(PlainLease::Ms(2000)));
         assert_eq!(lease("k v nx pxat 1763740000123"), Some(PlainLease::AtMs(1_763_740_000_123)));
         assert_eq!(lease("k v exAT 1763740000 NX"), Some(PlainLease::AtMs(1_763_740_000_000)));
-        assert_eq!(lease("nx nx nx"), Some(PlainLease::Forever), "a key and a value may bear that name");
+        assert_eq!(lease("nx nx nx"), Some(PlainLease::Forever), "a key and a value may be named nx");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The table of all commands, looked into once per command: a name becomes two machine words and a probe or two.
+//! The command lookup table. It is consulted for every command, so a name is packed into two `u64`s and found in one or two hash probes.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -8,55 +8,49 @@ use super::lock_spec::{LOCK_COMMANDS, LockSpec};
 use super::treatment::{Effect, Here, Treatment, Why};
 use super::wire::{Cursor, Malformed, Token};
 
-/// What `COMMAND` says of a command, as far as anybody here asks.
+/// The subset of `COMMAND` flags that Lockgate uses.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Flags(u16);
 
 impl Flags {
-    /// None of them.
     pub const NONE: Flags = Flags(0);
-    /// May change data.
+    /// The command may modify data.
     pub const WRITE: Flags = Flags(1);
-    /// Reads data and changes none.
+    /// The command only reads data.
     pub const READONLY: Flags = Flags(1 << 1);
-    /// Keys stand where other arguments say: `COMMAND GETKEYS` knows.
+    /// The key positions depend on other arguments; `COMMAND GETKEYS` finds them.
     pub const MOVABLE_KEYS: Flags = Flags(1 << 2);
-    /// May wait for something to happen.
     pub const BLOCKING: Flags = Flags(1 << 3);
-    /// Has to do with channels.
     pub const PUBSUB: Flags = Flags(1 << 4);
     /// Not allowed in scripts.
     pub const NO_SCRIPT: Flags = Flags(1 << 5);
-    /// For administrators.
     pub const ADMIN: Flags = Flags(1 << 6);
     /// Not allowed in transactions.
     pub const NO_MULTI: Flags = Flags(1 << 7);
     /// Allowed before `AUTH`.
     pub const NO_AUTH: Flags = Flags(1 << 8);
-    /// A module brought it.
+    /// The command is provided by a module.
     pub const MODULE: Flags = Flags(1 << 9);
-    /// Constant or logarithmic time.
+    /// The command runs in constant or logarithmic time.
     pub const FAST: Flags = Flags(1 << 10);
-    /// It may have to be told to replicas, though it only reads: `CLIENT PAUSE … WRITE` holds it up. `COMMAND` does not show it.
+    /// A read that may be propagated to replicas, so `CLIENT PAUSE … WRITE` blocks it. `COMMAND` does not report this flag.
     pub const MAY_REPLICATE: Flags = Flags(1 << 11);
 
-    /// `true` if all of `other` are among these.
+    /// Whether all flags in `other` are set.
     pub const fn has(self, other: Flags) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// `true` if one of `other` is among these.
+    /// Whether any flag in `other` is set.
     pub const fn has_any(self, other: Flags) -> bool {
         self.0 & other.0 != 0
     }
 
-    /// Those that are among `others`, too.
     #[must_use]
     pub const fn only(self, others: Flags) -> Flags {
         Flags(self.0 & others.0)
     }
 
-    /// Both.
     #[must_use]
     pub const fn and(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
@@ -86,57 +80,55 @@ impl fmt::Debug for Flags {
     }
 }
 
-/// A command.
+/// The metadata of one command in a [`CommandTable`].
 #[derive(Clone, Debug)]
 pub struct CommandEntry {
-    /// Its name in lower case.
+    /// The lowercase command name.
     pub name: Box<str>,
-    /// How a session in its default state treats it.
+    /// How a session in the default connection state handles the command.
     pub treatment: Treatment,
-    /// What it does to its connection. For [`Treatment::Look`], [`resolve`](super::resolve) has the word.
+    /// The effect on connection state. For [`Handling::ByArgs`], [`resolve`](super::resolve) determines the effect instead.
     pub effect: Effect,
-    /// Number of arguments with the name; negative: at least that many.
+    /// The number of arguments, including the name. A negative value means at least that many.
     pub arity: i32,
-    /// Place of the first key, 0 if there is none.
+    /// The index of the first key; 0 if there is none.
     pub first_key: i32,
-    /// Place of the last key; negative: counted from the end.
+    /// The index of the last key. A negative value counts from the end.
     pub last_key: i32,
-    /// From one key to the next.
+    /// The distance between consecutive keys.
     pub step: i32,
-    /// What `COMMAND` says of it.
     pub flags: Flags,
 }
 
 impl CommandEntry {
-    /// It may change data.
+    /// Whether the command may modify data.
     pub fn is_write(&self) -> bool {
         self.flags.has(Flags::WRITE)
     }
 
-    /// It reads data and changes none, here and on replicas.
+    /// Whether the command only reads data and is never propagated to replicas.
     pub fn is_readonly(&self) -> bool {
         self.flags.has(Flags::READONLY) && !self.flags.has(Flags::MAY_REPLICATE)
     }
 
-    /// `false` if Redis would refuse that many arguments (the name included).
+    /// Whether Redis accepts `args` arguments for this command, including its name.
     pub fn takes(&self, args: usize) -> bool {
         arity_allows(self.arity, args)
     }
 }
 
-/// `true` if a command of that arity takes so many arguments, the name included.
+/// Whether a command with this arity accepts `args` arguments, including its name.
 pub(super) fn arity_allows(arity: i32, args: usize) -> bool {
     let least = arity.unsigned_abs() as usize;
     if arity < 0 { args >= least } else { args == least }
 }
 
-/// Why a reply to `COMMAND` taught nothing.
+/// The reason why a command table could not be built from a `COMMAND` reply.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LearnError {
-    /// The upstream refuses `COMMAND` (its ACL, still loading …).
+    /// The upstream rejected `COMMAND`, for example because of its ACL or because it is still loading.
     #[error("the upstream refused COMMAND: {0}")]
     Refused(String),
-    /// The reply is not what `COMMAND` answers.
     #[error("invalid COMMAND reply from the upstream: {0}")]
     Malformed(#[from] Malformed),
 }
@@ -145,36 +137,36 @@ pub enum LearnError {
 #[derive(Clone, Debug)]
 pub struct CommandTable {
     entries: Vec<CommandEntry>,
-    /// The packed names of `entries`; 0 for the long ones.
+    /// The packed name of each entry; zero for names that are too long to pack.
     keys: Vec<Packed>,
-    /// Open addressing over `keys`: 0 is free, else the entry's place plus one.
+    /// An open-addressing hash table over the packed names. 0 marks a free slot; any other value is the entry's index plus one.
     slots: Vec<u16>,
-    /// Names longer than 16 bytes.
+    /// Entry indices for names longer than 16 bytes.
     long: HashMap<Box<str>, u16>,
 }
 
-/// Up to 16 bytes in lower case, the rest zero.
+/// A lowercase command name of up to 16 bytes, zero-padded.
 type Packed = [u64; 2];
 
 const PACKED_MAX: usize = 16;
 
-/// Longer names are unknown without a look.
+/// Longer names are treated as unknown without a lookup.
 const NAME_MAX: usize = 128;
 
-/// A module may bring some hundreds of commands; this bounds what a strange upstream can make us keep.
+/// Bounds the memory that a faulty upstream can make the table use. Real modules add a few hundred commands.
 const ENTRIES_MAX: usize = 16_384;
 
 impl CommandTable {
-    /// What is known before the upstream has been heard.
+    /// The table used until the upstream's `COMMAND` reply is available.
     pub fn builtin() -> CommandTable {
         CommandTable::from_entries(builtin_entries().collect())
     }
 
-    /// The table for an upstream that answered `COMMAND` with these bytes (RESP2 or RESP3, any version).
+    /// Builds the table from an upstream's `COMMAND` reply (RESP2 or RESP3, any version).
     ///
-    /// A core command's treatment is ours, its arity, keys and flags are the upstream's. What we do not know shares a
-    /// link if the upstream's flags say that it only reads or writes; a module's command only if it is also `fast`, for
-    /// a module may answer the slow ones from a thread of its own.
+    /// A known command keeps its built-in handling and takes its arity, keys and flags from the upstream. An unknown command uses a shared
+    /// link if its flags show a plain read or write. A module command must also be `fast`, because a module may reply to slow commands from
+    /// a background thread.
     pub fn learn(upstream_command_reply: &[u8]) -> Result<CommandTable, LearnError> {
         let known: HashMap<Box<str>, CommandEntry> =
             builtin_entries().map(|entry| (entry.name.clone(), entry)).collect();
@@ -203,7 +195,7 @@ impl CommandTable {
         Ok(CommandTable::from_entries(entries.into_values().collect()))
     }
 
-    /// The same for a proxy that serves no locks: `LOCK.*` is as unknown as to the upstream, whose answer to `COMMAND` passes.
+    /// Removes `LOCK.*` for a proxy that serves no locks. `COMMAND` is then forwarded unchanged.
     #[must_use]
     pub fn without_lock_commands(self) -> CommandTable {
         let mut entries = self.entries;
@@ -214,8 +206,8 @@ impl CommandTable {
         CommandTable::from_entries(entries)
     }
 
-    /// The command of that name, in any case. `None`: unknown to the upstream, which may still take it (a module was
-    /// loaded meanwhile): the caller uses an own link.
+    /// Looks up a command by name, ignoring case. On `None` the caller uses a dedicated link, because the upstream may still accept the
+    /// command, for example after loading a module.
     pub fn find(&self, name: &[u8]) -> Option<&CommandEntry> {
         if name.len() > PACKED_MAX {
             return self.find_long(name);
@@ -227,14 +219,14 @@ impl CommandTable {
             let place = usize::from(self.slots[slot].checked_sub(1)?);
             if self.keys[place] == key {
                 let entry = &self.entries[place];
-                // A zero byte at a name's end packs to the same words.
+                // A name with trailing NUL bytes packs to the same value, so compare the lengths too.
                 return (entry.name.len() == name.len()).then_some(entry);
             }
             slot = (slot + 1) & mask;
         }
     }
 
-    /// All of them, in no order.
+    /// All entries, in unspecified order.
     pub fn entries(&self) -> &[CommandEntry] {
         &self.entries
     }
@@ -311,12 +303,12 @@ impl From<&Known> for CommandEntry {
     }
 }
 
-/// Those that need not be in the upstream's list to exist: ours, and the ones which older servers have outside of it.
+/// Whether the command exists even if the upstream does not list it: `LOCK.*`, and commands that older servers omit from `COMMAND`.
 fn stands_alone(entry: &CommandEntry) -> bool {
     matches!(entry.treatment, Treatment::Hang | Treatment::Here(Here::Lock | Here::Quit))
 }
 
-/// One element of the reply to `COMMAND`; `None` for a name that is none.
+/// Parses one entry of a `COMMAND` reply. Returns `None` if its name is empty, too long or not UTF-8.
 fn read_entry(cursor: &mut Cursor<'_>) -> Result<Option<CommandEntry>, Malformed> {
     let fields = cursor.values()?;
     if fields < 6 {
@@ -349,17 +341,17 @@ fn read_entry(cursor: &mut Cursor<'_>) -> Result<Option<CommandEntry>, Malformed
     }))
 }
 
-/// Module families that answer on the main thread and at once, also where they are not marked `fast`.
+/// Prefixes of module commands that reply immediately from the main thread, even if they are not flagged `fast`.
 const PROMPT_FAMILIES: [&str; 6] = ["json.", "bf.", "cf.", "cms.", "topk.", "tdigest."];
 
-/// `true` for modules' commands that are known not to use a thread. Of the time series, those over many of them ask the
-/// other nodes of a cluster.
+/// Whether a module command is known not to use a background thread. Multi-series `TS.*` commands are excluded, because they query other
+/// cluster nodes.
 fn is_prompt(name: &str) -> bool {
     let series = name.strip_prefix("ts.").is_some_and(|rest| !rest.starts_with('m') && rest != "queryindex");
     series || PROMPT_FAMILIES.iter().any(|family| name.starts_with(family))
 }
 
-/// The treatment of a command that we have never heard of, by what the upstream says about it.
+/// Chooses the handling of a command that is not built in, based on the flags that the upstream reports.
 fn judge(told: CommandEntry) -> CommandEntry {
     const ODD: Flags = Flags::BLOCKING
         .and(Flags::PUBSUB)
@@ -376,7 +368,8 @@ fn judge(told: CommandEntry) -> CommandEntry {
     }
 }
 
-/// Up to 16 bytes as two words in lower case. Reads overlap instead of copying byte by byte: this runs per command.
+/// Packs a name of up to 16 bytes into two lowercase `u64`s. Uses overlapping reads instead of a byte loop, because it runs for every
+/// command.
 fn pack(name: &[u8]) -> Packed {
     let word = |at: usize| u64::from_le_bytes(name[at..at + 8].try_into().unwrap_or_default());
     let half = |at: usize| u64::from(u32::from_le_bytes(name[at..at + 4].try_into().unwrap_or_default()));
@@ -394,7 +387,7 @@ fn pack(name: &[u8]) -> Packed {
     [lower(words[0]), lower(words[1])]
 }
 
-/// Eight bytes at once: sets 0x20 in those between `A` and `Z`.
+/// Lowercases eight ASCII bytes at once by setting bit 0x20 in those from `A` to `Z`.
 fn lower(word: u64) -> u64 {
     const ONES: u64 = u64::MAX / 255;
     let ascii = !word & (ONES * 0x80);
@@ -404,7 +397,7 @@ fn lower(word: u64) -> u64 {
     word | (from_a & !past_z & ascii) >> 2
 }
 
-/// The upper bits of a product depend on all bits of the name; more of them than any table has slots.
+/// Multiplicative hash. Returns the product's top 20 bits, which depend on the whole name and cover the largest table.
 fn hash([low, high]: Packed) -> usize {
     ((low ^ high.rotate_left(29)).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 44) as usize
 }
@@ -414,7 +407,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A reply to `COMMAND` in the form of Redis 6.2 (seven elements) with these names and flags.
+    /// Builds a `COMMAND` reply in the Redis 6.2 format (seven fields per entry) with the given names and flags.
     fn reply(commands: &[(&str, &[&str])]) -> Vec<u8> {
         let mut out = format!("*{}\r\n", commands.len());
         for (name, flags) in commands {

@@ -1,64 +1,63 @@
-//! The words in which a command's treatment is told.
+//! Types that describe how a session handles a command, and how the command changes connection state.
 
-/// How a session treats a command.
+/// How a session handles a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Treatment {
-    /// Leaves nothing on the connection and gives exactly one reply at once: shares a pipelined link.
+    /// Stateless and non-blocking, with exactly one reply. Uses a shared, pipelined link.
     Share,
-    /// As [`Treatment::Share`], on links that carry scripts only: one that does not end holds up all that was sent behind it.
+    /// Like [`Handling::Shared`], but on links reserved for scripts, because a runaway script blocks everything pipelined after it.
     Script,
-    /// The arguments decide: ask [`resolve`](super::resolve).
+    /// The handling depends on the arguments; see [`resolve`](super::resolve).
     Look(Look),
-    /// Needs an upstream link of its own, and why.
+    /// Needs a dedicated link for the given reason.
     Own(Why),
-    /// Lockgate answers it itself.
+    /// Executed by Lockgate itself.
     Here(Here),
-    /// `POST` and `Host:`: Redis takes them for an HTTP request forged by a browser and closes the connection at
-    /// once, without an answer.
+    /// `POST` and `Host:`. Like Redis, Lockgate treats them as an HTTP cross-protocol attack and closes the connection without a reply.
     Hang,
 }
 
-/// Why a session is on an upstream link of its own. The names are the labels of the metric `sessions_own_link`.
+/// The reason why a session uses a dedicated link. Also the label of the metric `sessions_own_link`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Why {
     /// Between `MULTI` and `EXEC` or `DISCARD`.
     Transaction,
-    /// Keys are watched.
+    /// The connection has watched keys.
     Watch,
-    /// Channels are subscribed to.
+    /// The connection has pub/sub subscriptions.
     Subscribe,
-    /// The answer may take its time, and would hold up everybody else on the link.
+    /// The command may block, which would delay other sessions on a shared link.
     Blocking,
     /// `MONITOR` turns the connection into a stream.
     Monitor,
-    /// `CLIENT TRACKING` is on: the upstream remembers for this connection which keys were read.
+    /// `CLIENT TRACKING` is on, so the upstream tracks the keys that this connection reads.
     Tracking,
     /// `CLIENT REPLY OFF` or `SKIP`: replies no longer match commands.
     ReplyMode,
     /// A flag of the connection that shared links do not have: `CLIENT NO-EVICT`, `READONLY`, `ASKING`, `SCRIPT DEBUG`.
     ClientFlags,
-    /// `WAIT` asks about the writes of its own connection.
+    /// `WAIT` applies to the earlier writes of the same connection.
     Wait,
     /// `SYNC`, `PSYNC`, `REPLCONF`: the connection becomes a replication stream.
     Replication,
-    /// `SCRIPT KILL`, `FUNCTION KILL` and `SHUTDOWN` must pass by the running script, which holds up its own link.
+    /// `SCRIPT KILL`, `FUNCTION KILL` and `SHUTDOWN` must bypass the link that the running script blocks.
     Kill,
-    /// Closes connections, stalls the server or waits for replicas: kept away from the links of others.
+    /// The command closes connections, stalls the server or waits for replicas.
     Admin,
-    /// A module's command may answer from a thread of its own, whenever that is done.
+    /// A module command may reply from a background thread after any delay.
     Module,
-    /// Not known well enough to be shared.
+    /// The command is unknown, so sharing a link may be unsafe.
     Unknown,
-    /// The request is so large that it would hold up everybody else on the link.
+    /// The request is large enough to delay other sessions on a shared link.
     BigRequest,
-    /// The reply is so large that it would hold up everybody else on the link.
+    /// The reply is large enough to delay other sessions on a shared link.
     BigReply,
-    /// The client reads its replies more slowly than they come.
+    /// The client reads replies more slowly than the upstream sends them.
     SlowReader,
 }
 
 impl Why {
-    /// Every reason, in the order of [`Why::index`].
+    /// All reasons, ordered by [`DedicatedReason::index`].
     pub const ALL: [Why; 17] = [
         Why::Transaction,
         Why::Watch,
@@ -102,24 +101,19 @@ impl Why {
         }
     }
 
-    /// The reason's place in [`Why::ALL`], for counters kept in an array.
+    /// The reason's index in [`DedicatedReason::ALL`], for counters stored in an array.
     pub const fn index(self) -> usize {
         self as usize
     }
 }
 
-/// The commands that Lockgate answers itself, because they speak of the client's connection and not of an upstream one.
+/// A command that Lockgate executes itself, because it concerns the client's connection or Lockgate rather than the upstream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Here {
-    /// `HELLO`
     Hello,
-    /// `AUTH`
     Auth,
-    /// `SELECT`
     Select,
-    /// `QUIT`
     Quit,
-    /// `RESET`
     Reset,
     /// `CLIENT` with any subcommand.
     Client,
@@ -129,94 +123,90 @@ pub enum Here {
     Lock,
     /// `INFO` with the section `lockgate`.
     Info,
-    /// `PUBLISH` and `SPUBLISH` where only Lockgate publishes: refused.
+    /// `PUBLISH` or `SPUBLISH` to a channel reserved for Lockgate, which is rejected.
     OwnChannel,
     /// `ACL DELUSER` for the upstream's users: the upstream runs it, and Lockgate disconnects their clients.
     DeleteUsers,
 }
 
-/// Whose arguments decide. A word for each family that [`resolve`](super::resolve) can read.
+/// A family of commands whose handling [`resolve`](super::resolve) determines from the arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Look {
     /// `ACL`: `DELUSER` disconnects clients.
     Acl,
     /// `XREAD` and `XREADGROUP`: blocking with `BLOCK`.
     StreamRead,
-    /// `SCRIPT`: `KILL` and `DEBUG` are special.
+    /// `SCRIPT`: `KILL` and `DEBUG` need a dedicated link.
     Script,
-    /// `FUNCTION`: `KILL` is special.
+    /// `FUNCTION`: `KILL` needs a dedicated link.
     Function,
-    /// `FLUSHALL`, `FLUSHDB`: newer servers free the memory in a thread and answer when that is done, but for `ASYNC`.
+    /// `FLUSHALL` and `FLUSHDB`: without `ASYNC`, newer servers block the connection until a background thread has freed the memory.
     Flush,
-    /// `CLUSTER`: what only looks is shared.
+    /// `CLUSTER`: only read-only subcommands use a shared link.
     Cluster,
-    /// `MODULE`: what only looks is shared.
+    /// `MODULE`: only read-only subcommands use a shared link.
     Module,
-    /// `SET`: with `NX`, on a lock key, it queues.
+    /// `SET`: with `NX` on a lock key, the call joins the wait queue.
     Set,
-    /// `SETNX`: on a lock key it queues.
+    /// `SETNX`: on a lock key, the call joins the wait queue.
     SetNx,
-    /// `PUBLISH`, `SPUBLISH`: Lockgate's own channels are nobody else's to publish on.
+    /// `PUBLISH` and `SPUBLISH`: clients may not publish to Lockgate's reserved channels.
     Publish,
-    /// `INFO`: the section `lockgate` is Lockgate's.
+    /// `INFO`: Lockgate serves the `lockgate` section.
     Info,
-    /// `EVAL`, `EVALSHA` of a library's acquire script: on a lock key it queues.
+    /// `EVAL` and `EVALSHA`: a lock library's acquire script on a lock key joins the wait queue.
     LockScript,
-    /// A command on lock keys: on a quorum the masters that have them decide where it runs.
+    /// A command on lock keys. On a quorum, it is routed according to which masters have the keys.
     LockWrite,
-    /// `PING`, `ECHO`: on a quorum whichever master is there may answer.
+    /// `PING` and `ECHO`: on a quorum, any available master may reply.
     Anybody,
-    /// `INFO`, `ROLE`: other servers' addresses are not told.
+    /// `INFO` and `ROLE`: the addresses of upstream servers are hidden.
     Addresses,
 }
 
-/// What a command does to the state of the connection that runs it, for the session's bookkeeping on an own link.
+/// How a command changes the state of its connection. Sessions track this state on dedicated links.
 ///
-/// Unless said otherwise an effect takes place only if the reply is no error, and inside of a transaction when `EXEC`
-/// runs the command.
+/// Unless stated otherwise, an effect applies only if the reply is not an error. Inside a transaction, it applies at `EXEC`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Leaves the connection as it was.
     None,
     /// Opens a transaction.
     Multi,
-    /// Ends the transaction and the watches, also when its reply is `EXECABORT` or nil. Outside of a transaction: an
-    /// error, and nothing ends.
+    /// Ends the transaction and clears watches, even if the reply is `EXECABORT` or nil. Outside a transaction it fails and changes
+    /// nothing.
     Exec,
-    /// Ends the transaction and the watches. Outside of a transaction: an error, and nothing ends.
+    /// Ends the transaction and clears watches. Outside a transaction it fails and changes nothing.
     Discard,
-    /// Keys are watched.
     Watch,
-    /// No key is watched any more.
     Unwatch,
-    /// One acknowledgement for each channel named, with the number of subscriptions in it.
+    /// The server sends one acknowledgement per channel, each with the current subscription count.
     Subscribe(Channel),
-    /// One acknowledgement for each channel named; without arguments one for each that was subscribed to, but at
-    /// least one. The number of remaining subscriptions is in it.
+    /// The server sends one acknowledgement per channel, each with the remaining subscription count. Without arguments it sends one per
+    /// subscribed channel, and at least one.
     Unsubscribe(Channel),
-    /// From here on a line for every command the server runs, until `RESET`.
+    /// The server streams a line for every command that it runs, until `RESET`.
     Monitor,
-    /// `SYNC`, `PSYNC`, `REPLCONF` and the script debugger: bytes are raw from here on, whatever the reply.
+    /// `SYNC`, `PSYNC`, `REPLCONF` and the script debugger: the connection becomes a raw byte stream, whatever the reply.
     Replication,
-    /// Asks about the writes that this connection made before.
+    /// Waits for the replication of this connection's earlier writes.
     Wait,
-    /// A flag that stays until `RESET`: the session keeps the own link.
+    /// Sets a connection flag that lasts until `RESET`. The session keeps its dedicated link.
     Flag,
-    /// Lasting or unknown state, which `RESET` does not end: the session keeps the own link, and nobody gets it after that.
+    /// Leaves unknown state, or state that `RESET` does not clear. The session keeps its dedicated link, and the link is never reused.
     Sticky,
-    /// `CLIENT REPLY ON`: replies again, this one included.
+    /// `CLIENT REPLY ON`: replies resume, starting with this command's.
     ReplyOn,
-    /// `CLIENT REPLY OFF`: no replies from here on, this one included.
+    /// `CLIENT REPLY OFF`: replies stop, starting with this command's.
     ReplyOff,
     /// `CLIENT REPLY SKIP`: neither this command nor the next one is answered.
     ReplySkip,
-    /// The upstream notes what is read, and sends invalidations.
+    /// `CLIENT TRACKING ON`: the upstream tracks the keys read and sends invalidations.
     TrackingOn,
-    /// The upstream forgets what was read.
+    /// `CLIENT TRACKING OFF`: the upstream stops tracking keys.
     TrackingOff,
 }
 
-/// A kind of channel; each has a table of subscriptions of its own.
+/// A kind of pub/sub subscription. The server keeps a separate table for each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Channel {
     /// `SUBSCRIBE`

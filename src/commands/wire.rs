@@ -1,33 +1,32 @@
-//! Reads the replies of `COMMAND` where they stand: they are large, and most of what is in them is only passed on, so
-//! that building a [`Value`](crate::protocol::frame::Value) for all of it would be work for nothing.
+//! A zero-copy token reader for `COMMAND` replies. They are large and mostly forwarded unchanged, so decoding them into a
+//! [`Value`](crate::protocol::frame::Value) would be wasted work.
 
-/// A reply could not be read.
+/// A reply could not be parsed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed reply at byte {at}")]
 pub struct Malformed {
-    /// Where, in bytes from the reply's start.
+    /// The byte offset of the error in the reply.
     pub at: usize,
 }
 
-/// The next piece of a reply: a whole scalar, or the head of an aggregate whose elements follow.
+/// A complete scalar, or the header of an aggregate whose elements follow.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) enum Token<'a> {
     /// A bulk, simple or verbatim string.
     Text(&'a [u8]),
-    /// An error, its sign left out.
+    /// An error, without its type byte.
     Error(&'a [u8]),
     Int(i64),
-    /// Nil in any of its forms.
     Null,
     /// Booleans, doubles, big numbers.
     Other,
-    /// An array, set or push of so many elements.
+    /// The header of an array, set or push, with its element count.
     Array(usize),
-    /// A map of so many pairs.
+    /// The header of a map, with its pair count.
     Map(usize),
 }
 
-/// Reads a reply piece by piece.
+/// Reads a reply token by token.
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor<'a> {
     input: &'a [u8],
@@ -62,8 +61,7 @@ impl<'a> Cursor<'a> {
         std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(self.malformed())
     }
 
-    /// A length, or `None` for the -1 of a RESP2 nil. Never more than there are bytes left, so that no one allocates by
-    /// what a reply merely claims.
+    /// Parses a length; `None` is the -1 of a RESP2 null. A length larger than the input is rejected, so that callers can allocate by it.
     fn length(&self, text: &[u8]) -> Result<Option<usize>, Malformed> {
         let number = self.number(text)?;
         if number == -1 {
@@ -75,7 +73,6 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// The next piece.
     pub fn next(&mut self) -> Result<Token<'a>, Malformed> {
         let line = self.line()?;
         let (&sign, rest) = line.split_first().ok_or(self.malformed())?;
@@ -106,7 +103,7 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    /// Passes over one whole value, however deep.
+    /// Skips one complete value, including nested elements.
     pub fn skip(&mut self) -> Result<(), Malformed> {
         let mut owed: usize = 1;
         while owed > 0 {
@@ -121,14 +118,14 @@ impl<'a> Cursor<'a> {
         Ok(())
     }
 
-    /// One whole value as it stands.
+    /// Returns the raw bytes of the next complete value.
     pub fn slice(&mut self) -> Result<&'a [u8], Malformed> {
         let from = self.at;
         self.skip()?;
         Ok(&self.input[from..self.at])
     }
 
-    /// The head of an array, set or map, as its number of values (two for a pair).
+    /// Reads an array, set or map header and returns the number of values that follow (two per map pair).
     pub fn values(&mut self) -> Result<usize, Malformed> {
         match self.next()? {
             Token::Array(count) => Ok(count),
@@ -137,7 +134,6 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// A string.
     pub fn text(&mut self) -> Result<&'a [u8], Malformed> {
         match self.next()? {
             Token::Text(text) => Ok(text),
@@ -145,7 +141,6 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// An integer.
     pub fn int(&mut self) -> Result<i64, Malformed> {
         match self.next()? {
             Token::Int(number) => Ok(number),

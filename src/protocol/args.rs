@@ -1,9 +1,9 @@
-//! The arguments within a command's bytes, and the bytes of a command.
+//! Iterates over the arguments of an encoded command, and encodes commands.
 
 use super::number;
 
-/// The arguments of a whole multibulk command as `RequestScanner` cut it, the name first, without a copy. Whatever else
-/// the bytes are, it ends where they stop to make sense, with as many arguments as were whole.
+/// Iterates without copying over the arguments of a complete multibulk command, starting with its name. On malformed or truncated input,
+/// iteration stops after the last complete argument.
 pub fn args(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
     let (left, rest) = match number::plain_line(frame) {
         Some((count, len)) if frame[0] == b'*' => (count, &frame[len..]),
@@ -12,8 +12,8 @@ pub fn args(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
     Args { left, rest }
 }
 
-/// The name, the first argument and the length of the multibulk command at the front of `input`; `None` if it is not whole, has no
-/// argument or is written in an unusual way.
+/// Returns the name, first argument and encoded length of the multibulk command at the start of `input`. Returns `None` if the command is
+/// incomplete, has no argument or is not canonically encoded.
 #[inline]
 pub fn outline(input: &[u8]) -> Option<(&[u8], &[u8], usize)> {
     let (left, line) = number::plain_line(input).filter(|_| input[0] == b'*')?;
@@ -41,14 +41,14 @@ impl<'a> Iterator for Args<'a> {
         let (len, line) = number::plain_line(self.rest)?;
         let end = line.checked_add(usize::try_from(len).ok()?)?;
         let arg = self.rest.get(line..end)?;
-        // The two bytes after an argument are skipped whatever they are, as Redis does.
+        // Like Redis, skip the two bytes after an argument without checking that they are CRLF.
         self.rest = self.rest.get(end + 2..)?;
         self.left -= 1;
         Some(arg)
     }
 }
 
-/// Appends the command with these arguments, the name first, to `out`.
+/// Appends `args` to `out` as a multibulk command. `args[0]` is the command name.
 pub fn encode_command<I: AsRef<[u8]>>(args: &[I], out: &mut Vec<u8>) {
     let size: usize = args.iter().map(|arg| arg.as_ref().len() + 16).sum();
     out.reserve(size + 16);
@@ -61,10 +61,10 @@ pub fn encode_command<I: AsRef<[u8]>>(args: &[I], out: &mut Vec<u8>) {
     }
 }
 
-/// Appends a kind byte, a length and CR LF.
+/// Appends a type byte, a length and CRLF.
 pub(super) fn push_line(kind: u8, len: usize, out: &mut Vec<u8>) {
     out.push(kind);
-    // No slice is longer than `isize::MAX`.
+    // The cast is safe: no slice is longer than `isize::MAX`.
     number::push(len as i64, out);
     out.extend_from_slice(b"\r\n");
 }

@@ -1,16 +1,16 @@
-//! What can be wrong with a stream of requests or replies.
+//! Errors for malformed requests and replies.
 
 use std::borrow::Cow;
 
 use thiserror::Error;
 
-/// A client's bytes are no request. Redis answers with the reason and closes the connection, so do we.
+/// A malformed client request. Like Redis, Lockgate replies with the reason and closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ProtocolError {
     /// More than 64 KB without a line feed.
     #[error("too big inline request")]
     TooBigInline,
-    /// A quote that does not end, or that something other than a blank follows.
+    /// A quote is not closed, or the closing quote is not followed by whitespace.
     #[error("unbalanced quotes in request")]
     UnbalancedQuotes,
     /// More than 64 KB without the end of the `*` line.
@@ -19,25 +19,25 @@ pub enum ProtocolError {
     /// More than 64 KB without the end of a `$` line.
     #[error("too big bulk count string")]
     TooBigLength,
-    /// The number of arguments is no integer, or too large.
+    /// The argument count is not an integer, or is too large.
     #[error("invalid multibulk length")]
     InvalidCount,
     /// More arguments than a client may send before `AUTH`.
     #[error("unauthenticated multibulk length")]
     UnauthenticatedCount,
-    /// An argument that does not begin with `$` but with this byte.
+    /// An argument starts with this byte instead of `$`.
     #[error("expected '$', got '{}'", .0.escape_ascii())]
     ExpectedBulk(u8),
-    /// The length of an argument is no integer, negative, or too large.
+    /// An argument's length is not an integer, is negative, or is too large.
     #[error("invalid bulk length")]
     InvalidLength,
-    /// A longer argument than a client may send before `AUTH`.
+    /// An argument is longer than a client may send before `AUTH`.
     #[error("unauthenticated bulk length")]
     UnauthenticatedLength,
 }
 
 impl ProtocolError {
-    /// What Redis writes after `-ERR Protocol error: `, byte for byte. No UTF-8 where the client's byte is none.
+    /// The exact bytes that Redis writes after `-ERR Protocol error: `. They can include a byte from the client, so they may not be UTF-8.
     pub fn message(&self) -> Cow<'static, [u8]> {
         let text: &'static str = match *self {
             // A line break would end the reply early.
@@ -67,34 +67,32 @@ impl ProtocolError {
     }
 }
 
-/// An upstream's bytes are no reply. Nothing on that link can be trusted any more: it has to be closed.
+/// A malformed upstream reply. The link is out of sync and must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ReplyError {
-    /// A frame began with this byte.
     #[error("a reply begins with the unknown type byte '{}'", .0.escape_ascii())]
     UnknownKind(u8),
-    /// Lengths that are told later (`$?`, `*?`); no released server sends them.
+    /// A streamed string or aggregate (`$?`, `*?`). No released server sends these.
     #[error("a streamed frame of kind '{}', which is not supported", .0.escape_ascii())]
     Streamed(u8),
-    /// A length or an integer is none, or not within its bounds.
+    /// A length or integer is malformed or out of range.
     #[error("a bad number in a reply's '{}' line", .0.escape_ascii())]
     BadNumber(u8),
     /// A line or a payload does not end with CR LF.
     #[error("a reply's '{}' frame does not end with CR LF", .0.escape_ascii())]
     BadEnd(u8),
-    /// More elements announced than can be counted.
+    /// The declared element count overflows the counter.
     #[error("a reply's element count is too large")]
     TooMany,
-    /// Decoding only: deeper than Lockgate's own replies ever are.
+    /// Only from decoding: the nesting exceeds that of any reply that Lockgate reads.
     #[error("a reply is nested deeper than {max} levels")]
     TooDeep {
-        /// The deepest that is decoded.
         max: usize,
     },
-    /// Decoding only: the bytes end before the frame does.
+    /// Only from decoding: the input ends in the middle of a frame.
     #[error("a reply ends early")]
     Incomplete,
-    /// Decoding only: bytes follow the frame.
+    /// Only from decoding: extra bytes follow the frame.
     #[error("{0} bytes follow a reply")]
     Trailing(usize),
 }

@@ -1,13 +1,14 @@
-//! The frames that Lockgate itself makes and understands: its own answers, and the replies to its scripts, to HELLO,
-//! CLIENT and COMMAND. Decoding borrows from the reply, keeps maps in the order they came, takes any bytes for text and
-//! stops at a depth that no stack minds; `redis-protocol`, which promises none of these, is the oracle in the tests.
+//! Encodes Lockgate's own replies, and decodes the replies to its scripts and to `HELLO`, `CLIENT` and `COMMAND`.
+//!
+//! The decoder borrows from its input, preserves map order, accepts non-UTF-8 text and limits nesting to protect the stack. The
+//! `redis-protocol` crate guarantees none of these, so it is only used as the test oracle.
 
 use super::args::push_line;
 use super::error::ReplyError;
 use super::number;
 use crate::domain::Resp;
 
-/// Deepest nesting that [`decode`] follows. COMMAND, the deepest reply there is use for, has 9 levels in Redis 7.
+/// Maximum nesting depth for [`decode`]. The deepest reply that Lockgate reads, `COMMAND`, has 9 levels in Redis 7.
 const DEPTH_MAX: usize = 64;
 
 /// Appends a simple string.
@@ -15,7 +16,7 @@ pub fn simple(text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     push_text(b'+', text.as_ref(), out);
 }
 
-/// Appends an error: its code word and what follows, without the `-`.
+/// Appends an error. `text` starts with the error code and has no leading `-`.
 pub fn error(text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     push_text(b'-', text.as_ref(), out);
 }
@@ -35,7 +36,7 @@ pub fn bulk(bytes: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Text for people, as `INFO` answers it: RESP3 marks it as such.
+/// Encodes human-readable text like `INFO` does: a verbatim string in RESP3, a bulk string in RESP2.
 pub fn text(text: &str, resp: Resp) -> Vec<u8> {
     let mut out = Vec::new();
     match resp {
@@ -45,7 +46,7 @@ pub fn text(text: &str, resp: Resp) -> Vec<u8> {
     out
 }
 
-/// Appends nil where a string or an integer could stand.
+/// Appends a null in place of a string or an integer.
 pub fn null(resp: Resp, out: &mut Vec<u8>) {
     out.extend_from_slice(match resp {
         Resp::V2 => b"$-1\r\n",
@@ -53,7 +54,7 @@ pub fn null(resp: Resp, out: &mut Vec<u8>) {
     });
 }
 
-/// Appends nil where an array could stand.
+/// Appends a null in place of an array.
 pub fn null_array(resp: Resp, out: &mut Vec<u8>) {
     out.extend_from_slice(match resp {
         Resp::V2 => b"*-1\r\n",
@@ -61,12 +62,12 @@ pub fn null_array(resp: Resp, out: &mut Vec<u8>) {
     });
 }
 
-/// Appends the head of an array; its `len` elements have to follow.
+/// Appends an array header. The caller must append `len` elements.
 pub fn array(len: usize, out: &mut Vec<u8>) {
     push_line(b'*', len, out);
 }
 
-/// Appends the head of a map, a flat array in RESP2; a key and a value each for its `pairs` have to follow.
+/// Appends a map header (a flat array in RESP2). The caller must append `pairs` keys and values.
 pub fn map(resp: Resp, pairs: usize, out: &mut Vec<u8>) {
     match resp {
         Resp::V2 => push_line(b'*', pairs.saturating_mul(2), out),
@@ -74,7 +75,7 @@ pub fn map(resp: Resp, pairs: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the head of a set, an array in RESP2; its `len` elements have to follow.
+/// Appends a set header (an array in RESP2). The caller must append `len` elements.
 pub fn set(resp: Resp, len: usize, out: &mut Vec<u8>) {
     match resp {
         Resp::V2 => push_line(b'*', len, out),
@@ -82,8 +83,8 @@ pub fn set(resp: Resp, len: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the head of a push, an array in RESP2; its `len` elements have to follow. Whoever speaks RESP2 takes it for a
-/// reply, so only subscribers may get one there.
+/// Appends a push header (an array in RESP2). The caller must append `len` elements. A RESP2 client cannot tell a push from a reply, so in
+/// RESP2 only subscribers may receive one.
 pub fn push(resp: Resp, len: usize, out: &mut Vec<u8>) {
     match resp {
         Resp::V2 => push_line(b'*', len, out),
@@ -91,8 +92,7 @@ pub fn push(resp: Resp, len: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends a frame of one line that begins with its kind byte. Line breaks in the text would end the frame early; as in Redis they
-/// become blanks.
+/// Appends a single-line frame; `line` starts with the type byte. As in Redis, line breaks become spaces so that they cannot end the frame.
 pub fn line(line: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     if let Some((&kind, text)) = line.as_ref().split_first() {
         push_text(kind, text, out);
@@ -105,32 +105,27 @@ fn push_text(kind: u8, text: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// A decoded reply. Its bytes are those of the reply it was decoded from.
+/// A decoded reply that borrows from the input buffer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value<'a> {
-    /// `+`
+    /// A simple string (`+`).
     Simple(&'a [u8]),
-    /// `-` or `!`: the code word and what follows.
+    /// An error (`-` or `!`), starting with its error code.
     Error(&'a [u8]),
-    /// `:`
     Integer(i64),
-    /// `$`, or `=` without its format.
+    /// A bulk string (`$`), or a verbatim string (`=`) without its format prefix.
     Bulk(&'a [u8]),
-    /// `*`
     Array(Vec<Value<'a>>),
-    /// `%`: keys and values in the order they came. In RESP2 the same comes as an array; see [`Value::pairs`].
+    /// A map (`%`) in wire order. RESP2 sends a flat array instead; see [`Value::pairs`].
     Map(Vec<(Value<'a>, Value<'a>)>),
-    /// `~`
     Set(Vec<Value<'a>>),
-    /// `>`
     Push(Vec<Value<'a>>),
-    /// `_`, `$-1` or `*-1`
+    /// Any null: `_`, `$-1` or `*-1`.
     Null,
-    /// `#`
     Boolean(bool),
-    /// `,`: the number as it was written.
+    /// A double (`,`) as unparsed text.
     Double(&'a [u8]),
-    /// `(`: the number as it was written.
+    /// A big number (`(`) as unparsed text.
     BigNumber(&'a [u8]),
 }
 
@@ -143,12 +138,12 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The bytes of a simple or bulk string that is UTF-8.
+    /// The text of a simple or bulk string, if it is valid UTF-8.
     pub fn as_str(&self) -> Option<&'a str> {
         std::str::from_utf8(self.as_bytes()?).ok()
     }
 
-    /// An integer, or a string that spells one.
+    /// The value of an integer, or of a string that contains one.
     pub fn as_integer(&self) -> Option<i64> {
         match self {
             Value::Integer(value) => Some(*value),
@@ -172,12 +167,11 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// True for nil of any kind.
     pub fn is_null(&self) -> bool {
         *self == Value::Null
     }
 
-    /// Keys and values of a map, or of the flat array that RESP2 has in its place; none for anything else.
+    /// Iterates over the key-value pairs of a map or a RESP2 flat array. Empty for any other value.
     pub fn pairs(&self) -> impl Iterator<Item = (&Value<'a>, &Value<'a>)> {
         let (map, flat): (&[(Value<'a>, Value<'a>)], &[Value<'a>]) = match self {
             Value::Map(pairs) => (pairs, &[]),
@@ -188,16 +182,16 @@ impl<'a> Value<'a> {
         map.chain(flat.chunks_exact(2).map(|pair| (&pair[0], &pair[1])))
     }
 
-    /// The value at this key of a map, or of the flat array that RESP2 has in its place.
+    /// Looks up `key` in a map or a RESP2 flat array.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&Value<'a>> {
         self.pairs().find(|(name, _)| name.as_bytes() == Some(key.as_ref())).map(|(_, value)| value)
     }
 }
 
-/// Decodes `reply`, which is one whole frame and nothing else. Attributes are left out.
+/// Decodes exactly one complete frame. RESP3 attributes are dropped.
 ///
 /// # Errors
-/// The bytes are no frame, more or less than one, or nested deeper than 64 levels.
+/// The input is malformed, incomplete, has trailing bytes, or is nested deeper than 64 levels.
 pub fn decode(reply: &[u8]) -> Result<Value<'_>, ReplyError> {
     let mut decoder = Decoder { rest: reply };
     let value = decoder.value(DEPTH_MAX)?;
@@ -212,7 +206,7 @@ struct Decoder<'a> {
 }
 
 impl<'a> Decoder<'a> {
-    /// The value at the front, itself at most `depth` levels deep.
+    /// Decodes the next value, which may be nested at most `depth` levels deep.
     fn value(&mut self, depth: usize) -> Result<Value<'a>, ReplyError> {
         let depth = depth.checked_sub(1).ok_or(ReplyError::TooDeep { max: DEPTH_MAX })?;
         loop {
@@ -223,7 +217,7 @@ impl<'a> Decoder<'a> {
                 b':' => Value::Integer(number::parse(line).ok_or(ReplyError::BadNumber(kind))?),
                 b'$' | b'*' if line == b"-1" => Value::Null,
                 b'$' => Value::Bulk(self.payload(kind, line)?),
-                // Three letters and a colon tell how to show the text.
+                // Skip the format prefix, such as `txt:`.
                 b'=' => Value::Bulk(self.payload(kind, line)?.get(4..).ok_or(ReplyError::BadNumber(kind))?),
                 b'!' => Value::Error(self.payload(kind, line)?),
                 b'*' => Value::Array(self.elements(kind, line, depth)?),
@@ -244,10 +238,10 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Kind and text of the line at the front.
+    /// Reads the next line and returns its type byte and content.
     fn line(&mut self) -> Result<(u8, &'a [u8]), ReplyError> {
         let (&kind, rest) = self.rest.split_first().ok_or(ReplyError::Incomplete)?;
-        // The text of a simple string or an error may have a CR of its own.
+        // A simple string or an error may contain a lone CR.
         let end = memchr::memchr_iter(b'\r', rest).find(|end| rest.get(end + 1) == Some(&b'\n'));
         let end = end.ok_or(ReplyError::Incomplete)?;
         self.rest = &rest[end + 2..];
@@ -291,8 +285,8 @@ impl<'a> Decoder<'a> {
         Ok(entries)
     }
 
-    /// What to reserve for `len` announced elements: an announcement is cheap, and each element has three bytes at least.
-    /// The bound keeps lies on many levels cheap too.
+    /// The capacity to reserve for `len` declared elements. The count is untrusted, so it is limited by the remaining input (an element has
+    /// at least 3 bytes) and by a constant, which keeps false counts on many nesting levels cheap.
     fn room_for(&self, len: usize) -> usize {
         len.min(self.rest.len() / 3).min(64)
     }

@@ -1,21 +1,21 @@
-//! Inline commands: a line of words, as people type it.
+//! Parses inline commands: space-separated arguments on one line, as typed in telnet.
 
 use super::error::ProtocolError;
 
-/// What separates words, and what a closing quote must be followed by.
+/// Whether `byte` separates arguments. A closing quote must be followed by such a byte.
 pub(super) fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | 0x0B | 0x0C | b'\r')
 }
 
-/// What ends a word outside quotes. Vertical tab and form feed separate words but do not end one: that is how Redis
-/// reads them.
+/// Whether `byte` ends an unquoted argument. As in Redis, vertical tab and form feed are skipped between arguments but do not end one.
 pub(super) fn ends_word(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0)
 }
 
-/// The arguments of an inline command, with or without its line end. `"…"` knows `\n \r \t \b \a \xHH` and takes any
-/// other escaped byte as it is, `'…'` knows only `\'`; a quote may begin within a word but must end it. As in Redis, the
-/// line ends at a zero byte.
+/// Splits an inline command into arguments. The line ending is optional.
+///
+/// Double quotes support `\n \r \t \b \a \xHH` and take any other escaped byte literally. Single quotes support only `\'`. A quote may open
+/// inside an argument, but the closing quote must end the argument. As in Redis, a NUL byte ends the line.
 ///
 /// # Errors
 /// [`ProtocolError::UnbalancedQuotes`].
@@ -31,7 +31,7 @@ pub fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
     Ok(words)
 }
 
-/// The word at the front of `input`, and how many bytes it took.
+/// Parses the argument at the start of `input`. Returns it with the number of bytes consumed.
 fn word(input: &[u8]) -> Result<(Vec<u8>, usize), ProtocolError> {
     let plain = input.iter().position(|&byte| ends_word(byte) || matches!(byte, b'"' | b'\'')).unwrap_or(input.len());
     let mut word = input[..plain].to_vec();
@@ -47,7 +47,7 @@ fn word(input: &[u8]) -> Result<(Vec<u8>, usize), ProtocolError> {
     Ok((word, len))
 }
 
-/// Appends what stands before the closing quote to `word`; the bytes up to and with that quote.
+/// Unescapes a double-quoted string into `arg`. Returns the number of bytes consumed, including the closing quote.
 fn double_quoted(input: &[u8], word: &mut Vec<u8>) -> Result<usize, ProtocolError> {
     let mut at = 0;
     loop {
@@ -65,7 +65,7 @@ fn double_quoted(input: &[u8], word: &mut Vec<u8>) -> Result<usize, ProtocolErro
     }
 }
 
-/// As [`double_quoted`], for `'`.
+/// Like [`read_double_quoted`], for single quotes.
 fn single_quoted(input: &[u8], word: &mut Vec<u8>) -> Result<usize, ProtocolError> {
     let mut at = 0;
     loop {
@@ -91,7 +91,7 @@ fn unescape(byte: u8) -> u8 {
     }
 }
 
-/// Only for bytes that are hex digits.
+/// The value of `byte`, which must be a hex digit.
 fn hex_digit(byte: u8) -> u8 {
     match byte {
         b'0'..=b'9' => byte - b'0',

@@ -1,5 +1,5 @@
-//! Frame boundaries and frames. The scanners only find ends, never look at a byte twice and need no buffer of their own;
-//! [`frame`] makes and decodes the few small frames that Lockgate itself has to speak.
+//! RESP scanning, encoding and decoding. The scanners only find frame boundaries; they are incremental and need no buffer of their own.
+//! [`frame`] encodes and decodes the few small frames that Lockgate itself writes or reads.
 
 pub mod args;
 pub mod error;

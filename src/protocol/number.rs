@@ -1,6 +1,6 @@
-//! Decimal integers as Redis reads them: one spelling for each number, nothing around it.
+//! Parses and formats decimal integers in the canonical form that Redis requires.
 
-/// The integer that `text` spells. No plus sign, no leading zero, no `-0`, no blanks.
+/// Parses a canonical integer: no plus sign, leading zero, `-0` or whitespace.
 pub(super) fn parse(text: &[u8]) -> Option<i64> {
     let (is_negative, digits) = match text {
         [b'0'] => return Some(0),
@@ -15,17 +15,17 @@ pub(super) fn parse(text: &[u8]) -> Option<i64> {
         if !digit.is_ascii_digit() {
             return None;
         }
-        // Counted downwards, because there is one negative number more than there are positive ones.
+        // Accumulate as a negative number, because `i64::MIN` has no positive counterpart.
         value = value.checked_mul(10)?.checked_sub(i64::from(digit - b'0'))?;
     }
     if is_negative { Some(value) } else { value.checked_neg() }
 }
 
-/// More digits than any sane length has, and few enough that adding two to it never overflows.
+/// Most digits that the fast path accepts. Enough for any real length, and adding 2 for the CRLF cannot overflow.
 const PLAIN_DIGITS_MAX: usize = 18;
 
-/// The common case of a length line, read in one go: a kind byte (not looked at), digits, CR and one more byte (not
-/// looked at) at the front of `input`. The number and the bytes of the line, or `None` for whatever is not so plain.
+/// Fast path for a length line at the start of `input`: a type byte, digits, CR and one more byte. The first and last bytes are not
+/// checked. Returns the number and the line's length, or `None` if the line is incomplete or in any other form.
 #[inline]
 pub fn plain_line(input: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0u64;
@@ -53,7 +53,7 @@ pub fn push(number: i64, out: &mut Vec<u8>) {
     push_unsigned(number.unsigned_abs(), 1, out);
 }
 
-/// Appends `number` in decimal, with zeros before it where it has fewer than `digits` digits.
+/// Appends `number` in decimal, zero-padded to at least `digits` digits.
 #[inline]
 pub fn push_unsigned(number: u64, digits: usize, out: &mut Vec<u8>) {
     match u8::try_from(number) {
@@ -63,7 +63,7 @@ pub fn push_unsigned(number: u64, digits: usize, out: &mut Vec<u8>) {
 }
 
 fn push_digits(number: u64, digits: usize, out: &mut Vec<u8>) {
-    // A lock command has a dozen long numbers.
+    // `itoa` is used for speed: each lock command formats about a dozen long numbers.
     let mut text = itoa::Buffer::new();
     let text = text.format(number).as_bytes();
     if digits > text.len() {

@@ -1,47 +1,48 @@
-//! The PROXY protocol, versions 1 and 2: the line or block that a load balancer puts in front of a connection, to say whose it is.
+//! Parses PROXY protocol headers (versions 1 and 2), which a load balancer sends first on a connection to pass on the client's address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// What every header of version 2 begins with; no client begins so.
+/// The start of every version 2 header. No Redis client sends these bytes first.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
-/// Bytes of version 2 before what its length counts.
+/// Size of the fixed part of a version 2 header, which its length field does not count.
 const FIXED: usize = 16;
-/// The shortest header of all.
+/// Size of the shortest valid header in either version.
 const SHORTEST_LINE: usize = b"PROXY UNKNOWN\r\n".len();
-/// The longest line of version 1, with its end.
+/// Maximum size of a version 1 header, including CRLF.
 const LINE_MAX: usize = 107;
-/// The longest block of version 2 that is taken: addresses, and more that a balancer may tell.
+/// Maximum accepted size of a version 2 header, including the addresses and any extensions (TLVs).
 const BLOCK_MAX: usize = FIXED + 2048;
 
-/// Whose connection it is.
+/// The origin of a connection according to its PROXY header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// A client's: its address, and the one that it connected to.
+    /// A proxied client connection.
     Client {
-        /// The client's own.
+        /// The client's address.
         from: SocketAddr,
-        /// Where it connected.
+        /// The address that the client connected to.
         to: SocketAddr,
     },
-    /// The balancer's own (a health check), or that of somebody whom it does not name: the socket's addresses count.
+    /// The header names no client, as for the load balancer's health checks. The socket's own addresses apply.
     Itself,
 }
 
-/// How far a header has come.
+/// The result of parsing the bytes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Header {
-    /// At least so many more bytes belong to it.
+    /// At least this many more bytes are needed.
     Wants(usize),
-    /// It is whole, and nothing behind it was looked at.
+    /// The header is complete. No byte after it was examined.
     Whole(Source),
 }
 
-/// What came is no header.
+/// The received bytes are not a valid PROXY header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid PROXY header")]
 pub struct NoHeader;
 
-/// Reads what has come of a header. As long as no more is read than it wants, nothing that belongs to the client is.
+/// Parses a possibly incomplete header. A caller that reads only as many bytes as [`Header::Incomplete`] asks for never consumes client
+/// data.
 pub fn read(bytes: &[u8]) -> Result<Header, NoHeader> {
     if bytes.is_empty() {
         return Ok(Header::Wants(SHORTEST_LINE));
@@ -110,7 +111,7 @@ fn read_line(bytes: &[u8]) -> Result<Header, NoHeader> {
     }
 }
 
-/// How many bytes are still to come at least, so that nothing behind the line is read.
+/// A lower bound on the bytes still missing from a version 1 header, so that the caller never reads past its end.
 fn shortest_rest(bytes: &[u8]) -> usize {
     let to_its_end = if bytes.ends_with(b"\r") { 1 } else { 2 };
     SHORTEST_LINE.saturating_sub(bytes.len()).max(to_its_end)

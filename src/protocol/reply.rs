@@ -1,50 +1,49 @@
-//! Where an upstream's replies end, in RESP2 and RESP3.
+//! Finds the boundaries of upstream replies in RESP2 and RESP3.
 
 use std::ops::Deref;
 
 pub use super::error::ReplyError;
 use super::number;
 
-/// Counts the ends of an upstream's replies, RESP2 and RESP3, in a stream that is forwarded as it comes: needs no buffer,
-/// keeps its place at any byte. One counter of elements to come stands for the whole nesting, so depth costs nothing.
-/// After an error the link has to be closed.
+/// Finds frame boundaries in a stream of upstream replies without buffering it. Scanning can resume at any byte. A single counter of
+/// remaining elements covers all nesting levels, so depth needs no memory. After an error, the link must be closed.
 #[derive(Debug, Default)]
 pub struct ReplyScanner {
-    /// Elements of the frame that have not ended, the present one included; 0 between frames.
+    /// Unfinished elements of the frame, including the current one; 0 between frames.
     open: u64,
-    /// Payload bytes still to come in the present element, with the CR LF after them; 0 outside a payload.
+    /// Payload bytes left in the current element, including the trailing CRLF; 0 outside a payload.
     skip: u64,
-    /// Kind byte of the present element, 0 before it came.
+    /// Type byte of the current element; 0 until it has been read.
     kind: u8,
-    /// What came of the present element's line.
+    /// The part of the current element's line that has been read.
     line: ReplyLine,
-    /// Bytes of the frame in earlier inputs.
+    /// Bytes of the current frame consumed by earlier calls.
     seen: u64,
-    /// The present element is the frame's own, not one within it.
+    /// Whether the current element is the top-level value rather than a nested one.
     is_top: bool,
-    /// The next element is the first within the frame.
+    /// Whether the next element is the first child of the top-level aggregate.
     is_first: bool,
-    /// The present element's bytes are the frame's first word.
+    /// Whether the current element's bytes are captured as the frame's [`TextPrefix`].
     is_word: bool,
     head: Head,
 }
 
-/// How far a [`ReplyScanner::scan`] came.
+/// The progress made by one call to [`ReplyScanner::scan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scan {
-    /// Bytes from the front of the input.
+    /// Bytes consumed from the start of the input.
     pub consumed: usize,
-    /// Top-level frames that ended within them.
+    /// Top-level frames that ended in the consumed bytes.
     pub frames: u32,
 }
 
-/// What there is to know of a frame without decoding it.
+/// A summary of a frame, collected while scanning and without decoding it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHead {
-    /// The frame's first byte. An attribute in front is part of the frame, and the kind is of what follows it.
+    /// The frame's type byte. If the frame starts with a RESP3 attribute, this is the type of the value after it.
     pub kind: u8,
-    /// The first bytes of a simple string, an error or a bulk string; of an aggregate's first element where that is a
-    /// simple or bulk string; else empty.
+    /// The first bytes of a simple string, error or bulk string. For an aggregate, those of its first element if that is a simple or bulk
+    /// string. Otherwise empty.
     pub word: FirstWord,
     /// The value of the last integer in the frame, at any depth (the number of subscriptions in an acknowledgement).
     pub last_integer: Option<i64>,
@@ -52,7 +51,7 @@ pub struct FrameHead {
     pub is_nil: bool,
 }
 
-/// The first bytes of a word, enough to tell one kind of push or error from another.
+/// The first bytes of a string in a reply, enough to identify a push type or an error code.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct FirstWord {
     len: u8,
@@ -60,10 +59,9 @@ pub struct FirstWord {
 }
 
 impl FirstWord {
-    /// Longer words are cut to this many bytes.
+    /// Longer strings are truncated to this many bytes.
     pub const MAX: usize = 16;
 
-    /// The word, or as much of it as was kept.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..usize::from(self.len)]
     }
@@ -90,7 +88,7 @@ impl std::fmt::Debug for FirstWord {
     }
 }
 
-/// A [`FrameHead`] in the making; its kind is 0 until it is known.
+/// A [`FrameHead`] under construction. `kind` is 0 until the type byte has been read.
 #[derive(Debug, Default)]
 struct Head {
     kind: u8,
@@ -100,16 +98,15 @@ struct Head {
 }
 
 impl ReplyScanner {
-    /// A scanner that waits for the first frame.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Fast path: scans until `frames_max` top-level frames have ended or the input is used up; `consumed` ends right after
-    /// the last counted frame or is the whole input.
+    /// Scans until `frames_max` top-level frames have ended or the input is exhausted. `consumed` is then the end of the last counted frame
+    /// or the whole input, respectively.
     ///
     /// # Errors
-    /// The bytes are no reply.
+    /// The input is not valid RESP.
     pub fn scan(&mut self, input: &[u8], frames_max: u32) -> Result<Scan, ReplyError> {
         let (mut consumed, mut frames) = (0, 0);
         while frames < frames_max && consumed < input.len() {
@@ -128,10 +125,10 @@ impl ReplyScanner {
         Ok(Scan { consumed, frames })
     }
 
-    /// Scans at most one frame: how many bytes were consumed, and whether it ended.
+    /// Scans at most one frame. Returns the number of bytes consumed and whether the frame ended.
     ///
     /// # Errors
-    /// The bytes are no reply.
+    /// The input is not valid RESP.
     #[inline]
     pub fn scan_one(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
         match (self.is_at_boundary() && !input.is_empty()).then(|| whole_scalar(input)).flatten() {
@@ -140,11 +137,10 @@ impl ReplyScanner {
         }
     }
 
-    /// Scans at most one frame and tells about it: how many bytes were consumed, and the frame's head when it ended within
-    /// the input.
+    /// Scans at most one frame. Returns the number of bytes consumed, and the frame's summary if the frame ended.
     ///
     /// # Errors
-    /// The bytes are no reply.
+    /// The input is not valid RESP.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self, input: &[u8]) -> Result<(usize, Option<FrameHead>), ReplyError> {
         let (used, has_ended) = self.read_frame(input)?;
@@ -152,12 +148,12 @@ impl ReplyScanner {
         Ok((used, has_ended.then_some(FrameHead { kind, word, last_integer, is_nil })))
     }
 
-    /// True when no byte of a next frame has been seen.
+    /// Whether the scanner is between frames.
     pub fn is_at_boundary(&self) -> bool {
         self.open == 0
     }
 
-    /// Bytes of the bulk payload still to come in the unfinished frame, without the CR LF after it (0 when unknown).
+    /// Bytes left in the current bulk payload, excluding the trailing CRLF; 0 if unknown.
     pub fn bulk_left(&self) -> u64 {
         self.skip.saturating_sub(2)
     }
@@ -167,17 +163,17 @@ impl ReplyScanner {
         self.seen
     }
 
-    /// Top-level kind byte of the unfinished frame, once seen. Behind an attribute it is the kind of what follows.
+    /// The type byte of the unfinished frame, once read. A leading RESP3 attribute is skipped.
     pub fn pending_kind(&self) -> Option<u8> {
         (self.open > 0 && self.head.kind != 0).then_some(self.head.kind)
     }
 
-    /// The first word of the unfinished frame, as far as it came.
+    /// The text prefix of the unfinished frame, as far as it has been read.
     pub fn pending_word(&self) -> FirstWord {
         self.head.word
     }
 
-    /// Reads to the end of the frame or of the input: bytes used, and whether the frame ended.
+    /// Reads to the end of the frame or of the input. Returns the number of bytes consumed and whether the frame ended.
     fn read_frame(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
         if self.open == 0 {
             if input.is_empty() {
@@ -196,7 +192,7 @@ impl ReplyScanner {
             } else {
                 let (used, has_ended) = self.read_line(&input[at..])?;
                 at += used;
-                // A line with a payload behind it is only half of its element.
+                // An element with a payload does not end at its length line.
                 has_ended && self.skip == 0
             };
             if has_ended {
@@ -214,8 +210,8 @@ impl ReplyScanner {
         }
     }
 
-    /// Jumps over elements at the front of the input that are whole scalars and tell nothing of the frame but the last
-    /// integer: bytes used. The frame's last element is left to others, so that it ends in one place.
+    /// Fast path: skips complete scalar elements, recording only the last integer, and returns the number of bytes consumed. Stops before
+    /// the frame's last element, so that only `read_frame` ends a frame.
     fn jump_elements(&mut self, input: &[u8]) -> usize {
         let mut at = 0;
         if self.kind != 0 || self.is_first {
@@ -228,7 +224,7 @@ impl ReplyScanner {
             if kind == b':' {
                 match number::plain_line(rest) {
                     Some((number, len)) if rest[len - 1] == b'\n' => {
-                        // Eighteen digits at most.
+                        // The cast is safe: the number has at most 18 digits.
                         self.head.last_integer = Some(number as i64);
                         at += len;
                     }
@@ -245,7 +241,7 @@ impl ReplyScanner {
         at
     }
 
-    /// Jumps over a payload and looks at the CR LF after it: bytes used.
+    /// Skips payload bytes and validates the trailing CRLF. Returns the number of bytes consumed.
     fn read_payload(&mut self, input: &[u8]) -> Result<usize, ReplyError> {
         let jump = self.bulk_left().min(input.len() as u64) as usize;
         if self.is_word {
@@ -264,7 +260,7 @@ impl ReplyScanner {
         Ok(used)
     }
 
-    /// Reads an element's line or a part of it: bytes used, and whether the line ended.
+    /// Reads all or part of an element's line. Returns the number of bytes consumed and whether the line ended.
     fn read_line(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
         let Some(&first) = input.first() else { return Ok((0, false)) };
         if self.kind == 0 {
@@ -273,7 +269,7 @@ impl ReplyScanner {
                 && let Some((number, len)) = number::plain_line(input)
                 && input[len - 1] == b'\n'
             {
-                // Eighteen digits at most.
+                // The cast is safe: the number has at most 18 digits.
                 self.counted(number as i64)?;
                 return Ok((len, true));
             }
@@ -283,7 +279,7 @@ impl ReplyScanner {
         self.read_rest(input)
     }
 
-    /// An element begins with `kind`.
+    /// Starts a new element with the type byte `kind`.
     fn begin(&mut self, kind: u8) -> Result<(), ReplyError> {
         if !matches!(
             kind,
@@ -297,7 +293,7 @@ impl ReplyScanner {
         }
         self.kind = kind;
         self.line = ReplyLine::default();
-        // An attribute leaves the place of the frame's own element open, and all of its elements come before that.
+        // An attribute is not the top-level value: that value follows the attribute's elements.
         self.is_top = self.head.kind == 0 && self.open == 1 && kind != b'|';
         self.is_word = match kind {
             b'+' | b'$' => self.is_top || self.is_first,
@@ -311,7 +307,7 @@ impl ReplyScanner {
         Ok(())
     }
 
-    /// Reads on in a line whose kind is known: bytes used, and whether the line ended.
+    /// Continues a line after its type byte. Returns the number of bytes consumed and whether the line ended.
     fn read_rest(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
         let (used, has_ended) = self.line.read(input, has_number(self.kind)).ok_or(ReplyError::BadEnd(self.kind))?;
         if self.is_word && self.kind != b'$' {
@@ -327,17 +323,17 @@ impl ReplyScanner {
         Ok((used, has_ended))
     }
 
-    /// Takes a piece of a line, without its CR LF where that is in it, as the frame's first word.
+    /// Appends part of a line to the frame's text prefix, excluding the CRLF.
     fn push_word(&mut self, piece: &[u8], has_ended: bool) {
         self.head.word.push(piece);
         if has_ended {
-            // The line end may have come piece by piece, hence it is cut off where it can be told.
+            // The CRLF may be split across reads, so it is trimmed only once the line's length is known.
             let len = usize::from(self.head.word.len).min(self.line.len);
             self.head.word.len = len as u8;
         }
     }
 
-    /// The number in an element's line is known: what it makes of the element. An aggregate gives its place to its elements.
+    /// Applies the number in an element's line: an integer value, a payload length, or an aggregate's element count.
     fn counted(&mut self, number: i64) -> Result<(), ReplyError> {
         if self.kind == b':' {
             self.head.last_integer = Some(number);
@@ -363,13 +359,13 @@ impl ReplyScanner {
     }
 }
 
-/// Kinds whose line is a number.
+/// Whether the line of this RESP type contains a number.
 fn has_number(kind: u8) -> bool {
     matches!(kind, b':' | b'$' | b'*' | b'!' | b'=' | b'%' | b'~' | b'>' | b'|')
 }
 
-/// The bytes of the frame at the front of `input`, which is not empty, where that is a whole scalar of the plainest form.
-/// `None` says nothing.
+/// Fast path: returns the length of the frame at the start of `input` if it is a complete scalar in canonical form. `None` means that the
+/// general scanner must decide. `input` must not be empty.
 #[inline]
 fn whole_scalar(input: &[u8]) -> Option<usize> {
     match input[0] {
@@ -388,22 +384,22 @@ fn whole_scalar(input: &[u8]) -> Option<usize> {
     }
 }
 
-/// A sign and 19 digits fit.
+/// Room for a sign and 19 digits.
 const KEPT_MAX: usize = 20;
 
-/// An element's line behind its kind byte, in pieces.
+/// Incremental reader for the part of an element's line after the type byte.
 #[derive(Debug, Default)]
 struct ReplyLine {
-    /// Bytes of the line so far, without its CR LF.
+    /// Bytes read so far, excluding the CRLF.
     len: usize,
     kept: [u8; KEPT_MAX],
-    /// CR came: LF ends the line.
+    /// Whether the last byte was CR, so that an LF ends the line.
     has_cr: bool,
 }
 
 impl ReplyLine {
-    /// Reads on until CR LF: how many bytes belong to the line and whether it is whole. A line that is a number ends at the
-    /// first CR, and `None` tells that it does not; any other may have single CRs and LFs in it.
+    /// Reads up to the next CRLF. Returns the number of bytes consumed and whether the line ended. A text line may contain a lone CR or LF.
+    /// A number line returns `None` if it is too long or its first CR is not followed by LF.
     fn read(&mut self, input: &[u8], is_number: bool) -> Option<(usize, bool)> {
         let mut at = 0;
         while at < input.len() {
@@ -437,7 +433,7 @@ impl ReplyLine {
         self.len = self.len.saturating_add(bytes.len());
     }
 
-    /// The line, unless it is longer than any number.
+    /// The line's content, or `None` if it is too long to be a number.
     fn kept(&self) -> Option<&[u8]> {
         self.kept.get(..self.len)
     }
@@ -447,7 +443,7 @@ impl ReplyLine {
 mod tests {
     use super::*;
 
-    /// Heads of all frames of a stream of whole ones.
+    /// Scans a sequence of complete frames and returns their summaries.
     fn heads(mut input: &[u8]) -> Vec<FrameHead> {
         let mut scanner = ReplyScanner::new();
         let mut heads = Vec::new();

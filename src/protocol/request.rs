@@ -1,5 +1,4 @@
-//! Where a client's commands end. What is a command and what an error is exactly what Redis takes for one: bytes it does
-//! not look at are not looked at here, and what it refuses is refused with the same words.
+//! Finds the boundaries of client commands. The scanner accepts and rejects exactly the same input as Redis, with the same error messages.
 
 use std::ops::Range;
 
@@ -7,65 +6,64 @@ use super::error::ProtocolError;
 use super::inline;
 use super::number;
 
-/// The longest line without its end, in bytes. Redis looks only after each read, so that a longer line may slip through
-/// there when it comes in one piece; here the bound does not depend on how the stream is cut.
+/// Maximum line length in bytes, excluding the line ending. Redis checks this only after each read, so it may accept a longer line that
+/// arrives at once. Here the limit does not depend on how the stream is split.
 const LINE_MAX: usize = 64 * 1024;
 
-/// Most arguments a command can have at all.
+/// Hard limit on the number of arguments in a command.
 const ARGS_LIMIT: u64 = i32::MAX as u64;
 
-/// Redis' default for the longest argument; beyond it the error for a client before `AUTH` is the ordinary one.
+/// Redis' default `proto-max-bulk-len`. Above it, an unauthenticated client gets the same error as an authenticated one.
 const BULK_MAX_DEFAULT: u64 = 512 * 1024 * 1024;
 
-/// What Redis allows before and after `AUTH`.
+/// Request size limits. Redis applies lower ones before `AUTH`.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestLimits {
-    /// Most arguments of one command.
+    /// Maximum number of arguments in one command.
     pub args_max: u64,
-    /// Longest argument, in bytes.
+    /// Maximum length of an argument, in bytes.
     pub bulk_max: u64,
-    /// `true` until the client has authenticated where the upstream demands it: changes the error texts.
+    /// Whether the client still has to authenticate. Selects the error messages.
     pub unauthenticated: bool,
 }
 
-/// A whole command at the front of the input.
+/// Describes a complete command at the start of the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestFrame {
-    /// Bytes from the front of the input to the command's end.
+    /// The command's length in bytes, from the start of the input.
     pub len: usize,
-    /// Where the command's name stands, in bytes from the front of the input. Empty where it is not known: the name of an
-    /// inline command with quotes in it, or one that was passed on already.
+    /// The byte range of the command name in the input. Empty if the name is unknown: it is quoted in an inline command, or has already
+    /// been forwarded.
     pub name: Range<usize>,
-    /// Arguments, the name included. 0 for an empty command, which owes no reply; 1 stands for any number of them in an
-    /// inline command.
+    /// The number of arguments, including the name. 0 for an empty command, which gets no reply. Always 1 for a non-empty inline command.
     pub args: u32,
     /// `false` for an inline command.
     pub is_multibulk: bool,
-    /// An argument or a line of numbers does not end in CR LF. Redis does not look so closely; Valkey refuses it and
-    /// closes.
+    /// Whether an argument or a length line does not end in CRLF. Redis accepts that; Valkey rejects it and closes the connection.
     pub has_odd_end: bool,
 }
 
-/// Finds the ends of a client's commands; keeps its place, so that no byte is looked at more than twice however the stream is cut.
-/// After an error the connection has to be closed: there is no next command to find.
+/// Finds command boundaries in a client's stream. It is incremental, so no byte is examined more than twice however the stream is split.
+/// After an error, the connection must be closed.
 #[derive(Debug, Default)]
 pub struct RequestScanner {
     stage: ScanStage,
-    /// Bytes at the front of the input that are done with.
+    /// The number of input bytes already scanned.
     at: usize,
-    /// The line that is being read, across cuts.
+    /// The current line, which may span several reads.
     line: PartialLine,
-    /// Bytes still to jump over in the argument that is being read, the two after it included.
+    /// Bytes left to skip in the current argument, including its trailing CRLF.
     skip: usize,
-    /// Announced number of arguments.
+    /// The argument count declared by the `*` line.
     args: u32,
-    /// Arguments that have not ended.
+    /// The number of arguments that are not complete yet.
     args_left: u32,
-    /// Where the name stands, or its beginning in an inline command; may reach beyond the input. `None`: not known or gone.
+    /// The byte range of the command name, which may extend past the input. For an inline command only the start is set. `None` if the name
+    /// is not known yet or has been forwarded.
     name: Option<Range<usize>>,
-    /// An inline command that is more than blanks.
+    /// Whether the inline command contains anything but whitespace.
     has_words: bool,
-    /// Something did not end in CR LF.
+    /// Whether a line or an argument of this command did not end in CRLF.
     has_odd_end: bool,
 }
 
@@ -73,27 +71,25 @@ pub struct RequestScanner {
 enum ScanStage {
     #[default]
     Start,
-    /// Within an inline command.
     Inline,
-    /// Within the `*` line.
+    /// Reading the `*` line with the argument count.
     Count,
-    /// Within a `$` line.
+    /// Reading a `$` line with an argument's length.
     Length,
-    /// Within an argument.
+    /// Reading an argument's payload.
     Argument,
 }
 
 impl RequestScanner {
-    /// A scanner that waits for the first command.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// `input` begins where the command being scanned begins (minus what `passed_on` was told). `Ok(None)` needs more bytes.
-    /// After `Ok(Some(frame))` the scanner is ready for the next command, whose bytes begin at `input[frame.len..]`.
+    /// Continues scanning. `input` must start at the current command, minus any bytes reported to `mark_forwarded`. `Ok(None)` means that
+    /// more bytes are needed. After `Ok(Some(frame))`, the next command starts at `input[frame.len..]`.
     ///
     /// # Errors
-    /// What Redis answers before it closes the connection.
+    /// The protocol error that Redis would return before closing the connection.
     #[inline]
     pub fn advance(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
         if self.stage == ScanStage::Start {
@@ -107,7 +103,7 @@ impl RequestScanner {
         self.resume(input, limits)
     }
 
-    /// As `advance`, for any input: incomplete, inline, unusual or invalid.
+    /// The general path of `advance`, which also handles incomplete, inline, non-canonical and invalid commands.
     fn resume(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
         debug_assert!(self.at <= input.len(), "scanned bytes are missing from the input");
         let is_whole = match self.stage {
@@ -128,8 +124,8 @@ impl RequestScanner {
         Ok(is_whole.then(|| self.finish(input)))
     }
 
-    /// The first `n` bytes of the unfinished command, which `advance` has seen, were passed on and are gone from the front of
-    /// the input (streaming of big commands). After this a returned frame's `len` counts from the new front.
+    /// Records that the first `n` scanned bytes of the unfinished command were forwarded and removed from the input, as happens when a
+    /// large command is streamed. The `len` of the returned frame then excludes them.
     pub fn passed_on(&mut self, n: usize) {
         debug_assert!(n <= self.at, "unscanned bytes were forwarded");
         let n = n.min(self.at);
@@ -137,33 +133,32 @@ impl RequestScanner {
         self.name = self.name.take().filter(|name| name.start >= n).map(|name| name.start - n..name.end - n);
     }
 
-    /// Name range (relative to the command's start) of an unfinished multibulk command as soon as its first argument is
-    /// whole, and as long as it has not been passed on.
+    /// The byte range of the name of an unfinished multibulk command, if the name is complete and has not been forwarded.
     pub fn pending_name(&self) -> Option<Range<usize>> {
         if self.args_left < self.args { self.name.clone() } else { None }
     }
 
-    /// Announced number of arguments of the unfinished command, 0 if not known yet.
+    /// The declared argument count of the unfinished command; 0 if not known yet.
     pub fn pending_args(&self) -> u32 {
         self.args
     }
 
-    /// True when no byte of a next command has been seen.
+    /// Whether the scanner is between commands.
     pub fn is_at_start(&self) -> bool {
         self.stage == ScanStage::Start
     }
 
-    /// How many more bytes of input the scanner surely needs before it can say more (at least 1), for sizing reads.
+    /// The minimum number of further bytes that the scanner needs to make progress (at least 1). Used to size reads.
     pub fn wants(&self) -> usize {
         match self.stage {
             ScanStage::Start | ScanStage::Inline => 1,
-            // CR and a byte after it.
+            // The line still needs its CR and the byte after it.
             ScanStage::Count | ScanStage::Length => 2 - usize::from(self.line.has_end),
             ScanStage::Argument => self.skip.max(1),
         }
     }
 
-    /// Looks at the rest of a multibulk command; true at its end.
+    /// Continues scanning a multibulk command. Returns whether the command is complete.
     fn multibulk(&mut self, input: &[u8], limits: &RequestLimits) -> Result<bool, ProtocolError> {
         if self.stage == ScanStage::Count {
             let Some(line) = self.read_line(input, b'*', ProtocolError::TooBigCount)? else { return Ok(false) };
@@ -200,7 +195,7 @@ impl RequestScanner {
         }
     }
 
-    /// The number line that begins, hopefully with `kind`, or goes on at `self.at`; `None` asks for more bytes.
+    /// Starts or continues a `*` or `$` line; `kind` is the expected type byte. Returns `None` if more bytes are needed.
     #[inline]
     fn read_line(
         &mut self,
@@ -216,7 +211,7 @@ impl RequestScanner {
         {
             self.at += len;
             self.has_odd_end |= rest[len - 1] != b'\n';
-            // Eighteen digits at most.
+            // The cast is safe: the number has at most 18 digits.
             return Ok(Some(NumberLine { first: kind, number: Some(number as i64) }));
         }
         let (used, has_ended) = self.line.read(rest, b'\r').ok_or(too_big)?;
@@ -230,7 +225,7 @@ impl RequestScanner {
         Ok(Some(line))
     }
 
-    /// Looks at the rest of an inline command; true at its end.
+    /// Continues scanning an inline command. Returns whether the command is complete.
     fn inline(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
         let rest = input.get(self.at..).unwrap_or_default();
         let (used, has_ended) = self.line.read(rest, b'\n').ok_or(ProtocolError::TooBigInline)?;
@@ -244,7 +239,7 @@ impl RequestScanner {
         Ok(has_ended)
     }
 
-    /// Tells about the command that ended at `self.at` and gets ready for the next one.
+    /// Returns the frame of the command that just ended, and resets the scanner for the next one.
     fn finish(&mut self, input: &[u8]) -> RequestFrame {
         let is_multibulk = self.stage != ScanStage::Inline;
         let name = match self.name.take() {
@@ -267,7 +262,7 @@ impl RequestScanner {
     }
 }
 
-/// The common case, which needs no state: a complete, well-formed multibulk command within `limits`. `None` for anything else.
+/// Stateless fast path for a complete, well-formed multibulk command within `limits`. Returns `None` for anything else.
 fn plain_command(input: &[u8], limits: &RequestLimits) -> Option<RequestFrame> {
     let (args, mut rest) = plain_number(input, b'*')?;
     if args == 0 || args > limits.args_max.min(ARGS_LIMIT) {
@@ -292,7 +287,7 @@ fn plain_command(input: &[u8], limits: &RequestLimits) -> Option<RequestFrame> {
     })
 }
 
-/// The number in a line that begins with `kind` and ends in CR LF, and the input after that line.
+/// Parses a number line that starts with `kind` and ends in CRLF. Returns the number and the remaining input.
 #[inline(always)]
 fn plain_number(input: &[u8], kind: u8) -> Option<(u64, &[u8])> {
     match input.strip_prefix(&[kind])? {
@@ -332,37 +327,38 @@ fn checked_length(line: NumberLine, limits: &RequestLimits) -> Result<usize, Pro
     }
 }
 
-/// The first word of an inline command that begins at `start`; empty where quotes make it something else than it looks.
+/// The byte range of the name of an inline command, starting at `start`. Empty if the name contains quotes and would need unescaping.
 fn inline_name(command: &[u8], start: usize) -> Range<usize> {
     let word = &command[start..];
     let len = word.iter().position(|&byte| inline::ends_word(byte)).unwrap_or(word.len());
     if memchr::memchr2(b'"', b'\'', &word[..len]).is_some() { 0..0 } else { start..start + len }
 }
 
-/// A whole `*` or `$` line.
+/// A complete `*` or `$` line.
 struct NumberLine {
     first: u8,
-    /// `None` where the rest of the line spells no integer.
+    /// `None` if the rest of the line is not an integer.
     number: Option<i64>,
 }
 
-/// A sign, 19 digits, the first byte and a few to spare: a longer line spells no integer.
+/// Room for the type byte, a sign and 19 digits, with a margin. A longer line cannot be an integer.
 const KEPT_MAX: usize = 24;
 
-/// A line that came in pieces. Its front is kept, so that the pieces themselves need not be.
+/// Incremental reader for a line. It copies the start of the line, so that the caller can discard the input.
 #[derive(Debug, Default)]
 struct PartialLine {
     /// Bytes of the line so far.
     seen: usize,
     kept: [u8; KEPT_MAX],
-    /// CR came; one more byte belongs to the line.
+    /// Whether the CR has been read, so that the next byte ends the line.
     has_end: bool,
-    /// Redis looks for the line end with a C string function: a zero byte hides everything behind it.
+    /// Whether the line contains a NUL. Redis searches for the line ending with a C string function, so it finds none after a NUL.
     has_zero: bool,
 }
 
 impl PartialLine {
-    /// Reads on until `end`: how many bytes belong to the line and whether it is whole. `None`: the line is too big.
+    /// Reads up to the terminator `end`. Returns the number of bytes consumed and whether the line is complete, or `None` if it is too
+    /// long.
     fn read(&mut self, input: &[u8], end: u8) -> Option<(usize, bool)> {
         if self.has_end {
             return Some((input.len().min(1), !input.is_empty()));
@@ -398,7 +394,7 @@ impl PartialLine {
     fn number_line(&self) -> NumberLine {
         match self.kept.get(..self.seen) {
             Some([first, number @ ..]) => NumberLine { first: *first, number: number::parse(number) },
-            // The line is nothing but its end, so that is what stands where a `$` is expected.
+            // The line is empty, so its CR is the byte found in place of `$`.
             Some([]) => NumberLine { first: b'\r', number: None },
             None => NumberLine { first: self.kept[0], number: None },
         }

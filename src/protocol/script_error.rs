@@ -1,4 +1,4 @@
-//! The error of a command inside a script, without what the server adds to it there.
+//! Strips the prefixes and suffixes that servers add to the error of a command that fails inside a script.
 //!
 //! | Server | `redis.pcall` | `redis.call` |
 //! |---|---|---|
@@ -8,10 +8,10 @@
 
 use std::borrow::Cow;
 
-/// How a script is told that the cluster is down and takes no writes; the server uses no error code for that.
+/// The message that a script gets when the cluster is down and rejects writes. It has no error code.
 const CLUSTER_IS_READ_ONLY: &str = "attempted to execute a write command while the cluster is down and readonly";
 
-/// The error line that the failed command gives outside a script. Both lines are without `-` and line end.
+/// Converts a script error to the error that the failed command returns outside a script. Input and output exclude the `-` and CRLF.
 pub fn normalize(line: &str) -> Cow<'_, str> {
     if line.contains(CLUSTER_IS_READ_ONLY) {
         return "CLUSTERDOWN The cluster is down and only accepts read commands".into();
@@ -25,7 +25,7 @@ pub fn normalize(line: &str) -> Cow<'_, str> {
     if has_code { inner.into() } else { format!("ERR {inner}").into() }
 }
 
-/// Whether the first reply in `replies` is a replica's refusal of a write, inside a script or not.
+/// Whether the first reply in `replies` is a `READONLY` error from a replica, from a script or a plain command.
 #[inline]
 pub fn is_read_only(replies: &[u8]) -> bool {
     let Some(error) = replies.strip_prefix(b"-") else { return false };
@@ -49,7 +49,7 @@ fn strip_suffix(line: &str) -> &str {
     }
 }
 
-/// `SHA, on @user_script:3.`, or the same without the digest.
+/// Whether `text` is a script location such as `SHA, on @user_script:3.`. The digest is optional.
 fn is_location(text: &str) -> bool {
     text.split_once("on @user_script:")
         .is_some_and(|(digest, _)| digest.trim_end_matches(", ").bytes().all(|byte| byte.is_ascii_hexdigit()))
@@ -62,7 +62,7 @@ mod tests {
     const SHA: &str = "a5df90b484682a08cdc69c29c2aaff5871448a37";
     const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 
-    /// `plain` as each server reports it from a script.
+    /// Wraps the error `plain` in each way that a server version reports it from a script.
     fn wrapped(plain: &str) -> [String; 7] {
         [
             plain.to_owned(),

@@ -1,31 +1,31 @@
-//! `UNAVAILABLE`: what clients are told where the upstream, or Lockgate itself, cannot serve them. The code word, why, and what is known of
+//! Builds `UNAVAILABLE` errors, which clients get when the upstream or Lockgate cannot serve them. Each gives the cause and the outcome of
 //! the command.
 
 use std::fmt::Display;
 
-/// What is said while this node ends.
+/// The error returned while this node shuts down.
 pub const SHUTTING_DOWN: &str = "UNAVAILABLE shutting down";
 
-/// What is said while nothing is to be done that the audit cannot hold.
+/// The error returned while the audit log cannot be written and `audit.on_failure` is `refuse`.
 pub const UNAUDITED: &str =
     "UNAVAILABLE the audit log cannot be written, and audit.on_failure is refuse; see Lockgate's log";
 
-/// What is known of a command that was not served, and what to do.
+/// The outcome of a command that could not be served. Selects the advice at the end of the error message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Upshot {
-    /// It changed nothing, or can be repeated.
+    /// The command changed nothing, or is safe to retry.
     TryAgain,
-    /// It asked for a lock.
+    /// The requested lock was not granted.
     NotGranted,
-    /// It was a `SET NX`.
+    /// A `SET NX` did not set its key.
     NotSet,
-    /// It was a `SET NX`, and its reply was lost.
+    /// The reply to a `SET NX` was lost.
     PerhapsSet,
-    /// It never reached the upstream.
+    /// The command never reached the upstream.
     NotRun,
-    /// Its reply was lost.
+    /// The command's reply was lost.
     PerhapsRun,
-    /// The upstream is away.
+    /// The upstream is unavailable and Lockgate is reconnecting.
     AskLater,
 }
 
@@ -43,17 +43,17 @@ impl Upshot {
     }
 }
 
-/// The error line for `why`, without its sign.
+/// Formats `UNAVAILABLE <cause>; <outcome>`, without the leading `-`.
 pub fn because(why: impl Display, upshot: Upshot) -> String {
     line(format_args!("{why}; {}", upshot.text()))
 }
 
-/// The same where `says` tells everything.
+/// Formats `UNAVAILABLE <message>`, without the leading `-`.
 pub fn line(says: impl Display) -> String {
     format!("UNAVAILABLE {}", cause(&says.to_string()))
 }
 
-/// `text` without the code word. A cause can be a finished error line, such as the last failure of a call that waited.
+/// Removes a leading `UNAVAILABLE`. A cause can already be a complete error line, such as the last failure of a waiting call.
 pub fn cause(text: &str) -> &str {
     text.strip_prefix("UNAVAILABLE ").unwrap_or(text)
 }

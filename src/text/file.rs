@@ -11,24 +11,23 @@ const UTF16_MAX_BYTES: u64 = 1 << 30;
 /// Why a text file could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum TextFileError {
-    /// It could not be opened.
     #[error("cannot read {} ({}); check the path and its permissions", .0.display(), .1)]
     Open(PathBuf, io::Error),
-    /// It was opened, but reading failed, as it does for a directory.
+    /// The file was opened but could not be read, for example because it is a directory.
     #[error("cannot read {} ({}); check that it is a file", .0.display(), .1)]
     Read(PathBuf, io::Error),
-    /// It exceeds the caller's limit, in MB.
+    /// The file exceeds the caller's size limit, given in MB.
     #[error("{} is over {}mb, too large for a configuration file; check the path", .0.display(), .1)]
     TooLarge(PathBuf, u64),
-    /// It has a legacy encoding, first noticed in this line.
+    /// The file is not valid UTF-8. The number is the first invalid line.
     #[error("{} is not valid UTF-8 (line {}); save it as UTF-8", .0.display(), .1)]
     NotUtf8(PathBuf, usize),
-    /// Its byte-order mark announces an encoding that the content does not have, or that is not supported.
+    /// The file's encoding is unsupported, or the content does not match its byte-order mark.
     #[error("{} is {}", .0.display(), .1)]
     Encoding(PathBuf, io::Error),
 }
 
-/// The content of `path`, as [`decode`] returns it. The limit keeps a wrong path, such as a device, from filling the memory.
+/// Reads `path` and converts it with [`decode`]. The size limit keeps a wrong path, such as a device, from exhausting memory.
 pub fn read(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError> {
     let file = File::open(path).map_err(|error| TextFileError::Open(path.to_owned(), error))?;
     let (max_bytes, mut raw, mut text) = (max_mb << 20, Vec::new(), Vec::new());
@@ -46,7 +45,7 @@ pub fn read_utf8(path: &Path, max_mb: u64) -> Result<String, TextFileError> {
     to_utf8(path, read(path, max_mb)?)
 }
 
-/// `bytes` from the file `path` as a string; the error names the first invalid line.
+/// Converts the content of the file `path` to a string. The error names the first invalid line.
 pub fn to_utf8(path: &Path, bytes: Vec<u8>) -> Result<String, TextFileError> {
     String::from_utf8(bytes).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
@@ -54,7 +53,7 @@ pub fn to_utf8(path: &Path, bytes: Vec<u8>) -> Result<String, TextFileError> {
     })
 }
 
-/// `input` without a byte-order mark, and converted to UTF-8 if it is UTF-16. Other bytes pass unchanged.
+/// Strips a byte-order mark from `input` and converts UTF-16 to UTF-8. Other input passes through unchanged.
 pub fn decode<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
     let mut head = Vec::new();
     input.by_ref().take(4).read_to_end(&mut head)?;
@@ -81,7 +80,7 @@ fn unsupported(encoding: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{encoding}; save it as UTF-8"))
 }
 
-/// `line` without leading byte-order marks. Concatenated files have them in the middle.
+/// Strips leading byte-order marks from `line`. Concatenated files can have one on any line.
 pub fn strip_bom(mut line: &[u8]) -> &[u8] {
     while let Some(rest) = line.strip_prefix(UTF8_BOM) {
         line = rest;
@@ -89,7 +88,7 @@ pub fn strip_bom(mut line: &[u8]) -> &[u8] {
     line
 }
 
-/// Converts a text whose lines end in a bare CR. Any other text is returned unchanged.
+/// Converts bare CR line endings to LF. Text that already contains an LF is returned unchanged.
 pub fn with_line_feeds(mut text: Vec<u8>) -> Vec<u8> {
     if !text.contains(&b'\n') {
         text.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');

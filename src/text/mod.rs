@@ -1,4 +1,4 @@
-//! Text at the boundary to people: reading the files that they write, and escaping what they are shown.
+//! Reads user-edited text files, and escapes text for terminals and logs.
 
 mod escape;
 mod file;

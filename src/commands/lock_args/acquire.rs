@@ -1,43 +1,41 @@
-//! `LOCK.ACQUIRE`, `LOCK.PRIORITY` and `LOCK.TRANSFER`: who is to have a lock, and on what terms.
+//! Parses the arguments of `LOCK.ACQUIRE`, `LOCK.PRIORITY` and `LOCK.TRANSFER`.
 
 use std::sync::Arc;
 
 use super::words::{fence, level, lower_case, once, owner, syntax_error, ttl, wait};
 use crate::domain::{Fence, Level, OwnerId};
 
-/// Whether a lock is tied to the connection that took it.
+/// Whether a lock is tied to the connection that acquired it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Bond {
-    /// It ends with its lease.
+    /// The lock expires at the end of its lease.
     #[default]
     None,
-    /// Its lease is renewed for as long as the connection lives.
+    /// The lease is renewed while the connection is open.
     KeepAlive,
-    /// And it is released as soon as the connection closes.
+    /// Like `KeepAlive`, and the lock is also released when the connection closes.
     Ephemeral,
 }
 
-/// What `LOCK.ACQUIRE` and `LOCK.PRIORITY` ask for.
+/// The arguments of `LOCK.ACQUIRE` and `LOCK.PRIORITY`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AcquireArgs {
-    /// The key, in the connection's database.
     pub key: Arc<[u8]>,
-    /// Who wants it.
     pub owner: OwnerId,
-    /// The lease, in ms; `None` for the default.
+    /// The lease duration; `None` selects the default.
     pub ttl_ms: Option<u64>,
-    /// How long to wait, in ms; 0 for an answer at once.
+    /// The maximum wait; 0 means do not wait.
     pub wait_ms: u64,
-    /// How urgently; `None` where nothing is said.
+    /// The priority level, if the client specified one.
     pub level: Option<Level>,
-    /// What the owner notes for all who may read the key.
+    /// Free-form metadata, visible to every client that can read the key.
     pub meta: Arc<[u8]>,
-    /// Whether the lock is tied to the connection.
     pub bond: Bond,
 }
 
 impl AcquireArgs {
-    /// Reads what follows the name, and the level where the command names one.
+    /// Parses the key, owner and options. `positional_level` is the level argument of `LOCK.PRIORITY`, which excludes the `PRIORITY`
+    /// option.
     pub(super) fn parse(
         key: &[u8],
         owner_text: &[u8],
@@ -71,23 +69,22 @@ impl AcquireArgs {
     }
 }
 
-/// What `LOCK.TRANSFER` asks for.
+/// The arguments of `LOCK.TRANSFER`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransferArgs {
-    /// The key.
     pub key: Arc<[u8]>,
-    /// Who holds it.
+    /// The current owner.
     pub from: OwnerId,
-    /// Who is to hold it.
+    /// The new owner.
     pub to: OwnerId,
-    /// His lease, in ms; `None` for the rest of the present one.
+    /// The new owner's lease duration; `None` keeps the remaining lease.
     pub ttl_ms: Option<u64>,
-    /// Only if `from` holds it under this fence.
+    /// If set, the transfer happens only if `from` holds the lock with this fence.
     pub fence: Option<Fence>,
 }
 
 impl TransferArgs {
-    /// Reads `key from to …`.
+    /// Parses `key from to [TTL ms] [FENCE n]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let (mut ttl_ms, mut fence_option) = (None, None);
         let mut words = args[3..].iter();

@@ -1,24 +1,24 @@
-//! `LOCK.LIST`, `LOCK.SLOWLOG` and `LOCK.CONFIG`: what operators ask.
+//! Parses the arguments of the operator commands `LOCK.LIST`, `LOCK.SLOWLOG` and `LOCK.CONFIG`.
 
 use std::sync::Arc;
 
 use super::words::{count, once, syntax_error, unknown_subcommand, unsigned, wrong_number};
 
-/// What `LOCK.LIST` asks for.
+/// The arguments of `LOCK.LIST`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListArgs {
-    /// Where the upstream's scan goes on; 0 to begin.
+    /// The upstream `SCAN` cursor; 0 starts a new iteration.
     pub cursor: u64,
-    /// Only keys that match this glob.
+    /// Returns only keys that match this glob.
     pub pattern: Option<Arc<[u8]>>,
-    /// How many keys are looked at, about; `None` for the default.
+    /// The approximate number of keys to scan; `None` selects the default.
     pub count: Option<u64>,
-    /// Only locks of this owner. Any bytes: a lock of `SET NX` may hold any.
+    /// Returns only locks of this owner. Not an `OwnerId`, because the value of a `SET NX` lock can contain any byte.
     pub owner: Option<Arc<[u8]>>,
 }
 
 impl ListArgs {
-    /// Reads `cursor …`.
+    /// Parses `cursor [MATCH glob] [COUNT n] [OWNER owner]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let cursor = unsigned(args[0]).ok_or("ERR invalid cursor")?;
         let (mut pattern, mut count_option, mut owner) = (None, None, None);
@@ -36,22 +36,20 @@ impl ListArgs {
     }
 }
 
-/// What `LOCK.SLOWLOG` asks for.
+/// The subcommand of `LOCK.SLOWLOG`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SlowLogArgs {
-    /// `GET [count]`: the longest ones; `None` for all of them.
+    /// `GET [count]` returns the `count` slowest entries; `None` for all.
     Get(Option<u64>),
-    /// `RESET`
     Reset,
-    /// `LEN`
     Len,
 }
 
-/// How many entries `LOCK.SLOWLOG GET` shows, as `SLOWLOG GET` does.
+/// The default count for `LOCK.SLOWLOG GET`, the same as for `SLOWLOG GET`.
 const SLOWLOG_SHOWN: u64 = 10;
 
 impl SlowLogArgs {
-    /// Reads the subcommand and what follows it.
+    /// Parses the subcommand and its arguments.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         match (args[0].to_ascii_lowercase().as_slice(), &args[1..]) {
             (b"get", []) => Ok(SlowLogArgs::Get(Some(SLOWLOG_SHOWN))),
@@ -68,19 +66,19 @@ impl SlowLogArgs {
     }
 }
 
-/// What `LOCK.CONFIG` asks for.
+/// The subcommand of `LOCK.CONFIG`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConfigArgs {
     /// `GET glob [glob …]`
     Get(Vec<Vec<u8>>),
     /// `SET name value [name value …]`
     Set(Vec<(String, String)>),
-    /// `SETALL name value [name value …]`: on all nodes.
+    /// `SETALL name value [name value …]`, which applies to all nodes.
     SetAll(Vec<(String, String)>),
 }
 
 impl ConfigArgs {
-    /// Reads the subcommand and what follows it.
+    /// Parses the subcommand and its arguments.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         match (args[0].to_ascii_lowercase().as_slice(), &args[1..]) {
             (b"get", globs) if !globs.is_empty() => {

@@ -1,4 +1,4 @@
-//! `LOCK.ACQUIREALL` and `LOCK.RELEASEALL`: several keys, all or nothing.
+//! Parses the arguments of the multi-key commands `LOCK.ACQUIREALL` and `LOCK.RELEASEALL`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -6,26 +6,25 @@ use std::sync::Arc;
 use super::words::{level, number, once, owner, syntax_error, ttl, wait};
 use crate::domain::{Level, OwnerId};
 
-/// Most keys of one command: they are taken in one step, during which the upstream serves nobody else.
+/// Maximum number of keys per command. They are acquired in one script, which blocks the upstream while it runs.
 pub const KEYS_MAX: usize = 1024;
 
-/// What `LOCK.ACQUIREALL` asks for.
+/// The arguments of `LOCK.ACQUIREALL`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AcquireAllArgs {
-    /// The keys, none of them twice.
+    /// Contains no duplicates.
     pub keys: Vec<Arc<[u8]>>,
-    /// Who wants them.
     pub owner: OwnerId,
-    /// Their lease, in ms; `None` for the default.
+    /// The lease duration; `None` selects the default.
     pub ttl_ms: Option<u64>,
-    /// How long to wait, in ms; 0 for an answer at once.
+    /// The maximum wait; 0 means do not wait.
     pub wait_ms: u64,
-    /// How urgently; `None` where nothing is said.
+    /// The priority level, if the client specified one.
     pub level: Option<Level>,
 }
 
 impl AcquireAllArgs {
-    /// Reads `numkeys key… owner …`.
+    /// Parses `numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let (keys, owner, options) = keys_and_owner(args)?;
         let (mut ttl_ms, mut wait_ms, mut level_option) = (None, None, None);
@@ -43,7 +42,7 @@ impl AcquireAllArgs {
     }
 }
 
-/// Reads `numkeys key… owner`, with nothing behind it.
+/// Parses `numkeys key… owner` and rejects any further argument.
 pub(super) fn release_all(args: &[&[u8]]) -> Result<(KeyNames, OwnerId), String> {
     match keys_and_owner(args)? {
         (keys, owner, []) => Ok((keys, owner)),
@@ -53,14 +52,14 @@ pub(super) fn release_all(args: &[&[u8]]) -> Result<(KeyNames, OwnerId), String>
 
 type KeyNames = Vec<Arc<[u8]>>;
 
-/// With what follows them.
+/// The keys, the owner and the remaining arguments.
 type KeysAndOwner<'a, 'b> = (KeyNames, OwnerId, &'b [&'a [u8]]);
 
 fn keys_and_owner<'a, 'b>(args: &'b [&'a [u8]]) -> Result<KeysAndOwner<'a, 'b>, String> {
     let (count, rest) = args.split_first().ok_or("ERR numkeys is missing")?;
     let count = number(count, 1).ok_or("ERR numkeys should be greater than 0")?;
     let count = usize::try_from(count).unwrap_or(usize::MAX);
-    // The owner stands behind the keys.
+    // The owner must follow the keys, so one more argument is needed.
     if count >= rest.len() {
         return Err("ERR Number of keys can't be greater than number of args".into());
     }

@@ -1,4 +1,4 @@
-//! The arguments of `LOCK.*`, read once at the edge.
+//! Parses `LOCK.*` commands into typed requests.
 //!
 //! ```text
 //! LOCK.ACQUIRE    key owner [TTL ms] [WAIT ms] [PRIORITY level] [META text] [KEEPALIVE | EPHEMERAL]
@@ -38,21 +38,20 @@ use super::lock_spec::lock_command;
 use crate::domain::{Fence, Level, OwnerId};
 use words::{count, fence, level, owner, single_option, ttl, unknown_command, wrong_number};
 
-/// A `LOCK.*` command, by who answers it.
+/// A parsed `LOCK.*` command, classified by the component that executes it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LockRequest {
-    /// The lock engine does.
+    /// Executed by the lock engine.
     Engine(LockCommand),
-    /// `LOCK.GUARD`: the session, on a link of its own.
+    /// `LOCK.GUARD`, which the session executes on a dedicated link.
     Guard(GuardArgs),
-    /// `LOCK.CONFIG`: it is about all of Lockgate.
+    /// `LOCK.CONFIG`, which applies to the whole process.
     Config(ConfigArgs),
-    /// `LOCK.HELP`
     Help,
 }
 
 impl LockRequest {
-    /// Reads a whole command, its name first. The error is a whole error line, without `-` and line end.
+    /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
     pub fn parse(args: &[&[u8]]) -> Result<LockRequest, String> {
         let (name, rest) = name_and_rest(args)?;
         match name {
@@ -63,7 +62,7 @@ impl LockRequest {
         }
     }
 
-    /// The keys it names; those of a guarded command are not among them.
+    /// The lock keys of the request. Excludes the keys of the command nested in `LOCK.GUARD`.
     pub fn keys(&self) -> &[Arc<[u8]>] {
         match self {
             LockRequest::Engine(command) => command.keys(),
@@ -73,14 +72,14 @@ impl LockRequest {
     }
 }
 
-/// What `LOCK.GUARD` asks for.
+/// The arguments of `LOCK.GUARD`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GuardArgs {
-    /// The lock.
+    /// The lock key.
     pub key: Arc<[u8]>,
-    /// The fence it has to be held under.
+    /// The fence with which the lock must be held.
     pub fence: Fence,
-    /// What is to run then, its name first.
+    /// The guarded command, starting with its name.
     pub command: Vec<Vec<u8>>,
 }
 
@@ -91,111 +90,79 @@ impl GuardArgs {
     }
 }
 
-/// A `LOCK.*` command that the lock engine answers.
+/// A `LOCK.*` command that the lock engine executes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LockCommand {
     /// `LOCK.ACQUIRE` and `LOCK.PRIORITY`
     Acquire(AcquireArgs),
-    /// `LOCK.RELEASE`
     Release {
-        /// The key.
         key: Arc<[u8]>,
-        /// Who lets go.
         owner: OwnerId,
-        /// Only if he holds it under this fence.
+        /// If set, the lock is released only if it is held with this fence.
         fence: Option<Fence>,
     },
     /// `LOCK.EXTEND` and `LOCK.REFRESH`
     Extend {
-        /// The key.
         key: Arc<[u8]>,
-        /// Who holds it.
         owner: OwnerId,
-        /// The lease from now, in ms.
+        /// The new lease duration, counted from now.
         ttl_ms: u64,
-        /// Only if he holds it under this fence.
+        /// If set, the lease is extended only if the lock is held with this fence.
         fence: Option<Fence>,
     },
-    /// `LOCK.TRANSFER`
     Transfer(TransferArgs),
-    /// `LOCK.INFO`
     Info {
-        /// The key.
         key: Arc<[u8]>,
     },
-    /// `LOCK.POSITION`
     Position {
-        /// The key.
         key: Arc<[u8]>,
-        /// Whose place.
         owner: OwnerId,
     },
-    /// `LOCK.CANCEL`
     Cancel {
-        /// The key.
         key: Arc<[u8]>,
-        /// Whose call.
         owner: OwnerId,
     },
-    /// `LOCK.PROMOTE`
     Promote {
-        /// The key.
         key: Arc<[u8]>,
-        /// Whose call.
         owner: OwnerId,
-        /// Its level from now on.
+        /// The waiter's new priority level.
         level: Level,
     },
-    /// `LOCK.QUEUE`
     Queue {
-        /// The key.
         key: Arc<[u8]>,
-        /// At most so many of the first; `None` for all.
+        /// The maximum number of waiters to return, from the head of the queue; `None` for all.
         count: Option<u64>,
     },
-    /// `LOCK.LIST`
     List(ListArgs),
-    /// `LOCK.FORCE`
     Force {
-        /// The key.
         key: Arc<[u8]>,
     },
-    /// `LOCK.ACQUIREALL`
     AcquireAll(AcquireAllArgs),
-    /// `LOCK.RELEASEALL`
     ReleaseAll {
-        /// The keys, none of them twice.
+        /// Contains no duplicates.
         keys: Vec<Arc<[u8]>>,
-        /// Who lets go.
         owner: OwnerId,
     },
-    /// `LOCK.SLOWLOG`
     SlowLog(SlowLogArgs),
-    /// `LOCK.STATS`
     Stats,
-    /// `LOCK.NODES`
     Nodes,
-    /// `LOCK.HEALTH`
     Health,
-    /// `LOCK.CLEANUP`
     Cleanup,
-    /// `LOCK.GRAPH`
     Graph,
-    /// `LOCK.DEADLOCKS`
     Deadlocks {
-        /// At most so many of the newest; `None` for all that are kept in mind.
+        /// The maximum number of deadlocks to return, newest first; `None` for the whole history.
         count: Option<u64>,
     },
 }
 
 impl LockCommand {
-    /// Reads a whole command, its name first. The error is a whole error line, without `-` and line end.
+    /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
     pub fn parse(args: &[&[u8]]) -> Result<LockCommand, String> {
         let (name, _) = name_and_rest(args)?;
         LockCommand::of(name, args)
     }
 
-    /// The same for `args` that the command `name` takes as far as their number goes.
+    /// Parses `args` for the command `name`. The caller must have checked the arity.
     fn of(name: &'static str, args: &[&[u8]]) -> Result<LockCommand, String> {
         let args_of = &args[1..];
         let key = || Arc::<[u8]>::from(args_of[0]);
@@ -242,7 +209,7 @@ impl LockCommand {
         })
     }
 
-    /// `true` where the command may stay unanswered for long, as `BLPOP` may.
+    /// Whether the command can block, like `BLPOP`.
     pub fn may_wait(&self) -> bool {
         match self {
             LockCommand::Acquire(args) => args.wait_ms > 0,
@@ -251,7 +218,7 @@ impl LockCommand {
         }
     }
 
-    /// The level that it names.
+    /// The priority level specified in the command, if any.
     pub fn level(&self) -> Option<Level> {
         match self {
             LockCommand::Acquire(args) => args.level,
@@ -261,7 +228,7 @@ impl LockCommand {
         }
     }
 
-    /// `true` where somebody may hold a lock, or hold it for longer, that did not before, or loses it to another.
+    /// Whether the command can grant, extend, transfer or revoke a hold. An owner's own release does not count.
     pub fn gives_or_takes(&self) -> bool {
         matches!(
             self,
@@ -273,7 +240,7 @@ impl LockCommand {
         )
     }
 
-    /// `true` for what changes something for others, and is no change of who holds a lock.
+    /// Whether the command changes state that other clients depend on, without changing who holds a lock.
     pub fn is_about_others(&self) -> bool {
         matches!(
             self,
@@ -284,12 +251,12 @@ impl LockCommand {
         )
     }
 
-    /// `true` where Lockgate's own links to the upstream carry out a part of it later: it waits, or its lease is renewed.
+    /// Whether Lockgate continues the command later on its own upstream links, because the call waits or its lease is renewed.
     pub fn needs_service(&self) -> bool {
         self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.bond != Bond::None)
     }
 
-    /// The keys it names, none for a command about all of them.
+    /// The lock keys of the command. Empty for commands that are not about specific keys.
     pub fn keys(&self) -> &[Arc<[u8]>] {
         match self {
             LockCommand::Acquire(args) => slice::from_ref(&args.key),
@@ -316,18 +283,18 @@ impl LockCommand {
     }
 }
 
-/// Longest names that a `LOCK.*` command may bring, in bytes; `[limits]` of the configuration.
+/// Size limits for the arguments of `LOCK.*` commands, from the `[limits]` configuration section.
 #[derive(Clone, Copy, Debug)]
 pub struct NameLimits {
-    /// Of an owner.
+    /// Maximum owner length, in bytes.
     pub owner: u64,
-    /// Of META.
+    /// Maximum `META` length, in bytes.
     pub meta: u64,
 }
 
 impl LockCommand {
-    /// The error line for a command with an owner or META that is too long: the lock's value carries both, as do a waiter's place and
-    /// every script that may grant to him.
+    /// Returns the error text if an owner or `META` exceeds `limits`. Both are copied into the lock's value, the waiter's registration and
+    /// every script that may grant to the waiter.
     pub fn too_long(&self, limits: &NameLimits) -> Option<String> {
         let long = |what: &str, len: usize, limit: u64, key: &str| {
             (len as u64 > limit).then(|| {
@@ -344,7 +311,6 @@ impl LockCommand {
             .or_else(|| long("META", meta, limits.meta, "limits.meta"))
     }
 
-    /// The owners it names.
     fn owners(&self) -> [Option<&OwnerId>; 2] {
         match self {
             LockCommand::Acquire(args) => [Some(&args.owner), None],
@@ -371,7 +337,7 @@ impl LockCommand {
     }
 }
 
-/// The command's name as the table has it, and what follows it, in a number that the command takes.
+/// Looks up the command and checks its arity. Returns the canonical lowercase name and the remaining arguments.
 fn name_and_rest<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(&'static str, &'b [&'a [u8]]), String> {
     let spec = args.first().and_then(|name| lock_command(name)).ok_or_else(|| unknown_command(args))?;
     if !spec.takes(args.len()) {
@@ -531,7 +497,7 @@ mod tests {
         ] {
             assert!(parse(line).is_err_and(|error| error.starts_with("ERR the owner is empty")), "{line}");
         }
-        // A lock of SET NX may hold nothing.
+        // The filter may be empty, because a `SET NX` lock can have an empty value.
         assert!(parse("LOCK.LIST 0 OWNER ").is_ok());
     }
 

@@ -1,11 +1,12 @@
-//! Single words of a command, and what is said where one does not fit.
+//! Parsers for individual `LOCK.*` arguments, and the error messages for invalid ones.
 
 use crate::domain::{Fence, Level, OwnerId};
 
-/// Times and fences stay below 2^53, so that every client's numbers hold them.
+/// Durations and fences stay below 2^53, so that clients with floating-point numbers represent them exactly.
 pub(super) const NUMBER_MAX: u64 = (1 << 53) - 1;
 
-/// Any bytes but 0x1F, and not none: an empty owner is a variable that was never set, and two of those would share their locks.
+/// Parses an owner: any bytes except 0x1F. An empty owner is rejected because it usually comes from an unset variable, and two such clients
+/// would share their locks.
 pub(super) fn owner(text: &[u8]) -> Result<OwnerId, String> {
     if text.is_empty() {
         return Err("ERR the owner is empty, perhaps from an unset variable; use a unique name for each client".into());
@@ -34,14 +35,14 @@ pub(super) fn level(text: &[u8]) -> Result<Level, String> {
     Level::parse(text).ok_or_else(|| "ERR PRIORITY must be low, normal, high, critical or 0 to 3".into())
 }
 
-/// `word` in lower case; empty if it is longer than `room`, which fits the longest option.
+/// Lowercases `arg` into `buffer`, which must fit the longest option name. Returns an empty slice if `arg` is longer.
 pub(super) fn lower_case<'a>(word: &[u8], room: &'a mut [u8]) -> &'a [u8] {
     let Some(room) = room.get_mut(..word.len()) else { return &[] };
     room.iter_mut().zip(word).for_each(|(to, from)| *to = from.to_ascii_lowercase());
     room
 }
 
-/// An option that stands twice is a mistake, whatever its values.
+/// Stores an option's value. A repeated option is a syntax error, even with the same value.
 pub(super) fn once<T>(option: &mut Option<T>, word: &[u8], value: Result<T, String>) -> Result<(), String> {
     if option.is_some() {
         return Err(syntax_error(word));
@@ -50,7 +51,7 @@ pub(super) fn once<T>(option: &mut Option<T>, word: &[u8], value: Result<T, Stri
     Ok(())
 }
 
-/// The only option, `word` and a value; `None` where nothing is left.
+/// Parses `options` for a command whose only option is `name value`. Returns `None` if there are no options.
 pub(super) fn single_option<'a>(word: &str, options: &[&'a [u8]]) -> Result<Option<&'a [u8]>, String> {
     match options {
         [] => Ok(None),
@@ -60,12 +61,12 @@ pub(super) fn single_option<'a>(word: &str, options: &[&'a [u8]]) -> Result<Opti
     }
 }
 
-/// A decimal integer as Redis takes it: no sign, no spaces, no leading zeros.
+/// Parses an integer from `min` to [`NUMBER_MAX`].
 pub(super) fn number(text: &[u8], least: u64) -> Option<u64> {
     unsigned(text).filter(|number| (least..=NUMBER_MAX).contains(number))
 }
 
-/// The same, of any size.
+/// Parses a canonical unsigned integer: no sign, whitespace or leading zeros.
 pub(super) fn unsigned(text: &[u8]) -> Option<u64> {
     if matches!(text, [] | [b'0', _, ..]) {
         return None;
@@ -74,24 +75,24 @@ pub(super) fn unsigned(text: &[u8]) -> Option<u64> {
         .try_fold(0u64, |number, byte| number.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into()))
 }
 
-/// Redis' own words, and the word that does not fit: no option, one too many, or without its value.
+/// Redis' syntax error, extended with the offending argument: an unknown or repeated option, or one without its value.
 pub(super) fn syntax_error(word: &[u8]) -> String {
     const SHOWN_MAX: usize = 64;
     format!("ERR syntax error at '{}'", shown(word, SHOWN_MAX))
 }
 
-/// Redis' own words; `name` in lower case, with its subcommand as `name|subcommand`.
+/// Redis' arity error. `name` is lowercase, and has the form `command|subcommand` for a subcommand.
 pub(super) fn wrong_number(name: &[u8]) -> String {
     format!("ERR wrong number of arguments for '{}' command", name.escape_ascii())
 }
 
-/// Redis' own words, but for where to read on.
+/// Redis' unknown-subcommand error, pointing to `LOCK.HELP`.
 pub(super) fn unknown_subcommand(word: &[u8]) -> String {
     const SHOWN_MAX: usize = 128;
     format!("ERR unknown subcommand '{}'. Try LOCK.HELP.", shown(word, SHOWN_MAX))
 }
 
-/// Redis' own words, its limits on length included.
+/// Redis' unknown-command error, truncated as Redis truncates it.
 pub(super) fn unknown_command(args: &[&[u8]]) -> String {
     const SHOWN_MAX: usize = 128;
     let name = shown(args.first().copied().unwrap_or_default(), SHOWN_MAX);
@@ -105,7 +106,7 @@ pub(super) fn unknown_command(args: &[&[u8]]) -> String {
     format!("ERR unknown command '{name}', with args beginning with: {beginning}")
 }
 
-/// As C's %s does, a NUL ends what is shown; line ends would break the reply.
+/// Prepares an argument for an error message: truncates it at `len` bytes or at a NUL, like C's `%s`, and replaces line breaks.
 fn shown(bytes: &[u8], len: usize) -> String {
     let end = memchr::memchr(0, bytes).unwrap_or(bytes.len()).min(len);
     String::from_utf8_lossy(&bytes[..end]).replace(['\r', '\n'], " ")
