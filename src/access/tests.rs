@@ -341,7 +341,7 @@ proptest! {
             let frame = RequestScanner::new().advance(&said, &limits).expect("a good command").expect("a complete command");
             let is_permitted = judge.permits(&said, frame, db).is_ok();
             let begun = judge.permits_beginning(&said[..said.len() / 2], args.len() as u32, db);
-            prop_assert!(!matches!(begun, Begun::Permitted(_)) || is_permitted, "the prefix was permitted but the complete command is denied");
+            prop_assert!(!matches!(begun, Begun::Permitted(_)) || is_permitted, "a permitted prefix was later denied");
         }
     }
 
