@@ -1,6 +1,6 @@
-//! A client as one of Lockgate's own users: who it is, what it may do, and what becomes of it when that changes. `AUTH`, `HELLO … AUTH` and
-//! `ACL …` are answered here; the upstream sees Lockgate's own identity, the user's (`upstream_auth = "passthrough"`), or, where it has to judge
-//! scripts, a user of the same rights that Lockgate makes there.
+//! Authentication and authorization of a client as one of Lockgate's own users. `AUTH`, `HELLO … AUTH` and `ACL …` are answered locally.
+//! The upstream sees Lockgate's identity, the user's (`upstream_auth = "passthrough"`), or a mirror user with the same permissions if it
+//! has to authorize scripts.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,12 +28,12 @@ use crate::proxy::worker::Worker;
 use crate::upstream::call::Caller;
 use crate::upstream::dial::{Credentials, Identity, LinkKey, service_credentials};
 
-/// An upstream that is there has so long to tell of its commands before the first client is judged without.
+/// How long the first client waits for a reachable upstream's command table before it is authorized without it.
 const LEARNS_WITHIN: Duration = Duration::from_secs(1);
 
-/// What a client is told that has to give a password and says `HELLO` without one.
+/// The error for a `HELLO` without credentials from a client that must authenticate.
 fn hello_noauth(users: &Users) -> String {
-    // Servers have come to name the protocol, too.
+    // Newer servers also mention the protocol argument.
     let proto = if users.dialect().names_the_user { "<proto> " } else { "" };
     format!(
         "-NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO {proto}AUTH <user> <pass> option can be used to \
@@ -41,29 +41,29 @@ fn hello_noauth(users: &Users) -> String {
     )
 }
 
-/// Who a client is.
+/// The Lockgate user of a session, and its permissions.
 pub(super) struct Account {
     accounts: Arc<Accounts>,
     version: u64,
     rights: Rc<Rights>,
-    /// Whom its certificate names.
+    /// The user name in the client's TLS certificate.
     certified: Option<Vec<u8>>,
-    /// It acts upstream as it should, and by what the upstream has told of its commands.
+    /// The upstream identity matches the user, and the permissions are based on the upstream's command table.
     is_settled: bool,
-    /// The command that waits, to be judged again when rights change.
+    /// The command that is waiting for a lock. It is authorized again when permissions change.
     waiting: Option<Vec<u8>>,
 }
 
-/// Commands of a transaction, and whether each may run by the rights of now.
+/// The commands of a transaction, each with its ACL decision under the current permissions.
 type Verdicts<'a> = Vec<(&'a Vec<u8>, Result<Permitted, Box<Refusal>>)>;
 
-/// What became of a command that may be about the account.
+/// The result of offering a command to the local account handler.
 pub(super) enum AccountTakes {
-    /// It was answered.
+    /// The client has been answered.
     Done,
-    /// It goes on.
+    /// The command continues unchanged.
     No,
-    /// This goes on in its place.
+    /// This command replaces the original one.
     Instead(Vec<u8>),
 }
 
@@ -72,7 +72,7 @@ fn is_open(users: &Users) -> bool {
 }
 
 impl Account {
-    /// A client that has just come; `certified` is whom its certificate names.
+    /// Creates the account of a new client. `certificate_user` is the user name in its TLS certificate.
     pub(super) fn begins(accounts: &Arc<Accounts>, certified: Option<&str>) -> Box<Account> {
         let (version, users) = accounts.snapshot();
         let certified = certified.map(|name| name.as_bytes().to_vec());
@@ -99,7 +99,7 @@ impl Account {
         self.is_settled
     }
 
-    /// `RESET`: it is nobody in particular again.
+    /// Returns to the connection's initial user, for `RESET`.
     pub(super) fn begins_anew(&mut self) {
         let (version, users) = self.accounts.snapshot();
         self.version = version;
@@ -113,7 +113,7 @@ impl Account {
         self.is_settled = false;
     }
 
-    /// Takes over what has changed about the users; `false` where its own is gone, or may not listen any more where it does.
+    /// Applies changes to the user list. Returns `false` if the user was deleted or lost access to a subscribed channel.
     fn keeps_up(&mut self, kept: Option<&mut Kept>) -> bool {
         if self.accounts.version() == self.version {
             return true;
@@ -124,7 +124,7 @@ impl Account {
         let Some(user) = users.get(before.name()).cloned() else { return false };
         let is_authenticated = self.rights.is_authenticated() || is_open(&users);
         if user == before && Arc::ptr_eq(users.catalog(), self.rights.users().catalog()) {
-            // Somebody else's have changed.
+            // Only other users have changed.
             let rights = Rights::new(users, user, is_authenticated, self.accounts.databases());
             self.rights = Rc::new(rights.with_scripts(self.rights.scripts().clone()));
             return true;
@@ -140,7 +140,7 @@ impl Account {
         true
     }
 
-    /// Writes down that `command` was refused in the database `db`.
+    /// Records a denied command in the ACL log and the audit log.
     pub(super) fn notes(&self, refusal: &Refusal, is_multi: bool, at: (&Worker, &Arc<Card>, Db), command: &[u8]) {
         let (worker, card, db) = at;
         let Some((reason, object)) = &refusal.noted else { return };
@@ -167,12 +167,12 @@ fn first_rights(accounts: &Accounts, users: Arc<Users>, certified: Option<&[u8]>
     let is_open = is_open(&users);
     let known = certified.and_then(|name| users.get(name)).filter(|user| user.is_on()).cloned();
     let is_authenticated = is_open || known.is_some();
-    // There always is one; without it nobody may do anything.
+    // The default user always exists. The fallback has no permissions.
     let user = known.or_else(|| users.get(b"default").cloned()).unwrap_or_else(|| Arc::new(User::nobody(&users)));
     not_settled(accounts, users, user, is_authenticated)
 }
 
-/// The rights of a client that may not act upstream yet as it is to: until the upstream judges its scripts nobody does.
+/// Permissions for a client whose upstream identity is not synced yet. Scripts that need a mirror user are denied until it is.
 fn not_settled(accounts: &Accounts, users: Arc<Users>, user: Arc<User>, is_authenticated: bool) -> Rights {
     let scripts = match needs_mirror(&user, users.catalog()) && !accounts.is_passthrough() {
         true => Scripts::Refused(
@@ -189,31 +189,31 @@ fn client_info(card: &Arc<Card>) -> Vec<u8> {
     line.trim_ascii_end().to_vec()
 }
 
-/// Judging, and what is said and written of refusals.
+/// Authorization, and reporting of denied commands.
 impl Session {
-    /// Who says what this client may do. Good for as long as nothing else happens to the session.
+    /// Returns the authorizer for this client's commands. It is a snapshot, valid until the session's state changes.
     pub(super) fn who_judges(&self) -> Judge {
         self.account.as_ref().map_or(Judge::Upstream, |account| Judge::Own(account.rights.clone()))
     }
 
-    /// Takes over what has changed about the users; `false` where the connection ends by it.
+    /// Applies changes to the user list. Returns `false` if the connection must be closed as a result.
     pub(super) fn keeps_its_rights(&mut self) -> bool {
         let Some(account) = &mut self.account else { return true };
         account.keeps_up(self.own.as_mut().and_then(|own| own.kept.as_deref_mut()))
     }
 
-    /// It acts upstream as a user that Lockgate has made there.
+    /// Whether the session uses a mirror user that Lockgate created on the upstream.
     pub(super) fn is_mirrored(&self) -> bool {
         matches!(self.key.identity, Identity::Mirrored(_))
     }
 
-    /// It has a link of its own, and does not act there yet as it is to.
+    /// Whether the dedicated link has an outdated upstream identity and can be switched now.
     pub(super) fn must_settle_on_own(&self) -> bool {
         self.account.as_ref().is_some_and(|account| !account.is_settled)
             && self.own.as_ref().is_some_and(|own| own.talk.is_certain() && own.may_ask())
     }
 
-    /// The name of its user.
+    /// The name of the client's user.
     pub(super) fn user(&self) -> &[u8] {
         match &self.account {
             Some(account) => account.rights.user().name(),
@@ -221,7 +221,7 @@ impl Session {
         }
     }
 
-    /// The command at the front was refused: the client is told in its place, and a transaction is spoilt by it.
+    /// Replies to a denied command in pipeline order. An open transaction is aborted.
     pub(super) async fn is_refused(&mut self, refusal: &Refusal, command: &[u8]) -> Result<(), Gone> {
         self.be_certain().await?;
         self.notes_refusal(refusal, command);
@@ -244,14 +244,14 @@ impl Session {
         }
     }
 
-    /// While the command `command` waits it is judged again whenever rights change.
+    /// Sets the waiting command, which is authorized again whenever permissions change.
     pub(super) fn waits_by(&mut self, command: Option<&[u8]>) {
         if let Some(account) = &mut self.account {
             account.waiting = command.map(<[u8]>::to_vec);
         }
     }
 
-    /// What the client is told whose user has lost the right to the command that waits.
+    /// Authorizes the waiting command again if users have changed. Returns the denial, if any.
     pub(super) fn has_lost_its_right(&mut self) -> Result<Option<Box<Refusal>>, Gone> {
         if self.account.as_ref().is_none_or(|account| account.version == account.accounts.version()) {
             return Ok(None);
@@ -266,9 +266,9 @@ impl Session {
     }
 }
 
-/// What is answered here.
+/// Commands that Lockgate answers for its own users.
 impl Session {
-    /// Answers `command`, if it is about who the client is.
+    /// Handles `AUTH`, `HELLO` and `ACL`, and rechecks the queued commands before `EXEC`.
     pub(super) async fn takes_for_account(&mut self, command: &[u8], frame: &Permitted) -> Result<AccountTakes, Gone> {
         let name = command[frame.name.clone()].to_ascii_lowercase();
         let words: Vec<&[u8]> = args(command).collect();
@@ -311,7 +311,7 @@ impl Session {
         Ok(AccountTakes::Done)
     }
 
-    /// `HELLO` with credentials, or from a client that has given none.
+    /// Handles a `HELLO` that has credentials or comes from an unauthenticated client.
     async fn hello_of_account(&mut self, hello: &Hello, words: &[&[u8]]) -> Result<AccountTakes, Gone> {
         for option in &hello.options {
             if let HelloOption::Auth(Credentials { user, password }) = option {
@@ -334,7 +334,7 @@ impl Session {
         Ok(AccountTakes::Instead(without_credentials(words)))
     }
 
-    /// `AUTH …`: the answer, or `None` where the client was told already.
+    /// Runs `AUTH`. Returns the reply, or `None` if the client has already been answered.
     async fn authenticates(&mut self, words: &[&[u8]]) -> Result<Option<Vec<u8>>, Gone> {
         let credentials = credentials_of(words);
         let claimed = credentials.clone().map(|credentials| Identity::Named(Rc::new(credentials)));
@@ -376,9 +376,9 @@ impl Session {
         Ok(Some(b"+OK\r\n".to_vec()))
     }
 
-    /// Sees to it that the client acts upstream as it is to, once the upstream has told what its rules are about.
+    /// Waits for the upstream's command table, then switches to the upstream identity that the user's permissions require.
     pub(super) async fn settles(&mut self) -> Result<(), Gone> {
-        // Within a transaction nobody becomes another user.
+        // The user cannot be changed inside a transaction.
         if self.own.as_ref().is_some_and(|own| !own.may_ask()) {
             return Ok(());
         }
@@ -387,7 +387,7 @@ impl Session {
         if !accounts.has_learned() && self.worker.links().is_there() {
             let _ = self.guard(tokio::time::timeout(LEARNS_WITHIN, accounts.learned())).await?;
         }
-        // Another worker may have read the commands since this session last looked.
+        // Another worker may have loaded the command table in the meantime.
         if !self.keeps_its_rights() {
             return Err(Gone);
         }
@@ -406,7 +406,7 @@ impl Session {
             let made = self.worker.router().service(self.key.db).call(mirrored.made_by.clone());
             match self.guard(made).await? {
                 Ok(reply) if reply.starts_with(b"-") => scripts = Scripts::Refused(self.cannot_judge(&reply)),
-                // Where it is away each link makes the user when it is back.
+                // If the upstream is unavailable, each link creates the mirror user when it reconnects.
                 _ => identity = Identity::Mirrored(Rc::new(mirrored)),
             }
         }
@@ -433,14 +433,14 @@ impl Session {
             .into()
     }
 
-    /// What the client sends goes upstream as `identity` from here on; the upstream's refusal where it does not take that.
+    /// Sends the client's further commands as `identity`. Returns the upstream's error if it rejects that identity.
     async fn acts_as(&mut self, identity: Identity) -> Result<Option<Vec<u8>>, Gone> {
         let key = LinkKey { identity, ..self.key.clone() };
         let anybody = Credentials { user: Some(b"default".to_vec()), password: b"any".to_vec() };
         let credentials = match &key.identity {
             Identity::Named(credentials) => (**credentials).clone(),
             Identity::Mirrored(mirrored) => mirrored.credentials.clone(),
-            // Without credentials Lockgate is the default user, who needs no password then.
+            // Without credentials Lockgate is the default user, which then accepts any password.
             _ => service_credentials(self.worker.links().endpoint()).unwrap_or(anybody),
         };
         let is_tried = matches!(key.identity, Identity::Named(_));
@@ -467,7 +467,7 @@ impl Session {
         let AclOutcome { reply, gone } = self.acl_answer(words);
         self.answer(&reply);
         if let Some(forget) = self.account.as_ref().and_then(|account| account.accounts.outdated.take_gone()) {
-            // Nothing depends on it: nobody can come in as one of them.
+            // Best-effort cleanup: no client can authenticate as a deleted user's mirror.
             drop(self.worker.router().service(self.key.db).call(forget));
         }
         if gone.iter().any(|name| **name == *self.user()) {
@@ -477,7 +477,6 @@ impl Session {
         Ok(AccountTakes::Done)
     }
 
-    /// Carries out `ACL …`.
     pub(super) fn acl_answer(&self, words: &[&[u8]]) -> AclOutcome {
         let Some(account) = &self.account else { return AclOutcome { reply: Vec::new(), gone: Vec::new() } };
         let rights = &account.rights;
@@ -504,8 +503,8 @@ impl Session {
         self.has_done(&Deed::UsersChanged { command, users }, self.user());
     }
 
-    /// `EXEC`, where rights have changed since something was queued: that is judged again. What is not allowed any more is refused in its
-    /// place, and the rest runs.
+    /// Before `EXEC`, authorizes the queued commands again if permissions have changed. A command that is denied gets an error as its
+    /// element, and the others run.
     async fn checks_what_was_queued(&mut self) -> Result<AccountTakes, Gone> {
         if !self.own.as_ref().is_some_and(|own| own.kept.as_ref().is_some_and(|kept| kept.is_stale())) {
             return Ok(AccountTakes::No);
@@ -519,7 +518,7 @@ impl Session {
         let Some(queued) = queued else {
             return self.discards("permissions have changed and the transaction is too large to recheck");
         };
-        // The upstream would still judge it by the rights of before.
+        // The upstream would still authorize the script with the old permissions.
         if self.is_mirrored() && queued.iter().any(|command| judge.leaves_to_upstream(command)) {
             return self.discards("permissions have changed since a script was queued");
         }
@@ -535,8 +534,7 @@ impl Session {
             return Ok(AccountTakes::No);
         };
         let own = self.own.as_ref();
-        // Watches would end with the transaction that is begun anew, and a client that hears nothing would hear of it. Snapshots of lock
-        // keys would be lost.
+        // Requeuing would drop watched keys and lock key snapshots, and would turn replies back on for a client that has disabled them.
         if own.is_none_or(|own| own.talk.is_watching() || !own.talk.is_heard() || own.talk.snapshots().is_some()) {
             let why = first.at_exec.clone();
             return self.discards(&why);
@@ -553,7 +551,7 @@ impl Session {
         Ok(AccountTakes::Done)
     }
 
-    /// Begins the transaction anew, without the client's hearing of it.
+    /// Discards the transaction and queues it again, hiding the replies from the client.
     async fn queues_anew(&mut self, verdicts: Verdicts<'_>) -> Result<(), Gone> {
         if let Some(own) = self.own.as_mut() {
             own.talk.answers_no_more();
@@ -589,7 +587,7 @@ impl Session {
     }
 }
 
-/// The `HELLO` for the upstream: who the client is has been seen to here.
+/// Removes the credentials from a `HELLO` before it is forwarded, because they were checked locally.
 fn without_credentials(words: &[&[u8]]) -> Vec<u8> {
     let mut kept: Vec<&[u8]> = words.iter().take(2).copied().collect();
     let mut rest = words.get(2..).unwrap_or_default();
@@ -600,7 +598,7 @@ fn without_credentials(words: &[&[u8]]) -> Vec<u8> {
                 kept.extend([*option, *name]);
                 behind
             }
-            // What is wrong with it the upstream says, without the names that may follow.
+            // The upstream reports the invalid option. The remaining arguments are dropped.
             _ => {
                 kept.push(option);
                 break;

@@ -1,4 +1,4 @@
-//! What tells where servers are: a client that asks hears of Lockgate, and of no server behind it.
+//! Commands that reveal server addresses. Their replies name Lockgate instead of the upstream servers.
 
 use super::own::OwnMode;
 use super::queued::refused;
@@ -10,10 +10,9 @@ use crate::protocol::args::args;
 use crate::upstream::cluster::announced::{Announced, before_one_server, is_told_before_one_server};
 use crate::upstream::url::Address;
 
-/// What a server says that is no node of a cluster.
+/// The error that a server returns when it is not a cluster node.
 const NO_CLUSTER: &[u8] = b"-ERR This instance has cluster support disabled";
 
-/// Whether a command of that name tells addresses.
 pub(super) fn tells_addresses(name: &[u8]) -> bool {
     match name.len() {
         4 => name.eq_ignore_ascii_case(b"info") || name.eq_ignore_ascii_case(b"role"),
@@ -31,7 +30,8 @@ fn place(address: &str) -> Option<SentinelPlace> {
 }
 
 impl Session {
-    /// Answers a command that tells addresses; `false` where only the connection's own link can run it (a subscriber's, say).
+    /// Answers a command that reveals addresses. Returns `false` for other commands, and if the dedicated link has to run it (for example,
+    /// on a subscribed connection).
     pub(super) async fn tell_addresses(&mut self, name: &[u8], command: &[u8]) -> Result<bool, Gone> {
         let is_own = |word: &[u8]| word.eq_ignore_ascii_case(b"lockgate");
         if !tells_addresses(name)
@@ -100,7 +100,7 @@ impl Session {
         true
     }
 
-    /// The nodes as those of a cluster, for clients that know how to use one.
+    /// Describes the Lockgate nodes as a Redis cluster, for cluster-aware clients.
     fn tell_nodes(&self, command: &[u8], own: &SentinelPlace) -> Vec<u8> {
         let places = self.worker.coordinator().places();
         let nodes = places.iter().filter_map(|(name, at, is_self)| {

@@ -1,4 +1,4 @@
-//! A client that has not authenticated: whether it may do anything, the upstream is asked before its first command.
+//! The admission check: before an unauthenticated client's first command, the upstream is asked whether it requires a password.
 
 use super::{ARGS_MAX_BEFORE_AUTH, BULK_MAX_BEFORE_AUTH, Gone, Session};
 use crate::protocol::args::args;
@@ -6,19 +6,18 @@ use crate::protocol::request::{RequestLimits, RequestScanner};
 use crate::upstream::admission::Admitted;
 use crate::upstream::dial::{Identity, LinkKey, for_auth, is_noauth};
 
-/// How a session knows whether it has to authenticate.
+/// The state of the check whether the client has to authenticate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Admission {
-    /// Nobody was asked yet.
     Unasked,
-    /// The upstream did not say: it was away.
+    /// The upstream was unavailable during the check.
     Unsure,
-    /// The upstream has said it.
+    /// The upstream has answered the check.
     Asked,
 }
 
 impl Session {
-    /// The upstream demands a password that this client has not given.
+    /// Whether the client still has to authenticate, to the upstream or as a Lockgate user.
     pub(super) fn must_authenticate(&self) -> bool {
         if self.account.as_ref().is_some_and(|account| !account.rights().is_authenticated()) {
             return true;
@@ -27,12 +26,12 @@ impl Session {
             && (self.admission == Admission::Asked || self.worker.links().auth_required())
     }
 
-    /// It has yet to authenticate, and the upstream is who says so.
+    /// Whether the client still has to authenticate and the upstream manages the users.
     pub(super) fn is_judged_as_stranger(&self) -> bool {
         self.account.is_none() && self.must_authenticate()
     }
 
-    /// The upstream is to be asked before anything is sent for this client.
+    /// Whether the admission check or an identity sync must run before the next command is sent.
     pub(super) fn must_ask(&self) -> bool {
         if self.account.as_ref().is_some_and(|account| !account.is_settled()) {
             return true;
@@ -46,8 +45,8 @@ impl Session {
         }
     }
 
-    /// Asks the upstream whether this client has to authenticate, where that is to be asked: over its own link, if it has one, which was
-    /// there when the client came; nothing may be owed then.
+    /// Asks the upstream whether this client has to authenticate, if that is not known yet. A dedicated link is used if there is one,
+    /// because it dates from when the client connected. It must have no pending replies.
     pub(super) async fn is_admitted(&mut self) -> Result<(), Gone> {
         if self.account.as_ref().is_some_and(|account| !account.is_settled()) {
             self.drain().await?;
@@ -81,14 +80,14 @@ impl Session {
         Ok(())
     }
 
-    /// The client hears what the upstream says to those whom it does not let in, and its connection ends as it would there.
+    /// Forwards the upstream's rejection and closes the connection, as the upstream would.
     async fn is_turned_away(&mut self, line: &[u8]) -> Result<(), Gone> {
         self.answer(&[line, b"\r\n"].concat());
         self.flushed().await?;
         Err(Gone)
     }
 
-    /// It is as a client that has just come.
+    /// Restores the identity and admission state of a new connection.
     pub(super) fn begins_anew(&mut self) {
         self.admission = Admission::Unasked;
         if let Some(account) = &mut self.account {
@@ -98,7 +97,7 @@ impl Session {
     }
 }
 
-/// Whether `bytes` begin with a whole `AUTH`, or a `HELLO` that authenticates: what its client was before does not matter to it.
+/// Whether `bytes` start with a complete `AUTH` or `HELLO … AUTH`. These do not depend on the client's previous identity.
 pub(super) fn is_credentials(bytes: &[u8]) -> bool {
     let limits =
         RequestLimits { args_max: ARGS_MAX_BEFORE_AUTH, bulk_max: BULK_MAX_BEFORE_AUTH, unauthenticated: true };

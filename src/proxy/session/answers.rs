@@ -1,48 +1,46 @@
-//! What a client is owed, in the order in which it asked, where not all of it comes over one link: replies that come before their turn
-//! wait here, and an answer of Lockgate's own has its place among them.
+//! Keeps replies in request order when upstream replies are mixed with local ones, which Lockgate generates. A reply that arrives early is
+//! buffered here.
 
 use std::collections::VecDeque;
 
-/// One run of what is owed.
+/// A part of the reply sequence.
 #[derive(Debug)]
 enum Part {
-    /// Replies that come over the session's link; those that came before their turn.
+    /// Consecutive upstream replies, and the bytes that arrived before this segment reached the front.
     Replies { left: u64, came: Vec<u8> },
-    /// Lockgate's own answer, once it is known.
+    /// A local reply; `None` until it is known.
     Answer(Option<Vec<u8>>),
 }
 
-/// The place of an answer.
+/// The reserved position of a local reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AnswerPlace(u64);
 
-/// All that is owed behind the first answer that is not known yet. Empty while all comes from one link: then nothing passes through here.
+/// The pending replies of a client. Empty while all of them come from one link, in which case they bypass this queue.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     parts: VecDeque<Part>,
-    /// The number of the part at the front.
+    /// The sequence number of the front segment.
     first: u64,
-    /// Bytes that came before their turn.
+    /// Upstream bytes that are buffered behind an unfilled slot.
     early: usize,
 }
 
 impl Answers {
-    /// Nothing waits for an answer: what comes is next.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    /// Whether an answer that may be a fence is waiting for its turn.
+    /// Whether an integer reply, which may be a fence, is buffered.
     pub fn holds_fence(&self) -> bool {
         self.parts.iter().any(|part| matches!(part, Part::Answer(Some(answer)) if answer.starts_with(b":")))
     }
 
-    /// Bytes that came before their turn.
     pub fn early(&self) -> usize {
         self.early
     }
 
-    /// So many more replies are owed, behind everything else.
+    /// Appends `replies` expected upstream replies.
     pub fn owe_replies(&mut self, replies: u64) {
         match self.parts.back_mut() {
             None => {}
@@ -51,7 +49,7 @@ impl Answers {
         }
     }
 
-    /// An answer is owed, behind everything else; `owed` replies are owed before it where nothing is noted here yet.
+    /// Appends a slot for a local reply. If the queue is empty, `pending` upstream replies precede the slot.
     pub fn owe_answer(&mut self, owed: u64) -> AnswerPlace {
         if self.parts.is_empty() && owed > 0 {
             self.parts.push_back(Part::Replies { left: owed, came: Vec::new() });
@@ -60,7 +58,7 @@ impl Answers {
         AnswerPlace(self.first + self.parts.len() as u64 - 1)
     }
 
-    /// `bytes` of the replies have come, and `ended` replies end within; `out` takes what it is the turn of.
+    /// Accepts upstream `bytes` that complete `completed` replies. Passes all bytes that are next in order to `out`.
     pub fn replies_came(&mut self, bytes: &[u8], ended: u64, mut out: impl FnMut(&[u8])) {
         let due = |part: &Part| matches!(part, Part::Replies { left, .. } if *left > 0);
         let Some(at) = self.parts.iter().position(due) else { return out(bytes) };
@@ -75,7 +73,7 @@ impl Answers {
         }
     }
 
-    /// The answer at `place` is known; `out` takes what it is the turn of.
+    /// Fills `slot` with its reply. Passes all bytes that are next in order to `out`.
     pub fn answer_came(&mut self, place: AnswerPlace, bytes: &[u8], mut out: impl FnMut(&[u8])) {
         let at = usize::try_from(place.0.wrapping_sub(self.first)).unwrap_or(usize::MAX);
         let Some(Part::Answer(answer)) = self.parts.get_mut(at) else { return };
@@ -114,7 +112,7 @@ impl Answers {
     }
 }
 
-/// Room for so many parts is kept.
+/// A queue with a larger capacity is freed once it is empty.
 const PARTS_KEPT: usize = 64;
 
 #[cfg(test)]
@@ -154,7 +152,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes when, the client gets it in the order in which it asked.
+        /// The client gets its replies in request order, whatever order they arrive in.
         #[test]
         fn the_order_is_that_of_the_questions(
             asked in prop::collection::vec(prop::option::of(1u64..4), 1..20),

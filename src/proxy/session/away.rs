@@ -1,5 +1,5 @@
-//! The upstream is away: what this client sends is held while Lockgate reconnects. Then, and where something sent may have run, its
-//! connection ends as it would with a Redis that has gone, or it is told so (`when_away`).
+//! Sending on shared links, and upstream outages. Commands wait while Lockgate reconnects. If that times out, or a command's outcome is
+//! unknown, the client is disconnected or gets an error, depending on `when_away`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,22 +17,22 @@ use crate::upstream::links::OwnError;
 use crate::upstream::pools::Lane;
 use crate::upstream::reach::{NoLink, Pick};
 
-/// The link for what a session has to send, once there is one.
+/// A future that resolves to a shared link once one is connected.
 pub(super) type Reaching = Pin<Box<dyn Future<Output = Result<Rc<Link>, NoLink>>>>;
 
-/// What became of commands for a shared link.
+/// The result of submitting commands to a shared link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Submitted {
-    /// They were sent, or answered here.
+    /// The commands were sent, or answered with errors.
     Done,
-    /// No link stands yet, or a lock call has to be answered first; the session is woken to try again.
+    /// No link is open yet, or a lock call has to finish first. The session is woken to retry.
     Held,
-    /// The connection is to end.
+    /// The client connection must be closed.
     Ends,
 }
 
 impl Session {
-    /// The link for what is sent next, whose replies nobody else waits for yet.
+    /// Polls for a shared link for the session's next commands.
     fn poll_link(&mut self, cx: &mut Context<'_>) -> Poll<Result<Rc<Link>, NoLink>> {
         let links = &self.master;
         if self.reaching.is_none() {
@@ -52,13 +52,12 @@ impl Session {
         outcome
     }
 
-    /// A link that stands, for a call that has its place among what the session sends; `None` where it has to wait for one, or be told
-    /// that there is none.
+    /// Returns an open link for a pipelined lock call, or `None` if none is available immediately.
     pub(super) fn standing_link(&mut self) -> Option<Rc<Link>> {
         if let Some(link) = self.link.as_ref().filter(|_| self.io.owed() > 0) {
             return link.is_open().then(|| link.clone());
         }
-        // A pause that Lockgate was not told of holds back what writes, and only those wait for it who share its link.
+        // A `CLIENT PAUSE` that bypassed Lockgate blocks writes. On the lock lane it delays only the sessions that share that link.
         match self.master.pick_open(&self.pool.lane(Lane::Locks)) {
             Pick::Open(link) if self.reaching.is_none() => {
                 self.goes_over(Lane::Locks);
@@ -69,7 +68,7 @@ impl Session {
         }
     }
 
-    /// Sends whole commands that owe `replies` over a shared link.
+    /// Sends complete commands on a shared link. `replies` is the number of replies that they produce.
     pub(super) fn submit(&mut self, cx: &mut Context<'_>, commands: &[u8], replies: u32) -> Submitted {
         if !self.clear_way() {
             return Submitted::Held;
@@ -77,7 +76,7 @@ impl Session {
         self.submit_to(cx, commands, replies, None)
     }
 
-    /// The same, the replies going to `sink` where there is one, which hands them on to the client.
+    /// Like [`Session::submit`]. If `sink` is given, it receives the replies and forwards them to the client.
     fn submit_to(
         &mut self,
         cx: &mut Context<'_>,
@@ -107,7 +106,7 @@ impl Session {
                 cx.waker().wake_by_ref();
                 return Submitted::Held;
             }
-            // A password is asked for no longer.
+            // The upstream no longer requires a password, so the admission check has to run again.
             Poll::Ready(Err(NoLink::Refused(_))) if self.must_ask() => {
                 cx.waker().wake_by_ref();
                 return Submitted::Held;
@@ -130,7 +129,7 @@ impl Session {
         self.io.flush();
     }
 
-    /// As [`Session::submit`], for a command that runs alone; its reply goes by way of `sink`, where there is one.
+    /// Like [`Session::submit`], for a command that runs as a step. The reply passes through `sink`, if given.
     pub(super) async fn submit_alone(&mut self, command: &[u8], sink: Option<Rc<dyn Sink>>) -> Result<(), Gone> {
         std::future::poll_fn(|cx| {
             self.tell_lost();
@@ -146,7 +145,7 @@ impl Session {
         .await
     }
 
-    /// What was to be answered will not be: ends the connection, or says why, by this error line.
+    /// Reports an upstream outage: closes the connection or replies with the error `line`, depending on `when_away`.
     pub(super) async fn is_away(&mut self, line: &str) -> Result<(), Gone> {
         if self.worker.closes_when_away() {
             self.flushed().await?;
@@ -156,8 +155,8 @@ impl Session {
         Ok(())
     }
 
-    /// Tells why there is no link of its own. Where the upstream is there, the connection ends: what stands behind the command counts on what it
-    /// was to bring about, and would run without its transaction, say, or in another database.
+    /// Reports that no dedicated link could be acquired. If the upstream is reachable, the connection is closed: later commands depend on
+    /// this one, and could otherwise run outside their transaction or in the wrong database.
     pub(super) async fn has_no_own(&mut self, error: &OwnError) -> Result<(), Gone> {
         match error {
             OwnError::Unavailable(_) => self.is_away(&error.to_string()).await,
@@ -169,8 +168,8 @@ impl Session {
         }
     }
 
-    /// As [`Session::has_no_own`], for a command that needed the link for the reason `why`. While a script keeps the server busy, a new link cannot
-    /// select its database. If the server would reject the command itself with the same error, the connection stays open.
+    /// Like [`Session::report_dedicated_error`], for a command that needed the link for `reason`. While a script keeps the server busy, a
+    /// new link cannot select its database. If the server would reject the command itself with the same error, the connection stays open.
     pub(super) async fn has_no_own_for(&mut self, why: Why, error: &OwnError) -> Result<(), Gone> {
         let is_busy = matches!(error, OwnError::Refused(line) if dial::is_busy(line));
         if !is_busy || matches!(why, Why::Transaction | Why::Watch | Why::Replication | Why::Unknown) {
@@ -180,7 +179,7 @@ impl Session {
         Ok(())
     }
 
-    /// Tells why a question to the upstream has no answer.
+    /// Reports a failed upstream call as an outage.
     pub(super) async fn has_no_answer(&mut self, error: &CallError) -> Result<(), Gone> {
         self.is_away(&unavailable::line(error)).await
     }

@@ -16,10 +16,10 @@ use crate::upstream::deferred::{Batching, Deferred};
 use crate::upstream::link::Link;
 use crate::upstream::scripts::PipelinePosition;
 
-/// Where the answer to a batched call goes.
+/// The destination of a batched call's reply.
 #[derive(Clone)]
 pub(super) struct Recipient {
-    /// Ends with the session.
+    /// Weak, so that a batch does not keep a closed session's state alive.
     pub in_line: Weak<InLine>,
     pub callers: Rc<Callers>,
     pub place: AnswerPlace,
@@ -42,21 +42,20 @@ pub(super) struct OfferedCall<'a> {
     pub callers: &'a Callers,
     pub key: &'a LockKey,
     pub brief: Brief,
-    /// Another command is likely to follow it.
+    /// Another command is likely to follow this call.
     pub is_followed: bool,
 }
 
-/// What became of a call that was offered to a batch.
+/// The result of offering a call to a batch.
 pub(super) enum Joined {
-    /// It is part of a batch.
     Yes,
-    /// It has to wait for the reply to the session's previous call.
+    /// The call has to wait for the reply to the session's previous call.
     Held,
-    /// It needs a future of its own.
+    /// The call cannot be batched and needs its own future.
     No(Brief),
 }
 
-/// Adds `call` to the open batch of `link`, or opens one. `begin` reserves its answer, given the position of its script.
+/// Adds `call` to the open batch of `link`, or opens one. `begin` reserves the reply slot, given the script's position.
 pub(super) fn join(
     coordinator: &Arc<Coordinator>,
     link: &Rc<Link>,
@@ -84,7 +83,7 @@ pub(super) fn join(
         return if in_line.clear_way(link) { Joined::No(brief) } else { Joined::Held };
     }
     open.recipients.push(begin(&open.position));
-    // In a cluster the keys of a script have to share a slot, so each call goes alone.
+    // In a cluster the keys of a script have to share a slot, so each call is sent separately.
     if link.stream().is_none() && link.has_met_master() {
         let is_new = open.recipients.len() == 1;
         link.defer(open, is_new);
@@ -97,7 +96,7 @@ pub(super) fn join(
     Joined::Yes
 }
 
-/// The open batch of `link` if it takes the next call of `in_line`. If it does not, it is sent.
+/// Takes the open batch of `link` if it accepts another call. Otherwise sends it and returns `None`.
 fn take_open_batch(
     coordinator: &Arc<Coordinator>,
     link: &Rc<Link>,
@@ -117,13 +116,14 @@ fn take_open_batch(
 }
 
 fn new_batch(coordinator: &Arc<Coordinator>, link: &Rc<Link>, callers: &Callers) -> Box<OpenBatch> {
-    // The batch may be sent while the router changes masters, and must not ask it then.
+    // The batch may be sent while the router is switching masters, and must not query the router then.
     let (caller, position) = callers.own.to_present_master().in_place(link);
     let (batch, coordinator, link) = (coordinator.new_batch(), coordinator.clone(), link.clone());
     Box::new(OpenBatch { coordinator, link, caller, position, batch, recipients: Vec::new() })
 }
 
-/// Asked once for each link, when two calls first meet on it. Until the answer comes each call is a script of its own.
+/// Checks whether `link` may batch. Runs once per link, when two calls first coincide on it. Until the result arrives, each call is a
+/// separate script.
 fn ask_whether_allowed(coordinator: Arc<Coordinator>, link: Rc<Link>, caller: &LinkCaller) {
     link.set_batching(Batching::Off);
     let (caller, _) = caller.clone().in_place(&link);
@@ -143,7 +143,7 @@ impl Deferred for OpenBatch {
             return;
         }
         let mut sending = Box::pin(coordinator.clone().send_batch(caller, batch));
-        // The first poll puts the request on the link; the task waits for the reply, also if every session has gone by then.
+        // The first poll puts the request on the link. The task then waits for the reply, even if all sessions have disconnected.
         let polled = sending.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         tokio::task::spawn_local(async move {
             let replies = match polled {
@@ -158,14 +158,14 @@ impl Deferred for OpenBatch {
     }
 }
 
-/// Concludes every call of a batch, and answers the sessions that are still there.
+/// Completes every call of a batch, and replies to the sessions that are still connected.
 fn answer_all(coordinator: &Arc<Coordinator>, replies: BatchReplies, recipients: &[Recipient]) {
     let BatchReplies { calls, replies, span, errand: _errand, .. } = replies;
     let (mut calls, mut scratch) = (calls.into_iter().zip(replies), Vec::new());
     for of_session in recipients.chunk_by(|one, next| Rc::ptr_eq(&one.callers, &next.callers)) {
         let (in_line, callers) = (of_session[0].in_line.upgrade(), &of_session[0].callers);
         let keepalives = in_line.as_ref().map(|in_line| in_line.keepalives.clone()).unwrap_or_default();
-        // The judge only filters listings, and these calls list nothing.
+        // The authorizer only filters listings, and these calls list nothing.
         let asker = callers.asker(keepalives, Judge::Upstream);
         for (recipient, (call, reply)) in of_session.iter().zip(&mut calls) {
             let answered = catch_unwind(AssertUnwindSafe(|| {

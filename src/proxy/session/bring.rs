@@ -1,5 +1,5 @@
-//! What comes on a session's own link: replies and pushes go to the client, answers to Lockgate's own questions do not, and where
-//! the answer is Lockgate's to give, the rest waits for it.
+//! Reads from a session's dedicated link. Replies and pushes go to the client, and replies to Lockgate's internal commands are captured.
+//! Reading pauses while Lockgate has to produce a reply itself.
 
 use std::task::{Context, Poll};
 
@@ -11,39 +11,39 @@ use crate::commands::client::ClientCall;
 use crate::domain::Resp;
 use crate::protocol::frame;
 
-/// Longest reply that Lockgate reads itself on this link, in bytes; `COMMAND DOCS` is the longest there is.
+/// Size limit of a captured reply. `COMMAND DOCS` is the longest one in practice.
 const CAPTURE_MAX: usize = 16 << 20;
-/// The line that tells how many elements an array has, with a sign, 19 digits and CR LF.
+/// Size limit of an array header, including a sign, 19 digits and CR LF.
 const HEAD_MAX: usize = 24;
 
-/// What has come and is not done with.
+/// Data from the dedicated link that has not been fully processed.
 #[derive(Default)]
 pub(super) struct Incoming {
-    /// The reply to a command of Lockgate's own, or one that it changes.
+    /// The reply to an internal command, or one that Lockgate rewrites.
     pub(super) captured: Vec<u8>,
-    /// Behind the place of an answer that is Lockgate's to give.
+    /// Bytes that follow the position of a due local reply.
     unread: Vec<u8>,
-    /// The beginning of a frame of which more is needed to tell whose it is.
+    /// The start of a frame that is still too short to be routed.
     held: Vec<u8>,
-    /// The beginning of the line that begins `EXEC`'s reply.
+    /// The incomplete header line of the `EXEC` reply.
     head: Vec<u8>,
-    /// What becomes of the frame that is coming.
+    /// The route of the current frame.
     fate: Option<Fate>,
-    /// Bytes of that frame.
+    /// Bytes of the current frame received so far.
     frame_bytes: u64,
-    /// The invalidation that a write of Lockgate's for this client brings, where the client wants none for its own writes.
+    /// The invalidation push to hide from a `NOLOOP` client, because Lockgate writes the key on that client's behalf.
     shield: Option<Box<[u8]>>,
-    /// It has come.
+    /// That push has arrived and was hidden.
     has_shielded: bool,
 }
 
 impl Incoming {
-    /// Nothing is half read.
+    /// Whether no partial data is buffered.
     pub(super) fn is_empty(&self) -> bool {
         self.captured.is_empty() && self.unread.is_empty() && self.held.is_empty() && self.head.is_empty()
     }
 
-    /// Lockgate writes `key` for this client over another link.
+    /// Hides the next invalidation of `key`, which Lockgate is about to write for this client on another link.
     pub(super) fn shield(&mut self, key: &[u8]) {
         let mut push = Vec::new();
         frame::push(Resp::V3, 2, &mut push);
@@ -54,13 +54,13 @@ impl Incoming {
         self.has_shielded = false;
     }
 
-    /// It has done so, or has not. Returns the invalidation of that key where it has come meanwhile and was kept from the client.
+    /// Stops hiding the invalidation. Returns it if it has arrived and was hidden.
     pub(super) fn unshield(&mut self) -> Option<Box<[u8]>> {
         let shield = self.shield.take();
         shield.filter(|_| std::mem::take(&mut self.has_shielded))
     }
 
-    /// Whether the push that begins like this, or is this, may be the one that is waited for.
+    /// Whether the current push, complete or partial, matches the invalidation to hide.
     fn is_shielded(&self, rest: &[u8], is_whole: bool) -> bool {
         let Some(shield) = self.shield.as_ref().filter(|_| !self.has_shielded) else { return false };
         let seen = self.held.len();
@@ -84,7 +84,7 @@ impl Incoming {
 }
 
 impl Session {
-    /// Brings what the upstream sent on the own link to the client, and gives the link back when it is needed no longer.
+    /// Forwards data from the dedicated link to the client, and releases the link when it is no longer needed.
     pub(super) fn pump_own(&mut self, cx: &mut Context<'_>) -> Result<(), Gone> {
         if self.own.is_none() {
             return Ok(());
@@ -95,7 +95,7 @@ impl Session {
             own.link.poll_flush(cx);
         }
         while let Some(own) = self.own.as_mut() {
-            // A client that does not read leaves its replies with the upstream; its flush wakes this task.
+            // Backpressure: a slow client's replies stay on the upstream. Flushing the client's output wakes this task.
             if !self.io.client_keeps_up() || own.talk.due().is_some() {
                 break;
             }
@@ -110,7 +110,7 @@ impl Session {
                         self.worker.turn().replies.reads(n);
                         own.bring(&scratch[..n], &self.io, &mut self.big_replies)?;
                     }
-                    // Its state is lost with the link, as when a client's own connection to Redis breaks.
+                    // The connection state is lost with the link, as when a direct connection to Redis breaks.
                     Poll::Ready(_) => {
                         self.has_lost_own = true;
                         self.io.flush_now();
@@ -120,7 +120,7 @@ impl Session {
             } else {
                 own.bring(&unread, &self.io, &mut self.big_replies)?;
             }
-            // The client may tell others what it has read: they see it, too.
+            // Publish the state before flushing, so that other clients see it once this client has its reply.
             self.apply_changes();
             self.show_state();
             if !self.io.flush_now() {
@@ -134,7 +134,7 @@ impl Session {
         Ok(())
     }
 
-    /// Carries out what a stand-in in `EXEC`'s reply has stood for, and answers in its place.
+    /// Runs the local command whose stand-in was reached in the `EXEC` reply, and sends its reply as that element.
     pub(super) async fn answer_due(&mut self) -> Result<(), Gone> {
         let Some(own) = self.own.as_mut() else { return Ok(()) };
         let Some(words) = own.talk.due().map(<[_]>::to_vec) else { return Ok(()) };
@@ -155,7 +155,7 @@ impl Session {
                 (judged, false)
             }
         };
-        // A server closes behind what it has still to write, as the beginning of this reply is.
+        // Redis closes a connection after writing its pending output, such as the start of this reply. Without output it stays open.
         if is_last && self.own.as_ref().is_none_or(|own| !own.talk.is_hearing()) {
             return self.is_to_leave().await;
         }
@@ -176,8 +176,8 @@ impl Session {
         Ok(())
     }
 
-    /// The client has ended its own connection in the midst of a transaction: what is behind that is still carried out, and it hears no
-    /// more of it.
+    /// Finishes a transaction in which the client closed its own connection. The remaining local commands run, but nothing more is sent to
+    /// the client.
     async fn runs_the_rest(&mut self) -> Result<(), Gone> {
         loop {
             if let Some(own) = self.own.as_mut() {
@@ -213,9 +213,9 @@ impl Session {
 }
 
 impl OwnMode {
-    /// Takes what came up to the place where Lockgate has to answer first.
+    /// Processes `bytes` up to the first due local reply, and buffers the rest.
     fn bring(&mut self, bytes: &[u8], io: &ClientIo, big_replies: &mut u32) -> Result<(), Gone> {
-        // What lies between goes to the client in one piece.
+        // `bytes[from..at]` is forwarded to the client in one piece.
         let (mut from, mut at) = (0, 0);
         let may_be_demoted = self.link.may_be_demoted(bytes);
         while at < bytes.len() && self.talk.due().is_none() {
@@ -263,7 +263,7 @@ impl OwnMode {
         Ok(())
     }
 
-    /// Frames at the front that can only be plain replies: how many bytes.
+    /// Consumes leading frames that can only be plain replies. Returns the number of bytes consumed.
     fn take_plain(&mut self, rest: &[u8], big_replies: &mut u32) -> Result<usize, Gone> {
         const QUEUED: &[u8] = b"+QUEUED\r\n";
         let ahead = self.talk.plain_ahead();
@@ -273,7 +273,7 @@ impl OwnMode {
         if self.talk.is_multi() {
             let whole = rest.chunks_exact(QUEUED.len()).take(ahead as usize);
             let queued = whole.take_while(|frame| *frame == QUEUED).count();
-            // No more than `ahead`, which is as wide.
+            // The cast is lossless: the count is at most `ahead`, a `u32`.
             self.talk.came_plain(queued as u32);
             return Ok(queued * QUEUED.len());
         }
@@ -283,7 +283,7 @@ impl OwnMode {
         Ok(scan.consumed)
     }
 
-    /// The line at the front that tells how many elements `EXEC` has brought, or a part of it: how many bytes.
+    /// Consumes all or part of the `EXEC` reply's array header. Returns the number of bytes consumed.
     fn take_head(&mut self, rest: &[u8], io: &ClientIo) -> Result<usize, Gone> {
         let end = memchr::memchr(b'\n', rest).map(|end| end + 1);
         let used = end.unwrap_or(rest.len());
@@ -310,7 +310,7 @@ impl OwnMode {
         Ok(used)
     }
 
-    /// One frame at the front, or a part of it.
+    /// Consumes all or part of one frame.
     fn take_frame(&mut self, rest: &[u8], big_replies: &mut u32) -> Result<FrameStep, Gone> {
         let seen = self.link.scanner.frame_seen();
         let (used, head) = self.link.scanner.next(rest).map_err(|_| Gone)?;
@@ -382,11 +382,11 @@ impl OwnMode {
     }
 }
 
-/// What became of a frame, or of a part of it.
+/// The result of consuming all or part of a frame.
 struct FrameStep {
     used: usize,
-    /// It goes to the client as it is.
+    /// The consumed bytes go to the client unchanged.
     passes: bool,
-    /// What goes to the client behind what passed before.
+    /// Bytes to send to the client after everything forwarded so far.
     instead: Vec<u8>,
 }

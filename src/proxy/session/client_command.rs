@@ -1,5 +1,5 @@
-//! `CLIENT …`: what speaks of clients is answered from Lockgate's own registry once the upstream has accepted it, what changes the
-//! connection goes to a link of its own, the rest to the upstream.
+//! The `CLIENT` command. Subcommands about clients are answered from Lockgate's registry once the upstream has accepted a stand-in. Those
+//! that change connection state use a dedicated link. The rest are forwarded.
 
 use std::sync::Arc;
 
@@ -16,26 +16,26 @@ use crate::protocol::request::RequestFrame;
 use crate::protocol::unavailable;
 use crate::proxy::client_list::{self, Filters, Listed};
 use crate::proxy::registry::{Card, Wish};
+use crate::testing::injected_bug;
 use crate::upstream::call::Caller;
 
-/// Longer pauses would end before they begin: with the present time they exceed what a server's clock can count.
+/// A longer pause overflows the server's clock when added to the current time, so it ends immediately.
 const PAUSE_MAX_MS: u64 = i64::MAX as u64 - (1 << 44);
 
-/// What became of a `CLIENT` command.
+/// The result of a locally executed `CLIENT` command.
 pub(super) struct ClientOutcome {
-    /// Its reply.
     pub reply: Vec<u8>,
-    /// The client has ended its own connection: to be closed once it has the reply.
+    /// The client killed its own connection, which is closed after the reply.
     pub is_last: bool,
 }
 
-/// Whether `CLIENT TRACKING` can go upstream.
+/// Whether a `CLIENT TRACKING` command can be forwarded.
 pub(super) enum TrackingRedirect {
-    /// It can: it redirects to nobody, or to a client that the upstream can name.
+    /// There is no redirect, or the target client was given the chance to acquire a dedicated link.
     Ready,
-    /// With this answer.
+    /// The command is rejected with this reply.
     Refused(Vec<u8>),
-    /// The upstream is away, and the client has been told.
+    /// The upstream is unavailable, and the client has been notified.
     Told,
 }
 
@@ -71,7 +71,7 @@ impl Session {
         }
         match subcommand.as_slice() {
             b"maint_notifications" => {
-                // An upstream that took this would push clients past us.
+                // An upstream that accepted this would redirect clients past Lockgate.
                 self.notices = Notices::read(&args[2..]);
                 let word = String::from_utf8_lossy(args[1]);
                 self.answer_line(&format!("-ERR unknown subcommand '{word}'. Try CLIENT HELP."));
@@ -85,8 +85,8 @@ impl Session {
         }
     }
 
-    /// The upstream's reply to a question that stands for the command at hand, over the link on which the command would go; `None`
-    /// where it is away, and the client has been told.
+    /// Sends a stand-in on the link that the real command would use, and returns the reply. Returns `None` if the upstream is unavailable
+    /// and the client has been notified.
     async fn judge(&mut self, question: Vec<u8>) -> Result<Option<Vec<u8>>, Gone> {
         if self.own.as_ref().is_some_and(|own| own.may_ask()) {
             return self.ask_own(&question).await.map(Some);
@@ -100,9 +100,12 @@ impl Session {
         }
     }
 
-    /// Carries out `call` and makes its reply, where `judged`, the upstream's reply to the stand-in, allows that; else that is the reply.
+    /// Executes `call` locally if `upstream_reply`, the reply to its stand-in, shows success. Otherwise returns that reply.
     pub(super) async fn client_answer(&mut self, call: ClientCall<'_>, judged: Vec<u8>) -> Result<ClientOutcome, Gone> {
-        if !call.is_accepted(&judged) {
+        if !call.is_accepted(&judged)
+            && !(injected_bug("apply-rejected-client-pause") && matches!(call, ClientCall::Pause { .. }))
+            && !(injected_bug("apply-rejected-client-kill") && matches!(call, ClientCall::Kill(_)))
+        {
             return Ok(judged.into());
         }
         let mut out = Vec::new();
@@ -157,12 +160,12 @@ impl Session {
         match field.to_ascii_lowercase().as_slice() {
             b"lib-name" => profile.lib_name = kept_name(value).to_vec(),
             b"lib-ver" => profile.lib_ver = kept_name(value).to_vec(),
-            // A newer upstream keeps it; the next session must not have it.
+            // Ignore unknown fields: a newer upstream would store them on the link, where the next session would see them.
             _ => {}
         }
     }
 
-    /// `CLIENT LIST`, once the upstream has listed what it would list itself.
+    /// Builds the reply to `CLIENT LIST`. `listed` is the upstream's reply to the stand-in.
     async fn list(&mut self, filters: &[&[u8]], listed: &[u8]) -> Result<Vec<u8>, Gone> {
         let registry = self.worker.registry().clone();
         let mut out = Vec::new();
@@ -171,7 +174,7 @@ impl Session {
         {
             registry.saw_list_fields(names);
         } else if registry.list_fields().is_none() {
-            // Nobody was listed: whoever may list some may list all.
+            // The reply was empty, so list all clients to learn the field names. That needs no further permission.
             let mut all = Vec::new();
             encode_command(&[&b"CLIENT"[..], b"LIST"], &mut all);
             if let Ok(lines) = self.ask(all).await?
@@ -194,7 +197,7 @@ impl Session {
             Some(ids) => ids.filter_map(|id| registry.find(id)).collect(),
             None => registry.all(),
         };
-        // Who is to be closed already is gone.
+        // Clients that are being killed are omitted.
         cards.retain(|card| card.wished() != Wish::Kill);
         let mut clients = self.with_links(cards).await?;
         self.as_in_exec(&mut clients, &filters, listed);
@@ -206,16 +209,16 @@ impl Session {
         Ok(out)
     }
 
-    /// Within a transaction this client's own link is as the upstream has `listed` it when the command ran.
+    /// Inside `EXEC`, shows this client's link as the upstream listed it when the command ran.
     fn as_in_exec(&self, clients: &mut Vec<Listed>, filters: &Filters, listed: &[u8]) {
         let Some(own) = self.own.as_ref().filter(|own| own.talk.due().is_some()) else { return };
         let Ok(Value::Bulk(lines)) = decode(listed) else { return };
         let is_own = |client: &Listed| client.card().id == own.client_id;
         match client_list::line_of(lines, own.link.upstream_id()) {
             Some(line) => clients.iter_mut().filter(|client| is_own(client)).for_each(|client| client.was(line)),
-            // Nothing that the upstream does not know was asked for.
+            // The upstream could evaluate all filters, and they excluded this link.
             None if filters.are_of_links_alone() => clients.retain(|client| !is_own(client)),
-            // A filter of Lockgate's knowledge, a name say, has kept the upstream from listing the link.
+            // A filter on data that only Lockgate has, such as the name, kept the upstream from listing the link.
             None => clients
                 .iter_mut()
                 .filter(|client| is_own(client))
@@ -223,8 +226,7 @@ impl Session {
         }
     }
 
-    /// These clients with what the upstream says of the links that they have to themselves. Whether this client may know has been judged
-    /// before.
+    /// Combines each client's record with the upstream's listing of its dedicated link. The caller has checked the permission.
     async fn with_links(&mut self, cards: Vec<Arc<Card>>) -> Result<Vec<Listed>, Gone> {
         let asked: Vec<_> =
             cards.into_iter().map(|card| (card.upstream_id(), card)).map(|(id, card)| (card, id)).collect();
@@ -241,13 +243,13 @@ impl Session {
             self.guard(links.caller(&links.service_pool(links.default_db())).call(question)).await?.unwrap_or_default();
         let lines = match decode(&listed) {
             Ok(Value::Bulk(lines)) => lines,
-            // It tells Lockgate less than this client: what is known here has to do.
+            // Lockgate's account may not list clients, so only local data is used.
             _ => b"",
         };
         Ok(Listed::with_links(asked, lines))
     }
 
-    /// A reply about `CLIENT TRACKING … REDIRECT`, in which the upstream names a client by its own number for it.
+    /// Replaces the upstream's client ID of the `REDIRECT` target in `reply` with Lockgate's.
     fn with_own_redirect(&self, reply: Vec<u8>) -> Vec<u8> {
         const FIELD: &[u8] = b"redirect\r\n:";
         let number = match reply.first() {
@@ -265,7 +267,7 @@ impl Session {
         [&reply[..number], id.to_string().as_bytes(), &reply[number + len..]].concat()
     }
 
-    /// TRACKING and the like: the connection needs a link that remembers them.
+    /// Forwards `CLIENT TRACKING` and similar settings on a dedicated link, which keeps their state.
     async fn change_connection(&mut self, command: &[u8], frame: &RequestFrame, args: &[&[u8]]) -> Result<(), Gone> {
         let effect = client_effect(args);
         let changes_nothing = matches!(effect, Effect::TrackingOff | Effect::None);
@@ -314,8 +316,8 @@ impl Session {
         Ok(())
     }
 
-    /// Sees to it that the client that `CLIENT TRACKING … REDIRECT id` names has a link which the upstream can name, if this client may
-    /// redirect to it; else gives the answer.
+    /// Checks that this client may use `CLIENT TRACKING … REDIRECT id`, and waits for the target to acquire a dedicated link that the
+    /// upstream can redirect to.
     pub(super) async fn ready_redirect(&mut self, args: &[&[u8]]) -> Result<TrackingRedirect, Gone> {
         const NOT_THERE: &[u8] = b"-ERR The client ID you want redirect to does not exist";
         let Some((question, id)) = redirect_stand_in(args) else { return Ok(TrackingRedirect::Ready) };
@@ -329,13 +331,12 @@ impl Session {
         }
         card.keep_link();
         let limit = self.worker.links().settings().connect_timeout;
-        // Where none comes in time the answer says so.
+        // After a timeout, `redirect_target` reports the missing link.
         let _ = self.guard(tokio::time::timeout(limit, card.link_comes())).await?;
         Ok(TrackingRedirect::Ready)
     }
 
-    /// `CLIENT TRACKING … REDIRECT id` names a client of ours: the upstream knows it by another number.
-    /// Gives our number of it and the command with the upstream's.
+    /// Translates the ID in `CLIENT TRACKING … REDIRECT id` to the upstream's. Returns Lockgate's ID and the rewritten command.
     pub(super) fn redirect_target(&self, args: &[&[u8]]) -> Result<Option<(u64, Vec<u8>)>, String> {
         let at = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"redirect"));
         let Some((at, id)) = at.and_then(|at| Some((at + 1, args.get(at + 1)?))) else { return Ok(None) };
@@ -362,7 +363,7 @@ impl Session {
         Ok(Some((id, out)))
     }
 
-    /// Whom `CLIENT KILL` means with these words, which the upstream has accepted.
+    /// Parses the filters of a `CLIENT KILL` that the upstream has accepted.
     pub(super) fn kill_filters(&self, words: &[&[u8]]) -> Result<Filters, String> {
         match words {
             [addr] => Ok(Filters::of_address(addr)),
@@ -373,7 +374,7 @@ impl Session {
         }
     }
 
-    /// `CLIENT KILL`, of which the upstream has said that it may be.
+    /// Executes a `CLIENT KILL` that the upstream has authorized.
     async fn kill(&mut self, filters: &[&[u8]]) -> Result<ClientOutcome, Gone> {
         let registry = self.worker.registry().clone();
         let mut reply = Vec::new();
@@ -388,7 +389,7 @@ impl Session {
             true => self.with_links(registry.all()).await?,
             false => registry.all().into_iter().map(Listed::without_link).collect(),
         };
-        // Who is to be closed already is gone.
+        // Clients that are already being killed do not count.
         let is_meant = |client: &&Listed| client.card().wished() != Wish::Kill && filters.take(client);
         let victims: Vec<_> = clients.iter().filter(is_meant).map(|client| client.card().clone()).collect();
         self.end(&victims).await?;
@@ -401,14 +402,14 @@ impl Session {
         Ok(ClientOutcome { reply, is_last })
     }
 
-    /// Closes the connections of all `victims` but this one. What they are blocked in has ended before anybody hears of it: their own
-    /// links may be closed only later.
+    /// Disconnects all `victims` except this client. Their dedicated links may close only later, so they are also killed on the upstream,
+    /// which ends any blocking command before the caller gets its reply.
     async fn end(&mut self, victims: &[Arc<Card>]) -> Result<(), Gone> {
         let links = self.worker.links();
         let mut asked = Vec::new();
         for card in victims.iter().filter(|card| card.id != self.card().id) {
             card.wish(Wish::Kill);
-            // From here on that link is lent to nobody else.
+            // After the kill request, the victim's link is not reused by another session.
             let upstream = card.upstream_id();
             if upstream != 0 {
                 asked.push(links.caller(&self.pool).call(client_request(&[b"KILL", b"ID"], upstream, None)));
@@ -420,11 +421,11 @@ impl Session {
         Ok(())
     }
 
-    /// `CLIENT UNBLOCK`, of which the upstream has said that it may be.
+    /// Executes a `CLIENT UNBLOCK` that the upstream has authorized.
     async fn unblock(&mut self, id: i64, with_error: bool) -> Result<Vec<u8>, Gone> {
         let card = u64::try_from(id).ok().and_then(|id| self.worker.registry().find(id));
         let mut out = Vec::new();
-        // A client that asks is not blocked: what will block it was sent behind the transaction in which it asks.
+        // The calling client is not blocked: any blocking command of its own comes after the current transaction.
         let Some(card) = card.filter(|card| card.id != self.card().id) else {
             frame::integer(0, &mut out);
             return Ok(out);
@@ -442,7 +443,7 @@ impl Session {
         let mode: &[u8] = if with_error { b"ERROR" } else { b"TIMEOUT" };
         let asked =
             self.worker.links().caller(&self.pool).call(client_request(&[b"UNBLOCK"], pin.upstream_id, Some(mode)));
-        // Until it has run, also where the client that asked for it leaves before.
+        // The task keeps the link pinned until the command has run, even if the calling client disconnects.
         let unblocked = tokio::task::spawn_local(async move {
             let reply = asked.await;
             drop(pin);
@@ -457,7 +458,7 @@ impl Session {
     }
 }
 
-/// `CLIENT TRACKING … REDIRECT id` with a number that nobody has, and the number.
+/// Returns `CLIENT TRACKING … REDIRECT` with an unused client ID as a permission check, and the original ID.
 fn redirect_stand_in(args: &[&[u8]]) -> Option<(Vec<u8>, u64)> {
     let at = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"redirect"))? + 1;
     let id = u64::try_from(integer(args.get(at)?)?).ok()?;
@@ -480,12 +481,12 @@ fn client_request(subcommand: &[&[u8]], id: u64, mode: Option<&[u8]>) -> Vec<u8>
     out
 }
 
-/// Servers that list a client's capabilities take the numbers of several `ID` filters together.
+/// Whether the server combines several `ID` filters into one set. Servers that list the `capa` field do.
 fn collects_ids(fields: Option<&[Box<[u8]>]>) -> bool {
     fields.is_some_and(|fields| fields.iter().any(|name| **name == *b"capa"))
 }
 
-/// Text as Redis gives it: verbatim under RESP3.
+/// Encodes text as Redis does: a bulk string in RESP2, a verbatim string in RESP3.
 fn text(resp: Resp, text: &[u8], out: &mut Vec<u8>) {
     match resp {
         Resp::V2 => frame::bulk(text, out),

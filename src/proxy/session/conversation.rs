@@ -1,6 +1,5 @@
-//! What a session's own upstream link owes, frame by frame, and which state the replies have shown it to be in. Nothing is believed
-//! because a command was sent: what it changes is kept beside the reply that is awaited, and counts when that shows that the command
-//! was accepted. Pure: bytes stay outside.
+//! Tracks the pending replies and the connection state of a dedicated link, without I/O. A command's state change is stored with its
+//! expected reply, and is applied only when that reply shows success.
 
 use std::collections::VecDeque;
 
@@ -12,73 +11,71 @@ use crate::commands::Channel;
 use crate::domain::Resp;
 use crate::protocol::frame;
 use crate::protocol::reply::{FirstWord, FrameHead};
+use crate::testing::injected_bug;
 use crate::upstream::dial::Credentials;
 
-/// How the refusal of a marker begins, and no answer to what a marker stands behind.
+/// The start of a marker's error reply. No command that a marker follows can return this error.
 pub(super) const MARKER: &[u8] = b"ERR syntax error";
 
-/// What becomes of a frame that the upstream sent.
+/// The destination of a frame from the upstream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
-    /// On to the client.
+    /// Sent to the client.
     Pass,
-    /// Nobody gets it.
     Drop,
-    /// Lockgate reads it.
+    /// Buffered for Lockgate to read.
     Capture,
 }
 
-/// Replies expected, in order.
+/// An entry in the queue of pending replies.
 #[derive(Debug)]
 enum Expected {
     Plain(u64),
-    /// A blocking command's.
+    /// The reply to a blocking command.
     Blocking,
     Multi,
     Exec,
     Discard,
     Entry(Entry),
-    /// Raw bytes follow unless it is refused.
+    /// A raw byte stream follows, unless the reply is an error.
     Raw,
-    /// To a command of Lockgate's own, which reads it.
+    /// The reply to an internal command, which Lockgate reads.
     Capture,
-    /// To one that Lockgate reads nothing from.
+    /// The reply to an internal command, which is dropped.
     Ignore,
-    /// The command was sent to be refused; the client gets this text.
+    /// The error of a command that was sent in order to fail. The client gets this text instead.
     Replace(Box<[u8]>),
-    /// `DISCARD` of Lockgate's own: the transaction is over, and the client gets this text.
+    /// The reply to an internal `DISCARD`. The transaction ends, and the client gets this text instead.
     Discarded(Box<[u8]>),
-    /// Nothing, or a refusal: the marker behind it shows which.
+    /// An error or no reply at all. The marker that follows shows which.
     Refusal,
 }
 
-/// What a frame is, beside the place where it stands.
+/// The type of a frame from the upstream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Class {
-    /// An answer.
     Reply,
-    /// An acknowledgement that is expected.
+    /// An expected subscribe or unsubscribe acknowledgement.
     Ack,
-    /// A push, or a message under RESP2.
+    /// A RESP3 push, or a pub/sub message in RESP2.
     Push,
-    /// What `MONITOR` shows.
+    /// A line of `MONITOR` output.
     MonitorLine,
 }
 
-/// What is to be done once a frame is whole.
+/// The action to take once a frame is complete.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum After {
     Nothing,
-    /// The client gets this.
+    /// Send these bytes to the client.
     Say(Box<[u8]>),
-    /// The client gets what was captured, once Lockgate's number for it or its commands are put in.
+    /// Rewrite the captured frame and send it to the client.
     Adapt(Adapt),
-    /// What was captured is the upstream's judgement of a stand-in: Lockgate's own answer stands here, to the words that are
-    /// [`Conversation::due`]. Nothing more is read before it was given.
+    /// The captured frame is the reply to a stand-in. Lockgate must run [`ConnectionState::due_command`] and reply before it reads on.
     Due,
 }
 
-/// How a captured frame becomes the client's.
+/// How a captured reply is rewritten for the client.
 #[derive(Debug)]
 pub(super) enum Adapt {
     Hello,
@@ -93,23 +90,23 @@ impl PartialEq for Adapt {
 
 impl Eq for Adapt {}
 
-/// What has to happen to the link before another session may have it.
+/// The cleanup that a link needs before another session can use it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(super) enum Grade {
-    /// Nothing: only what leaves no trace was sent, or a transaction whose end was seen.
+    /// The link carried only stateless commands or completed transactions.
     #[default]
     Clean,
-    /// `RESET`, and all that follows from it.
+    /// The link needs `RESET` and a new handshake.
     Wash,
-    /// It is closed: `RESET` does not reach what was done to it.
+    /// The link has state that `RESET` does not clear, and must be closed.
     Close,
 }
 
-/// The bookkeeping of one own link.
+/// The pending replies and connection state of one dedicated link.
 #[derive(Default)]
 pub(super) struct Conversation {
     owed: VecDeque<Expected>,
-    /// Entries of `owed` that are not [`Expected::Plain`].
+    /// The number of `pending` entries that are not [`ExpectedReply::Plain`].
     special: usize,
     blocking: usize,
     resp: Resp,
@@ -121,49 +118,49 @@ pub(super) struct Conversation {
     is_watching: bool,
     is_tracking: bool,
     is_noloop: bool,
-    /// `CLIENT CACHING` was sent: it is about the next command.
+    /// `CLIENT CACHING` was sent, and applies to the next command.
     awaits_cached: bool,
     is_monitor: bool,
-    /// The line of a marker, which a monitor gets behind the reply to it, is to come.
+    /// The next `MONITOR` line shows a marker, and must be hidden from the client.
     hides_line: bool,
-    /// Something stays on the connection for as long as this client has it.
+    /// The link has state that ties it to this client until the client disconnects.
     is_kept: bool,
-    /// `RESET` may leave it as it is.
+    /// The link has state that `RESET` may not clear.
     has_lasting: bool,
-    /// Nothing is said to the client any more, messages included.
+    /// Nothing more is sent to the client, not even pub/sub messages.
     is_over: bool,
     replies: Replies,
-    /// Channels, patterns and shard channels, as the upstream counts them.
+    /// The upstream's counts of channels, patterns and shard channels.
     subscribed: [u64; 3],
     has_waited: bool,
     grade: Grade,
     changes: Vec<SessionChange>,
-    /// What was refused as wrong.
+    /// Credentials that the upstream rejected.
     wrong: Vec<Credentials>,
-    /// Where tracking sends its invalidations, as a number of ours.
+    /// Lockgate's client ID of the `CLIENT TRACKING … REDIRECT` target.
     redirect: Option<u64>,
     doubt: Doubt,
-    /// A refused `HELLO` may have made the client another user, and the upstream did not tell.
+    /// A failed `HELLO` may have changed the user, and the upstream did not reveal the current one.
     is_user_unknown: bool,
 }
 
-/// Where the state can be asked for. All of it is what the replies up to now have shown.
+/// State accessors. They reflect only the replies received so far.
 impl Conversation {
     pub(super) fn new(resp: Resp) -> Conversation {
         Conversation { resp, ..Conversation::default() }
     }
 
-    /// On a link that only this client ever writes on.
+    /// Creates the state for a relay link, which carries all of this client's commands.
     pub(super) fn of_relay(resp: Resp) -> Conversation {
         Conversation { resp, has_waited: true, ..Conversation::default() }
     }
 
-    /// Nothing is owed.
+    /// Whether no upstream reply or local command is outstanding.
     pub(super) fn is_settled(&self) -> bool {
         self.owed.is_empty() && self.due.is_none()
     }
 
-    /// The session needs this link no longer.
+    /// Whether the connection is in its default state, so that the session no longer needs a dedicated link.
     pub(super) fn is_default(&self) -> bool {
         self.is_settled()
             && !(self.is_opaque
@@ -177,18 +174,18 @@ impl Conversation {
             && !self.is_subscribed()
     }
 
-    /// What has to happen to the link before another session may have it; to be asked when nothing is owed.
+    /// The cleanup that the link needs before reuse. Valid only when no replies are pending.
     pub(super) fn grade(&self) -> Grade {
         let is_open = self.is_multi || self.is_watching || self.is_opaque;
         if is_open { self.grade.max(Grade::Wash) } else { self.grade }
     }
 
-    /// Between MULTI and EXEC.
+    /// Whether a transaction is open.
     pub(super) fn is_multi(&self) -> bool {
         self.is_multi
     }
 
-    /// Commands queued between MULTI and EXEC.
+    /// The number of commands queued in the open transaction.
     pub(super) fn queued(&self) -> u32 {
         self.queue.len()
     }
@@ -202,22 +199,22 @@ impl Conversation {
         &mut self.queue.snapshots
     }
 
-    /// Commands queued that had to be noted.
+    /// The number of queued commands whose `EXEC` elements need individual handling.
     pub(super) fn noted(&self) -> usize {
         self.queue.noted()
     }
 
-    /// How many commands the transaction had whose reply is being read.
+    /// The number of commands in the transaction whose `EXEC` reply is being read.
     pub(super) fn was_queued(&self) -> u32 {
         self.exec.as_ref().map_or(0, |exec| exec.queue.len())
     }
 
-    /// What Lockgate is to carry out of it, in order: the words of each.
+    /// The arguments of each queued command that Lockgate executes locally, in order.
     pub(super) fn queued_answers(&self) -> impl Iterator<Item = &[Box<[u8]>]> {
         self.queue.answers()
     }
 
-    /// The client has had the beginning of `EXEC`'s reply, of which more is to come, or hears all that is said.
+    /// Whether replies are enabled, or the client has already received the header of the current `EXEC` reply.
     pub(super) fn is_hearing(&self) -> bool {
         self.is_heard() || self.exec.as_ref().is_some_and(|exec| exec.was_begun)
     }
@@ -230,12 +227,12 @@ impl Conversation {
         self.is_tracking
     }
 
-    /// `CLIENT TRACKING … NOLOOP` is on, and nothing is sent elsewhere than to `me`, this client, as pushes.
+    /// Whether `CLIENT TRACKING … NOLOOP` is on and invalidations go to this client, `client_id`, as pushes.
     pub(super) fn spares_own_writes(&self, me: u64) -> bool {
         self.is_tracking && self.is_noloop && self.redirect.is_none_or(|to| to == me && !self.is_subscribed())
     }
 
-    /// Something was set that `RESET` may leave as it is.
+    /// Whether the link has state that `RESET` may not clear.
     pub(super) fn has_lasting(&self) -> bool {
         self.has_lasting
     }
@@ -244,52 +241,52 @@ impl Conversation {
         self.is_monitor
     }
 
-    /// Channels are subscribed to: under RESP2 few commands are allowed then.
+    /// Whether the connection has any channel, pattern or shard channel subscription.
     pub(super) fn is_subscribed(&self) -> bool {
         self.subscribed != [0; 3]
     }
 
-    /// Under RESP2 a subscriber may do little else.
+    /// Whether this is a RESP2 subscriber, which may run only pub/sub commands.
     pub(super) fn is_pubsub_only(&self) -> bool {
         self.resp == Resp::V2 && self.is_subscribed()
     }
 
-    /// How many channels, patterns and shard channels.
+    /// The numbers of subscribed channels, patterns and shard channels.
     pub(super) fn subscriptions(&self) -> [u64; 3] {
         self.subscribed
     }
 
-    /// A blocking command has not been answered.
+    /// Whether a blocking command is waiting for its reply.
     pub(super) fn is_blocking(&self) -> bool {
         self.blocking > 0 && !self.is_multi
     }
 
-    /// Replication: not even frames.
+    /// Whether the link carries a raw replication stream instead of RESP frames.
     pub(super) fn is_opaque(&self) -> bool {
         self.is_opaque
     }
 
-    /// Every reply that is awaited is plain, so that the state is what it will be when the next command runs.
+    /// Whether all pending replies are plain, so that the state cannot change before the next command runs.
     pub(super) fn is_certain(&self) -> bool {
         self.special == 0
     }
 
-    /// No part of a reply is out whose rest is to come.
+    /// Whether the link is outside an `EXEC` reply and a raw stream.
     pub(super) fn is_between_replies(&self) -> bool {
         self.exec.is_none() && !self.is_opaque
     }
 
-    /// The client of ours that `CLIENT TRACKING … REDIRECT` named.
+    /// Lockgate's client ID of the `CLIENT TRACKING … REDIRECT` target.
     pub(super) fn redirect(&self) -> Option<u64> {
         self.redirect
     }
 
-    /// What a refused `HELLO` may have done; nothing that is known may be owed.
+    /// The options that a failed `HELLO` may have applied. Complete only when no replies are pending.
     pub(super) fn doubt(&self) -> Option<&Doubt> {
         Some(&self.doubt).filter(|doubt| !doubt.is_empty())
     }
 
-    /// The upstream was asked who the client is. Where it did not tell, the link is this client's for as long as it is there.
+    /// Records the result of asking the upstream for the current user. If it is still unknown, the link is never reused.
     pub(super) fn user_is_known(&mut self, is_told: bool) {
         self.doubt.is_user_known();
         self.is_user_unknown = !is_told;
@@ -298,68 +295,67 @@ impl Conversation {
         }
     }
 
-    /// Nobody here knows as whom the upstream takes what is sent on this link.
+    /// Whether the user that this link is authenticated as is unknown.
     pub(super) fn is_user_unknown(&self) -> bool {
         self.is_user_unknown
     }
 
-    /// The upstream has told the client's name.
+    /// Records that the client name has been checked with the upstream.
     pub(super) fn name_is_known(&mut self) {
         self.doubt.is_name_known();
     }
 
-    /// The upstream has told so.
+    /// Applies a change that the upstream has confirmed.
     pub(super) fn has_changed(&mut self, change: SessionChange) {
         self.changed(Change::Session(change));
     }
 
-    /// Elements of `EXEC`'s reply that the client gets none of.
+    /// The number of markers in the open transaction. Their `EXEC` elements are hidden from the client.
     pub(super) fn markers(&self) -> u64 {
         self.queue.markers()
     }
 
-    /// The same of the transaction that is open, or whose reply is being read.
+    /// The number of markers in the transaction that is open or whose `EXEC` reply is being read.
     pub(super) fn markers_queued(&self) -> u64 {
         self.exec.as_ref().map_or(self.queue.markers(), |exec| exec.queue.markers())
     }
 
-    /// The client gets the replies to what it sends.
+    /// Whether the `CLIENT REPLY` mode is `ON`.
     pub(super) fn is_heard(&self) -> bool {
         self.replies == Replies::On
     }
 
-    /// The next command is not answered, whatever it is.
+    /// Whether `CLIENT REPLY SKIP` applies to the next command.
     pub(super) fn skips(&self) -> bool {
         self.replies == Replies::Skip
     }
 
-    /// The client gets nothing any more.
+    /// Suppresses all further output to the client, including pub/sub messages.
     pub(super) fn falls_silent(&mut self) {
         self.is_over = true;
         self.replies = Replies::Off;
     }
 
-    /// The client gets no more replies; messages it does.
+    /// Suppresses replies. Pub/sub messages are still delivered.
     pub(super) fn answers_no_more(&mut self) {
         self.replies = Replies::Off;
     }
 
-    /// The client gets replies again.
     pub(super) fn answers_again(&mut self) {
         self.replies = Replies::On;
     }
 
-    /// A command was refused since `MULTI`: `EXEC` will run nothing.
+    /// Whether a command was rejected since `MULTI`, so that `EXEC` will run nothing.
     pub(super) fn is_aborted(&self) -> bool {
         self.queue.was_aborted()
     }
 
-    /// `CLIENT REPLY` was accepted; nothing may be owed.
+    /// Applies an accepted `CLIENT REPLY`. No replies may be pending.
     pub(super) fn switch_replies(&mut self, to: Replies) {
         self.replies = switched(self.replies, to);
     }
 
-    /// Whether Lockgate's own answer to the command at hand is to be given; uses up a `CLIENT REPLY SKIP`.
+    /// Returns whether the current command's local reply should be sent. Consumes a `CLIENT REPLY SKIP`.
     pub(super) fn may_answer(&mut self) -> bool {
         let is_heard = self.is_heard();
         if self.exec.is_none() {
@@ -368,38 +364,37 @@ impl Conversation {
         is_heard
     }
 
-    /// The first `WAIT` on this link asks about writes that went over a shared one.
+    /// Returns `true` once, for the first `WAIT`, which has to cover writes that were sent on other links.
     pub(super) fn is_first_wait(&mut self) -> bool {
         !std::mem::replace(&mut self.has_waited, true)
     }
 
-    /// The client wrote over another link: the next `WAIT` on this one has to cover that, too.
+    /// Records that the client wrote on another link. The next `WAIT` on this one has to cover that write.
     pub(super) fn wrote_elsewhere(&mut self) {
         self.has_waited = false;
     }
 
-    /// The upstream answers in another protocol from here on.
     pub(super) fn speaks(&mut self, resp: Resp) {
         self.resp = resp;
     }
 
-    /// What has changed for the session since this was asked last.
+    /// Takes the session changes confirmed since the last call.
     pub(super) fn take_changes(&mut self) -> Vec<SessionChange> {
         std::mem::take(&mut self.changes)
     }
 
-    /// Credentials that were wrong, since this was asked last.
+    /// Takes the credentials rejected since the last call.
     pub(super) fn take_wrong(&mut self) -> Vec<Credentials> {
         std::mem::take(&mut self.wrong)
     }
 
-    /// What Lockgate has to answer before more is read.
+    /// The arguments of the local command that must be answered before more is read.
     pub(super) fn due(&self) -> Option<&[Box<[u8]>]> {
         self.due.as_deref()
     }
 }
 
-/// What was sent.
+/// Recording of sent commands.
 impl Conversation {
     pub(super) fn sent_plain(&mut self) {
         match self.owed.back_mut() {
@@ -425,69 +420,69 @@ impl Conversation {
         self.expect(Expected::Discard);
     }
 
-    /// `CLIENT CACHING` went out.
+    /// Records that `CLIENT CACHING` was sent.
     pub(super) fn sent_caching(&mut self) {
         self.awaits_cached = true;
         self.sent_plain();
     }
 
-    /// The command that `CLIENT CACHING` is about may be the one at hand, which runs elsewhere.
+    /// Returns whether a `CLIENT CACHING` applies to the current command, and clears that flag.
     pub(super) fn takes_caching(&mut self) -> bool {
         std::mem::take(&mut self.awaits_cached)
     }
 
-    /// A command that does `entry` once it is accepted, at once or with `EXEC`.
+    /// Records a command that has the effect `entry` if it succeeds, immediately or in `EXEC`.
     pub(super) fn sent(&mut self, entry: Entry) {
         self.grade = self.grade.max(grade(&entry));
         self.expect(Expected::Entry(entry));
     }
 
-    /// A command whose acceptance turns the connection into a stream of bytes.
+    /// Records a command that turns the connection into a raw byte stream if it succeeds.
     pub(super) fn sent_raw(&mut self) {
         self.grade = Grade::Close;
         self.expect(Expected::Raw);
     }
 
-    /// A command that is answered only if it is refused, with a marker behind it.
+    /// Records a command that gets a reply only on error, and the marker that follows it.
     pub(super) fn sent_unanswered_unless_refused(&mut self) {
         self.sent_unanswered();
         self.expect(Expected::Refusal);
         self.expect(Expected::Entry(Entry::Marker));
     }
 
-    /// A command that is never answered, of a kind that nobody else's link may have seen.
+    /// Records a command that never gets a reply. The link cannot be reused afterwards.
     pub(super) fn sent_unanswered(&mut self) {
         self.grade = Grade::Close;
         self.is_kept = true;
     }
 
-    /// `WAIT`: it asks about what this connection wrote, so that the client keeps it.
+    /// Records `WAIT`. It refers to this connection's writes, so the client keeps the link.
     pub(super) fn sent_wait(&mut self) {
         self.is_kept = true;
         self.sent_plain();
     }
 
-    /// Lockgate's own command went out; its reply is collected.
+    /// Records an internal command whose reply is captured.
     pub(super) fn sent_own(&mut self) {
         self.expect(Expected::Capture);
     }
 
-    /// Lockgate's own command went out; its reply is of no interest.
+    /// Records an internal command whose reply is dropped.
     pub(super) fn sent_ignored(&mut self) {
         self.expect(Expected::Ignore);
     }
 
-    /// The command went out only to make the upstream refuse it; the client gets `text` for the reply.
+    /// Records a command that was sent in order to fail. The client gets `text` instead of its reply.
     pub(super) fn sent_replaced(&mut self, text: Vec<u8>) {
         self.expect(Expected::Replace(text.into()));
     }
 
-    /// The open transaction is discarded by Lockgate; the client gets `text` for that.
+    /// Records an internal `DISCARD`. The client gets `text` instead of its reply.
     pub(super) fn sent_discarded(&mut self, text: Vec<u8>) {
         self.expect(Expected::Discarded(text.into()));
     }
 
-    /// The session changed the link outside of its own commands (HELLO, AUTH, SELECT that it asked itself).
+    /// Records that an internal `HELLO`, `AUTH` or `SELECT` changed the link.
     pub(super) fn was_changed(&mut self) {
         self.grade = self.grade.max(Grade::Wash);
     }
@@ -498,9 +493,9 @@ impl Conversation {
     }
 }
 
-/// What came.
+/// Processing of received frames.
 impl Conversation {
-    /// What becomes of the frame that begins with `kind` and whose first word is `word`.
+    /// Routes the next frame by its RESP type byte `kind` and its first word.
     pub(super) fn fate(&self, kind: u8, word: &[u8]) -> Fate {
         let is_heard = self.is_heard();
         match self.class(kind, word) {
@@ -510,14 +505,14 @@ impl Conversation {
             Class::MonitorLine if is_heard && !self.hides_line => Fate::Pass,
             Class::MonitorLine => Fate::Drop,
             Class::Reply => match self.reply_fate(kind, word) {
-                // RESET ends CLIENT REPLY OFF, and is answered.
+                // `RESET` ends `CLIENT REPLY OFF`, so its reply is sent.
                 Fate::Pass if !is_heard && !self.is_reset(kind) => Fate::Drop,
                 fate => fate,
             },
         }
     }
 
-    /// Whether the fate is the same whatever the frame's first word.
+    /// Whether the type byte `kind` alone determines the route of the next frame.
     pub(super) fn is_fate_clear(&self, kind: u8) -> bool {
         if is_error(kind) && self.exec.as_ref().is_some_and(|exec| exec.queue.is_front_marked()) {
             return false;
@@ -527,7 +522,7 @@ impl Conversation {
         }
         let depends = match kind {
             b'*' => self.resp == Resp::V2 && (self.is_subscribed() || self.awaits_acks()),
-            // Of one who redirects, the upstream may name the other by its own number.
+            // With a redirect, the push may be `tracking-redir-broken`, whose client ID has to be rewritten.
             b'>' if self.redirect.is_some() => return false,
             b'>' => self.awaits_acks(),
             b'+' => self.is_monitor,
@@ -536,7 +531,7 @@ impl Conversation {
         !depends || (self.is_heard() && self.reply_fate(kind, b"") == Fate::Pass)
     }
 
-    /// `word` can be told: a frame of which so much came.
+    /// After this many bytes of a frame, its first word is known.
     pub(super) const CLEAR_AFTER: u64 = 48;
 
     fn reply_fate(&self, kind: u8, word: &[u8]) -> Fate {
@@ -547,7 +542,7 @@ impl Conversation {
                 Entry::Marker | Entry::Refused(_) => Fate::Drop,
                 _ if is_marker(kind, word) && exec.queue.is_front_marked() => Fate::Drop,
                 _ if is_error => Fate::Pass,
-                // Lockgate answers in its place, if anything is to be answered.
+                // Lockgate generates the reply to `CLIENT REPLY`, if there is one.
                 Entry::Change(Change::Replies(_)) => Fate::Drop,
                 Entry::Hello { .. } | Entry::Merge(_) => Fate::Capture,
                 Entry::Plain | Entry::Change(_) | Entry::Channels(_) => Fate::Pass,
@@ -564,12 +559,12 @@ impl Conversation {
         }
     }
 
-    /// The next reply may be that of the marker behind a command that was not answered.
+    /// Whether the next reply may belong to the marker after a command that got no reply.
     fn may_be_unanswered(&self) -> bool {
         self.exec.is_none() && matches!(self.owed.front(), Some(Expected::Refusal))
     }
 
-    /// The reply that is next shows that `RESET` was accepted, which `CLIENT REPLY SKIP` keeps silent all the same.
+    /// Whether the next reply is a successful `RESET` that `CLIENT REPLY SKIP` does not suppress.
     fn is_reset(&self, kind: u8) -> bool {
         self.exec.is_none()
             && !self.skips()
@@ -596,7 +591,7 @@ impl Conversation {
         }
     }
 
-    /// So many frames can only be plain replies that pass: they need no look.
+    /// The number of upcoming frames that can only be plain replies, and can be forwarded without inspection.
     pub(super) fn plain_ahead(&self) -> u32 {
         let may_others_come = self.resp == Resp::V3 || self.is_subscribed() || self.is_monitor;
         match self.owed.front() {
@@ -607,7 +602,7 @@ impl Conversation {
         }
     }
 
-    /// `n` of the [`Conversation::plain_ahead`] have come; in a transaction all of them were queued.
+    /// Records `n` of the [`ConnectionState::plain_replies_ahead`]. In a transaction, all of them must be `+QUEUED`.
     pub(super) fn came_plain(&mut self, n: u32) {
         if let Some(Expected::Plain(left)) = self.owed.front_mut() {
             *left -= u64::from(n);
@@ -620,7 +615,7 @@ impl Conversation {
         }
     }
 
-    /// Raw bytes follow, unless `first`, the first byte of what comes, begins a refusal.
+    /// Switches to raw mode if a raw stream is expected and its `first` byte does not start an error. Returns whether it did.
     pub(super) fn hears_raw(&mut self, first: u8) -> bool {
         if self.is_multi || is_error(first) || !matches!(self.owed.front(), Some(Expected::Raw)) {
             return false;
@@ -631,13 +626,13 @@ impl Conversation {
         true
     }
 
-    /// The next frame is `EXEC`'s reply, and its elements have to be told apart.
+    /// Whether the next frame is an `EXEC` reply whose elements need individual handling.
     pub(super) fn reads_elements(&self) -> bool {
         let is_next = self.exec.is_none() && matches!(self.owed.front(), Some(Expected::Exec));
         is_next && self.is_multi && (self.queue.noted() > 0 || self.is_subscribed())
     }
 
-    /// The head of that reply has come: so many elements follow; none where the transaction was not run.
+    /// Handles the header of a parsed `EXEC` reply. `elements` is `None` if the transaction did not run.
     pub(super) fn exec_runs(&mut self, elements: Option<u64>) {
         let queue = std::mem::take(&mut self.queue);
         self.is_multi = false;
@@ -652,7 +647,7 @@ impl Conversation {
         }
     }
 
-    /// A whole frame has come.
+    /// Updates the state for a complete frame.
     pub(super) fn came(&mut self, head: &FrameHead) -> After {
         let is_markers = match &self.exec {
             Some(exec) => exec.queue.is_front_marked() || exec.queue.is_front_marker(),
@@ -680,8 +675,8 @@ impl Conversation {
         }
     }
 
-    /// Takes the number of subscriptions from an acknowledgement. That of channels and that of patterns come as their sum: what it has
-    /// changed by is of the kind that is acknowledged.
+    /// Updates the subscription counts from an acknowledgement. Redis reports the sum of channels and patterns, so the change is attributed
+    /// to the acknowledged kind.
     fn count(&mut self, head: &FrameHead) {
         let Some(kind) = ack_of(&head.word) else { return };
         let now = u64::try_from(head.last_integer.unwrap_or(0)).unwrap_or(0);
@@ -702,7 +697,7 @@ impl Conversation {
         let Some(channels) = channels else { return };
         channels.came += 1;
         let has_ended = match channels.names {
-            // One for each that was subscribed to, but at least one.
+            // Without names, Redis sends one acknowledgement per subscription, but at least one.
             0 => self.subscribed[channels.kind as usize] == 0,
             names => channels.came == names,
         };
@@ -729,7 +724,7 @@ impl Conversation {
         let is_mute = is_marker(head.kind, &head.word) && exec.queue.is_front_marked();
         let entry = exec.queue.pop();
         if is_mute {
-            // A wrong password, and no element for it: this one is the marker's.
+            // The upstream omitted the element for a wrong password, so this element is the marker's.
             exec.queue.pop();
             self.has_failed(entry, b"WRONGPASS");
             self.element_ended();
@@ -744,7 +739,7 @@ impl Conversation {
         after
     }
 
-    /// Lockgate's own answer was given where it was [`Conversation::due`].
+    /// Advances past [`ConnectionState::due_command`] once its reply has been sent.
     pub(super) fn was_answered(&mut self) {
         if self.due.take().is_some()
             && let Some(exec) = &mut self.exec
@@ -790,7 +785,7 @@ impl Conversation {
                 if self.is_multi && is_queued(head) {
                     self.queue.push(Entry::Plain);
                 }
-                // It was sent for its refusal, and this is the client's answer all the same.
+                // The client gets the replacement text even if the upstream did not reject the command.
                 if is_heard { After::Say(text) } else { After::Nothing }
             }
             Some(Expected::Discarded(text)) => {
@@ -828,10 +823,16 @@ impl Conversation {
 
     fn was_refused(&mut self, expected: Expected, word: &[u8]) -> After {
         match expected {
+            Expected::Multi if injected_bug("apply-rejected-multi") => self.is_multi = true,
+            Expected::Entry(entry @ Entry::Change(Change::Tracking { .. }))
+                if injected_bug("apply-rejected-client-tracking") =>
+            {
+                return self.accepted(entry);
+            }
             Expected::Exec if word.starts_with(b"EXECABORT") => self.transaction_ended(),
             Expected::Entry(Entry::Refused(text)) if self.is_heard() => return After::Say(text),
             Expected::Entry(entry) if entry.may_be_mute() && !self.is_multi => self.has_failed(entry, word),
-            // An error of the command, not of its name: nobody knows what it did.
+            // The upstream knows the command, so it may have changed state despite the error.
             Expected::Entry(Entry::Change(Change::Unknown)) if !word.starts_with(b"ERR unknown comm") => {
                 return self.accepted(Entry::Change(Change::Unknown));
             }
@@ -840,7 +841,7 @@ impl Conversation {
         After::Nothing
     }
 
-    /// A command has run, and was refused.
+    /// Handles an `AUTH` or `HELLO` that ran and failed.
     fn has_failed(&mut self, entry: Entry, word: &[u8]) {
         if is_wrong_password(word) {
             self.wrong.extend(entry.credentials().cloned());
@@ -856,14 +857,14 @@ impl Conversation {
         self.queue = Queue::default();
     }
 
-    /// A reply has shown that a command ran.
+    /// Applies the effect of a command that succeeded.
     fn accepted(&mut self, entry: Entry) -> After {
         match entry {
             Entry::Plain | Entry::Answer(_) | Entry::Channels(_) | Entry::Marker | Entry::Refused(_) => After::Nothing,
             Entry::Merge(merge) => After::Adapt(Adapt::Merge(merge)),
             Entry::Hello { change, .. } => {
                 self.changed(change);
-                After::Adapt(Adapt::Hello)
+                if injected_bug("skip-hello-reply-rewrite") { After::Nothing } else { After::Adapt(Adapt::Hello) }
             }
             Entry::Change(Change::Replies(Replies::On)) if !self.is_over => {
                 self.changed(Change::Replies(Replies::On));
@@ -883,7 +884,8 @@ impl Conversation {
             Change::Monitor => self.is_monitor = true,
             Change::Tracking { redirect, is_noloop } => {
                 (self.is_tracking, self.redirect, self.is_noloop) = (true, redirect, is_noloop);
-                // The upstream remembers what was read here past TRACKING OFF and RESET, and tells whoever turns it on again.
+                // The upstream remembers tracked keys past `TRACKING OFF` and `RESET`, and would notify the next client that enables
+                // tracking.
                 (self.is_kept, self.has_lasting, self.grade) = (true, true, Grade::Close);
             }
             Change::NoTracking => (self.is_tracking, self.redirect, self.is_noloop) = (false, None, false),
@@ -898,7 +900,7 @@ impl Conversation {
                     exec.skips_next |= self.replies != Replies::Off;
                 }
             }
-            // Whoever has ended its own connection hears nothing any more.
+            // A client that has closed its own connection stays muted.
             Change::Replies(_) if self.is_over => {}
             Change::Replies(to) => self.replies = to,
             Change::Session(change) => {
@@ -914,12 +916,13 @@ impl Conversation {
                     self.doubt.is_user_known();
                     self.is_user_unknown = false;
                 }
-                self.changes.push(change);
+                if !injected_bug("drop-session-changes") {
+                    self.changes.push(change);
+                }
             }
         }
     }
 
-    /// `RESET` was accepted.
     fn is_as_new(&mut self) {
         self.resp = Resp::V2;
         self.replies = Replies::On;
@@ -929,7 +932,7 @@ impl Conversation {
         self.subscribed = [0; 3];
     }
 
-    /// The front of what is owed has come.
+    /// Removes the front pending entry, whose reply is complete.
     fn reply_ended(&mut self) -> Option<Expected> {
         let expected = self.owed.pop_front()?;
         if !matches!(expected, Expected::Capture | Expected::Ignore | Expected::Entry(Entry::Marker)) {
@@ -959,7 +962,7 @@ fn grade(entry: &Entry) -> Grade {
         Entry::Channels(_) | Entry::Hello { .. } => Grade::Wash,
         Entry::Change(change) => match change {
             Change::Watch | Change::Unwatch | Change::Replies(_) => Grade::Clean,
-            // Whether it does anything is told by the reply.
+            // The reply determines whether the command had any effect.
             Change::Unknown => Grade::Clean,
             Change::Monitor | Change::Lasting => Grade::Close,
             Change::Tracking { .. } | Change::NoTracking | Change::Flag | Change::Session(_) => Grade::Wash,
@@ -967,7 +970,7 @@ fn grade(entry: &Entry) -> Grade {
     }
 }
 
-/// What `CLIENT REPLY` makes of the mode before it: SKIP changes nothing while replies are off.
+/// The mode after a `CLIENT REPLY`. `SKIP` has no effect while replies are off.
 fn switched(from: Replies, to: Replies) -> Replies {
     if from == Replies::Off && to == Replies::Skip { from } else { to }
 }
@@ -980,7 +983,7 @@ fn is_redirect_broken(word: &[u8]) -> bool {
     word == &b"tracking-redir-broken"[..FirstWord::MAX]
 }
 
-/// Says that the client which is known by the number `id` here is there no longer.
+/// Encodes the `tracking-redir-broken` push with Lockgate's client ID `id`.
 fn redirect_broken(id: u64) -> Vec<u8> {
     let mut push = Vec::new();
     frame::push(Resp::V3, 2, &mut push);
@@ -989,7 +992,7 @@ fn redirect_broken(id: u64) -> Vec<u8> {
     push
 }
 
-/// Errors of commands that run within a transaction at once, and leave it as it is.
+/// Whether `error` comes from a command that runs immediately inside a transaction and does not abort it.
 fn leaves_transaction(error: &[u8]) -> bool {
     error.starts_with(b"ERR MULTI calls") || error.starts_with(b"ERR WATCH inside")
 }
@@ -1015,7 +1018,7 @@ fn is_message(word: &[u8]) -> bool {
     matches!(word, b"message" | b"pmessage" | b"smessage")
 }
 
-/// `1339518083.107412 [0 127.0.0.1:60866] "GET" "k"`
+/// Recognizes `MONITOR` output, such as `1339518083.107412 [0 127.0.0.1:60866] "GET" "k"`.
 fn is_monitor_line(word: &[u8]) -> bool {
     let seconds = word.iter().take_while(|byte| byte.is_ascii_digit()).count();
     seconds > 0 && word.get(seconds) == Some(&b'.')

@@ -1,4 +1,4 @@
-//! Replies come as frames; what they show counts, and what was merely sent does not.
+//! Tests that the connection state follows the replies, not the commands sent.
 
 use super::super::transaction::ChannelCommand;
 use super::*;
@@ -7,10 +7,10 @@ use crate::protocol::reply::ReplyScanner;
 use crate::upstream::dial::Credentials;
 
 fn head(frame: &str) -> FrameHead {
-    ReplyScanner::new().next(frame.as_bytes()).expect("it makes sense").1.expect("it is whole")
+    ReplyScanner::new().next(frame.as_bytes()).expect("valid RESP").1.expect("a complete frame")
 }
 
-/// The frame comes, with the line end that stands for `|`.
+/// Feeds `frame` to the state machine, with `|` standing for CR LF.
 fn comes(talk: &mut Conversation, frame: &str) -> (Fate, After) {
     let head = head(&frame.replace('|', "\r\n"));
     let fate = talk.fate(head.kind, &head.word);
@@ -34,7 +34,7 @@ fn auth(user: &str) -> Entry {
     Entry::Change(Change::Session(SessionChange::Identity(credentials)))
 }
 
-/// MULTI, and these, all queued.
+/// Queues `entries` in a transaction and sends `EXEC`.
 fn transaction(entries: Vec<Entry>) -> Conversation {
     let mut talk = Conversation::new(Resp::V2);
     talk.sent_multi();
@@ -73,7 +73,7 @@ fn what_a_command_changes_counts_when_its_reply_shows_that_it_ran() {
     talk.sent(auth("boss"));
     assert!(talk.take_changes().is_empty() && !talk.is_certain(), "neither is known yet");
     passes(&mut talk, "-ERR DB index is out of range|");
-    assert!(talk.take_changes().is_empty(), "a refused one has changed nothing");
+    assert!(talk.take_changes().is_empty(), "a rejected command changes nothing");
     passes(&mut talk, "+OK|");
     assert!(matches!(&talk.take_changes()[..], [SessionChange::Identity(who)] if who.user.as_deref() == Some(b"boss")));
     assert!(talk.is_certain() && talk.is_settled());
@@ -109,7 +109,7 @@ fn a_transaction_that_does_not_run_changes_nothing() {
         assert!(talk.take_changes().is_empty() && talk.is_default(), "{ends}");
     }
     let mut talk = transaction(vec![]);
-    // What is no EXECABORT leaves the transaction open.
+    // An error other than `EXECABORT` leaves the transaction open.
     passes(&mut talk, "-ERR wrong number of arguments for 'exec' command|");
     assert!(talk.is_multi() && !talk.is_default());
     talk.sent_discard();
@@ -144,7 +144,7 @@ fn channels_and_patterns_are_told_apart_by_what_their_sum_changes_by() {
     talk.sent(Entry::Channels(ChannelCommand::named(Channel::Plain, 3)));
     talk.sent(Entry::Channels(ChannelCommand::named(Channel::Pattern, 2)));
     talk.sent(Entry::Channels(ChannelCommand::named(Channel::Shard, 1)));
-    // One of the channels was named twice.
+    // One of the channels was named twice, so the count repeats.
     for count in [1, 2, 2] {
         assert!(!talk.is_default());
         ack(&mut talk, "subscribe", count);
@@ -155,23 +155,23 @@ fn channels_and_patterns_are_told_apart_by_what_their_sum_changes_by() {
     ack(&mut talk, "ssubscribe", 1);
     assert_eq!(talk.subscriptions(), [2, 2, 1]);
     assert!(talk.is_settled() && talk.is_pubsub_only());
-    // A message is no answer.
+    // A pub/sub message does not count as a reply.
     talk.sent_plain();
     passes(&mut talk, "*3|$7|message|$1|c|$2|hi|");
     assert!(!talk.is_settled());
     passes(&mut talk, "*2|$4|pong|$0||");
     assert!(talk.is_settled());
-    // Without names there is one acknowledgement for each of the kind.
+    // `UNSUBSCRIBE` without names gets one acknowledgement per subscribed channel.
     talk.sent(Entry::Channels(ChannelCommand::named(Channel::Plain, 0)));
     ack(&mut talk, "unsubscribe", 3);
     assert!(!talk.is_settled());
     ack(&mut talk, "unsubscribe", 2);
     assert_eq!((talk.subscriptions(), talk.is_settled()), ([0, 2, 1], true));
-    // And one where there is none.
+    // Without subscriptions there is still one acknowledgement.
     talk.sent(Entry::Channels(ChannelCommand::named(Channel::Plain, 0)));
     ack(&mut talk, "unsubscribe", 2);
     assert!(talk.is_settled());
-    // The upstream may end one by itself: a slot has moved.
+    // The upstream ends a shard subscription by itself when its slot moves.
     ack_unasked(&mut talk, "sunsubscribe", 0);
     assert_eq!(talk.subscriptions(), [0, 2, 0]);
     talk.sent(Entry::Channels(ChannelCommand::named(Channel::Pattern, 2)));
@@ -206,7 +206,7 @@ fn what_the_client_does_not_want_to_hear_is_dropped() {
     talk.switch_replies(Replies::On);
     talk.switch_replies(Replies::Skip);
     talk.sent_plain();
-    assert_eq!(talk.plain_ahead(), 0, "each has to be looked at");
+    assert_eq!(talk.plain_ahead(), 0, "every reply must be inspected");
     assert_eq!(comes(&mut talk, "+OK|").0, Fate::Drop);
     assert!(talk.is_heard() && talk.is_default(), "SKIP is for one command");
     talk.switch_replies(Replies::Off);
@@ -269,7 +269,7 @@ fn a_monitor_that_asks_again_is_answered_only_where_it_is_refused() {
             passes(&mut talk, refusal);
         }
         assert!(!talk.is_fate_clear(b'-') || refusal.is_some());
-        assert_eq!(comes(&mut talk, "-ERR syntax error|"), (Fate::Drop, After::Nothing), "the marker's");
+        assert_eq!(comes(&mut talk, "-ERR syntax error|"), (Fate::Drop, After::Nothing), "the marker reply is dropped");
         assert!(!talk.is_settled(), "the command behind it is still to be answered");
         passes(&mut talk, "+PONG|");
         assert!(talk.is_settled());
@@ -290,7 +290,7 @@ fn what_was_read_under_tracking_stays_with_the_client() {
         passes(&mut talk, "+OK|");
         assert!(!talk.is_tracking() && talk.redirect().is_none());
         assert!(!talk.is_default() && talk.has_lasting());
-        assert_eq!(talk.grade(), Grade::Close, "the upstream remembers it");
+        assert_eq!(talk.grade(), Grade::Close, "the upstream remembers tracked keys");
     }
 }
 

@@ -7,7 +7,7 @@ use crate::proxy::registry::Wish;
 impl Session {
     /// Runs `ACL DELUSER` outside a transaction.
     pub(super) async fn delete_users(&mut self, command: &[u8], args: &[&[u8]]) -> Result<(), Gone> {
-        // Only the client's own link has its permissions then.
+        // In these cases only the client's current link has the right permissions.
         if self.must_authenticate() || self.own.as_ref().is_some_and(|own| own.talk.is_user_unknown()) {
             return self.relay(command).await;
         }

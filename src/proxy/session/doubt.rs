@@ -1,5 +1,5 @@
-//! What a `HELLO` that was refused may have done all the same: Redis 7.0 carries its options out one after the other, and those in front
-//! of the one that it refuses stay. The client is on its own link until the upstream was asked who it is now.
+//! Finds out what a failed `HELLO` has changed. Redis 7.0 applies the options in order and keeps those before the one that it rejects. The
+//! client stays on a dedicated link until its user and name have been verified.
 
 use super::handshake::HelloOption;
 use super::transaction::SessionChange;
@@ -11,29 +11,29 @@ use crate::proxy::client_list;
 use crate::upstream::call::Caller;
 use crate::upstream::dial::{Credentials, Identity};
 
-/// The options that may have been carried out, in order.
+/// The options of failed `HELLO` commands that may have been applied, in order.
 #[derive(Default)]
 pub(super) struct Doubt {
     options: Vec<HelloOption>,
 }
 
 impl Doubt {
-    /// A `HELLO` with these options was refused in the words that begin with `word`.
+    /// Records a `HELLO` with `options` whose error starts with `first_word`.
     pub(super) fn refused(&mut self, mut options: Vec<HelloOption>, word: &[u8]) {
         if word.starts_with(b"WRONGPASS") {
-            // One of the passwords is wrong, so that the last one was not reached or is it.
+            // One password was wrong, so the last `AUTH` option either failed or was not reached.
             let last = options.iter().rposition(|option| matches!(option, HelloOption::Auth(_)));
             options.truncate(last.unwrap_or(0));
         }
         self.options.extend(options);
     }
 
-    /// A reply has shown who the connection is.
+    /// Drops the `AUTH` options, once a reply has shown the connection's user.
     pub(super) fn is_user_known(&mut self) {
         self.options.retain(|option| !matches!(option, HelloOption::Auth(_)));
     }
 
-    /// A reply has shown its name.
+    /// Drops the `SETNAME` options, once a reply has shown the connection's name.
     pub(super) fn is_name_known(&mut self) {
         self.options.retain(|option| !matches!(option, HelloOption::Name(_)));
     }
@@ -50,7 +50,7 @@ impl Doubt {
         self.options.iter().any(|option| matches!(option, HelloOption::Name(_)))
     }
 
-    /// What the client has authenticated with where the upstream says that it is `user`; `None` where that is who it was before.
+    /// The credentials that authenticated the client as `user`, or `None` if the user has not changed.
     fn credentials(&self, user: &[u8], before: &Identity) -> Option<Credentials> {
         if matches!(before, Identity::Named(known) if known.name() == user) {
             return None;
@@ -67,8 +67,8 @@ impl Doubt {
 }
 
 impl Session {
-    /// Asks the upstream what a refused `HELLO` has done, before anything depends on it. Within a transaction nothing does: all of it
-    /// goes over the link.
+    /// Asks the upstream what a failed `HELLO` has changed, before anything depends on it. This is skipped inside a transaction, where all
+    /// commands go to the dedicated link anyway.
     pub(super) async fn dispel_doubt(&mut self) -> Result<(), Gone> {
         if self.own.as_ref().is_none_or(|own| own.talk.doubt().is_none()) {
             return Ok(());
@@ -81,7 +81,7 @@ impl Session {
             own.talk.doubt().map_or((false, false), |doubt| (doubt.has_users(), doubt.has_names()));
         if asks_user {
             let reply = self.ask_own(&encoded(&[b"ACL", b"WHOAMI"])).await?;
-            // Whoever may not ask that is named by the list of clients.
+            // If `ACL WHOAMI` is denied, `CLIENT LIST` shows the user.
             let reply = if reply.starts_with(b"-NOPERM") { self.listed(b"user").await? } else { reply };
             let is_told = self.is_user(&reply);
             if let Some(own) = self.own.as_mut() {
@@ -90,7 +90,7 @@ impl Session {
         }
         if asks_name {
             let reply = self.ask_own(&encoded(&[b"CLIENT", b"GETNAME"])).await?;
-            // Before the client has authenticated it is told nothing.
+            // An unauthenticated client cannot run `CLIENT GETNAME`.
             let reply = if reply.starts_with(b"-") { self.listed(b"name").await? } else { reply };
             self.is_named(&reply);
             if let Some(own) = self.own.as_mut() {
@@ -102,7 +102,7 @@ impl Session {
         Ok(())
     }
 
-    /// A field of the own link as the upstream lists it, as a reply; empty where it does not.
+    /// Returns `field` of the dedicated link's `CLIENT LIST` line as a bulk reply, or nothing if it is unavailable.
     async fn listed(&mut self, field: &[u8]) -> Result<Vec<u8>, Gone> {
         let id = self.own.as_ref().map_or(0, |own| own.link.upstream_id()).to_string();
         let links = self.worker.links();
@@ -117,7 +117,7 @@ impl Session {
         Ok(out)
     }
 
-    /// Takes over who the upstream says that the connection is; `false` where it does not say.
+    /// Adopts the user that `reply` names. Returns `false` if the reply does not reveal the user.
     fn is_user(&mut self, reply: &[u8]) -> bool {
         let Some(own) = self.own.as_mut() else { return true };
         match frame::decode(reply) {
@@ -129,7 +129,7 @@ impl Session {
                 }
                 true
             }
-            // Nobody has authenticated.
+            // `NOAUTH` shows that the connection is still unauthenticated.
             _ => reply.starts_with(b"-NOAUTH"),
         }
     }

@@ -1,5 +1,5 @@
-//! The locks that a connection took by `SET NX`, as far as it knows. How they end is seldom seen here (a script, an expiry,
-//! another connection), so before anything hangs on one of them the upstream is asked.
+//! The locks that a connection acquired with `SET NX`. Lockgate rarely sees them end (by a script, by expiry or on another connection), so
+//! a hold is verified upstream before a decision depends on it.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -9,20 +9,19 @@ use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
 use crate::upstream::call::{CallError, Caller};
 
-/// Most locks of one connection that are kept in mind.
+/// Maximum number of holds tracked per connection.
 const GRANTS_MAX: usize = 256;
-/// Most bytes of their keys.
+/// Maximum total size of the tracked keys.
 const GRANTS_BYTES_MAX: usize = 64 << 10;
-/// So many are asked for in one round trip.
+/// Number of holds verified in one round trip.
 pub(super) const GRANTS_AT_ONCE: usize = 16;
 
-/// A lock that was taken.
+/// A lock acquired with `SET NX`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TakenKey {
-    /// Its database.
     pub(super) db: Db,
     key: Arc<[u8]>,
-    /// Of the value: it can be long, and only has to be known again.
+    /// Only a hash is stored, because the value can be long and is only compared.
     print: u64,
 }
 
@@ -31,15 +30,15 @@ impl TakenKey {
         TakenKey { db, key: key.clone(), print: print(value) }
     }
 
-    /// Asks what the key holds now.
+    /// Reads the key's current value.
     pub(super) fn ask<C: Caller>(&self, caller: &C) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
         let mut request = Vec::new();
         encode_command(&[&b"GET"[..], &self.key], &mut request);
         caller.call(request)
     }
 
-    /// Whether the lock stands, by the answer to [`TakenKey::ask`]. What is not known stands: to wait behind one's own lock is worse
-    /// than to be told no.
+    /// Whether the reply to [`SetNxHold::read_value`] shows the lock as held. An unclear reply counts as held, because waiting for one's
+    /// own lock is worse than a refusal.
     pub(super) fn stands(&self, reply: Result<Vec<u8>, CallError>) -> bool {
         match reply.as_deref().map(decode) {
             Ok(Ok(Value::Bulk(value))) => print(value) == self.print,
@@ -51,13 +50,13 @@ impl TakenKey {
 }
 
 fn print(value: &[u8]) -> u64 {
-    // The same for all: whoever forges two values of one print deceives his own connection only.
+    // An unkeyed hash is enough: a forged collision affects only the client's own connection.
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
 }
 
-/// What a connection holds, oldest first.
+/// The `SET NX` holds of one connection, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
     taken: Vec<TakenKey>,
@@ -66,7 +65,7 @@ pub(super) struct Grants {
 }
 
 impl Grants {
-    /// One more; it takes the place of an older one of that key, which must have ended.
+    /// Adds a hold. It replaces any older hold of the same key, which must have ended.
     pub(super) fn add(&mut self, grant: TakenKey) {
         self.drop_where(|older| (older.db, &older.key) == (grant.db, &grant.key));
         if self.are_full() {
@@ -77,27 +76,25 @@ impl Grants {
         self.taken.push(grant);
     }
 
-    /// There is no room for another one, unless some are found to have ended.
+    /// Whether ended holds must be removed before another one fits.
     pub(super) fn are_full(&self) -> bool {
         self.taken.len() >= GRANTS_MAX || self.bytes >= GRANTS_BYTES_MAX
     }
 
-    /// It may hold locks that are not kept in mind. That stays: nobody can tell when the last of them has ended.
+    /// Whether the connection may hold untracked locks. This never resets, because their end cannot be observed.
     pub(super) fn are_too_many(&self) -> bool {
         self.has_lost_count
     }
 
-    /// All of them.
     pub(super) fn newest_first(&self) -> Vec<TakenKey> {
         self.taken.iter().rev().cloned().collect()
     }
 
-    /// The one of that key.
     pub(super) fn at(&self, db: Db, key: &[u8]) -> Vec<TakenKey> {
         self.taken.iter().filter(|grant| grant.db == db && *grant.key == *key).cloned().collect()
     }
 
-    /// These have ended.
+    /// Removes holds that have ended.
     pub(super) fn forget(&mut self, gone: &[TakenKey]) {
         if !gone.is_empty() {
             self.drop_where(|grant| gone.contains(grant));
@@ -108,7 +105,7 @@ impl Grants {
         self.taken.retain(|grant| !is_gone(grant));
         self.bytes = self.taken.iter().map(|grant| grant.key.len()).sum();
         if self.taken.is_empty() {
-            // A connection that holds nothing costs nothing.
+            // Free the allocation, so that a connection without holds uses no memory.
             self.taken = Vec::new();
         }
     }
@@ -129,7 +126,7 @@ mod tests {
         assert!(!lock.stands(Ok(b"$3\r\nyou\r\n".to_vec())));
         assert!(!lock.stands(Ok(b"$-1\r\n".to_vec())));
         assert!(!lock.stands(Ok(b"-WRONGTYPE Operation against a key\r\n".to_vec())));
-        assert!(lock.stands(Ok(b"-NOPERM no\r\n".to_vec())), "what cannot be known stands");
+        assert!(lock.stands(Ok(b"-NOPERM no\r\n".to_vec())), "an unclear reply counts as held");
         assert!(lock.stands(Err(CallError::Lost("gone".into()))));
     }
 
@@ -153,7 +150,7 @@ mod tests {
         }
         assert!(many.are_full() && !many.are_too_many());
         many.add(grant(0, "k0", "again"));
-        assert!(!many.are_too_many(), "it takes the place of the older one");
+        assert!(!many.are_too_many(), "a hold replaces the older hold of its key");
         many.add(grant(0, "one more", ""));
         assert!(many.are_too_many() && many.newest_first().len() == GRANTS_MAX);
         let mut long = Grants::default();

@@ -1,5 +1,5 @@
-//! `LOCK.GUARD key fence command …`: the lock is watched and looked at, and the command runs in a transaction that ends in nothing
-//! if the lock changes meanwhile. A script could not give the command's own reply, byte for byte.
+//! `LOCK.GUARD key fence command …`: watches and reads the lock, then runs the command in a transaction that aborts if the lock changes. A
+//! script could not return the command's reply byte for byte.
 
 use std::io;
 use std::task::Poll;
@@ -20,25 +20,25 @@ use crate::upstream::dial::{Identity, LinkKey};
 use crate::upstream::link::Sink;
 use crate::upstream::own::OwnLink;
 
-/// How often the command is tried while the lock changes under it (its lease is set anew, say) or a link breaks before it ran.
+/// Maximum attempts. A command is retried if the lock changes (for example, by a renewal) or the link breaks before it ran.
 const TRIES_MAX: u32 = 8;
 
-/// Commands that leave a connection as it was, and are about it all the same.
+/// Connection commands that change no state, but still cannot be guarded.
 const ABOUT_THE_CONNECTION: [&str; 3] = ["echo", "ping", "readwrite"];
 
-/// The link, and what came on it and was not read yet.
+/// The dedicated link borrowed for one attempt, with its read buffer.
 struct GuardTalk {
     link: OwnLink,
     came: Vec<u8>,
-    /// No transaction, no watches, nothing owed: the next session can have it.
+    /// The link has no transaction, watched keys or pending replies.
     is_as_new: bool,
 }
 
-/// Why the talk cannot go on.
+/// A connection failure during a guarded command.
 enum Broken {
-    /// The client's own connection is over.
+    /// The client disconnected.
     Gone(Gone),
-    /// The link to the upstream is.
+    /// The upstream link failed.
     Link(io::Error),
 }
 
@@ -48,11 +48,10 @@ impl From<Gone> for Broken {
     }
 }
 
-/// What a try came to.
+/// The result of one attempt.
 enum GuardOutcome {
-    /// The client has its answer.
     Answered,
-    /// The lock changed meanwhile; nothing ran.
+    /// The lock changed before `EXEC`, so the command did not run.
     Changed,
 }
 
@@ -69,7 +68,7 @@ impl Session {
         let table = &self.worker.links().facts().table;
         let entry = guard.command.first().and_then(|name| table.find(name));
         let is_script = entry.is_some_and(|entry| entry.treatment == Treatment::Script);
-        // What a script does the upstream judges by the user; all else was judged here.
+        // The upstream authorizes a script's commands as the mirror user. Any other command was authorized locally.
         let key = match self.is_mirrored() && !is_script {
             true => LinkKey { identity: Identity::Service, ..self.key.clone() },
             false => self.key.clone(),
@@ -105,7 +104,7 @@ impl Session {
                     ));
                     return Ok(());
                 }
-                // A link that had waited for its next use may have been closed by the upstream.
+                // The upstream may have closed the link while it was idle.
                 Err(Broken::Link(_)) => trouble = "the link to the upstream broke",
             }
         }
@@ -119,19 +118,19 @@ impl Session {
         guard: &GuardArgs,
         was_sent: &mut bool,
     ) -> Result<GuardOutcome, Broken> {
-        // More than any owner's name can be, and no more than that: the key may turn out to be data, and large.
+        // Read enough for any owner name but no more, because the key may be a large data value.
         let end = HELD_REQUEST_MAX.to_string();
         talk.send(&[&b"WATCH"[..], &guard.key]);
         talk.send(&[&b"GETRANGE"[..], &guard.key, b"0", end.as_bytes()]);
         talk.send(&[&b"PTTL"[..], &guard.key]);
-        // On its own, for were it refused, what follows would run unguarded.
+        // Check the reply to `MULTI` before sending the command, which would run unguarded if `MULTI` were denied.
         talk.send(&[&b"MULTI"[..]]);
         let mut first = Vec::with_capacity(4);
         for _ in 0..4 {
             first.push(self.frame(talk).await?);
         }
         if let Some(error) = first.iter().find(|reply| is_error(reply)) {
-            // The link is closed with whatever state it is in.
+            // The link's state is unknown, so it is not reused.
             self.answer(error);
             return Ok(GuardOutcome::Answered);
         }
@@ -147,10 +146,10 @@ impl Session {
         let queued = self.frame(talk).await?;
         let came = self.reply_of_exec(talk).await?;
         let is_known = self.worker.links().facts().table.find(&guard.command[0]).is_some();
-        // An EXEC that was refused for another reason than the command leaves the transaction open.
+        // An `EXEC` error other than `EXECABORT` leaves the transaction open.
         let refused_exec = came.as_ref().is_some_and(|reply| is_error(reply) && !reply.starts_with(b"-EXECABORT"));
         match came {
-            // As the upstream said it, the command is wrong; EXEC just says that it was.
+            // The command was rejected when queued. Return that error, because `EXECABORT` does not give the cause.
             Some(_) if is_error(&queued) => self.answer(&queued),
             Some(reply) if is_nil(&reply) => {
                 *was_sent = false;
@@ -160,12 +159,12 @@ impl Session {
             Some(reply) => self.answer(&reply),
             None => {}
         }
-        // What nobody here knows may have left something behind.
+        // An unknown command may have left state on the link.
         talk.is_as_new = is_known && !refused_exec;
         Ok(GuardOutcome::Answered)
     }
 
-    /// Why the command must not run, as an error line; `None` where the lock is held under that fence.
+    /// The error line if the lock is not held under the given fence.
     fn why_not_held(&self, guard: &GuardArgs, value: &[u8], left: &[u8]) -> Option<String> {
         let GuardArgs { key, fence: Fence(wanted), .. } = guard;
         let key = LockKey::at(self.key.db, key.clone());
@@ -176,7 +175,7 @@ impl Session {
             return Some(format!("FENCED stale token {wanted}: '{key}' is not held"));
         }
         match Fields::read(value) {
-            // A claim that nobody has confirmed is nobody's hold yet.
+            // An unconfirmed claim does not count as a hold.
             Some(fields) if fields.fence.0 == *wanted && !fields.is_claim => None,
             Some(_) => Some(format!("FENCED invalid token {wanted}: '{key}' is not held under it")),
             None if left == -1 && !self.worker.coordinator().is_lock_key(&key) => {
@@ -186,8 +185,8 @@ impl Session {
         }
     }
 
-    /// Reads the reply to EXEC. Where the command ran, its reply goes on to the client as it comes, and `None` comes back; else the
-    /// whole reply.
+    /// Reads the reply to `EXEC`. If the command ran, streams its reply to the client and returns `None`. Otherwise returns the whole
+    /// reply.
     async fn reply_of_exec(&mut self, talk: &mut GuardTalk) -> Result<Option<Vec<u8>>, Broken> {
         const ONE: &[u8] = b"*1\r\n";
         while !talk.came.starts_with(ONE) {
@@ -215,14 +214,14 @@ impl Session {
                 }
             }
             match self.more(talk, has_begun).await {
-                // Half a reply is out: nothing that follows could be read.
+                // Part of the reply was already sent, so the client could not parse anything after it.
                 Err(Broken::Link(_)) if has_begun && is_heard => return Err(Broken::Gone(Gone)),
                 more => more?,
             }
         }
     }
 
-    /// The next whole reply.
+    /// Reads the next complete reply.
     async fn frame(&mut self, talk: &mut GuardTalk) -> Result<Vec<u8>, Broken> {
         let mut frame = Vec::new();
         loop {
@@ -231,7 +230,7 @@ impl Session {
                     talk.link.scanner.next(&talk.came).map_err(io::Error::other).map_err(Broken::Link)?;
                 frame.extend(talk.came.drain(..used));
                 match head {
-                    // Nobody here subscribes or tracks.
+                    // Skip pushes: this link has no subscriptions or tracking.
                     Some(head) if head.kind == b'>' => frame.clear(),
                     Some(_) => return Ok(frame),
                     None => {}
@@ -242,7 +241,7 @@ impl Session {
         }
     }
 
-    /// Sends what waits and reads more, as long as the client takes what it gets.
+    /// Flushes the link and reads more bytes. Waits while the client is not keeping up with its output.
     async fn more(&mut self, talk: &mut GuardTalk, is_mid_reply: bool) -> Result<(), Broken> {
         let scratch = self.worker.router().scratch().clone();
         std::future::poll_fn(|cx| {
@@ -280,7 +279,7 @@ impl GuardTalk {
     }
 }
 
-/// Why `command` cannot be guarded, as an error line. What nobody here knows the upstream judges.
+/// The error line if `command` cannot be guarded. Unknown commands are left to the upstream.
 fn refusal(table: &CommandTable, command: &[Vec<u8>]) -> Option<String> {
     let words: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
     let entry = table.find(words.first()?)?;

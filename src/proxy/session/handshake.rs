@@ -1,5 +1,5 @@
-//! HELLO, AUTH, SELECT and RESET: which identity, database and protocol a session speaks with from here on. They cost
-//! no link where links of the new kind stand already; otherwise a fresh link tries them out and stays for later use.
+//! `HELLO`, `AUTH`, `SELECT` and `RESET`, which set a session's identity, database and protocol. The upstream validates each change on an
+//! existing link with the new settings, or on a new link that is then kept for reuse.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -20,17 +20,16 @@ use crate::proxy::knocks::TooMany;
 use crate::upstream::dial::{Credentials, Identity, LinkKey};
 use crate::upstream::router::{PickServer, Router};
 
-/// `HELLO`, taken apart as far as the upstream would accept it.
+/// A `HELLO` command, parsed up to its first invalid argument.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Hello {
     pub(super) resp: Option<Resp>,
-    /// In order.
+    /// The options in command order.
     pub(super) options: Vec<HelloOption>,
-    /// Nothing follows that is no option.
+    /// All arguments were valid options.
     pub(super) is_whole: bool,
 }
 
-/// An option of `HELLO`.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum HelloOption {
     Auth(Credentials),
@@ -38,7 +37,7 @@ pub(super) enum HelloOption {
 }
 
 impl std::fmt::Debug for HelloOption {
-    /// Without passwords.
+    /// Omits passwords.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             HelloOption::Auth(_) => "Auth",
@@ -77,7 +76,8 @@ impl Hello {
         hello
     }
 
-    /// Every upstream does all of it or nothing: only a password can be refused, and nothing is done before it.
+    /// Whether every server applies this `HELLO` completely or not at all. That holds if only the password can fail and no option precedes
+    /// it.
     fn is_all_or_nothing(&self) -> bool {
         self.is_whole && !self.options.iter().skip(1).any(|option| matches!(option, HelloOption::Auth(_)))
     }
@@ -96,7 +96,7 @@ impl Hello {
         })
     }
 
-    /// What goes upstream for `command`: without the name, which is Lockgate's to keep, where that changes no answer.
+    /// The request to send upstream. The name is stored locally, so it is removed if that cannot change the reply.
     pub(super) fn request(&self, command: &[u8]) -> Vec<u8> {
         if !self.is_all_or_nothing() {
             return command.to_vec();
@@ -111,7 +111,7 @@ impl Hello {
         encoded(&words)
     }
 
-    /// What it does once it is accepted, and may have done where it is refused.
+    /// The effect of this `HELLO` on success, and the options that it may apply on failure.
     pub(super) fn entry(self) -> Entry {
         let change = match self.is_whole {
             true => Change::Session(SessionChange::Hello {
@@ -119,7 +119,7 @@ impl Hello {
                 auth: self.auth().cloned(),
                 name: self.name().map(<[u8]>::to_vec),
             }),
-            // An option that nobody here knows.
+            // The upstream may accept an option that Lockgate does not know.
             false => Change::Unknown,
         };
         let in_doubt = if self.is_all_or_nothing() { Vec::new() } else { self.options };
@@ -127,7 +127,7 @@ impl Hello {
     }
 }
 
-/// Redis takes printable ASCII without spaces.
+/// Whether `name` is a valid client name: printable ASCII without spaces, as in Redis.
 pub(super) fn is_client_name(name: &[u8]) -> bool {
     name.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
@@ -200,7 +200,7 @@ impl Session {
         Ok(Some(reply))
     }
 
-    /// A refusal of this `HELLO` does not tell what it has done: it runs on a link of the client's own, which is asked afterwards.
+    /// Runs a `HELLO` that may be partly applied on failure. It uses a dedicated link, whose state is verified afterwards.
     async fn hello_in_doubt(
         &mut self,
         command: &[u8],
@@ -222,7 +222,7 @@ impl Session {
         self.dispel_doubt().await
     }
 
-    /// A password was wrong: the next one waits longer, and it is written down.
+    /// Records a wrong password in the authentication throttle and the audit log.
     pub(super) fn was_wrong(&self, claimed: &Identity) {
         let card = self.card();
         self.worker.knocks().was_wrong(card.address, Instant::now());
@@ -232,7 +232,7 @@ impl Session {
         }
     }
 
-    /// The audit is to hold what this client did as `user`.
+    /// Writes an action of this client as `user` to the audit log, if it is enabled.
     pub(super) fn has_done(&self, deed: &Deed, user: &[u8]) {
         let coordinator = self.worker.coordinator();
         if coordinator.events().audit().is_some() {
@@ -241,8 +241,8 @@ impl Session {
         }
     }
 
-    /// Waits until a password of this client may be judged: at once, unless wrong ones came from its address. `false`: too many wait there,
-    /// and the client was told so.
+    /// Delays an authentication attempt if wrong passwords came from the client's address. Returns `false` if too many attempts are waiting
+    /// and the client got an error.
     pub(super) async fn has_its_turn(&mut self, claimed: &Identity) -> Result<bool, Gone> {
         let refusal = self.awaits_turn(claimed).await?;
         if let Some(line) = &refusal {
@@ -251,7 +251,7 @@ impl Session {
         Ok(refusal.is_none())
     }
 
-    /// The same for a command that goes over the link of its own, where a refusal has to stand in its place.
+    /// Like [`Session::throttle_auth`], for a command on the dedicated link, where the error must keep its position in the pipeline.
     pub(super) async fn has_its_turn_on_own(&mut self, words: &[&[u8]]) -> Result<bool, Gone> {
         let Some(claimed) = credentials_in(words) else { return Ok(true) };
         let refusal = self.awaits_turn(&Identity::Named(Rc::new(claimed))).await?;
@@ -262,7 +262,7 @@ impl Session {
         Ok(refusal.is_none())
     }
 
-    /// The error line where it is not to be judged at all.
+    /// Waits out the authentication delay. Returns the error line if the attempt is rejected instead.
     async fn awaits_turn(&mut self, claimed: &Identity) -> Result<Option<String>, Gone> {
         if self.worker.knocks().were_right(claimed) {
             return Ok(None);
@@ -303,7 +303,7 @@ impl Session {
         Ok(())
     }
 
-    /// Everything as on a new connection. No right is asked for that by any upstream.
+    /// `RESET`: restores the state of a new connection. No upstream requires a permission for it.
     pub(super) async fn reset(&mut self, args: &[&[u8]]) -> Result<(), Gone> {
         if args.len() != 1 {
             self.answer_line("-ERR wrong number of arguments for 'reset' command");
@@ -314,7 +314,7 @@ impl Session {
         if self.own.as_deref().is_some_and(is_bound) && self.worker.initial_key(self.certified.as_deref()) == as_new {
             return self.reset_own().await;
         }
-        // Only CLIENT REPLY OFF ends with it.
+        // `RESET` ends `CLIENT REPLY OFF`, but `SKIP` still suppresses its reply.
         let is_skipped = self.own.as_ref().is_some_and(|own| own.talk.skips());
         self.part_with_own();
         self.big_replies = 0;
@@ -327,8 +327,8 @@ impl Session {
         Ok(())
     }
 
-    /// The link stays: another client's invalidations come over it, and the upstream has to go on knowing it by its number; or it has
-    /// a flag of which only the upstream can say whether `RESET` ends it.
+    /// Runs `RESET` on the dedicated link and keeps the link. Either another client's invalidations are redirected to its upstream ID, or
+    /// it has a flag that `RESET` may not clear.
     async fn reset_own(&mut self) -> Result<(), Gone> {
         if let Some(own) = self.own.as_mut() {
             own.forward_entry(&encoded(&[b"RESET"]), Entry::Change(Change::Session(SessionChange::Reset)));
@@ -337,13 +337,13 @@ impl Session {
         self.takes_seat(true).await
     }
 
-    /// Has the upstream judge a command that turns a link of this session's kind into one of kind `key`, while the session has no link
-    /// of its own; gives its reply, or `None` when the upstream is away and the client has been told.
+    /// Has the upstream validate a command that changes the session's link settings to `key`. The session must have no dedicated link.
+    /// Returns the reply, or `None` if the client has already received an error.
     pub(super) async fn try_out(&mut self, request: Vec<u8>, key: &LinkKey) -> Result<Option<Vec<u8>>, Gone> {
         let links = self.worker.router().speaker();
         let is_try = key.identity != self.key.identity;
-        // On a link of that kind the command changes nothing, so that any such link can judge it; with the rights of this client, for
-        // AUTH and HELLO need none, and SELECT is judged on one of its own user.
+        // The command changes nothing on a link that already has these settings, so any such link can validate it. Permissions are
+        // respected: `AUTH` and `HELLO` need none, and `SELECT` runs as the client's user.
         if links.standing_pool(key).is_some() {
             let router = self.worker.router().clone();
             return match self.guard(router.call(key.clone(), request)).await? {
@@ -357,7 +357,7 @@ impl Session {
         if is_try && !self.has_its_turn(&key.identity).await? {
             return Ok(None);
         }
-        // A password is judged the same over every connection, of whomever. The one of before may be taken no longer.
+        // Any connection can check a password. Use an anonymous one, because the client's previous password may no longer be valid.
         let anybody = LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 };
         let before = if key.identity == self.key.identity { self.key_for_trying() } else { anybody };
         let router = self.worker.router().clone();
@@ -388,8 +388,8 @@ impl Session {
         }
     }
 
-    /// What a link has to be on which a command of this session can be tried out. Where a password is asked for and the client has
-    /// given none, the protocol and the database could not be had either, and change no answer.
+    /// The settings of a link that can validate this session's commands. An unauthenticated client cannot set a protocol or database, and
+    /// neither affects the reply.
     fn key_for_trying(&self) -> LinkKey {
         match self.must_authenticate() && self.account.is_none() {
             true => LinkKey { identity: Identity::Stranger, db: 0, resp: Resp::V2 },
@@ -397,7 +397,7 @@ impl Session {
         }
     }
 
-    /// Passes on a command that the upstream will refuse; if it does not, only a link of its own is changed by it.
+    /// Forwards a command that the upstream is expected to reject. If it succeeds anyway, no shared link is affected.
     pub(super) async fn relay_alone(&mut self, command: &[u8]) -> Result<(), Gone> {
         if self.own.is_some() {
             return self.relay(command).await;
@@ -414,8 +414,8 @@ impl Session {
         self.ask_apart(Router::master, LinkKey { db: 0, ..self.key.clone() }, command).await
     }
 
-    /// Runs a command on a separate link of kind `key`, which is reused only if the command fails. Returns the reply, or `None` if the
-    /// upstream is away and the client has been told.
+    /// Runs a command on a separate link with the settings `key`, which is reused only if the command fails. Returns the reply, or `None`
+    /// if the upstream is unavailable and the client has been notified.
     async fn ask_apart(&mut self, server: PickServer, key: LinkKey, command: &[u8]) -> Result<Option<Vec<u8>>, Gone> {
         self.drain().await?;
         let router = self.worker.router().clone();
@@ -438,7 +438,7 @@ impl Session {
     }
 }
 
-/// What `AUTH` says, where it says as much as it has to.
+/// The credentials of an `AUTH` command, or `None` if its arity is wrong.
 pub(super) fn credentials_of(args: &[&[u8]]) -> Option<Credentials> {
     match args {
         [_, password] => Some(Credentials { user: None, password: password.to_vec() }),
@@ -447,7 +447,7 @@ pub(super) fn credentials_of(args: &[&[u8]]) -> Option<Credentials> {
     }
 }
 
-/// Those of an `AUTH` or `HELLO`; any other command has none.
+/// The credentials of an `AUTH` or `HELLO` command; `None` for other commands.
 pub(super) fn credentials_in(words: &[&[u8]]) -> Option<Credentials> {
     match words.first()?.to_ascii_lowercase().as_slice() {
         b"auth" => credentials_of(words),
@@ -456,7 +456,7 @@ pub(super) fn credentials_in(words: &[&[u8]]) -> Option<Credentials> {
     }
 }
 
-/// What an error begins with that is about a password: of Redis 6 and later, and of what came before users.
+/// Whether `error` reports a wrong password, in the wording of Redis 6 and later or of earlier versions.
 pub(super) fn is_wrong_password(error: &[u8]) -> bool {
     error.starts_with(b"WRONGPASS") || error.starts_with(b"ERR invalid pass")
 }
@@ -465,13 +465,13 @@ fn is_error(reply: &[u8]) -> bool {
     reply.first().is_none_or(|kind| matches!(kind, b'-' | b'!'))
 }
 
-/// A database number as clients write it; anything else is for the upstream to judge.
+/// Parses a database number in canonical decimal form. Other spellings are left to the upstream.
 pub(super) fn canonical_number(text: &[u8]) -> Option<Db> {
     let number: Db = std::str::from_utf8(text).ok()?.parse().ok()?;
     (number.to_string().as_bytes() == text).then_some(number)
 }
 
-/// The reply of `HELLO` with Lockgate's own client id in it.
+/// Replaces the client ID in a `HELLO` reply with Lockgate's.
 pub(super) fn with_client_id(reply: Vec<u8>, id: u64) -> Vec<u8> {
     const FIELD: &[u8] = b"$2\r\nid\r\n:";
     let Some(at) = memchr::memmem::find(&reply, FIELD) else { return reply };

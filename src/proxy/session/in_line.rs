@@ -1,12 +1,12 @@
-//! Lock commands that need not wait, in their place among what a client pipelines: each is a script, or a part of one ([`super::batch`]), on the link that the session is on
-//! anyway, sent where the command stood, and its answer has its place among the replies (see [`super::answers`]). So the stream goes on,
-//! and the order of effects is that of a direct connection.
+//! Pipelined lock commands. A command that does not wait is sent as a script, or as part of a [batch](super::batch), in its position on the
+//! session's current link. Its reply gets a slot in [`super::reply_order`]. The pipeline keeps flowing, and effects happen in the same
+//! order as on a direct connection.
 //!
-//! What such a command could not be in order with runs as a step: a call that may wait, one that is not sent at once, and a second
-//! one on the same key while the first is under way, which the lock engine would take for the owner's newer call.
+//! The pipeline stalls when order cannot be kept: for a call that may wait, a call that cannot be sent immediately, and a second call on a
+//! key that has one in flight, which the lock engine would treat as the owner's newer call.
 //!
-//! A script that goes by its digest may have to be sent again, so nothing is sent behind it until it is answered. If the session already
-//! has the next command, the script carries its text instead ([`PipelinePosition`]).
+//! A script sent by digest may have to be resent, so nothing follows it until its reply arrives. If the session already has the next
+//! command, the script is sent as text instead ([`PipelinePosition`]).
 
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
@@ -38,24 +38,24 @@ use crate::protocol::frame;
 use crate::protocol::request::RequestFrame;
 use crate::proxy::registry::Path;
 use crate::proxy::worker::Worker;
+use crate::testing::injected_bug;
 use crate::upstream::caller::LinkCaller;
 use crate::upstream::dial::{Identity, LinkKey};
 use crate::upstream::link::{Link, Sink};
 use crate::upstream::pools::Lane;
 use crate::upstream::scripts::PipelinePosition;
 
-/// What became of a lock command at the front of the input.
+/// The result of trying to pipeline a lock command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Queued {
-    /// It is under way, and has its place.
+    /// The call has started and has a reply slot.
     UnderWay,
-    /// It has to wait; the session is woken to try again.
+    /// The call has to wait. The session is woken to retry.
     Held,
-    /// It is to run alone.
     Alone,
 }
 
-/// How a call ended.
+/// The result of a pipelined call.
 enum CallOutcome {
     Lock(LockReply),
     SetNx(SetNx, SetNxAnswer),
@@ -63,42 +63,45 @@ enum CallOutcome {
 
 type Work = Pin<Box<dyn Future<Output = (Recipient, CallOutcome)>>>;
 
-/// The calls of one session that are in flight in their places. Only the session keeps it alive.
+/// The pipelined lock calls that one session has in flight. Only the session holds a strong reference.
 pub(super) struct InLine {
     worker: Rc<Worker>,
     io: Rc<ClientIo>,
     pub keepalives: Keepalives,
-    /// The calls that have a future of their own; batches hold the others.
+    /// The calls that have their own future. Batches hold the others.
     calls: RefCell<FuturesUnordered<Work>>,
-    /// The hashes of the keys of all of them. A collision only makes a command wait for an earlier one.
+    /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
     keys: RefCell<FastSet<u64>>,
-    /// The newest call, until it is answered. Each earlier one shares its script or will not be sent again.
+    /// The newest call, until it is answered. Each earlier call shares its script or will not be resent.
     newest: RefCell<Option<(AnswerPlace, Rc<PipelinePosition>)>>,
-    /// A command has had to wait behind the newest call, answered or not.
+    /// A command had to wait for the newest call. Stays set after that call is answered.
     had_to_wait: Cell<bool>,
     /// The session has to be woken when a batch has been answered.
     needs_session: Cell<bool>,
-    /// What `SET NX` calls have taken since the session last looked.
+    /// Holds acquired by `SET NX` calls that the session has not collected yet.
     taken: RefCell<Vec<TakenKey>>,
 }
 
-/// Most calls of a session that are in flight at once: each keeps up to some KB.
+/// Maximum pipelined calls in flight per session. Each can use several KB.
 const CALLS_MAX: usize = 256;
 
 impl InLine {
-    /// Whether a call on `key` may begin now; if not, the session is woken when a call ends.
+    /// Returns whether a call on `key` may start. If not, the session is woken when a call ends.
     fn has_room_for(&self, key: &LockKey) -> bool {
         let keys = self.keys.borrow();
-        let has_room = keys.len() < CALLS_MAX && !keys.contains(&key.cached_hash());
+        let has_room = keys.len() < CALLS_MAX
+            && (!keys.contains(&key.cached_hash()) || injected_bug("pipeline-calls-on-same-key"));
         self.needs_session.set(self.needs_session.get() || !has_room);
         has_room
     }
 
-    /// Reserves the answer to a call on `key` whose script stands at `position`.
+    /// Reserves the reply slot for a call on `key` whose script is at `position`.
     fn begin_call(self: &Rc<Self>, callers: &Rc<Callers>, key: &LockKey, position: &Rc<PipelinePosition>) -> Recipient {
         self.keys.borrow_mut().insert(key.cached_hash());
         let place = self.io.owe_answer();
-        self.newest.replace(Some((place, position.clone())));
+        if !injected_bug("overtake-unsent-lock-call") {
+            self.newest.replace(Some((place, position.clone())));
+        }
         self.had_to_wait.set(false);
         Recipient { in_line: Rc::downgrade(self), callers: callers.clone(), place, key: key.clone() }
     }
@@ -108,7 +111,7 @@ impl InLine {
         self.newest.borrow().as_ref().is_some_and(|(_, newest)| Rc::ptr_eq(newest, position))
     }
 
-    /// A command is about to follow the newest call.
+    /// Records that another command is about to follow the newest call.
     pub fn mark_followed(&self) {
         self.newest.borrow().as_ref().inspect(|(_, position)| position.mark_followed());
     }
@@ -118,12 +121,13 @@ impl InLine {
         self.newest.borrow().as_ref().is_some_and(|(_, position)| !position.is_final())
     }
 
-    /// A command waits behind the newest call, whose answer has to wake the session.
+    /// Wakes the session when the newest call is answered, because a command is waiting for it.
     pub fn wake_on_answer(&self) {
         self.had_to_wait.set(true);
     }
 
-    /// Sends the newest call if `link` still holds it. `false` if the next command has to wait for its answer, which wakes the session.
+    /// Sends the newest call if `link` is still deferring it. Returns `false` if the next command has to wait for that call's reply, which
+    /// wakes the session.
     pub fn clear_way(&self, link: &Link) -> bool {
         if self.must_wait() {
             self.mark_followed();
@@ -136,7 +140,7 @@ impl InLine {
         !must_wait
     }
 
-    /// Goes on with a batched call that has its reply.
+    /// Answers a batched call, or continues it as a future if its script reply was not final.
     pub fn has_concluded(&self, to: &Recipient, concluded: Concluded, span: BatchSpan, scratch: &mut Vec<u8>) {
         let work: Work = match concluded {
             Concluded::Abandoned => return,
@@ -159,7 +163,7 @@ impl InLine {
         self.begin(work);
     }
 
-    /// Polls `work` once, which sends its script; `false` where that has ended it. The session polls it from then on.
+    /// Polls `future` once, which sends its script, and leaves further polling to the session. Returns `false` if it has already completed.
     fn begin(&self, mut work: Work) -> bool {
         let Poll::Ready((to, outcome)) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
             self.calls.borrow_mut().push(work);
@@ -180,7 +184,7 @@ impl InLine {
         }
     }
 
-    /// A `SET NX` to its end; `batched` is the first answer and the arrival of one that began in a batch.
+    /// Builds the future that completes a `SET NX`. For a call that started in a batch, `batched` is its first result and arrival time.
     fn set_nx(
         &self,
         to: Recipient,
@@ -212,7 +216,7 @@ impl InLine {
         })
     }
 
-    /// Puts the answer to a call in its place; `out` is room to write it in.
+    /// Encodes a call's reply into its slot. `out` is a scratch buffer.
     fn answer(&self, to: &Recipient, outcome: CallOutcome, out: &mut Vec<u8>) {
         self.keys.borrow_mut().remove(&to.key.cached_hash());
         if self.newest.borrow_mut().take_if(|(place, _)| *place == to.place).is_some() && self.had_to_wait.get() {
@@ -239,12 +243,12 @@ impl InLine {
         self.io.answer(to.place, out);
     }
 
-    /// Ends the connection after what has been answered so far.
+    /// Closes the connection after the replies that are already queued.
     pub fn cut(&self) {
         self.io.cut();
     }
 
-    /// Writes the answers of a batch. Where more may follow in this turn the session does it, so that they leave in one write.
+    /// Flushes the replies of a batch. If more may follow, the session is woken to flush instead, so that they leave in one write.
     pub fn flush(&self) {
         if self.needs_session.take() || !self.keys.borrow().is_empty() || self.worker.is_draining() {
             self.io.wake();
@@ -254,7 +258,7 @@ impl InLine {
     }
 }
 
-/// How the locks of a session are asked for: under its own identity, and Lockgate's.
+/// The upstream callers for a session's lock scripts: one with the client's identity and one with Lockgate's.
 pub(super) struct Callers {
     pub own: LinkCaller,
     service: LinkCaller,
@@ -271,21 +275,20 @@ impl Callers {
     }
 }
 
-/// What has decided the `SET NX` calls of a session's user so far.
+/// How the session's `SET NX` calls have been executed so far.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) enum Decided {
-    /// There was none.
+    /// No call has completed yet.
     #[default]
     Unknown,
-    /// The lock engine.
     ByEngine,
-    /// The plain command, which goes out when the upstream has refused the engine's script: behind what has followed it in a pipeline, unless
-    /// that waits.
+    /// The upstream rejected the lock script, so the plain command was sent. In a pipeline, that fallback would run after later commands
+    /// unless they wait.
     ByCommand,
 }
 
 impl Decided {
-    /// After a call that ran as a step. The first of all is one, and so is each behind one that fell back.
+    /// Records the result of a `SET NX` that ran as a step. The session's first one does, and so does every one after a fallback.
     pub(super) fn note(decided: &Cell<Decided>, answer: &SetNxAnswer) {
         match answer {
             SetNxAnswer::PassOn => decided.set(Decided::ByCommand),
@@ -297,32 +300,32 @@ impl Decided {
     }
 }
 
-/// A lock command that need not wait.
+/// A lock command that does not wait for the lock.
 pub(super) enum Brief {
     Lock(LockCommand),
     SetNx(SetNx),
 }
 
-/// A key, the call on it, and where its rule counts a `SET NX`.
+/// A key, the call on it, and for `SET NX` the counters of its rule.
 type KeyedCall<'a> = (Arc<[u8]>, Brief, Option<&'a RuleCounts>);
 
 impl Session {
-    /// Whether such a command may have its place in the stream.
+    /// Whether a command with this treatment can be a pipelined lock call.
     pub(super) fn may_be_brief(treatment: Treatment) -> bool {
         matches!(treatment, Treatment::Here(Here::Lock) | Treatment::Look(commands::Look::Set | commands::Look::SetNx))
     }
 
-    /// The next command is known to wait for the newest call, so the input need not be scanned again.
+    /// Whether the next command is known to wait for the newest call, so that the input need not be scanned again.
     pub(super) fn is_held_in_line(&self) -> bool {
         self.in_line.as_ref().is_some_and(|in_line| in_line.had_to_wait.get() && in_line.must_wait())
     }
 
-    /// Prepares for plain commands behind the calls in flight; see [`InLine::clear_way`].
+    /// Prepares to send plain commands after the calls in flight; see [`PipelinedCalls::prepare_next_send`].
     pub(super) fn clear_way(&self) -> bool {
         self.in_line.as_ref().zip(self.link.as_ref()).is_none_or(|(in_line, link)| in_line.clear_way(link))
     }
 
-    /// Begins the lock command `command`, before which nothing is left to be sent, if it need not wait.
+    /// Starts `command` as a pipelined lock call if possible. All earlier commands must have been sent.
     pub(super) fn queue_brief(
         &mut self,
         cx: &mut Context<'_>,
@@ -331,7 +334,7 @@ impl Session {
         frame: &Permitted,
     ) -> Queued {
         if self.worker.router().is_quorum() {
-            // Its effects are in order with others' on one master only: it waits until these are answered.
+            // Order can be kept on one master only, so on a quorum the call waits for all earlier replies.
             return Queued::Alone;
         }
         let Some((name, brief, counts)) = self.brief(gate, command, frame) else { return Queued::Alone };
@@ -341,7 +344,7 @@ impl Session {
         }
         let Some(link) = self.standing_link() else { return Queued::Alone };
         let callers = self.callers().clone();
-        // A script that is sent at once cannot wait to see what follows it. A client that has been pipelining is expected to go on.
+        // A script that is sent immediately cannot know what follows it. Assume that a pipelining client continues to pipeline.
         let is_followed = self.io.owed() > 0 || in_line.had_to_wait.get();
         let call = OfferedCall { in_line: &in_line, callers: &callers, key: &key, brief, is_followed };
         let begin = |position: &Rc<PipelinePosition>| in_line.begin_call(&callers, &key, position);
@@ -383,9 +386,9 @@ impl Session {
         self.in_line.get_or_insert_with(|| Rc::new(new())).clone()
     }
 
-    /// The command as such a call, if it is one.
+    /// Parses `command` as a lock call that can be pipelined.
     fn brief<'a>(&self, gate: &'a Gate, command: &[u8], frame: &RequestFrame) -> Option<KeyedCall<'a>> {
-        // A user whom the upstream judges may not do there what is done for its locks: over another link these are steps.
+        // A mirror user may not run the lock scripts, so its calls run as steps on another link.
         if self.must_authenticate() || self.is_mirrored() {
             return None;
         }
@@ -415,12 +418,12 @@ impl Session {
         Some((ask.key.clone(), Brief::SetNx(ask), Some(&rule.counts)))
     }
 
-    /// What has decided this session's `SET NX` calls, to be noted there.
+    /// The shared record of how this session's `SET NX` calls were executed.
     pub(super) fn decided(&self) -> Rc<Cell<Decided>> {
         self.callers.as_ref().map(|callers| callers.decided.clone()).unwrap_or_default()
     }
 
-    /// Takes in what has come of the calls under way.
+    /// Polls the calls in flight, delivers their replies and collects new `SET NX` holds.
     pub(super) fn poll_in_line(&mut self, cx: &mut Context<'_>) {
         let Some(in_line) = &self.in_line else { return };
         let (mut calls, mut answer) = (in_line.calls.borrow_mut(), Vec::new());
@@ -435,18 +438,18 @@ impl Session {
         }
     }
 
-    /// Who asks for locks, and how.
+    /// The identity and upstream callers for this session's lock requests.
     pub(super) fn asker(&mut self) -> Asker<LinkCaller> {
         let (keepalives, judge) = (self.keepalives.clone(), self.who_judges());
         self.callers().asker(keepalives, judge)
     }
 
-    /// Made once for each identity, database and protocol.
+    /// The lock callers, cached until the identity, database or protocol changes.
     fn callers(&mut self) -> &Rc<Callers> {
         let callers = self.callers.take().unwrap_or_else(|| {
             let (router, LinkKey { identity, db, resp }) = (self.worker.router(), &self.key);
             Rc::new(Callers {
-                // The scripts' replies are read here, so that RESP2 serves whatever the client speaks.
+                // Lockgate parses the script replies itself, so RESP2 works for any client protocol.
                 own: router.caller(LinkKey { resp: Resp::V2, identity: for_locks(identity), db: *db }, Lane::Locks),
                 service: router.service(*db),
                 by: By { session: self.card().id, user: self.user().into() },
@@ -459,7 +462,7 @@ impl Session {
     }
 }
 
-/// As whom locks are asked for: a user of Lockgate's own was judged before.
+/// The identity for lock scripts. A Lockgate user was authorized locally, so Lockgate's identity replaces its mirror.
 fn for_locks(identity: &Identity) -> Identity {
     if let Identity::Mirrored(_) = identity { Identity::Service } else { identity.clone() }
 }

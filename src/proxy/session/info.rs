@@ -1,4 +1,4 @@
-//! `INFO lockgate`: a section of Lockgate's own behind those of the upstream that were asked for as well.
+//! `INFO lockgate`: appends Lockgate's section to the requested upstream sections.
 
 use super::{Gone, Session};
 use crate::commands::sentinel::hides_addresses;
@@ -6,8 +6,8 @@ use crate::protocol::args::args;
 use crate::protocol::frame;
 
 impl Session {
-    /// `INFO` with the section `lockgate` among others, or alone. The upstream knows no such section and leaves it out; whom it refuses
-    /// `INFO` sees no section of ours either.
+    /// Runs an `INFO` that requests the `lockgate` section. The upstream ignores that name. If it denies `INFO`, Lockgate's section is
+    /// withheld too.
     pub(super) async fn info(&mut self, command: &[u8]) -> Result<(), Gone> {
         // During an outage the section alone is available to every client that may run LOCK.HEALTH.
         if let Some((_, could_run_info)) = self.worker.router().speaker().cannot_judge(&self.key.identity)
@@ -29,7 +29,7 @@ impl Session {
     }
 }
 
-/// The reply with `section` at its end; what is no text stays as it is.
+/// Appends `section` to a text reply. Other replies are returned unchanged.
 fn with_section(reply: &[u8], section: &str) -> Vec<u8> {
     let (kind, head) = match reply.first() {
         Some(b'$') => (b'$', &b""[..]),

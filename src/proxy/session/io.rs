@@ -1,5 +1,5 @@
-//! A session's side towards its client that links may write to: replies come in from whichever link owes them, go out
-//! at once, and what does not fit waits in the outbox.
+//! The output side of a client connection, shared with the upstream links. Replies are written immediately, and whatever the socket does
+//! not accept is buffered in the outbox.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -15,50 +15,50 @@ use crate::protocol::unavailable::{self, Upshot};
 use crate::upstream::link::{Loss, Sink};
 use crate::upstream::socket::Writer;
 
-/// With more bytes than this behind an answer that is not known yet, no more is asked for.
+/// Sending pauses when this many bytes are buffered behind a pending local reply.
 const EARLY_MAX: usize = 256 << 10;
 
-/// A reply of this size goes to the socket without a stop in the outbox.
+/// Data of at least this size is written directly to the socket if the outbox is empty.
 const DIRECT: usize = 8 << 10;
 
-/// How the connection is.
+/// The state of the client connection's output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ClientState {
     Stands,
-    /// Nothing more is said; what was said before still goes out.
+    /// New output is dropped, but buffered output is still written.
     Cut,
-    /// Nothing goes out any more.
+    /// Nothing more is written.
     Broken,
 }
 
-/// Shared by the session and the links that owe it replies.
+/// The client's output, shared by the session and the links that have replies pending for it.
 pub struct ClientIo {
     writer: Writer,
     outbox: RefCell<Outbox>,
-    /// What stands behind an answer that is not known yet.
+    /// Orders upstream replies behind pending local replies.
     answers: RefCell<Answers>,
-    /// Replies that shared links owe this client, and answers of Lockgate's own that have their place among them.
+    /// The number of outstanding replies, from shared links and from reserved local slots.
     owed: Cell<u64>,
-    /// Below this many owed replies the session wants to be woken.
+    /// The session is woken when at most this many replies are pending.
     wake_at: Cell<Option<u64>>,
     state: Cell<ClientState>,
-    /// What is lost ends the connection; else it is answered by an error.
+    /// A lost reply closes the connection instead of producing an error reply.
     closes_when_away: bool,
     task: RefCell<Option<Waker>>,
     link_waiting_for_room: RefCell<Option<Waker>>,
-    /// Bytes of the reply that is coming over a shared link.
+    /// Bytes received so far of the current reply from a shared link.
     frame_bytes: Cell<u64>,
-    /// The last bytes from a shared link ended within a reply.
+    /// The last bytes from a shared link ended in the middle of a reply.
     is_mid_reply: Cell<bool>,
-    /// The session has a push to send once more replies have come.
+    /// The session has a push to send once more replies have arrived.
     has_waiting_push: Cell<bool>,
     had_big_reply: Cell<bool>,
-    /// Replies over shared links since this was last asked, and their bytes.
+    /// The number and total bytes of shared-link replies since the last `take_mean_reply_bytes`.
     came: Cell<(u64, u64)>,
 }
 
 impl ClientIo {
-    /// Writes to `writer` what does not have to wait in `outbox`. With `closes_when_away` the connection ends where replies are lost.
+    /// With `disconnect_on_outage`, a lost reply closes the connection.
     pub fn new(writer: Writer, outbox: Outbox, closes_when_away: bool) -> ClientIo {
         ClientIo {
             writer,
@@ -78,13 +78,13 @@ impl ClientIo {
         }
     }
 
-    /// How many bytes a reply over a shared link had since this was last asked, about; `None` where none came.
+    /// The approximate mean size of the shared-link replies since the last call, or `None` if there were none.
     pub fn take_reply_size(&self) -> Option<u64> {
         let (replies, bytes) = self.came.take();
         bytes.checked_div(replies)
     }
 
-    /// The session's task, to be woken when something is up.
+    /// Registers the waker of the session's task.
     pub fn set_task(&self, waker: &Waker) {
         let mut task = self.task.borrow_mut();
         if !task.as_ref().is_some_and(|w| w.will_wake(waker)) {
@@ -99,7 +99,6 @@ impl ClientIo {
         }
     }
 
-    /// Replies and answers that this client is owed.
     pub fn owed(&self) -> u64 {
         self.owed.get()
     }
@@ -109,31 +108,31 @@ impl ClientIo {
         self.owed.get() == 0 || !(self.is_mid_reply.get() || self.answers.borrow().holds_fence())
     }
 
-    /// Wakes the session when more replies have come.
+    /// Requests a wakeup when more replies arrive, so that the session can send its push.
     pub fn wake_for_push(&self) {
         self.has_waiting_push.set(true);
     }
 
-    /// More replies are owed now.
+    /// Adds `replies` to the pending upstream replies.
     pub fn owe(&self, replies: u64) {
         self.answers.borrow_mut().owe_replies(replies);
         self.owed.set(self.owed.get() + replies);
     }
 
-    /// An answer of Lockgate's own is owed now, behind everything else.
+    /// Reserves a slot for a local reply after all pending replies.
     pub fn owe_answer(&self) -> AnswerPlace {
         let place = self.answers.borrow_mut().owe_answer(self.owed.get());
         self.owed.set(self.owed.get() + 1);
         place
     }
 
-    /// That answer is known.
+    /// Supplies the local reply for `slot`.
     pub fn answer(&self, place: AnswerPlace, bytes: &[u8]) {
         self.answers.borrow_mut().answer_came(place, bytes, |bytes| self.push(bytes));
         self.owed.set(self.owed.get() - 1);
     }
 
-    /// Replies have come, or stand-ins for them.
+    /// Queues upstream reply bytes, or errors that replace them, in request order.
     fn replies(&self, bytes: &[u8], ended: u64) {
         let mut answers = self.answers.borrow_mut();
         if answers.is_empty() {
@@ -146,19 +145,19 @@ impl ClientIo {
         }
     }
 
-    /// Nothing more is said; what was said before still goes out.
+    /// Drops all further output. Buffered output is still written.
     pub fn cut(&self) {
         if self.state.get() == ClientState::Stands {
             self.state.set(ClientState::Cut);
         }
     }
 
-    /// Wakes the session once no more than `owed` replies are owed.
+    /// Wakes the session once at most `pending_replies` replies are pending.
     pub fn wake_when_owed(&self, owed: u64) {
         self.wake_at.set(Some(owed));
     }
 
-    /// The connection can't go on: the client is gone, or it was promised bytes that will not come.
+    /// Whether the connection must be closed: the client is disconnected, or a pending reply will never arrive.
     pub fn is_broken(&self) -> bool {
         match self.state.get() {
             ClientState::Stands => false,
@@ -167,7 +166,7 @@ impl ClientIo {
         }
     }
 
-    /// It is over once the client has what it was sent so far.
+    /// Whether the connection closes once its buffered output is written.
     pub fn is_cut(&self) -> bool {
         self.state.get() == ClientState::Cut
     }
@@ -176,37 +175,37 @@ impl ClientIo {
         self.state.set(ClientState::Broken);
     }
 
-    /// Whether a big reply has come since this was last asked.
+    /// Returns whether a big reply has arrived since the last call.
     pub fn take_big_reply(&self) -> bool {
         self.had_big_reply.take() || self.frame_bytes.get() > BIG_REPLY
     }
 
-    /// Everything owed was delivered and written.
+    /// Whether no replies are pending or buffered.
     pub fn is_idle(&self) -> bool {
         self.owed.get() == 0 && self.outbox.borrow().is_empty()
     }
 
-    /// All that was delivered is written.
+    /// Whether the outbox is empty.
     pub fn is_flushed(&self) -> bool {
         self.outbox.borrow().is_empty()
     }
 
-    /// Whether the client keeps up with what it is sent.
+    /// Whether the client's buffered output is below the backpressure thresholds.
     pub fn client_keeps_up(&self) -> bool {
         self.outbox.borrow().has_room() && self.answers.borrow().early() < EARLY_MAX
     }
 
-    /// Ends when the client has closed its side, whether or not all that it sent was read.
+    /// Resolves when the client has closed its side, even if some of its input is unread.
     pub async fn closed_by_peer(&self) {
         self.writer.closed_by_peer().await;
     }
 
-    /// Whether the client has closed its side, asked of the kernel at this moment.
+    /// Asks the kernel whether the client has closed its side.
     pub fn peer_has_closed(&self) -> bool {
         self.writer.peer_has_closed()
     }
 
-    /// The session is over: closes the connection at once, whatever links still owe it.
+    /// Closes the connection immediately, even if replies are pending.
     pub fn hang_up(&self) {
         self.breaks();
         self.writer.shut_down();
@@ -215,7 +214,7 @@ impl ClientIo {
         }
     }
 
-    /// Adds bytes for the client.
+    /// Queues bytes for the client. A client that exceeds its output limit is disconnected.
     pub fn push(&self, mut bytes: &[u8]) {
         if self.state.get() != ClientState::Stands {
             return;
@@ -248,7 +247,7 @@ impl ClientIo {
         self.breaks();
     }
 
-    /// Writes what the socket takes. `false`: the rest waits for the socket.
+    /// Writes as much as the socket accepts. Returns `false` if output remains buffered.
     pub fn flush_now(&self) -> bool {
         let mut outbox = self.outbox.borrow_mut();
         let outcome = outbox.drain(|bytes| self.writer.try_write(bytes));
@@ -266,7 +265,7 @@ impl ClientIo {
         }
     }
 
-    /// Writes what the socket takes, and wakes the session's task when it takes more.
+    /// Writes as much as the socket accepts, and registers for a wakeup if output remains.
     pub fn poll_flush(&self, cx: &mut Context<'_>) {
         while !self.flush_now() {
             match self.writer.poll_writable(cx) {
@@ -302,7 +301,7 @@ impl Sink for ClientIo {
         if is_awaited {
             self.wake_at.set(None);
         }
-        // The session's task waits for the socket, and closes what is broken.
+        // The session's task waits for the socket to become writable, and closes a broken connection.
         if self.has_waiting_push.take() || !is_done || is_awaited || self.state.get() != ClientState::Stands {
             self.wake();
         }
@@ -333,7 +332,7 @@ impl Sink for ClientIo {
             Loss::Refused(line) => [line, &b"\r\n"[..]].concat(),
         };
         if cut {
-            // Half a reply is out: nothing that follows could be read.
+            // Part of a reply was already sent, so the client could not parse anything after it.
             self.breaks();
         }
         for _ in 0..replies {
@@ -342,8 +341,8 @@ impl Sink for ClientIo {
     }
 }
 
-/// The same client where an answer of Lockgate's own stands between what it was owed before and what comes over this: a link takes the two
-/// for different ones, and tells where the first ends.
+/// A second sink for the same client, used after a local reply. A link merges adjacent requests of one sink, so a distinct sink makes it
+/// report where the earlier replies end.
 pub struct Behind(pub Rc<ClientIo>);
 
 impl Sink for Behind {

@@ -1,20 +1,20 @@
-//! What a session's own link has been told that may have to be judged again, where Lockgate has users of its own: commands that a transaction
-//! has queued, and channels that are subscribed to.
+//! Records the queued commands and subscriptions of a dedicated link, so that they can be authorized again when the permissions of a
+//! Lockgate user change.
 
 use std::collections::HashSet;
 
 use crate::commands::Channel;
 use crate::domain::Db;
 
-/// Most bytes of queued commands that are kept.
+/// Maximum total size of the recorded commands of a transaction.
 const QUEUED_MAX: usize = 1 << 20;
-/// Most bytes of names of channels.
+/// Maximum total size of the recorded channel names and patterns.
 const NAMES_MAX: usize = 64 << 10;
 
-/// See above.
+/// The open transaction and the subscriptions of one dedicated link.
 #[derive(Default)]
 pub(super) struct Kept {
-    /// That of the users.
+    /// The latest known version of the user list.
     version: u64,
     queued: Option<QueuedTransaction>,
     channels: HashSet<Box<[u8]>>,
@@ -24,34 +24,33 @@ pub(super) struct Kept {
     has_more: bool,
 }
 
-/// A transaction that is open, as far as was sent.
+/// The commands sent so far in an open transaction.
 struct QueuedTransaction {
-    /// That of the users when it began.
+    /// The version of the user list at `MULTI`.
     version: u64,
     commands: Vec<Vec<u8>>,
     bytes: usize,
-    /// The database that the last `SELECT` in it names.
+    /// The database of the last queued `SELECT`.
     db: Option<Db>,
 }
 
 impl Kept {
-    /// Users have changed.
     pub fn rights_change(&mut self, version: u64) {
         self.version = version;
     }
 
-    /// `MULTI` was sent.
+    /// Records that `MULTI` was sent.
     pub fn opens(&mut self) {
         let version = self.version;
         self.queued.get_or_insert_with(|| QueuedTransaction { version, commands: Vec::new(), bytes: 0, db: None });
     }
 
-    /// `EXEC` or `DISCARD` was sent.
+    /// Records that `EXEC` or `DISCARD` was sent.
     pub fn closes(&mut self) {
         self.queued = None;
     }
 
-    /// Any other command was sent.
+    /// Records `command` if a transaction is open.
     pub fn queues(&mut self, command: &[u8]) {
         if let Some(queued) = &mut self.queued {
             queued.bytes = queued.bytes.saturating_add(command.len());
@@ -62,36 +61,35 @@ impl Kept {
         }
     }
 
-    /// What is queued behind a `SELECT` reaches this database.
+    /// Records a queued `SELECT`, which sets the database of the commands after it.
     pub fn selects(&mut self, db: Db) {
         if let Some(queued) = &mut self.queued {
             queued.db = Some(db);
         }
     }
 
-    /// The database that the next command reaches, where that of the connection is `db`.
+    /// The database of the next command: that of the last queued `SELECT`, or else the connection's `db`.
     pub fn db(&self, db: Db) -> Db {
         self.queued.as_ref().and_then(|queued| queued.db).unwrap_or(db)
     }
 
-    /// One was sent of which not all was kept.
+    /// Records that a command was too large to be stored, so the transaction cannot be rechecked.
     pub fn queues_too_much(&mut self) {
         if let Some(queued) = &mut self.queued {
             (queued.bytes, queued.commands) = (usize::MAX, Vec::new());
         }
     }
 
-    /// Users have changed since the transaction began.
+    /// Whether the user list has changed since the transaction began.
     pub fn is_stale(&self) -> bool {
         self.queued.as_ref().is_some_and(|queued| queued.version != self.version)
     }
 
-    /// What was queued; `None` where that was too much to be kept.
+    /// Takes the queued commands. Returns `None` if they exceeded the size limit.
     pub fn take_queued(&mut self) -> Option<Vec<Vec<u8>>> {
         self.queued.take().filter(|queued| queued.bytes <= QUEUED_MAX).map(|queued| queued.commands)
     }
 
-    /// Names were subscribed to.
     pub fn subscribes(&mut self, kind: Channel, names: &[&[u8]]) {
         for name in names {
             if self.bytes.saturating_add(name.len()) > NAMES_MAX {
@@ -104,7 +102,7 @@ impl Kept {
         }
     }
 
-    /// Names were left; all of a kind where none is named.
+    /// Removes `names`, or all subscriptions of this kind if `names` is empty.
     pub fn unsubscribes(&mut self, kind: Channel, names: &[&[u8]]) {
         let all = self.of(kind);
         match names {
@@ -114,12 +112,12 @@ impl Kept {
         self.bytes = self.channels().chain(self.patterns.iter().map(|name| &**name)).map(<[u8]>::len).sum();
     }
 
-    /// Channels that are subscribed to, sharded ones as well.
+    /// The subscribed channels, including shard channels.
     pub fn channels(&self) -> impl Iterator<Item = &[u8]> {
         self.channels.iter().chain(&self.sharded).map(|name| &**name)
     }
 
-    /// Patterns that are; where more are than can be kept, also one that no rule allows.
+    /// The subscribed patterns. After an overflow, also yields a pattern that no rule allows.
     pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
         self.patterns.iter().map(|name| &**name).chain(self.has_more.then_some(&b"\0"[..]))
     }
@@ -150,7 +148,7 @@ mod tests {
         assert!(!kept.is_stale());
         kept.opens();
         kept.queues(&vec![0; QUEUED_MAX + 1]);
-        assert_eq!(kept.take_queued(), None, "it was too long to be kept");
+        assert_eq!(kept.take_queued(), None, "the transaction exceeded the size limit");
         kept.opens();
         kept.closes();
         kept.rights_change(3);
@@ -166,10 +164,10 @@ mod tests {
         assert_eq!((kept.channels().count(), kept.patterns().count()), (1, 1));
         kept.subscribes(Channel::Shard, &[b"b"]);
         kept.unsubscribes(Channel::Plain, &[]);
-        assert_eq!((kept.channels().count(), kept.patterns().count()), (1, 1), "a sharded one is another");
+        assert_eq!((kept.channels().count(), kept.patterns().count()), (1, 1), "shard channels are tracked separately");
         kept.unsubscribes(Channel::Shard, &[]);
         assert_eq!((kept.channels().count(), kept.patterns().count()), (0, 1));
         kept.subscribes(Channel::Plain, &[&vec![0; NAMES_MAX + 1]]);
-        assert_eq!(kept.patterns().count(), 2, "one stands for all that are not known");
+        assert_eq!(kept.patterns().count(), 2, "an overflow adds a placeholder pattern");
     }
 }

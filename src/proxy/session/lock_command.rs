@@ -1,5 +1,5 @@
-//! `LOCK.*`: parsed here, decided by the coordinator. A call stalls this connection only, as BLPOP does. What is not about locks
-//! alone is answered here: `LOCK.CONFIG`, `LOCK.HELP`, and `LOCK.GUARD`, which has a file of its own.
+//! Parses `LOCK.*` commands and passes them to the lock service. A waiting call blocks only its own connection, like `BLPOP`. The session
+//! itself handles `LOCK.CONFIG`, `LOCK.HELP` and `LOCK.GUARD` (see [`super::guard`]).
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
@@ -20,19 +20,19 @@ use crate::protocol::frame;
 use crate::proxy::registry::Wish;
 use crate::upstream::link::Sink;
 
-/// What is said to a client whose rights nobody here knows.
+/// The error for a client whose user, and therefore permissions, are unknown.
 const USER_UNKNOWN: &str = "-NOPERM a failed HELLO may have changed this connection's user, and the upstream refuses \
                             ACL WHOAMI and CLIENT LIST; authenticate again";
 
-/// What is said to a GUARD where no one master knows the lock and the data.
+/// The error for `LOCK.GUARD` on a quorum, where no single master has both the lock and the data.
 const NO_GUARD: &str = "-ERR LOCK.GUARD needs the lock and the data on one master, but this upstream is a quorum; \
                         pass the fence to the resource and reject stale fences there";
 
-/// How a call ended.
+/// How the wait for a lock call ended.
 pub(super) enum Ending<T> {
     Answered(T),
     Unblocked(Wish),
-    /// Its user may not ask for that any more.
+    /// The user lost the permission for the call while it waited.
     Denied(Box<Refusal>),
 }
 
@@ -115,7 +115,7 @@ impl Session {
             self.card().waits_for_lock.store(true, Ordering::Release);
         }
         let io = self.io.clone();
-        // A grant that comes when its client has already left goes on to the next.
+        // If the client has disconnected when the grant arrives, the lock goes to the next waiter.
         let is_there = move || !(may_wait && io.peer_has_closed());
         let call = Box::pin(coordinator.run_while(&asker, command, is_there));
         let ending = self.lock_ending(call, may_wait, None).await;
@@ -137,8 +137,8 @@ impl Session {
         Ok(())
     }
 
-    /// Another process serves at this place by now: a call that had to end its wait here has no answer, and its client asks again there, by
-    /// itself as a rule, and keeps its place.
+    /// Whether another process has taken over this address. A call whose wait was ended then gets no reply, so that its client reconnects,
+    /// usually automatically, and keeps its queue position.
     pub(super) fn goes_on_elsewhere(&self) -> bool {
         self.worker.drain().is_some_and(|drain| drain.is_succeeded)
     }
@@ -149,8 +149,8 @@ impl Session {
         self.answer(&out);
     }
 
-    /// Tells of renewed locks that were lost, unless a frame is half out. It does not wait for outstanding replies, which a silent upstream
-    /// never sends. Only RESP3 has frames that nobody asked for.
+    /// Pushes `lock.lost` for renewed locks that were lost, unless a frame is partly written. It does not wait for outstanding replies,
+    /// which a silent upstream never sends. Only RESP3 supports pushes.
     pub(super) fn tell_lost(&self) {
         if !self.keepalives.has_lost() || !self.is_own_link_between_frames() {
             return;
@@ -171,7 +171,7 @@ impl Session {
         self.io.flush();
     }
 
-    /// Whether a loss is to be told first: no more is asked of a shared link meanwhile.
+    /// Whether a `lock.lost` push is waiting. No more commands are sent on shared links until it is out.
     pub(super) fn must_tell_lost(&self) -> bool {
         self.keepalives.has_lost() && self.resp() == Resp::V3
     }
@@ -185,9 +185,11 @@ impl Session {
         self.own.as_deref().is_none_or(own_is)
     }
 
-    /// Waits for the answer, for the client to leave, or for somebody to unblock it; `hurry` is given when anything arrives behind the
-    /// call. Dropping `call` tells the coordinator that nobody waits any more. The answer has its place behind a push that is half sent,
-    /// and before what the call itself has brought about: where it does not wait, nothing is read of the own link meanwhile.
+    /// Waits until `call` completes, the client disconnects or the client is unblocked. Dropping `call` cancels it. `stop_waiting` is
+    /// triggered when the client sends more input.
+    ///
+    /// The reply goes after any partly sent push and before pushes that the call itself caused. The dedicated link is therefore not read
+    /// during a call that does not wait.
     ///
     /// `call` is boxed because every async function that takes a future by value keeps room for a copy of it.
     pub(super) async fn lock_ending<T>(
@@ -215,7 +217,7 @@ impl Session {
         let mut patience = pin!(tokio::time::sleep(LOOK_AFTER));
         std::future::poll_fn(|cx| {
             self.io.poll_flush(cx);
-            // Pushes do not wait for the lock.
+            // Keep delivering pushes while the call waits.
             if may_wait && self.own.is_some() && self.pump_own(cx).is_err() {
                 return Poll::Ready(Err(Gone));
             }

@@ -1,10 +1,10 @@
-//! `LOCK.HELP`: the lock commands in a few lines, made from what `COMMAND DOCS` tells of them.
+//! `LOCK.HELP`, generated from the same command specifications as `COMMAND DOCS`.
 
 use crate::commands::LOCK_COMMANDS;
 use crate::commands::lock_spec::{Argument, Kind, LockSpec};
 use crate::coordinator::LockReply;
 
-/// An array of lines, a command and its sentence each, as other HELP subcommands of Redis answer.
+/// An array with a usage line and a summary line per command, like the `HELP` subcommands of Redis.
 pub fn lines() -> LockReply {
     let mut lines = vec!["LOCK.<command> [<arg> [value] [opt] ...]. Commands are:".to_owned()];
     for spec in LOCK_COMMANDS {

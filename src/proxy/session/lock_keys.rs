@@ -14,10 +14,10 @@ const STREAMED_KEY_MAX: usize = 64 << 10;
 
 /// The lock keys of a command, and how it uses them.
 pub(super) struct NamedLocks {
-    /// Sorted and distinct.
+    /// The key names, sorted and distinct.
     pub(super) names: Vec<Arc<[u8]>>,
     pub(super) usage: LockKeyUse,
-    /// They are only arguments of a script, and may not be keys at all.
+    /// The names are only script arguments, and may not be keys at all.
     pub(super) are_undeclared: bool,
 }
 

@@ -10,9 +10,9 @@ use crate::domain::LockKey;
 use crate::protocol::args::args;
 use crate::store::quorum::{CommandRoute, PendingReplication, snapshot_request, split_snapshots};
 
-/// The most lock keys that one transaction may write.
+/// Maximum number of lock keys that one transaction may write.
 const KEYS_MAX: usize = 1024;
-/// The most bytes of their names.
+/// Maximum total size of those key names.
 const NAME_BYTES_MAX: usize = 1 << 20;
 const CHANGES_CONNECTION: &str = "on a quorum, a transaction that writes lock keys cannot contain connection commands \
                                   such as SELECT, CLIENT or SUBSCRIBE, or run on a subscribed connection";
@@ -21,9 +21,9 @@ const CHANGES_CONNECTION: &str = "on a quorum, a transaction that writes lock ke
 #[derive(Clone)]
 pub(super) struct QueuedSnapshots {
     keys: Vec<LockKey>,
-    /// Their positions in the reply to `EXEC`.
+    /// The positions of the snapshots in the reply to `EXEC`.
     positions: Vec<usize>,
-    /// The most that a queued command can do to the keys.
+    /// The strongest access to the keys by any queued command.
     access: KeyAccess,
 }
 

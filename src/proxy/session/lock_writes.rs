@@ -26,7 +26,7 @@ const UNKNOWN_USER: &str = "ERR a command on a lock key must run on every master
 pub(super) const NO_SNAPSHOT: &str = "ERR the command has run on the first master of the quorum, but its lock keys \
                                       could not be read; see 'Upstream permissions' in docs/operations.md";
 
-/// A reply, or an error line without its sign.
+/// A reply, or an error line without the leading `-`.
 pub(super) type ReplyOrError = Result<Vec<u8>, String>;
 
 impl Gate {
@@ -35,7 +35,7 @@ impl Gate {
         self.is_quorum && (is_script_management(command) || self.named_locks(command).is_some())
     }
 
-    /// The same for a command of which `bytes` are the beginning.
+    /// Whether a quorum may have to route the incomplete command that starts with `bytes`.
     pub(super) fn may_need_quorum(&self, table: &CommandTable, name: &[u8], bytes: &[u8]) -> bool {
         self.quorum_rules().is_some_and(|rules| may_name_locks(table, rules, name, bytes))
     }
@@ -179,7 +179,7 @@ impl Session {
         MasterCallers { service: masters(&asker.service), client: masters(&asker.caller) }
     }
 
-    /// With the client's identity and protocol, so that replies are passed on as they are.
+    /// A caller with the client's identity and protocol, so that replies can be forwarded unchanged.
     fn client_caller(&self) -> LinkCaller {
         self.worker.router().caller(self.key.clone(), Lane::Locks)
     }

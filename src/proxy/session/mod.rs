@@ -1,8 +1,10 @@
-//! One client's connection, from its first byte to its last.
+//! A client session: the task that serves one connection.
 //!
-//! Runs of stateless commands go over a link shared with others as they came, counted; their replies come back through
-//! [`ClientIo`]. Lock commands that need not wait have their place among them ([`in_line`]). Everything else is a *step*: it waits until
-//! nothing is owed, then runs alone, and the stream goes on behind it. While the connection has state of its own, all its commands go over a link of its own.
+//! Runs of stateless commands are forwarded unchanged on a shared link, and their replies return through [`ClientIo`]. Lock commands that
+//! do not wait are pipelined among them ([`pipelined_locks`]). Any other command is a *step*: it waits until no replies are pending and
+//! then runs alone. While the connection has state, all its commands use a dedicated link.
+//!
+//! A *local* command or reply is one that Lockgate executes or generates itself.
 
 mod account;
 mod addresses;
@@ -77,63 +79,63 @@ use crate::upstream::pools::{Lane, Pool};
 use crate::upstream::socket::{Reader, Socket};
 use crate::upstream::turn::gives_way;
 
-/// A command unfinished after so many bytes is big: it streams over an own link.
+/// A command that is still incomplete after this many bytes is streamed over a dedicated link.
 const BIG_REQUEST: usize = 64 << 10;
-/// Longest command that Lockgate has to hold whole (LOCK.*, HELLO, CLIENT …), in bytes.
+/// Size limit of a command that has to be buffered completely (`LOCK.*`, `HELLO`, `CLIENT`, …).
 const HELD_REQUEST_MAX: usize = 8 << 20;
-/// Most arguments before a client has authenticated, as Redis has it.
+/// Maximum number of arguments from an unauthenticated client, as in Redis.
 const ARGS_MAX_BEFORE_AUTH: u64 = 10;
-/// Longest argument before a client has authenticated, in bytes.
+/// Maximum argument size from an unauthenticated client, in bytes.
 const BULK_MAX_BEFORE_AUTH: u64 = 16 << 10;
-/// Input kept beyond this is given back once it is used up.
+/// An input buffer larger than this is freed once it is empty.
 const INPUT_KEPT: usize = 4 << 10;
 
-/// A session that is sent this command panics.
+/// A command that makes the session panic, for tests.
 #[cfg(test)]
 pub const FAULT_FOR_A_TEST: &[u8] = b"fault.for.a.test";
 
-/// The connection is over; nothing more is to be said.
+/// The client connection is closed or must be closed without further output.
 #[derive(Debug)]
 pub struct Gone;
 
-/// Why the stream of commands pauses.
+/// Why command forwarding has paused.
 #[derive(Debug)]
 enum Pause {
-    /// The command at the front of the input runs alone.
+    /// The next command runs as a step.
     Step(RequestFrame),
-    /// The unfinished command at the front of the input is big.
+    /// The next command is incomplete and large enough to be streamed.
     Big,
-    /// What follows belongs on a link of its own.
+    /// The following commands need a dedicated link.
     NeedsOwn(Why),
-    /// What came is no Redis protocol.
+    /// The input is not valid RESP.
     Bad(ProtocolError),
-    /// A command that would have to be held whole is longer than [`HELD_REQUEST_MAX`].
+    /// A command that must be buffered exceeds [`BUFFERED_REQUEST_MAX_BYTES`].
     TooLong,
-    /// In the middle of what comes on the own link, an answer is Lockgate's to give.
+    /// The next element of an `EXEC` reply has to be produced locally.
     Due,
-    /// The client has not authenticated, and the upstream is to say first whether it has to.
+    /// The admission check or an identity sync has to run first.
     Unknown,
-    /// The connection is to be closed.
+    /// The connection must be closed.
     Close,
 }
 
-/// What a look at the input came to.
+/// The result of processing client input.
 enum Progress {
-    /// All whole commands were passed on.
+    /// All complete commands were forwarded.
     Used,
-    /// The rest must wait for replies or for room.
+    /// The remaining input must wait for replies or buffer space.
     Wait,
-    /// Something else has to happen first.
+    /// The session has to handle something else first.
     Pause(Pause),
 }
 
-/// Whole commands that leave in one piece: `bytes` from `start` to `at`.
+/// Consecutive complete commands, `bytes[start..end]`, that are sent in one piece.
 struct Run<'a> {
     bytes: &'a [u8],
     start: usize,
     at: usize,
     count: u32,
-    /// Where the name of the last of them stands.
+    /// The position of the last command's name in `bytes`.
     name: Range<usize>,
 }
 
@@ -142,21 +144,21 @@ impl<'a> Run<'a> {
         Run { bytes, start: 0, at: 0, count: 0, name: 0..0 }
     }
 
-    /// The next command is one of them.
+    /// Extends the run by the next command.
     fn takes(&mut self, frame: &Permitted) {
         self.name = self.at + frame.name.start..self.at + frame.name.end;
         self.at += frame.len;
         self.count += 1;
     }
 
-    /// The next command is none of them: another run begins behind it.
+    /// Skips the next `len` bytes and starts a new run after them.
     fn skips(&mut self, len: usize) {
         self.at += len;
         self.start = self.at;
     }
 }
 
-/// A client's connection.
+/// The state of one client connection.
 pub struct Session {
     worker: Rc<Worker>,
     io: Rc<ClientIo>,
@@ -165,47 +167,47 @@ pub struct Session {
     member: Member,
     input: BytesMut,
     scanner: RequestScanner,
-    /// The server that what it sends goes to.
+    /// The links to the master that receives the session's commands.
     master: Rc<Links>,
-    /// Identity, database and protocol of what it sends.
+    /// The identity, database and protocol of the session's commands.
     key: LinkKey,
-    /// The user that its certificate names: whom it is until it authenticates as another, and again after `RESET`.
+    /// The user name in the client's TLS certificate. It applies until the client authenticates as another user, and again after `RESET`.
     certified: Option<String>,
-    /// Who it is where Lockgate has users of its own.
+    /// The client's Lockgate user, if Lockgate manages users itself.
     account: Option<Box<Account>>,
-    /// What is known of a big command of which the end is still to come.
+    /// The authorization state of an incomplete big command.
     big: Option<Big>,
-    /// How its identity is known while it has not authenticated.
+    /// Whether the upstream has been asked if this client must authenticate.
     admission: Admission,
     pool: Rc<Pool>,
-    /// The shared link that owes replies; no other is used before they have come.
+    /// The shared link with pending replies. No other link is used until they have arrived.
     link: Option<Rc<Link>>,
     own: Option<Box<OwnMode>>,
-    /// Which links its commands go over, until it is owed nothing.
+    /// The lane of the session's shared links. It changes only when no replies are pending.
     lane: Lane,
-    /// Something waits for a link.
+    /// Set while commands are waiting for a shared link to connect.
     reaching: Option<Reaching>,
-    /// How many replies shared links may owe it.
+    /// Limits the pending replies on shared links.
     window: Window,
-    /// Replies to come for which it stays on an own link because one was big.
+    /// The number of further replies for which the session stays on a dedicated link after a big reply.
     big_replies: u32,
     has_ended: bool,
-    /// The upstream has closed its own link.
+    /// The upstream has closed the dedicated link.
     has_lost_own: bool,
     keepalives: Keepalives,
-    /// What it took by `SET NX`.
+    /// The locks that this connection acquired with `SET NX`.
     grants: Grants,
-    /// Its lock commands that are under way in their places.
+    /// The pipelined lock calls in flight.
     in_line: Option<Rc<InLine>>,
-    /// How its locks are asked for.
+    /// The cached upstream callers for lock scripts.
     callers: Option<Rc<Callers>>,
-    /// It wants to be told before its server goes away.
+    /// Set if the client asked to be notified before this process shuts down.
     notices: Option<Notices>,
-    /// It counts as one of the connections that its user may have.
+    /// Counts this connection towards its user's connection limit.
     seat: Option<UserSeat>,
 }
 
-/// Closes the connection when it is dropped: after the session, which is declared later.
+/// Closes the client connection on drop. It is declared before the session, so it is dropped after it.
 struct HangsUp {
     io: Rc<ClientIo>,
     client: u64,
@@ -225,8 +227,7 @@ impl Drop for HangsUp {
 }
 
 impl Session {
-    /// Serves `socket` until the client or Lockgate closes it.
-    /// `user` is whom its certificate names.
+    /// Serves `socket` until the client or Lockgate closes it. `user` is the user name in the client's TLS certificate.
     pub async fn serve(worker: Rc<Worker>, socket: Socket, member: Member, user: Option<String>) {
         let (reader, writer) = socket.split();
         worker.clients().add(&writer);
@@ -238,7 +239,7 @@ impl Session {
         }
         let master = worker.links();
         let pool = master.pool(key.clone());
-        // Its name, its locks and its own link are gone before the client can see that the connection is, after a panic as well.
+        // The session's name, locks and dedicated link are released before the client sees the connection close, even after a panic.
         let _ending = HangsUp { io: io.clone(), client: member.card.id };
         let mut session = Session {
             sink: io.clone(),
@@ -272,12 +273,12 @@ impl Session {
         };
         session.takes_turns().await;
         if session.worker.is_relay() || session.has_lost_own {
-            // The upstream has said its last word (to QUIT, say, or the end of an RDB file); the client gets it.
+            // Deliver the upstream's final bytes, such as the reply to `QUIT` or the end of an RDB file.
             let _ = session.flushed().await;
         }
     }
 
-    /// Runs to its end, with a limit to what it does at a time.
+    /// Runs the session to completion, resetting the task budget on every poll.
     async fn takes_turns(&mut self) {
         let worker = self.worker.clone();
         let mut run = pin!(self.run());
@@ -304,7 +305,7 @@ impl Session {
             Box::pin(self.begin_relay()).await?;
         }
         loop {
-            // Steps are rare and large: boxed, so that a connection that idles costs little.
+            // Steps are rare and their futures are large. Boxing them keeps idle connections small.
             match std::future::poll_fn(|cx| self.pump(cx)).await {
                 Pause::Step(frame) => {
                     self.worker.turn().requests.steps();
@@ -321,7 +322,7 @@ impl Session {
         }
     }
 
-    /// Moves bytes both ways until something else has to happen.
+    /// Forwards commands and replies until the session has to handle something else.
     fn pump(&mut self, cx: &mut Context<'_>) -> Poll<Pause> {
         self.poll_in_line(cx);
         if !self.io.is_flushed() {
@@ -336,7 +337,7 @@ impl Session {
         if self.io.is_cut() {
             return Poll::Pending;
         }
-        // What is brought to the client may show that it has gone, and nothing else may ever come then.
+        // Writing replies can reveal that the client has disconnected, and no later event might wake this task.
         if self.own.is_some() && (self.pump_own(cx).is_err() || self.io.is_broken()) {
             return Poll::Ready(Pause::Close);
         }
@@ -392,7 +393,7 @@ impl Session {
         self.io.is_broken() || self.card().wished() == Wish::Kill || is_drained() || self.is_idle_for_too_long()
     }
 
-    /// It has sent nothing for `limits.idle_timeout`, and nothing is under way for it: neither replies nor locks that are renewed.
+    /// Whether the client has been silent for `limits.idle_timeout` and has no pending replies or renewed locks.
     fn is_idle_for_too_long(&self) -> bool {
         let limit = self.worker.idle_timeout();
         if limit.is_zero() || !self.card().is_idle(limit) {
@@ -406,13 +407,13 @@ impl Session {
         false
     }
 
-    /// The connection is over, whatever is under way; what waits for the client is brought to it first, as far as it takes that.
+    /// Flushes as much output as possible, and returns whether the connection is broken or killed.
     fn has_to_go(&self, cx: &mut Context<'_>) -> bool {
         self.io.poll_flush(cx);
         self.io.is_broken() || self.card().wished() == Wish::Kill
     }
 
-    /// The client has closed its side: what it sent is still answered, but it waits for nothing.
+    /// Handles a client that has closed its side. Pending replies are still delivered, but blocking commands are not awaited.
     fn end_of_client(&self) -> Poll<Pause> {
         if self.io.is_broken() {
             return Poll::Ready(Pause::Close);
@@ -426,7 +427,7 @@ impl Session {
         Poll::Ready(Pause::Close)
     }
 
-    /// Bytes just read: straight on where nothing waits before them, so that most are copied once only.
+    /// Processes newly read bytes. If no input is buffered they are forwarded directly, which saves a copy.
     fn take(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Progress {
         if !self.input.is_empty() {
             self.input.extend_from_slice(bytes);
@@ -454,7 +455,7 @@ impl Session {
         }
     }
 
-    /// Passes whole commands on; returns how many bytes are done with.
+    /// Forwards complete commands. Returns the number of bytes consumed, and the reason for stopping.
     fn pass_on(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Progress) {
         if self.own.is_some() { self.pass_on_own(cx, bytes) } else { self.pass_on_shared(cx, bytes) }
     }
@@ -482,7 +483,7 @@ impl Session {
                 Err(error) => break Progress::Pause(Pause::Bad(error)),
             };
             if frame.args == 0 {
-                // Nothing to run; it also ends the run of bytes that can leave in one piece.
+                // An empty command is skipped, which ends the contiguous run.
                 if let Some(look) = self.send_run(cx, &mut run) {
                     return (run.start, look);
                 }
@@ -528,7 +529,7 @@ impl Session {
         (run.at, look)
     }
 
-    /// Sends what has been gathered, unless it has to wait.
+    /// Sends the commands in `run`. Returns `Some` if they cannot be sent yet.
     fn send_run(&mut self, cx: &mut Context<'_>, run: &mut Run<'_>) -> Option<Progress> {
         if run.count > 0 {
             self.card().touch(&run.bytes[run.name.clone()]);
@@ -541,7 +542,7 @@ impl Session {
         None
     }
 
-    /// Judges the command behind `run`.
+    /// Authorizes the command that follows `run`.
     #[inline]
     fn admits(
         &mut self,
@@ -568,7 +569,7 @@ impl Session {
         }
     }
 
-    /// The client may not run the command behind `run`, which is sent before: it is told so in its place.
+    /// Sends `run`, then queues the denial of the next command in pipeline order. Returns `Some` if `run` cannot be sent yet.
     fn refuses_in_place(
         &mut self,
         cx: &mut Context<'_>,
@@ -592,13 +593,13 @@ impl Session {
         None
     }
 
-    /// Behind `run` stands a command that is big and has no end yet.
+    /// Handles an incomplete big command that follows `run`.
     fn begins_big(&mut self, cx: &mut Context<'_>, judge: &Judge, run: &mut Run<'_>) -> Progress {
         let (rest, count) = (&run.bytes[run.at..], self.scanner.pending_args());
         match judge_big(judge, &mut self.big, rest, count, self.key.db) {
             Some(Begun::Permitted(_)) => Progress::Pause(Pause::Big),
             Some(Begun::Refused(_)) => {
-                // What is not going to run is not kept; but what stands before it leaves first.
+                // A denied command is discarded as it arrives, but the commands before it are sent first.
                 if let Some(look) = self.send_run(cx, run) {
                     self.big = None;
                     return look;
@@ -612,7 +613,7 @@ impl Session {
         }
     }
 
-    /// Begins the lock command behind `run` in its place, which is sent before; otherwise says how the look ends.
+    /// Sends `run`, then starts the next command as a pipelined lock call. Returns `Some` if forwarding has to stop.
     fn pass_on_brief(
         &mut self,
         cx: &mut Context<'_>,
@@ -625,7 +626,7 @@ impl Session {
         }
         match self.queue_brief(cx, gate, &run.bytes[run.at..run.at + frame.len], &frame) {
             Queued::UnderWay => {
-                // It reads the clock, so it is skipped in the middle of a pipeline.
+                // `touch` reads the clock, so it is skipped in the middle of a pipeline.
                 if run.at == 0 || run.at + frame.len == run.bytes.len() {
                     self.card().touch(&run.bytes[run.at..][frame.name.clone()]);
                 }
@@ -640,7 +641,7 @@ impl Session {
         }
     }
 
-    /// The window is full. What was refused is owed no more: then the session goes on at once.
+    /// Waits for room in the reply window. If the commands were already answered with errors, it only yields.
     fn waits_for_window(&mut self, cx: &mut Context<'_>) {
         let owed = self.window.holds_back();
         if self.io.owed() <= owed {
@@ -650,7 +651,7 @@ impl Session {
         }
     }
 
-    /// Whether the commands that `bytes` begin with have to wait, or need an own link, before they can be shared.
+    /// Returns `Some` if the commands in `bytes` cannot use a shared link yet, because they must wait or need a dedicated link.
     fn wait_for_shared(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Option<Progress> {
         if self.master.is_former() {
             self.follows();
@@ -684,7 +685,7 @@ impl Session {
         }
         let link = self.link.as_ref()?;
         if !link.is_usable() {
-            // It still owes replies; what comes behind them must not overtake them on another link.
+            // The link still has pending replies, which later commands must not overtake on another link.
             self.io.wake_when_owed(0);
             return Some(Progress::Wait);
         }
@@ -699,7 +700,8 @@ impl Session {
         None
     }
 
-    /// A script behind plain commands waits for their replies; what follows a script goes the same way, in order.
+    /// Switches to the script lane. Returns `false` if replies to plain commands must arrive first. Commands after a script stay on its
+    /// lane, which keeps their order.
     fn may_go_to_scripts(&mut self, run: u32) -> bool {
         if self.lane != Lane::Scripts && (run > 0 || self.io.owed() > 0) {
             self.io.wake_when_owed(0);
@@ -709,15 +711,14 @@ impl Session {
         true
     }
 
-    /// What is sent from here on goes over the links of `lane`; nothing is owed.
+    /// Sends further commands on `lane`. No replies may be pending.
     fn goes_over(&mut self, lane: Lane) {
         if self.lane != lane {
             (self.lane, self.link, self.reaching) = (lane, None, None);
         }
     }
 
-    /// Sends a run of commands, unless it has to wait for a link or nothing is sent any more: then it is read once more, from its
-    /// beginning.
+    /// Sends a run of commands. If that is not possible, resets the scanner so that the run is parsed again, and returns `Some`.
     fn hold_back(&mut self, cx: &mut Context<'_>, commands: &[u8], replies: u32) -> Option<Progress> {
         let look = match self.submit(cx, commands, replies) {
             Submitted::Done => return None,
@@ -728,7 +729,7 @@ impl Session {
         Some(look)
     }
 
-    /// While `CLIENT PAUSE` holds writers back, a write would hold up everybody else on a shared link.
+    /// Whether `CLIENT PAUSE` would block this command, and with it every other session on a shared link.
     fn is_held_back(&self, treatment: Treatment, command: &[u8], frame: &RequestFrame) -> bool {
         let name = &command[frame.name.clone()];
         self.own.is_none()
@@ -770,7 +771,7 @@ impl Session {
         RequestLimits { args_max: i32::MAX as u64, bulk_max: links.facts().bulk_max, unauthenticated: false }
     }
 
-    /// Another server has become the master: what is sent from here on goes there.
+    /// Sends further commands to the new master after a failover.
     fn follows(&mut self) {
         self.master = self.worker.links();
         self.pool = self.master.pool(self.key.clone());
@@ -785,7 +786,7 @@ impl Session {
         self.key.resp
     }
 
-    /// What this client sends goes over links of `key` from here on.
+    /// Switches the session's identity, database and protocol to `key`.
     fn set_key(&mut self, key: LinkKey) {
         let mut profile = self.card().profile();
         profile.db = key.db;
@@ -812,23 +813,22 @@ impl Session {
     }
 }
 
-/// Why a command does not leave with others.
+/// Why a command is not added to the current run.
 enum NotHere {
-    /// It runs alone.
+    /// The command runs as a step.
     Step(RequestFrame),
-    /// The client was told that it may not, unless something has to happen first.
+    /// The command was denied. With `Some`, earlier commands must be sent before the client gets the error.
     Refused(Option<Progress>),
 }
 
-/// What is known of a big command whose end is still to come, where Lockgate's own users are judged.
+/// The authorization state of an incomplete big command of a Lockgate user.
 enum Big {
-    /// Nothing before more of it has come.
+    /// The decision needs the complete command.
     Unclear,
-    /// It is not going to run.
     Refused(Box<Refusal>),
 }
 
-/// Judges the beginning `bytes` of a command that will have `count` arguments, once.
+/// Authorizes a command with `count` arguments from its first `bytes`. The result is cached in `big`.
 fn judge_big(
     judge: &Judge,
     big: &mut Option<Big>,
@@ -850,7 +850,7 @@ fn judge_big(
     Some(begun)
 }
 
-/// How the whole command `command` is treated by a session in its default state.
+/// How a session in its default state treats the complete `command`.
 fn treatment(table: &CommandTable, gate: &Gate, command: &[u8], frame: &RequestFrame) -> Treatment {
     match alone(table, gate, command, frame) {
         Treatment::Share | Treatment::Script if gate.needs_quorum(command) => {
@@ -863,19 +863,19 @@ fn treatment(table: &CommandTable, gate: &Gate, command: &[u8], frame: &RequestF
     }
 }
 
-/// Whoever answers shows only that somebody does.
+/// These commands only test liveness, so any master of a quorum can answer them.
 fn is_for_anybody(name: &[u8]) -> bool {
     name.len() == 4 && (name.eq_ignore_ascii_case(b"ping") || name.eq_ignore_ascii_case(b"echo"))
 }
 
-/// The same before one master, which has the locks as well.
+/// How `command` is treated when one master has both the data and the locks.
 fn alone(table: &CommandTable, gate: &Gate, command: &[u8], frame: &RequestFrame) -> Treatment {
     match table.find(&command[frame.name.clone()]).map(|entry| entry.treatment) {
         None => Treatment::Own(Why::Unknown),
         Some(look @ Treatment::Look(kind @ (commands::Look::Set | commands::Look::SetNx))) => {
             match gate.judge_set(kind, command, frame.args) {
                 GateVerdict::Pass => Treatment::Share,
-                // A step: taken, or counted.
+                // Runs as a step, where it is intercepted or counted for shadow mode.
                 GateVerdict::Shadow | GateVerdict::Take => look,
             }
         }
@@ -885,7 +885,7 @@ fn alone(table: &CommandTable, gate: &Gate, command: &[u8], frame: &RequestFrame
                 GateVerdict::Shadow | GateVerdict::Take => Treatment::Look(commands::Look::LockScript),
             }
         }
-        // A step, which hides them.
+        // Runs as a step, which hides the upstream's addresses.
         Some(look @ Treatment::Look(commands::Look::Addresses)) => look,
         Some(Treatment::Look(look @ (commands::Look::Info | commands::Look::Cluster))) => {
             match resolve(look, &args(command).collect::<Vec<_>>()).0 {
@@ -893,7 +893,7 @@ fn alone(table: &CommandTable, gate: &Gate, command: &[u8], frame: &RequestFrame
                 other => other,
             }
         }
-        // Often used, so looked at without a list of all arguments.
+        // `PUBLISH` is frequent, so it is inspected without collecting all arguments.
         Some(Treatment::Look(commands::Look::Publish)) => match args(command).nth(1) {
             Some(channel) if commands::is_own_channel(channel) => Treatment::Here(commands::Here::OwnChannel),
             _ => Treatment::Share,

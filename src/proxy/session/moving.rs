@@ -1,6 +1,6 @@
-//! `CLIENT MAINT_NOTIFICATIONS`: what modern clients ask for on their own accord, to be told before their server goes away. It is refused as
-//! the upstream's kind refuses it, for an upstream that took it would send clients past Lockgate; but Lockgate keeps in mind who asked, and
-//! tells them when it ends itself. Clients listen for it whatever they were answered.
+//! `CLIENT MAINT_NOTIFICATIONS`, which newer clients send automatically to be warned before their server shuts down. Lockgate rejects it as
+//! an unknown subcommand, because an upstream that accepted it would redirect clients past Lockgate. It still records the request and
+//! pushes `MOVING` when it shuts down itself. Clients handle that push whatever the reply was.
 
 use std::time::Instant;
 
@@ -10,16 +10,16 @@ use crate::protocol::frame;
 use crate::proxy::drain::{FRESH, Moving, Whereabouts};
 use crate::upstream::link::Sink;
 
-/// A client that asked for notices.
+/// A client's request for maintenance notifications.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Notices {
     wants_address: bool,
-    /// When it was told to move.
+    /// When the `MOVING` push was sent.
     told: Option<Instant>,
 }
 
 impl Notices {
-    /// What the words behind `MAINT_NOTIFICATIONS` ask for; `None` for none.
+    /// Parses the arguments after `MAINT_NOTIFICATIONS`. Returns `None` unless they enable notifications.
     pub(super) fn read(words: &[&[u8]]) -> Option<Notices> {
         let (first, options) = words.split_first()?;
         let kind = options.chunks(2).find(|pair| pair[0].eq_ignore_ascii_case(b"moving-endpoint-type"));
@@ -29,14 +29,14 @@ impl Notices {
 }
 
 impl Session {
-    /// This process ends, the connection has nothing under way, and its client was given the time that it may need.
+    /// Whether an idle client has had enough time to move during shutdown, so that its connection can be closed.
     pub(super) fn may_end_now(&self) -> bool {
         let told = self.notices.and_then(|notices| notices.told);
         self.worker.drain().is_none_or(|drain| drain.may_close(self.card().since.elapsed(), told))
     }
 
-    /// Tells a client that wants to know where to go on, once, as soon as no frame is half out. One that has just come may be about to be
-    /// taken over by another part of its library, which alone can move.
+    /// Sends the `MOVING` push once, at a frame boundary. A very new connection is skipped, because its client library may not yet have
+    /// handed it to the component that handles the push.
     pub(super) fn tell_moving(&mut self) {
         let Some(notices) = self.notices.filter(|notices| notices.told.is_none()) else { return };
         let is_fresh = self.card().since.elapsed() < FRESH;
@@ -49,7 +49,7 @@ impl Session {
         let mut push = Vec::new();
         frame::push(Resp::V3, 4, &mut push);
         frame::bulk(b"MOVING", &mut push);
-        // A number for each move; clients take one with the same number for the same.
+        // A unique sequence number: clients treat pushes with the same number as duplicates.
         frame::integer(i64::try_from(self.worker.coordinator().unix_ms()).unwrap_or_default(), &mut push);
         frame::integer(ttl_s, &mut push);
         match to {

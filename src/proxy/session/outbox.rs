@@ -1,22 +1,22 @@
-//! Replies on their way to one client. What they may take has a bound: a client that does not read is closed at it, as Redis does it,
-//! so that the link it shares with others never has to wait for it.
+//! The bounded output buffer of a client. A client that exceeds the limit is disconnected, as in Redis, so a shared link never has to wait
+//! for it.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Above this the client counts as slow.
+/// A client with this much buffered output counts as slow.
 const ROOM_BELOW: usize = 256 << 10;
-/// A buffer that grew beyond this is given back once it is empty.
+/// A buffer that grew beyond this size is freed once it is empty.
 const BUFFER_KEPT: usize = 16 << 10;
-/// Longest piece that a buffer is made of: a longer one would be copied again and again as it grows.
+/// Maximum size of one buffer chunk. A single large buffer would be copied repeatedly as it grows.
 const PIECE: usize = 256 << 10;
 
-/// What waits for all clients of a process together, in bytes, the first piece of each left out.
+/// The process-wide limit on buffered output, not counting each client's first chunk.
 ///
-/// Each may take as much as is free. So one that does not read takes half of it at most, two take a third each, and there is always
-/// something left for those who are merely slow; nobody has to find out who takes most.
+/// A client may use as much as remains free. One client that does not read therefore takes at most half, two take a third each, and some
+/// room always remains for clients that are merely slow. There is no need to find the largest consumer.
 #[derive(Debug)]
 pub struct AllOutboxes {
     waits: AtomicUsize,
@@ -24,7 +24,7 @@ pub struct AllOutboxes {
 }
 
 impl AllOutboxes {
-    /// At most `limit` bytes ever wait.
+    /// `limit` is in bytes.
     pub fn new(limit: usize) -> AllOutboxes {
         AllOutboxes { waits: AtomicUsize::new(0), limit }
     }
@@ -34,30 +34,28 @@ impl AllOutboxes {
     }
 }
 
-/// First in, first out.
+/// A FIFO byte buffer of one client's unwritten output.
 pub struct Outbox {
-    /// What goes out next, from `start` on.
+    /// The chunk being written. Bytes before `start` have been sent.
     first: Vec<u8>,
     start: usize,
     rest: VecDeque<Vec<u8>>,
-    /// Bytes in `rest`.
+    /// Total size of the chunks in `rest`.
     rest_bytes: usize,
-    /// Most bytes of all.
     limit: usize,
     all: Arc<AllOutboxes>,
 }
 
-/// More waits for the client than it may.
+/// The client's output limit or the process-wide budget was exceeded.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Full;
 
 impl Outbox {
-    /// Nothing waits; at most `limit` bytes ever do, and no more than `all` have room for.
+    /// Creates an empty outbox that holds at most `limit` bytes, within the shared `budget`.
     pub fn new(limit: usize, all: &Arc<AllOutboxes>) -> Outbox {
         Outbox { first: Vec::new(), start: 0, rest: VecDeque::new(), rest_bytes: 0, limit, all: all.clone() }
     }
 
-    /// Nothing waits.
     pub fn is_empty(&self) -> bool {
         self.start == self.first.len() && self.rest.is_empty()
     }
@@ -66,17 +64,16 @@ impl Outbox {
         self.first.len() - self.start + self.rest_bytes
     }
 
-    /// Most bytes that may wait.
     pub fn limit(&self) -> usize {
         self.limit
     }
 
-    /// Whether the client keeps up.
+    /// Whether the buffered output is below the slow-client threshold.
     pub fn has_room(&self) -> bool {
         self.len() < ROOM_BELOW
     }
 
-    /// Adds to the end.
+    /// Appends `bytes`, or fails if that would exceed a limit.
     pub fn push(&mut self, mut bytes: &[u8]) -> Result<(), Full> {
         if self.rest.is_empty() && self.first.len() + bytes.len() <= PIECE {
             self.first.extend_from_slice(bytes);
@@ -99,7 +96,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Hands what waits to `write` until it takes no more (`WouldBlock`); `Ok(true)` when all is gone.
+    /// Passes buffered bytes to `write` until it returns `WouldBlock`. Returns `Ok(true)` if the outbox is empty.
     pub fn drain(&mut self, mut write: impl FnMut(&[u8]) -> io::Result<usize>) -> io::Result<bool> {
         loop {
             while self.start < self.first.len() {
@@ -149,7 +146,7 @@ mod tests {
         greedy.iter_mut().skip(1).for_each(fill);
         assert!(all.waits.load(Ordering::Relaxed) <= LIMIT);
         let mut slow = Outbox::new(LIMIT, &all);
-        assert_eq!(slow.push(&piece), Ok(()), "it has its first piece");
+        assert_eq!(slow.push(&piece), Ok(()), "the first chunk is outside the budget");
         drop(slow);
         drop(greedy);
         assert_eq!(all.waits.load(Ordering::Relaxed), 0);

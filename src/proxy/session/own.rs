@@ -1,4 +1,4 @@
-//! A session on an upstream link of its own: which commands go there, and when it is given back.
+//! A session's dedicated upstream link: acquiring it, forwarding commands on it, and releasing it.
 
 use std::sync::atomic::Ordering;
 use std::task::Context;
@@ -21,48 +21,48 @@ use crate::protocol::args::{args, encode_command};
 use crate::protocol::frame;
 use crate::protocol::request::RequestFrame;
 use crate::proxy::registry::Path;
+use crate::testing::injected_bug;
 use crate::upstream::dial::LinkKey;
 use crate::upstream::link::BACKLOG_MAX;
 use crate::upstream::links::OwnError;
 use crate::upstream::own::OwnLink;
 
-/// A reply of more bytes is big.
+/// A reply larger than this moves the session to a dedicated link.
 pub(super) const BIG_REPLY: u64 = 256 << 10;
-/// After a big reply the session stays on its own link for so many more.
+/// After a big reply, the session stays on its dedicated link for this many further replies.
 pub(super) const BIG_REPLIES_KEEP: u32 = 16;
-/// The channel of a write that is none: it lets `WAIT` cover what went over shared links before, and shows whether writes get through.
+/// The channel of the no-op write, which makes `WAIT` cover earlier writes on shared links and tests whether writes are paused.
 const WAIT_CHANNEL: &[u8] = b"lockgate:wait";
 
-/// The own link and what is known of it.
+/// A session's dedicated link and its state.
 pub(super) struct OwnMode {
-    /// It is this session's from its first command to its last, and nobody else's: what Lockgate would have to answer in the place of
-    /// an upstream that others share goes there as it is.
+    /// The link belongs to this session for its whole lifetime. Commands that Lockgate emulates on shared links are forwarded unchanged.
     pub(super) is_relay: bool,
     pub(super) link: OwnLink,
     pub(super) talk: Conversation,
     pub(super) incoming: super::bring::Incoming,
-    /// Lockgate's number for the client.
+    /// Lockgate's ID of the client.
     pub(super) client_id: u64,
-    /// To which events it may listen.
+    /// The client's subscriptions to Lockgate's event channels.
     ears: Ears,
-    /// How the big command that is streaming will count once it is whole.
+    /// The plan and permit of the big command that is being streamed. The plan is applied when the command is complete.
     streaming: Option<(OwnPlan, PermittedBeginning)>,
     /// On a quorum, checks that the command that is streaming names no lock key.
     streamed_keys: Option<StreamedKeys>,
-    /// What may have to be judged again, where Lockgate has users of its own.
+    /// Data for authorizing commands again when permissions change. Only for Lockgate's own users.
     pub(super) kept: Option<Box<Kept>>,
 }
 
-/// By what the commands in one look at the input are judged.
+/// The settings that apply to one pass over the client's input.
 struct OwnTerms<'a> {
     table: &'a CommandTable,
     gate: Gate,
     judge: Judge,
-    /// The upstream holds back writes.
+    /// `CLIENT PAUSE` is blocking writes on the upstream.
     is_paused: bool,
 }
 
-/// What a command means on an own link.
+/// How a command is handled on a dedicated link.
 #[derive(Clone, Copy)]
 enum OwnPlan {
     Forward { effect: Effect, is_blocking: bool, is_known: bool },
@@ -71,7 +71,7 @@ enum OwnPlan {
 }
 
 impl Session {
-    /// Takes an own link once nothing is owed; on failure `Ok(Err)` tells what to answer.
+    /// Waits for pending replies, then acquires a dedicated link. `Ok(Err(_))` is a failure to report to the client.
     pub(super) async fn take_own(&mut self, why: Why) -> Result<Result<(), OwnError>, Gone> {
         if self.own.is_some() {
             return Ok(Ok(()));
@@ -91,7 +91,7 @@ impl Session {
         }
     }
 
-    /// Takes the link that this session has for as long as it lives. Without one it can only be told so.
+    /// Acquires the link that a relay session keeps for its lifetime. On failure, reports the error and disconnects.
     pub(super) async fn begin_relay(&mut self) -> Result<(), Gone> {
         let router = self.worker.router().clone();
         let key = self.key.clone();
@@ -108,9 +108,10 @@ impl Session {
         }
     }
 
-    /// The client reads slowly or gets big replies: what follows must not hold up a shared link.
+    /// Moves the session to a dedicated link, for example so that a slow reader does not delay a shared one. If none is available, waits
+    /// for the client to read its output.
     pub(super) async fn enter_own(&mut self, why: Why) -> Result<(), Gone> {
-        // Somebody else may want the link of a client that has said nothing yet.
+        // Another client's `REDIRECT` can require a link for a client that has not sent a command yet.
         self.is_admitted().await?;
         if let Err(error) = self.take_own(why).await? {
             tracing::debug!(client = self.card().id, %error, why = why.name(), "no dedicated link; waiting for the client");
@@ -121,10 +122,10 @@ impl Session {
         Ok(())
     }
 
-    /// A command is longer than [`BIG_REQUEST`] and not yet whole.
+    /// Acquires a dedicated link for an incomplete command longer than [`BIG_REQUEST_BYTES`].
     pub(super) async fn big_request(&mut self) -> Result<(), Gone> {
         if let Err(error) = self.take_own(Why::BigRequest).await? {
-            // The rest of the command cannot be told from the next one without reading all of it.
+            // Disconnect, because finding the next command would require reading all of this one.
             self.answer_line(&format!("-{error}"));
             self.flushed().await?;
             return Err(Gone);
@@ -132,7 +133,7 @@ impl Session {
         Ok(())
     }
 
-    /// Gives the link back when the session needs it no longer.
+    /// Releases the dedicated link if the session no longer needs it.
     pub(super) fn release_own(&mut self) {
         let is_done = self.own.as_ref().is_some_and(|own| {
             !own.is_relay
@@ -141,7 +142,7 @@ impl Session {
                 && !self.member.card.keeps_link()
                 && self.big_replies == 0
                 && self.io.client_keeps_up()
-                // An unfinished command may be what the link was taken for.
+                // The link may have been acquired for a command that is still incomplete.
                 && self.scanner.is_at_start()
         });
         if is_done {
@@ -149,7 +150,7 @@ impl Session {
         }
     }
 
-    /// Nothing of this session's state is left on a link of its own.
+    /// Gives up the dedicated link, which is reused, reset or closed depending on its state.
     pub(super) fn part_with_own(&mut self) {
         let Some(own) = self.own.take() else { return };
         let may_be_lent = self.card().parts_with_link();
@@ -159,12 +160,13 @@ impl Session {
         }
         match own.talk.grade() {
             Grade::Clean => self.worker.links().give_back(own.link),
+            Grade::Wash if injected_bug("reuse-link-without-reset") => self.worker.links().give_back(own.link),
             Grade::Wash => self.worker.links().wash(own.link),
             Grade::Close => {}
         }
     }
 
-    /// Keeps what `CLIENT LIST` shows.
+    /// Copies the connection state to the registry, for `CLIENT LIST`.
     pub(super) fn show_state(&self) {
         let card = self.card();
         let Some(own) = &self.own else {
@@ -197,7 +199,7 @@ impl Session {
         }
     }
 
-    /// Passes whole commands to the own link, and the part of a big one that has come.
+    /// Forwards complete commands, and the received part of a big one, on the dedicated link.
     pub(super) fn pass_on_own(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Progress) {
         if self.must_settle_on_own() {
             return (0, Progress::Pause(Pause::Unknown));
@@ -243,7 +245,7 @@ impl Session {
         (at, look)
     }
 
-    /// `rest` is a command without its end: a big one goes on as it comes. Returns how many bytes are done with.
+    /// Handles the incomplete command in `rest`, which is streamed if it is big. Returns the number of bytes consumed.
     fn begins_on_own(&mut self, terms: &OwnTerms<'_>, rest: &[u8]) -> (usize, Progress) {
         let Some(own) = self.own.as_mut() else { return (0, Progress::Wait) };
         let is_refused = |big: &Option<Big>| matches!(big, Some(Big::Refused(_)));
@@ -258,7 +260,7 @@ impl Session {
             let may_be_taken =
                 (own.may_intercept() || !own.talk.is_certain()) && terms.gate.may_take(terms.table, name, count, rest);
             if rest.len() <= HELD_REQUEST_MAX && (may_be_taken || terms.gate.may_need_quorum(terms.table, name, rest)) {
-                // Whether NX follows is told behind the value.
+                // Keep buffering: `NX` can only appear after the value.
                 return (0, Progress::Used);
             }
             let plan = plan(terms.table, name, &args(rest).collect::<Vec<_>>());
@@ -277,7 +279,7 @@ impl Session {
         if own.scan_for_lock_key(&terms.gate, rest) {
             return (0, Progress::Pause(Pause::TooLong));
         }
-        // What is not going to run is read, and not kept.
+        // A denied command is read and discarded.
         if !is_refused(&self.big) {
             own.link.push(rest);
         }
@@ -285,7 +287,7 @@ impl Session {
         (rest.len(), Progress::Used)
     }
 
-    /// Sends the whole command `command`, or refuses it in its place; otherwise says what has to happen first.
+    /// Sends or denies the complete `command`. Returns `Some` if the session has to handle it instead.
     fn sends_on_own(&mut self, terms: &OwnTerms<'_>, command: &[u8], frame: RequestFrame) -> Option<Pause> {
         let own = self.own.as_mut()?;
         if let Some(Big::Refused(refusal)) = self.big.take() {
@@ -334,8 +336,8 @@ impl Session {
         }
     }
 
-    /// Sends one whole multibulk command over the own link, once it is certain how it will be taken; `false` when that is not the
-    /// upstream's business.
+    /// Sends one complete multibulk command on the dedicated link, first waiting for replies that determine its handling. Returns `false`
+    /// if Lockgate has to execute it locally.
     pub(super) async fn forward_own(&mut self, command: &[u8], frame: &Permitted) -> Result<bool, Gone> {
         let facts = self.worker.links().facts();
         let is_paused = self.worker.registry().is_paused();
@@ -343,8 +345,7 @@ impl Session {
             let Some(own) = self.own.as_mut() else { return Ok(false) };
             match own.forward(&facts.table, command, frame, is_paused) {
                 Onward::Sent => return Ok(true),
-                // Behind what blocks it is not read yet. A server that closes writes nothing more: neither that one's answer, nor what
-                // lies between.
+                // Redis reads this command only after an earlier blocking one ends, and then closes without writing the pending replies.
                 Onward::Hang => {
                     own.talk.answers_no_more();
                     self.drain().await?;
@@ -354,7 +355,7 @@ impl Session {
                 Onward::Wait | Onward::Step => break,
             }
         }
-        // Whom invalidations are redirected to has to have a link that the upstream can name. What refuses that refuses the command.
+        // A redirect target needs a dedicated link that the upstream can name. If the check is rejected, the real command will be too.
         let words: Vec<&[u8]> = args(command).collect();
         if is_client_tracking(&words)
             && self.own.as_ref().is_some_and(|own| own.talk.is_multi() && !own.is_relay)
@@ -374,7 +375,7 @@ impl Session {
                     kept.selects(db);
                 }
             }
-            // Redis 8.2 leaves out the refusal of a HELLO behind which another command has come.
+            // Redis 8.2 omits the error of a `HELLO` if another command has already arrived after it.
             self.be_certain().await?;
             if credentials_in(&words).is_some() {
                 self.takes_seat(true).await?;
@@ -383,7 +384,7 @@ impl Session {
         Ok(was_sent)
     }
 
-    /// Sends a command of Lockgate's own, or one whose reply it has to see, over the own link; nothing may be owed.
+    /// Sends an internal command on the dedicated link and returns its reply. No replies may be pending.
     pub(super) async fn ask_own(&mut self, request: &[u8]) -> Result<Vec<u8>, Gone> {
         if let Some(own) = self.own.as_mut() {
             own.incoming.captured.clear();
@@ -395,17 +396,17 @@ impl Session {
     }
 }
 
-/// What became of a command on an own link.
+/// The result of trying to forward a command on a dedicated link.
 enum Onward {
     Sent,
-    /// How it is taken depends on a reply that is still to come.
+    /// The command's handling depends on a pending reply.
     Wait,
     Step,
     Hang,
 }
 
 impl OwnMode {
-    /// Nothing has come on `link` yet, and nothing is under way.
+    /// `link` must be idle, with no unread data.
     fn new(link: OwnLink, talk: Conversation, is_relay: bool, session: &Session) -> Box<Self> {
         let ears = Ears::of(session.worker.coordinator().events());
         let client_id = session.card().id;
@@ -427,23 +428,22 @@ impl OwnMode {
         })
     }
 
-    /// The database that the next command reaches, where that of the connection is `db`: a transaction may have been told of another one.
+    /// The database of the next command: that of a `SELECT` queued in the open transaction, or else the connection's `db`.
     pub(super) fn db(&self, db: Db) -> Db {
         self.kept.as_ref().map_or(db, |kept| kept.db(db))
     }
 
-    /// Lockgate may answer a command in the upstream's place: no transaction is open, and the upstream would run it for somebody whom
-    /// Lockgate knows.
+    /// Whether Lockgate may answer a command instead of the upstream: the command would run immediately, and as a known user.
     pub(super) fn may_intercept(&self) -> bool {
         self.is_plain() && !self.talk.is_user_unknown()
     }
 
-    /// What is sent on this link runs at once, and its reply is the next frame that is none of pub/sub.
+    /// Whether a command runs immediately and its reply is the next frame other than pub/sub messages.
     pub(super) fn is_plain(&self) -> bool {
         self.may_ask() && !self.talk.is_monitor()
     }
 
-    /// Lockgate may ask the upstream something of its own on this link.
+    /// Whether Lockgate can send its own commands, which excludes transactions and replication streams.
     pub(super) fn may_ask(&self) -> bool {
         !self.talk.is_multi() && !self.talk.is_opaque()
     }
@@ -454,7 +454,7 @@ impl OwnMode {
         self.streamed_keys.as_mut().zip(gate.quorum_rules()).is_some_and(|(keys, rules)| keys.scan(part, rules))
     }
 
-    /// Nothing is on its way on the link, in either direction.
+    /// Whether no partial command or reply is in transit on the link.
     fn is_idle(&self) -> bool {
         self.incoming.is_empty()
             && self.streaming.is_none()
@@ -462,13 +462,13 @@ impl OwnMode {
             && self.link.scanner.is_at_boundary()
     }
 
-    /// The session has to look at `command` before it goes on: it may be Lockgate's to answer.
+    /// Whether `command` must run as a step, because Lockgate may have to answer it.
     fn is_for_session(&self, terms: &OwnTerms<'_>, command: &[u8], frame: &Permitted) -> bool {
         let name = &command[frame.name.clone()];
         if terms.judge.is_own() && self.is_for_account(name) {
             return true;
         }
-        // It may be queued, refused, or Lockgate's: a reply that is still to come tells.
+        // A pending reply decides whether the command is queued, rejected or intercepted.
         let is_unclear = !self.talk.is_certain();
         let may_be_ours = self.may_intercept() || is_unclear;
         match terms.gate.judge(terms.table, command, frame) {
@@ -482,18 +482,17 @@ impl OwnMode {
                 || self.ends_lock_transaction(command))
     }
 
-    /// The session has to look at a command of that name: it is about who the client is, or ends a transaction that is to be judged again.
+    /// Whether `name` is `ACL`, or the `EXEC` of a transaction that must be authorized again.
     fn is_for_account(&self, name: &[u8]) -> bool {
         name.eq_ignore_ascii_case(b"acl")
             || (name.eq_ignore_ascii_case(b"exec") && self.kept.as_ref().is_some_and(|kept| kept.is_stale()))
     }
 
-    /// The client may not run `command`: the upstream refuses another one in its place, so that an open transaction is spoilt by it as by
-    /// a refusal of the upstream's own.
+    /// Denies `command` by sending a failing command in its place, so that an open transaction aborts as it would after an upstream denial.
     pub(super) fn refuse(&mut self, refusal: &Refusal, command: &[u8]) {
         let mut line = Vec::new();
         frame::error(&refusal.line, &mut line);
-        // A refused EXEC ends the transaction.
+        // A denied `EXEC` ends the transaction.
         if args(command).next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) {
             return self.discard(line);
         }
@@ -501,7 +500,7 @@ impl OwnMode {
         self.talk.sent_replaced(line);
     }
 
-    /// `ACL …` in a transaction: Lockgate answers in its place when that runs.
+    /// Queues a stand-in for an `ACL` command in a transaction. Lockgate executes the real command during `EXEC`.
     pub(super) fn queue_acl(&mut self, command: &[u8]) {
         if let Some(kept) = &mut self.kept {
             kept.queues(command);
@@ -510,7 +509,7 @@ impl OwnMode {
         self.talk.sent(Entry::Answer(args(command).map(Box::from).collect()));
     }
 
-    /// Ends the open transaction; the client gets `line` for that.
+    /// Discards the open transaction. The client gets `line` as the reply.
     pub(super) fn discard(&mut self, line: Vec<u8>) {
         if let Some(kept) = &mut self.kept {
             kept.closes();
@@ -519,7 +518,7 @@ impl OwnMode {
         self.talk.sent_discarded(line);
     }
 
-    /// Lockgate has sent the client's `EXEC` itself and has read the reply.
+    /// Ends the transaction after Lockgate has sent the client's `EXEC` itself and read the reply.
     pub(super) fn record_own_exec(&mut self) {
         if let Some(kept) = &mut self.kept {
             kept.closes();
@@ -527,7 +526,7 @@ impl OwnMode {
         self.talk.transaction_ended();
     }
 
-    /// Begins one.
+    /// Sends `MULTI`.
     pub(super) fn begin_transaction(&mut self) {
         if let Some(kept) = &mut self.kept {
             kept.opens();
@@ -536,14 +535,14 @@ impl OwnMode {
         self.talk.sent_multi();
     }
 
-    /// The link was brought into the state that `key` tells.
+    /// Records that the link's identity, database and protocol have changed to `key`.
     pub(super) fn rekey(&mut self, key: LinkKey) {
         self.talk.speaks(key.resp);
         self.talk.was_changed();
         self.link.rekey(key);
     }
 
-    /// `is_paused` where the upstream holds back writes.
+    /// Sends `command` if it needs no further handling. `is_paused` means that `CLIENT PAUSE` is blocking writes.
     fn forward(&mut self, table: &CommandTable, command: &[u8], frame: &Permitted, is_paused: bool) -> Onward {
         let all: Vec<&[u8]> = args(command).collect();
         let plan = plan(table, &command[frame.name.clone()], &all);
@@ -555,11 +554,11 @@ impl OwnMode {
             {
                 return Onward::Wait;
             }
-            // Whoever waits for no replica is answered at once, also where a write would be held back.
+            // A `WAIT` for zero replicas returns immediately, so it must not follow a no-op write that the pause would block.
             OwnPlan::Forward { effect: Effect::Wait, .. } if is_paused && asks_for_nobody(&all) => {}
             OwnPlan::Forward { effect: Effect::Wait, .. } if self.may_write() && self.talk.is_first_wait() => {
-                // WAIT asks about its connection's own writes, and those before went over a shared link: an empty
-                // message counts as a write and comes after all of them.
+                // `WAIT` covers only its own connection's writes, but earlier ones used a shared link. The no-op write is replicated after
+                // all of them.
                 self.link.push(&empty_message());
                 self.talk.sent_ignored();
             }
@@ -568,7 +567,7 @@ impl OwnMode {
         self.link.push(command);
         self.keeps(plan, command, all.get(1..).unwrap_or_default());
         match plan {
-            // Whoever leaves meanwhile is gone: a server does not run it any more.
+            // A paused write counts as blocking: if the client disconnects meanwhile, the server must not run it.
             OwnPlan::Forward { effect: Effect::None, is_known: true, .. }
                 if is_paused && is_write(table, command, frame) =>
             {
@@ -579,7 +578,7 @@ impl OwnMode {
         Onward::Sent
     }
 
-    /// Keeps what may have to be judged again.
+    /// Records transactions and subscriptions, in case permissions change.
     fn keeps(&mut self, plan: OwnPlan, command: &[u8], args: &[&[u8]]) {
         let Some(kept) = &mut self.kept else { return };
         match plan {
@@ -601,7 +600,7 @@ impl OwnMode {
         self.may_intercept() && !self.talk.is_pubsub_only()
     }
 
-    /// A command of the client's that does `entry` once it is accepted.
+    /// Forwards a client command that has the effect `entry` if it succeeds.
     pub(super) fn forward_entry(&mut self, command: &[u8], entry: Entry) {
         self.link.push(command);
         match entry {
@@ -615,7 +614,7 @@ impl OwnMode {
         self.talk.sent_caching();
     }
 
-    /// The command at hand runs elsewhere: what `CLIENT CACHING` has said is about no other one.
+    /// Consumes a pending `CLIENT CACHING` when the current command runs elsewhere, so that it does not apply to the next one.
     pub(super) fn uses_caching_up(&mut self) {
         if self.talk.takes_caching() {
             self.link.push(&marker());
@@ -642,7 +641,7 @@ impl OwnMode {
                 }
                 self.talk.sent(Entry::Channels(ChannelCommand::named(kind, args.len())));
             }
-            // What is a monitor counts as a replica, and these are not answered any more, unless they are refused or queued.
+            // A monitor counts as a replica, and gets no reply to these commands unless they are rejected or queued.
             Effect::Monitor | Effect::Replication
                 if self.talk.is_monitor() && !self.talk.is_multi() && !self.talk.is_pubsub_only() =>
             {
@@ -655,7 +654,7 @@ impl OwnMode {
             Effect::Wait if !self.talk.is_multi() => self.talk.sent_wait(),
             Effect::Flag => self.talk.sent(Entry::Change(Change::Flag)),
             Effect::Sticky => self.talk.sent(Entry::Change(Change::Lasting)),
-            // Only CLIENT has these, which is not forwarded here.
+            // Only `CLIENT` has these effects, and it does not take this path.
             Effect::ReplyOn | Effect::ReplyOff | Effect::ReplySkip | Effect::TrackingOn | Effect::TrackingOff => {
                 self.talk.sent(Entry::Change(Change::Unknown));
             }
@@ -664,7 +663,7 @@ impl OwnMode {
     }
 }
 
-/// The database that a `SELECT` names, of so many there are.
+/// The database that a `SELECT` command names, if it is below `databases`.
 pub(super) fn selected(words: &[&[u8]], databases: u32) -> Option<Db> {
     match words {
         [name, db] if name.eq_ignore_ascii_case(b"select") => canonical_number(db).filter(|db| *db < databases),
@@ -672,14 +671,14 @@ pub(super) fn selected(words: &[&[u8]], databases: u32) -> Option<Db> {
     }
 }
 
-/// What counts as a write and changes nothing.
+/// A `PUBLISH` that counts as a write but changes no data.
 pub(super) fn empty_message() -> Vec<u8> {
     let mut write = Vec::new();
     encode_command(&[b"PUBLISH", WAIT_CHANNEL, b""], &mut write);
     write
 }
 
-/// The upstream holds it back in a pause.
+/// Whether `CLIENT PAUSE … WRITE` blocks the command.
 fn is_write(table: &CommandTable, command: &[u8], frame: &RequestFrame) -> bool {
     table.find(&command[frame.name.clone()]).is_some_and(|entry| !entry.is_readonly())
 }
@@ -688,18 +687,18 @@ fn is_client_tracking(words: &[&[u8]]) -> bool {
     matches!(words, [name, subcommand, ..] if name.eq_ignore_ascii_case(b"client") && subcommand.eq_ignore_ascii_case(b"tracking"))
 }
 
-/// `WAIT` and `WAITAOF` for none, wherever that is.
+/// Whether all counts of a `WAIT` or `WAITAOF` are zero.
 fn asks_for_nobody(words: &[&[u8]]) -> bool {
     words.get(1..words.len().saturating_sub(1)).is_some_and(|counts| counts.iter().all(|count| *count == b"0"))
 }
 
-/// `REPLCONF ACK` and `GETACK`, which is how replication speaks behind its beginning.
+/// Whether the arguments are those of `REPLCONF ACK` or `GETACK`, which never get a reply.
 fn is_never_answered(args: &[&[u8]]) -> bool {
     args.first().is_some_and(|word| word.eq_ignore_ascii_case(b"ack") || word.eq_ignore_ascii_case(b"getack"))
 }
 
 impl OwnPlan {
-    /// All of its arguments are needed before any of them goes on.
+    /// Whether the command must be complete before any of it is forwarded.
     fn is_held_whole(self) -> bool {
         match self {
             OwnPlan::Here => true,
@@ -717,7 +716,7 @@ fn plan(table: &CommandTable, name: &[u8], all: &[&[u8]]) -> OwnPlan {
         Treatment::Look(look) if !all.is_empty() => resolve(look, all),
         treatment => (treatment, entry.effect),
     };
-    // A command with too few or too many arguments is refused and changes nothing; but EXEC ends the transaction all the same.
+    // A command with the wrong arity is rejected and changes nothing, except that `EXEC` still ends the transaction.
     let counts = all.is_empty() || entry.takes(all.len()) || effect == Effect::Exec;
     let effect = if counts { effect } else { Effect::None };
     match treatment {

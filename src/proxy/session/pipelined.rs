@@ -1,5 +1,5 @@
-//! What a client has sent behind a call that waits: releases that stand there cannot run before the call has ended, and whoever waits
-//! for those locks waits for the call, too. It is read so far only to see them; it runs in its place.
+//! Reads ahead of a waiting lock call, for deadlock detection. A release pipelined after the call cannot run until the call ends, so
+//! waiters for that lock also depend on the call. The commands are only inspected here, and run later in order.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,32 +12,32 @@ use crate::protocol::args::args;
 use crate::protocol::inline;
 use crate::protocol::request::{RequestFrame, RequestScanner};
 
-/// Bytes behind a waiting call that are looked at.
+/// Maximum input inspected after a waiting call.
 const LOOK_MAX: usize = 64 << 10;
 
-/// Bytes behind a command that blocks which are taken in so that the client's end is seen behind them.
+/// Maximum input buffered after a blocking command in order to detect a disconnect.
 const BEHIND_BLOCKED_MAX: usize = 1 << 20;
 
-/// A call that waits for so long is looked behind. Most are answered sooner, and a long pipeline is not read once for each of them.
+/// Read-ahead starts after a call has waited this long. Most calls end sooner, so a long pipeline is not scanned once per call.
 pub(super) const LOOK_AFTER: Duration = Duration::from_millis(20);
 
-/// How far what stands behind a waiting call was looked at.
+/// The progress of scanning the input after a waiting call.
 pub(super) struct Pipelined {
     found: StandsBehind,
     scanner: RequestScanner,
     at: usize,
-    /// There is no more to see: too much has come, or what changes the meaning of what follows.
+    /// Scanning has stopped: a limit was reached, or a command changes the meaning of the ones after it.
     is_done: bool,
 }
 
 impl Session {
-    /// For a call that may wait; `None` where nobody asks for what stands behind it.
+    /// Prepares read-ahead for a call that may wait. Returns `None` if deadlock detection does not need it.
     pub(super) fn looks_behind(&self) -> Option<Pipelined> {
         let found = self.worker.coordinator().notes_releases(self.card().id)?;
         Some(Pipelined { found, scanner: RequestScanner::new(), at: 0, is_done: false })
     }
 
-    /// Takes in what has come, up to `most` bytes; `true` where there was any.
+    /// Reads up to `max_bytes` into the input buffer. Returns whether anything was read.
     fn take_in(&mut self, cx: &mut Context<'_>, most: usize) -> Result<bool, Gone> {
         let scratch = self.worker.router().scratch().clone();
         let mut scratch = scratch.borrow_mut();
@@ -56,7 +56,7 @@ impl Session {
         }
     }
 
-    /// Whether the client has sent anything behind the call that it waits for.
+    /// Returns whether the client has sent more input after its waiting call.
     pub(super) fn has_something_behind(&mut self, cx: &mut Context<'_>) -> Result<bool, Gone> {
         if !self.input.is_empty() || self.has_ended {
             return Ok(!self.input.is_empty());
@@ -64,13 +64,13 @@ impl Session {
         self.take_in(cx, usize::MAX)
     }
 
-    /// Takes in what the client has sent behind a command that blocks; `true` where it has closed its side.
+    /// Buffers the input after a blocking command. Returns whether the client has closed its side.
     pub(super) fn has_ended_behind(&mut self, cx: &mut Context<'_>) -> Result<bool, Gone> {
         while !self.has_ended && self.input.len() < BEHIND_BLOCKED_MAX && self.take_in(cx, usize::MAX)? {}
         Ok(self.has_ended)
     }
 
-    /// Takes in what the client has sent behind the waiting call, up to [`LOOK_MAX`], and notes the releases in it.
+    /// Buffers up to [`READ_AHEAD_MAX_BYTES`] after the waiting call, and reports the releases in it.
     pub(super) fn look_behind(&mut self, cx: &mut Context<'_>, pipelined: &mut Pipelined) -> Result<(), Gone> {
         while !pipelined.is_done {
             self.scan_behind(pipelined);
@@ -119,7 +119,7 @@ impl Pipelined {
                 }
                 self.is_done = self.found.is_full();
             }
-            // What follows runs elsewhere, or not at all.
+            // Later commands may run in another database, as another user, or not at all.
             b"select" | b"multi" | b"reset" | b"quit" | b"hello" | b"auth" => self.is_done = true,
             _ => {}
         }

@@ -1,6 +1,6 @@
-//! What Lockgate answers itself, on an own link whose state it concerns. `HELLO`, `AUTH` and `SELECT` go there and count once they are
-//! accepted. Inside of `MULTI` something with the same rights, arity and errors goes upstream in the place of the others too and is
-//! queued there, and when `EXEC`'s reply shows that it ran, its effect is carried out or its element becomes Lockgate's answer.
+//! Local commands on a dedicated link. `HELLO`, `AUTH` and `SELECT` are forwarded, and take effect when the upstream accepts them. Inside
+//! `MULTI`, other local commands are replaced by a *stand-in*: a harmless command with the same permissions, arity and errors. When the
+//! `EXEC` reply shows that the stand-in ran, Lockgate applies the real effect or substitutes its own reply.
 
 use super::admission::Admission;
 use super::handshake::{Hello, canonical_number, credentials_of};
@@ -13,17 +13,18 @@ use crate::domain::Resp;
 use crate::protocol::args::{args, encode_command};
 use crate::protocol::request::RequestFrame;
 use crate::proxy::client_list::Listed;
+use crate::testing::injected_bug;
 use crate::upstream::dial::{Identity, LinkKey};
 
-/// A client's number that no server ever gives out.
+/// A client ID that no server ever assigns.
 const NOBODY: &[u8] = b"9223372036854775807";
 
-/// What goes upstream in a command's place, and what it means once it has run.
+/// The request that is sent upstream for a command, and its effect on success.
 type QueuedInstead = (Vec<u8>, Entry);
 
 impl Session {
-    /// Sends what Lockgate would answer itself over the own link, where the upstream has to queue it (`MULTI`) or to refuse it (a
-    /// subscriber under RESP2); `false` where Lockgate answers. Nothing may be owed.
+    /// Sends a local command or its stand-in on the dedicated link, if the upstream has to apply it, queue it (`MULTI`) or reject it (RESP2
+    /// subscriber). Returns `false` if Lockgate has to answer it instead. No replies may be pending.
     pub(super) fn queue_own(&mut self, command: &[u8], frame: &RequestFrame) -> bool {
         let facts = self.worker.links().facts();
         let name = &command[frame.name.clone()];
@@ -56,14 +57,14 @@ impl Session {
             return false;
         }
         let (request, entry) = match here {
-            // The upstream does not know the command: it refuses it, and a transaction is aborted by that.
+            // The upstream rejects `LOCK.*` as unknown, which aborts an open transaction.
             Here::Lock => {
                 let says = if is_multi { not_in_multi(name) } else { not_while_subscribed(name) };
                 own.link.push(command);
                 own.talk.sent_replaced(says);
                 return true;
             }
-            // Nor this one, which goes in its place.
+            // A failing command is sent instead, which also aborts an open transaction.
             Here::OwnChannel => {
                 let says =
                     if is_multi { format!("-{OWN_CHANNEL}\r\n").into_bytes() } else { not_while_subscribed(name) };
@@ -85,7 +86,7 @@ impl Session {
                 Plan::Ask { request, merge } => (request, Entry::Merge(merge)),
             },
             Here::DeleteUsers => (command.to_vec(), Entry::Answer(args.iter().copied().map(Box::from).collect())),
-            // Without Lockgate's section.
+            // `INFO` is forwarded unchanged, so its reply lacks Lockgate's section.
             Here::Quit | Here::Reset | Here::Info => (command.to_vec(), Entry::Plain),
         };
         if let Some(own) = self.own.as_mut() {
@@ -99,12 +100,14 @@ impl Session {
         true
     }
 
-    /// `CLIENT …` in a transaction; `None` where it was sent already.
+    /// The stand-in for a `CLIENT` command in a transaction, or `None` if one has already been sent.
     fn queued_client(&mut self, command: &[u8], args: &[&[u8]]) -> Option<QueuedInstead> {
         let as_it_is = |entry| Some((command.to_vec(), entry));
         let Some(subcommand) = args.get(1) else { return as_it_is(Entry::Plain) };
-        if let Some(call) = ClientCall::read(args) {
-            // Of a name the upstream gets nothing, so that nothing else bounds how much of it waits here.
+        if let Some(call) = ClientCall::read(args)
+            && !(injected_bug("forward-queued-client-id") && call == ClientCall::Id)
+        {
+            // Truncate names: they are not sent upstream, so nothing else limits the memory that they use here.
             let is_naming = matches!(call, ClientCall::SetName(_) | ClientCall::SetInfo(..));
             let kept = |arg: &&[u8]| Box::from(if is_naming { kept_name(arg) } else { arg });
             let request = match call {
@@ -123,7 +126,7 @@ impl Session {
                 Some((request, entry))
             }
             (b"maint_notifications", _) => {
-                // An upstream that took this would push clients past us.
+                // An upstream that accepted this would redirect clients past Lockgate.
                 let word = subcommand.escape_ascii();
                 let says = format!("-ERR unknown subcommand '{word}'. Try CLIENT HELP.\r\n");
                 if let Some(own) = self.own.as_mut() {
@@ -140,8 +143,8 @@ impl Session {
         }
     }
 
-    /// `CLIENT LIST` with this client's own link among those that are listed, where its filters let that be: what the upstream says of it when
-    /// the command runs is not what it says behind the transaction.
+    /// The stand-in for `CLIENT LIST`. It includes this client's link if the filters allow, because the link's state during `EXEC` differs
+    /// from its state afterwards.
     fn list_with_own(&self, args: &[&[u8]], filters: &[&[u8]]) -> Vec<u8> {
         let own = self.own.as_ref().map_or(0, |own| own.link.upstream_id()).to_string();
         let is_by_id = match filters {
@@ -161,12 +164,12 @@ impl Session {
         encoded(&words)
     }
 
-    /// `CLIENT TRACKING …` as the upstream is to get it, with its own number for the client that `REDIRECT` names.
+    /// Rewrites `CLIENT TRACKING` with the upstream's ID of the `REDIRECT` target.
     fn tracking(&self, command: &[u8], args: &[&[u8]]) -> QueuedInstead {
         let is_killed = |id| self.is_killed_before(id);
         let redirected = match self.redirect_target(args) {
             Ok(redirected) if !redirected.as_ref().is_some_and(|(id, _)| is_killed(*id)) => redirected,
-            // Nobody of ours, nobody whom the upstream knows, or who will be gone by then.
+            // The target is unknown, has no dedicated link or is killed earlier in the transaction. An unused ID makes the command fail.
             _ => {
                 let at = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"redirect")).map(|at| at + 1);
                 let mut words = args.to_vec();
@@ -183,8 +186,8 @@ impl Session {
         (request, tracking_entry(args, target))
     }
 
-    /// The open transaction ends the connection of the client `id`, which is another one: Lockgate does that when the upstream has run all
-    /// of it.
+    /// Whether the open transaction has a `CLIENT KILL` for another client with this `id`. Lockgate executes it only after the upstream has
+    /// run the whole transaction.
     fn is_killed_before(&self, id: u64) -> bool {
         let (Some(own), Some(card)) = (self.own.as_ref(), self.worker.registry().find(id)) else { return false };
         let client = Listed::without_link(card);
@@ -200,7 +203,7 @@ impl Session {
             })
     }
 
-    /// Takes over what the replies on the own link have shown to be changed.
+    /// Applies the session changes and authentication failures that replies on the dedicated link have shown.
     pub(super) fn apply_changes(&mut self) {
         let Some(own) = self.own.as_mut() else { return };
         let wrong = own.talk.take_wrong();
@@ -244,11 +247,12 @@ impl Session {
         }
     }
 
-    /// `CLIENT REPLY`: the upstream judges it in the form that changes nothing, and goes on answering; what the client does not
-    /// want to hear ends here.
+    /// Emulates `CLIENT REPLY`. The upstream only checks the permission with `CLIENT REPLY ON` and keeps replying, and Lockgate drops the
+    /// suppressed replies.
     pub(super) async fn client_reply(&mut self, command: &[u8], args: &[&[u8]]) -> Result<(), Gone> {
         let mode = match args {
             [_, _, mode] => reply_mode(mode),
+            [_, _, mode, ..] if injected_bug("accept-extra-client-reply-args") => reply_mode(mode),
             _ => None,
         };
         let Some(mode) = mode else { return self.relay_alone(command).await };
@@ -278,8 +282,8 @@ impl Session {
     }
 }
 
-/// What Lockgate would answer in the place of an upstream that others share, on a link that only this client ever has: it goes as it is.
-/// `None` for what stays Lockgate's. Were the upstream told of `CLIENT REPLY`, nobody would know which commands it accepts.
+/// The request and effect of a local command on a relay link, where it is forwarded unchanged. Returns `None` if Lockgate still handles it.
+/// That includes `CLIENT REPLY`, because state tracking needs every reply.
 fn relayed(here: Here, command: &[u8], args: &[&[u8]]) -> Option<QueuedInstead> {
     let (request, entry) = match here {
         Here::Lock | Here::OwnChannel | Here::Info => return None,
@@ -306,13 +310,13 @@ fn relayed(here: Here, command: &[u8], args: &[&[u8]]) -> Option<QueuedInstead> 
     })
 }
 
-/// The connection that `CLIENT TRACKING … REDIRECT` names.
+/// The client ID that `CLIENT TRACKING … REDIRECT` names.
 fn redirect(args: &[&[u8]]) -> Option<u64> {
     let at = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"redirect"))?;
     std::str::from_utf8(args.get(at + 1)?).ok()?.parse().ok()
 }
 
-/// What `CLIENT TRACKING …` does once it is accepted; `target` is our number of the client that `REDIRECT` names.
+/// The effect of a successful `CLIENT TRACKING`. `target` is Lockgate's ID of the `REDIRECT` target.
 pub(super) fn tracking_entry(args: &[&[u8]], target: Option<u64>) -> Entry {
     let has = |word: &[u8]| args.iter().skip(2).any(|arg| arg.eq_ignore_ascii_case(word));
     match args.get(2).map(|on| on.to_ascii_lowercase()).as_deref() {
@@ -322,17 +326,18 @@ pub(super) fn tracking_entry(args: &[&[u8]], target: Option<u64>) -> Entry {
     }
 }
 
-/// `CLIENT REPLY` that changes nothing.
+/// A `CLIENT REPLY` that changes nothing, used as a permission check.
 fn reply_stand_in() -> Vec<u8> {
     encoded(&[b"CLIENT", b"REPLY", b"ON"])
 }
 
-/// What is refused as [`MARKER`](super::conversation::MARKER) says when it runs, needs no rights and is queued everywhere.
+/// A command that every server queues, that needs no permission, and that fails with
+/// [`MARKER_ERROR`](super::connection_state::MARKER_ERROR) when it runs.
 pub(super) fn marker() -> Vec<u8> {
     encoded(&[b"AUTH", b"", b"", b""])
 }
 
-/// A command that is an error everywhere, and nothing else.
+/// A command that every server rejects, without side effects.
 pub(super) fn refused() -> Vec<u8> {
     encoded(&[b"CLIENT"])
 }

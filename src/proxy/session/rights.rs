@@ -1,4 +1,4 @@
-//! Whether the upstream lets this client do what a `LOCK.*` command that is not about a key does.
+//! Checks the upstream's ACL for `LOCK.*` commands that have no key.
 
 use super::{Gone, Session};
 use crate::commands::lock_rights::Needed;
@@ -10,10 +10,11 @@ use crate::upstream::call::CallError;
 use crate::upstream::links::OwnError;
 
 impl Session {
-    /// Asks the upstream for what the command `name` needs; `false` where it may not be carried out, and the client has been told.
+    /// Asks the upstream whether the client has the permission that the command `name` needs. Returns `false` if the client has received an
+    /// error.
     pub(super) async fn is_entitled(&mut self, name: &[u8], needed: Needed) -> Result<bool, Gone> {
         if let Some((why, may_look)) = self.worker.router().speaker().cannot_judge(&self.key.identity) {
-            // How things are is asked most when the upstream is away.
+            // Read-only status commands stay available during an outage, when they are needed most.
             if !(may_look && needed.is_for_a_look()) {
                 self.is_unavailable(&CallError::Unavailable(why.to_string()));
                 return Ok(false);
@@ -48,8 +49,8 @@ impl Session {
         self.answer_line(&format!("-{}", unavailable::because(error, Upshot::TryAgain)));
     }
 
-    /// What the upstream says when it queues a command that is then discarded: rights are judged, and nothing runs. Who may not open a
-    /// transaction is refused.
+    /// Queues `request` in a transaction and discards it, so that the upstream checks permissions without running it. A user that may not
+    /// run `MULTI` is denied.
     async fn judge_queued(&mut self, question: &[u8]) -> Result<Result<Vec<u8>, CallError>, Gone> {
         let links = self.worker.router().speaker();
         let key = self.key.clone();

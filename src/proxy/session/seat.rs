@@ -1,11 +1,11 @@
-//! A user may have so many connections at a time (`acl.limits.NAME.max_connections`).
+//! The per-user connection limit (`acl.limits.NAME.max_connections`).
 
 use super::{Gone, Session};
 use crate::observe::seldom::Seldom;
 use crate::proxy::registry::Wish;
 
 impl Session {
-    /// The client has become its user, and is counted as such from here on. One too many is told so, unless it `is_answered` already, and closed.
+    /// Counts the connection towards its current user's limit. Over the limit, sends an error unless `already_replied`, and disconnects.
     pub(super) async fn takes_seat(&mut self, is_answered: bool) -> Result<(), Gone> {
         let Err(line) = self.count_for_user() else { return Ok(()) };
         if !is_answered {
@@ -15,7 +15,8 @@ impl Session {
         Err(Gone)
     }
 
-    /// The same when the user changed on the dedicated link, as by `AUTH` inside a transaction, and the client already has the reply.
+    /// Enforces the limit after the user changed on the dedicated link, as by `AUTH` inside a transaction. The client already has its
+    /// reply.
     pub(super) fn enforce_user_connections(&mut self) {
         if self.count_for_user().is_err() {
             self.card().wish(Wish::Kill);

@@ -1,5 +1,5 @@
-//! `SET … NX` and `SETNX` on lock keys: told from every other `SET` at next to no cost. What may wait runs as a step of its own; the rest
-//! has its place in the stream ([`super::in_line`]).
+//! Recognizes `SET … NX` and `SETNX` on lock keys, at almost no cost for other `SET` commands. A call that may wait runs as a step, and the
+//! others are pipelined ([`super::pipelined_locks`]).
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -22,37 +22,37 @@ use crate::upstream::facts::Facts;
 use crate::upstream::links::Links;
 use crate::upstream::pools::Lane;
 
-/// How often a call that `CLIENT PAUSE` holds back looks whether that is over.
+/// How often a call blocked by `CLIENT PAUSE` checks whether the pause has ended.
 const PAUSE_LOOK: Duration = Duration::from_millis(10);
 
-/// What becomes of a command.
+/// How a possible `SET NX` lock command is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GateVerdict {
-    /// It is none of ours.
+    /// The command is forwarded unchanged.
     Pass,
-    /// It would be ours if its rule were not in the shadow.
+    /// The command matches a rule in shadow mode, so it is forwarded and observed.
     Shadow,
-    /// It queues.
+    /// The lock engine handles the command.
     Take,
 }
 
-/// The rules, and for whom they are asked. Good for as long as nothing else happens to the session.
+/// Matches a client's commands against the lock rules. It is a snapshot, valid until the session's state changes.
 pub(super) struct Gate {
-    /// `None` where the upstream has a refusal for the client anyway.
+    /// `None` if the client is unauthenticated, so that its commands are rejected anyway.
     rules: Option<Rc<Rules>>,
     identity: Identity,
-    /// Who the client is where Lockgate has users of its own.
+    /// The client's permissions, if it is a Lockgate user.
     rights: Option<Rc<Rights>>,
-    /// Most of several masters decide about locks.
+    /// Locks are decided by a majority of several masters.
     pub(super) is_quorum: bool,
-    /// Where commands have their keys; only on a quorum.
+    /// The key positions of commands. Only set on a quorum.
     pub(super) quorum_facts: Option<Rc<Facts>>,
 }
 
 impl Gate {
-    /// Judges a whole multibulk command.
+    /// Classifies a complete multibulk command.
     pub(super) fn judge(&self, table: &CommandTable, command: &[u8], frame: &RequestFrame) -> GateVerdict {
-        // Looked up twice where it is one of these; everything else pays a comparison.
+        // The length check spares most commands a second table lookup.
         if !matches!(frame.name.len(), 3 | 4 | 5 | 7) {
             return GateVerdict::Pass;
         }
@@ -62,7 +62,7 @@ impl Gate {
         }
     }
 
-    /// Judges a whole command that the table calls `look`. Most end at the number of their arguments, or at their key.
+    /// Classifies a complete command of a known `SET` kind. Most are ruled out by their argument count or key.
     pub(super) fn judge_set(&self, look: Look, command: &[u8], count: u32) -> GateVerdict {
         match self.rule(look, count, command) {
             Some((rule, key)) if self.call(look, command).is_some() => match self.standing(rule, key) {
@@ -74,13 +74,13 @@ impl Gate {
         }
     }
 
-    /// `true` where a command, of which `bytes` are the beginning and which has `count` arguments, may turn out to be ours.
+    /// Whether the incomplete command that starts with `bytes` could be intercepted.
     pub(super) fn may_take(&self, table: &CommandTable, name: &[u8], count: u32, bytes: &[u8]) -> bool {
         let rule = look(table, name).and_then(|look| self.rule(look, count, bytes));
         rule.is_some_and(|(rule, key)| self.standing(rule, key) == RuleStanding::Acts)
     }
 
-    /// What `command` is that passes only because its rule is in the shadow, and that rule.
+    /// The rule and the parsed call of a command that matches a rule in shadow mode.
     pub(super) fn shadowed<'a>(
         &self,
         table: &CommandTable,
@@ -92,9 +92,9 @@ impl Gate {
         Some((rule, self.call(look, command)?))
     }
 
-    /// The rule for the key of a command that the table calls `look`, and the key.
+    /// The rule that matches the command's key, and that key.
     fn rule<'a>(&self, look: Look, count: u32, command: &'a [u8]) -> Option<(&Rule, &'a [u8])> {
-        // A SET without options is the most common write there is, and no SET NX.
+        // Rule out a `SET` without options first: it is the most common write, and cannot have `NX`.
         let may_be = match look {
             Look::Set => count >= 4,
             Look::LockScript => count >= 5,
@@ -107,7 +107,7 @@ impl Gate {
         self.find(key).filter(|rule| self.is_quorum || !rule.barge).map(|rule| (rule, key))
     }
 
-    /// What a quorum is to decide cannot pass: no single master would know.
+    /// The rule's status for `key`. On a quorum every rule is active, because no single master can decide a lock.
     fn standing(&self, rule: &Rule, key: &[u8]) -> RuleStanding {
         if self.is_quorum { RuleStanding::Acts } else { rule.standing(key) }
     }
@@ -117,9 +117,9 @@ impl Gate {
         self.rules.as_deref().filter(|_| self.is_quorum)
     }
 
-    /// The `SET NX` that `command` is, and its rule, where the gate takes it.
+    /// Parses `command` as an intercepted `SET NX`, and returns it with its rule.
     pub(super) fn plain_call<'a>(&self, command: &'a [u8], frame: &RequestFrame) -> Option<(&Rule, PlainCall<'a>)> {
-        // No `LOCK.*` is as short.
+        // No `LOCK.*` command has a name this short.
         let look = match frame.name.len() {
             3 => Look::Set,
             5 => Look::SetNx,
@@ -148,12 +148,12 @@ impl Gate {
     }
 }
 
-/// Which word is the key: behind the name, or behind a script and the count of its keys.
+/// The index of the key argument: after the command name, or after a script and its key count.
 fn key_at(is_script: bool) -> usize {
     if is_script { 3 } else { 1 }
 }
 
-/// Whom the upstream takes a client for.
+/// The upstream user name for `identity`.
 pub(super) fn user(identity: &Identity) -> &[u8] {
     match identity {
         Identity::Named(credentials) => credentials.name(),
@@ -172,7 +172,7 @@ fn look(table: &CommandTable, name: &[u8]) -> Option<Look> {
 }
 
 impl Session {
-    /// The rules for what this client sends now.
+    /// Creates the filter for the session's current identity and rules.
     pub(super) fn gate(&self) -> Gate {
         let rules = (!self.must_authenticate()).then(|| self.worker.rules());
         let is_quorum = self.worker.router().is_quorum();
@@ -185,15 +185,15 @@ impl Session {
         }
     }
 
-    /// Runs the `SET NX` that `gate` takes, if the connection is in a state for it once nothing is owed to it any more; `false`
-    /// where the upstream has to see it as it is (in a transaction, say).
+    /// Waits for pending replies, then runs an intercepted `SET NX`. Returns `false` if it must be forwarded unchanged, for example inside
+    /// a transaction.
     pub(super) async fn intercept(&mut self, gate: &Gate, command: &[u8], frame: &RequestFrame) -> Result<bool, Gone> {
         let facts = self.worker.links().facts();
         let Some(look) = look(&facts.table, &command[frame.name.clone()]) else { return Ok(false) };
         if self.own.as_ref().is_some_and(|own| own.talk.is_certain() && !own.may_intercept()) {
             return Ok(false);
         }
-        // What is still owed may begin a transaction or end one, or end a subscription.
+        // A pending reply may open or close a transaction, or end a subscription.
         self.drain().await?;
         if self.own.as_ref().is_some_and(|own| !own.may_intercept() || own.talk.is_pubsub_only()) {
             return Ok(false);
@@ -218,7 +218,7 @@ impl Session {
         Ok(true)
     }
 
-    /// Whether the lock that a script asks for is held under the token that it gives: the script lets its holder take it again.
+    /// Returns whether a lock script's key is already held under the script's token. Such a script lets its holder acquire again.
     async fn is_its_own(&mut self, gate: &Gate, command: &[u8]) -> Result<bool, Gone> {
         let Some(ScriptCall { call, token: Some(token) }) = gate.script_call(command) else { return Ok(false) };
         if gate.is_quorum {
@@ -237,15 +237,15 @@ impl Session {
         Ok(!token.is_empty() && held.as_deref() == Some(token))
     }
 
-    /// A write that the upstream holds back would hold up everybody else on its link. Whoever has no right to it is told so at once, as by
-    /// the server: then this is `true`.
+    /// Waits until `CLIENT PAUSE` ends, because a blocked write would delay every session on its link. A client without permission for the
+    /// command gets the error immediately, as in Redis, and `true` is returned.
     async fn waits_out_pause(&mut self, command: &[u8]) -> Result<bool, Gone> {
         let registry = self.worker.registry().clone();
         if !registry.is_paused() {
             return Ok(false);
         }
         let mut judged = pin!(judged_in_pause(self.worker.links(), self.key.clone(), command.to_vec()));
-        // Where nothing at all is answered, a new link is not either.
+        // `CLIENT PAUSE … ALL` also blocks a new link, so the permission cannot be checked.
         let mut is_judged = registry.is_all_paused();
         while registry.is_paused() {
             if let Some(count) = registry.looks_at_pauses() {
@@ -279,7 +279,8 @@ impl Session {
         Ok(false)
     }
 
-    /// A pause may be ended around Lockgate: what it holds back gets through then. Nobody else is on these links but other looks.
+    /// Detects a pause that was ended directly on the upstream, by sending a no-op write that completes when the pause ends. Only other
+    /// probes share its links.
     fn looks_whether_over(&self, count: u64) {
         let (router, registry) = (self.worker.router(), self.worker.registry().clone());
         let key = LinkKey { identity: Identity::Service, db: router.default_db(), resp: Resp::V2 };
@@ -292,8 +293,8 @@ impl Session {
     }
 }
 
-/// What the upstream says to a write while it holds writes back: nothing, unless the client has no right to it. Should it get through, a
-/// transaction that nobody ends has it; a client that may open none is asked for by `ACL DRYRUN` first.
+/// Sends a write during a pause, which gets an immediate reply only if it is denied. It is queued in a transaction that is never executed,
+/// in case the pause ends. If the client may not run `MULTI`, it is sent only after `ACL DRYRUN` shows a denial.
 async fn judged_in_pause(links: Rc<Links>, key: LinkKey, command: Vec<u8>) -> Option<Vec<u8>> {
     if let Ok(mut link) = links.take_own_now(&key).await {
         let is_queued = link.ask(b"*1\r\n$5\r\nMULTI\r\n").await.is_ok_and(|reply| reply == b"+OK\r\n");
@@ -311,6 +312,6 @@ async fn is_refused_dry(links: &Rc<Links>, key: &LinkKey, command: &[u8]) -> boo
     let mut question = Vec::new();
     encode_command(&words, &mut question);
     let reply = links.caller(&links.service_pool(links.default_db())).call(question).await;
-    // `+OK` is an answer of another kind.
+    // `ACL DRYRUN` returns a bulk string for a denial, and `+OK` otherwise.
     reply.is_ok_and(|reply| reply.starts_with(b"$"))
 }

@@ -1,4 +1,4 @@
-//! One `SET NX` on a lock key that runs as a step, from its question to its answer.
+//! Executes one `SET NX` on a lock key as a step.
 
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
@@ -16,11 +16,13 @@ use crate::coordinator::{Asker, Coordinator, Hurry, Rule, RuleCounts, SetNx, Set
 use crate::domain::{LockKey, Resp};
 use crate::protocol::frame;
 use crate::proxy::registry::Wish;
+use crate::testing::injected_bug;
+use crate::upstream::call::Caller;
 use crate::upstream::caller::LinkCaller;
 use crate::upstream::dial::{Identity, LinkKey};
 use crate::upstream::links::Links;
 
-/// The call, and what it asks with.
+/// A `SET NX` request and the context needed to run it.
 struct SetNxCall {
     coordinator: Arc<Coordinator>,
     links: Rc<Links>,
@@ -28,11 +30,11 @@ struct SetNxCall {
     asker: Asker<LinkCaller>,
     ask: SetNx,
     form: PlainForm,
-    /// The upstream's own ACL says whether its client may use `SETNX`.
+    /// The upstream's ACL decides whether the client may use `SETNX`.
     is_judged_upstream: bool,
-    /// Given when the call is to wait no longer.
+    /// Triggered to end the wait early.
     hurry: Hurry,
-    /// Locks of its connection that were found to have ended.
+    /// Holds of this connection that were found to have ended.
     gone: RefCell<Vec<TakenKey>>,
     decided: Rc<Cell<Decided>>,
 }
@@ -42,27 +44,28 @@ impl SetNxCall {
         self.ask.terms.wait_ms > 0
     }
 
-    /// Asks, and waits where it may, but for none of the locks `in_the_way`, which its own connection holds.
+    /// Runs the call. It stops waiting if one of `own_holds`, the locks of its own connection, is still held.
     async fn answer(&self, in_the_way: Vec<TakenKey>, is_there: impl Fn() -> bool) -> SetNxAnswer {
         let SetNxCall { coordinator, asker, ask, form, .. } = self;
         let hold = pin!(self.links.hold());
         if *form == PlainForm::SetNx
             && self.is_judged_upstream
+            && !injected_bug("skip-setnx-permission-check")
             && !Box::pin(coordinator.may_setnx(asker, &ask.key)).await
         {
-            // In its own words.
+            // Send the plain command, so that the client gets the upstream's own error.
             return Box::pin(coordinator.plain(asker, ask, *form)).await;
         }
         let mut answer = SetNxAnswer::NotSet;
         if !in_the_way.is_empty() {
-            // What comes free at once needs no question; most of those in the way have ended long ago.
+            // Try without waiting first. A free lock needs no check of the connection's holds, most of which have long ended.
             let terms = Terms { wait_ms: 0, ticket_ms: 0, ..ask.terms };
             answer = coordinator.set_nx(asker, SetNx { terms, ..ask.clone() }, None, &is_there).await;
         }
         let again = || coordinator.set_nx(asker, ask.clone(), Some(&self.hurry), &is_there);
         if answer == SetNxAnswer::NotSet {
-            // No release could be sent behind it. What stands may be what the call itself has just set, whose reply comes over
-            // another link: so the call ends by its own answer, and is never dropped with a grant on its way.
+            // A waiting call would block the release of this connection's holds. The hold found may also be this call's own grant, whose
+            // reply is on another link, so the call is told to stop and is never dropped with a grant in flight.
             let stands = async {
                 one_stands(&self.links, &self.identity, in_the_way, &self.gone).await;
                 self.hurry.give();
@@ -71,7 +74,7 @@ impl SetNxCall {
             answer = tokio::select! {
                 biased;
                 answer = again() => answer,
-                () = stands => unreachable!("it only hurries the call"),
+                () = stands => unreachable!("this branch only signals the call and never completes"),
             };
         }
         if self.may_wait() && matches!(answer, SetNxAnswer::Unreached(_)) {
@@ -83,22 +86,27 @@ impl SetNxCall {
 }
 
 impl Session {
-    /// Runs `call`, which `rule` takes for a lock.
+    /// Runs `call`, whose key `rule` identifies as a lock.
     pub(super) async fn set_nx(&mut self, rule: &Rule, call: &PlainCall<'_>) -> Result<(), Gone> {
         RuleCounts::note(&rule.counts.taken);
         let question = self.question(rule, call);
         let (coordinator, ask, may_wait) = (&question.coordinator, &question.ask, question.may_wait());
         let in_the_way = match may_wait {
             true if rule.wait_while_holding => self.grants.at(question.asker.db, call.key),
-            // The newest first: it is the likeliest to be still there.
+            // The newest hold is the most likely to be still held.
             true => self.grants.newest_first(),
             false => Vec::new(),
         };
+        if may_wait && injected_bug("waiting-set-nx-blocks-shared-link") {
+            let links = self.worker.links();
+            let blpop = b"*3\r\n$5\r\nBLPOP\r\n$13\r\nlockgate:wait\r\n$2\r\n60\r\n".to_vec();
+            drop(links.caller(&links.pool(self.key.clone())).call(blpop));
+        }
         if may_wait {
             self.card().fulfil();
             self.card().waits_for_lock.store(true, Ordering::Release);
         }
-        // A call that waits may be granted by another's script, which is no write of its own.
+        // A waiting call may be granted by another client's script, which does not count as its own write for `NOLOOP`.
         let is_shielded = !may_wait && self.own.as_ref().is_some_and(|own| own.talk.spares_own_writes(self.card().id));
         if is_shielded && let Some(own) = self.own.as_mut() {
             own.incoming.shield(call.key);
@@ -164,7 +172,7 @@ impl Session {
         }
     }
 
-    /// The reply to a `SET NX` that came to this end; the error line where the upstream is away.
+    /// Encodes the reply to a `SET NX`. Returns the error line as `Err` if the upstream is unavailable.
     fn reply_to_set_nx(&self, ending: Ending<SetNxAnswer>, form: PlainForm) -> Result<Vec<u8>, String> {
         let mut out = Vec::new();
         match ending {
@@ -182,7 +190,7 @@ impl Session {
         Ok(out)
     }
 
-    /// Answers that the key exists.
+    /// Replies that the key already exists.
     pub(super) fn refuse_set_nx(&mut self, form: PlainForm) {
         let mut reply = Vec::new();
         self.says_set(form, false, &mut reply);
@@ -192,7 +200,7 @@ impl Session {
         self.answer(&reply);
     }
 
-    /// Whether the key was set, in the words of the command that asked for it.
+    /// Encodes whether the key was set, in the reply format of the original command.
     fn says_set(&self, form: PlainForm, is_set: bool, out: &mut Vec<u8>) {
         match form {
             PlainForm::Set if is_set => frame::simple("OK", out),
@@ -212,10 +220,11 @@ impl Session {
         }
     }
 
-    /// `CLIENT TRACKING … NOLOOP`: the client is not told of a key that it has written itself.
+    /// Ends the suppression of an invalidation for `CLIENT TRACKING … NOLOOP`. If this client did not write the key, a hidden push is
+    /// delivered after all.
     async fn unshield(&mut self, was_written: bool) -> Result<(), Gone> {
         if was_written {
-            // What the write has brought stands before the answer to this.
+            // The write's invalidation arrives before the reply to this `PING`.
             self.ask_own(b"*1\r\n$4\r\nPING\r\n").await?;
         }
         let push = self.own.as_mut().and_then(|own| own.incoming.unshield());
@@ -225,13 +234,13 @@ impl Session {
         Ok(())
     }
 
-    /// Keeps in mind what this connection holds, where that may matter to a call that could wait.
+    /// Records a hold of this connection, if any rule lets calls wait.
     async fn remember(&mut self, grant: TakenKey) -> Result<(), Gone> {
         if !self.worker.rules().have_waits() {
             return Ok(());
         }
         if self.grants.are_full() {
-            // Most of them have ended in ways that are not seen here: by a script, or by their expiry.
+            // Most tracked holds have ended unobserved, by a script or by expiry.
             let gone = RefCell::new(Vec::new());
             let links = self.worker.links();
             let all = self.grants.newest_first();
@@ -243,8 +252,8 @@ impl Session {
     }
 }
 
-/// What becomes of a `SET NX` that was answered with `answer`: one that no queue can be kept for is passed on as it is, and one that
-/// never reached the upstream is asked `again` when that is back, for as long as `hold` lasts.
+/// Finishes a `SET NX` whose first result is `answer`. A call that cannot be queued falls back to the plain command. A call that never
+/// reached the upstream is retried when it is back, until `outage_timeout` resolves.
 pub(super) async fn goes_on<A: Future<Output = SetNxAnswer>, P: Future<Output = SetNxAnswer>>(
     links: &Rc<Links>,
     mut hold: Pin<&mut impl Future<Output = ()>>,
@@ -264,7 +273,7 @@ pub(super) async fn goes_on<A: Future<Output = SetNxAnswer>, P: Future<Output = 
     }
 }
 
-/// Resolves as soon as one of `grants` is found to stand; never where none does. Those that do not go into `gone`.
+/// Resolves as soon as one of `holds` is found to be held, and never otherwise. Ended ones are added to `ended_holds`.
 async fn one_stands(links: &Rc<Links>, identity: &Identity, grants: Vec<TakenKey>, gone: &RefCell<Vec<TakenKey>>) {
     for some in grants.chunks(GRANTS_AT_ONCE) {
         if Box::pin(look_at(links, identity, some, gone)).await {
@@ -280,7 +289,7 @@ async fn drop_those_gone(links: &Rc<Links>, identity: &Identity, grants: Vec<Tak
     }
 }
 
-/// Asks for all of `grants` in one round trip; `true` if one stands, or may stand.
+/// Verifies `holds` in one round trip. Returns whether any of them is, or may be, still held.
 async fn look_at(links: &Rc<Links>, identity: &Identity, grants: &[TakenKey], gone: &RefCell<Vec<TakenKey>>) -> bool {
     let mut replies = Vec::with_capacity(grants.len());
     for grant in grants {

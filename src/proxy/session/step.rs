@@ -1,4 +1,4 @@
-//! Commands that run alone: what Lockgate answers itself, and what needs a link of its own first.
+//! Steps: commands that run alone, because Lockgate answers them itself or they need a dedicated link first.
 
 use std::borrow::Cow;
 use std::pin::pin;
@@ -22,11 +22,11 @@ use crate::upstream::call::CallError;
 use crate::upstream::link::Sink;
 use crate::upstream::pools::Lane;
 
-/// What is said to whoever publishes where only Lockgate does.
+/// The error for publishing on a channel that is reserved for Lockgate.
 pub(super) const OWN_CHANNEL: &str =
     "NOPERM channels that begin with 'lockgate:' are reserved for Lockgate; publish on another one";
 
-/// Whether it has more words, or longer ones, than an array may have before its client has authenticated; none that such a client may run.
+/// Whether a command that needs authentication exceeds the multibulk limits for unauthenticated clients.
 fn exceeds_arrays_of_strangers(words: &[Vec<u8>]) -> bool {
     let is_open_to_all = |name: &Vec<u8>| {
         ["auth", "hello", "quit", "reset"].iter().any(|open| name.eq_ignore_ascii_case(open.as_bytes()))
@@ -37,14 +37,14 @@ fn exceeds_arrays_of_strangers(words: &[Vec<u8>]) -> bool {
 }
 
 impl Session {
-    /// The command of a line as an array; `None` where there is none, or nothing left to do.
+    /// Converts an inline command to multibulk form. Returns `None` if the line is empty or has already been handled.
     async fn as_array(&mut self, line: &[u8]) -> Result<Option<(Vec<u8>, RequestFrame)>, Gone> {
         let words = match inline::split(line) {
             Ok(words) if words.is_empty() => return Ok(None),
             Ok(words) => words,
             Err(error) => return self.refuse_protocol(error).await.map(|()| None),
         };
-        // It is refused, and in another way if it came as an array: a server reads fewer words of those from a stranger.
+        // Forward the line unchanged: as a multibulk it would exceed the unauthenticated limits and get a different error.
         if self.is_judged_as_stranger() && exceeds_arrays_of_strangers(&words) {
             return self.relay(line).await.map(|()| None);
         }
@@ -67,7 +67,7 @@ impl Session {
         };
         self.card().touch(&command[frame.name.clone()]);
         self.card().counts(Path::Single, 1);
-        // The larger parts of a step are boxed, so that a connection that waits for a lock keeps no room for them.
+        // The larger futures are boxed, so that a connection waiting for a lock does not reserve memory for them.
         Box::pin(self.dispel_doubt()).await?;
         #[cfg(test)]
         assert!(command[frame.name.clone()] != *super::FAULT_FOR_A_TEST, "a test wants a fault");
@@ -114,7 +114,7 @@ impl Session {
             return Ok(());
         }
         let treatment = match treatment(&facts.table, &gate, &command, &frame) {
-            // The quorum has left it to the first master.
+            // The quorum has left the command to the first master.
             Treatment::Look(Look::LockWrite) => alone(&facts.table, &gate, &command, &frame),
             treatment => treatment,
         };
@@ -124,7 +124,7 @@ impl Session {
         self.run_in_default_state(treatment, &command, &frame, watching).await
     }
 
-    /// Runs `command` where the connection has no state of its own.
+    /// Runs `command` on a connection without state.
     async fn run_in_default_state(
         &mut self,
         treatment: Treatment,
@@ -135,13 +135,13 @@ impl Session {
         match treatment {
             Treatment::Hang => Err(Gone),
             Treatment::Here(here) if frame.has_odd_end => {
-                // Read as Redis reads it; what is relayed of it must not break a shared link.
+                // Normalize the line ends, which Redis ignores, so that a forwarded copy cannot break a shared link.
                 let mut even = Vec::new();
                 encode_command(&args(command).collect::<Vec<_>>(), &mut even);
                 let Some(whole) = whole(&even) else { return Ok(()) };
                 Box::pin(self.answer_here(here, &even, &frame.written_as(whole))).await
             }
-            // An upstream that minds how arguments end closes the connection, and others share theirs.
+            // An upstream that validates line ends closes the connection, so the command must not use a shared link.
             Treatment::Share | Treatment::Script | Treatment::Look(_) if frame.has_odd_end => {
                 Box::pin(self.run_on_own(Why::Unknown, command, frame)).await
             }
@@ -160,7 +160,7 @@ impl Session {
                 Box::pin(self.submit_alone(command, watching)).await
             }
             Treatment::Share | Treatment::Look(_) => Box::pin(self.submit_alone(command, watching)).await,
-            // They pass by whatever keeps the server busy, and no database is theirs.
+            // These commands must bypass whatever keeps the server busy, and need no database.
             Treatment::Own(Why::Kill) => {
                 self.worker.registry().took_own_link(Why::Kill);
                 if let Some(reply) = Box::pin(self.administer(command)).await? {
@@ -226,7 +226,7 @@ impl Session {
         outcome
     }
 
-    /// `COMMAND …`, which knows LOCK.* too.
+    /// Runs `COMMAND …`, adding the `LOCK.*` commands to the reply.
     async fn command_command(&mut self, command: &[u8], args: &[&[u8]]) -> Result<(), Gone> {
         match plan(args, self.resp()) {
             Plan::Forward => self.relay(command).await,
@@ -240,7 +240,7 @@ impl Session {
         }
     }
 
-    /// Passes a stateless command on as it is, over whichever link this session is on.
+    /// Forwards a stateless command unchanged on the session's current link.
     pub(super) async fn relay(&mut self, command: &[u8]) -> Result<(), Gone> {
         match self.own.as_mut() {
             Some(own) => own.forward_entry(command, Entry::Plain),
@@ -249,13 +249,13 @@ impl Session {
         Ok(())
     }
 
-    /// Asks one stateless question as this client, and takes the reply instead of passing it on.
+    /// Sends one stateless request with this client's identity, and returns the reply instead of forwarding it.
     pub(super) async fn ask(&mut self, request: Vec<u8>) -> Result<Result<Vec<u8>, CallError>, Gone> {
         let (router, key) = (self.worker.router().clone(), self.key.clone());
         self.guard(router.call(key, request)).await
     }
 
-    /// Adds Lockgate's own answer; nothing may be owed before it. CLIENT REPLY decides whether it is sent.
+    /// Sends a local reply, unless `CLIENT REPLY` suppresses it. No replies may be pending.
     pub(super) fn answer(&mut self, reply: &[u8]) {
         if self.may_answer() {
             self.io.push(reply);
@@ -263,7 +263,7 @@ impl Session {
         }
     }
 
-    /// Whether CLIENT REPLY lets the answer to the command at hand be sent; to be asked once for each.
+    /// Returns whether `CLIENT REPLY` allows the current command's reply. Call it once per command, because it consumes a `SKIP`.
     pub(super) fn may_answer(&mut self) -> bool {
         self.own.as_mut().is_none_or(|own| own.talk.may_answer())
     }
@@ -272,8 +272,8 @@ impl Session {
         self.own.as_ref().is_none_or(|own| own.talk.is_heard())
     }
 
-    /// `QUIT`, or `CLIENT KILL` of oneself, where `CLIENT REPLY` lets nothing be said: a server ends the connection behind its answer, and there is none. So it says
-    /// no more, does nothing of what still comes, and the client closes.
+    /// Handles `QUIT` or a self-`CLIENT KILL` while replies are suppressed. Redis closes only after writing a reply, so the connection
+    /// stays open, silent and ignoring input, until the client closes it.
     pub(super) async fn is_to_leave(&mut self) -> Result<(), Gone> {
         self.card().is_quitting.store(true, Ordering::Relaxed);
         if let Some(own) = self.own.as_mut() {
@@ -290,7 +290,7 @@ impl Session {
         Err(Gone)
     }
 
-    /// Reads what still comes and forgets it; ready when the client has closed. What nobody reads would keep that from being heard.
+    /// Discards input, and is ready when the client has closed. Unread input would hide the disconnect.
     fn forgets_input(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let scratch = self.worker.router().scratch().clone();
         let mut scratch = scratch.borrow_mut();
@@ -305,14 +305,14 @@ impl Session {
         }
     }
 
-    /// An answer of one line, its kind byte first and without its line end, whatever it quotes.
+    /// Sends a single-line reply. `line` starts with the RESP type byte and has no line end; it may quote arbitrary text.
     pub(super) fn answer_line(&mut self, line: &str) {
         let mut out = Vec::new();
         frame::line(line, &mut out);
         self.answer(&out);
     }
 
-    /// What came is no Redis protocol: says so as Redis does, and closes.
+    /// Reports a protocol error as Redis does, and closes the connection.
     pub(super) async fn refuse_protocol(&mut self, error: ProtocolError) -> Result<(), Gone> {
         self.drain().await?;
         tracing::debug!(client = self.card().id, %error, "protocol error");
@@ -326,7 +326,7 @@ impl Session {
         Err(Gone)
     }
 
-    /// A command that Lockgate answers itself does not stream: beyond [`HELD_REQUEST_MAX`] it is refused.
+    /// Rejects a command that cannot be streamed and exceeds [`BUFFERED_REQUEST_MAX_BYTES`], and closes the connection.
     pub(super) async fn refuse_length(&mut self) -> Result<(), Gone> {
         self.drain().await?;
         self.answer_line(&format!(
@@ -337,17 +337,17 @@ impl Session {
         Err(Gone)
     }
 
-    /// Waits until every reply owed so far was delivered, and no frame is half out.
+    /// Waits until all pending replies are delivered and no frame is partly written.
     pub(super) async fn drain(&mut self) -> Result<(), Gone> {
         self.take_replies().await?;
-        // One of them may have left in doubt who the client is.
+        // One of the replies may have been a failed `HELLO` that left the user unverified.
         match self.own.as_ref().is_some_and(|own| own.talk.doubt().is_some()) {
             true => Box::pin(self.dispel_doubt()).await,
             false => Ok(()),
         }
     }
 
-    /// Waits for what is owed, whatever it leaves in doubt.
+    /// Waits for all pending replies, without verifying a failed `HELLO`.
     pub(super) async fn take_replies(&mut self) -> Result<(), Gone> {
         while !self.drained().await? {
             Box::pin(self.answer_due()).await?;
@@ -355,7 +355,7 @@ impl Session {
         Ok(())
     }
 
-    /// The same where a reply that is owed may say how the next command is taken.
+    /// Drains the pending replies if one of them could change how the next command is handled.
     pub(super) async fn be_certain(&mut self) -> Result<(), Gone> {
         match self.own.as_ref().is_none_or(|own| own.talk.is_certain()) {
             true => Ok(()),
@@ -363,7 +363,7 @@ impl Session {
         }
     }
 
-    /// `false` where an answer of Lockgate's own has to be given first.
+    /// Waits for all pending replies. Returns `false` early if a local command in an `EXEC` reply is due.
     async fn drained(&mut self) -> Result<bool, Gone> {
         let io = self.io.clone();
         let mut closed = pin!(io.closed_by_peer());
@@ -397,7 +397,7 @@ impl Session {
         .await
     }
 
-    /// Waits until the client has taken all that it was sent.
+    /// Waits until all buffered output has been written to the client.
     pub(super) async fn flushed(&mut self) -> Result<(), Gone> {
         std::future::poll_fn(|cx| {
             self.io.poll_flush(cx);
@@ -410,7 +410,7 @@ impl Session {
         .await
     }
 
-    /// Runs `work` for as long as the connection lives.
+    /// Awaits `work` while flushing output, and cancels it if the connection breaks or is killed.
     pub(super) async fn guard<F: Future>(&self, work: F) -> Result<F::Output, Gone> {
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {
@@ -425,7 +425,7 @@ impl Session {
     }
 }
 
-/// The frame of a command that Lockgate itself encoded.
+/// Parses the frame of a command that Lockgate encoded itself.
 pub(super) fn whole(command: &[u8]) -> Option<RequestFrame> {
     let limits = crate::protocol::request::RequestLimits {
         args_max: i32::MAX as u64,

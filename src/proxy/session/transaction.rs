@@ -1,4 +1,4 @@
-//! A transaction as the upstream's replies tell it: what it has queued, and which part of `EXEC`'s reply is whose. Pure.
+//! The commands queued in a transaction, and their mapping to the elements of the `EXEC` reply. No I/O.
 
 use std::collections::VecDeque;
 
@@ -8,41 +8,43 @@ use crate::commands::{Channel, CommandMerge};
 use crate::domain::{Db, Resp};
 use crate::upstream::dial::Credentials;
 
-/// Most commands of one transaction that Lockgate answers or has to note itself; plain ones are only counted.
+/// Maximum number of individually tracked commands per transaction. Plain commands are only counted.
 pub(super) const NOTED_MAX: usize = 16 << 10;
 
-/// What a command does once its reply shows that it ran. The same whether it ran at once or within `EXEC`.
+/// The effect of a command once its reply shows that it ran, immediately or in `EXEC`.
 #[derive(Debug)]
 pub(super) enum Entry {
-    /// Leaves nothing behind.
+    /// The command changes no connection state.
     Plain,
-    /// Changes the connection.
+    /// The command changes the connection state.
     Change(Change),
-    /// Brings an acknowledgement for each channel, not one reply.
+    /// A subscription command, which gets one acknowledgement per channel instead of a reply.
     Channels(ChannelCommand),
-    /// `HELLO`: its reply names the upstream's number for the connection, which is not ours.
+    /// `HELLO`, whose reply contains the upstream's client ID and must be rewritten.
     Hello {
         change: Change,
-        /// What a refusal does not tell whether it was done.
+        /// The options that may have been applied if the command fails.
         in_doubt: Vec<HelloOption>,
     },
-    /// `COMMAND`: LOCK.* is put into its reply.
+    /// The reply is rewritten, for example to add `LOCK.*` to `COMMAND`.
     Merge(CommandMerge),
-    /// What went upstream stands for these words: its reply shows whether they may be carried out. Lockgate does so, and answers.
+    /// The arguments of a local command. Lockgate executes it if the reply to its stand-in allows.
     Answer(Box<[Box<[u8]>]>),
-    /// Lockgate's own, in the place of a command that was allowed when it was queued and is not any more: the client gets this text.
+    /// Replaces a queued command whose permission was revoked. The client gets this text.
     Refused(Box<[u8]>),
-    /// Lockgate's own, behind a command that may bring no element: its refusal, which nobody gets, shows where the next begins.
+    /// An internal command that always fails, queued after a command whose element may be missing. Its error shows where the next element
+    /// starts, and is hidden from the client.
     Marker,
 }
 
 impl Entry {
-    /// Within a transaction Redis 8.2 says nothing to a wrong password, so that the reply has fewer elements than its head tells.
+    /// Whether the command's `EXEC` element can be missing. Redis 8.2 omits it for a wrong password, so the array is shorter than its
+    /// header says.
     pub(super) fn may_be_mute(&self) -> bool {
         matches!(self, Entry::Hello { .. } | Entry::Change(Change::Session(SessionChange::Identity(_))))
     }
 
-    /// As whom the client wants to be taken.
+    /// The credentials that the command tries to authenticate with.
     pub(super) fn credentials(&self) -> Option<&Credentials> {
         match self {
             Entry::Change(Change::Session(SessionChange::Identity(credentials))) => Some(credentials),
@@ -58,46 +60,41 @@ impl Entry {
     }
 }
 
-/// What an accepted command changes on its connection.
+/// A change of connection state made by a successful command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Change {
-    /// Keys are watched.
     Watch,
-    /// No key is watched any more.
     Unwatch,
-    /// A line for every command of the server.
     Monitor,
-    /// The upstream notes what is read.
+    /// `CLIENT TRACKING ON`.
     Tracking { redirect: Option<u64>, is_noloop: bool },
-    /// It notes nothing any more.
     NoTracking,
-    /// A flag that `RESET` ends.
+    /// A client flag that `RESET` clears.
     Flag,
-    /// One that it does not end on every upstream.
+    /// A client flag that `RESET` does not clear on every server.
     Lasting,
-    /// Whatever a command did that nobody here knows.
+    /// Any change that an unknown command may have made.
     Unknown,
-    /// How the client's replies are switched. The upstream has been told nothing of it.
+    /// A `CLIENT REPLY` mode, which is emulated and not sent upstream.
     Replies(Replies),
-    /// Something of the session: which links it uses from here on, or what `CLIENT LIST` shows.
+    /// A change to the session's link settings or its `CLIENT LIST` entry.
     Session(SessionChange),
 }
 
-/// What an accepted command changes for the session.
+/// A change of session settings made by a successful command.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum SessionChange {
-    /// `SELECT`
+    /// The database chosen by `SELECT`.
     Db(Db),
-    /// `AUTH`
+    /// The credentials accepted by `AUTH`.
     Identity(Credentials),
-    /// `HELLO`
     Hello { resp: Option<Resp>, auth: Option<Credentials>, name: Option<Vec<u8>> },
-    /// `RESET`: the upstream has made the connection new, for nobody and in database 0.
+    /// `RESET`: the connection is unauthenticated and in database 0.
     Reset,
 }
 
 impl std::fmt::Debug for SessionChange {
-    /// Without passwords.
+    /// Omits passwords.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             SessionChange::Db(_) => "Db",
@@ -108,13 +105,13 @@ impl std::fmt::Debug for SessionChange {
     }
 }
 
-/// `CLIENT REPLY`.
+/// The mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Replies {
     #[default]
     On,
     Off,
-    /// The next command gets none.
+    /// Only the next command's reply is suppressed.
     Skip,
 }
 
@@ -122,20 +119,18 @@ pub(super) enum Replies {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ChannelCommand {
     pub(super) kind: Channel,
-    /// How many were named.
+    /// The number of channels or patterns in the command.
     pub(super) names: usize,
-    /// Acknowledgements that have come.
     pub(super) came: usize,
 }
 
 impl ChannelCommand {
-    /// So many names of one kind.
     pub(super) fn named(kind: Channel, names: usize) -> ChannelCommand {
         ChannelCommand { kind, names, came: 0 }
     }
 }
 
-/// What the open transaction has queued, in order; equal neighbours that leave nothing are one number.
+/// The commands queued in a transaction, in order. Adjacent plain commands are stored as one count.
 #[derive(Default)]
 pub(super) struct Queue {
     runs: VecDeque<QueuedRun>,
@@ -168,7 +163,7 @@ impl Queue {
         }
     }
 
-    /// A command was refused: `EXEC` will run nothing, and the upstream goes on saying `QUEUED` but keeps no more of them.
+    /// Records a rejected command. `EXEC` will run nothing, and the upstream still replies `QUEUED` but stores no more commands.
     pub(super) fn is_aborted(&mut self) {
         self.is_aborted = true;
     }
@@ -185,17 +180,16 @@ impl Queue {
         }
     }
 
-    /// Those among what was queued that the client knows nothing of.
+    /// The number of queued markers, which are hidden from the client.
     pub(super) fn markers(&self) -> u64 {
         self.markers
     }
 
-    /// The front one is followed by a marker.
     pub(super) fn is_front_marked(&self) -> bool {
         matches!(self.runs.get(1), Some(QueuedRun::Noted(Entry::Marker)))
     }
 
-    /// Those that Lockgate is to carry out, in order: their words.
+    /// The arguments of each queued local command, in order.
     pub(super) fn answers(&self) -> impl Iterator<Item = &[Box<[u8]>]> {
         self.runs.iter().filter_map(|run| match run {
             QueuedRun::Noted(Entry::Answer(words)) => Some(&**words),
@@ -203,17 +197,16 @@ impl Queue {
         })
     }
 
-    /// The front one is a marker.
     pub(super) fn is_front_marker(&self) -> bool {
         matches!(self.runs.front(), Some(QueuedRun::Noted(Entry::Marker)))
     }
 
-    /// The client's commands that are queued.
+    /// The number of queued client commands, excluding markers.
     pub(super) fn len(&self) -> u32 {
         self.len
     }
 
-    /// Those among them that have to be told apart in `EXEC`'s reply.
+    /// The number of entries whose `EXEC` elements need individual handling.
     pub(super) fn noted(&self) -> usize {
         self.noted
     }
@@ -247,14 +240,14 @@ impl Queue {
     }
 }
 
-/// How far the reply of `EXEC` has come.
+/// The progress of reading an `EXEC` reply.
 pub(super) struct Reading {
-    /// Elements still to come, the present one included.
+    /// The number of unread elements, including the current one.
     pub(super) left: u64,
     pub(super) queue: Queue,
-    /// `CLIENT REPLY SKIP` ran in it: what comes behind `EXEC` gets no reply.
+    /// The transaction ran `CLIENT REPLY SKIP`, so the command after `EXEC` gets no reply.
     pub(super) skips_next: bool,
-    /// The client has had its beginning.
+    /// The client has received the array header.
     pub(super) was_begun: bool,
 }
 

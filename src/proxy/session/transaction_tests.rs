@@ -1,4 +1,4 @@
-//! The queue of an open transaction.
+//! Tests of the transaction queue.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn neighbours_that_leave_nothing_are_one_number_and_come_out_one_by_one() {
     assert!(queue.runs.is_empty());
     assert!(
         matches!(queue.front(), Entry::Plain) && matches!(queue.pop(), Entry::Plain),
-        "what was never queued is nothing"
+        "an empty queue yields plain entries"
     );
 }
 

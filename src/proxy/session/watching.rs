@@ -1,4 +1,4 @@
-//! A `SET NX` in the shadow: it passes as every command does, and its reply is looked at on its way to the client.
+//! `SET NX` in shadow mode: the command is forwarded unchanged, and its reply is observed on the way to the client.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,10 +15,10 @@ use crate::coordinator::{Coordinator, Try};
 use crate::protocol::request::RequestFrame;
 use crate::upstream::link::{Loss, Sink};
 
-/// No answer to such a call is longer; of a longer one the beginning is kept.
+/// Only this much of a reply is kept. Every grant or refusal is shorter.
 const HEARD_MAX: usize = 32;
 
-/// Hands the one reply on as it comes, and tells the shadow what it was.
+/// Forwards one reply to the client, and reports its outcome to the shadow statistics.
 struct Watching {
     to: Rc<ClientIo>,
     coordinator: Arc<Coordinator>,
@@ -28,7 +28,8 @@ struct Watching {
 }
 
 impl Session {
-    /// What looks at the reply to `command`, whose rule is in the shadow; `None` on a link of its own, where nobody does.
+    /// Creates the sink that observes the reply to a command in shadow mode. Returns `None` on a dedicated link, where replies are not
+    /// observed.
     pub(super) fn watching(
         &self,
         gate: &Gate,
@@ -75,7 +76,7 @@ impl Sink for Watching {
     }
 }
 
-/// Whether `reply` says that the lock was taken; `None` where it says neither.
+/// Whether `reply` is a grant or a refusal; `None` if it is neither.
 fn is_granted(form: PlainForm, reply: &[u8]) -> Option<bool> {
     let is_nil = matches!(reply, b"$-1\r\n" | b"*-1\r\n" | b"_\r\n");
     match form {

@@ -1,19 +1,18 @@
-//! How many replies shared links may owe one session. Nobody knows how long a reply will be before it comes, and what a client does not
-//! take has to be kept, because the link goes on for others. So the number begins small, and grows for a client that used all of it and
-//! had short replies.
+//! Limits a session's pending replies on shared links. Reply sizes are unknown in advance, and unread replies must be buffered because the
+//! link keeps serving others. The window therefore starts small, and grows for a client that fills it and gets short replies.
 
-/// What every session may be owed; most pipelines are shorter.
+/// The initial and minimum window, in replies. Most pipelines are shorter.
 const OWED_AT_FIRST: u64 = 64;
-/// What no session is owed more than.
+/// The maximum window, in replies.
 const OWED_MAX: u64 = 4096;
-/// What replies of the size that came last may come to, in bytes.
+/// Limit on the window size multiplied by the recent mean reply size.
 const EXPECTED_MAX: u64 = 4 << 20;
 
-/// The number for one session.
+/// The adaptive limit on one session's pending replies.
 #[derive(Debug)]
 pub(super) struct Window {
     size: u64,
-    /// It held the session back.
+    /// The window has blocked the session since the last resize.
     was_full: bool,
 }
 
@@ -24,18 +23,18 @@ impl Default for Window {
 }
 
 impl Window {
-    /// How many more may be owed where `owed` are.
+    /// How many more requests may be sent while `pending` replies are outstanding.
     pub(super) fn room(&self, owed: u64) -> u64 {
         self.size.saturating_sub(owed)
     }
 
-    /// There is no room: how many are to be owed before the session goes on.
+    /// Records that the window is full. Returns the number of pending replies at which the session should resume.
     pub(super) fn holds_back(&mut self) -> u64 {
         self.was_full = true;
         self.size / 2
     }
 
-    /// The session goes on after it was held back; replies had `bytes` each since.
+    /// If the window was full, doubles it, capped according to the mean size of the recent replies.
     pub(super) fn goes_on(&mut self, reply_size: impl FnOnce() -> Option<u64>) {
         if !std::mem::take(&mut self.was_full) {
             return;
