@@ -83,7 +83,7 @@ impl Session {
             .unwrap_or_else(|| SentinelPlace { host: "127.0.0.1".into(), port: 0 })
     }
 
-    /// Queues `INFO` or `ROLE` so that its element in the reply to `EXEC` is rewritten; `false` for other commands and outside a transaction.
+    /// Queues `INFO` or `ROLE` so that its `EXEC` element is rewritten. Returns `false` for other commands and outside a transaction.
     pub(super) fn queue_hiding_addresses(&mut self, name: &[u8], command: &[u8]) -> bool {
         if name.len() != 4 || !tells_addresses(name) {
             return false;

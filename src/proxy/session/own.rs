@@ -448,8 +448,8 @@ impl OwnMode {
         !self.talk.is_multi() && !self.talk.is_opaque()
     }
 
-    /// Scans the next part of a streaming command, and returns whether it names a lock key of a quorum. Such a command must stay incomplete,
-    /// because it would run on one master.
+    /// Scans the next part of a streamed command, and returns whether it names a lock key of a quorum. Such a command must stay
+    /// incomplete, because it would run on one master.
     fn scan_for_lock_key(&mut self, gate: &Gate, part: &[u8]) -> bool {
         self.streamed_keys.as_mut().zip(gate.quorum_rules()).is_some_and(|(keys, rules)| keys.scan(part, rules))
     }
