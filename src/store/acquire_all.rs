@@ -1,4 +1,4 @@
-//! Several locks in one step, all or none.
+//! Acquires several locks atomically: all of them or none.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,51 +11,48 @@ use crate::locks::Grant;
 use crate::upstream::call::Caller;
 use crate::upstream::cluster::slot::Slot;
 
-/// Who wants several locks.
+/// One attempt to acquire several locks.
 #[derive(Debug, Clone, Copy)]
 pub struct AllAsked<'a> {
-    /// The owner.
     pub owner: &'a [u8],
-    /// The call that new values name.
+    /// The call ID to write into the lock values.
     pub call: CallId,
-    /// How urgently.
     pub level: Level,
-    /// The lease of all of them, in ms.
+    /// The lease of each lock.
     pub lease_ms: u64,
-    /// Unix time.
+    /// Unix time in ms.
     pub now_ms: u64,
 }
 
-/// One of the locks that an owner has now.
+/// One lock of a successful [`AcquireAllAttempt`].
 #[derive(Debug, Clone)]
 pub struct Taken {
-    /// Its fence and value.
     pub grant: Grant,
-    /// The call itself took it; else the owner held it already.
+    /// `true` if this call acquired the lock, `false` if the owner already held it.
     pub is_new: bool,
-    /// The whole value until then, where the owner held it.
+    /// The previous full value, if the owner already held the lock.
     pub before: Option<Arc<[u8]>>,
 }
 
-/// What the step brought.
+/// The result of an [`AcquireAllAttempt`].
 #[derive(Debug, Clone)]
 pub enum AllAcquired {
-    /// All of them, in the order of the keys.
+    /// All locks were granted. They are listed in key order.
     Granted(Vec<Taken>),
-    /// None: a key is another's, or somebody waits for it.
+    /// No lock was granted, because a key has another holder or a waiter.
     InTheWay {
-        /// The first such key.
+        /// The index of the first such key.
         place: usize,
-        /// Another such call holds it, for a moment.
+        /// The key is under a short provisional hold of another `LOCK.ACQUIREALL`.
         is_bridge: bool,
     },
 }
 
-/// The meta of a lock that a call for several holds for the moment until it tries for all of them.
+/// The meta field that marks a provisional hold: a short hold that `LOCK.ACQUIREALL` keeps until it attempts all of its keys.
 pub const BRIDGE: &[u8] = b"lockgate:bridge";
 
 impl Store {
-    /// Takes all `keys`, which share a slot, or none. Safe to repeat with the same call.
+    /// Acquires all `keys` or none. The keys must share a slot. Retrying with the same call ID is safe.
     pub async fn acquire_all<C: Caller>(
         &self,
         caller: &C,
@@ -69,7 +66,8 @@ impl Store {
         self.take(caller, keys, asked, is_rule_key, b"").await
     }
 
-    /// Takes the free keys as bridges, all or none, and leaves those that the owner holds unchanged. `acquire_all` then makes lasting holds of them.
+    /// Takes provisional holds on all free keys or on none, and leaves keys that the owner holds unchanged. `acquire_all` makes the holds
+    /// permanent.
     pub async fn take_for_now<C: Caller>(
         &self,
         caller: &C,
@@ -80,7 +78,7 @@ impl Store {
         self.take(caller, keys, asked, is_rule_key, BRIDGE).await
     }
 
-    /// The places of the keys that share a slot; the first keys are in order. One group where the upstream has no slots.
+    /// Groups the indices of `keys` by cluster slot, in order of first appearance. Outside a cluster there is one group.
     pub fn groups(&self, keys: &[LockKey]) -> Vec<Vec<usize>> {
         if self.layout == Layout::Plain {
             return vec![(0..keys.len()).collect()];
@@ -154,7 +152,7 @@ impl Store {
             Reply::Array(values) => {
                 let [Reply::Text(before), Reply::Text(now)] = values.as_slice() else { return Err(odd_reply()) };
                 let fence = Fields::read(now).ok_or_else(odd_reply)?.fence;
-                // The reply to an earlier try of this call was lost.
+                // If the previous value names this call, an earlier attempt acquired the lock and its reply was lost.
                 let is_new = self.names_call(before).is_some_and(|named| named.call == call && !named.is_repeat);
                 let grant = Grant { fence, value: now.as_slice().into() };
                 Ok(Taken { grant, is_new, before: Some(before.as_slice().into()) })

@@ -1,5 +1,5 @@
-//! Several calls that do not wait, as one script (`lua/batch.lua`). Most of what a lock costs the upstream is the start of a script,
-//! the clock and the fence counter, and a batch pays for these once.
+//! Runs several non-waiting lock calls in one script (`lua/batch.lua`). Most of a lock's cost on the upstream is starting a script, reading
+//! the clock and writing the fence counter, and a batch does these once.
 
 use super::reply::Reply;
 use super::script::{self, Script};
@@ -9,35 +9,33 @@ use crate::domain::{Fence, LockKey};
 use crate::locks::Form;
 use crate::upstream::call::Caller;
 
-/// Most calls in one script. The upstream serves no other client while it runs, for about 3 µs a call.
+/// Maximum number of calls in one batch. The script blocks the upstream for about 3 µs per call.
 pub const BATCH_MAX: usize = 64;
 
-/// One call of a batch. This node has no waiter for its key.
+/// One call in a batch. This node must have no waiter for its key.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchStep<'a> {
-    /// The lock.
     pub key: &'a LockKey,
-    /// A rule takes the key for a lock.
+    /// Whether the key matches a lock rule.
     pub is_rule_key: bool,
-    /// What is asked for.
     pub transition: Transition<'a>,
 }
 
-/// What a call of a batch asks for.
+/// The operation that a batched call performs.
 #[derive(Debug, Clone, Copy)]
 pub enum Transition<'a> {
-    /// `LOCK.ACQUIRE` or `SET NX`, without a wait.
+    /// `LOCK.ACQUIRE` or `SET NX` without waiting.
     Acquire(&'a Ask),
-    /// `LOCK.RELEASE` by this owner, under this fence if one is named.
+    /// `LOCK.RELEASE` with the owner and an optional fence.
     Release(&'a [u8], Option<Fence>),
 }
 
-/// What a script answered to one call; [`Store::acquired`] or [`Store::freed`] reads it.
+/// A script's reply to one call, to be parsed by [`Store::parse_acquire_reply`] or [`Store::parse_release_reply`].
 #[derive(Debug)]
 pub struct ScriptReply(pub(super) Reply);
 
 impl Store {
-    /// Whether the user of `caller` may run a batch on any keys; `None` if the upstream could not be asked.
+    /// Checks whether the user of `caller` may run a batch on arbitrary keys. Returns `None` if the upstream could not answer.
     pub async fn may_batch<C: Caller>(&self, caller: &C) -> Option<bool> {
         match self.run(&script::MAY_BATCH, caller, &[], &[]).await {
             Ok(reply) => Some(reply == Reply::Integer(1)),
@@ -46,10 +44,10 @@ impl Store {
         }
     }
 
-    /// Runs `steps` in order on one master, and returns a reply for each. Several steps need an upstream without slots.
+    /// Runs `steps` in order on one master and returns one reply per step. In a cluster, a batch must have only one step.
     ///
     /// # Errors
-    /// The script as a whole was refused or has no reply.
+    /// Fails if the upstream rejects the whole script or does not reply.
     pub async fn run_batch<C: Caller>(
         &self,
         caller: &C,
@@ -82,7 +80,7 @@ impl Store {
         }
     }
 
-    /// The keys of `lua/batch.lua`, then its arguments.
+    /// Encodes `KEYS` and then `ARGV` for `lua/batch.lua`.
     fn batch_words(&self, first: &LockKey, steps: &[BatchStep<'_>], times: Times) -> Words {
         let mut words = Words::for_calls(steps.len());
         steps.iter().for_each(|step| words.word(&step.key.name));

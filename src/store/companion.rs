@@ -1,34 +1,35 @@
-//! The keys that are kept beside held locks. All begin with `lockgate:`; this is the only place that names them.
+//! Names of the companion keys that Lockgate stores next to locks. They all start with `lockgate:`.
 
 use std::borrow::Cow;
 
 use crate::domain::LockKey;
+use crate::testing::injected_bug;
 use crate::upstream::cluster::slot::Slot;
 
 /// Keys under this prefix are reserved and cannot be locks.
 pub const PREFIX: &[u8] = b"lockgate:";
 
-/// The fence counter of an upstream without slots.
+/// The key of the fence counter outside a cluster.
 pub const FENCE_COUNTER: &[u8] = b"lockgate:fence";
 
-/// What the keys of queues begin with.
+/// The prefix of the keys that hold waiter registrations.
 pub const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
 
-/// The lock on leading the nodes of an upstream, in the database of its URL.
+/// The key of the leader lease, in the database of the upstream URL.
 pub const LEADER: &[u8] = b"lockgate:leader";
 
-/// How the keys beside locks are named.
+/// The naming scheme for companion keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Layout {
-    /// The upstream has no slots: one counter serves all locks of a database.
+    /// Outside a cluster: one fence counter serves all locks of a database.
     #[default]
     Plain,
-    /// What belongs to a lock is in its slot, by a tag of that slot: whatever stands in the lock's name does not matter.
+    /// In a cluster: a hash tag puts each companion key in its lock's slot, even if the lock's name contains braces.
     BySlot,
 }
 
 impl Layout {
-    /// The counter from which the fences of `key` come.
+    /// Returns the name of the fence counter for `key`.
     pub fn fence_counter(self, key: &LockKey) -> Cow<'static, [u8]> {
         match self {
             Layout::Plain => Cow::Borrowed(FENCE_COUNTER),
@@ -39,18 +40,19 @@ impl Layout {
         }
     }
 
-    /// The hash in which the nodes' best waiters for `key` are registered; it exists only while somebody waits.
+    /// Returns the name of the hash in which each node registers its best waiter for `key`. The hash exists only while there are waiters.
     pub fn queue(self, key: &LockKey) -> Vec<u8> {
         match self {
             Layout::Plain => queue(key),
             Layout::BySlot => {
                 let tag = Slot::of(&key.name).tag();
-                [QUEUE_PREFIX, b"{", tag.as_bytes(), b"}:", &key.name].concat()
+                let tag: &[u8] = if injected_bug("tag-queue-with-lock-name") { &key.name[..] } else { tag.as_bytes() };
+                [QUEUE_PREFIX, b"{", tag, b"}:", &key.name].concat()
             }
         }
     }
 
-    /// The name of the lock whose queue this key is.
+    /// Returns the name of the lock that a queue key belongs to.
     pub fn queued_name(self, queue: &[u8]) -> Option<&[u8]> {
         let rest = queue.strip_prefix(QUEUE_PREFIX)?;
         match self {
@@ -64,8 +66,8 @@ impl Layout {
     }
 }
 
-/// Counters of fences on each master of a quorum. Calls of different keys reach the masters in different orders, and a fence that comes behind a
-/// higher one of the same counter costs a second round trip: the more counters, the fewer of these.
+/// The fence counters on each master of a quorum. Calls on different keys reach the masters in different orders, and a fence that arrives
+/// after a higher one on the same counter costs a second round trip. More counters make that rarer.
 const SHARED_COUNTERS: [&[u8]; 16] = [
     b"lockgate:fence:0",
     b"lockgate:fence:1",
@@ -85,33 +87,33 @@ const SHARED_COUNTERS: [&[u8]; 16] = [
     b"lockgate:fence:15",
 ];
 
-/// A key in the slot of `key` that is never created, for writes that must change nothing.
+/// Returns a key in the slot of `key` that is never created, for writes that must have no effect.
 pub fn absent(key: &[u8]) -> Vec<u8> {
     [b"lockgate:absent:{", Slot::of(key).tag().as_bytes(), b"}"].concat()
 }
 
-/// Where a master of a quorum notes that the fence in `key` was not above its counter. It ends with the lock.
+/// Returns the key with which a quorum master marks that the fence in `key` did not exceed its counter. The marker ends with the lock.
 pub fn low_fence(key: &LockKey) -> Vec<u8> {
     [b"lockgate:low:", &key.name[..]].concat()
 }
 
-/// The counter from which the fences of `key` come on the masters of a quorum: the same one on every node, of every version.
+/// Returns the fence counter for `key` on the masters of a quorum. The mapping must be the same on every node and in every version.
 pub fn shared_counter(key: &LockKey) -> &'static [u8] {
     let hash = key.name.iter().fold(0x811C_9DC5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
     SHARED_COUNTERS[(hash >> 16) as usize % SHARED_COUNTERS.len()]
 }
 
-/// What a master of a quorum was told last of its own life, in each database with locks.
+/// The key in which a quorum master records its run ID and restart guard, in each database with locks.
 pub const LIFE: &[u8] = b"lockgate:life";
 
-/// [`Layout::queue`] where the upstream has no slots.
+/// Shorthand for [`Layout::queue_key`] outside a cluster.
 pub fn queue(key: &LockKey) -> Vec<u8> {
     [QUEUE_PREFIX, &*key.name].concat()
 }
 
-/// `true` where a lock of that name could collide with what is kept beside locks.
+/// Whether `name` has the prefix that is reserved for companion keys.
 pub fn is_own(name: &[u8]) -> bool {
-    name.starts_with(PREFIX)
+    name.starts_with(PREFIX) && !injected_bug("allow-reserved-lock-names")
 }
 
 #[cfg(test)]

@@ -1,48 +1,45 @@
-//! A lock that is written as it stood elsewhere.
+//! Writes a lock that was exported from another upstream.
 
 use super::reply::Reply;
 use super::{Store, StoreError, odd_reply, script};
 use crate::domain::{FIELD_SEPARATOR, Fence, Level, LockKey};
 use crate::upstream::call::Caller;
 
-/// What is to stand in the key.
+/// The lock to import.
 #[derive(Debug, Clone, Copy)]
 pub enum Import<'a> {
-    /// What a `SET NX` writes.
+    /// A `SET NX` lock.
     Plain {
-        /// The whole value.
         value: &'a [u8],
-        /// What is left of its lease; `None` for ever.
+        /// The remaining lease; `None` for no expiry.
         lease_ms: Option<u64>,
     },
-    /// A lock of LOCK.*.
+    /// A `LOCK.*` lock.
     Long {
-        /// Who holds it.
         owner: &'a [u8],
-        /// The fence that its holder knows; `None` gives a new one.
+        /// The fence that the holder was given; `None` issues a new one.
         fence: Option<Fence>,
-        /// The level it was asked for at.
         level: Level,
-        /// When the hold began, Unix time in ms.
+        /// Start of the hold, in Unix ms.
         acquired_at_ms: u64,
-        /// What the holder noted.
+        /// Client-supplied metadata.
         meta: &'a [u8],
-        /// What is left of its lease.
+        /// The remaining lease.
         lease_ms: u64,
     },
 }
 
-/// What came of it.
+/// The result of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Imported {
-    /// It stands, under this fence (0 for a lock of `SET NX`).
+    /// The lock was written with this fence (0 for a `SET NX` lock).
     Written(Fence),
-    /// Something stands in the key; nothing was changed.
+    /// The key already exists and was left unchanged.
     Taken,
 }
 
 impl Store {
-    /// Writes a lock where nothing stands in its key. Fences that are given later come after its own.
+    /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
     pub async fn import<C: Caller>(
         &self,
         caller: &C,

@@ -11,18 +11,18 @@ use crate::upstream::call::{CallError, Caller};
 use crate::upstream::link::Link;
 use crate::upstream::scripts::Permission;
 
-/// Goes before every script that writes. It ends the script on a server older than Redis 7, before anything has happened.
+/// Prepended to every script that writes. On servers older than Redis 7 it ends the script before any effect.
 pub(super) const VERSION_CHECK: &str = "if not redis.acl_check_cmd then return {ok='REDIS6'} end ";
-/// The reply if it does.
+/// The reply of a script that [`VERSION_CHECK`] has ended.
 pub(super) const OLD_SERVER: &[u8] = b"+REDIS6\r\n";
 
 /// Errors that abort a transaction, although the script may succeed without one.
 const NEED_NO_TRANSACTION: [&[u8]; 5] = [b"-OOM ", b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN "];
 
-/// Why a transaction has no result.
+/// Why a transaction produced no result.
 enum TransactionError {
     Call(CallError),
-    /// Nothing ran, with this error reply. The script has to run without a transaction.
+    /// The transaction failed with this error reply and nothing ran. The script must run without a transaction.
     Impossible(Vec<u8>),
 }
 
@@ -32,8 +32,8 @@ impl From<CallError> for TransactionError {
     }
 }
 
-/// Runs `source`, which has no [`VERSION_CHECK`], if the server accepts plain writes. Otherwise the reply is the server's error for those.
-/// With `only_grants`, the script has nothing to do on a server without memory.
+/// Runs `source`, which has no [`VERSION_CHECK`], if the server accepts plain writes. Otherwise returns the error that a plain write gets.
+/// `only_grants` means that the script is useless on a server that is out of memory.
 pub(super) async fn run<C: Caller>(
     source: &ScriptSource,
     caller: &C,
@@ -45,7 +45,7 @@ pub(super) async fn run<C: Caller>(
     let mut bound = connection().filter(|(link, _)| link.scripts().multi.get() == Permission::Allowed);
     let is_known = bound.is_some();
     if !is_known {
-        // If MULTI turns out to be denied, the script behind it runs all the same.
+        // If MULTI turns out to be denied, the script pipelined behind it still runs, so check for write access first.
         if let Some(refusal) = check_before(caller, key).await? {
             return Ok(refusal);
         }
@@ -68,14 +68,14 @@ pub(super) async fn run<C: Caller>(
     check_after(caller, key, reply).await
 }
 
-/// Sends the request `script` in a transaction over `bound`, which is bound to `link`, and returns its reply.
+/// Sends the request `script` in a transaction through `bound`, a caller bound to `link`, and returns the script's reply.
 async fn in_transaction<C: Caller>(
     bound: &C,
     link: &Link,
     key: &[u8],
     script: Vec<u8>,
 ) -> Result<Vec<u8>, TransactionError> {
-    // No await comes between these, so no other request does either.
+    // There is no await between these calls, so no other request can end up inside the transaction.
     let requests = [command(&[b"MULTI"]), command(&[b"DEL", &companion::absent(key)]), script, command(&[b"EXEC"])];
     let [multi, write, script, exec] = requests.map(|request| bound.call(request));
     let permission = &link.scripts().multi;
@@ -107,14 +107,14 @@ async fn in_transaction<C: Caller>(
     Ok(error)
 }
 
-/// The error reply if the server of `key` refuses plain writes. The script has not been sent yet.
+/// Returns the error reply if the server of `key` refuses plain writes. Runs before the script is sent.
 async fn check_before<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     let checked = refusal_of_writes(caller, key).await;
     checked.map_err(|(CallError::Unavailable(why) | CallError::Lost(why))| CallError::Unavailable(why))
 }
 
-/// Returns the script's `reply` if the server still accepts plain writes. Otherwise the call ends like one whose reply was lost: the
-/// client is told of no grant, and the lock engine takes back what the script may have written.
+/// Returns the script's `reply` if the server still accepts plain writes. Otherwise the call fails as if its reply had been lost: the
+/// client gets no grant, and the lock engine undoes whatever the script wrote.
 async fn check_after<C: Caller>(caller: &C, key: &[u8], reply: Vec<u8>) -> Result<Vec<u8>, CallError> {
     if reply.starts_with(b"-") {
         return Ok(reply);
@@ -129,8 +129,9 @@ async fn check_after<C: Caller>(caller: &C, key: &[u8], reply: Vec<u8>) -> Resul
     }
 }
 
-/// Tries a write that changes nothing, with the first command that the user may run. The server checks whether it accepts writes before
-/// it reads the arguments. The first form names the lock itself, so it reaches the lock's node also while the slot moves.
+/// Sends a no-op write, using the first command that the user may run, and returns the error if the server refuses writes. The server
+/// checks that before it parses the arguments. The first command names the lock key itself, so it reaches the lock's node even during a
+/// slot migration.
 async fn refusal_of_writes<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     const BAD_ARGUMENTS: [&[u8]; 2] = [b"-ERR value is not an integer", b"-ERR syntax error"];
     let writes: [&[&[u8]]; 3] =
@@ -169,7 +170,7 @@ mod tests {
     const ACCEPTED: &str = "-ERR value is not an integer or out of range\r\n";
     const REFUSED: &str = "-NOREPLICAS Not enough good replicas to write.\r\n";
 
-    /// Gives these replies in turn, and has no link for a transaction.
+    /// A caller that returns canned replies in order and has no link for transactions.
     #[derive(Clone)]
     struct CannedReplies(Rc<RefCell<std::vec::IntoIter<&'static str>>>);
 

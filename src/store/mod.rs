@@ -1,5 +1,5 @@
-//! The shared truth: every transition of a lock is one script on the upstream. This layer knows how to ask for a transition and
-//! what the answer says; who is asked for, and when, the layers above decide.
+//! Lock storage on the upstream. Each lock transition is one Lua script. This layer encodes script calls and parses their replies; the
+//! layers above decide which transition to run and when.
 
 mod acquire_all;
 mod batch;
@@ -25,6 +25,7 @@ use crate::domain::{CallId, FIELD_SEPARATOR, Fence, Level, LockKey, PlainLease, 
 use crate::locks::rank::{self, Parts};
 use crate::locks::{Form, Grant, Handed, Named, Offer, Registered, Standing, Task};
 use crate::protocol::unavailable;
+use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::dial::is_busy;
 pub use acquire_all::{AllAcquired, AllAsked, BRIDGE, Taken};
@@ -38,174 +39,171 @@ pub use transfer::{Moved, Transfer};
 use value::{FENCE_MAX, Fields};
 use words::Words;
 
-/// Why a transition has no outcome.
+/// Why a lock transition failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    /// The upstream refused: its own error line, without the `-`.
+    /// The upstream's error reply, without the leading `-`.
     #[error("{0}")]
     Refused(String),
-    /// A string without expiry, of another form and outside the rules: data, not a lock.
+    /// The key holds data: a string that has no expiry, is not in the lock format and matches no lock rule.
     #[error("ERR '{0}' is not a lock")]
     NotALock(LockKey),
-    /// Too few masters of a quorum say the same.
+    /// Too few masters of a quorum agree.
     #[error("{}", unavailable::line(.0))]
     NoMajority(String),
-    /// No reply.
+    /// The upstream did not reply.
     #[error(transparent)]
     Call(#[from] CallError),
 }
 
-/// When a script was sent, and what its node knew then. Unix time in µs that never goes back.
+/// The sending node's state at the time it sent a script. Times are Unix µs and never decrease.
 #[derive(Debug, Clone, Copy)]
 pub struct Times {
-    /// When it was sent.
+    /// When the script was sent.
     pub sent_us: u64,
-    /// Until when the node knew what its own tries had come to.
+    /// The node knew the outcome of all attempts that it had sent up to this time.
     pub knows_us: u64,
-    /// A call that is registered under the node's name and is none of this process's.
+    /// A call that is registered under this node's name but does not belong to this process.
     pub left_over: Option<CallId>,
-    /// The fence of the hold that this node gave and has not seen end: a failover has not brought that one back.
+    /// The fence of a hold that this node granted and has not seen end. Such a hold cannot be one that a failover restored.
     pub stands: Option<Fence>,
 }
 
-/// Who asks for a lock, and for what.
+/// One attempt to acquire a lock.
 #[derive(Debug, Clone)]
 pub struct Ask {
-    /// His call.
     pub call: CallId,
-    /// What is to stand in the key.
+    /// The value and lease to write.
     pub form: Form,
-    /// His level.
     pub level: Level,
-    /// How he stands among the waiters, should he have to wait.
+    /// Determines the caller's rank among the waiters if it has to wait.
     pub standing: Standing,
 }
 
-/// A lock that somebody holds, or that is kept for a waiter by a claim.
+/// A lock that is held, or reserved for a waiter by a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
-    /// The whole value.
+    /// The key's full value.
     pub value: Arc<[u8]>,
-    /// The rest of its lease in ms; `None` where it has no expiry.
+    /// The remaining lease; `None` for no expiry.
     pub left_ms: Option<u64>,
 }
 
 impl Held {
-    /// It is only kept for a waiter, whose node has not confirmed it yet: nobody holds the lock.
+    /// Whether the value is a claim that the waiter's node has not confirmed yet. A claimed lock has no holder.
     pub fn is_claim(&self) -> bool {
-        Fields::read(&self.value).is_some_and(|fields| fields.is_claim)
+        Fields::read(&self.value).is_some_and(|fields| fields.is_claim) && !injected_bug("report-claim-as-hold")
     }
 }
 
-/// What an ACQUIRE or SET NX brought.
+/// The result of a `LOCK.ACQUIRE` or `SET NX` attempt.
 #[derive(Debug, Clone)]
 pub enum Acquired {
-    /// The lock was free and is the asker's.
+    /// The lock was free and was granted to the caller.
     Granted(Grant, Option<Registered>),
-    /// The asker held it already, as the value before says: same fence, fresh lease.
+    /// The owner already held the lock and gets a new lease, normally with the same fence. Includes the previous value.
     Repeated(Grant, Arc<[u8]>),
-    /// The lock was free and went to a waiter who ranks before the asker.
+    /// The lock was free and went to a waiter that ranks ahead of the caller.
     HandedOver(Handed, Registered, ArrivalUs),
-    /// Another holds it. Who is registered is told to an asker who waits.
+    /// Another owner holds the lock. The registered call is reported only if the caller waits.
     Refused(Held, Option<Registered>, ArrivalUs),
-    /// Another holds it, and nothing more is known.
+    /// A `SET NX` failed, and the reply has no details about the holder.
     NotSet,
 }
 
-/// When a refused call arrived: the upstream's clock, Unix time in µs.
+/// The arrival time of a refused call, in Unix µs on the upstream's clock.
 pub type ArrivalUs = u64;
 
-/// What a RELEASE brought.
+/// The result of a release or extension, which only the holder may perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The owner held the lock and does no more.
+    /// The owner held the lock, and the operation took effect.
     Released,
-    /// Another holds it, or the owner does under another fence.
+    /// Another owner holds the lock, or the same owner holds it under another fence.
     HeldByAnother,
-    /// Nobody held it.
+    /// The lock was free.
     HeldByNobody,
 }
 
-/// What came of an ended hold.
+/// The result of a release.
 #[derive(Debug, Clone)]
 pub struct Freed {
-    /// Whether it was the owner's.
     pub outcome: Outcome,
-    /// Who has the lock next.
+    /// The hand-over to the next waiter, if there was one.
     pub handed: Option<Handed>,
-    /// Which call of this node is registered; `None` where nobody waits anywhere.
+    /// This node's registered call; `None` if no node has waiters.
     pub registered: Option<Registered>,
-    /// Since when it was held, as the value says: Unix time in ms.
+    /// Start of the released hold according to its value, in Unix ms.
     pub since_ms: Option<u64>,
-    /// The whole value of a lock that was taken from its holder.
+    /// The full value that a forced release removed.
     pub taken: Option<Arc<[u8]>>,
-    /// When that was, Unix time of the upstream in µs; told where other nodes have waiters.
+    /// Time of the release, in Unix µs on the upstream's clock. Reported only if other nodes have waiters.
     pub at_us: Option<u64>,
 }
 
 impl Freed {
-    /// Somebody released it, and nobody has it next; `number` is how that ended, as the script tells it.
+    /// Builds the result of a release without a hand-over from the script's result code `code`.
     fn alone(number: i64, at_us: Option<u64>) -> Result<Freed, StoreError> {
         let (outcome, since_ms) = ended(number)?;
         Ok(Freed { outcome, handed: None, registered: None, since_ms, taken: None, at_us })
     }
 }
 
-/// What a hand-over found.
+/// The result of the hand-over script.
 #[derive(Debug, Clone)]
 pub enum HandedOver {
-    /// The lock was free, and somebody has it now.
+    /// The lock was free and went to a waiter.
     To(Handed, Registered),
-    /// The claim is its waiter's lock now.
+    /// The claim was confirmed, and its waiter holds the lock.
     Confirmed(Grant, Registered),
-    /// The lock is free and nobody waited.
+    /// The lock is free and has no waiters.
     Free(Registered),
-    /// The moment until which the confirmed call wanted the lock has passed by the upstream's clock; the claim still stands.
+    /// The call's absolute expiry has passed on the upstream's clock, so its claim was not confirmed. The claim remains.
     Over(Registered),
-    /// Another holds it.
+    /// The lock is held.
     Held(Held, Registered),
 }
 
-/// The scripts of one node on one upstream.
+/// Runs the lock scripts of one node on one upstream, and tracks the fence floor.
 pub struct Store {
     node: Arc<str>,
     layout: Layout,
     clock: WallClock,
-    /// By how many µs the upstream's clock is ahead of this node's, as far as it has told. Fences that go by one clock alone grow also
-    /// where the counter is flushed just after this node has raised it.
+    /// The last measured lead of the upstream's clock over this node's. Basing fences on the upstream's clock alone keeps them increasing
+    /// even if the counter is flushed right after this node raised it.
     clock_ahead_us: AtomicI64,
-    /// The lowest fence that may be given now.
+    /// The lowest fence that may be issued.
     floor: AtomicU64,
     /// The highest fence that this node has seen.
     fence_max: AtomicU64,
-    /// The replication id of the master that was met last.
+    /// The replication ID of the most recently seen master.
     history: Mutex<Option<Vec<u8>>>,
-    /// By how many µs fences run ahead of the upstream's clock, since failovers.
+    /// How far failovers have moved fences ahead of the upstream's clock.
     ahead_us: AtomicU64,
-    /// Holds with lower fences are older than the last failover, which may have brought them back after their end; 0 for none.
+    /// Holds with a lower fence predate the last failover, which may have restored them after they ended. 0 if there was no failover.
     outlived: AtomicU64,
-    /// Rings when the upstream has called itself a replica: its master is to be met anew.
+    /// Notified when the upstream replies `-READONLY`, so that the master is identified again.
     pub master_doubted: Notify,
-    /// How long a queue upstream outlives its last change, in ms.
+    /// How long a queue key lives after its last change.
     queue_kept_ms: AtomicU64,
-    /// What is kept where most of several masters decide.
+    /// State that is used only with a quorum upstream.
     quorum: Arc<quorum::Quorum>,
 }
 
-/// Clocks differ; fences that are this much ahead of one's own are so for another reason, in µs.
+/// Largest lead of a fence over the clock that is attributed to clock skew, in µs.
 const AHEAD_MIN_US: u64 = 60_000_000;
 
-/// No fence is lower (September 2001 as Unix time in µs): whoever finds the counter below has found it flushed.
+/// The lowest possible fence (September 2001 in Unix µs). A lower counter must have been flushed.
 const FENCE_MIN: u64 = 1_000_000_000_000_000;
 
-/// A fence that is further ahead of the clock has never been given out, see `lua/fence.lua`.
+/// A fence further ahead of the clock than this cannot have been issued; see `lua/fence.lua`.
 const FENCE_AHEAD_MAX: u64 = 1 << 52;
 
-/// How far fences jump when a master with another history takes over: an hour of clock difference in µs.
+/// How far fences jump when a master with another replication ID takes over. Covers an hour of clock skew.
 const OTHER_HISTORY_GAP: u64 = 1 << 32;
 
 impl Store {
-    /// The store of `node`. A counter that was flushed while no node ran does not begin anew, but at the upstream's time.
+    /// Creates the store of `node`. If the counter was flushed while no node was running, fences resume at the upstream's time.
     pub fn new(node: Arc<str>, clock: WallClock, queue_kept_ms: u64) -> Self {
         Store {
             node,
@@ -223,23 +221,22 @@ impl Store {
         }
     }
 
-    /// The same, with the keys beside locks named like that.
+    /// Sets the naming scheme for companion keys.
     pub fn with_layout(self, layout: Layout) -> Self {
         Store { layout, ..self }
     }
 
-    /// How the keys beside locks are named.
     pub fn layout(&self) -> Layout {
         self.layout
     }
 
-    /// This node's name as it stands in values.
+    /// This node's name as it appears in lock values.
     pub fn node(&self) -> &str {
         &self.node
     }
 
-    /// A master was met anew: it may have lost increments, so fences go on above all that this node has seen, and with
-    /// `other_history` (its replication id changed) above what other nodes may have seen too.
+    /// Records a connection to a master that may have lost counter updates, and raises the floor above every fence that this node has seen.
+    /// With `is_failover` (the replication ID changed), it also jumps above the fences that other nodes may have seen.
     pub fn met_master(&self, time_us: u64, other_history: bool) {
         let gap = if other_history { OTHER_HISTORY_GAP } else { 0 };
         let ahead_us = self.ahead_us.fetch_add(gap, Ordering::Relaxed) + gap;
@@ -251,36 +248,39 @@ impl Store {
         }
     }
 
-    /// The upstream has told its time, Unix time in µs.
+    /// Records a reading of the upstream's clock, in Unix µs.
     pub fn met_time(&self, time_us: u64) {
         let ahead_us = i64::try_from(i128::from(time_us) - i128::from(self.clock.unix_us())).unwrap_or(0);
         self.clock_ahead_us.store(ahead_us, Ordering::Relaxed);
     }
 
-    /// What the upstream's clock says now, as far as this node can tell: Unix time in µs.
+    /// Estimates the upstream's current time, in Unix µs.
     pub fn upstream_us(&self) -> u64 {
+        if injected_bug("fences-use-node-clock") {
+            return self.clock.unix_us();
+        }
         self.clock.unix_us().saturating_add_signed(self.clock_ahead_us.load(Ordering::Relaxed))
     }
 
-    /// A master was met whose INFO names this replication id (`None` where it tells none): another one than before has another
-    /// history.
+    /// Records the replication ID from a master's `INFO` (`None` if it reports none). A changed ID counts as a failover.
     pub fn met_history(&self, id: Option<&[u8]>, time_us: u64) {
         let mut known = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         let other_history = id.is_some() && known.as_deref().is_some_and(|known| Some(known) != id);
         if let Some(id) = id {
             *known = Some(id.to_vec());
         }
-        // Held meanwhile, so that two links that come back at once count one failover.
+        // The mutex is still held, so two links that reconnect at the same time count as one failover.
         self.met_master(time_us, other_history);
     }
 
-    /// `true` where a master with this replication id is the one that was met last, or tells none.
+    /// Whether `id` is the replication ID of the most recently seen master. A missing ID counts as known.
     pub fn knows_history(&self, id: Option<&[u8]>) -> bool {
         let known = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         id.is_none() || known.as_deref() == id
     }
 
-    /// Returns `caller` bound to a link whose master has been met. A script that may issue a fence gets its floor after this, and runs there.
+    /// Returns `caller` bound to a link whose master has been identified. A script that can issue a fence must compute its floor afterwards
+    /// and run on that link.
     async fn reach<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C, StoreError> {
         let caller = caller.on_one_link();
         if let Some(info) = caller.reach(key).await? {
@@ -292,17 +292,17 @@ impl Store {
         Ok(caller)
     }
 
-    /// By how many µs this node's fences run ahead of the upstream's clock.
+    /// How far this node's fences are ahead of the upstream's clock.
     pub fn ahead_us(&self) -> u64 {
         self.ahead_us.load(Ordering::Relaxed)
     }
 
-    /// The highest fence that this node has seen; 0 for none.
+    /// The highest fence that this node has seen, or 0.
     pub fn fence_max(&self) -> u64 {
         self.fence_max.load(Ordering::Relaxed)
     }
 
-    /// Another node lets its fences run so far ahead.
+    /// Adopts another node's fence offset if it is larger than this node's.
     pub fn met_ahead(&self, ahead_us: u64, now_us: u64) {
         if ahead_us > self.ahead_us() && ahead_us < FENCE_MAX / 4 {
             self.ahead_us.fetch_max(ahead_us, Ordering::Relaxed);
@@ -310,8 +310,8 @@ impl Store {
         }
     }
 
-    /// A fence that was given by whichever node: where they run ahead of the clock, this node's do so as well. Anybody can write into
-    /// the counter: what cannot have been given out counts for nothing.
+    /// Records a fence issued by any node, and adopts its lead over the clock. Any client can overwrite the counter, so implausibly high
+    /// fences are ignored.
     pub fn met_fence(&self, fence: u64, now_us: u64) {
         if fence >= now_us.saturating_add(FENCE_AHEAD_MAX) {
             return;
@@ -323,11 +323,12 @@ impl Store {
         }
     }
 
-    /// The call of this node that holds a lock of that `value`.
+    /// Returns the call that the lock value names if it belongs to this node. Also records the value's fence if that is plausibly ahead of
+    /// the clock.
     pub fn names_call(&self, value: &[u8]) -> Option<Named> {
         let fields = Fields::read(value)?;
-        // Other nodes may have seen more failovers than this one. Anybody can write a value, so that only what two more of them
-        // explain is believed.
+        // Other nodes may have seen more failovers than this one. Any client can write a value, so trust only a lead that two further
+        // failovers would explain.
         let believable = self.ahead_us.load(Ordering::Relaxed) + 2 * OTHER_HISTORY_GAP + AHEAD_MIN_US;
         let now_us = self.upstream_us();
         if fields.fence.0 > now_us + AHEAD_MIN_US && fields.fence.0 < now_us.saturating_add(believable) {
@@ -341,8 +342,8 @@ impl Store {
         })
     }
 
-    /// Asks for `key`, a free lock goes to whoever ranks first of the asker, `others` of this node
-    /// and the other nodes' best.
+    /// Attempts to acquire `key`. A free lock goes to the best-ranked among the caller, this node's `others` and the waiters that other
+    /// nodes have registered.
     pub async fn acquire<C: Caller>(
         &self,
         caller: &C,
@@ -361,7 +362,7 @@ impl Store {
         self.acquired(ScriptReply(reply), key, ask, others, times, is_rule_key)
     }
 
-    /// Reads the reply to a call for `key` that was sent with these arguments.
+    /// Parses the reply to an acquire script that was sent with these arguments.
     pub fn acquired(
         &self,
         ScriptReply(reply): ScriptReply,
@@ -418,8 +419,8 @@ impl Store {
         }
     }
 
-    /// The script that asks for a lock, and its arguments: those of [`Store::head`], owner, lease, the rest of the value behind the fence, how the
-    /// asker stands, and the others who wait.
+    /// Returns the acquire script and its arguments: [`Store::common_args`], owner, lease, the part of the value after the fence, the
+    /// caller's rank, and this node's other waiters.
     fn asking(&self, ask: &Ask, others: &[Offer], times: Times, is_rule_key: bool) -> (&'static Script, Words) {
         let mut words = self.head(times);
         self.write_form(&mut words, ask, times);
@@ -436,12 +437,13 @@ impl Store {
         (script, words)
     }
 
-    /// Owner, lease and the rest of the value for `LOCK.*`; value and lease for `SET NX`.
+    /// Writes the owner, lease and value suffix for `LOCK.*`, or the value and lease for `SET NX`.
     fn write_form(&self, words: &mut Words, ask: &Ask, times: Times) {
         match &ask.form {
             Form::Lock { owner, lease_ms, meta } => {
                 words.word(owner.as_bytes());
-                words.number(*lease_ms).end();
+                let lease_ms = if injected_bug("round-lease-to-seconds") { *lease_ms / 1000 * 1000 } else { *lease_ms };
+                words.number(lease_ms).end();
                 self.write_after_fence(words, ask, meta, times);
             }
             Form::Plain { value, lease } => {
@@ -457,15 +459,15 @@ impl Store {
         words.put(self.node.as_bytes()).put(b":").call(ask.call).and().put(meta);
     }
 
-    /// What is done in place of confirming a claim from before this node met the present master: a failover may have brought it back, after
-    /// others were told of higher fences. Its waiter stands in line as before. `None` for any other task.
+    /// If `task` confirms a claim from before the current master was seen, returns a task that undoes the claim instead. A failover may
+    /// have restored the claim after higher fences were issued. Its waiter keeps its position.
     pub(super) fn outdated(&self, task: &Task) -> Option<Task> {
         let Task::Confirm { claim, .. } = task else { return None };
         let fence = Fields::read(claim)?.fence.0;
         (1..self.floor.load(Ordering::Relaxed)).contains(&fence).then(|| Task::TakeBack(claim.clone()))
     }
 
-    /// Carries out `task` on `key`; a free lock goes to whoever ranks first of `offers` and the other nodes' best.
+    /// Runs `task` on `key`. A free lock goes to the best-ranked among `offers` and the waiters that other nodes have registered.
     pub async fn hand_over<C: Caller>(
         &self,
         caller: &C,
@@ -525,8 +527,9 @@ impl Store {
         }
     }
 
-    /// Ends the hold of `owner` on `key` (under `fence`, if given; of whoever holds it for `None`), and hands over in the same step.
-    #[expect(clippy::too_many_arguments, reason = "they are the script's")]
+    /// Releases `key` and hands it over atomically. The hold must match `owner` and `fence` where they are given; without an owner the
+    /// release is forced.
+    #[expect(clippy::too_many_arguments, reason = "they mirror the script's arguments")]
     pub async fn release<C: Caller>(
         &self,
         caller: &C,
@@ -546,7 +549,7 @@ impl Store {
         self.freed(ScriptReply(reply), key, owner.is_none(), offers, times)
     }
 
-    /// The arguments of `lua/release.lua`.
+    /// Encodes the arguments of `lua/release.lua`.
     fn releasing(
         &self,
         owner: Option<&[u8]>,
@@ -561,7 +564,7 @@ impl Store {
         words
     }
 
-    /// Reads the reply to a release of `key` that was sent with these arguments.
+    /// Parses the reply to a release script that was sent with these arguments.
     pub fn freed(
         &self,
         ScriptReply(reply): ScriptReply,
@@ -617,7 +620,7 @@ impl Store {
         }
     }
 
-    /// Renews the lease of the grant that wrote `value`; `false` when the key holds anything else by now.
+    /// Renews the lease of the grant that wrote `value`. Returns `false` if the key no longer has that value.
     pub async fn renew<C: Caller>(
         &self,
         caller: &C,
@@ -635,8 +638,8 @@ impl Store {
         }
     }
 
-    /// Takes back the `value` that a `SET NX` has just written, unless what stands there has more than `left_max_ms` of its lease left
-    /// (`None` for a value without expiry): then it is another's.
+    /// Deletes the `value` that a `SET NX` has just written. A key with more than `left_max_ms` of its lease left belongs to another client
+    /// and is kept. Pass `None` for a value without expiry.
     pub async fn undo<C: Caller>(
         &self,
         caller: &C,
@@ -651,7 +654,7 @@ impl Store {
         }
     }
 
-    /// Who holds `key`; `None` when nobody does.
+    /// Reads the holder of `key`, or `None` if the lock is free.
     pub async fn look<C: Caller>(
         &self,
         caller: &C,
@@ -664,7 +667,8 @@ impl Store {
         looked(self.run(&script::LOOK, caller, &[&key.name], &[]).await?, key, is_rule_key)
     }
 
-    /// The same, but on a quorum a hold that no majority shows is an error. [`Store::look`] assumes that silent masters have it too.
+    /// Like [`Store::read_holder`], but on a quorum it fails unless a majority confirms the hold. `read_holder` assumes that masters that
+    /// do not reply have the lock too.
     pub async fn look_for_certain<C: Caller>(&self, caller: &C, key: &LockKey) -> Result<Option<Held>, StoreError> {
         match caller.masters() {
             Some(masters) => Box::pin(self.held_by_most(masters, key)).await,
@@ -672,7 +676,7 @@ impl Store {
         }
     }
 
-    /// As [`Store::look`], refused where the caller may not change who waits for `key`.
+    /// Like [`Store::read_holder`], but fails if the caller's user may not modify the queue of `key`.
     pub async fn look_to_change<C: Caller>(
         &self,
         caller: &C,
@@ -703,8 +707,8 @@ impl Store {
         self.unless_refused(Reply::read(&raw).ok_or_else(odd_reply)?)
     }
 
-    /// The link was gone before the script could be sent in full; a long pause retires it, for example. The floor in `args` still holds
-    /// unless a failover has changed `outlived` since they were written.
+    /// Retries a script whose link closed before it was fully sent, for example after a long pause. The floor in `args` is still valid
+    /// unless a failover has changed `failover_floor` since they were encoded.
     async fn run_on_another_link<C: Caller>(
         &self,
         script: &'static Script,
@@ -728,7 +732,7 @@ impl Store {
         Err(StoreError::Refused(line))
     }
 
-    /// The lowest fence that may be given: in whichever database, so that none goes back where somebody swaps them.
+    /// The lowest fence that may be issued. It covers all databases, so that `SWAPDB` cannot make fences go backwards.
     fn floor(&self) -> u64 {
         self.floor.load(Ordering::Relaxed).max(self.fence_max() + 1)
     }
@@ -744,13 +748,12 @@ impl Store {
         self.run(script, caller, &[&key.name, &counter, &queue], args).await
     }
 
-    /// A failover has been met since this node began: what stands in a key may have ended before it.
+    /// Whether this node has seen a failover, which may have restored locks that had already ended.
     pub fn has_outlived(&self) -> bool {
         self.outlived.load(Ordering::Relaxed) > 0
     }
 
-    /// What every script that decides whose turn it is begins its arguments with: the floor of fences, and what `lua/turn.lua` calls
-    /// the context.
+    /// Encodes the leading arguments of every script that can grant a lock: the fence floor and the context of `lua/turn.lua`.
     fn head(&self, times: Times) -> Words {
         let mut words = Words::new();
         self.write_head(&mut words, times);
@@ -769,12 +772,12 @@ impl Store {
         words.and().number(stands.map_or(outlived, |fence| outlived.min(fence.0))).end();
     }
 
-    /// From here on a queue is kept so long after its last change, if it was not kept longer already: somebody may wait that long.
+    /// Raises the lifetime of queue keys to at least `queue_ttl_ms`, so that they outlive the longest wait.
     pub fn keep_queues(&self, queue_kept_ms: u64) {
         self.queue_kept_ms.fetch_max(queue_kept_ms, Ordering::Relaxed);
     }
 
-    /// `handed | claimed`, fence or value, call, registered call.
+    /// Parses a hand-over reply: `handed` or `claimed`, the fence or value, the call, and the registered call.
     fn handed(&self, parts: &[Reply], offers: &[Offer], sent_us: u64) -> Option<(Handed, Registered)> {
         match parts {
             [Reply::Text(word), Reply::Integer(fence), Reply::Text(call), Reply::Text(registered)]
@@ -808,7 +811,7 @@ impl Store {
     }
 }
 
-/// How the asker ranks among waiters, see `lua/ask.lua`.
+/// Encodes the caller's rank among the waiters; see `lua/ask.lua`.
 fn standing(words: &mut Words, ask: &Ask, is_rule_key: bool) {
     let is_plain = matches!(ask.form, Form::Plain { .. });
     let Standing { first_call, arrival_us, promote_after_us, waits, claim_ms } = ask.standing;
@@ -824,7 +827,7 @@ fn standing(words: &mut Words, ask: &Ask, is_rule_key: bool) {
     }
 }
 
-/// The owner and the terms of a release, see `lua/release.lua`.
+/// Encodes the owner and the conditions of a release; see `lua/release.lua`.
 fn release_terms(words: &mut Words, owner: Option<&[u8]>, fence: Option<Fence>, is_rule_key: bool) {
     words.word(owner.unwrap_or_default());
     if let Some(fence) = fence {
@@ -833,14 +836,14 @@ fn release_terms(words: &mut Words, owner: Option<&[u8]>, fence: Option<Fence>, 
     words.and().put(flag(is_rule_key)).and().put(flag(owner.is_none())).end();
 }
 
-/// A waiter as scripts take him, see `lua/turn.lua`.
+/// Encodes a waiter in the registration format of `lua/turn.lua`.
 fn offer_text(offer: &Offer) -> Vec<u8> {
     let mut text = format!("{}\x1f0", offer.rank.text()).into_bytes();
     text.extend(after_rank(offer.call, offer.level, &offer.form, offer.claim_ms));
     text
 }
 
-/// What follows a waiter's rank and the time.
+/// Encodes the fields of a registration that follow the rank and the timestamp.
 fn after_rank(call: CallId, level: Level, form: &Form, claim_ms: u64) -> Vec<u8> {
     let (owner, meta) = match form {
         Form::Lock { owner, meta, .. } => (owner.as_bytes(), &**meta),
@@ -872,12 +875,12 @@ fn write_plain_lease(words: &mut Words, lease: PlainLease) {
     };
 }
 
-/// What a claim becomes when it is confirmed.
+/// Returns the value that replaces `claim` when it is confirmed.
 fn confirmed_value(claim: &[u8], form: &Form) -> Option<Arc<[u8]>> {
     if let Form::Plain { value, .. } = form {
         return Some(value.clone());
     }
-    // The `?` ends the fifth field.
+    // The claim marker `?` is the last byte of the fifth field.
     let mut separators = memchr::memchr_iter(FIELD_SEPARATOR, claim);
     let end = separators.nth(4)?;
     let before = claim.get(..end)?.strip_suffix(b"?")?;
@@ -907,7 +910,7 @@ fn held(key: &LockKey, value: &[u8], left: i64, is_rule_key: bool) -> Result<Hel
     Ok(Held { value: value.into(), left_ms })
 }
 
-/// How a RELEASE ended, and since when the lock was held where its value says.
+/// Parses a release script's result code. A code above 1 means success and is the start of the hold in Unix ms.
 fn ended(number: i64) -> Result<(Outcome, Option<u64>), StoreError> {
     match u64::try_from(number) {
         Ok(since_ms) if since_ms > 1 => Ok((Outcome::Released, Some(since_ms))),
@@ -950,7 +953,7 @@ fn flag(is_set: bool) -> &'static [u8] {
     if is_set { b"1" } else { b"0" }
 }
 
-/// The `master_replid` of an `INFO replication`.
+/// Extracts `master_replid` from a reply to `INFO replication`.
 pub fn replication_id(info: &[u8]) -> Option<&[u8]> {
     let mut lines = info.split(|byte| *byte == b'\n');
     lines.find_map(|line| line.trim_ascii().strip_prefix(b"master_replid:"))

@@ -1,4 +1,4 @@
-//! What nodes keep upstream for one another's sake: who leads, and the queues that a node may leave behind.
+//! Upstream operations that coordinate nodes: the leader lease, and cleanup of the registrations that dead nodes leave behind.
 
 use super::{Store, StoreError, companion, odd_reply, reply::Reply, script};
 use crate::domain::{CallId, Db, FIELD_SEPARATOR};
@@ -6,26 +6,25 @@ use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
 use crate::upstream::call::Caller;
 
-/// Keys that one step of a scan looks at.
+/// The `COUNT` argument of each `SCAN`.
 const SCAN_COUNT: &[u8] = b"500";
 
-/// The call that a registration names; `None` where it is of no form that this version writes.
+/// Returns the call ID in a registration, or `None` if the format is unknown.
 pub fn registered_call(registration: &[u8]) -> Option<CallId> {
-    // Rank, when it was sent, ms of a claim, lease, level, call: see lua/turn.lua.
+    // The fields are rank, send time, claim lease, lease, level and call; see lua/turn.lua.
     CallId::parse(registration.split(|byte| *byte == FIELD_SEPARATOR).nth(5)?)
 }
 
-/// One step of a scan for queues.
+/// One page of a `SCAN` for queue keys.
 #[derive(Debug, Default)]
 pub struct Scanned {
-    /// Where the next step goes on; `None` at the end.
+    /// The cursor for the next page; `None` after the last page.
     pub cursor: Option<Vec<u8>>,
-    /// The keys of the queues that were found.
     pub queues: Vec<Vec<u8>>,
 }
 
 impl Store {
-    /// Takes or keeps the lead for `me` for so long, or lays it down with a lease of 0 ms; whether `me` leads now.
+    /// Acquires or renews the leader lease for `node`, or gives it up if `lease_ms` is 0. Returns whether `node` is the leader.
     pub async fn lead<C: Caller>(&self, caller: &C, me: &str, lease_ms: u64) -> Result<bool, StoreError> {
         let lease = lease_ms.to_string();
         match self.run(&script::LEAD, caller, &[companion::LEADER], &[me.as_bytes(), lease.as_bytes()]).await? {
@@ -34,7 +33,7 @@ impl Store {
         }
     }
 
-    /// The databases that hold anything.
+    /// Lists the databases that are not empty.
     pub async fn databases<C: Caller>(&self, caller: &C) -> Result<Vec<Db>, StoreError> {
         let raw = ask(caller, &[b"INFO", b"keyspace"]).await?;
         let text = read(&raw)?.as_str().ok_or_else(odd_reply)?;
@@ -42,7 +41,7 @@ impl Store {
         Ok(names.collect())
     }
 
-    /// One step of a scan for queues in the caller's database.
+    /// Scans one page of queue keys in the caller's database.
     pub async fn scan_queues<C: Caller>(&self, caller: &C, cursor: &[u8]) -> Result<Scanned, StoreError> {
         let pattern = [companion::QUEUE_PREFIX, b"*"].concat();
         let raw = ask(caller, &[b"SCAN", cursor, b"MATCH", &pattern, b"COUNT", SCAN_COUNT, b"TYPE", b"hash"]).await?;
@@ -54,7 +53,7 @@ impl Store {
         Ok(Scanned { cursor: (cursor != b"0").then(|| cursor.to_vec()), queues })
     }
 
-    /// Who is registered in a queue: nodes, and what each has registered.
+    /// Reads a queue key as pairs of node name and registration.
     pub async fn registrations<C: Caller>(
         &self,
         caller: &C,
@@ -66,7 +65,7 @@ impl Store {
         Ok(pairs.map(|(node, said)| (node.to_vec(), said.to_vec())).collect())
     }
 
-    /// Removes registrations as they were read; how many there still were.
+    /// Removes the given registrations if they are unchanged, and returns how many were removed.
     pub async fn clean<C: Caller>(
         &self,
         caller: &C,
@@ -106,7 +105,7 @@ mod tests {
     fn a_registration_names_the_call_that_it_was_written_for() {
         let call = CallId(1_763_740_000_000_123);
         let rank = Rank::new(Level::High, Place { arrival_us: 17, first_call: call }, 0);
-        let owner = OwnerId::new(b"ann").expect("a plain name");
+        let owner = OwnerId::new(b"ann").expect("a valid owner");
         let form = Form::Lock { owner, lease_ms: 1000, meta: b"x"[..].into() };
         let offer = Offer { call, rank, level: Level::High, form, claim_ms: 1000 };
         let written = [super::super::offer_text(&offer)];

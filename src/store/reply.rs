@@ -1,28 +1,26 @@
-//! Reads the replies of our own scripts: integers, strings, errors, and arrays of those.
+//! Parses the replies of Lockgate's scripts: integers, strings, errors, and arrays of those.
 
 use crate::protocol::number::plain_line;
 use crate::protocol::script_error;
 
-/// A reply of the upstream.
+/// A parsed RESP reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// `:1`
     Integer(i64),
-    /// A bulk or a simple string.
+    /// A bulk string or simple string.
     Text(Vec<u8>),
-    /// The error line as the failed command gives it outside a script, without its `-`.
+    /// The error without its leading `-`, worded as the failed command would report it outside a script.
     Error(String),
-    /// An array.
     Array(Vec<Reply>),
     /// `$-1`, `*-1` or `_`.
     Nil,
 }
 
-/// A batch answers with an array of the replies of single scripts, which are at most one array of plain elements.
+/// Maximum array nesting. A batch returns an array of script replies, each of which is at most a flat array.
 const DEPTH_MAX: usize = 2;
 
 impl Reply {
-    /// Reads one whole reply; `None` where it is of a kind that no script of ours gives.
+    /// Parses exactly one reply. Returns `None` if it is malformed or of a type that Lockgate's scripts never return.
     pub fn read(bytes: &[u8]) -> Option<Reply> {
         let mut rest = bytes;
         let reply = read(&mut rest, DEPTH_MAX)?;

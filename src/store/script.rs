@@ -1,38 +1,39 @@
-//! Lua on the upstream. The server may lose a script at any time (eviction, `SCRIPT FLUSH`, a restart, a failover), so a call by digest
-//! may need a retry with the full text. A call that other commands follow cannot be retried in order, and carries the text at once.
+//! Sends Lua scripts to the upstream. The server can lose a script at any time (eviction, `SCRIPT FLUSH`, restart, failover), so `EVALSHA`
+//! may need a retry with `EVAL`. A retry would run behind any commands pipelined after the call, so such a call uses `EVAL` from the start.
 
 use std::sync::LazyLock;
 
 use super::min_replicas::{self, OLD_SERVER, VERSION_CHECK};
 use crate::protocol::number;
+use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::scripts::{Permission, PipelinePosition, ScriptSupport};
 
-/// One transition of a lock.
+/// A Lua script that performs one lock transition.
 pub struct Script {
-    /// With [`VERSION_CHECK`], unless it only reads.
+    /// The source, prefixed with [`VERSION_CHECK`] unless the script is read-only.
     source: ScriptSource,
-    /// Without it, for [`min_replicas::run`].
+    /// The source without the version check, for [`min_replicas::run`].
     unchecked: ScriptSource,
     effect: ScriptEffect,
 }
 
-/// What a script may do to the data.
+/// The kind of writes that a script can make.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ScriptEffect {
     Reads,
-    /// It takes a lock, which a server without memory refuses.
+    /// The script acquires a lock, which a server that is out of memory refuses.
     Grants,
-    /// It may also delete or extend, which a server without memory accepts.
+    /// The script can also delete or extend a lock, which a server that is out of memory accepts.
     Writes,
 }
 
-/// The text of a script as it is sent.
+/// The text of a script as it is sent to the upstream.
 pub(super) struct ScriptSource {
     text: String,
     #[cfg(test)]
     digest: String,
-    /// The first words of a command that runs it by its digest.
+    /// `EVALSHA` and the digest, encoded as RESP.
     by_digest: Vec<u8>,
 }
 
@@ -44,13 +45,13 @@ pub(super) struct Invocation<'a> {
 }
 
 impl<'a> Invocation<'a> {
-    /// The key that decides the node of a cluster.
+    /// The first key, which selects the node in a cluster.
     pub(super) fn key(self) -> &'a [u8] {
         self.keys.first().copied().unwrap_or_default()
     }
 }
 
-/// What scripts share, by the line in their text that asks for it. What is included may ask for what stands below it.
+/// Shared Lua files as (include line, file name, source). An included file may include only files listed after it.
 const INCLUDES: [(&str, &str, &str); 9] = [
     ("-- include acquire.lua\n", "acquire.lua", include_str!("../../lua/acquire.lua")),
     ("-- include set_nx.lua\n", "set_nx.lua", include_str!("../../lua/set_nx.lua")),
@@ -63,13 +64,13 @@ const INCLUDES: [(&str, &str, &str); 9] = [
     ("-- include look.lua\n", "look.lua", include_str!("../../lua/look.lua")),
 ];
 
-/// The text of a file of `lua/`, as it was built in.
+/// Returns the compiled-in source of a file in `lua/`.
 #[cfg(not(test))]
 fn text_of(_name: &str, built_in: &str) -> String {
     built_in.to_owned()
 }
 
-/// The same; tests take it from the folder that `LOCKGATE_LUA` names, so that many changed scripts are tried by one build.
+/// Reads the file from the folder in `LOCKGATE_LUA` if that is set, so that one build can test many mutated scripts.
 #[cfg(test)]
 fn text_of(name: &str, built_in: &str) -> String {
     let Some(folder) = std::env::var_os("LOCKGATE_LUA") else { return built_in.to_owned() };
@@ -120,8 +121,8 @@ impl ScriptSource {
         }
     }
 
-    /// Runs the script through `send`, which uses the link that `support` describes. Without `may_be_final`, the caller may retry for
-    /// reasons of its own, and nothing may follow at `position`.
+    /// Runs the script through `send`, which uses the link that `support` describes. If `may_be_final` is false, the caller may retry for
+    /// its own reasons, so no command may be pipelined behind `position`.
     pub(super) async fn run<E>(
         &self,
         Invocation { keys, args }: Invocation<'_>,
@@ -136,7 +137,7 @@ impl ScriptSource {
             if is_final {
                 position.mark_final();
             }
-            // The first call on a link finds out whether its user may send the text.
+            // The first call on a link tests whether its user may run `EVAL`.
             if is_final || support.eval.get() == Permission::Unknown {
                 let reply = send(in_full()).await?;
                 if !reply.starts_with(b"-") {
@@ -151,26 +152,26 @@ impl ScriptSource {
             }
         }
         let reply = send(request(&self.by_digest, keys, args)).await?;
-        if !reply.starts_with(b"-NOSCRIPT") {
+        if !reply.starts_with(b"-NOSCRIPT") || injected_bug("no-retry-after-noscript") {
             return Ok(reply);
         }
         send(in_full()).await
     }
 
-    /// Whether `word` of a command names this script.
+    /// Whether the command argument `arg` is this script's digest or text.
     #[cfg(test)]
     fn is_named_by(&self, word: &[u8]) -> bool {
         word == self.digest.as_bytes() || word == self.text.as_bytes()
     }
 }
 
-/// Removes comment lines and indentation, because the server hashes the whole text of every `EVAL`. Line numbers stay.
+/// Removes comment lines and indentation, because the server hashes the whole text of every `EVAL`. Line numbers are preserved.
 fn minify(text: &str) -> String {
     let is_comment = |line: &str| line.starts_with("--") && !line.starts_with("-- include");
     text.lines().map(str::trim).flat_map(|line| [if is_comment(line) { "" } else { line }, "\n"]).collect()
 }
 
-/// `command` and the script that it names, as RESP writes them.
+/// Encodes `command` and its script or digest as two RESP bulk strings.
 fn named(command: &[u8], script: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(command.len() + script.len() + 32);
     push_word(&mut out, command);
@@ -178,7 +179,7 @@ fn named(command: &[u8], script: &str) -> Vec<u8> {
     out
 }
 
-/// A whole command that begins with these two words.
+/// Encodes a full request that starts with `prefix`, the result of [`encode_prefix`].
 fn request(named: &[u8], keys: &[&[u8]], args: &[&[u8]]) -> Vec<u8> {
     let words = keys.iter().chain(args).map(|word| word.len() + 16).sum::<usize>();
     let mut out = Vec::with_capacity(named.len() + words + 32);
@@ -199,7 +200,7 @@ fn push_word(out: &mut Vec<u8>, word: &[u8]) {
 
 #[inline]
 fn push_length(out: &mut Vec<u8>, kind: u8, length: usize) {
-    // Nearly all of them.
+    // Fast path: nearly all lengths have one or two digits.
     if let Ok(length @ ..100) = u8::try_from(length) {
         let (tens, ones) = (b'0' + length / 10, b'0' + length % 10);
         return match length {
@@ -220,26 +221,26 @@ macro_rules! script {
     };
 }
 
-script!("Asks for a lock.", ACQUIRE, "acquire.lua", Grants);
-script!("SET NX on a lock key.", SET_NX, "set_nx.lua", Grants);
-script!("A node's own turn at a lock.", HAND_OVER, "hand_over.lua", Writes);
-script!("Ends a hold and hands over in the same step.", RELEASE, "release.lua", Writes);
-script!("Several acquires and releases that do not wait.", BATCH, "batch.lua", Writes);
-script!("Whether a connection may run batches.", MAY_BATCH, "may_batch.lua", Reads);
-script!("Sets the lease of the owner who holds the lock.", EXTEND, "extend.lua", Writes);
+script!("Attempts to acquire a lock.", ACQUIRE, "acquire.lua", Grants);
+script!("Runs `SET NX` on a lock key.", SET_NX, "set_nx.lua", Grants);
+script!("Confirms a claim, undoes a grant or checks the key.", HAND_OVER, "hand_over.lua", Writes);
+script!("Releases a lock and hands it over atomically.", RELEASE, "release.lua", Writes);
+script!("Runs several non-waiting acquires and releases.", BATCH, "batch.lua", Writes);
+script!("Checks whether the user may run batches.", MAY_BATCH, "may_batch.lua", Reads);
+script!("Sets the holder's lease.", EXTEND, "extend.lua", Writes);
 script!("Renews the lease of one grant.", RENEW, "renew.lua", Writes);
-script!("Gives a lock to another owner.", TRANSFER, "transfer.lua", Writes);
-script!("Takes several locks, all or none.", ACQUIRE_ALL, "acquire_all.lua", Writes);
-script!("Takes back what a SET NX has just written.", UNDO, "undo.lua", Writes);
-script!("Who holds a lock, and for how long.", LOOK, "look.lua", Reads);
-script!("The same, for a user that may change the queue.", MAY_CHANGE, "may_change.lua", Writes);
-script!("Takes, keeps or lays down the lead among nodes.", LEAD, "lead.lua", Writes);
-script!("Writes a lock as it stood elsewhere.", IMPORT, "import.lua", Writes);
+script!("Transfers a lock to another owner.", TRANSFER, "transfer.lua", Writes);
+script!("Acquires several locks, all or none.", ACQUIRE_ALL, "acquire_all.lua", Writes);
+script!("Undoes a `SET NX`.", UNDO, "undo.lua", Writes);
+script!("Reads the holder and the remaining lease.", LOOK, "look.lua", Reads);
+script!("Reads the holder if the user may modify the queue.", MAY_CHANGE, "may_change.lua", Writes);
+script!("Acquires, renews or gives up the leader lease.", LEAD, "lead.lua", Writes);
+script!("Writes an imported lock.", IMPORT, "import.lua", Writes);
 script!("Removes registrations that have no waiter.", CLEAN, "clean.lua", Writes);
-script!("One master's part in a step on a lock that several decide about.", BALLOT, "ballot.lua", Writes);
+script!("Casts one master's vote in a quorum step.", BALLOT, "ballot.lua", Writes);
 script!("Records the other masters' run IDs on a new master.", FOUND, "found.lua", Writes);
 
-/// The owner (`None` for `LOCK.FORCE`) and fence of each release of `key` among the calls that `words` stand for.
+/// Returns the owner (`None` for `LOCK.FORCE`) and fence of each release of `key` in a release or batch command.
 #[cfg(test)]
 pub fn releases_of<'a>(words: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
     let runs = |script: &Script| words.get(1).is_some_and(|word| script.source.is_named_by(word));
@@ -259,13 +260,13 @@ pub fn releases_of<'a>(words: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>,
     releases
 }
 
-/// Whether these words ask for a renewal.
+/// Whether the command runs the renew script.
 #[cfg(test)]
 pub fn is_renewal(words: &[&[u8]]) -> bool {
     words.get(1).is_some_and(|script| RENEW.source.is_named_by(script))
 }
 
-/// Whether they give a lock to another owner.
+/// Whether the command runs the transfer script.
 #[cfg(test)]
 pub fn is_transfer(words: &[&[u8]]) -> bool {
     words.get(1).is_some_and(|script| TRANSFER.source.is_named_by(script))

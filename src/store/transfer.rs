@@ -1,4 +1,4 @@
-//! A lock goes from its holder to another owner.
+//! Transfers a lock from its holder to another owner.
 
 use std::sync::atomic::Ordering;
 
@@ -9,36 +9,36 @@ use crate::domain::{CallId, Fence, LockKey};
 use crate::locks::Grant;
 use crate::upstream::call::Caller;
 
-/// A lock that is to change hands.
+/// The arguments of a lock transfer.
 #[derive(Debug, Clone, Copy)]
 pub struct Transfer<'a> {
-    /// Who holds it.
+    /// The current holder.
     pub from: &'a [u8],
-    /// Under which fence; `None` for any.
+    /// The fence that the hold must have; `None` accepts any.
     pub fence: Option<Fence>,
-    /// Who is to hold it.
+    /// The new holder.
     pub to: &'a [u8],
-    /// His lease, in ms; `None` for what is left of the present one.
+    /// The new holder's lease; `None` keeps the remaining lease.
     pub lease_ms: Option<u64>,
-    /// What the value names from then on, so that nothing takes it for the old grant.
+    /// The call ID for the new value, which distinguishes it from the old grant.
     pub call: CallId,
-    /// Unix time.
+    /// Unix time in ms.
     pub now_ms: u64,
 }
 
-/// A lock that has changed hands.
+/// The result of a successful transfer.
 #[derive(Debug, Clone)]
 pub struct Moved {
-    /// What its new holder has.
+    /// The new holder's grant.
     pub grant: Grant,
-    /// What is left of the lease in ms; `None` for a lock without expiry.
+    /// The remaining lease; `None` for no expiry.
     pub left_ms: Option<u64>,
-    /// Since when its giver held it, Unix time in ms; `None` where that is not known.
+    /// Start of the previous hold in Unix ms, if known.
     pub since_ms: Option<u64>,
 }
 
 impl Store {
-    /// Carries out `transfer`; `None` when its giver does not hold the lock.
+    /// Transfers the lock. Returns `None` if `transfer.from` does not hold it.
     pub async fn transfer<C: Caller>(
         &self,
         caller: &C,

@@ -1,36 +1,34 @@
-//! What a lock's value says: `owner 0x1F fence 0x1F level 0x1F acquired_at 0x1F node:call 0x1F meta`, or, for a lock that was
-//! taken around us, the owner as it stands.
+//! The format of a lock's value: `owner 0x1F fence 0x1F level 0x1F acquired_at 0x1F node:call 0x1F meta`. Any other value, such as one
+//! written by `SET NX`, is itself the owner.
 
 use crate::domain::{CallId, FIELD_SEPARATOR, Fence, Level};
 
-/// Fences stay below this, so that every client's numbers hold them.
+/// The highest fence. Every fence fits exactly in a double, which some clients use for all numbers.
 pub const FENCE_MAX: u64 = (1 << 53) - 1;
 
-/// The fields of a value of the long form.
+/// The parsed value of a `LOCK.*` lock or a claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fields<'a> {
-    /// Who holds the lock.
     pub owner: &'a [u8],
-    /// The fencing token of this hold.
     pub fence: Fence,
-    /// The level it was asked for at.
+    /// The priority with which the lock was requested.
     pub level: Level,
-    /// When this hold began, Unix time in ms.
+    /// Start of the hold, in Unix ms.
     pub acquired_at_ms: u64,
-    /// The node that granted it.
+    /// The node that granted the lock.
     pub node: &'a [u8],
-    /// The call of that node, as written.
+    /// The ID of the granted call on that node, in base 36.
     pub call: &'a [u8],
-    /// The call only repeated: an older one of this owner had been granted this fence.
+    /// Whether an earlier call of the same owner was granted this fence.
     pub is_repeat: bool,
-    /// It is a claim: nobody holds the lock before it is confirmed.
+    /// Whether this is an unconfirmed claim, in which case the lock has no holder.
     pub is_claim: bool,
-    /// What the client noted, to the end.
+    /// Client-supplied metadata. It extends to the end of the value and may contain separators.
     pub meta: &'a [u8],
 }
 
 impl<'a> Fields<'a> {
-    /// The fields of `value`; `None` where it is of another form, and thus an owner as it stands.
+    /// Parses `value`. Returns `None` if it has another format, in which case the whole value is the owner.
     pub fn read(value: &'a [u8]) -> Option<Self> {
         let mut parts = value.splitn(6, |byte| *byte == FIELD_SEPARATOR);
         let owner = parts.next()?;
@@ -42,7 +40,7 @@ impl<'a> Fields<'a> {
         let acquired_at_ms = decimal(parts.next()?)?;
         let grantor = parts.next()?;
         let meta = parts.next()?;
-        // A claim that is not yet confirmed ends in `?`.
+        // A claim has the suffix `?`, and a repeat has `+`.
         let (named, is_claim) = grantor.strip_suffix(b"?").map_or((grantor, false), |named| (named, true));
         let (named, is_repeat) = named.strip_suffix(b"+").map_or((named, false), |named| (named, true));
         let (node, call) = match memchr::memrchr(b':', named) {
@@ -52,7 +50,7 @@ impl<'a> Fields<'a> {
         Some(Fields { owner, fence: Fence(fence), level, acquired_at_ms, node, call, is_repeat, is_claim, meta })
     }
 
-    /// The call of `node` that this value names; `None` where another node granted it.
+    /// Returns the call ID if `node` granted this lock.
     pub fn call_of(&self, node: &str) -> Option<CallId> {
         if self.node == node.as_bytes() { CallId::parse(self.call) } else { None }
     }
@@ -63,7 +61,7 @@ fn decimal(text: &[u8]) -> Option<u64> {
     if is_plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }
 
-/// The same hold by the same owner: a call of his that came later writes its own name into the value.
+/// Whether two values belong to the same hold. A repeat changes the call ID in the value, but keeps the owner and fence.
 pub fn is_same_hold(now: &[u8], granted: &[u8]) -> bool {
     now == granted
         || match (Fields::read(now), Fields::read(granted)) {
@@ -113,6 +111,6 @@ mod tests {
         for other in [value("ann", 8, "a"), value("bob", 7, "a"), value("ann", 7, "a?"), b"x".to_vec()] {
             assert!(!is_same_hold(&other, &granted));
         }
-        assert!(is_same_hold(b"x", b"x"), "what a SET NX wrote");
+        assert!(is_same_hold(b"x", b"x"), "a SET NX value");
     }
 }

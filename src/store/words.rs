@@ -1,17 +1,16 @@
-//! The arguments of a script, one behind the other in one buffer: most are put together from several fields, and there is one such list
-//! for every lock command.
+//! Builds a script's arguments in one buffer. Every lock command needs such a list, and most arguments consist of several fields.
 
 use smallvec::SmallVec;
 
 use crate::domain::{CallId, FIELD_SEPARATOR};
 use crate::protocol::number;
 
-/// What the arguments of most scripts come to, in bytes.
+/// Initial buffer size, enough for the arguments of most scripts.
 const USUAL_BYTES: usize = 384;
-/// How many there are.
+/// The number of arguments that most scripts stay within.
 const USUAL: usize = 8;
 
-/// The words so far, and the fields of the one that is being written.
+/// The finished arguments, followed by the fields of the current one.
 #[derive(Debug, Default)]
 pub(super) struct Words {
     bytes: Vec<u8>,
@@ -19,12 +18,11 @@ pub(super) struct Words {
 }
 
 impl Words {
-    /// None yet.
     pub fn new() -> Words {
         Words { bytes: Vec::with_capacity(USUAL_BYTES), ends: SmallVec::new() }
     }
 
-    /// None yet, with room for a batch of so many calls.
+    /// Creates a buffer with capacity for a batch of `calls` calls.
     pub fn for_calls(calls: usize) -> Words {
         Words {
             bytes: Vec::with_capacity(USUAL_BYTES / 2 * (calls + 1)),
@@ -32,52 +30,51 @@ impl Words {
         }
     }
 
-    /// Everything written so far.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Adds to the word at hand.
+    /// Appends bytes to the current argument.
     pub fn put(&mut self, bytes: &[u8]) -> &mut Words {
         self.bytes.extend_from_slice(bytes);
         self
     }
 
-    /// Adds a number in decimal.
+    /// Appends a decimal number.
     pub fn number(&mut self, number: u64) -> &mut Words {
         number::push_unsigned(number, 1, &mut self.bytes);
         self
     }
 
-    /// The same with so many digits at least.
+    /// Appends a decimal number, zero-padded to at least `digits` digits.
     pub fn padded(&mut self, number: u64, digits: usize) -> &mut Words {
         number::push_unsigned(number, digits, &mut self.bytes);
         self
     }
 
-    /// Adds a call as it stands in a lock's value.
+    /// Appends a call ID in the encoding that lock values use.
     pub fn call(&mut self, call: CallId) -> &mut Words {
         call.push(&mut self.bytes);
         self
     }
 
-    /// Ends a field of the word at hand.
+    /// Appends the field separator.
     pub fn and(&mut self) -> &mut Words {
         self.bytes.push(FIELD_SEPARATOR);
         self
     }
 
-    /// The word at hand is whole.
+    /// Ends the current argument.
     pub fn end(&mut self) {
         self.ends.push(self.bytes.len());
     }
 
-    /// Adds a whole word.
+    /// Appends `arg` and ends the current argument.
     pub fn word(&mut self, word: &[u8]) {
         self.put(word).end();
     }
 
-    /// All of them, for [`Script::run`](super::script::Script::run).
+    /// Returns the finished arguments, for [`Script::run`](super::script::Script::run).
     pub fn list(&self) -> SmallVec<[&[u8]; USUAL]> {
         let mut start = 0;
         self.ends.iter().map(|end| &self.bytes[std::mem::replace(&mut start, *end)..*end]).collect()

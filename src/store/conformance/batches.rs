@@ -1,5 +1,5 @@
-//! A batch has the replies and the effects of its calls sent one by one: random calls on random states of keys, queues and the
-//! counter, both ways, on a real server.
+//! Tests on a real server that a batch has the same replies and effects as its calls sent one by one, using random calls and random states
+//! of the keys, queues and counter.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -20,9 +20,9 @@ use crate::upstream::call::{CallError, Caller};
 
 const KEYS: usize = 14;
 const TIMES: Times = Times { sent_us: 7_000_000, knows_us: 7_000_000, left_over: None, stands: None };
-/// Leases are multiples of this, in ms, so that a slow machine does not change what is compared.
+/// Leases are multiples of this, so that a slow machine does not affect the comparison.
 const HOUR: u64 = 3_600_000;
-/// A fence of the year 2100.
+/// A fence in the year 2100.
 const AHEAD: u64 = 4_102_444_800_000_000;
 const VALUES: [&str; 7] = [
     "ann\x1f77\x1f1\x1f5000\x1fn:1\x1f",
@@ -58,7 +58,7 @@ impl DirectLink {
     }
 }
 
-/// Fills the server; returns the fence that all new ones have to exceed.
+/// Fills the server with random data, and returns the fence that all new fences must exceed.
 fn draw_state(dice: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
     link.run("FLUSHALL");
     let (has_queues, free) = (dice.u8(..4) == 0, dice.u8(..10));
@@ -106,16 +106,16 @@ fn draw_ask(dice: &mut Rng, call: CallId) -> Ask {
     Ask { call, form, level: [Level::Low, Level::Normal, Level::Critical][dice.usize(..3)], standing }
 }
 
-/// Without the fences and the times of day, and with leases in hours.
+/// Formats a reply with fences and timestamps masked, and leases rounded to hours.
 fn masked(reply: &Reply) -> String {
     match reply {
         Reply::Array(parts) => {
-            // A time of day is two elements.
+            // A timestamp has two elements: seconds and microseconds.
             let time = parts.iter().position(|part| matches!(part, Reply::Text(text) if text.len() == 10));
             let parts =
                 parts.iter().enumerate().filter(|(at, _)| time.is_none_or(|time| !(time..time + 2).contains(at)));
             let text: String = parts.map(|(_, part)| masked(part) + " ").collect();
-            // The long form of a grant, with no waiter registered, means the same as the bare fence.
+            // A `granted` reply without a registered waiter is equivalent to the bare fence.
             if text.trim_end() == "granted fence" { "fence".into() } else { text }
         }
         Reply::Integer(1_000_000_000_000_000..) => "fence".into(),
@@ -131,7 +131,7 @@ fn masked(reply: &Reply) -> String {
     }
 }
 
-/// Plays the calls of `seed`, so many to a script; returns the replies and then what the keys hold.
+/// Runs the calls of `seed` in batches of `per_script`, and returns the replies followed by the final contents of the keys.
 fn play(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     let (dice, store) = (&mut Rng::with_seed(seed), Store::new("n".into(), WallClock::default(), HOUR));
     let mut highest = draw_state(dice, link, &store);

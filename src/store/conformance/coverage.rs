@@ -1,13 +1,12 @@
-//! What has been tried in which state, and what came of it.
+//! Tracks which outcomes each command has had in each key state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::spec::{Refusal, Spec, Stands};
 use crate::store::value::Fields;
 
-/// What may come of each command in each state of a key, and all that must have been seen. A `~` marks what takes so many chances at
-/// once (an owner, a fence, a queue of one node) that only a long run is sure to see it. Left out are states that a command does not
-/// tell apart: who names no owner finds no lock of his own (`set_nx`, `clean`, `force`, `look`, what a node does in its own turn).
+/// Every possible outcome of each command in each key state. The random calls must produce all of them. `~` marks a rare outcome that only
+/// a long run is sure to produce. Commands without an owner (`set_nx`, `clean`, `force`, reads and hand-overs) have no `Own*` states.
 const TABLE: &str = "
 acquire | Free | granted / handed over
 acquire | Awaited | granted / handed over
@@ -137,33 +136,33 @@ transfer | Data | no lock
 transfer | NoString | wrong type
 ";
 
-/// How a key stands to whoever calls.
+/// The state of a key from the caller's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
-    /// Nobody holds it or waits for it.
+    /// No holder and no waiters.
     Free,
-    /// Nobody holds it, and somebody waits.
+    /// No holder, but at least one waiter.
     Awaited,
-    /// The caller's owner holds it by LOCK.*.
+    /// A `LOCK.*` hold of the caller's owner.
     Own,
-    /// Another holds it by LOCK.*.
+    /// A `LOCK.*` hold of another owner.
     Anothers,
     /// A claim for the caller's owner.
     OwnClaim,
-    /// A claim for another, or for a SET NX.
+    /// A claim for another owner or for a `SET NX`.
     AnothersClaim,
-    /// A string that is the caller's name.
+    /// A plain string equal to the caller's owner name.
     OwnValue,
-    /// Another string with an expiry, or that a rule takes for a lock.
+    /// Any other plain string that has an expiry or matches a lock rule.
     Value,
-    /// A string that is no lock.
+    /// A string that is not a lock.
     Data,
-    /// No string at all.
+    /// A key of another type.
     NoString,
 }
 
 impl State {
-    /// How `key` stands to `owner`.
+    /// Classifies `key` from the point of view of `owner`.
     pub fn of(spec: &Spec, key: &[u8], owner: Option<&[u8]>, is_rule_key: bool) -> State {
         let (value, until_ms) = match spec.locks.get(key) {
             None if spec.queues.contains_key(key) => return State::Awaited,
@@ -186,7 +185,7 @@ impl State {
 }
 
 impl Refusal {
-    /// For the report.
+    /// The outcome's label in the coverage table.
     pub fn word(&self) -> &'static str {
         match self {
             Refusal::WrongType => "wrong type",
@@ -196,17 +195,17 @@ impl Refusal {
     }
 }
 
-/// How often each command came to each outcome, by state.
+/// Counts the outcomes of each command, by key state.
 #[derive(Debug, Default)]
 pub struct Coverage(BTreeMap<(&'static str, State), BTreeMap<&'static str, u64>>);
 
 impl Coverage {
-    /// Once more.
     pub fn saw(&mut self, command: &'static str, state: State, outcome: &'static str) {
         *self.0.entry((command, state)).or_default().entry(outcome).or_default() += 1;
     }
 
-    /// What is in the table and was not seen, and what was seen and is not in it. What is marked as rare need not have been seen.
+    /// Lists expected outcomes that did not occur, and outcomes that are not in the table. Rare outcomes are required only if `with_rare`
+    /// is set.
     pub fn differences(&self, with_rare: bool) -> Vec<String> {
         let mut differences = Vec::new();
         let mut expected: BTreeSet<(String, String)> = BTreeSet::new();
@@ -235,7 +234,7 @@ impl Coverage {
         differences
     }
 
-    /// The table as it was seen, a line for each command and state.
+    /// Formats the observed outcomes, one line per command and state.
     pub fn report(&self) -> String {
         let line = |((command, state), outcomes): (&(&str, State), &BTreeMap<&str, u64>)| {
             let outcomes: Vec<String> =

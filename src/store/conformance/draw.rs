@@ -1,4 +1,4 @@
-//! What the random calls are made of.
+//! Generators for the arguments of random script calls.
 
 use std::sync::Arc;
 
@@ -6,17 +6,15 @@ use crate::domain::{CallId, Level, OwnerId, PlainLease};
 use crate::locks::{Form, Offer, Standing};
 use crate::store::BRIDGE;
 
-/// Names that are one another's beginning, that Lua's patterns would take for something else, and that a SET NX writes, too.
+/// Owner names that are prefixes of each other, contain Lua pattern characters, or equal a `SET NX` value.
 pub const OWNERS: [&[u8]; 6] = [b"ann", b"ann2", b"an", b"v", b"b\x00%b?\xff", b"ann?"];
-/// Nodes whose order is that of their names.
+/// Node names, in sort order.
 pub const NODES: [&str; 3] = ["n", "n:1", "n:10"];
-/// Locks of one slot.
 pub const KEYS: [&[u8]; 3] = [b"k", b"k2", b"%{k}\x00"];
-/// So far apart that no stall of this machine makes one of the other.
+/// Leases far enough apart that a stall of the test machine cannot make one look like another.
 pub const LEASES_MS: [u64; 4] = [200_000, 400_000, 600_000, 800_000];
-/// How long a queue is kept.
 pub const KEPT_MS: [u64; 2] = [300_000, 500_000];
-/// What stands in a key that nobody has locked by LOCK.*: what SET NX writes, an owner's very name, and what is almost of the long form.
+/// Values not written by `LOCK.*`: `SET NX` values, bare owner names, and malformed lock values.
 pub const AROUND: [&[u8]; 16] = [
     b"v",
     b"ann",
@@ -31,16 +29,16 @@ pub const AROUND: [&[u8]; 16] = [
     b"ann\x1f5\x1f1\x1f\x1fn:1\x1f",
     b"ann\x1f5\x1f1\x1f1\x1f",
     b"v\x1fann\x1f5\x1f1\x1f1\x1fn:1\x1f",
-    // The long form, by other hands: with nothing in a field that may be empty.
+    // Valid lock values from another writer, with an empty or zero field.
     b"ann\x1f5\x1f1\x1f1\x1f\x1f",
     b"\x1f5\x1f1\x1f1\x1fn:1\x1f",
     b"ann\x1f5\x1f1\x1f0\x1fn:1?\x1fnote",
 ];
-/// By how much a level outweighs waiting, in µs.
+/// The waiting time that equals one priority level.
 const PROMOTES_AFTER_US: u64 = 10_000_000;
-/// When all twins came: before anybody else of their level.
+/// The arrival time of all tied waiters, earlier than that of any other waiter.
 const TWINS_CAME_US: u64 = 1_763_700_000_000_000;
-/// Half a second off each second of the real clock, so that who was here before never is a matter of moments.
+/// Offsets generated arrival times by half a second, so that their order relative to real arrivals does not depend on timing.
 const HALF_US: u64 = 500_000;
 
 pub fn one_of<T: Copy>(dice: &mut fastrand::Rng, all: &[T]) -> T {
@@ -48,9 +46,9 @@ pub fn one_of<T: Copy>(dice: &mut fastrand::Rng, all: &[T]) -> T {
 }
 
 pub fn owner(dice: &mut fastrand::Rng) -> OwnerId {
-    // Mostly the same, so that people meet.
+    // Prefer two of the owners, so that calls often share an owner.
     let known = if dice.bool() { 2 } else { OWNERS.len() };
-    OwnerId::new(one_of(dice, &OWNERS[..known])).expect("a plain name")
+    OwnerId::new(one_of(dice, &OWNERS[..known])).expect("a valid owner")
 }
 
 pub fn level(dice: &mut fastrand::Rng) -> Level {
@@ -78,8 +76,7 @@ pub fn form(dice: &mut fastrand::Rng, now_ms: u64) -> Form {
     Form::Lock { owner: owner(dice), lease_ms: lease_ms(dice), meta: meta.into() }
 }
 
-/// A level and a standing. Some are twins: whoever of them waits first at a node, their ranks are the very same, and what tells nodes
-/// apart are their names.
+/// Generates a level and rank input. One call in five gets a fixed rank, so that waiters on different nodes tie and the node name decides.
 pub fn level_and_standing(dice: &mut fastrand::Rng, call: CallId, now_us: u64) -> (Level, Standing) {
     let (waits, claim_ms) = (dice.u8(..3) > 0, lease_ms(dice));
     if dice.u8(..5) == 0 {
@@ -97,12 +94,12 @@ pub fn level_and_standing(dice: &mut fastrand::Rng, call: CallId, now_us: u64) -
     (level(dice), standing)
 }
 
-/// A string that was written around Lockgate.
+/// Picks a value that another client might write.
 pub fn around(dice: &mut fastrand::Rng) -> Vec<u8> {
     one_of(dice, &AROUND).to_vec()
 }
 
-/// What a node brings along: up to two of those it knows, the best first.
+/// Picks the waiters that a node sends with a script: up to two, best first.
 pub fn offers(dice: &mut fastrand::Rng, waiters: &mut [Offer]) -> Vec<Offer> {
     waiters.sort_by_key(|offer| offer.rank);
     waiters.iter().take(dice.usize(..3)).cloned().collect()

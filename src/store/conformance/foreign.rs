@@ -1,4 +1,4 @@
-//! What others have put into the keys: rubbish in a queue is nobody, and a string that is only almost of the long form is data.
+//! Tests data written by other clients: a malformed registration is ignored, and a malformed lock value is treated as data.
 
 use super::draw::AROUND;
 use super::refused::{Stage, table};
@@ -8,9 +8,9 @@ use crate::locks::{Form, Standing, Task};
 use crate::store::value::Fields;
 use crate::store::{AllAsked, Ask, Store, StoreError, Times, Transfer};
 
-/// A waiter, as a node writes him.
+/// A valid registration.
 const WAITER: &[u8] = b"000000000000000000000000000000000000000001\x1f0\x1f200\x1fL600\x1f1\x1f4\x1f3\x1feve";
-/// Texts that no node writes. Most are a waiter but for one thing.
+/// Invalid registrations. Most differ from a valid one in a single field.
 const RUBBISH: [&[u8]; 13] = [
     b"",
     b"nobody",
@@ -31,14 +31,14 @@ const RUBBISH: [&[u8]; 13] = [
 fn what_others_put_into_a_queue_changes_no_answer() {
     let server = Server::start();
     let usual = table(&Stage::usual(&server));
-    // Of another node, of the one that asks, and of none at all.
+    // Under another node's name, under the sender's name, and under an invalid node name.
     let fields = RUBBISH.iter().flat_map(|text| [(&b"z"[..], *text), (b"n", *text)]);
     for (node, text) in fields.chain([(&b"z\x1f"[..], WAITER)]) {
         let found = table(&Stage::with_rubbish(&server, node, text));
         assert_eq!(found, usual, "with {} in the field {}", text.escape_ascii(), node.escape_ascii());
     }
     let waiter = table(&Stage::with_rubbish(&server, b"z", WAITER));
-    assert_ne!(waiter, usual, "who waits is somebody");
+    assert_ne!(waiter, usual, "a valid registration changes the results");
 }
 
 const KEY: &[u8] = b"k";
@@ -46,7 +46,7 @@ const LEASE_MS: u64 = 600_000;
 const TIMES: Times =
     Times { sent_us: 1_763_740_000_000_000, knows_us: 1_763_740_000_000_000, left_over: None, stands: None };
 
-/// What each command that tells data from locks says of what stands there: by its name, and `true` where that is data to it.
+/// Runs each command that distinguishes data from locks, and returns its name and whether it treated the key as data.
 fn say_data(link: &Link) -> Vec<(&'static str, bool)> {
     let (store, key) = (Store::new("n".into(), WallClock::default(), LEASE_MS), LockKey::new(0, KEY));
     let releases = |by, fence| now(store.release(link, &key, by, fence, &[], TIMES, false));
@@ -55,7 +55,7 @@ fn say_data(link: &Link) -> Vec<(&'static str, bool)> {
     let transfer = Transfer { from: b"eve", fence: None, to: b"dan", lease_ms: None, call, now_ms: 1 };
     let asks = |waits| {
         let standing = Standing { first_call: call, arrival_us: None, promote_after_us: 0, waits, claim_ms: 200_000 };
-        let owner = OwnerId::new(b"eve").expect("a plain name");
+        let owner = OwnerId::new(b"eve").expect("a valid owner");
         let form = Form::Lock { owner, lease_ms: LEASE_MS, meta: b"".as_slice().into() };
         now(store.acquire(link, &key, &Ask { call, form, level: Level::Normal, standing }, &[], TIMES, false))
     };
@@ -74,7 +74,7 @@ fn say_data(link: &Link) -> Vec<(&'static str, bool)> {
         ("release", is_data(releases(Some(b"eve"), None))),
         ("release under a fence", is_data(releases(Some(b"eve"), Some(Fence(5))))),
         ("acquire and wait", is_data(asks(true))),
-        // What is no data it removes.
+        // FORCE runs last, because it deletes the key if that is a lock.
         ("force", is_data(releases(None, None))),
     ]
 }

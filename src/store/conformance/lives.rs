@@ -1,4 +1,4 @@
-//! The model of the scripts that the simulation of one lock plays before, against a real server.
+//! Checks the lock simulation's model of the scripts against a real server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::store::{Acquired, Ask, HandedOver, Outcome, Store, Times, companion};
 
 const NODES: usize = 3;
 const KEY: &str = "k";
-/// Nothing expires by itself in these lives: the clocks of the model and of the server need not agree.
+/// Long enough that nothing expires during a run, so the model's and the server's clocks need not agree.
 const LEASE_MS: u64 = 1_000_000;
 
-/// The model and a server.
+/// The model and a real server, which receive the same calls.
 pub struct Pair {
     dice: fastrand::Rng,
     link: Link,
@@ -28,19 +28,19 @@ pub struct Pair {
     key: LockKey,
     last_call: u64,
     now: Moment,
-    /// Waiters that scripts may carry, by node.
+    /// Waiters that scripts may carry, by node index.
     waiters: Vec<Vec<Offer>>,
-    /// The real fence of each hold of the model.
+    /// Maps the model's fences to the server's.
     fences: BTreeMap<u64, u64>,
 }
 
 impl Pair {
-    /// Both are empty.
+    /// Starts with an empty model and an empty server.
     pub fn new(seed: u64, link: &Link) -> Self {
         link.run(&[b"FLUSHALL"]);
         let store = |node: usize| {
             let store = Store::new(node.to_string().into(), WallClock::default(), 600_000);
-            // Fences count from far above the clock: the server's and the model's are the same.
+            // A floor far above the clock makes fences independent of the time.
             store.floor.store(5_000_000_000_000_000, Ordering::Relaxed);
             store
         };
@@ -66,7 +66,7 @@ impl Pair {
         self.waiters[node].sort_by_key(|offer| offer.rank);
         let offers = self.waiters[node].iter().take(self.dice.usize(..3)).cloned().collect();
         let knows_until = if self.dice.u8(..3) == 0 { Moment(self.now.0 - self.dice.u64(1..5000)) } else { self.now };
-        // A call that was registered, and is said to be of an earlier life.
+        // Sometimes report the registered call as left over from before a restart.
         let mine = self.model.queue.get(&node).map(|entry| entry.offer.call);
         let left_over = mine.filter(|_| self.dice.u8(..4) == 0);
         Turn { offers, at: self.now, knows_until, epoch: 0, left_over, line: 0 }
@@ -82,7 +82,7 @@ impl Pair {
         }
     }
 
-    /// One call of both.
+    /// Makes one random call on both and compares their state.
     pub fn step(&mut self) {
         self.now = Moment(self.now.0 + self.dice.u64(1..2000));
         let node = self.dice.usize(..NODES);
@@ -116,12 +116,12 @@ impl Pair {
         let ask = Ask { call, form: form.clone(), level, standing };
         let times = self.times(&turn);
         let real = now(self.stores[node].acquire(&self.link, &self.key, &ask, &turn.offers, times, true)).unwrap();
-        // The server's clock stamps the arrival: the model is told.
+        // The arrival time comes from the server's clock, so pass it to the model.
         let arrival = match &real {
             Acquired::Refused(_, _, at) | Acquired::HandedOver(_, _, at) => *at,
             _ => {
                 let Reply::Array(time) = self.link.run(&[b"TIME"]) else { unreachable!("TIME is an array") };
-                let [Reply::Text(secs), Reply::Text(micros)] = time.as_slice() else { unreachable!("of two") };
+                let [Reply::Text(secs), Reply::Text(micros)] = time.as_slice() else { unreachable!("TIME has two elements") };
                 crate::store::time(secs, micros).unwrap()
             }
         };
@@ -138,7 +138,7 @@ impl Pair {
         };
         let script = Script::Acquire { asked, standing, turn };
         let Answered::Acquire(modelled) = self.model.run(node, &script, Moment(arrival)) else {
-            unreachable!("an acquire is answered as one")
+            unreachable!("expected an acquire reply")
         };
         self.same_acquired(&real, &modelled, &format!("{script:?}\n real {real:?}\n model {modelled:?}"));
         let is_refused = matches!(modelled, Tried::Refused { .. } | Tried::HandedOver { .. });
@@ -147,7 +147,7 @@ impl Pair {
             let rank = Rank::new(level, place, promote_after_us);
             self.waiters[node].push(Offer { call, rank, level, form, claim_ms: LEASE_MS });
         }
-        // Now and then one of them leaves without a word to the upstream.
+        // Drop a random waiter without updating the upstream.
         if self.waiters[node].len() > 4 {
             let gone = self.dice.usize(..self.waiters[node].len());
             self.waiters[node].remove(gone);
@@ -157,7 +157,7 @@ impl Pair {
     fn same_acquired(&mut self, real: &Acquired, modelled: &Tried, story: &str) {
         match (real, modelled) {
             (Acquired::Granted(grant, registered), Tried::Granted { grant: expected, registered: known }) => {
-                // With a queue somewhere the real script tells more than the model, where nobody is registered here.
+                // If another node has waiters, the real script reports an empty registration that the model omits.
                 assert_eq!(registered.flatten(), known.flatten(), "{story}");
                 self.same_grant(grant, expected, story);
             }
@@ -203,7 +203,7 @@ impl Pair {
         let real = now(store.hand_over(&self.link, &self.key, &real_task, &turn.offers, times, true)).unwrap();
         let script = Script::HandOver { task, turn };
         let Answered::HandOver(modelled) = self.model.run(node, &script, self.now) else {
-            unreachable!("a hand-over is answered as one")
+            unreachable!("expected a hand-over reply")
         };
         let story = format!("{script:?}\n real {real:?}\n model {modelled:?}");
         match (&real, &modelled) {
@@ -225,7 +225,7 @@ impl Pair {
     }
 
     fn release(&mut self, node: usize) {
-        // Now and then by force.
+        // One release in four is forced.
         let owner = (self.dice.u8(..4) > 0).then(|| self.dice.u64(1..4));
         let turn = self.turn(node);
         let (name, times) = (owner.map(owner_id), self.times(&turn));
@@ -233,7 +233,7 @@ impl Pair {
         let real = now(store.release(&self.link, &self.key, by, None, &turn.offers, times, true)).unwrap();
         let script = Script::Release { owner, turn };
         let Answered::Release(modelled, at_us) = self.model.run(node, &script, self.now) else {
-            unreachable!("a release is answered as one")
+            unreachable!("expected a release reply")
         };
         let story = format!("{script:?}\n real {real:?}\n model {modelled:?}");
         assert_eq!(real.at_us.is_some(), at_us.is_some(), "{story}");
@@ -247,7 +247,7 @@ impl Pair {
                     _ => panic!("{story}"),
                 }
             }
-            Released::Lost => unreachable!("nothing is lost here"),
+            Released::Lost => unreachable!("this test loses no replies"),
         }
     }
 
@@ -264,10 +264,10 @@ impl Pair {
         }
     }
 
-    /// The model numbers its holds, the server its fences: the same hold keeps its fence, and a later hold has a higher one.
+    /// Asserts that the model's fences map to the server's consistently and in the same order.
     fn same_grant(&mut self, real: &Grant, modelled: &Grant, story: &str) {
         let Reply::Text(value) = self.link.run(&[b"GET", KEY.as_bytes()]) else { panic!("the key is gone: {story}") };
-        assert_eq!(*value, *real.value, "what the store says that it wrote: {story}");
+        assert_eq!(*value, *real.value, "the key differs from the reported grant: {story}");
         if modelled.fence.0 == 0 {
             assert_eq!(real.fence.0, 0, "{story}");
             return;

@@ -1,9 +1,9 @@
-//! Every script, by the same random calls on a real redis-server and on what the spec says, in every state of a key: each reply, the
-//! key with its lease, the queue and the counter are the same afterwards (`play.rs`, `spec/`). And the simulation of one lock is worth
-//! what its model of the upstream is worth: it is played against the server in the same way (`lives.rs`). The model of Redis that whole
-//! days are played before (`upstream/simulated`) hears every one of these commands, too, and must answer as the server does.
+//! Conformance tests for the Lua scripts. The same random calls run on a real redis-server and on a Rust specification, and the replies,
+//! keys, leases, queues and counter must match (`random_calls.rs`, `spec/`). The lock simulation's model of the scripts is checked against
+//! the server in the same way (`simulation_model.rs`). The simulated Redis (`upstream/simulated`) also receives these commands and must
+//! reply like the real one.
 //!
-//! `LOCKGATE_SEEDS=n` runs more of them, `LOCKGATE_SEED=n` one.
+//! `LOCKGATE_SEEDS=n` runs more seeds, and `LOCKGATE_SEED=n` replays one.
 
 mod batches;
 mod claims;
@@ -22,7 +22,7 @@ use lives::Pair;
 use play::Play;
 use server::{Server, Undecidable};
 
-/// Plays the lives that are asked for, so many where nobody asks.
+/// Calls `run` for each seed selected by the environment, or for `default_seeds` seeds.
 fn each_seed(usual: u64, mut life: impl FnMut(u64)) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("LOCKGATE_SEED") {
@@ -39,9 +39,9 @@ fn each_seed(usual: u64, mut life: impl FnMut(u64)) {
     }
 }
 
-/// How many lives of the scripts are played where nobody asks for more.
+/// The default number of seeds for the script test.
 const SCRIPT_SEEDS: u64 = 80;
-/// From so many on everything has been seen.
+/// With at least this many seeds, even the rare outcomes must occur.
 const LONG_RUN: u64 = 1000;
 
 #[test]

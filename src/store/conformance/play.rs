@@ -1,4 +1,4 @@
-//! Random calls of every script, in every state of a key: what a real server answers and then holds, is what the spec says.
+//! Runs random calls of every script in every key state, and compares a real server's replies and data with the specification.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -18,10 +18,10 @@ use crate::store::{
     Acquired, AllAcquired, AllAsked, Ask, Freed, HandedOver, Outcome, Store, StoreError, Times, Transfer, companion,
 };
 
-/// Whatever a busy machine adds to a lease; leases differ by more, in ms.
+/// Tolerance for lease comparisons on a busy machine. The test leases differ by more than this.
 const STALL_MS: u64 = LEASES_MS[0] / 3;
 
-/// A server, what the spec says of it, and nodes that know of some waiters.
+/// One randomized run: a real server, its specification, and the nodes with their waiters.
 pub struct Play<'a> {
     dice: fastrand::Rng,
     link: Link,
@@ -30,14 +30,14 @@ pub struct Play<'a> {
     coverage: &'a mut Coverage,
     last_call: u64,
     sent_us: u64,
-    /// Waiters that scripts may carry, by key and node.
+    /// Waiters that scripts may carry, by key index and node index.
     waiters: BTreeMap<(usize, usize), Vec<Offer>>,
-    /// Values that stood there once.
+    /// Values that the keys have held earlier.
     past: Vec<Vec<u8>>,
     told: Vec<String>,
 }
 
-/// What a call does, on which key, through which node.
+/// The key, node and context of one random call.
 struct Turn {
     at: usize,
     node: usize,
@@ -48,7 +48,7 @@ struct Turn {
 }
 
 impl<'a> Play<'a> {
-    /// Nothing stands upstream.
+    /// Starts a run on an empty upstream.
     pub fn new(seed: u64, link: &Link, coverage: &'a mut Coverage) -> Self {
         link.run(&[b"FLUSHALL"]);
         let mut dice = fastrand::Rng::with_seed(seed);
@@ -75,7 +75,7 @@ impl<'a> Play<'a> {
         }
     }
 
-    /// One call, and what stands afterwards.
+    /// Makes one random call and compares the resulting state.
     pub fn step(&mut self) {
         let turn = self.turn();
         match self.dice.u8(..43) {
@@ -105,7 +105,7 @@ impl<'a> Play<'a> {
             (self.dice.usize(..NODES.len()), if self.dice.bool() { 0 } else { self.dice.usize(..KEYS.len()) });
         let knows_us = if self.dice.u8(..3) == 0 { self.sent_us - self.dice.u64(1..5000) } else { self.sent_us };
         let offers = draw::offers(&mut self.dice, self.waiters.entry((at, node)).or_default());
-        // A call that is registered, and is said to be of an earlier life.
+        // Sometimes report the registered call as left over from before a restart.
         let mine = self.spec.queues.get(KEYS[at]).and_then(|queue| queue.waiters.get(NODES[node]));
         let left_over = mine.map(|mine| mine.offer.call).filter(|_| self.dice.u8(..4) == 0);
         let store = &self.stores[node];
@@ -141,7 +141,7 @@ impl<'a> Play<'a> {
         self.told.push(format!("{key} by {} with {:?}: {call:?}", turn.sender.node, turn.offers));
     }
 
-    /// The call has run upstream: the spec goes on from the same moment.
+    /// Passes the real call's time and fence to the specification.
     fn has_run(&mut self) {
         self.spec.now_us = self.link.now_us();
         self.spec.ending = None;
@@ -165,7 +165,7 @@ impl<'a> Play<'a> {
         };
         let expected =
             expected.as_ref().map_or_else(|refusal| format!("{refusal:?}"), |expected| format!("{expected:?}"));
-        assert_eq!(real, expected, "what a server says, and what was expected\n{}", self.story());
+        assert_eq!(real, expected, "the reply differs from the specification\n{}", self.story());
     }
 
     fn story(&self) -> String {
@@ -195,7 +195,7 @@ impl<'a> Play<'a> {
         if let (Ok(Acquired::Refused(real, ..)), Ok(Acquired::Refused(expected, ..))) = (&mut real, &expected) {
             settle(&mut real.left_ms, expected.left_ms);
         }
-        // The quickest way of a script says less where nobody waits.
+        // The script's fast path omits the registration if there are no waiters.
         if let (Ok(Acquired::Granted(_, real)), Ok(Acquired::Granted(_, None))) = (&mut real, &expected) {
             *real = real.filter(Option::is_some);
         }
@@ -221,7 +221,7 @@ impl<'a> Play<'a> {
         }
     }
 
-    /// The value that a node would name: the present one, mostly.
+    /// Picks a value for a call to expect: usually the current one, otherwise an earlier one.
     fn a_value(&mut self, at: usize) -> Vec<u8> {
         match self.spec.text(KEYS[at]) {
             Ok(Some((value, _))) if self.dice.u8(..4) > 0 => value.to_vec(),
@@ -271,7 +271,7 @@ impl<'a> Play<'a> {
         self.coverage.saw(what, state, outcome);
     }
 
-    /// An owner, and a fence that is his, another's or none.
+    /// Picks an owner, and a fence that is current, wrong or absent.
     fn owner_and_fence(&mut self, at: usize) -> (Vec<u8>, Option<Fence>) {
         let owner = draw::owner(&mut self.dice).as_bytes().to_vec();
         let held =
@@ -335,7 +335,7 @@ impl<'a> Play<'a> {
     }
 
     fn undo(&mut self, turn: &Turn) {
-        // Half way between two leases: it is plain which is longer.
+        // Halfway between two test leases, so that the comparison does not depend on timing.
         let left_max_ms = self.dice.bool().then(|| draw::lease_ms(&mut self.dice) + LEASES_MS[0] / 2);
         let value = self.a_value(turn.at);
         self.tell(turn, &("undo", value.escape_ascii().to_string(), left_max_ms));
@@ -351,7 +351,7 @@ impl<'a> Play<'a> {
     fn import(&mut self, turn: &Turn) {
         let (owner, now_us) = (draw::owner(&mut self.dice), self.link.now_us());
         let (level, lease_ms) = (draw::level(&mut self.dice), draw::lease_ms(&mut self.dice));
-        // Behind the clock, ahead of it by some failovers, and one that nobody can have given.
+        // A fence behind the clock, one that is three failovers ahead, and an implausible one.
         let fence = match self.dice.u8(..5) {
             0 => Some(now_us - 60_000_000),
             1 => Some(now_us + (3 << 32)),
@@ -408,13 +408,13 @@ impl<'a> Play<'a> {
     fn acquire_all(&mut self, turn: &Turn) {
         let mut all: Vec<usize> = (0..KEYS.len()).collect();
         self.dice.shuffle(&mut all);
-        // The key of this turn is among them.
+        // Always include this call's key.
         all.retain(|at| *at != turn.at);
         all.truncate(self.dice.usize(..KEYS.len()));
         all.insert(self.dice.usize(..=all.len()), turn.at);
         let (owner, level, lease_ms) =
             (draw::owner(&mut self.dice), draw::level(&mut self.dice), draw::lease_ms(&mut self.dice));
-        // Now and then the reply to an earlier try of the same call was lost.
+        // Sometimes reuse the last call ID, as a retry after a lost reply does.
         let call = if self.dice.bool() { self.call() } else { CallId(self.last_call) };
         let asked = AllAsked { owner: owner.as_bytes(), call, level, lease_ms, now_ms: turn.times.sent_us / 1000 };
         let as_bridges = self.dice.u8(..4) == 0;
@@ -446,7 +446,7 @@ impl<'a> Play<'a> {
         all.into_iter().for_each(|at| self.compare(at));
     }
 
-    /// What is refused is so for its first key that is neither free nor the owner's.
+    /// Records coverage for `acquire_all`. A failure is attributed to the first key that is neither free nor held by the owner.
     fn covers_all(&mut self, states: &[State], outcome: &Result<AllAcquired, Refusal>) {
         let first = states.iter().find(|state| !matches!(state, State::Free | State::Own)).copied();
         let first = first.unwrap_or(State::Free);
@@ -497,7 +497,7 @@ impl<'a> Play<'a> {
             }
             let known = self.spec.queues.get(KEYS[turn.at]).and_then(|queue| queue.waiters.get(node));
             let text = match known {
-                // What was registered anew since it was read stays.
+                // Only an unchanged registration is removed.
                 Some(waiter) if self.dice.bool() => waiter.text(),
                 Some(waiter) => [&waiter.text(), &b"x"[..]].concat(),
                 None => b"nobody".to_vec(),
@@ -506,7 +506,7 @@ impl<'a> Play<'a> {
         }
         self.tell(turn, &("clean", read.len()));
         let (queue, state) = (companion::queue(&Self::name(turn)), self.state(turn, None));
-        let real = now(self.stores[turn.node].clean(&self.link, &queue, &read)).expect("it is a queue or none");
+        let real = now(self.stores[turn.node].clean(&self.link, &queue, &read)).expect("the queue is a hash or missing");
         self.has_run();
         let expected = self.spec.clean(KEYS[turn.at], &read);
         assert_eq!(real, expected, "{}", self.story());
@@ -526,13 +526,13 @@ impl<'a> Play<'a> {
         self.compare_lock(companion::LEADER);
     }
 
-    /// Somebody goes around Lockgate, or time does.
+    /// Changes the upstream without Lockgate, as another client or an expiry would.
     fn around(&mut self, turn: &Turn) {
         let key = KEYS[turn.at];
         let lease_ms = draw::lease_ms(&mut self.dice).to_string();
-        self.told.push(format!("{} is changed around us", key.escape_ascii()));
+        self.told.push(format!("{} is changed externally", key.escape_ascii()));
         let kind = match self.dice.u8(..15) {
-            // No string stays one for long.
+            // Delete a key of the wrong type at the first opportunity.
             _ if self.spec.locks.get(key) == Some(&Stands::NoString) => 0,
             kind => kind,
         };
@@ -565,7 +565,7 @@ impl<'a> Play<'a> {
                 }
             }
             9 => {
-                // The queue is older than what it was kept for.
+                // Change the queue key's expiry, as if time had passed.
                 let queue = companion::queue(&LockKey::new(0, key));
                 self.link.run(&[b"PEXPIRE", &queue, lease_ms.as_bytes()]);
                 if let Some(queue) = self.spec.queues.get_mut(key) {
@@ -577,7 +577,7 @@ impl<'a> Play<'a> {
                 self.spec.counter = None;
             }
             11 => {
-                // Behind, far ahead, or no number at all.
+                // A counter that is too low, too high or not a number.
                 let rubbish =
                     draw::one_of(&mut self.dice, &["17", "9007199254740991", "x", "", "123456789012345678901"]);
                 self.link.run(&[b"SET", companion::FENCE_COUNTER, rubbish.as_bytes()]);
@@ -628,13 +628,13 @@ impl<'a> Play<'a> {
             (Reply::Nil, None) | (Reply::Error(_), Some(Stands::NoString)) => {}
             (Reply::Text(value), Some(Stands::Text(expected, until_ms))) => {
                 let (shown, wanted) = (value.escape_ascii().to_string(), expected.escape_ascii().to_string());
-                assert_eq!(shown, wanted, "what stands, and what was expected\n{}", self.story());
+                assert_eq!(shown, wanted, "the value differs from the specification\n{}", self.story());
                 self.same_lease(key, until_ms);
                 if self.past.last() != Some(&value) {
                     self.past.push(value);
                 }
             }
-            (real, known) => panic!("{real:?} stands, expected was {known:?}\n{}", self.story()),
+            (real, known) => panic!("found {real:?}, expected {known:?}\n{}", self.story()),
         }
     }
 
@@ -642,11 +642,11 @@ impl<'a> Play<'a> {
         let Reply::Integer(left) = self.link.run(&[b"PTTL", key]) else { panic!("PTTL is a number") };
         let expected = until_ms.map_or(-1, |until| until as i64 - (self.link.now_us() / 1000) as i64);
         let is_same = if expected < 0 { left == expected } else { left.abs_diff(expected) < STALL_MS };
-        assert!(is_same, "{} has {left} ms left, expected were {expected}\n{}", key.escape_ascii(), self.story());
+        assert!(is_same, "{} has {left} ms left, expected {expected}\n{}", key.escape_ascii(), self.story());
     }
 }
 
-/// What a busy machine adds is no difference.
+/// Replaces the real remaining lease with the expected one if they differ by less than the tolerance.
 fn settle(real: &mut Option<u64>, expected: Option<u64>) {
     if let (Some(left), Some(expected)) = (&mut *real, expected)
         && left.abs_diff(expected) < STALL_MS

@@ -1,7 +1,7 @@
-//! What a script does where the upstream refuses one of its writes: out of memory, say, or by its access control. Nothing is left half
-//! done: the call fails and the lock stands as it did, or what it says has come true.
+//! Tests the scripts when the upstream refuses one of their commands, as it does when out of memory or under an ACL. No call may have a
+//! partial effect: either it fails and the lock is unchanged, or its reply is accurate.
 //!
-//! The server is asked by a user who may call everything but one command.
+//! The scripts run as a user that may run every command but one.
 
 use std::future::{Future, ready};
 use std::io::{Read, Write};
@@ -21,25 +21,25 @@ use crate::store::{
 use crate::upstream::call::{CallError, Caller};
 
 const KEY: &[u8] = b"k";
-/// Its place in a call for several is before `k`.
+/// A second, free key for `acquire_all`.
 const FREE_KEY: &[u8] = b"k2";
 const LEASE_MS: u64 = 600_000;
 const CLAIM_MS: u64 = 200_000;
 const TIMES: Times =
     Times { sent_us: 1_763_740_000_000_000, knows_us: 1_763_740_000_000_000, left_over: None, stands: None };
 const HOLD: &[u8] = b"ann\x1f7\x1f1\x1f1\x1fn:4\x1fmeta";
-/// Under a fence above all that the node has seen.
+/// A claim whose fence is above every fence that the node has seen.
 const CLAIM: &[u8] = b"ann\x1f4000000000000000\x1f1\x1f1\x1fn:5?\x1f";
-/// Commands that the user of the scripts may not call. With `lease` he may call all, and the lease is one that no server writes; with
-/// `fence` he may write the locks, and not the counter.
+/// The commands to deny, one per test user. Two entries are special: `lease` allows everything but uses an invalid lease, and `fence`
+/// allows writing the locks but not the counter.
 const REFUSED: [&str; 6] = ["set", "fence", "lease", "del", "get", "exists"];
-/// Of a user who lacks nothing that a script needs: nothing of a lock is published.
+/// A command that no script uses, for a user with all the permissions it needs.
 const NOTHING: &str = "publish";
-/// What only the queue is written by.
+/// Commands that write only to the queue key.
 const OF_THE_QUEUE: [&str; 2] = ["hset", "hdel"];
 const STATES: [&str; 5] = ["free", "awaited", "held", "held and awaited", "claim"];
 
-/// One connection to the real server alone: the model of Redis knows nothing of users.
+/// A connection to the real server only, because the simulated Redis has no ACL users.
 #[derive(Clone)]
 struct Alone(Arc<Mutex<UnixStream>>);
 
@@ -76,12 +76,12 @@ pub(super) struct Stage {
     admin: Alone,
     user: Alone,
     lease_ms: u64,
-    /// What somebody has put into the queue.
+    /// A field and value that another client has written to the queue key.
     rubbish: Option<(&'static [u8], &'static [u8])>,
 }
 
 impl Stage {
-    /// With one thing that is refused.
+    /// Creates a fixture whose user may not run `refused`.
     fn new(server: &Server, refused: &str) -> Self {
         let [admin, user] = [0, 1].map(|_| Alone(Arc::new(Mutex::new(server.stream()))));
         let without = format!("-{refused}");
@@ -98,12 +98,12 @@ impl Stage {
         Stage { admin, user, lease_ms, rubbish: None }
     }
 
-    /// Whose user may do all, and whose queues hold this, too.
+    /// Creates an unrestricted fixture whose queue keys also contain the given field.
     pub(super) fn with_rubbish(server: &Server, node: &'static [u8], text: &'static [u8]) -> Self {
         Stage { rubbish: Some((node, text)), ..Stage::usual(server) }
     }
 
-    /// Whose user may do all.
+    /// Creates a fixture whose user may run all script commands.
     pub(super) fn usual(server: &Server) -> Self {
         Stage::new(server, NOTHING)
     }
@@ -112,7 +112,7 @@ impl Stage {
         Store::new(node.into(), WallClock::default(), LEASE_MS)
     }
 
-    /// The lock in that state.
+    /// Puts the lock into one of [`STATES`].
     fn set(&self, state: &str) {
         let key = LockKey::new(0, KEY);
         self.admin.run(&[b"FLUSHALL"]);
@@ -142,7 +142,7 @@ impl Stage {
         }
     }
 
-    /// Both locks, and which of them has an expiry above what it had.
+    /// Returns the values and rounded leases of both locks.
     fn stands(&self) -> Vec<Reply> {
         let lease = |key| match self.admin.run(&[b"PTTL", key]) {
             Reply::Integer(left) => Reply::Integer((left + 60_000) / 100_000),
@@ -155,7 +155,7 @@ impl Stage {
 fn ask(owner: &[u8], waits: bool, is_plain: bool, lease_ms: u64) -> Ask {
     let form = match is_plain {
         true => Form::Plain { value: Arc::from(owner), lease: PlainLease::Ms(lease_ms) },
-        false => Form::Lock { owner: OwnerId::new(owner).expect("a plain name"), lease_ms, meta: Arc::from(&b""[..]) },
+        false => Form::Lock { owner: OwnerId::new(owner).expect("a valid owner"), lease_ms, meta: Arc::from(&b""[..]) },
     };
     let call = CallId(8);
     let standing = Standing { first_call: call, arrival_us: None, promote_after_us: 0, waits, claim_ms: CLAIM_MS };
@@ -217,7 +217,7 @@ const COMMANDS: [&str; 17] = [
     "acquire the rest",
 ];
 
-/// What one of the calls says.
+/// Runs one of [`COMMANDS`] and returns a label for its result.
 fn says(stage: &Stage, command: &str) -> Result<&'static str, StoreError> {
     let (store, user, key, offers) = (Stage::store("n"), &stage.user, LockKey::new(0, KEY), [waiter(stage.lease_ms)]);
     let lease_ms = stage.lease_ms;
@@ -271,12 +271,12 @@ fn says(stage: &Stage, command: &str) -> Result<&'static str, StoreError> {
     }
 }
 
-/// Whether the server says so: no error in a script itself, and no reply that makes no sense.
+/// Whether the error comes from a refused command, rather than from a bug in the script or an unparsable reply.
 fn is_the_servers(line: &str) -> bool {
     !line.starts_with("ERR user_script") && !line.contains("unexpected reply to a lock script")
 }
 
-/// What comes of each call in each state: `refused` leaves the locks as they were, a `*` says that they have changed.
+/// Formats the result of every call in every state. `*` marks a call that changed the locks, which a `refused` call must not do.
 pub(super) fn table(stage: &Stage) -> String {
     let mut table = String::new();
     for command in COMMANDS {
@@ -315,7 +315,7 @@ fn a_queue_that_cannot_be_written_changes_no_answer() {
     }
 }
 
-/// Whoever may not remove a waiter may not promote or cancel one.
+/// A user that may not remove a waiter may not promote or cancel one either.
 #[test]
 fn who_may_not_write_a_queue_is_told_so_before_he_changes_who_waits() {
     let server = Server::start();
@@ -325,11 +325,11 @@ fn who_may_not_write_a_queue_is_told_so_before_he_changes_who_waits() {
         let before = stage.stands();
         let said = says(&stage, "look to change");
         assert!(matches!(said, Err(StoreError::Refused(_))), "{state}: {said:?}");
-        assert!(stage.stands() == before, "{state}: a look has changed something");
+        assert!(stage.stands() == before, "{state}: a read changed the locks");
     }
 }
 
-/// Nobody leads by chance: a node that is not told who leads takes nothing away.
+/// A node that cannot read the leader key must neither overwrite nor delete it.
 #[test]
 fn who_may_not_read_who_leads_does_not_take_the_lead() {
     let server = Server::start();

@@ -1,4 +1,4 @@
-//! The servers that are asked: a real redis-server, and the model of Redis that whole days are played before.
+//! Test servers: a real redis-server, and the simulated Redis of the process simulation, which must give the same replies.
 
 use std::future::{Future, ready};
 use std::io::{Read, Write};
@@ -14,14 +14,14 @@ use crate::store::reply::Reply;
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::simulated::server::Server as Redis;
 
-/// A redis-server of its own.
+/// A redis-server child process, killed on drop.
 pub struct Server {
     child: Child,
     folder: tempfile::TempDir,
 }
 
 impl Server {
-    /// Begins one on a socket of its own.
+    /// Starts a server on a private unix socket.
     pub fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("s");
@@ -41,12 +41,12 @@ impl Server {
         server
     }
 
-    /// A connection to it alone.
+    /// Opens a plain connection to the real server.
     pub fn stream(&self) -> UnixStream {
         UnixStream::connect(self.folder.path().join("s")).unwrap()
     }
 
-    /// A connection to it, and to the model beside it.
+    /// Opens a link to both the real server and a new simulated one.
     pub fn link(&self) -> Link {
         let mut model = Redis::default();
         let client = model.connects();
@@ -64,14 +64,13 @@ impl Drop for Server {
 
 const TIME: &[u8] = b"*1\r\n$4\r\nTIME\r\n";
 
-/// Numbers above it are times in µs.
+/// Integers above this are treated as timestamps or fences.
 const LONG_AGO_US: i64 = 1_000_000_000_000_000;
 
-/// Numbers above it are what is left of a lease, in ms.
+/// Integers above this are treated as remaining leases.
 const LEASE_MS: i64 = 60_000;
 
-/// One command, one reply, and nothing else goes on meanwhile. The model of Redis that the simulation of the whole process has is asked
-/// the same, and must say the same.
+/// A blocking link that sends each command to both the real and the simulated Redis, and asserts that their replies match.
 #[derive(Clone)]
 pub struct Link(Arc<Mutex<Wire>>);
 
@@ -80,12 +79,12 @@ struct Wire {
     model: Redis,
     client: u64,
     now_us: u64,
-    /// By how much a lease in the server and in the model may differ: what was written between two looks at the clock begins at either.
+    /// Possible difference between a lease on the server and in the model. A write between two `TIME` calls can start at either time.
     slack_ms: u64,
 }
 
 impl Wire {
-    /// The replies to so many commands.
+    /// Sends `requests` to the real server and reads `count` replies.
     fn ask_server(&mut self, requests: &[u8], mut count: u32) -> Vec<Vec<u8>> {
         self.socket.write_all(requests).unwrap();
         let (mut replies, mut reply, mut scanner) = (Vec::new(), Vec::new(), ReplyScanner::new());
@@ -108,9 +107,9 @@ impl Wire {
     }
 
     fn ask_both(&mut self, request: &[u8]) -> Result<Vec<u8>, Undecidable> {
-        // In one go, so that next to no time passes between the three.
+        // Pipelined, so that almost no time passes between the three commands.
         let replies = self.ask_server(&[TIME, request, TIME].concat(), 3);
-        let [before, real, after] = &replies[..] else { panic!("three were asked") };
+        let [before, real, after] = &replies[..] else { panic!("expected three replies") };
         let (real, until_us) = (real.clone(), time_us(after));
         self.now_us = time_us(before);
         self.model.set_time(self.now_us);
@@ -123,16 +122,16 @@ impl Wire {
             self.slack_ms = 0;
             return Err(Undecidable);
         }
-        let (Ok(one), Ok(other)) = (decode(&real), decode(&modelled)) else { panic!("a reply makes no sense") };
+        let (Ok(one), Ok(other)) = (decode(&real), decode(&modelled)) else { panic!("unparsable reply") };
         let asked: Vec<_> = crate::protocol::args::args(request).map(|word| word.escape_ascii().to_string()).collect();
-        // A hash has no order.
+        // Hash fields are unordered.
         let are_alike = match (asked[0] == "HGETALL", &one, &other) {
             (true, Value::Array(one), Value::Array(other)) => are_alike(&sorted(one), &sorted(other)),
             _ => are_alike(&one, &other),
         };
         assert!(are_alike, "asked {asked:?}\n a server said {one:?}\n the model {other:?}");
         if one != other {
-            // Fences by the clock and arrivals are of another microsecond: the model goes on from the server's.
+            // Fences and arrival times differ by microseconds, so copy the server's values into the model.
             let key = crate::protocol::args::args(request).nth(1).unwrap_or_default();
             match (&asked[0][..], &one) {
                 ("GET", value) => self.model_follows(&[b"SET", key, value.as_bytes().unwrap_or_default(), b"KEEPTTL"]),
@@ -154,11 +153,11 @@ impl Wire {
     }
 }
 
-/// A key may have expired before the command or after it, and no clock tells which: the machine stood still between two commands of one
-/// pipeline, this one or one in which a lease was written. A life in which that happens is played again from its beginning.
+/// Panic payload for a command during which a key may or may not have expired, because the machine stalled within this pipeline or the one
+/// that wrote the lease. The seed is then run again from the start.
 pub struct Undecidable;
 
-/// What `TIME` says, in µs.
+/// Parses a reply to `TIME` into Unix µs.
 fn time_us(reply: &[u8]) -> u64 {
     match decode(reply).unwrap() {
         Value::Array(time) => {
@@ -169,7 +168,7 @@ fn time_us(reply: &[u8]) -> u64 {
     }
 }
 
-/// The same, but for what a millisecond changes.
+/// Whether two replies are equal apart from timing differences.
 fn are_alike(one: &Value<'_>, other: &Value<'_>) -> bool {
     match (one, other) {
         (Value::Array(some), Value::Array(others)) => {
@@ -178,9 +177,9 @@ fn are_alike(one: &Value<'_>, other: &Value<'_>) -> bool {
         (Value::Integer(one), Value::Integer(other)) => {
             let least = (*one).min(*other);
             let most = match least {
-                // A fence goes by the clock where the counter was lost: by the microsecond of the script.
+                // After the counter is lost, a fence is the microsecond at which the script ran.
                 LONG_AGO_US.. => 5_000_000,
-                // What is left of a lease, on a machine that stands still for a while.
+                // A remaining lease differs if the machine stalls.
                 LEASE_MS.. => LEASE_MS,
                 _ => 1,
             };
@@ -190,7 +189,7 @@ fn are_alike(one: &Value<'_>, other: &Value<'_>) -> bool {
             one.split(|byte| *byte == b' ').next() == other.split(|byte| *byte == b' ').next()
         }
         _ => match (one.as_bytes(), other.as_bytes()) {
-            // A part of the time.
+            // A numeric string may be part of a `TIME` reply.
             (Some(one), Some(other)) if [one, other].iter().all(|text| text.iter().all(u8::is_ascii_digit)) => true,
             (Some(one), Some(other)) => without_times(one) == without_times(other),
             _ => one == other,
@@ -204,7 +203,7 @@ fn sorted<'a>(pairs: &[Value<'a>]) -> Value<'a> {
     Value::Array(pairs.concat())
 }
 
-/// Long numbers are times, or made of them.
+/// Masks long numbers, which are timestamps or derived from them.
 fn without_times(text: &[u8]) -> Vec<&[u8]> {
     let parts = text.chunk_by(|one, other| one.is_ascii_digit() == other.is_ascii_digit());
     parts.map(|part| if part[0].is_ascii_digit() && part.len() > 5 { &b"time"[..] } else { part }).collect()
@@ -216,19 +215,19 @@ impl Link {
         outcome.unwrap_or_else(|undecidable| std::panic::resume_unwind(Box::new(undecidable)))
     }
 
-    /// The server's clock as it was asked last, in µs.
+    /// The server's time before the last command.
     pub fn now_us(&self) -> u64 {
         self.0.lock().unwrap().now_us
     }
 
-    /// The time of a key is over.
+    /// Makes `key` expire, and waits until it has.
     pub fn lets_expire(&self, key: &[u8]) {
         self.run(&[b"PEXPIRE", key, b"1"]);
         self.waits_for_the_end_of(key);
     }
 
-    /// Until it is gone, and its last millisecond as well: a server removes at once what PEXPIRE gives an end that has come by the time
-    /// that it looks, which on a busy machine is a millisecond after it has read the clock. For the model the key lives on through that one.
+    /// Waits until `key` is gone and its last millisecond has passed. On a busy machine, the real server can delete the key during
+    /// `PEXPIRE` itself, while the model keeps it for the rest of that millisecond.
     fn waits_for_the_end_of(&self, key: &[u8]) {
         let end_ms = self.now_us() / 1000 + 1;
         let mut request = Vec::new();
@@ -242,7 +241,7 @@ impl Link {
         }
     }
 
-    /// Asks, and reads the reply.
+    /// Sends a command and parses its reply.
     pub fn run(&self, words: &[&[u8]]) -> Reply {
         let mut request = Vec::new();
         crate::protocol::args::encode_command(words, &mut request);
@@ -256,7 +255,7 @@ impl Caller for Link {
     }
 }
 
-/// What never waits is done at the first poll.
+/// Polls a future that must be ready immediately.
 pub fn now<T>(future: impl Future<Output = T>) -> T {
     let mut future = std::pin::pin!(future);
     match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -265,7 +264,7 @@ pub fn now<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// What a machine that stands still for a millisecond in the middle of a PEXPIRE makes of it (seeds 25 and 65, each once).
+/// Reproduces a stall of one millisecond in the middle of a `PEXPIRE`.
 #[test]
 fn a_key_that_a_server_removes_in_its_last_millisecond_is_over_in_the_model_too() {
     let server = Server::start();

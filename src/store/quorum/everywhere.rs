@@ -1,4 +1,4 @@
-//! What a client itself writes to locks of a quorum runs on every master, and the answer that most of them give counts.
+//! Broadcasts a client's own write to lock keys to every master, and returns the majority's reply.
 
 use std::sync::{Arc, PoisonError};
 
@@ -13,9 +13,9 @@ use crate::protocol::args::{args, encode_command};
 use crate::store::{Store, StoreError};
 use crate::upstream::call::{CallError, Caller};
 
-/// Scripts of clients that are kept in mind, for masters that have lost theirs …
+/// Maximum number of client scripts that are cached for masters that reply `NOSCRIPT`.
 const SCRIPTS_MAX: usize = 64;
-/// … none longer than this, in bytes.
+/// Longer scripts are not cached.
 const SCRIPT_LENGTH_MAX: usize = 64 << 10;
 
 impl Store {
@@ -27,7 +27,7 @@ impl Store {
             && words.next().is_some_and(uses_undeclared_keys)
     }
 
-    /// Runs `command`, which writes to `keys` alone, on every master of `caller`; the whole raw reply. The replies of `ignored` do not count.
+    /// Runs `command`, which writes only to `keys`, on every master and returns the majority's raw reply. Masters in `ignored` get no vote.
     pub async fn everywhere<C: Caller>(
         &self,
         caller: &C,
@@ -42,7 +42,7 @@ impl Store {
         let mut asked = self.quorum.each_numbered((masters, ALL), |at, master| {
             let (command, in_full, is_ignored) = (command.clone(), in_full.clone(), ignored.contains(&at));
             async move {
-                // The client's next command could overtake a retry there, so that master gets the text at once.
+                // On a pipelined link the client's next command could overtake a retry, so send the script's text from the start.
                 let text_first = in_full.as_ref().filter(|_| master.position().is_some());
                 let mut reply = master.call(text_first.unwrap_or(&command).to_vec()).await?;
                 if text_first.is_some() && reply.starts_with(b"-NOPERM") {
@@ -58,7 +58,7 @@ impl Store {
         let most = masters.len() / 2 + 1;
         let deletes = deletes(&command);
         let outcome = answer_of_most(&mut asked, &mut replies, masters.len(), deletes).await;
-        // Whatever stands there now is the client's.
+        // The client's command may have replaced this node's value.
         places.iter_mut().for_each(|place| place.spot().stands = None);
         match (&outcome, places.first_mut()) {
             (Some(outcome), Some(place)) if !deletes && keys.len() == 1 => {
@@ -80,7 +80,7 @@ impl Store {
     }
 }
 
-/// Takes in replies until most masters have said the same, or nobody else answers in time.
+/// Collects replies until a majority agrees or the timeout expires.
 async fn answer_of_most(
     asked: &mut Outstanding,
     replies: &mut Vec<Vec<u8>>,
@@ -91,7 +91,7 @@ async fn answer_of_most(
     let read = |reply: Result<Vec<u8>, _>| match reply {
         Ok(reply) => {
             said.borrow_mut().push(reply);
-            // Only its coming is counted there.
+            // A placeholder: `gather` only needs to know that a reply has arrived.
             Word::Refused(String::new())
         }
         Err(_) => Word::Silent,
@@ -106,14 +106,14 @@ async fn answer_of_most(
     agreed(replies, all, deletes)
 }
 
-/// Whether all that `command` does is to take something away. Then nobody gets a lock by it that others hold, and a master that does not answer
-/// may count as one that had the key.
+/// Whether `command` only deletes keys. Such a command cannot grant a lock, so a master that does not reply may be counted as having had
+/// the key.
 fn deletes(command: &[u8]) -> bool {
     let name = args(command).next().unwrap_or_default().to_ascii_lowercase();
     matches!(name.as_slice(), b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq")
 }
 
-/// What counts as the answer of `all` masters of which these have answered.
+/// Returns the quorum's reply, given the `replies` received from `total` masters.
 fn agreed(replies: &[Vec<u8>], all: usize, deletes: bool) -> Option<Vec<u8>> {
     let (most, silent) = (all / 2 + 1, if deletes { all - replies.len() } else { 0 });
     if replies.len() < most {
@@ -122,11 +122,11 @@ fn agreed(replies: &[Vec<u8>], all: usize, deletes: bool) -> Option<Vec<u8>> {
     let number = |reply: &[u8]| -> Option<i64> {
         std::str::from_utf8(reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?).ok()?.parse().ok()
     };
-    // Of numbers, what most have reached: a key that one master did not have was deleted all the same.
+    // For integers, use the highest number that a majority reached. A key counts as deleted even if one master did not have it.
     if let Some(mut numbers) = replies.iter().map(|reply| number(reply)).collect::<Option<Vec<i64>>>() {
         numbers.sort_unstable_by_key(|number| std::cmp::Reverse(*number));
         let reached = numbers[most - silent.min(most - 1) - 1];
-        // Whoever does not answer may have reached more.
+        // The result is undecided if the silent masters could raise it.
         if !deletes && numbers.len() < all && numbers[most - (all - numbers.len()).min(most - 1) - 1] != reached {
             return None;
         }
@@ -141,7 +141,7 @@ fn agreed(replies: &[Vec<u8>], all: usize, deletes: bool) -> Option<Vec<u8>> {
 }
 
 impl Quorum {
-    /// Keeps the text of a script that comes by, and gives the command in full where it names one by its digest.
+    /// Caches the script of an `EVAL` or `SCRIPT LOAD`. For an `EVALSHA` of a cached script, returns the equivalent `EVAL` command.
     fn knows_script(&self, command: &[u8]) -> Option<Arc<[u8]>> {
         let words: Vec<&[u8]> = args(command).collect();
         let is = |at: usize, name: &[u8]| words.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name));
@@ -180,9 +180,9 @@ mod tests {
         let agreed = |replies: &[&str]| said(replies, false);
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(agreed(&[":1", ":0", ":1"]), some(":1"));
-        assert_eq!(agreed(&[":1", ":0", ":0"]), some(":0"), "it was there on too few");
-        assert_eq!(said(&[":1", ":0"], true), some(":1"), "who does not answer may have had it");
-        assert_eq!(agreed(&[":1", ":0"]), None, "who does not answer grants nothing");
+        assert_eq!(agreed(&[":1", ":0", ":0"]), some(":0"), "only a minority had the key");
+        assert_eq!(said(&[":1", ":0"], true), some(":1"), "the silent master may have had the key");
+        assert_eq!(agreed(&[":1", ":0"]), None, "a silent master does not count for a grant");
         assert_eq!((agreed(&[":1", ":1"]), agreed(&[":0", ":0"])), (some(":1"), some(":0")));
         assert_eq!((agreed(&["+OK", "$-1"]), said(&["+OK", "$-1"], true)), (None, some("+OK")));
         assert_eq!(agreed(&[":1"]), None);

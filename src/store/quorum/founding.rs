@@ -1,8 +1,8 @@
-//! The first lock of all. A master that is new cannot tell whether it has forgotten locks; only that all of them were new at one moment shows
-//! that there was none. Several nodes may find that out at the same time, and what one of them tells may be lost: so the lives of that
-//! moment stand on every master, and whoever meets one of them that does not count yet lets it count.
+//! Bootstraps a new quorum at its first lock. An empty master cannot tell whether it has lost locks. Only if all masters were new at the
+//! same moment did no lock exist. Several nodes can detect this concurrently, and their writes can be lost. So every master stores the run
+//! IDs of that moment (the founders), and any node that finds a founder still under its guard lifts the guard.
 //!
-//! Masters that have all restarted empty look new as well. A node that has seen them in use tells them that they are not.
+//! Masters that have all restarted empty also look new. A node that has seen them in use keeps their guards in force.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,14 +16,15 @@ use crate::protocol::args::encode_command;
 use crate::store::companion;
 use crate::store::reply::Reply;
 use crate::store::script::FOUND;
+use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
 
-/// What a master keeps of itself beside its locks, as `lua/ballot.lua` and `lua/found.lua` write it.
+/// A master's `lockgate:life` record, as written by `lua/ballot.lua` and `lua/found.lua`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct MasterRecord {
     life: String,
     is_new: bool,
-    /// The lives of all masters at the first lock.
+    /// The run IDs of all masters at the first lock.
     founders: Vec<String>,
 }
 
@@ -36,28 +37,28 @@ impl MasterRecord {
     }
 }
 
-/// Whether master `at` is new in a run in which it was seen in use: its record was deleted, or it was flushed.
+/// Whether the master is new in a run in which it was seen in use, which means that its record was deleted or flushed.
 fn was_reset(at: usize, seen: &RunIds, newborn: &[Option<Arc<str>>]) -> bool {
     matches!((&seen[at], &newborn[at]), (Some(then), Some(now)) if **then == *now.as_bytes())
 }
 
-/// Whether masters were seen in use and all of those have restarted since.
+/// Whether some masters were seen in use and all of those have restarted since.
 fn have_restarted(seen: &RunIds, newborn: &[Option<Arc<str>>]) -> bool {
     seen.iter().any(Option::is_some) && !(0..newborn.len()).any(|at| was_reset(at, seen, newborn))
 }
 
-/// What is known of the time before.
+/// What the masters' records show about the quorum's history.
 #[derive(Debug, PartialEq, Eq)]
 enum Past {
-    /// Too little.
+    /// Too few masters replied to decide.
     Unknown,
-    /// At one moment all masters were new, in these lives.
+    /// All masters were new at the same moment, in these runs.
     Founded(Vec<String>),
-    /// Masters have counted, and a new one may have forgotten what it knew.
+    /// The quorum has been in use, so a new master may have lost locks.
     Older,
 }
 
-/// `newborn` are the lives in which masters have said that they never counted, and `records` what each of them has kept since.
+/// Derives the quorum's history from `new_runs`, the runs in which masters voted as new, and `records`, which were read afterwards.
 fn past(newborn: &[Option<Arc<str>>], records: &[Option<MasterRecord>]) -> Past {
     let known = || records.iter().flatten();
     if let Some(record) = known().find(|record| !record.founders.is_empty()) {
@@ -66,7 +67,7 @@ fn past(newborn: &[Option<Arc<str>>], records: &[Option<MasterRecord>]) -> Past 
     if known().any(|record| !record.is_new) {
         return Past::Older;
     }
-    // Each has said so twice, in one life: between the two rounds it was true of all.
+    // If every master was new in the same run in both rounds, all of them were new at once between the rounds.
     let lives: Option<Vec<String>> = newborn
         .iter()
         .zip(records)
@@ -76,21 +77,23 @@ fn past(newborn: &[Option<Arc<str>>], records: &[Option<MasterRecord>]) -> Past 
 }
 
 impl Quorum {
-    /// Lets masters count from here on that never did, where that is safe, and notes that in `votes`.
+    /// Initializes new masters: lifts the guard of founders, keeps it for the others, and updates `votes` accordingly.
     pub async fn founds<C: Caller>(&self, masters: &[C], db: Db, votes: &mut Votes) {
         let newborn = votes.newborn();
         let mut whom: Vec<usize> = (0..newborn.len()).filter(|at| newborn[*at].is_some()).collect();
-        // Before the records are read: a run that comes into use meanwhile must not look as if its record had been deleted.
+        // This must precede reading the records. Otherwise a run that comes into use in between would look as if its record had been
+        // deleted.
         let seen = self.runs_in_use((masters, &whom), db).await;
         let records = self.records(masters).await;
         let is_recorded = records.iter().flatten().any(|record| !record.founders.is_empty());
+        let detects_restart = !is_recorded && !injected_bug("empty-restart-treated-as-new-quorum");
         let founders = match past(&newborn, &records) {
             Past::Unknown => return,
-            Past::Founded(_) if !is_recorded && have_restarted(&seen, &newborn) => Vec::new(),
+            Past::Founded(_) if detects_restart && have_restarted(&seen, &newborn) => Vec::new(),
             Past::Founded(lives) => lives,
             Past::Older => Vec::new(),
         };
-        // An operator deletes the records one by one, perhaps under load. Each master stays new, and guarded, until the last record is gone.
+        // An operator deletes the records one by one, perhaps under load. Each master stays new and guarded until all are deleted.
         whom.retain(|at| {
             let is_exempt = |life: &str| life == UNNAMED || founders.iter().any(|founder| founder == life);
             !was_reset(*at, &seen, &newborn) || newborn[*at].as_deref().is_some_and(is_exempt)
@@ -117,12 +120,12 @@ impl Quorum {
         }
     }
 
-    /// Whether masters that all report the new runs `newborn` were in use before they restarted.
+    /// Whether masters that all report themselves as new in `new_runs` were in use before they restarted.
     pub async fn was_in_use<C: Caller>(&self, masters: &[C], db: Db, newborn: &[Option<Arc<str>>]) -> bool {
         have_restarted(&self.runs_in_use((masters, ALL), db).await, newborn)
     }
 
-    /// The runs that this node has seen in use, and those of `whom` that another node has.
+    /// Returns the runs that this node has seen in use, after asking `targets` for the markers that other nodes have left.
     async fn runs_in_use<C: Caller>(&self, (masters, whom): (&[C], &[usize]), db: Db) -> RunIds {
         let asked = self.each_numbered((masters, whom), |at, master| {
             let seen = self.seen_in_use.clone();
@@ -165,10 +168,10 @@ mod tests {
     fn all_were_new_where_each_says_so_twice_in_one_life() {
         let founded = |names: &str| Past::Founded(names.split(' ').map(str::to_owned).collect());
         assert_eq!(past(&lives("a b c"), &records(&["a 9 1", "b 9 1", "c 9 1"])), founded("a b c"));
-        assert_eq!(past(&lives("a b c"), &records(&["a 9 1", "b 9 1", "d 9 1"])), Past::Unknown, "c may have known");
-        assert_eq!(past(&lives("a b ?"), &records(&["a 9 1", "b 9 1", ""])), Past::Unknown, "one has said nothing");
+        assert_eq!(past(&lives("a b c"), &records(&["a 9 1", "b 9 1", "d 9 1"])), Past::Unknown, "the third master has restarted");
+        assert_eq!(past(&lives("a b ?"), &records(&["a 9 1", "b 9 1", ""])), Past::Unknown, "one master did not reply");
         assert_eq!(past(&lives("a b ?"), &records(&["a 9 1", "b 9 1", "c 9 0"])), Past::Older);
         assert_eq!(past(&lives("a ? ?"), &records(&["a 9 1", "b 0 0 a b c", ""])), founded("a b c"));
-        assert_eq!(past(&lives("- ? ?"), &records(&["- 9 1", "- 0 0 - - -", ""])), Past::Older, "that is no name");
+        assert_eq!(past(&lives("- ? ?"), &records(&["- 9 1", "- 0 0 - - -", ""])), Past::Older, "`-` is not a run ID");
     }
 }

@@ -1,4 +1,4 @@
-//! Several locks of a quorum, all or none: one after the other in the order of their names, which is the same for all who ask.
+//! Acquires several locks on a quorum, all or none. Every caller takes them one by one in key order.
 
 use super::round::{ALL, Ends, Step, StepPlace};
 use super::turn::Draft;
@@ -9,21 +9,21 @@ use crate::store::value::Fields;
 use crate::store::{AllAcquired, AllAsked, BRIDGE, Held, Store, StoreError, Taken, held};
 use crate::upstream::call::Caller;
 
-/// What came of one lock.
+/// The result for one of the keys.
 enum One {
     Part(PartOfAll),
     InTheWay { is_bridge: bool },
 }
 
-/// A lock that was free or already the owner's.
+/// A lock that was free or that the owner already held.
 struct PartOfAll {
     taken: Taken,
-    /// What was left of the owner's lease before this call, in ms.
+    /// The owner's remaining lease before this call.
     left_ms: Option<u64>,
 }
 
 impl Store {
-    /// As [`Store::acquire_all`].
+    /// The quorum variant of [`Store::acquire_all`].
     pub(in crate::store) async fn acquire_all_on_most<C: Caller>(
         &self,
         masters: &[C],
@@ -50,7 +50,7 @@ impl Store {
             self.none_of_all(masters, &mut places, &all, asked.lease_ms).await;
             return refusal;
         }
-        // Locks that the owner already holds change only once nothing is in the way.
+        // Locks that the owner already holds are rewritten only once no key is blocked.
         for number in 0..all.len() {
             if let Err(error) = self.take_again(&mut places[number], masters, asked, &mut all[number].taken).await {
                 self.none_of_all(masters, &mut places, &all, asked.lease_ms).await;
@@ -60,7 +60,7 @@ impl Store {
         Ok(AllAcquired::Granted(all.into_iter().map(|part| part.taken).collect()))
     }
 
-    /// Takes the lock if it is free, and leaves it unchanged otherwise.
+    /// Acquires the lock if it is free, and leaves it unchanged otherwise.
     async fn one_of_all<C: Caller>(
         &self,
         place: &mut StepPlace,
@@ -72,7 +72,7 @@ impl Store {
         let (separator, level, node) = (char::from(FIELD_SEPARATOR), level.number(), self.node());
         let rest = format!("{separator}{level}{separator}{now_ms}{separator}{node}:{call}{separator}");
         let draft = Draft::long(owner, rest.into_bytes(), lease_ms);
-        // Whoever waits goes first.
+        // A registered waiter has priority, so only read the key if there is one.
         let draft = place.spot().registered.is_none().then_some(draft);
         let counted = self.step(place, masters, (Ends::Nothing, is_rule_key), draft.as_ref(), false).await;
         if let Some(grant) = counted.stands {
@@ -95,7 +95,7 @@ impl Store {
         Ok(One::Part(PartOfAll { taken: Taken { grant, is_new, before: Some(value) }, left_ms }))
     }
 
-    /// Gives a lock that the owner already holds this call's name and lease.
+    /// Rewrites a lock that the owner already holds with this call's ID and lease.
     async fn take_again<C: Caller>(
         &self,
         place: &mut StepPlace,
@@ -118,7 +118,7 @@ impl Store {
         Ok(())
     }
 
-    /// What was taken goes back, and what its owner had before stands again.
+    /// Releases the newly acquired locks, and restores the previous values of those that the owner already held.
     async fn none_of_all<C: Caller>(&self, masters: &[C], places: &mut [StepPlace], all: &[PartOfAll], lease_ms: u64) {
         for (place, PartOfAll { taken, left_ms }) in places.iter_mut().zip(all) {
             if taken.before.as_ref() == Some(&taken.grant.value) {

@@ -1,6 +1,6 @@
-//! A lock that is held by whoever holds it on most of several independent masters. Each transition of a lock is a step on all of them at once
-//! (`round.rs`), and what they say is counted (`votes.rs`). Who waits is known in this process only (`turn.rs`). What comes out is what a
-//! single master would have answered, so that nothing above the store knows the difference.
+//! Locks that are held on a majority of independent masters. Each lock transition is a step that is sent to all masters (`round.rs`), whose
+//! votes are then counted (`votes.rs`). Waiters are known only to this process (`grant_order.rs`). The results have the same form as a
+//! single master's, so the layers above the store need no special case.
 
 mod client_keys;
 mod everywhere;
@@ -25,6 +25,7 @@ use super::value::Fields;
 use super::{Store, StoreError};
 use crate::domain::{Fence, LockKey};
 use crate::locks::Grant;
+use crate::testing::injected_bug;
 use crate::upstream::call::Caller;
 use round::{ALL, Ends, Step, StepPlace};
 use turn::Draft;
@@ -35,20 +36,20 @@ pub use client_keys::{
 };
 pub use round::Quorum;
 
-/// How far clocks may run apart while a lease lasts: a hundredth of it, and so many ms.
+/// Fixed allowance for clock drift during a lease, in addition to 1 % of the lease.
 const DRIFT_MS: u64 = 2;
 
-/// What a step has come to.
+/// The result of a step.
 struct VoteCount {
     votes: Votes,
-    /// What stands on most masters now; `None` where that is not what was to.
+    /// The new value, if a majority wrote it in time.
     stands: Option<Grant>,
-    /// Most masters took it, and by then too little was left of its lease.
+    /// A majority wrote the value, but too little of its lease was left by then.
     was_too_slow: bool,
 }
 
 impl VoteCount {
-    /// Why the next value does not stand, where it is nobody else's doing.
+    /// Builds the error for a step that failed for a reason other than a competing holder.
     fn error(&self, key: &LockKey) -> StoreError {
         match self.votes.verdict() {
             Verdict::Refused(line) => StoreError::Refused(line),
@@ -60,31 +61,31 @@ impl VoteCount {
     }
 }
 
-/// A lease that was asked for so long ago is still worth something.
+/// Whether a lease requested `elapsed` ago has time left after the allowance for clock drift.
 fn is_valid(lease: &str, elapsed: Duration, now_ms: u64) -> bool {
     let number = |text: &str| text.parse::<u64>().unwrap_or(0);
     let elapsed_ms = u64::try_from(elapsed.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
     let lease_ms = match lease.split_at(1) {
         ("N", _) => return true,
-        // By the clock of this node, which has gone on meanwhile.
+        // An absolute expiry. `now_ms` was read after the step, so add the elapsed time to get the original lease.
         ("A", until) => number(until).saturating_sub(now_ms).saturating_add(elapsed_ms),
         (_, ms) => number(ms),
     };
     elapsed_ms.saturating_add(lease_ms / 100).saturating_add(DRIFT_MS) < lease_ms
 }
 
-/// How long a value lasts at the most that is written with `lease`; `None` where it has no expiry, or a date.
+/// Returns the length of an encoded lease, or `None` if it has no expiry or an absolute one.
 fn lease_ms(lease: &str) -> Option<u64> {
     lease.strip_prefix(['L', 'P'])?.parse().ok()
 }
 
 impl Store {
-    /// For so many ms a master that has begun anew says nothing about locks: none that it may have forgotten lasts longer.
+    /// Sets how long the votes of a restarted master are ignored. This must cover the longest lease that the master may have lost.
     pub fn guards_for(&self, guard_ms: u64) {
         self.quorum.guard_ms.store(guard_ms, Ordering::Relaxed);
     }
 
-    /// A fence above all that this node has seen or given.
+    /// Issues a fence above every fence that this node has seen or issued.
     fn next_fence(&self) -> u64 {
         let floor = self.upstream_us().saturating_add(self.ahead_us()).max(self.floor.load(Ordering::Relaxed));
         let next = |last: u64| Some(floor.max(last + 1));
@@ -92,7 +93,8 @@ impl Store {
         floor.max(last.unwrap_or_default() + 1)
     }
 
-    /// Ends what `ends` says, and writes `draft` where the lock is free then. What does not come to stand on most masters is taken back.
+    /// Ends the hold selected by `target`, and writes `template` on the masters where the key is then free. A write that reaches no
+    /// majority is undone.
     async fn step<C: Caller>(
         &self,
         place: &mut StepPlace,
@@ -140,18 +142,20 @@ impl Store {
             }
             value = higher;
         }
-        // Judged by the first round: a lease that ends before the second one makes that round fail.
-        let was_too_slow = have_won(&votes) && !is_valid(&draft.lease, begun.elapsed(), self.upstream_us() / 1000);
+        let elapsed = if injected_bug("lease-starts-after-majority") { Duration::ZERO } else { begun.elapsed() };
+        // Use the first round's votes, because a lease that expires before the second round makes that round fail.
+        let was_too_slow = have_won(&votes) && !is_valid(&draft.lease, elapsed, self.upstream_us() / 1000);
         let stands = has_won && !was_too_slow;
         if !stands {
             is_gone &= self.put_back(masters, &key, &votes, (ends, &value), draft, replaces).await;
-            // A value in the place of another of the same hold is that hold's; and one that tells no call may be its holder's, who wrote the same.
+            // Do not track a replacement value, which belongs to an existing hold, or a `SET NX` value, which the real holder may have
+            // written too.
             if !replaces && Fields::read(&value).is_some() && (votes.silent() > 0 || !is_gone) {
                 late.iter().for_each(|(_, value)| quorum.is_untold(masters, &key, value, lease_ms(&draft.lease)));
             }
         }
         let value: Arc<[u8]> = value.into();
-        // Who is refused changes nothing of what stands there.
+        // A refused step leaves the key's current value unchanged.
         let has_ended = !replaces && votes.count(|vote| vote.ended == EndedHold::Yes) > 0;
         if stands || has_ended {
             place.spot().stands = stands.then(|| value.clone());
@@ -162,8 +166,8 @@ impl Store {
         VoteCount { votes, stands: stands.then_some(Grant { fence: Fence(fence), value }), was_too_slow }
     }
 
-    /// What was written on too few masters goes; where it took the place of a value of the same hold, that one comes back. Whether it is gone
-    /// for certain.
+    /// Undoes a write that reached no majority. If it replaced a value of the same hold, that value is restored. Returns `false` if the
+    /// write may remain on some master.
     async fn put_back<C: Caller>(
         &self,
         masters: &[C],
@@ -197,7 +201,7 @@ mod tests {
     fn a_lease_counts_from_before_the_request_and_loses_what_clocks_may_differ_by() {
         let valid = |lease, ms| is_valid(lease, Duration::from_millis(ms), 1000);
         assert!(valid("L1000", 987));
-        assert!(!valid("L1000", 988), "1 % and 2 ms are lost");
+        assert!(!valid("L1000", 988), "1 % and 2 ms are deducted for drift");
         assert!(!valid("L2", 0));
         assert!(valid("N", 1_000_000));
         assert!(valid("A1100", 50) && !valid("A1001", 50));

@@ -1,5 +1,5 @@
-//! A step goes out to all masters at once, and is over as soon as enough of them have answered. Whoever answers later is heard all the same:
-//! what he has written for nobody is taken back.
+//! Sends a step to all masters concurrently, and finishes as soon as enough of them have replied. Late replies are still processed, and
+//! late writes that belong to no grant are undone.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -24,59 +24,59 @@ use crate::store::script::{BALLOT, Script};
 use crate::store::{Held, StoreError, companion, fence_arg, flag};
 use crate::upstream::call::{CallError, Caller};
 
-/// After so long a step does without those who have not answered.
+/// How long a step waits for the masters' replies.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// So many values that nobody was told of are kept in mind; after that they are left to their leases.
+/// Maximum number of keys with tracked undelivered values. Beyond that, such values are left to expire.
 const UNTOLD_MAX: usize = 4096;
-/// Steps under way on one master, from which on it counts as silent: it has stood still for long.
+/// A master with this many requests in flight is considered stalled, and gets no more.
 const UNDER_WAY_MAX: usize = 4096;
-/// Masters of the largest quorum.
+/// The number of masters in the largest supported quorum.
 pub const MEMBERS_MAX: usize = 5;
-/// The arguments of `lua/ballot.lua` that differ between masters: the run ID, and what is left of the guard since that run began.
+/// Indices of the two `lua/ballot.lua` arguments that differ per master: the run ID and the remaining restart guard.
 const RUN_ID_AT: usize = 7;
 const GUARD_LEFT_AT: usize = 12;
 
-/// What this node keeps for the locks of a quorum.
+/// This node's state for a quorum upstream.
 #[derive(Debug, Default)]
 pub struct Quorum {
     spots: Mutex<FastMap<LockKey, Arc<tokio::sync::Mutex<Spot>>>>,
-    /// For so many ms a master that has begun anew does not count.
+    /// How long the votes of a restarted master are ignored.
     pub guard_ms: AtomicU64,
     pub(super) seen_in_use: Arc<SeenInUse>,
     under_way: [Arc<AtomicUsize>; MEMBERS_MAX],
-    /// Values that may stand on masters whose answers were lost, by their locks, until the lease is over. Nobody was told of them.
+    /// Values from failed steps that may remain on masters whose replies were lost, by key. No client was granted them. They are tracked
+    /// until their lease ends.
     untold: Mutex<FastMap<LockKey, Vec<UntoldValue>>>,
-    /// Texts of clients' scripts, by their digests.
+    /// The source of clients' scripts, by SHA1 digest.
     pub(super) scripts: Mutex<HashMap<Vec<u8>, Arc<[u8]>>>,
     pub(super) routing: RoutingState,
 }
 
-/// A value that nobody was told of, and when it is over; never for one without expiry.
+/// A value that no client was granted, and its expiry if it has one.
 type UntoldValue = (Arc<[u8]>, Option<Instant>);
 
-/// What is kept for a lock while a step on it is under way, or somebody waits.
+/// Per-key state, kept while a step is in flight or the key has a waiter.
 #[derive(Debug, Default)]
 pub struct Spot {
     /// This node's best waiter.
     pub registered: Option<NodeWaiter>,
-    /// What the last step left in the key; `None` for nothing of this node's.
+    /// The value that the last step left in the key; `None` if the key has no value from this node.
     pub stands: Option<Arc<[u8]>>,
-    /// Steps that most masters have not answered: they may run yet. Each tells when enough have.
+    /// One receiver for each step that a majority has not answered, and that may therefore still run. It turns `true` once enough masters
+    /// have replied.
     settles: Vec<watch::Receiver<bool>>,
 }
 
-/// The only step on a lock that this node has under way. Dropping it lets the next one go on.
+/// The exclusive right to run a step on a key from this node. Dropping the guard lets the next step proceed.
 pub struct StepPlace {
     quorum: Arc<Quorum>,
-    /// The lock.
     pub key: LockKey,
     spot: Option<OwnedMutexGuard<Spot>>,
 }
 
 impl StepPlace {
-    /// What is kept for the lock.
     pub fn spot(&mut self) -> &mut Spot {
-        self.spot.as_mut().expect("it is taken out only when the place is dropped")
+        self.spot.as_mut().expect("the state is taken only on drop")
     }
 }
 
@@ -87,68 +87,67 @@ impl Drop for StepPlace {
     }
 }
 
-/// What a step is to end.
+/// The hold that a step ends.
 #[derive(Debug, Clone, Copy)]
 pub enum Ends<'a> {
-    /// Nothing: it only takes what is free.
+    /// None: the step only takes a free key.
     Nothing,
-    /// The hold of an owner, or of whoever has it.
+    /// The hold of a given owner, or of any owner.
     Hold(Release<'a>),
-    /// This whole value.
+    /// The hold with exactly this value.
     Value(&'a [u8]),
-    /// This whole value, whose fence was too low. The next fence is above all that a majority knew.
+    /// The hold with exactly this value, whose fence was too low. The new fence is above every fence that a majority knew.
     LowFence(&'a [u8]),
 }
 
-/// Whose hold is to end.
+/// Selects the hold that a release ends.
 #[derive(Debug, Clone, Copy)]
 pub struct Release<'a> {
-    /// `None` for whoever has it.
+    /// `None` matches any owner.
     pub owner: Option<&'a [u8]>,
-    /// Only under this one, if it is named.
+    /// `None` if the release names no fence.
     pub fence: Option<Fence>,
-    /// This node, and the highest fence that it knows: a master that hears of it late keeps what the node has granted since.
+    /// This node's name and the highest fence it knows. A master that receives the release late keeps any grant that the node has made
+    /// since.
     pub known: (&'a str, u64),
 }
 
-/// A step as every master gets it.
+/// One lock transition, as it is sent to every master.
 #[derive(Debug, Clone, Copy)]
 pub struct Step<'a> {
-    /// What is to end.
     pub ends: Ends<'a>,
-    /// A rule takes the key for a lock.
+    /// Whether the key matches a lock rule.
     pub is_rule_key: bool,
-    /// What is to stand there then: the whole value, its lease as `lua/turn.lua` writes it, and its fence (0 for none).
+    /// The full value to write, its lease in the encoding of `lua/turn.lua`, and its new fence (0 for none).
     pub next: Option<(&'a [u8], &'a str, u64)>,
-    /// What is to end has to have stood there: a key that is free says nothing for the next value.
+    /// Whether the hold to end must exist. If so, a free key is not a vote for the new value.
     pub replaces: bool,
 }
 
 impl<'a> Step<'a> {
-    /// Ends that, and writes nothing.
+    /// Creates a step that ends a hold and writes nothing.
     pub fn ending(ends: Ends<'a>, is_rule_key: bool) -> Step<'a> {
         Step { ends, is_rule_key, next: None, replaces: false }
     }
 }
 
-/// Which masters are asked, by their places.
+/// The masters that a request goes to, as indices in URL order.
 pub type Whom<'a> = &'a [usize];
-/// Every one of them.
 pub const ALL: Whom<'static> = &[0, 1, 2, 3, 4];
 
-/// The answer of one master.
+/// A master's index and its raw reply.
 pub type SaidByMaster = (usize, Result<Vec<u8>, CallError>);
-/// The masters that are still asked.
+/// Requests that masters have not answered yet.
 pub type Outstanding = FuturesUnordered<Pin<Box<dyn Future<Output = SaidByMaster>>>>;
 
 impl Quorum {
-    /// Waits until no other step of this node is under way on `key`.
+    /// Waits until this node has no other step in flight on `key`.
     pub async fn enter(self: &Arc<Self>, key: &LockKey) -> Result<StepPlace, StoreError> {
         let spot = self.open().entry(key.clone()).or_default().clone();
         let entering = async {
             let mut spot = spot.lock_owned().await;
             for settles in &mut spot.settles {
-                // Its end tells as much.
+                // A dropped sender also means that the step has finished.
                 let _ = settles.wait_for(|is_settled| *is_settled).await;
             }
             spot.settles.clear();
@@ -179,7 +178,7 @@ impl Quorum {
         }
     }
 
-    /// Sends `script` to all masters at once.
+    /// Sends `script` to the target masters concurrently.
     pub fn ask_all<C: Caller>(
         &self,
         (masters, whom): (&[C], Whom<'_>),
@@ -191,7 +190,7 @@ impl Quorum {
         let (keys, args) = (owned(keys), owned(args));
         self.each((masters, whom), move |master| {
             let (keys, args) = (keys.clone(), args.clone());
-            // Waits for the link as a step does, so that neither overtakes the other.
+            // Wait for the link in the same way as a step, so that scripts and steps stay in order.
             on_current_run(master, move |master, _| async move {
                 let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
                 let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
@@ -200,7 +199,7 @@ impl Quorum {
         })
     }
 
-    /// Asks each master, but for one that has stood still for long.
+    /// Calls `send` for each target master. A stalled master fails immediately instead.
     pub fn each<C: Caller, F>(&self, (masters, whom): (&[C], Whom<'_>), ask: impl Fn(C) -> F) -> Outstanding
     where
         F: Future<Output = Result<Vec<u8>, CallError>> + 'static,
@@ -208,7 +207,7 @@ impl Quorum {
         self.each_numbered((masters, whom), |_, master| ask(master))
     }
 
-    /// As [`Quorum::each`], with the position of each master in the URL.
+    /// Like [`Quorum::fan_out`], and also passes each master's index.
     pub fn each_numbered<C: Caller, F>(
         &self,
         (masters, whom): (&[C], Whom<'_>),
@@ -231,7 +230,7 @@ impl Quorum {
         asked.collect()
     }
 
-    /// One step on one lock, as a request to each of these masters.
+    /// Sends one step on `key` to each target master.
     pub fn ask_step<C: Caller>(&self, (masters, whom): (&[C], Whom<'_>), key: &LockKey, step: Step<'_>) -> Outstanding {
         let (what, whose, fence, (node, known)) = match step.ends {
             Ends::Nothing => ("", &b""[..], None, ("", 0)),
@@ -282,7 +281,7 @@ impl Quorum {
         })
     }
 
-    /// One step on one lock, on every master. What is still asked when it is decided comes back as well.
+    /// Runs one step until the votes decide it. Returns the votes and the requests that are still outstanding.
     pub async fn ballot<C: Caller>(
         &self,
         (masters, whom): (&[C], Whom<'_>),
@@ -304,8 +303,8 @@ impl Quorum {
         (votes, asked)
     }
 
-    /// Hears those who have not answered yet. What one of them has written since, and does not stand any more, is taken back there. Where they
-    /// are too many, the next step on the lock waits for them: what they do late would undo it.
+    /// Processes outstanding replies in the background, and undoes late writes of `value` unless it is still the key's current value. While
+    /// a majority is outstanding, the next step on the key waits, because their late writes could undo it.
     pub fn hear_late<C: Caller>(
         self: &Arc<Self>,
         place: &mut StepPlace,
@@ -351,7 +350,7 @@ impl Quorum {
         });
     }
 
-    /// A step has failed that may have written `value` on masters that did not say so: it is taken back there as soon as they answer.
+    /// Records the `value` of a failed step, which masters may have written without confirming it, and starts to undo it in the background.
     pub fn is_untold<C: Caller>(self: &Arc<Self>, masters: &[C], key: &LockKey, value: &[u8], lease_ms: Option<u64>) {
         let until = lease_ms.map(|ms| Instant::now() + Duration::from_millis(ms));
         let mut untold = self.untold.lock().unwrap_or_else(PoisonError::into_inner);
@@ -368,14 +367,14 @@ impl Quorum {
         });
     }
 
-    /// This node wrote that value, and has not heard yet that it is gone again.
+    /// Whether `value` comes from a failed step of this node and is not yet known to be deleted.
     pub fn told_nobody(&self, key: &LockKey, value: &[u8]) -> bool {
         let untold = self.untold.lock().unwrap_or_else(PoisonError::into_inner);
         untold.get(key).is_some_and(|values| values.iter().any(|(untold, _)| **untold == *value))
     }
 
-    /// What this node wrote and told nobody of is nobody's lock. It goes before the next step, which would take it for one: its fence may
-    /// be lower than others that were told.
+    /// Deletes this node's undelivered values for `key`. The next step would otherwise mistake one for a hold, although its fence may be
+    /// lower than fences already returned to clients.
     pub async fn forget_untold<C: Caller>(&self, masters: &[C], key: &LockKey) {
         let untold = self.untold.lock().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
         for (value, _) in untold.unwrap_or_default() {
@@ -396,7 +395,7 @@ impl Quorum {
         }
     }
 
-    /// Takes `value` back on each of these masters that still has it; whether all of them have said that it is gone.
+    /// Deletes `value` on each target master that still has it. Returns whether all of them confirmed that it is gone.
     pub async fn take_back<C: Caller>(&self, (masters, whom): (&[C], Whom<'_>), key: &LockKey, value: &[u8]) -> bool {
         let (votes, _) = self.ballot((masters, whom), key, Step::ending(Ends::Value(value), true)).await;
         let is_gone =
@@ -405,7 +404,7 @@ impl Quorum {
     }
 }
 
-/// Takes in answers until `is_decided`, or nobody else will answer in time.
+/// Collects replies until `is_decided` is true, all masters have replied or the timeout expires.
 pub async fn gather(
     asked: &mut Outstanding,
     votes: &mut Votes,
@@ -414,7 +413,7 @@ pub async fn gather(
 ) {
     let mut too_late = pin!(tokio::time::sleep(ANSWER_MAX));
     poll_fn(|cx| {
-        // All that has come is taken in first: so each was polled, and thereby sent, before anything is decided.
+        // Drain all ready replies first. This polls, and therefore sends, every request before a decision is made.
         loop {
             match asked.poll_next_unpin(cx) {
                 Poll::Ready(Some((at, said))) => votes.0[at] = Some(read(said)),
@@ -427,7 +426,7 @@ pub async fn gather(
     .await;
 }
 
-/// What each master has answered in time, in its place.
+/// Waits for all replies until the timeout, and returns them indexed by master.
 pub async fn answers(mut asked: Outstanding, masters: usize) -> Vec<Option<Reply>> {
     let mut answers: Vec<Option<Reply>> = (0..masters).map(|_| None).collect();
     let hears = async {
@@ -439,7 +438,7 @@ pub async fn answers(mut asked: Outstanding, masters: usize) -> Vec<Option<Reply
     answers
 }
 
-/// What one master has said to `lua/ballot.lua`.
+/// Parses one master's reply to `lua/ballot.lua`.
 fn vote(said: Result<Vec<u8>, CallError>) -> Word {
     let Ok(raw) = said else { return Word::Silent };
     let parts = match Reply::read(&raw) {
@@ -472,14 +471,14 @@ fn vote(said: Result<Vec<u8>, CallError>) -> Word {
     })
 }
 
-/// A master that is loading, busy, or no master any more will say otherwise later: nothing is known of it now.
+/// Classifies an error reply. A transient error, such as from a loading, busy or demoted master, counts as no reply.
 pub fn refused(line: String) -> Word {
     const PASSING: [&str; 6] = ["LOADING", "READONLY", "MASTERDOWN", "BUSY", "MISCONF", "NOREPLICAS"];
     let is_passing = line.split(' ').next().is_some_and(|code| PASSING.contains(&code));
     if is_passing { Word::Silent } else { Word::Refused(line) }
 }
 
-/// What became of a hold, as scripts tell it.
+/// Parses a script's result code for the targeted hold.
 pub fn ended_by(number: i64) -> EndedHold {
     match number {
         1 => EndedHold::Yes,
@@ -489,7 +488,7 @@ pub fn ended_by(number: i64) -> EndedHold {
     }
 }
 
-/// Something is under way on a master until this is dropped.
+/// Counts one request in flight on a master until it is dropped.
 struct OneMore(Arc<AtomicUsize>);
 
 impl OneMore {

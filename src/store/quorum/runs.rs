@@ -1,4 +1,4 @@
-//! Which run of a master a script reaches, and which runs are known to have taken part in the quorum.
+//! Binds requests to one run of a master (the time between two restarts), and tracks which runs have taken part in the quorum.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -8,13 +8,14 @@ use sha1_smol::Sha1;
 use super::round::MEMBERS_MAX;
 use crate::domain::{Db, FastMap};
 use crate::protocol::args::encode_command;
+use crate::testing::injected_bug;
 use crate::upstream::call::{BindError, CallError, Caller, ServerRun};
 
-/// Stands for the run ID of a server that does not report one. It is the same in every run.
+/// Placeholder for a server that reports no run ID. It is the same in every run.
 pub const UNNAMED: &str = "-";
 
-/// Calls `request` with a caller that reaches only the given run of `master`. A run ID from an earlier connection would make the master look
-/// restarted, and arm its guard again.
+/// Calls `request` with a caller that is bound to the current run of `master`. A run ID from an earlier connection would make the master
+/// look restarted, and arm its guard again.
 pub async fn on_current_run<C: Caller, F>(
     master: C,
     request: impl FnOnce(C, ServerRun) -> F + 'static,
@@ -31,22 +32,23 @@ where
     if let Some(bound) = (&mut binding).now_or_never() {
         return send(bound).await;
     }
-    // The link is still connecting. A task sends the request even if the others decide the step meanwhile.
+    // The link is still connecting. A spawned task sends the request even if the other masters decide the step first.
     let task = tokio::task::spawn_local(async move { send(binding.await).await });
     task.await.unwrap_or_else(|error| Err(CallError::Lost(error.to_string())))
 }
 
-/// The ID that `lockgate:life` holds for this run.
+/// The run ID as it is stored in `lockgate:life`.
 pub fn run_id(run: &ServerRun) -> &[u8] {
     run.id.as_deref().unwrap_or(UNNAMED.as_bytes())
 }
 
-/// What is left of a guard that protects against the start of this run. Every lease that the master lost began before the run was first seen.
+/// Returns the remaining restart guard for `run`. Every lease that the master lost began before the run was first seen, so the guard counts
+/// from then.
 ///
-/// The server's uptime would not do: a replica or another server can take over a master's address long after it has started.
+/// The server's uptime is not usable, because a replica or another server can take over a master's address long after it started.
 pub fn guard_left_ms(guard_ms: u64, run: &ServerRun) -> u64 {
     let observed_ms = u64::try_from(run.observed_for.as_millis()).unwrap_or(u64::MAX);
-    // Less 1 % for clock drift, as with leases.
+    // Subtract 1 % of the elapsed time for clock drift, as for leases.
     guard_ms.saturating_sub(observed_ms - observed_ms.div_ceil(100))
 }
 
@@ -55,9 +57,9 @@ pub type RunIds = [Option<Arc<[u8]>>; MEMBERS_MAX];
 
 /// The run in which each master was last seen in use, for each database. A master is in use once its record says that it is not new.
 ///
-/// A master that is new again in such a run has had its record deleted; in another run it has restarted empty. An idle node misses runs, so nodes
-/// share what they see through a marker in the master's script cache. Unlike a key, that survives `DEL` and never survives a restart. Losing
-/// it only keeps a guard in force.
+/// A master that is new again in such a run has had its record deleted; in another run it has restarted empty. An idle node misses runs,
+/// so nodes share what they see through a marker in the master's script cache. Unlike a key, the marker survives `DEL` and never survives
+/// a restart. Losing it only keeps a guard in force.
 #[derive(Debug, Default)]
 pub struct SeenInUse(Mutex<FastMap<Db, RunIds>>);
 
@@ -66,12 +68,12 @@ impl SeenInUse {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What this node knows about `db`.
+    /// Returns the runs that this node has seen in use in `db`.
     pub fn runs(&self, db: Db) -> RunIds {
         self.open().get(&db).cloned().unwrap_or_default()
     }
 
-    /// Whether master `at` was seen in use in this run.
+    /// Whether the master was seen in use in this run.
     pub fn contains(&self, (db, at): (Db, usize), run: &ServerRun) -> bool {
         self.open().get(&db).is_some_and(|runs| runs[at].as_deref() == Some(run_id(run)))
     }
@@ -100,7 +102,7 @@ impl SeenInUse {
         }
         let mut command = Vec::new();
         encode_command(&["EVALSHA", &Sha1::from(marker(db, run)).digest().to_string(), "0"], &mut command);
-        if master.call(command).await? == b":1\r\n" {
+        if master.call(command).await? == b":1\r\n" && !injected_bug("ignore-in-use-marker") {
             self.insert((db, at), run);
         }
         Ok(())

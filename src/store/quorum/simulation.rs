@@ -1,7 +1,8 @@
-//! Several nodes and owners before masters that lose, delay and repeat what they are asked, restart with and without their memory, and
-//! stand still. A judge knows who was told what: no two owners hold a lock at once, and fences only grow.
+//! Deterministic simulation of several nodes and lock owners on a quorum. Requests are lost, delayed and duplicated, and masters freeze or
+//! restart with or without their data. A checker sees every grant, and asserts that no two owners hold the lock at once and that fences
+//! increase.
 //!
-//! `LOCKGATE_SEEDS=n cargo test --lib store::quorum::simulation` plays n lives, `LOCKGATE_SEED=n` one.
+//! `LOCKGATE_SEEDS=n cargo test --lib store::quorum::simulation` runs n seeds, and `LOCKGATE_SEED=n` replays one.
 
 mod checks;
 mod damage;
@@ -25,30 +26,29 @@ use crate::store::{Acquired, Ask, Outcome, Store, Times, Transfer};
 use crate::upstream::call::{BindError, CallError, Caller, ServerRun};
 use crate::upstream::simulated::server::{Server, Snapshot};
 
-/// Unix time at the beginning, in µs.
+/// Unix time at the start of the simulation.
 const BEGIN_US: u64 = 1_763_740_000_000_000;
-/// The longest lease, in ms.
 const LEASE_MAX_MS: u64 = 2000;
 
-/// What kind of lives are played.
+/// The parameters of a simulation run.
 #[derive(Clone, Copy)]
 struct Plot {
     lasts: Duration,
     owners: usize,
-    /// The longest pause of an owner that was refused, in ms.
+    /// The longest pause before an owner retries a refused attempt.
     retry_max_ms: u64,
-    /// The longest time between two faults of masters, in ms.
+    /// The longest interval between two master faults.
     faults_apart_ms: u64,
-    /// The longest time that a master is away or stopped, in ms.
+    /// The longest time for which a master is unavailable or frozen.
     fault_max_ms: u64,
-    /// Of a thousand requests, so many lose their connection.
+    /// Requests per thousand that lose their connection.
     lost_per_mille: u64,
     steps_clocks: bool,
-    /// How long a restarted master does not count, in ms.
+    /// The length of the restart guard.
     guard_ms: u64,
-    /// One master also loses or corrupts single keys, and answers with errors.
+    /// Whether one master also loses or corrupts single keys and replies with errors.
     damages_one_master: bool,
-    /// All clocks agree and all durations are round numbers, so that fences, leases and guards tie.
+    /// Whether all clocks agree and all durations are round numbers, which produces equal fences, leases and guards.
     has_ties: bool,
 }
 
@@ -64,7 +64,7 @@ const LONG: Plot = Plot {
     damages_one_master: false,
     has_ties: false,
 };
-/// Most requests of a long life are refusals that change nothing. A short one has far more faults for each request.
+/// Most requests in a long run are refusals that change nothing. A short run has many more faults per request.
 const SHORT: Plot = Plot {
     lasts: Duration::from_secs(5),
     owners: 3,
@@ -77,33 +77,33 @@ const SHORT: Plot = Plot {
 
 struct Master {
     server: RefCell<Server>,
-    /// Which of its lives it is in.
+    /// Incremented on each restart.
     life: Cell<u64>,
-    /// When that life began.
+    /// When the current run started.
     started: Cell<Instant>,
-    /// The end of its guard, as last recorded, in Unix ms.
+    /// The last recorded end of the restart guard, in Unix ms.
     guard_until_ms: Cell<u64>,
-    /// Its reply to every request.
+    /// If set, the master answers every request with this error.
     error: Cell<Option<&'static str>>,
     was_emptied: Cell<bool>,
-    /// It answers nobody until then.
+    /// Requests fail until this time.
     away_until: Cell<Instant>,
-    /// What it is asked before then it does only then.
+    /// Requests are delayed until this time.
     stands_until: Cell<Instant>,
 }
 
 struct World {
     plot: Plot,
-    /// Every request is printed.
+    /// Whether every request is printed.
     is_told: bool,
     masters: Vec<Master>,
     rng: RefCell<Rng>,
     begun: Instant,
-    /// Nothing goes wrong any more.
+    /// Whether fault injection is off.
     is_calm: Cell<bool>,
-    /// Nodes notice a restart at once, as their health probes do at best.
+    /// Whether nodes notice a restart immediately, which is the best case for health probes.
     has_probes: bool,
-    /// Added to the time that every reply takes.
+    /// Extra latency for every reply.
     reply_delay: Cell<Duration>,
 }
 
@@ -112,7 +112,7 @@ impl World {
         self.rng.borrow_mut().u64(from..until)
     }
 
-    /// A duration in ms.
+    /// Draws a random duration in ms, rounded up if the scenario has ties.
     fn span(&self, from: u64, until: u64) -> u64 {
         let ms = self.between(from, until);
         if self.plot.has_ties { ms.next_multiple_of(250) } else { ms }
@@ -123,18 +123,18 @@ impl World {
     }
 
     fn now_us(&self) -> u64 {
-        BEGIN_US + u64::try_from(self.begun.elapsed().as_micros()).expect("a short life")
+        BEGIN_US + u64::try_from(self.begun.elapsed().as_micros()).expect("the run is short")
     }
 }
 
-/// The way of one node to one master, or to all of them.
+/// A node's simulated link to one master, or to all of them.
 #[derive(Clone)]
 struct Way {
     world: Rc<World>,
     at: usize,
-    /// The connection, and the life that it was made in.
+    /// The client ID of the connection, and the master's run in which it was opened.
     link: Rc<Cell<Option<(u64, u64)>>>,
-    /// Requests fail unless the master is in this life.
+    /// If set, requests fail unless the master is still in this run.
     bound_to: Option<u64>,
     all: Option<Rc<[Way]>>,
 }
@@ -150,7 +150,7 @@ impl Way {
         format!("life-{}-{}", self.at, self.world.masters[self.at].life.get())
     }
 
-    /// The master does what it is asked, now.
+    /// Executes `request` on the master immediately, without faults.
     fn runs(&self, request: &[u8]) -> Vec<u8> {
         let master = &self.world.masters[self.at];
         let mut server = master.server.borrow_mut();
@@ -163,7 +163,7 @@ impl Way {
                 client
             }
         };
-        // Those of a restart.
+        // Discard the changes that a restart caused.
         server.take_changes();
         server.hears(client, request);
         for change in server.take_changes() {
@@ -225,7 +225,7 @@ impl Caller for Way {
             tokio::time::sleep(Duration::from_micros(there_us)).await;
             tokio::time::sleep_until(master.stands_until.get()).await;
             let is_new_link = way.link.get().is_none_or(|(_, known)| known != life);
-            // What was on a link of before ended with that; what waited for a new one goes to whoever is there then.
+            // A restart drops requests on existing links. A request that was waiting for a new link reaches the restarted master.
             if master.away_until.get() > Instant::now() || (master.life.get() != life && !is_new_link) {
                 return Err(CallError::Lost("the link broke".into()));
             }
@@ -248,7 +248,7 @@ impl Caller for Way {
     }
 }
 
-/// What its owner was told of a lock.
+/// A grant as its owner sees it.
 #[derive(Debug, Clone)]
 struct Hold {
     owner: String,
@@ -259,15 +259,15 @@ struct Hold {
 #[derive(Default)]
 struct Judge {
     holds: RefCell<Option<Hold>>,
-    /// The highest fence that was told, and to whom: an owner that asks again keeps his.
+    /// The highest fence returned so far, and its owner. An owner that repeats its request keeps its fence.
     highest: RefCell<(u64, String)>,
     grants: Cell<u64>,
-    /// A clock of a master has made a step: leases may end early.
+    /// Set if master clocks jump, because leases can then end early.
     excuses_holders: bool,
 }
 
 impl Judge {
-    /// `before` is the highest fence that was told when `hold` was asked for.
+    /// Records a grant and checks it. `before` is the highest fence that had been returned when `hold` was requested.
     fn granted(&self, hold: Hold, before: &(u64, String)) {
         let now = Instant::now();
         let mut holds = self.holds.borrow_mut();
@@ -275,7 +275,7 @@ impl Judge {
             assert!(self.excuses_holders, "{hold:?} was granted while {other:?} holds it");
         }
         let told = (hold.fence.0, hold.owner.clone());
-        assert!(told == *before || told.0 > before.0, "{hold:?}: {before:?} was told before it was asked for");
+        assert!(told == *before || told.0 > before.0, "{hold:?}: {before:?} was returned before this request");
         let mut highest = self.highest.borrow_mut();
         if told.0 > highest.0 {
             *highest = told;
@@ -291,14 +291,14 @@ impl Judge {
         }
     }
 
-    /// His lease may be over by then.
+    /// Records that the owner's lease may end as early as `until`.
     fn shortened(&self, owner: &str, until: Instant) {
         if let Some(hold) = self.holds.borrow_mut().as_mut().filter(|hold| hold.owner == owner) {
             hold.until = hold.until.min(until);
         }
     }
 
-    /// His lease is longer now, if he still has it.
+    /// Extends the owner's lease to `until` if it still holds the lock.
     fn extended(&self, owner: &str, until: Instant) {
         if let Some(hold) = self.holds.borrow_mut().as_mut().filter(|hold| hold.owner == owner) {
             hold.until = hold.until.max(until);
@@ -315,17 +315,17 @@ fn times(world: &World) -> Times {
 }
 
 fn asks(call: CallId, owner: &str, lease_ms: u64) -> Ask {
-    let owner = OwnerId::new(owner.as_bytes()).expect("a plain name");
+    let owner = OwnerId::new(owner.as_bytes()).expect("a valid owner");
     let standing = Standing { first_call: call, arrival_us: None, promote_after_us: 0, waits: false, claim_ms: 300 };
     Ask { call, form: Form::Lock { owner, lease_ms, meta: Arc::default() }, level: Level::Normal, standing }
 }
 
-/// One owner, who takes the lock, keeps it for a while, and lets go of it. It asks and releases through any of these nodes.
+/// Simulates an owner that repeatedly acquires, holds and releases the lock, through any of `nodes`.
 async fn lives(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judge>, owner: String) {
     lock_repeatedly(world, nodes, judge, owner, 0).await;
 }
 
-/// The same, with pauses of up to `idle_max_ms` between two attempts.
+/// Like [`run_owner`], with pauses of up to `idle_max_ms` between attempts.
 async fn lock_repeatedly(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judge>, owner: String, idle_max_ms: u64) {
     let (way, key, mut call) = (Way::to_all(&world), LockKey::new(0, b"job"), BEGIN_US + world.between(0, 1 << 30));
     let any_node = || nodes[world.rng.borrow_mut().usize(..nodes.len())].clone();
@@ -352,7 +352,7 @@ async fn lock_repeatedly(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judg
         judge.releases(&owner);
         judge.releases(&heir);
         if world.chance(200) {
-            // It has died.
+            // The owner crashes without releasing.
             continue;
         }
         let store = any_node();
@@ -366,7 +366,7 @@ async fn lock_repeatedly(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judg
     }
 }
 
-/// What a holder does with his lock: he has it renewed, extends it, or gives it to another name of his; who has it then.
+/// Randomly renews or extends a held lock, or transfers it to another name of the same client. Returns the final owner name.
 async fn holds(
     world: &World,
     store: &Store,
@@ -380,7 +380,7 @@ async fn holds(
         let (lease_ms, sent) = (world.span(50, LEASE_MAX_MS), Instant::now());
         match world.between(0, 5) {
             0 => {
-                // It may be shorter from now on.
+                // EXTEND can shorten the lease, even if its reply is lost.
                 judge.shortened(&name, valid_until(sent, lease_ms));
                 if let Ok(Outcome::Released) = store.extend(way, key, name.as_bytes(), None, lease_ms, false).await {
                     judge.extended(&name, valid_until(sent, lease_ms));
@@ -396,7 +396,7 @@ async fn holds(
                     call: CallId(world.now_us()),
                     now_ms: world.now_us() / 1000,
                 };
-                // Whether it is his yet is for the answer to say.
+                // The old name stops holding the lock here, and the new one holds it only once the reply confirms the transfer.
                 judge.releases(&name);
                 let Ok(Some(moved)) = store.transfer(way, key, &transfer, false).await else { return to };
                 (name, grant) = (to, moved.grant);
@@ -413,24 +413,24 @@ async fn holds(
     name
 }
 
-/// What befalls the masters.
+/// Injects random master faults: outages, freezes, restarts and clock jumps.
 async fn misfortunes(world: Rc<World>, nodes: Vec<Rc<Store>>) {
     let Plot { faults_apart_ms, fault_max_ms, steps_clocks, .. } = world.plot;
-    // Every life has a master that comes back empty, and one that answers late.
+    // Every run includes an empty restart and a frozen master.
     let mut certain = if world.chance(500) { vec![1, 2] } else { vec![2, 1] };
     while !world.is_calm.get() {
         tokio::time::sleep(Duration::from_millis(world.span(100, faults_apart_ms))).await;
         let count = world.masters.len() as u64;
-        let master = &world.masters[usize::try_from(world.between(0, count)).expect("a few")];
+        let master = &world.masters[usize::try_from(world.between(0, count)).expect("a small index")];
         let until = Instant::now() + Duration::from_millis(world.span(10, fault_max_ms));
         match certain.pop().unwrap_or_else(|| world.between(0, if steps_clocks { 5 } else { 4 })) {
             0 => master.away_until.set(until),
             1 => master.stands_until.set(until),
             kind @ (2 | 3) => {
                 let mut server = master.server.borrow_mut();
-                // Without any data left, only a node that has seen the quorum in use can tell it from a new one.
+                // If all data is lost, only a node that has seen the quorum in use can distinguish it from a new one.
                 let has_seen_it = |node: &Rc<Store>| node.quorum.seen_in_use.runs(0).iter().any(Option::is_some);
-                // A deleted record looks like an operator's reset, whatever the nodes have seen.
+                // A deleted record looks like an operator's reset, regardless of what the nodes have seen.
                 let is_remembered = (!world.plot.damages_one_master && nodes.iter().all(has_seen_it))
                     || world.masters.iter().any(|other| !std::ptr::eq(other, master) && !other.was_emptied.get());
                 let is_emptied = kind == 2 && is_remembered;
@@ -449,7 +449,7 @@ async fn misfortunes(world: Rc<World>, nodes: Vec<Rc<Store>>) {
     }
 }
 
-/// A world with new masters, in which nothing goes wrong yet.
+/// Creates a simulation with new masters and fault injection off.
 fn begins(seed: u64) -> Rc<World> {
     begins_with(seed, LONG)
 }
@@ -487,13 +487,13 @@ fn runs<T>(life: impl Future<Output = T>) -> T {
     LocalSet::new().block_on(&runtime, life)
 }
 
-/// A node whose clock differs from the others' and makes steps, unless the plot has ties.
+/// Starts a node whose clock is skewed and jumps, unless the scenario has ties.
 fn start_node(world: &Rc<World>, number: usize) -> Rc<Store> {
     let (begun, skew) = (world.begun, Arc::new(AtomicI64::new(0)));
     let clock = WallClock::new({
         let skew = skew.clone();
         move || {
-            let us = u64::try_from(begun.elapsed().as_micros()).expect("a short life");
+            let us = u64::try_from(begun.elapsed().as_micros()).expect("the run is short");
             (BEGIN_US + us).saturating_add_signed(skew.load(Ordering::Relaxed))
         }
     });
@@ -520,14 +520,14 @@ fn plays(seed: u64, plot: Plot) -> u64 {
         let world = begins_with(seed, plot);
         let judge = Rc::new(Judge { excuses_holders: plot.steps_clocks, ..Judge::default() });
         let nodes: Vec<_> = (0..4).map(|number| start_node(&world, number)).collect();
-        let (idle, busy) = nodes.split_last().expect("four");
+        let (idle, busy) = nodes.split_last().expect("there are four nodes");
         world.is_calm.set(false);
         let people = (0..plot.owners).map(|owner| {
             let own = if world.chance(500) { busy.to_vec() } else { vec![busy[owner % busy.len()].clone()] };
             lives(world.clone(), own, judge.clone(), format!("w{owner}"))
         });
         let mut people: Vec<_> = people.map(tokio::task::spawn_local).collect();
-        let idle_max_ms = u64::try_from(plot.lasts.as_millis()).expect("a short life");
+        let idle_max_ms = u64::try_from(plot.lasts.as_millis()).expect("the run is short");
         let rarely = lock_repeatedly(world.clone(), vec![idle.clone()], judge.clone(), "idle".into(), idle_max_ms);
         people.push(tokio::task::spawn_local(rarely));
         if plot.damages_one_master {
@@ -537,7 +537,7 @@ fn plays(seed: u64, plot: Plot) -> u64 {
         tokio::time::sleep(plot.lasts).await;
         world.is_calm.set(true);
         for one in people {
-            one.await.expect("nobody fails");
+            one.await.expect("no task panics");
         }
         tokio::time::sleep(Duration::from_millis(2 * LEASE_MAX_MS + 20_000)).await;
         checks::check_leftovers(&world);
@@ -567,11 +567,12 @@ fn each_seed(usual: u64, play: impl Fn(u64) -> u64) {
         }
     }
     assert!(failed.is_empty(), "seed {0} failed (all: {failed:?}); replay it with LOCKGATE_SEED={0}", failed[0]);
-    println!("{grants} grants in {} lives", seeds.end - seeds.start);
-    assert!(grants > 0, "nobody ever had it");
+    println!("{grants} grants in {} runs", seeds.end - seeds.start);
+    assert!(grants > 0, "the lock was never granted");
 }
 
-/// Three nodes ask new masters for the first lock at the same time, and some of what they say is lost; 2 h are too long for anybody.
+/// Three nodes request the first lock of a new quorum concurrently, and some requests are lost. The 2 h restart guard outlasts the run, so
+/// locking works only if the bootstrap succeeds.
 fn nodes_begin_together(seed: u64) -> u64 {
     runs(async move {
         let world = begins(seed);
@@ -580,7 +581,7 @@ fn nodes_begin_together(seed: u64) -> u64 {
         let store = |node: usize| {
             let clock = WallClock::new({
                 let begun = world.begun;
-                move || BEGIN_US + u64::try_from(begun.elapsed().as_micros()).expect("a short life")
+                move || BEGIN_US + u64::try_from(begun.elapsed().as_micros()).expect("the run is short")
             });
             let store = Rc::new(Store::new(format!("n{node}").as_str().into(), clock, 1000));
             store.guards_for(7_200_000);
@@ -591,11 +592,11 @@ fn nodes_begin_together(seed: u64) -> u64 {
         tokio::time::sleep(Duration::from_secs(20)).await;
         world.is_calm.set(true);
         for one in people {
-            one.await.expect("nobody fails");
+            one.await.expect("no task panics");
         }
         let grants = judge.grants.get();
-        assert!(grants > 0, "nobody ever had it");
-        // Each of them counts by now: any few may go.
+        assert!(grants > 0, "the lock was never granted");
+        // Every master must be eligible by this point, so locking works without any minority.
         tokio::time::sleep(Duration::from_secs(10)).await;
         let (few, store, count) = ((world.masters.len() - 1) / 2, store(3), world.masters.len());
         for first in 0..count {
@@ -623,7 +624,7 @@ fn what_a_lost_try_has_left_on_one_master_is_no_lock() {
         let store = Store::new("n".into(), WallClock::new(|| BEGIN_US), 1000);
         let value = |owner: &str| format!("{owner}\x1f5\x1f1\x1f1\x1fn:{}\x1f", CallId(7));
         for (at, owner) in (0..world.masters.len()).zip(["w1", "w2", "w3", "w4", "w5"]) {
-            let way = &Way::to_all(&world).all.expect("all")[at];
+            let way = &Way::to_all(&world).all.expect("a quorum link")[at];
             let mut set = Vec::new();
             encode_command(&["SET", "job", &value(owner), "PX", "60000"], &mut set);
             assert_eq!(way.runs(&set), b"+OK\r\n");
@@ -650,11 +651,11 @@ fn a_step_waits_for_those_whose_answers_to_the_one_before_are_too_many_to_miss()
                     })
                 })
                 .collect();
-            let mut place = quorum.enter(&key).await.expect("nobody else is there");
-            quorum.hear_late(&mut place, all.masters().expect("several"), asked, b"");
+            let mut place = quorum.enter(&key).await.expect("the key is idle");
+            quorum.hear_late(&mut place, all.masters().expect("a quorum link"), asked, b"");
             drop(place);
             let since = Instant::now();
-            quorum.enter(&key).await.expect("it is settled soon");
+            quorum.enter(&key).await.expect("the late replies arrive in time");
             assert_eq!(since.elapsed().as_secs(), waits_s, "{silent} are silent");
         }
     });
@@ -668,11 +669,11 @@ fn what_a_client_writes_to_a_lock_key_reaches_every_master_and_is_answered_as_by
         let asks = async |words: &[&str]| {
             let mut request = Vec::new();
             encode_command(words, &mut request);
-            store.everywhere(&all, std::slice::from_ref(&key), &request, &[]).await.expect("all answer")
+            store.everywhere(&all, std::slice::from_ref(&key), &request, &[]).await.expect("all masters reply")
         };
         assert_eq!(asks(&["SET", "job", "v"]).await, b"+OK\r\n");
         tokio::time::sleep(Duration::from_secs(1)).await;
-        for way in all.masters().expect("several") {
+        for way in all.masters().expect("a quorum link") {
             assert_eq!(way.runs(b"*2\r\n$3\r\nGET\r\n$3\r\njob\r\n"), b"$1\r\nv\r\n");
         }
         assert_eq!(asks(&["DEL", "job"]).await, b":1\r\n");
@@ -693,7 +694,7 @@ fn no_short_life_with_masters_that_come_back_empty_or_late_breaks_a_promise() {
 fn short_lives_catch_a_missing_restart_guard() {
     let caught =
         (0..2000).find(|seed| std::panic::catch_unwind(|| plays(*seed, Plot { guard_ms: 0, ..SHORT })).is_err());
-    println!("caught by seed {}", caught.expect("a master that forgot a lock gives it out again"));
+    println!("caught by seed {}", caught.expect("a master that lost a lock grants it again"));
 }
 
 #[test]
@@ -709,7 +710,7 @@ fn a_repeat_that_sees_its_own_value_in_a_late_vote_is_not_granted_after_its_leas
         let ask = asks(CallId(7), "ann", 1000);
         let first = node.acquire(&all, &key, &ask, &[], times(&world), false).await;
         assert!(matches!(first, Ok(Acquired::Granted(..))), "{first:?}");
-        // The same call again. The masters still have its value, but it has expired when their votes arrive.
+        // Retry the same call. The masters still have its value, but the lease expires before their votes arrive.
         tokio::time::sleep(Duration::from_millis(800)).await;
         world.reply_delay.set(Duration::from_millis(300));
         let again = node.acquire(&all, &key, &ask, &[], times(&world), false).await;

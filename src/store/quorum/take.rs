@@ -1,4 +1,4 @@
-//! Locks of a quorum that are taken, released and handed on.
+//! Acquire, release and hand-over on a quorum.
 
 use std::time::Duration;
 
@@ -13,16 +13,17 @@ use crate::store::{
     Acquired, Ask, BRIDGE, Freed, HandedOver, Held, Outcome, Store, StoreError, Times, confirmed_value, held,
     lease_text, odd_reply, plain_lease,
 };
+use crate::testing::injected_bug;
 use crate::upstream::call::Caller;
 
-/// So often a step is made again that several nodes made at the same time, so that none had most masters.
+/// Maximum number of retries after concurrent attempts by several nodes have split the vote.
 const TRIES_MAX: u32 = 6;
-/// The longest first pause before that, in ms; it doubles.
+/// Upper bound of the first backoff. It doubles with each retry.
 const PAUSE_MS: u64 = 4;
-/// What nobody has on most masters is looked at again so soon, in ms.
+/// How soon a key is checked again if no value has a majority.
 const SPLIT_LOOK_MS: u64 = 50;
 
-/// Whom the waiter's own line is told of.
+/// Describes a grant to `waiter` for its wait queue.
 fn handed(waiter: &NodeWaiter, grant: Grant) -> Handed {
     match waiter.needs_claim() {
         true => Handed::Claimed { call: Some(waiter.offer.call), value: grant.value },
@@ -30,13 +31,13 @@ fn handed(waiter: &NodeWaiter, grant: Grant) -> Handed {
     }
 }
 
-/// This node's best waiter from here on.
+/// Registers the best of `waiting` as this node's waiter, and returns its call.
 fn registers(place: &mut StepPlace, waiting: &[NodeWaiter]) -> Registered {
     place.spot().registered = waiting.first().cloned();
     waiting.first().map(|best| best.offer.call)
 }
 
-/// Several nodes that try again do not do so together.
+/// Sleeps for a random, exponentially growing time, so that competing nodes do not retry simultaneously.
 async fn pause(tries: u32) {
     let most = PAUSE_MS << tries.min(6);
     tokio::time::sleep(Duration::from_micros(fastrand::u64(500..most * 1000))).await;
@@ -46,8 +47,8 @@ fn soon(held: Held) -> Held {
     Held { left_ms: Some(held.left_ms.map_or(SPLIT_LOOK_MS, |left| left.min(SPLIT_LOOK_MS))), ..held }
 }
 
-/// The fence of a hold that a release was meant for and left in place. Masters end a grant that the releasing node does not know only by its
-/// fence, because they cannot tell whether the release is older than the grant.
+/// Returns the fence of a hold that a release targeted but left in place. Masters end a grant that the releasing node does not know only if
+/// the release names its fence, because they cannot tell whether the release is older than the grant.
 fn spared(counted: &VoteCount, owner: Option<&[u8]>) -> Option<Fence> {
     let votes = &counted.votes;
     if counted.stands.is_some() || votes.count(|vote| vote.ended == EndedHold::Yes) >= votes.most() {
@@ -61,7 +62,7 @@ fn spared(counted: &VoteCount, owner: Option<&[u8]>) -> Option<Fence> {
 }
 
 impl Store {
-    /// As [`Store::acquire`].
+    /// The quorum variant of [`Store::acquire`].
     pub(in crate::store) async fn acquire_on_most<C: Caller>(
         &self,
         masters: &[C],
@@ -139,7 +140,7 @@ impl Store {
         }
     }
 
-    /// What a free key is to hold for the asker.
+    /// Returns the value to write for the caller if the key is free.
     fn asked(&self, ask: &Ask, times: Times) -> Draft {
         match &ask.form {
             Form::Plain { value, lease } => Draft::plain(value, plain_lease(*lease)),
@@ -152,14 +153,14 @@ impl Store {
         }
     }
 
-    /// What a lock is to hold that its own holder asks for again; `None` where another holds it.
+    /// Returns the value to write if the caller's owner already holds the lock, or `None` if another owner does.
     fn repeats(&self, ask: &Ask, holder: &Held) -> Option<Draft> {
         let Form::Lock { owner, lease_ms, meta } = &ask.form else { return None };
         let fields = Fields::read(&holder.value)?;
         if fields.owner != owner.as_bytes() || (fields.owner.is_empty() && fields.fence == Fence(0)) {
             return None;
         }
-        // A call for several locks only wants to know: its own step takes what its owner holds by another call.
+        // A provisional request only checks the holder. The final `acquire_all` step takes over holds from the owner's other calls.
         if **meta == *BRIDGE && !fields.is_claim {
             return Some(Draft::plain(&holder.value, lease_text(&ask.form)));
         }
@@ -168,11 +169,11 @@ impl Store {
         let (level, since, node, call) = (ask.level.number(), fields.acquired_at_ms, self.node(), ask.call);
         let rest = [format!("\x1f{level}\x1f{since}\x1f{node}:{call}{mark}\x1f").as_bytes(), meta].concat();
         let draft = Draft::long(owner.as_bytes(), rest, *lease_ms);
-        // Nobody was told of a claim's fence.
+        // A claim's fence was never returned to a client, so it is replaced by a new one.
         if fields.is_claim { Some(draft) } else { Some(Draft::plain(&draft.value(fields.fence.0), draft.lease)) }
     }
 
-    /// The holder's repeat: the same fence, a fresh lease. `None` where the lock has changed meanwhile.
+    /// Repeats a grant for its holder, with the same fence and a new lease. Returns `None` if the lock has changed in the meantime.
     async fn repeat<C: Caller>(
         &self,
         place: &mut StepPlace,
@@ -180,14 +181,18 @@ impl Store {
         (ask, holder, now): (&Ask, &Held, Draft),
         counted: &VoteCount,
     ) -> Result<Option<Acquired>, StoreError> {
-        // On fewer of them it is nobody's, or would come to be two values of one hold. So is what could not be taken back yet.
-        if counted.votes.holder().is_none_or(|(_, count)| count < counted.votes.most())
+        // A value on a minority is not a hold, and repeating it could give one hold two values. An undelivered value that is waiting to be
+        // undone is not a hold either.
+        let lacks_majority = counted.votes.holder().is_none_or(|(_, count)| count < counted.votes.most());
+        if (lacks_majority && !injected_bug("repeat-minority-value"))
             || self.quorum.told_nobody(&place.key, &holder.value)
         {
             return Err(counted.error(&place.key));
         }
-        // Any other call writes even an unchanged value again: the votes that showed it may be older than its lease.
-        let only_looks = matches!(&ask.form, Form::Lock { meta, .. } if **meta == *BRIDGE);
+        // Only a provisional request skips the write. Other calls rewrite even an unchanged value, because its lease may have expired since
+        // the votes were cast.
+        let only_looks = matches!(&ask.form, Form::Lock { meta, .. } if **meta == *BRIDGE)
+            || (injected_bug("repeat-trusts-stale-votes") && now.value(0) == *holder.value);
         let value = if only_looks && !now.has_fence {
             holder.value.clone()
         } else {
@@ -204,7 +209,7 @@ impl Store {
         Ok(Some(Acquired::Repeated(Grant { fence, value }, holder.value.clone())))
     }
 
-    /// As [`Store::release`].
+    /// The quorum variant of [`Store::release`].
     pub(in crate::store) async fn release_on_most<C: Caller>(
         &self,
         masters: &[C],
@@ -269,7 +274,7 @@ impl Store {
         self.step(place, masters, (ends, is_rule_key), next, false).await
     }
 
-    /// As [`Store::hand_over`].
+    /// The quorum variant of [`Store::hand_over`].
     pub(in crate::store) async fn hand_over_on_most<C: Caller>(
         &self,
         masters: &[C],
@@ -295,7 +300,7 @@ impl Store {
         let next = waiting.first().map(|best| Draft::given(best, self.node(), times.sent_us / 1000));
         let mut counted = self.step(&mut place, masters, (ends, is_lock), next.as_ref(), false).await;
         if counted.stands.is_none() && matches!(task, Task::TakeBack(_)) && counted.votes.holder().is_none() {
-            // What was to be taken back had gone by itself.
+            // The value to undo was already gone, so try the free key.
             counted = self.step(&mut place, masters, (Ends::Nothing, is_lock), next.as_ref(), false).await;
         }
         if let Some(grant) = counted.stands {
@@ -304,7 +309,7 @@ impl Store {
             return Ok(HandedOver::To(handed(&best, grant), registered));
         }
         let holder = match (next, counted.votes.verdict()) {
-            // Nothing was to be written: only who is there counts.
+            // There was no value to write, so only the current holder matters.
             (None, _) => counted.votes.look().map_err(|_| counted.error(key))?,
             (Some(_), Verdict::Held(holder)) => Some(holder),
             (Some(_), Verdict::Split(holder)) => Some(soon(holder)),
@@ -316,7 +321,7 @@ impl Store {
         Ok(HandedOver::Held(held(key, &holder.value, left, is_lock)?, registered))
     }
 
-    /// Makes a claim the lock of its waiter; `None` where it does not stand any more.
+    /// Turns a claim into a grant for its waiter. Returns `None` if the claim no longer exists.
     async fn confirm<C: Caller>(
         &self,
         place: &mut StepPlace,

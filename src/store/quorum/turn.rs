@@ -1,22 +1,21 @@
-//! Whose turn it is at a lock of a quorum. The queue stands in this process only, and is kept as the scripts keep it on a single master: each
-//! step decides as `lua/turn.lua` does, so that the lines above need not know the difference.
+//! Grant order for quorum locks. The queue exists only in this process, but follows the same rules as `lua/turn.lua`, so the lock engine
+//! gets the same replies as from a single master.
 
 use crate::domain::FIELD_SEPARATOR;
 use crate::locks::rank::{Place, Rank};
 use crate::locks::{Form, Offer};
 use crate::store::{Ask, Times};
 
-/// This node's waiter, as its best one is kept beside the lock.
+/// A waiter of this node: the in-memory equivalent of a registration upstream.
 #[derive(Debug, Clone)]
 pub struct NodeWaiter {
-    /// Who, and for what.
     pub offer: Offer,
-    /// When the try was sent that brought him, in the node's µs; 0 where his line has told of him.
+    /// When the attempt that registered this waiter was sent, in µs on the node's clock. 0 if the wait queue supplied the waiter.
     pub sent_us: u64,
 }
 
 impl NodeWaiter {
-    /// The asker of a try, should he have to wait.
+    /// Creates the waiter for an attempt, in case it has to wait.
     pub fn asking(ask: &Ask, times: Times) -> NodeWaiter {
         let standing = &ask.standing;
         let arrival_us = standing.arrival_us.unwrap_or(times.sent_us);
@@ -27,13 +26,15 @@ impl NodeWaiter {
         NodeWaiter { offer, sent_us: times.sent_us }
     }
 
-    /// His line does not know yet that he waits, or his value would not tell whose it is: he gets a claim first.
+    /// Whether the waiter must get a claim first, because its wait queue does not know it yet or its `SET NX` value does not identify the
+    /// call.
     pub fn needs_claim(&self) -> bool {
         self.sent_us != 0 || matches!(self.offer.form, Form::Plain { .. })
     }
 }
 
-/// The two best who wait: those whom the line has sent along, and the one whose try was answered while that was on its way.
+/// Returns the two best waiters among `offers` and the registered waiter. The latter is included only if its attempt finished after the
+/// wait queue chose `offers`.
 pub fn waiting(offers: &[Offer], registered: Option<&NodeWaiter>, times: Times) -> Vec<NodeWaiter> {
     let mut waiting: Vec<NodeWaiter> =
         offers.iter().map(|offer| NodeWaiter { offer: offer.clone(), sent_us: 0 }).collect();
@@ -47,37 +48,37 @@ pub fn waiting(offers: &[Offer], registered: Option<&NodeWaiter>, times: Times) 
     waiting
 }
 
-/// One more waits.
+/// Inserts `waiter` in rank order and keeps the best two.
 pub fn joins(waiting: &mut Vec<NodeWaiter>, waiter: NodeWaiter) {
     let at = waiting.partition_point(|other| other.offer.rank <= waiter.offer.rank);
     waiting.insert(at, waiter);
     waiting.truncate(2);
 }
 
-/// A value that is to stand in the key, but for its fence.
+/// A lock value whose fence is still to be filled in.
 #[derive(Debug, Clone)]
 pub struct Draft {
     owner: Vec<u8>,
-    /// What follows the fence; `None` for a value of a `SET NX`, which is the owner alone.
+    /// The part after the fence; `None` if `owner` is the complete value.
     rest: Option<Vec<u8>>,
-    /// It has a fence of its own.
+    /// Whether the value needs a new fence.
     pub has_fence: bool,
-    /// As `lua/turn.lua` writes leases.
+    /// The lease in the encoding of `lua/turn.lua`.
     pub lease: String,
 }
 
 impl Draft {
-    /// Of a lock of `LOCK.*`: `rest` is what follows the fence, its separator included.
+    /// Creates the template of a `LOCK.*` value. `suffix` is the part after the fence, including the leading separator.
     pub fn long(owner: &[u8], rest: Vec<u8>, lease_ms: u64) -> Draft {
         Draft { owner: owner.to_vec(), rest: Some(rest), has_fence: true, lease: format!("L{lease_ms}") }
     }
 
-    /// A value as it stands.
+    /// Creates a template for a complete value, which is written unchanged.
     pub fn plain(value: &[u8], lease: String) -> Draft {
         Draft { owner: value.to_vec(), rest: None, has_fence: false, lease }
     }
 
-    /// What a waiter of `node` gets, at `at_ms` in Unix time.
+    /// Creates the grant or claim for a waiter of `node`. `at_ms` is Unix time.
     pub fn given(waiter: &NodeWaiter, node: &str, at_ms: u64) -> Draft {
         let NodeWaiter { offer, .. } = waiter;
         let is_claim = waiter.needs_claim();
@@ -92,7 +93,7 @@ impl Draft {
         Draft { has_fence: matches!(offer.form, Form::Lock { .. }), ..draft }
     }
 
-    /// The whole value under this fence.
+    /// Returns the full value with `fence` filled in.
     pub fn value(&self, fence: u64) -> Vec<u8> {
         match &self.rest {
             None => self.owner.clone(),
@@ -108,7 +109,7 @@ mod tests {
     use crate::store::value::Fields;
 
     fn offer(call: u64, level: Level) -> Offer {
-        let owner = OwnerId::new(format!("w{call}").as_bytes()).expect("a plain name");
+        let owner = OwnerId::new(format!("w{call}").as_bytes()).expect("a valid owner");
         let place = Place { arrival_us: call, first_call: CallId(call) };
         let form = Form::Lock { owner, lease_ms: 5000, meta: b"m"[..].into() };
         Offer { call: CallId(call), rank: Rank::new(level, place, 0), level, form, claim_ms: 300 }
@@ -124,7 +125,7 @@ mod tests {
         };
         assert_eq!(order(None, times), [1, 2]);
         assert_eq!(order(Some(came(9, Level::High, 95)), times), [9, 1]);
-        assert_eq!(order(Some(came(9, Level::High, 90)), times), [1, 2], "the line knew of him");
+        assert_eq!(order(Some(came(9, Level::High, 90)), times), [1, 2], "the wait queue already knew this waiter");
         assert_eq!(order(Some(came(9, Level::Low, 95)), times), [1, 2]);
         assert_eq!(order(Some(came(9, Level::High, 95)), Times { left_over: Some(CallId(9)), ..times }), [1, 2]);
     }
@@ -133,10 +134,10 @@ mod tests {
     fn a_waiter_whom_his_line_knows_gets_the_lock_and_another_a_claim() {
         let known = NodeWaiter { offer: offer(7, Level::High), sent_us: 0 };
         let value = Draft::given(&known, "n", 1000).value(42);
-        let fields = Fields::read(&value).expect("the long form");
+        let fields = Fields::read(&value).expect("a valid lock value");
         assert_eq!((fields.owner, fields.fence.0, fields.is_claim, fields.meta), (&b"w7"[..], 42, false, &b"m"[..]));
         let newcomer = Draft::given(&NodeWaiter { sent_us: 5, ..known }, "n", 1000);
-        assert!(Fields::read(&newcomer.value(42)).expect("the long form").is_claim);
+        assert!(Fields::read(&newcomer.value(42)).expect("a valid lock value").is_claim);
         assert_eq!(newcomer.lease, "L300");
     }
 }

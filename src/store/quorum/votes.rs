@@ -1,4 +1,4 @@
-//! What the masters of a quorum have said to one step, and what that comes to. Pure: nobody is asked here.
+//! Counts the masters' votes on one quorum step and derives the result. No I/O.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -7,84 +7,82 @@ use crate::domain::LockKey;
 use crate::store::Held;
 use crate::store::value::Fields;
 
-/// Names in errors are cut to this, in bytes.
+/// Owner names in error messages are truncated to this length.
 const NAME_MAX: usize = 64;
 
-/// What became of the hold that a step was to end.
+/// What a master found in place of the hold that a step was meant to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndedHold {
-    /// It stood there and does no more, or another value of the same hold stands in its place.
+    /// The hold was there, and was deleted or replaced by a new value.
     Yes,
-    /// Another hold stands there.
+    /// The key has another hold.
     Another,
     /// The key was free.
     Nobody,
-    /// It is no lock.
+    /// The key holds data, not a lock.
     Data,
 }
 
-/// What one master has done.
+/// One master's result for a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vote {
-    /// What became of the hold before.
     pub ended: EndedHold,
-    /// What stood there before.
+    /// The key's value and lease before the step.
     pub held: Option<Held>,
-    /// The next value stands there now.
+    /// Whether the master wrote the new value.
     pub is_written: bool,
-    /// The highest fence that this master knew before.
+    /// The highest fence that the master knew before the step.
     pub fence_max: u64,
-    /// It has begun anew, and may have forgotten locks: that the key is free there counts only in so many ms.
+    /// Remaining restart guard. Until it ends, the master may have lost locks, so its report of a free key does not count.
     pub counts_in_ms: u64,
-    /// The life in which it has never counted; `None` where it has, or was not asked to write.
+    /// The master's run ID if it is new, meaning that its vote has never counted. `None` otherwise, and for steps that write no value.
     pub newborn: Option<Arc<str>>,
 }
 
 impl Vote {
-    /// It shows that the next value may stand: the key was free there, or had the hold that the step ended. A restarted master shows
-    /// neither: what it holds may be left from a lost round, in the place of a lock that it forgot.
+    /// Whether this vote supports the new value: the key was free or had the hold that the step ended. A restarted master's vote never
+    /// does, because its value may be left over from a failed round, in place of a lock that it lost.
     fn is_for(&self) -> bool {
         self.is_written && self.counts_in_ms == 0
     }
 }
 
-/// What one master has said.
+/// One master's response to a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Word {
-    /// It has done its part.
     Vote(Vote),
-    /// Its own error line, without the `-`.
+    /// The master's error reply, without the leading `-`.
     Refused(String),
-    /// Nothing is known of it: it is away, or too slow.
+    /// The master is unavailable or too slow.
     Silent,
 }
 
-/// What all of them have said so far; `None` for those who are still asked.
+/// The response of each master; `None` while it is outstanding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Votes(pub Vec<Option<Word>>);
 
-/// What a step that wanted to write a value has come to.
+/// The result of a step that tried to write a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Most masters hold the value.
+    /// A majority of the masters has the new value.
     Won,
-    /// Another has the lock, or may have it.
+    /// Another owner holds the lock, or may hold it.
     Held(Held),
-    /// Nobody has it on most masters: several asked at the same time, and this one holds it on the most of them.
+    /// Concurrent attempts split the vote, so no value has a majority. Contains the value that the most masters have.
     Split(Held),
-    /// An error line of the masters, without its `-`.
+    /// An error reply from the masters, without the leading `-`.
     Refused(String),
-    /// Too few have answered, or count.
+    /// Too few masters replied or were eligible to vote.
     Unknown,
 }
 
 impl Votes {
-    /// Of so many masters these are asked, and have said nothing yet.
+    /// Creates the tally for `count` masters. Those in `targets` are outstanding, and the others count as silent.
     pub fn of(count: usize, whom: &[usize]) -> Votes {
         Votes((0..count).map(|at| (!whom.contains(&at)).then_some(Word::Silent)).collect())
     }
 
-    /// The lives of the masters that have never counted, each in its place.
+    /// The run IDs of the new masters, indexed by master.
     pub fn newborn(&self) -> Vec<Option<Arc<str>>> {
         let newborn = |word: &Option<Word>| match word {
             Some(Word::Vote(vote)) => vote.newborn.clone(),
@@ -93,31 +91,30 @@ impl Votes {
         self.0.iter().map(newborn).collect()
     }
 
-    /// Some master has never counted, and others may tell whether it may.
+    /// Whether some master is new and there are enough other votes to try [`Quorum::bootstrap`](super::Quorum::bootstrap).
     pub fn may_found(&self) -> bool {
         let new = self.count(|vote| vote.newborn.is_some());
         new > 0 && (new == self.0.len() || new < self.votes().count())
     }
 
-    /// That master is not new any more, and counts in so many ms.
+    /// Marks a master as no longer new, with `left_ms` of its restart guard remaining.
     pub fn set_guard(&mut self, at: usize, left_ms: u64) {
         if let Some(Word::Vote(vote)) = &mut self.0[at] {
             (vote.counts_in_ms, vote.newborn) = (left_ms, None);
         }
     }
 
-    /// The masters on which the step has written.
+    /// The indices of the masters that wrote the new value.
     pub fn written(&self) -> Vec<usize> {
         let is_written = |word: &Option<Word>| matches!(word, Some(Word::Vote(vote)) if vote.is_written);
         self.0.iter().enumerate().filter(|(_, word)| is_written(word)).map(|(at, _)| at).collect()
     }
 
-    /// So many are most of them.
+    /// The number of masters that form a majority.
     pub fn most(&self) -> usize {
         self.0.len() / 2 + 1
     }
 
-    /// Those who have voted.
     pub fn votes(&self) -> impl Iterator<Item = &Vote> {
         self.0.iter().filter_map(|word| match word {
             Some(Word::Vote(vote)) => Some(vote),
@@ -125,23 +122,21 @@ impl Votes {
         })
     }
 
-    /// How many votes are such.
     pub fn count(&self, is_such: impl Fn(&Vote) -> bool) -> usize {
         self.votes().filter(|vote| is_such(vote)).count()
     }
 
-    /// How many have said nothing, so that anything may stand there.
+    /// The number of masters that have not replied, and so may hold any value.
     pub fn silent(&self) -> usize {
         self.0.iter().filter(|word| matches!(word, None | Some(Word::Silent))).count()
     }
 
-    /// Most masters hold the value that the step wrote.
+    /// Whether a majority of eligible masters wrote the new value.
     pub fn have_won(&self) -> bool {
         self.count(Vote::is_for) >= self.most()
     }
 
-    /// Most masters held what the step was to replace, and hold what it wrote; and a majority that has forgotten nothing knows no other
-    /// holder.
+    /// Whether a majority replaced the expected value, and a majority of masters without a restart guard knows of no other holder.
     pub fn have_replaced(&self) -> bool {
         let knows_no_other =
             |vote: &Vote| vote.counts_in_ms == 0 && matches!(vote.ended, EndedHold::Yes | EndedHold::Nobody);
@@ -149,15 +144,15 @@ impl Votes {
             && self.count(knows_no_other) >= self.most()
     }
 
-    /// The highest fence that the masters knew, unless most of them knew only lower ones than `fence`: any fence that was given before is
-    /// known to most masters, and so to one of these.
+    /// Returns the highest fence that the masters knew, or `None` if `fence` is high enough because a majority knew only lower ones. Every
+    /// earlier fence is known to a majority, and any two majorities overlap.
     pub fn fence_above(&self, fence: u64) -> Option<u64> {
         let below = self.count(|vote| vote.is_for() && vote.fence_max < fence);
         (below < self.most()).then(|| self.votes().map(|vote| vote.fence_max).max().unwrap_or(0))
     }
 
-    /// The hold that most of the masters have which the step left as it was, and how many do. What is left of it ends with the last master
-    /// without which they are not most of all.
+    /// Returns the most common hold among those that the step left unchanged, and how many masters have it. Its remaining lease is the time
+    /// until fewer than a majority have it.
     pub fn holder(&self) -> Option<(Held, usize)> {
         let left = |vote: &&Vote| !vote.is_written && vote.ended != EndedHold::Yes;
         let holds: Vec<&Held> = self.votes().filter(left).filter_map(|vote| vote.held.as_ref()).collect();
@@ -166,23 +161,23 @@ impl Votes {
             holds.iter().map(|held| (&held.value, count(&held.value))).max_by_key(|(_, count)| *count)?;
         let mut left: Vec<Option<u64>> =
             holds.iter().filter(|held| held.value == *value).map(|held| held.left_ms).collect();
-        // The longest first; one without expiry is the longest.
+        // Longest lease first; no expiry counts as the longest.
         left.sort_by_key(|left| std::cmp::Reverse(left.unwrap_or(u64::MAX)));
         let left_ms = left[count.min(self.most()) - 1];
         Some((Held { value: value.clone(), left_ms }, count))
     }
 
-    /// Another hold stands on most masters.
+    /// Whether a majority of the masters has another hold.
     pub fn are_lost(&self) -> bool {
         self.holder().is_some_and(|(_, count)| count >= self.most())
     }
 
-    /// What the masters' words come to.
+    /// Derives the result of the step from the responses so far.
     pub fn verdict(&self) -> Verdict {
         if self.have_won() {
             return Verdict::Won;
         }
-        // A master that has forgotten its locks may have held it as well.
+        // A restarted master may have had this hold too.
         let forgot = self.count(|vote| vote.is_written && !vote.is_for());
         match self.holder() {
             Some((held, count)) if count + self.silent() + forgot >= self.most() => return Verdict::Held(held),
@@ -196,7 +191,7 @@ impl Votes {
         refusal.map_or(Verdict::Unknown, |line| Verdict::Refused(line.clone()))
     }
 
-    /// Who has the lock, as far as the masters say; the error is what to tell where too few of them do.
+    /// Returns the holder according to the masters. Fails with the verdict to report if too few of them voted.
     pub fn look(&self) -> Result<Option<Held>, Verdict> {
         let answers = self.votes().count();
         if answers < self.most() {
@@ -208,7 +203,7 @@ impl Votes {
         Ok(self.holder().filter(|(_, count)| count + self.silent() >= self.most()).map(|(held, _)| held))
     }
 
-    /// What is said of `key` where too few masters agree.
+    /// Formats the error message for a step on `key` that reached no majority.
     pub fn told(&self, key: &LockKey) -> String {
         let all = self.0.len();
         let mut told = format!("too few masters of the quorum agree on '{key}'");
@@ -267,10 +262,10 @@ mod tests {
         assert_eq!(votes(&[Some(FREE), Some(FREE), Some(FREE), None, None]).verdict(), Verdict::Won);
         let lost = votes(&[Some(FREE), Some(held("w2", 70)), Some(held("w2", 50))]);
         assert_eq!(lost.verdict(), Verdict::Held(Held { value: (*b"w2").into(), left_ms: Some(50) }));
-        // Who does not answer may hold it for w2 as well.
-        let Verdict::Held(_) = votes(&[Some(FREE), Some(held("w2", 70)), None]).verdict() else { panic!("it may be") };
+        // The silent master may also have w2's lock.
+        let Verdict::Held(_) = votes(&[Some(FREE), Some(held("w2", 70)), None]).verdict() else { panic!("expected Held") };
         let Verdict::Split(_) = votes(&[Some(FREE), Some(held("w2", 70)), Some(held("w3", 9))]).verdict() else {
-            panic!("nobody has it")
+            panic!("expected Split")
         };
     }
 
@@ -281,7 +276,7 @@ mod tests {
         let Verdict::Held(_) = votes(&[Some(FREE), Some(anew.clone()), Some(held("w2", 70))]).verdict() else {
             panic!("w2 may have had both")
         };
-        // What it holds may be left from a lost round, while the silent master has the holder that it forgot.
+        // The restarted master's value may be left over from a failed round, while the silent master has the real holder.
         let replaced = Vote { ended: EndedHold::Yes, ..anew };
         assert_eq!(votes(&[Some(FREE), Some(replaced.clone()), None]).verdict(), Verdict::Unknown);
         let with = |third| votes(&[Some(Vote { ended: EndedHold::Yes, ..FREE }), Some(replaced.clone()), third]);
@@ -292,9 +287,9 @@ mod tests {
     #[test]
     fn a_fence_is_above_all_that_most_masters_know() {
         let knows = |fence_max| Some(Vote { fence_max, ..FREE });
-        assert_eq!(votes(&[knows(5), knows(9), knows(4)]).fence_above(6), None, "two knew only lower ones");
+        assert_eq!(votes(&[knows(5), knows(9), knows(4)]).fence_above(6), None, "a majority knew only lower fences");
         assert_eq!(votes(&[knows(5), knows(9), None]).fence_above(6), Some(9));
-        assert_eq!(votes(&[knows(6), knows(3), None]).fence_above(6), Some(6), "the same is not above");
+        assert_eq!(votes(&[knows(6), knows(3), None]).fence_above(6), Some(6), "an equal fence is too low");
     }
 
     #[test]

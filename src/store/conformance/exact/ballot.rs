@@ -1,4 +1,4 @@
-//! The specification of one master's vote, after docs/quorum.md and the header of `lua/ballot.lua`.
+//! The specification of one master's vote, based on docs/quorum.md and the header of `lua/ballot.lua`.
 
 use super::keyspace::{CommandFailure, ExpectedReply, KeyExpiry, KeyspaceModel, decimal};
 
@@ -7,10 +7,10 @@ pub const COUNTER: &str = "lockgate:fence:3";
 pub const LIFE: &str = "lockgate:life";
 pub const LOW: &str = "lockgate:low:job";
 
-/// How far above its clock a master continues when it has lost its counter: more than an hour, in µs.
+/// How far ahead of its clock a master resumes fences after losing its counter: more than an hour.
 pub const LOST_COUNTER_LEAD_US: u64 = 1 << 32;
 
-/// Each of these must be drawn.
+/// The branches of the specification that the random calls must cover.
 pub const BRANCHES: &[&str] = &[
     "key: unreadable",
     "key: free",
@@ -68,7 +68,7 @@ pub const BRANCHES: &[&str] = &[
     "marker: ends with its hold",
 ];
 
-/// What a call is to end.
+/// The hold that a ballot ends.
 #[derive(Debug, Clone)]
 pub enum BallotTarget {
     Nothing,
@@ -81,20 +81,20 @@ pub struct BallotRelease {
     /// `None` for `LOCK.FORCE`.
     pub owner: Option<String>,
     pub fence: Option<u64>,
-    /// The node that asks, and the highest fence that it knows.
+    /// The sending node, and the highest fence that it knows.
     pub sender: Option<(&'static str, u64)>,
 }
 
-/// What a call is to write.
+/// The value that a ballot writes.
 #[derive(Debug, Clone)]
 pub struct BallotWrite {
     pub value: String,
     pub expiry: KeyExpiry,
     /// `None` unless the value has a new fence.
     pub fence: Option<u64>,
-    /// This is the second round, whose fence a majority has shown to be high enough.
+    /// Whether this is the second round, whose fence a majority has shown to be high enough.
     pub is_raised: bool,
-    /// The hold must stay if this cannot be written.
+    /// Whether the existing hold must remain if the write fails.
     pub replaces: bool,
 }
 
@@ -104,7 +104,7 @@ pub struct BallotCall {
     pub write: Option<BallotWrite>,
     pub is_rule_key: bool,
     pub guard_ms: u64,
-    /// What is left of the guard since the node first saw this run.
+    /// The remaining restart guard, counted from when the node first saw this run.
     pub guard_left_ms: u64,
 }
 
@@ -126,7 +126,7 @@ impl<'a> LockParts<'a> {
     }
 }
 
-/// The fence of a value, of which only the first two fields need to be there.
+/// Returns the fence of a value. Only the first two fields need to be valid.
 pub fn leading_fence(value: &str) -> Option<&str> {
     let [_, fence, _] = value.splitn(3, '\x1f').collect::<Vec<_>>()[..] else { return None };
     decimal(fence).map(|_| fence)
@@ -138,7 +138,7 @@ pub struct RunRecord {
     pub run_id: String,
     pub guard_end_ms: u64,
     pub is_new: bool,
-    /// The founders' run IDs, each after a space.
+    /// The run IDs of all masters at the first lock, each preceded by a space.
     pub rest: String,
 }
 
@@ -154,7 +154,7 @@ impl RunRecord {
     }
 }
 
-/// The first element of the reply.
+/// The state of the targeted hold, which is the first element of the reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TargetState {
     Ended = 1,
@@ -163,7 +163,7 @@ enum TargetState {
     Data = -2,
 }
 
-/// The reply of the master, and its effect on `model`.
+/// Applies the ballot to `model` and returns the expected reply.
 pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<ExpectedReply, CommandFailure> {
     let before = model.get(LOCK).inspect_err(|_| model.cover("key: unreadable"))?;
     let (state, time_left) = match &before {
@@ -224,7 +224,7 @@ fn match_target(model: &KeyspaceModel, call: &BallotCall, value: &str) -> (Targe
         BallotTarget::Release(release) => match LockParts::read(value) {
             Some(lock) => match_lock(release, &lock),
             None => {
-                // An owner's name with an expiry is a lock on any key. `LOCK.FORCE` needs a rule to be sure.
+                // For a release by owner, a plain value with an expiry is a lock on any key. `LOCK.FORCE` requires a matching rule.
                 let is_lock = call.is_rule_key || (release.owner.is_some() && model.keys[LOCK].1 != KeyExpiry::Never);
                 match &release.owner {
                     _ if !is_lock => (TargetState::Data, "release: data"),
@@ -237,7 +237,7 @@ fn match_target(model: &KeyspaceModel, call: &BallotCall, value: &str) -> (Targe
     }
 }
 
-/// A release may arrive late, so it ends only a grant that it names by its fence or that its own node had made by then.
+/// A release can arrive late, so it ends only a grant that it names by fence or that its own node had already made when it was sent.
 fn match_lock(release: &BallotRelease, lock: &LockParts<'_>) -> (TargetState, &'static str) {
     use TargetState::{Ended, Other};
     if release.owner.as_ref().is_some_and(|owner| owner != lock.owner) {
@@ -254,7 +254,7 @@ fn match_lock(release: &BallotRelease, lock: &LockParts<'_>) -> (TargetState, &'
     }
 }
 
-/// Arms the guard once in each run. A master is new until it is founded or its first guard is over.
+/// Arms the restart guard once per run. A master is new until it is bootstrapped or its first guard ends.
 fn update_record(model: &mut KeyspaceModel, call: &BallotCall) -> Result<RunRecord, CommandFailure> {
     model.permit("time", "")?;
     let (now_ms, run_id) = (model.now_ms(), model.run_id.clone());
@@ -287,7 +287,7 @@ fn update_record(model: &mut KeyspaceModel, call: &BallotCall) -> Result<RunReco
     Ok(record)
 }
 
-/// The counter before the write; `None` if the write failed and the hold has ended all the same.
+/// Writes the lock and returns the previous counter. Returns `None` if the write failed but the hold was still released.
 fn write_or_release(
     model: &mut KeyspaceModel,
     write: &BallotWrite,
@@ -326,7 +326,7 @@ fn write_lock(model: &mut KeyspaceModel, write: &BallotWrite, ends_hold: bool) -
     Ok(counter)
 }
 
-/// Makes the counter at least `fence`; what it was before.
+/// Raises the counter to at least `fence`, and returns its previous value.
 fn raise_counter(model: &mut KeyspaceModel, fence: u64) -> Result<u64, CommandFailure> {
     let text = model.get(COUNTER).ok().flatten();
     let stored = model.plausible_counter(text.as_deref());

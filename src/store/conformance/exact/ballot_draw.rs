@@ -1,4 +1,5 @@
-//! Random calls of `lua/ballot.lua`, and what happens to the master between them. Most numbers are drawn next to the one they are compared with.
+//! Generates random calls of `lua/ballot.lua`, and changes to the master between calls. Most numbers are close to the value they are
+//! compared with.
 
 use fastrand::Rng;
 
@@ -10,7 +11,8 @@ use super::ballot::{
 use super::harness::{LEASES_MS, ScriptHarness, any_expiry};
 use super::keyspace::{FAR_FUTURE_MS, KeyContent, KeyExpiry, KeyspaceModel, decimal};
 
-/// Some begin with another, differ only in case, or would mean something else in a Lua pattern. A claim for a `SET NX` has no owner.
+/// Owner names that are prefixes of each other, differ only in case, or contain Lua pattern characters. A claim for a `SET NX` has an empty
+/// owner.
 const OWNERS: [&str; 7] = ["ann", "ann2", "an", "Ann", "a.n", "", "b\0%b?"];
 const NODES: [&str; 5] = ["n", "n:1", "n1", "m", ""];
 
@@ -30,7 +32,7 @@ const DENIALS: [(&str, Option<&str>); 13] = [
     ("time", None),
 ];
 
-/// Disturbs the master, and compares one call.
+/// Randomly changes the master's state, then compares one call with the specification.
 pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     if rng.u8(..4) > 0 {
         harness.advance_clock(rng);
@@ -64,7 +66,7 @@ fn disturb_master(harness: &mut ScriptHarness, rng: &mut Rng) {
     }
 }
 
-/// Deletes the record, corrupts it, or writes one whose guard ends about now.
+/// Deletes or corrupts the run record, or writes one whose guard ends near the current time.
 pub fn damage_record(model: &mut KeyspaceModel, rng: &mut Rng) {
     let (run_id, now_ms) = (model.run_id.clone(), model.now_ms());
     let ends = [0, near(rng, now_ms), near(rng, now_ms), now_ms + 5000];
@@ -112,7 +114,7 @@ fn lock_value(rng: &mut Rng, fence: u64) -> String {
     format!("{owner}\x1f{fence}\x1f{level}\x1f{since}\x1f{node}:{call}\x1f{meta}")
 }
 
-/// A lock's value with one defect, which mostly makes it data.
+/// Generates a lock value with one defect, which usually makes it data.
 fn odd_value(rng: &mut Rng, fence: u64) -> String {
     let value = lock_value(rng, fence);
     let mut fields: Vec<&str> = value.splitn(6, '\x1f').collect();
@@ -189,7 +191,7 @@ fn draw_write(model: &KeyspaceModel, target: &BallotTarget, rng: &mut Rng) -> Ba
     BallotWrite { value, expiry, fence, is_raised: rng.u8(..4) == 0, replaces: is_by_value && rng.bool() }
 }
 
-/// `ARGV`, as the script's header describes it.
+/// Encodes `ARGV` as the script's header describes it.
 fn arguments(call: &BallotCall, run_id: &str, rng: &mut Rng) -> Vec<String> {
     let (ends, whom, fence, sender) = match &call.target {
         BallotTarget::Nothing => ("", "", None, None),

@@ -1,4 +1,4 @@
-//! The specification of `lua/found.lua`, and its random calls.
+//! The specification of `lua/found.lua`, and a generator of random calls.
 
 use fastrand::Rng;
 
@@ -8,11 +8,12 @@ use super::ballot_draw::damage_record;
 use super::harness::ScriptHarness;
 use super::keyspace::{CommandFailure, ExpectedReply, KeyExpiry, KeyspaceModel, decimal};
 
-/// Each of these must be drawn.
+/// The branches of the specification that the random calls must cover.
 pub const BRANCHES: &[&str] =
     &["no record", "founder", "restarted", "restarted, seen earlier", "not new", "cannot be written"];
 
-/// A founder counts at once. Any other new master has restarted, and its guard runs from when the node first saw its run.
+/// A founder (a master present at the quorum's first lock) can vote immediately. Any other new master has restarted, and its guard counts
+/// from when the node first saw its run.
 fn found(model: &mut KeyspaceModel, founders: &str, guard_left_ms: u64) -> Result<ExpectedReply, CommandFailure> {
     let text = model.get(LIFE).ok().flatten().unwrap_or_default();
     let record = match text.splitn(3, ' ').collect::<Vec<_>>()[..] {
@@ -37,7 +38,7 @@ fn found(model: &mut KeyspaceModel, founders: &str, guard_left_ms: u64) -> Resul
     Ok(end_ms.saturating_sub(model.now_ms()).into())
 }
 
-/// Compares one call.
+/// Compares one random call with the specification.
 pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     harness.advance_clock(rng);
     harness.model.run_id = one_of(rng, &["run0", "run0", "run", "r.n0", "-"]).into();

@@ -20,20 +20,20 @@ use crate::store::reply::Reply;
 use crate::store::script::Script;
 use crate::upstream::call::{CallError, Caller};
 
-/// Goes before the script. Takes the reply to `TIME` from two extra arguments, and leaves everything else to the server.
+/// Lua prelude that makes `TIME` return the last two arguments, and passes all other commands to the server.
 const FIXED_CLOCK: &str = "local real, us, seconds = redis, table.remove(ARGV), table.remove(ARGV) \
     local function with_clock(call) return function(name, ...) local reply = call(name, ...) \
     if name == 'TIME' and not reply.err then return {seconds, us} end return reply end end \
     local redis = setmetatable({call = with_clock(real.call), pcall = with_clock(real.pcall)}, {__index = real}) ";
 
-/// Returns the name, the string (0 for another type) and the expiry of every key.
+/// Lua script that returns the name, string value (0 for another type) and expiry of every key.
 const DUMP: &str = "local all = {} for _, key in ipairs(redis.call('KEYS', '*')) do local text = redis.pcall('GET', key) \
     all[#all + 1] = {key, type(text) == 'string' and text or 0, redis.call('PEXPIRETIME', key)} end return all";
 
 /// Long enough that no key expires during a test, in ms.
 pub const LEASES_MS: [u64; 3] = [3_600_000, 7_200_000, 7_200_001];
 
-/// Gets the text of a script as it is sent to a server that does not have it.
+/// A caller that replies `NOSCRIPT`, to capture the script text that is then sent with `EVAL`.
 #[derive(Clone, Default)]
 struct TextRecorder(Rc<RefCell<String>>);
 
@@ -53,9 +53,9 @@ pub struct ScriptHarness {
     socket: UnixStream,
     script_digest: String,
     dump_digest: String,
-    /// What the server held after the last call. Whatever is changed in the model before the next call is copied to the server.
+    /// The server's keys after the last call. Changes made to the model before the next call are copied to the server.
     on_server: StoredKeys,
-    /// What a draw has saved, to restart from later.
+    /// Saved keys, from which a simulated restart can recover.
     pub snapshot: StoredKeys,
     pub model: KeyspaceModel,
 }
@@ -112,7 +112,7 @@ impl ScriptHarness {
         replies
     }
 
-    /// The commands that make the server hold the model's keys.
+    /// Returns the commands that bring the server's keys in line with the model's.
     fn copy_keys(&self) -> Vec<Vec<String>> {
         let mut commands = Vec::new();
         for key in self.on_server.keys().filter(|key| self.model.keys.get(*key) != self.on_server.get(*key)) {
@@ -171,14 +171,14 @@ impl ScriptHarness {
         self.model.keys.clone_from(&self.on_server);
     }
 
-    /// Advances the clock, often to either end of a millisecond.
+    /// Advances the clock, often to the first or last microsecond of a millisecond.
     pub fn advance_clock(&mut self, rng: &mut Rng) {
         let step_ms = one_of(rng, &[1, 1, 2, 999, 1000, 1001, 5000]);
         let us = rng.u64(..1000);
         self.model.now_us = (self.model.now_ms() + step_ms) * 1000 + one_of(rng, &[0, 1, 999, us]);
     }
 
-    /// Lets a fifth of the calls run out of memory or into the ACL.
+    /// Makes one call in five run out of memory or hit an ACL denial.
     pub fn draw_faults(&mut self, rng: &mut Rng, denials: &[(&'static str, Option<&'static str>)]) {
         let is_faulty = rng.u8(..5) == 0;
         let is_out_of_memory = is_faulty && rng.u8(..3) == 0;
@@ -209,7 +209,7 @@ fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// The commands that begin `faults`, and those that end them.
+/// Returns the commands that enable `faults`, and those that disable them.
 fn fault_commands(faults: &CallFaults, keys: &[&str]) -> (Vec<Vec<String>>, Vec<Vec<String>>) {
     let (mut begin, mut end) = (Vec::new(), Vec::new());
     if faults.is_out_of_memory {
@@ -263,7 +263,8 @@ fn is_failure(failure: CommandFailure, line: &str) -> bool {
     signs.iter().any(|sign| line.starts_with(sign))
 }
 
-/// The call ran between `from_ms` and `to_ms` of the real clock. These are mostly equal, so an error of 1 ms is noticed.
+/// Whether `reply` matches `expected` for a call that ran between `from_ms` and `to_ms` on the real clock. The two are usually equal, so an
+/// error of 1 ms is detected.
 fn is_expected(expected: &ExpectedReply, reply: &Reply, (from_ms, to_ms): (u64, u64)) -> bool {
     match (expected, reply) {
         (ExpectedReply::Integer(expected), Reply::Integer(number)) => expected == number,

@@ -1,4 +1,4 @@
-//! The specification of `lua/import.lua`, after docs/locks.md and docs/operations.md, and its random calls.
+//! The specification of `lua/import.lua`, based on docs/locks.md and docs/operations.md, and a generator of random calls.
 
 use fastrand::Rng;
 
@@ -8,10 +8,10 @@ use super::keyspace::{CommandFailure, ExpectedReply, IMPLAUSIBLE_US, KeyContent,
 
 const LOCK: &str = "job";
 const COUNTER: &str = "lockgate:fence";
-/// What follows the fence in a lock's value.
+/// The part of the lock value after the fence.
 const REST: &str = "\x1f1\x1f1763740000000\x1fn:0\x1fnote\x1f%d";
 
-/// Each of these must be drawn.
+/// The branches of the specification that the random calls must cover.
 pub const BRANCHES: &[&str] = &[
     "key: taken",
     "key: of another type",
@@ -39,7 +39,7 @@ pub const BRANCHES: &[&str] = &[
 
 #[derive(Debug, Clone, Copy)]
 enum ImportedFence {
-    /// A `SET NX` value.
+    /// A `SET NX` value, which has no fence.
     None,
     New,
     Own(u64),
@@ -104,7 +104,7 @@ fn advance_counter(model: &mut KeyspaceModel, floor: u64) -> Result<u64, Command
     Ok(next)
 }
 
-/// Disturbs the server, and compares one call.
+/// Randomly changes the server's state, then compares one call with the specification.
 pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     if rng.bool() {
         harness.advance_clock(rng);

@@ -1,4 +1,4 @@
-//! What the specifications act on: one database, a clock, and the commands that fail.
+//! The model that the specifications act on: one database, a clock, and injected command failures.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ pub enum KeyContent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyExpiry {
     Never,
-    /// In Unix ms.
+    /// An absolute time in Unix ms.
     At(u64),
-    /// So many ms after the current call.
+    /// A delay in ms from the current call.
     After(u64),
 }
 
-/// An absolute expiry below this has passed, and one above it never comes during a test.
+/// Absolute expiries below this count as past, and higher ones are never reached during a test.
 pub const FAR_FUTURE_MS: u64 = 4_000_000_000_000;
 
 pub type StoredKeys = BTreeMap<String, (KeyContent, KeyExpiry)>;
@@ -52,7 +52,7 @@ impl From<u64> for ExpectedReply {
     }
 }
 
-/// What fails during one call.
+/// The faults that are injected during one call.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CallFaults {
     pub is_out_of_memory: bool,
@@ -64,7 +64,7 @@ pub struct CallFaults {
 #[derive(Debug, Default)]
 pub struct KeyspaceModel {
     pub keys: StoredKeys,
-    /// What `TIME` returns.
+    /// The time that `TIME` returns.
     pub now_us: u64,
     pub run_id: String,
     pub faults: CallFaults,
@@ -87,7 +87,7 @@ impl KeyspaceModel {
         }
     }
 
-    /// The string in `key`, whatever the faults.
+    /// Returns the string in `key`, ignoring injected faults.
     pub fn text(&self, key: &str) -> Option<&str> {
         match self.keys.get(key) {
             Some((KeyContent::Text(text), _)) => Some(text),
@@ -95,7 +95,7 @@ impl KeyspaceModel {
         }
     }
 
-    /// Writes a string, whatever the faults.
+    /// Writes a string, ignoring injected faults.
     pub fn put(&mut self, key: &str, text: impl Into<String>, expiry: KeyExpiry) {
         self.keys.insert(key.into(), (KeyContent::Text(text.into()), expiry));
     }
@@ -130,7 +130,7 @@ impl KeyspaceModel {
         Ok(())
     }
 
-    /// The number that a counter's text stands for, unless it is implausible.
+    /// Parses a counter's value. Returns `None` if it is missing, corrupt or implausibly high.
     pub fn plausible_counter(&mut self, text: Option<&str>) -> Option<u64> {
         let number = text.filter(|text| text.len() <= 16).and_then(decimal);
         let limit = self.now_us + IMPLAUSIBLE_US;
@@ -146,7 +146,7 @@ impl KeyspaceModel {
     }
 }
 
-/// A number of decimal digits only.
+/// Parses a number that consists of decimal digits only.
 pub fn decimal(text: &str) -> Option<u64> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten()
 }

@@ -1,7 +1,7 @@
-//! `lua/ballot.lua`, `lua/found.lua` and `lua/import.lua` against their specifications, on a real server whose `TIME` the test sets.
+//! Checks `lua/ballot.lua`, `lua/found.lua` and `lua/import.lua` against their specifications, on a real server whose `TIME` the test sets.
 //!
 //! After each call, the reply and the whole keyspace with its expiries must match. The fixed clock makes every fence and guard exact, so
-//! that the draws can hit ties. Faults are real: the server is out of memory, or its ACL denies a command on one key.
+//! that random inputs can hit boundary cases. Faults are real: the server is out of memory, or its ACL denies a command on one key.
 
 mod ballot;
 mod ballot_draw;
@@ -18,7 +18,7 @@ use super::each_seed;
 use crate::store::script::{BALLOT, FOUND, IMPORT, Script};
 use harness::ScriptHarness;
 
-/// Calls for each seed.
+/// The number of calls per seed.
 const STEPS: usize = 250;
 
 /// Runs `step` for all seeds, and checks that the specification took each of its `branches`.

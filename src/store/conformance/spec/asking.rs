@@ -1,4 +1,4 @@
-//! ACQUIRE and SET NX.
+//! Specification of `LOCK.ACQUIRE` and `SET NX`.
 
 use super::{Refusal, Sender, Spec, Waiter, call_name, grant, is_lock, long};
 use crate::domain::FIELD_SEPARATOR;
@@ -8,7 +8,7 @@ use crate::store::value::Fields;
 use crate::store::{Acquired, Ask, BRIDGE, Held};
 
 impl Spec {
-    /// `arrival_us` is when the upstream heard of it.
+    /// `arrival_us` is the time at which the real script ran.
     pub fn acquire(
         &mut self,
         key: &[u8],
@@ -33,13 +33,13 @@ impl Spec {
         match &ask.form {
             Form::Lock { owner, lease_ms, meta } => {
                 if let Some(fields) = Fields::read(&value).filter(|fields| fields.owner == owner.as_bytes()) {
-                    // A call for several locks only wants to know.
+                    // A provisional request only checks the holder, and leaves the hold unchanged.
                     if **meta == *BRIDGE && !fields.is_claim {
                         return Ok(Acquired::Repeated(grant(fields.fence.0, value.clone()), value.into()));
                     }
                     let name = call_name(&sender.node, ask.call);
                     let told = call_field(&value);
-                    // Only a hold of another call is repeated; a claim nobody was told of.
+                    // Only another call's hold gets the repeat marker. A claim was never returned to a client.
                     let mark = if told == name.as_bytes() || fields.is_claim { "" } else { "+" };
                     let at = fields.acquired_at_ms;
                     let fence = match fields.is_claim || fields.fence.0 < sender.outlived {
@@ -57,7 +57,7 @@ impl Spec {
             Form::Plain { .. } if !standing.waits => return Ok(Acquired::NotSet),
             Form::Plain { .. } => {}
         }
-        // Nobody waits for data.
+        // A data key cannot have waiters.
         if !is_lock(&value, until_ms, is_rule_key || matches!(ask.form, Form::Plain { .. })) {
             return Err(Refusal::NotALock);
         }
@@ -84,7 +84,7 @@ impl Spec {
         if goes_first {
             let grant = self.take(key, sender, ask);
             let registered = self.register(key, sender, own.into_iter().next());
-            // Where nobody waits anywhere it is not told.
+            // The registration is reported only if some node has waiters.
             return Acquired::Granted(grant, (has_queue || !offers.is_empty()).then_some(registered));
         }
         if ask.standing.waits {
@@ -92,7 +92,7 @@ impl Spec {
             own.sort_by_key(|waiter| waiter.offer.rank);
             own.truncate(2);
         }
-        let (handed, registered) = self.take_turns(key, sender, own).expect("somebody ranks before the asker");
+        let (handed, registered) = self.take_turns(key, sender, own).expect("a waiter outranks the caller");
         Acquired::HandedOver(handed, registered, arrival_us)
     }
 
@@ -113,7 +113,7 @@ impl Spec {
     }
 }
 
-/// `node:call` and what may follow it, as it stands in a value of the long form.
+/// Returns the `node:call` field of a lock value, including any marker.
 pub fn call_field(value: &[u8]) -> &[u8] {
     value.split(|byte| *byte == FIELD_SEPARATOR).nth(4).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! What confirms, takes back and ends a hold.
+//! Specification of the hand-over and release scripts.
 
 use super::{Holder, Refusal, Sender, Spec, Waiter, grant, holder, is_lock};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::store::value::Fields;
 use crate::store::{Freed, HandedOver, Held, Outcome};
 
 impl Spec {
-    /// A node's own turn.
+    /// Confirms a claim, undoes a grant or checks the key, and gives a free lock to the best waiter.
     pub fn hand_over(
         &mut self,
         key: &[u8],
@@ -20,7 +20,7 @@ impl Spec {
     ) -> Result<HandedOver, Refusal> {
         let held = match self.text(key) {
             Err(refusal) => {
-                // Nobody waits for what is no lock.
+                // A key of the wrong type cannot have waiters.
                 self.unregister(key, &sender.node);
                 return Err(refusal);
             }
@@ -59,7 +59,7 @@ impl Spec {
         })
     }
 
-    /// The moment until which he wanted it is over.
+    /// Whether the absolute expiry of a `SET NX` has passed.
     fn is_too_late(&self, form: &Form) -> bool {
         matches!(form, Form::Plain { lease: PlainLease::AtMs(at), .. } if *at <= self.now_ms())
     }
@@ -77,9 +77,9 @@ impl Spec {
                 grant(0, value.to_vec())
             }
             Form::Lock { lease_ms, .. } => {
-                let fields = Fields::read(claim).expect("a claim is of the long form");
+                let fields = Fields::read(claim).expect("a claim is a valid lock value");
                 let call = super::asking::call_field(claim);
-                let call = std::str::from_utf8(&call[..call.len() - 1]).expect("nodes have plain names");
+                let call = std::str::from_utf8(&call[..call.len() - 1]).expect("node names are UTF-8");
                 let value =
                     super::long(fields.owner, fields.fence.0, fields.level, fields.acquired_at_ms, call, fields.meta);
                 self.write(key, value.clone(), Some(self.now_ms() + lease_ms));
@@ -90,17 +90,18 @@ impl Spec {
         HandedOver::Confirmed(granted, registered)
     }
 
-    /// What becomes of another node's claim that ends: a claim for none of its calls, since only it knows who is next there.
+    /// Returns the value and expiry that replace another node's released claim. Only that node knows its next waiter, so the key becomes a
+    /// claim for its call 0.
     fn turn_of_claimant(&self, key: &[u8], sender: &Sender) -> Option<(Vec<u8>, u64)> {
         let (value, until_ms) = self.text(key).ok()??;
         let claim = Fields::read(value).filter(|fields| fields.is_claim)?;
-        let node = std::str::from_utf8(claim.node).expect("nodes have plain names");
+        let node = std::str::from_utf8(claim.node).expect("node names are UTF-8");
         let name = format!("{}?", super::call_name(node, CallId(0)));
         let turn = super::long(b"", 0, claim.level, claim.acquired_at_ms, &name, b"");
         until_ms.filter(|_| node != sender.node).map(|until_ms| (turn, until_ms))
     }
 
-    /// RELEASE, and FORCE where nobody is named; `at_us` is when the upstream heard of it.
+    /// RELEASE, or FORCE if no owner is given. `at_us` is the time at which the real script ran.
     pub fn release(
         &mut self,
         key: &[u8],
@@ -111,7 +112,7 @@ impl Spec {
     ) -> Result<Freed, Refusal> {
         let held = self.text(key)?.map(|(value, until_ms)| (value.to_vec(), until_ms));
         let is_another = |node: &String| *node != sender.node;
-        // Their calls of the same owner end with it.
+        // The release also ends the owner's waiting calls on other nodes, which need its time for that.
         let others_wait = self.queues.get(key).is_some_and(|queue| queue.waiters.keys().any(is_another));
         let freed = |outcome| Freed { at_us: others_wait.then(|| at_us.unwrap_or_default()), ..freed(outcome) };
         let ended = match held {
@@ -119,7 +120,7 @@ impl Spec {
             Some((value, until_ms)) => {
                 let value = &value[..];
                 let fields = Fields::read(value);
-                // What only looks like a lock because it has an expiry is nobody's to free.
+                // FORCE does not treat a plain string as a lock just because it has an expiry.
                 let is_data = match owner {
                     None => fields.is_none() && !is_rule_key,
                     Some(_) => !is_lock(value, until_ms, is_rule_key),
@@ -129,7 +130,7 @@ impl Spec {
                 }
                 let ends = match owner {
                     None => true,
-                    // The owner's first release ends every call of his, one that has but a claim, too.
+                    // A release ends all calls of its owner, including one that only has a claim.
                     Some(owner) => match (holder(value, owner), fence) {
                         (Holder::Another, _) | (Holder::Himself(None), Some(_)) => false,
                         (_, None) => true,

@@ -1,4 +1,4 @@
-//! What a holder, or whoever says so, does with a hold: EXTEND, renewals, TRANSFER; who looks, leads and cleans.
+//! Specification of the extend, renew, transfer, undo, import, read, leader and cleanup scripts.
 
 use super::{Holder, Refusal, Sender, Spec, Stands, call_name, grant, holder, is_lock, long};
 use crate::domain::{CallId, Fence, Level};
@@ -14,7 +14,7 @@ impl Spec {
         }
     }
 
-    /// Whether `owner` holds `key`, under `fence` if one is named. A claim is nobody's hold.
+    /// Checks whether `owner` holds `key`, under `fence` if one is given. A claim is not a hold.
     fn holds(&self, key: &[u8], owner: &[u8], fence: Option<Fence>, is_rule_key: bool) -> Result<Outcome, Refusal> {
         let Some((value, until_ms)) = self.text(key)? else { return Ok(Outcome::HeldByNobody) };
         if !is_lock(value, until_ms, is_rule_key) {
@@ -27,7 +27,7 @@ impl Spec {
         })
     }
 
-    /// What a SET NX has written is taken back, unless it has more of its lease left than that one can have.
+    /// Deletes a `SET NX` value, unless its remaining lease is too long for it to come from the call being undone.
     pub fn undo(&mut self, key: &[u8], value: &[u8], left_max_ms: Option<u64>) -> Result<bool, Refusal> {
         let is_his = self.text(key)?.is_some_and(|(held, until_ms)| {
             let left_ms = self.left_ms(until_ms);
@@ -39,7 +39,7 @@ impl Spec {
         Ok(is_his)
     }
 
-    /// A lock that stood elsewhere is written where nothing stands. Later fences come after its own.
+    /// Writes an imported lock if the key does not exist. Later fences are higher than its fence.
     pub fn import(&mut self, key: &[u8], sender: &Sender, import: &Import<'_>) -> Result<Imported, Refusal> {
         if self.locks.contains_key(key) {
             return Ok(Imported::Taken);
@@ -60,7 +60,7 @@ impl Spec {
         Ok(Imported::Written(Fence(fence)))
     }
 
-    /// EXTEND: up or down.
+    /// EXTEND can lengthen or shorten the lease.
     pub fn extend(
         &mut self,
         key: &[u8],
@@ -75,7 +75,7 @@ impl Spec {
         Ok(outcome)
     }
 
-    /// A renewal: up, and never down.
+    /// A renewal never shortens the lease.
     pub fn renew(&mut self, key: &[u8], value: &[u8], lease_ms: u64) -> Result<bool, Refusal> {
         let Some((held, until_ms)) = self.text(key)? else { return Ok(false) };
         if held != value {
@@ -87,7 +87,7 @@ impl Spec {
         Ok(true)
     }
 
-    /// TRANSFER: a new fence for a new owner; level and meta stay, the lease where none is named.
+    /// TRANSFER issues a new fence to the new owner. It keeps the level and meta, and the lease unless a new one is given.
     pub fn transfer(
         &mut self,
         key: &[u8],
@@ -104,7 +104,7 @@ impl Spec {
         let (level, meta) = fields.map_or((Level::Normal, Vec::new()), |fields| (fields.level, fields.meta.to_vec()));
         let since_ms = fields.map(|fields| fields.acquired_at_ms).filter(|since| *since > 0);
         let ending = fields.map(|fields| fields.fence.0);
-        // Who gives it to himself holds it on.
+        // A transfer to the same owner keeps the start time of the hold.
         let begun_ms = fields.filter(|_| from == to).map_or(now_ms, |fields| fields.acquired_at_ms);
         let until_ms = lease_ms.map_or(until_ms, |ms| Some(self.now_ms() + ms));
         self.ending = ending;
@@ -114,7 +114,6 @@ impl Spec {
         Ok(Some(Moved { grant: grant(fence, moved), left_ms: self.left_ms(until_ms), since_ms }))
     }
 
-    /// Who holds `key`.
     pub fn look(&self, key: &[u8], is_rule_key: bool) -> Result<Option<Held>, Refusal> {
         let Some((value, until_ms)) = self.text(key)? else { return Ok(None) };
         if !is_lock(value, until_ms, is_rule_key) {
@@ -123,7 +122,7 @@ impl Spec {
         Ok(Some(Held { value: value.into(), left_ms: self.left_ms(until_ms) }))
     }
 
-    /// Registrations go as they were read, and in no other form.
+    /// Removes the registrations that are unchanged since they were read.
     pub fn clean(&mut self, key: &[u8], read: &[(Vec<u8>, Vec<u8>)]) -> u64 {
         let mut removed = 0;
         for (node, text) in read {
@@ -136,7 +135,7 @@ impl Spec {
         removed
     }
 
-    /// One leads until its lease ends or it lays it down.
+    /// A node stays leader until its lease expires or it resigns.
     pub fn lead(&mut self, leader: &[u8], me: &str, lease_ms: u64) -> Result<bool, Refusal> {
         if self.text(leader)?.is_some_and(|(leads, _)| leads != me.as_bytes()) {
             return Ok(false);

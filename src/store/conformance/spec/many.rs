@@ -1,11 +1,11 @@
-//! Several locks in one step.
+//! Specification of `LOCK.ACQUIREALL`.
 
 use super::{Holder, Refusal, Sender, Spec, call_name, grant, holder, is_lock, long};
 use crate::store::value::Fields;
 use crate::store::{AllAcquired, AllAsked, BRIDGE, Taken};
 
 impl Spec {
-    /// All of them or none; the refusal comes with the place of its key where that is data.
+    /// Acquires all `keys` or none.
     pub fn acquire_all(
         &mut self,
         keys: &[Vec<u8>],
@@ -45,7 +45,7 @@ impl Spec {
             return Taken { grant: grant(fence, value), is_new: true, before: None };
         };
         let before = before.to_vec();
-        let fields = Fields::read(&before).expect("the owner holds it by the long form");
+        let fields = Fields::read(&before).expect("the owner has a LOCK.* hold");
         let is_same = fields.node == sender.node.as_bytes() && fields.call == asked.call.to_string().as_bytes();
         let is_new = is_same && !fields.is_repeat;
         if as_bridge {

@@ -1,5 +1,5 @@
-//! What the scripts promise, told once more in Rust: what stands upstream, and what each call makes of it. It knows neither Lua nor
-//! the store's way to write arguments, so that a line that is missing in either shows.
+//! An executable specification of the lock scripts: the upstream's state, and each call's effect on it. It is independent of the Lua code
+//! and of the store's argument encoding, so an omission in either shows up as a difference.
 
 mod asking;
 mod ends;
@@ -14,35 +14,34 @@ use crate::domain::{CallId, FIELD_SEPARATOR, Fence, Level, PlainLease};
 use crate::locks::{Form, Grant, Offer};
 use crate::store::value::Fields;
 
-/// What one lock's key holds.
+/// The content of a lock key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stands {
-    /// A string, until then (Unix ms; `None` for ever).
+    /// A string and its expiry in Unix ms (`None` for no expiry).
     Text(Vec<u8>, Option<u64>),
     /// A key of another type.
     NoString,
 }
 
-/// A string, and until when it stands.
+/// A string value and its expiry in Unix ms.
 pub type Text<'a> = (&'a [u8], Option<u64>);
 
-/// A counter that is further ahead of the clock has been written by somebody else.
+/// A counter further ahead of the clock than this was not written by Lockgate.
 const AHEAD_MAX_US: u64 = 1 << 52;
 
-/// So long may this machine stand still, in µs.
+/// The longest stall of the test machine that is tolerated.
 const STALL_US: u64 = 60_000_000;
 
 /// A registered waiter.
 #[derive(Debug, Clone)]
 pub struct Waiter {
-    /// What a script may grant him.
     pub offer: Offer,
-    /// When the try was sent that registered him; 0 where his node did, knowing of him.
+    /// When the attempt that registered this waiter was sent; 0 if its node registered it as a known waiter.
     pub sent_us: u64,
 }
 
 impl Waiter {
-    /// As it stands in the queue.
+    /// Encodes the waiter as it is stored in the queue key.
     pub fn text(&self) -> Vec<u8> {
         let Offer { call, rank, level, form, claim_ms } = &self.offer;
         let (owner, meta): (&[u8], &[u8]) = match form {
@@ -77,72 +76,70 @@ impl Waiter {
     }
 }
 
-/// Who is registered before one lock: one waiter of each node, until then (Unix ms).
+/// The registrations for one lock, at most one per node.
 #[derive(Debug, Clone, Default)]
 pub struct Queue {
-    /// By node.
+    /// Keyed by node name.
     pub waiters: BTreeMap<String, Waiter>,
-    /// When it is forgotten.
+    /// The queue key's expiry, in Unix ms.
     pub until_ms: u64,
 }
 
-/// Everything that stands upstream.
+/// The expected state of the upstream.
 #[derive(Debug, Clone, Default)]
 pub struct Spec {
-    /// By key.
     pub locks: BTreeMap<Vec<u8>, Stands>,
-    /// By the lock's key.
+    /// Keyed by the lock's key.
     pub queues: BTreeMap<Vec<u8>, Queue>,
-    /// What the counter holds.
+    /// The raw value of the fence counter.
     pub counter: Option<String>,
-    /// The fence of the hold that ends with the script under way.
+    /// The fence of the hold that the current script ends.
     pub ending: Option<u64>,
-    /// The upstream's clock, in µs.
+    /// The upstream's clock.
     pub now_us: u64,
-    /// The fences that the script under way has given: their microseconds are the upstream's alone.
+    /// The fences that the real script issued. They depend on the upstream's exact time, so the specification validates them instead of
+    /// predicting them.
     pub counted: VecDeque<u64>,
 }
 
-/// The node for which a script runs, and what it knows.
+/// The state of the node that sends a script.
 #[derive(Debug, Clone)]
 pub struct Sender {
-    /// Its name.
     pub node: String,
-    /// When it sent the script, in µs.
+    /// When the script was sent.
     pub sent_us: u64,
-    /// Tries that it sent later had not been answered by then.
+    /// Attempts sent after this time were still unanswered when the script was sent.
     pub knows_us: u64,
-    /// A call that is registered under its name, and is none of this process's.
+    /// A call that is registered under this node's name but does not belong to this process.
     pub left_over: Option<CallId>,
-    /// The lowest fence that it may be given.
+    /// The lowest fence that may be issued.
     pub floor: u64,
-    /// By how many µs its fences run ahead of the clock.
+    /// How far the node's fences are ahead of the clock.
     pub ahead_us: u64,
-    /// Holds with lower fences are older than the last failover.
+    /// Holds with a lower fence predate the last failover.
     pub outlived: u64,
-    /// How long it keeps a queue, in ms.
     pub kept_ms: u64,
 }
 
-/// Why nothing came of it.
+/// The errors that a script call can end with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
-    /// The key holds no string.
+    /// The key is not a string.
     WrongType,
-    /// The string is data.
+    /// The key holds data, not a lock.
     NotALock,
-    /// Nobody can have given that fence.
+    /// The fence is too far ahead of the clock to have been issued.
     NeverGiven,
 }
 
-/// A value of the long form.
+/// Encodes a value in the `LOCK.*` format.
 pub fn long(owner: &[u8], fence: u64, level: Level, acquired_ms: u64, call: &str, meta: &[u8]) -> Vec<u8> {
     let (fence, level, at) = (fence.to_string(), level.number().to_string(), acquired_ms.to_string());
     [owner, fence.as_bytes(), level.as_bytes(), at.as_bytes(), call.as_bytes(), meta].join(&FIELD_SEPARATOR)
 }
 
 impl Spec {
-    /// The string in `key`, and until when.
+    /// Returns the string in `key` and its expiry.
     pub fn text(&self, key: &[u8]) -> Result<Option<Text<'_>>, Refusal> {
         match self.locks.get(key) {
             None => Ok(None),
@@ -167,7 +164,8 @@ impl Spec {
         until_ms.map(|until| until.saturating_sub(self.now_ms()))
     }
 
-    /// Above the counter and the hold that ends, and never below the upstream's clock, nor below what the node has seen.
+    /// Takes the next fence that the real script issued, and asserts that it is above the counter and the ending hold, and not below the
+    /// upstream's clock or the node's floor.
     fn next_fence(&mut self, floor: u64, ahead_us: u64) -> u64 {
         let fence = self.counted.pop_front().expect("the fence was read after the script");
         let is_believable = |fence: &u64| *fence < self.now_us + AHEAD_MAX_US;
@@ -176,7 +174,7 @@ impl Spec {
         let above = counter.into_iter().chain(self.ending.filter(is_believable)).max().map_or(0, |fence| fence + 1);
         let (clock, least) = (self.now_us + ahead_us, floor.max(above));
         let by_clock = (clock..clock + STALL_US).contains(&fence) && fence >= least;
-        assert!(by_clock || (fence == least && fence >= clock), "{fence} by the clock {clock}, not below {least}");
+        assert!(by_clock || (fence == least && fence >= clock), "fence {fence}, clock {clock}, minimum {least}");
         self.counter = Some(fence.to_string());
         fence
     }
@@ -198,18 +196,18 @@ fn call_name(node: &str, call: CallId) -> String {
     format!("{node}:{call}")
 }
 
-/// The lock is one: of the long form, with an expiry, or by a rule.
+/// Whether a string is a lock: it has the `LOCK.*` format, has an expiry, or its key matches a lock rule.
 fn is_lock(value: &[u8], until_ms: Option<u64>, is_rule_key: bool) -> bool {
     Fields::read(value).is_some() || until_ms.is_some() || is_rule_key
 }
 
-/// Who holds what `value` says, by the owner's name alone.
+/// How a lock value relates to a given owner.
 pub enum Holder {
-    /// `owner` does, under this fence (none where the value is but the owner).
+    /// The owner holds the lock under this fence (`None` if the value is just the owner's name).
     Himself(Option<u64>),
-    /// Nobody yet: it is a claim for `owner`.
+    /// The value is an unconfirmed claim for the owner.
     ClaimOfHis,
-    /// Another does, or has a claim.
+    /// Another owner holds the lock or has a claim.
     Another,
 }
 

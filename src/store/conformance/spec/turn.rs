@@ -1,4 +1,4 @@
-//! Whose turn it is.
+//! Specification of the grant order and of waiter registrations.
 
 use super::{Sender, Spec, Waiter, call_name, grant, long};
 use crate::domain::CallId;
@@ -9,13 +9,14 @@ impl Spec {
         self.queues.get(key)?.waiters.get(node)
     }
 
-    /// The best of the other nodes; among equals the first by the node's name.
+    /// Returns the best waiter of the other nodes. Ties are broken by node name.
     pub(super) fn other(&self, key: &[u8], node: &str) -> Option<(String, Waiter)> {
         let others = self.queues.get(key)?.waiters.iter().filter(|(of, _)| *of != node);
         others.min_by_key(|(of, waiter)| (waiter.offer.rank, (*of).clone())).map(|(of, w)| (of.clone(), w.clone()))
     }
 
-    /// Whom a node brings, and who was registered by a try of its own that it knew nothing of yet; the two best.
+    /// Returns the sender's two best waiters, among `offers` and a registration made by an attempt whose outcome the sender did not know
+    /// yet.
     pub(super) fn own(&self, key: &[u8], sender: &Sender, offers: &[Offer]) -> Vec<Waiter> {
         let mut own: Vec<Waiter> = offers.iter().map(Waiter::known).collect();
         if let Some(mine) = self.mine(key, &sender.node)
@@ -39,7 +40,7 @@ impl Spec {
         }
     }
 
-    /// A node's best waiter is this one from here on. What changes keeps the queue for as long as its node wants at least.
+    /// Sets or removes the sender's registration. A changed registration extends the queue's expiry to at least the sender's queue TTL.
     pub(super) fn register(&mut self, key: &[u8], sender: &Sender, waiter: Option<Waiter>) -> Registered {
         let Some(waiter) = waiter else {
             self.unregister(key, &sender.node);
@@ -55,7 +56,7 @@ impl Spec {
         Some(call)
     }
 
-    /// Writes the lock for a waiter: a claim, but for a LOCK.* waiter whom his own node has brought.
+    /// Writes the lock for a waiter. A `LOCK.*` waiter offered by its own node gets a grant, and any other waiter gets a claim.
     fn give(&mut self, key: &[u8], sender: &Sender, of: &str, waiter: &Waiter) -> Handed {
         let Offer { call, level, form, claim_ms, .. } = &waiter.offer;
         let is_own = sender.node == of;
@@ -87,7 +88,7 @@ impl Spec {
         Handed::Claimed { call, value: value.into() }
     }
 
-    /// The free lock goes to the best of this node's and the others'; `None` where nobody waits.
+    /// Gives the free lock to the best waiter of all nodes. Returns `None` if there are no waiters.
     pub(super) fn take_turns(&mut self, key: &[u8], sender: &Sender, own: Vec<Waiter>) -> Option<(Handed, Registered)> {
         let other = self.other(key, &sender.node);
         let mut own = own.into_iter();

@@ -1,5 +1,5 @@
-//! Which masters can vote for a new holder. Each gets a real ballot for a key that expires at once, so the answer covers everything that
-//! would stop a grant: the restart guard, a read-only or full server, denied scripts.
+//! Probes which masters can vote for a new holder. Each gets a real ballot for a key that expires immediately, so the result covers
+//! everything that would prevent a grant: the restart guard, a read-only or full server, and denied scripts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,24 +14,22 @@ use crate::store::{Store, StoreError};
 use crate::upstream::call::{CallError, Caller};
 
 const PROBE_KEY: &[u8] = b"lockgate:probe";
-/// A lease that ended in 1970.
+/// An absolute expiry in 1970.
 const EXPIRED_LEASE: &str = "A1";
 
 /// Whether a master's vote for a new holder counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Eligibility {
-    /// It counts.
     Eligible,
-    /// The restart guard excludes it.
+    /// The master is under its restart guard.
     Guarded {
-        /// For how much longer.
         left_ms: u64,
-        /// Its run ID, if it has never counted.
+        /// The master's run ID if it is new, meaning that its vote has never counted.
         new_run: Option<Arc<str>>,
     },
-    /// It refuses lock scripts with this error.
+    /// The master rejects lock scripts with this error.
     Refusing(String),
-    /// It has not answered.
+    /// The master did not reply.
     Silent,
 }
 
@@ -76,8 +74,8 @@ impl fmt::Display for Eligibility {
 }
 
 impl Store {
-    /// What each master would contribute to a grant in `db`. It starts the guard of a restarted master, as a lock request would. A new
-    /// quorum is left for its first lock to initialize.
+    /// Returns whether each master could vote for a grant in `db`. Like a lock request, this arms the guard of a restarted master. A new
+    /// quorum is not bootstrapped until its first lock.
     pub async fn eligibility<C: Caller>(&self, masters: &[C], db: Db) -> Vec<Eligibility> {
         let key = LockKey::new(db, PROBE_KEY);
         let (votes, _) = self.probe(masters, &key).await;
@@ -88,7 +86,7 @@ impl Store {
         self.initialize_new_masters(masters, &key, votes).await
     }
 
-    /// The masters that cannot vote for a new holder of `lock`; an error if the others are no majority.
+    /// Returns the masters that cannot vote for a new holder of `lock`. Fails if the others are not a majority.
     pub(super) async fn ineligible_masters<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
@@ -108,7 +106,7 @@ impl Store {
         Err(StoreError::NoMajority(format!("too few masters of the quorum can grant '{lock}': {}", reasons.join(", "))))
     }
 
-    /// Lets a full round decide about masters that have never counted, and returns the votes after it.
+    /// Runs a full step to initialize any new masters, and returns the votes after it.
     async fn initialize_new_masters<C: Caller>(
         &self,
         masters: &[C],
@@ -128,7 +126,7 @@ impl Store {
         self.probe(masters, key).await.0
     }
 
-    /// The votes, and whether a master has denied the caller's identity.
+    /// Returns each master's eligibility, and whether any master denied the caller's user.
     async fn probe<C: Caller>(&self, masters: &[C], key: &LockKey) -> (Vec<Eligibility>, bool) {
         let step = Step { next: Some((b"probe", EXPIRED_LEASE, 0)), ..Step::ending(Ends::Nothing, true) };
         let asked = self.quorum.ask_step((masters, ALL), key, step);

@@ -1,4 +1,4 @@
-//! What this node has recently seen of keys. A value that only the first master has is either data or the remains of a quorum lock, and
+//! This node's recent observations of keys. A value that only the first master has is either data or the remainder of a quorum lock, and
 //! the masters cannot tell which.
 
 use std::collections::HashSet;

@@ -17,9 +17,9 @@ use crate::store::quorum::round::{ALL, MEMBERS_MAX, Outstanding, Whom};
 use crate::store::{Store, StoreError};
 use crate::upstream::call::{CallError, Caller};
 
-/// How long a request waits for a majority, or for the first master if it needs that one.
+/// How long a request waits for a majority, and for the first master if that is required.
 const REQUIRED_WAIT: Duration = Duration::from_secs(3);
-/// How long it then waits for the remaining masters.
+/// How long a request then waits for the remaining masters.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The masters that exceeded [`OPTIONAL_WAIT`] and have not answered since. Requests do not wait for them again.
@@ -28,7 +28,7 @@ pub type StalledMasters = [AtomicBool; MEMBERS_MAX];
 /// Each master's reply; `None` while it is outstanding.
 pub type MasterReplies = Vec<Option<Result<Vec<u8>, CallError>>>;
 
-/// Whether the server refuses the identity rather than the request.
+/// Whether the reply is an authentication or permission error.
 pub fn is_denied(reply: &[u8]) -> bool {
     let has = |text: &[u8]| memchr::memmem::find(reply, text).is_some();
     reply.starts_with(b"-")
@@ -44,7 +44,7 @@ async fn run_on<C: Caller>(master: &C, keys: &[LockKey], args: &[Vec<u8>]) -> Re
 }
 
 impl Store {
-    /// Where each of `keys` lives.
+    /// Finds out which masters store each of `keys`.
     pub(super) async fn locate<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
@@ -101,7 +101,7 @@ impl Store {
         }
     }
 
-    /// Runs `lua/key_state.lua` on these masters.
+    /// Runs `lua/key_state.lua` on the target masters, as Lockgate's user or, if that is denied, as the client's.
     pub(super) fn run_key_script<C: Caller>(
         &self,
         (masters, whom): (&MasterCallers<C>, Whom<'_>),
@@ -121,7 +121,7 @@ impl Store {
         })
     }
 
-    /// Collects the replies of `count` masters until `is_settled`, or until the others are not worth waiting for.
+    /// Collects the replies of `count` masters until `is_settled` is true, a timeout expires or only stalled masters are outstanding.
     pub(super) async fn collect(
         &self,
         mut asked: Outstanding,

@@ -1,8 +1,8 @@
 //! Routes a client's own commands on lock keys.
 //!
-//! A key that matches a lock rule is either a quorum key, which a majority of masters has, or data, which only the first master has: a
-//! script can create one without naming it. The masters are therefore asked where the keys are (`locate.rs`), and `plan.rs` chooses where
-//! the command runs. One that also uses data runs on the first master, and its effect on the quorum keys is copied (`replicate.rs`).
+//! A key that matches a lock rule is either a quorum key, which a majority of masters has, or data, which only the first master has (a
+//! script can create such a key without declaring it). `locate.rs` therefore asks the masters where the keys are, and `plan.rs` chooses
+//! where the command runs. A command that also uses data runs on the first master, and `replicate.rs` copies its effect on the quorum keys.
 
 mod eligibility;
 mod history;
@@ -27,24 +27,24 @@ pub use self::eligibility::Eligibility;
 pub use self::replicate::PendingReplication;
 pub use self::state::{KeyChange, snapshot_request, split_snapshots};
 
-/// How often the keys are located while the masters disagree. Another node's request may be in flight.
+/// Maximum number of attempts to locate the keys while the masters disagree, as they can while another node's request is in flight.
 const ATTEMPTS_MAX: u32 = 5;
-/// The pause before the second attempt. It doubles.
+/// The pause before the second attempt. It doubles with each further attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// What a node remembers between commands.
+/// Routing state that a node keeps between commands.
 #[derive(Debug, Default)]
 pub struct RoutingState {
     history: KeyHistory,
     stalled: Arc<StalledMasters>,
 }
 
-/// The masters, reached under the two identities that may have permission for Lockgate's own requests.
+/// Callers for all masters, under the two identities that may be permitted to run Lockgate's own requests.
 #[derive(Clone)]
 pub struct MasterCallers<C> {
-    /// As Lockgate's own user, which is tried first.
+    /// Authenticated as Lockgate's own user, which is tried first.
     pub service: Vec<C>,
-    /// As the client's user.
+    /// Authenticated as the client's user.
     pub client: Vec<C>,
 }
 
@@ -52,7 +52,7 @@ pub struct MasterCallers<C> {
 pub enum CommandRoute {
     /// On the first master, like any other command.
     First,
-    /// On this master, which has what the majority has.
+    /// On this master, which agrees with the majority.
     Master(usize),
     /// On every master. The replies of `ignored` do not count.
     Everywhere {
@@ -64,7 +64,7 @@ pub enum CommandRoute {
 }
 
 impl Store {
-    /// Chooses where a command on `keys` runs, or says why it cannot be decided.
+    /// Chooses where a command on `keys` runs. Fails if the masters' replies allow no safe choice.
     pub async fn route<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
@@ -87,7 +87,8 @@ impl Store {
                     return Ok(CommandRoute::Everywhere { ignored });
                 }
                 RoutePlan::Replicated => {
-                    // A script may only be checking that the lock is free, so its effect is awaited before the guard applies.
+                    // A script may only be checking that the lock is free, so the restart guard is applied to scripts after their effect is
+                    // known.
                     if usage.access == KeyAccess::Create {
                         self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
                     }
@@ -111,7 +112,7 @@ impl Store {
         }
     }
 
-    /// Records a `SET NX`, and returns whether its key is taken by data that a majority would not see.
+    /// Records the value of a `SET NX`. Returns `true` if the key exists as data on the first master, which a majority vote would miss.
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
         let is_data = self.quorum.routing.history.is_data(key) && {
             let located = self.locate(masters, std::slice::from_ref(key), LockKeyUse::of(KeyAccess::Read)).await;
@@ -126,13 +127,13 @@ impl Store {
         is_data
     }
 
-    /// Records which values a write has left on several masters.
+    /// Updates the key history with the values that a write has left on several masters.
     pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
-        // Only the history matters, and a failure leaves it as it was.
+        // This is called only to update the history, which a failure leaves unchanged.
         let _ = self.locate(masters, keys, LockKeyUse::of(KeyAccess::Read)).await;
     }
 
-    /// The masters whose word that a lock is free does not count; an error if too few remain.
+    /// Returns the masters whose report of a free lock does not count. Fails if the others are not a majority.
     async fn masters_to_ignore<C: Caller>(
         &self,
         masters: &MasterCallers<C>,

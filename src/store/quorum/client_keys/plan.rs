@@ -1,33 +1,33 @@
-//! Decides where each key lives, and from that where a command runs. No I/O.
+//! Decides which masters store each key, and from that where a command runs. No I/O.
 
 use super::state::KeyState;
 use crate::commands::lock_writes::{KeyAccess, LockKeyUse};
 use crate::domain::LockKey;
 use crate::store::StoreError;
 
-/// Where a key lives.
+/// Which masters store a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Placement {
-    /// Only on the first master.
+    /// Only the first master has the key.
     Data,
-    /// On a majority, if the masters that did not answer are counted.
+    /// A majority has the key, assuming that the masters that did not reply have it too.
     Quorum(KeyState),
-    /// No majority has it.
+    /// No majority has the key.
     Absent,
-    /// Too few masters answered.
+    /// Too few masters replied.
     Unknown,
 }
 
-/// What the node's history says about a key.
+/// What this node's key history records about a key.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeyHints {
-    /// The first master's value was on other masters too.
+    /// The first master's value has been seen on other masters too.
     pub was_replicated: bool,
     /// The key was data when it was last seen.
     pub was_data: bool,
 }
 
-/// A key on all masters.
+/// The state of a key on each master, and the resulting placement.
 #[derive(Debug, Clone)]
 pub struct KeyLocation {
     /// In the order of the URL; `None` for a master that has not answered.
@@ -80,7 +80,7 @@ impl KeyLocation {
         matches!(&self.placement, Placement::Quorum(state) if self.copies(state) >= self.majority())
     }
 
-    /// Whether further answers can no longer change where a command runs.
+    /// Whether further replies can no longer change where a command runs.
     pub fn is_settled(&self, hints: KeyHints) -> bool {
         let missing = self.answers().filter(|state| !state.exists()).count();
         match self.placement {
@@ -91,7 +91,7 @@ impl KeyLocation {
         }
     }
 
-    /// Whether the master `at` has the key's true state.
+    /// Whether the given master has the key's authoritative state.
     pub fn is_current_on(&self, at: usize) -> bool {
         self.states[at].as_ref().is_some_and(|state| match &self.placement {
             Placement::Data => at == 0,
@@ -121,12 +121,12 @@ pub enum RoutePlan {
     Master(usize),
     Everywhere,
     Replicated,
-    /// The first master is needed, but it does not have the true state of this key.
+    /// The command needs the first master, which disagrees with the majority about the key with this index.
     FirstDiffers(usize),
     Refused(RouteRefusal),
 }
 
-/// Why a command cannot run. `key` is an index.
+/// Why a command cannot run. `key` is an index into the command's keys.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RouteRefusal {
     TooFewAnswers { key: usize, silent: usize, all: usize },
@@ -187,7 +187,7 @@ pub fn choose(usage: LockKeyUse, locations: &[KeyLocation]) -> RoutePlan {
             None => RoutePlan::Refused(RouteRefusal::FirstUnavailable { key }),
         };
     }
-    // A command that can create a key is always watched, because data may expire before it runs.
+    // A command that can create a key is always replicated, because a data key may expire before the command runs.
     let is_data_only = match usage.access {
         KeyAccess::Update => quorum_key.is_none(),
         KeyAccess::Overwrite => locations.iter().all(KeyLocation::is_data),
@@ -200,7 +200,7 @@ pub fn choose(usage: LockKeyUse, locations: &[KeyLocation]) -> RoutePlan {
 mod tests {
     use super::*;
 
-    /// One character for each master: `?` no answer, `-` no key, `H` a hash, otherwise a string with that value.
+    /// `masters` has one character per master: `?` for no reply, `-` for no key, `H` for a hash, otherwise a string with that value.
     fn route(masters: &str, hints: KeyHints, usage: LockKeyUse) -> RoutePlan {
         let state = |kind: &[u8], digest| KeyState { kind: kind.into(), digest: vec![digest], ..KeyState::absent() };
         let states = masters.bytes().map(|master| match master {

@@ -1,4 +1,4 @@
-//! Copies what a command did to quorum keys on the first master to the other masters, by compare-and-set.
+//! Copies a command's changes to quorum keys from the first master to the other masters, by compare-and-set.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::store::quorum::round::{ALL, StepPlace, Whom};
 use crate::store::{Store, StoreError};
 use crate::upstream::call::Caller;
 
-/// How long the command may keep this node's other requests on its keys waiting. The first master may be frozen.
+/// How long a command may block this node's other requests on its keys, in case the first master is frozen.
 const EXCLUSIVE_MAX: Duration = Duration::from_secs(1);
-/// Keys that are copied concurrently.
+/// Maximum number of keys that are copied concurrently.
 const KEYS_AT_ONCE: usize = 256;
 
-/// A command that is about to run on the first master, which has the true state of its keys.
+/// A command that is about to run on the first master, which is up to date for all of its keys.
 pub struct PendingReplication {
     keys: Vec<LockKey>,
     locations: Vec<KeyLocation>,
@@ -48,7 +48,7 @@ impl PendingReplication {
         self.locations.iter().all(KeyLocation::is_data)
     }
 
-    /// Awaits `command`, which runs on the first master.
+    /// Awaits `command`, which runs on the first master. Releases the key guards if it takes longer than [`EXCLUSIVE_TIMEOUT`].
     pub async fn run<F: Future>(&mut self, command: F) -> F::Output {
         let mut command = pin!(command);
         if let Ok(output) = tokio::time::timeout(EXCLUSIVE_MAX, &mut command).await {
@@ -59,14 +59,14 @@ impl PendingReplication {
     }
 }
 
-/// The change that the other masters need, if any.
+/// Returns the change to apply to the other masters, if any.
 fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -> Option<KeyChange> {
     if change.is_empty() {
         return None;
     }
     let KeyChange { before, after } = change;
     if !before.exists() {
-        // A collection is data, unless a script that uses nothing else builds its lock from it.
+        // A new collection is data, unless a script that uses only lock keys creates it as its lock.
         let is_lock = after.is_string() || (after.is_copyable() && !usage.needs_first);
         return is_lock.then_some(KeyChange { before, after });
     }
@@ -78,7 +78,8 @@ fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -
 }
 
 impl Store {
-    /// Copies `changes`, one for each key. After an error the command has run, but a majority has not confirmed its effect on a lock.
+    /// Copies `changes`, one per key, to the other masters. An error means that the command has run, but no majority has confirmed its
+    /// effect on a lock.
     pub async fn replicate<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
@@ -120,7 +121,7 @@ impl Store {
         )))
     }
 
-    /// Returns whether a majority has the change. A key that was created on too few masters is removed again.
+    /// Copies one change and returns whether a majority has it. A key that was created on too few masters is deleted again.
     async fn copy<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
@@ -150,7 +151,7 @@ impl Store {
         is_confirmed
     }
 
-    /// Copies the keys that a majority has and the first master lacks to that one. Returns whether any was copied.
+    /// Copies keys that a majority has to the first master if it lacks them. Returns whether any key was copied.
     pub(super) async fn restore_on_first<C: Caller>(
         &self,
         masters: &MasterCallers<C>,

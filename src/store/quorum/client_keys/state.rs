@@ -5,21 +5,20 @@ use crate::domain::LockKey;
 use crate::protocol::args::encode_command;
 use crate::store::reply::Reply;
 
-/// The text of `lua/key_state.lua`.
 pub const SCRIPT: &[u8] = include_bytes!("../../../../lua/key_state.lua");
-/// Two snapshots in one transaction can differ by this much without a change of the expiry, in ms.
+/// The `PTTL`s of two snapshots in one transaction can differ by this much even if the expiry is unchanged.
 const CLOCK_TICK_MS: i64 = 2;
 
-/// A key on one master.
+/// The state of a key on one master.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyState {
     /// The Redis type, or `lock` for a value that Lockgate wrote.
     pub kind: Vec<u8>,
-    /// Of the content; empty for a missing key and for a collection that is too large to copy.
+    /// A hash of the content. Empty for a missing key and for a collection that is too large to copy.
     pub digest: Vec<u8>,
-    /// As `PTTL` reports it.
+    /// The key's `PTTL`: the remaining time in ms, -1 for no expiry or -2 for a missing key.
     pub pttl: i64,
-    /// The content. Only snapshots have it.
+    /// The key's content. Filled in only for snapshots.
     pub elements: Vec<Vec<u8>>,
 }
 
@@ -59,7 +58,8 @@ impl KeyState {
         !self.digest.is_empty()
     }
 
-    /// Whether both are copies of one key. Collections are compared by type, because scripts store each master's own clock in them.
+    /// Whether both states are copies of the same key. Collections are compared only by type, because scripts store each master's own time
+    /// in them.
     pub fn matches(&self, other: &KeyState) -> bool {
         self.kind == other.kind && (!self.is_string() || self.digest == other.digest)
     }
@@ -82,12 +82,12 @@ impl KeyChange {
     }
 }
 
-/// The command that takes a snapshot of `keys`. It carries the script's text, because a transaction cannot retry after `NOSCRIPT`.
+/// Encodes the command that takes a snapshot of `keys`. It uses `EVAL`, because a transaction cannot retry after `NOSCRIPT`.
 pub fn snapshot_request(keys: &[LockKey]) -> Vec<u8> {
     script_request([b"EVAL", SCRIPT], keys, &[b"snapshot".to_vec()])
 }
 
-/// `command` is `EVAL` with the text, or `EVALSHA` with the digest.
+/// Encodes a script call. `command` is `EVAL` with the text, or `EVALSHA` with the digest.
 pub fn script_request(command: [&[u8]; 2], keys: &[LockKey], args: &[Vec<u8>]) -> Vec<u8> {
     let count = keys.len().to_string();
     let rest = keys.iter().map(|key| &*key.name).chain(args.iter().map(Vec::as_slice));
@@ -97,8 +97,8 @@ pub fn script_request(command: [&[u8]; 2], keys: &[LockKey], args: &[Vec<u8>]) -
     request
 }
 
-/// Splits the reply to an `EXEC` into the client's elements and the changes of the keys. The elements at `positions` are snapshots of some
-/// keys each, taken before their first use. The last element is a snapshot of all keys, in the same order.
+/// Splits an `EXEC` reply into the client's replies and the key changes. The elements at `positions` are snapshots taken before the first
+/// use of their keys. The last element is a snapshot of all keys, in the same order.
 pub fn split_snapshots<'a>(reply: &'a [u8], positions: &[usize]) -> Option<(Vec<&'a [u8]>, Vec<KeyChange>)> {
     let mut cursor = Cursor::new(reply);
     let Token::Array(count) = cursor.next().ok()? else { return None };

@@ -1,21 +1,21 @@
-//! Checks beyond mutual exclusion and fences: guards are armed once, locking resumes after them, and nothing is left behind.
+//! Checks beyond mutual exclusion and fence order: restart guards are armed once, locking resumes after them, and no keys leak.
 
 use super::*;
 use crate::store::companion::LIFE;
 use crate::upstream::simulated::server::Change;
 
-/// The run ID and the end of the guard.
+/// Parses a run record into the run ID and the end of the restart guard.
 fn read_record(record: Option<&[u8]>) -> Option<(&str, u64)> {
     let (run, rest) = std::str::from_utf8(record?).ok()?.split_once(' ')?;
     Some((run, rest.split(' ').next()?.parse().ok()?))
 }
 
-/// The end of the guard that `change` records, in Unix ms.
+/// Returns the end of the restart guard that `change` writes, in Unix ms.
 pub fn guard_end_ms(change: &Change) -> Option<u64> {
     read_record(change.after.as_deref()).filter(|_| change.key == LIFE).map(|(_, until_ms)| until_ms)
 }
 
-/// A master's record names its current run, and its guard is never extended within that run.
+/// Asserts that a master's record names its current run, and that its guard is never extended within that run.
 pub fn check_guard(change: &Change, run_id: &str) {
     let Some((run, until_ms)) = read_record(change.after.as_deref()).filter(|_| change.key == LIFE) else { return };
     assert_eq!(run, run_id, "a node has recorded another run");
@@ -24,7 +24,7 @@ pub fn check_guard(change: &Change, run_id: &str) {
     }
 }
 
-/// Takes and releases a lock; whether it was granted.
+/// Acquires and releases a lock, and returns whether it was granted.
 pub async fn try_lock(world: &Rc<World>, node: &Store) -> bool {
     let (way, key) = (Way::to_all(world), LockKey::new(0, b"job"));
     let ask = asks(CallId(world.now_us()), "last", LEASE_MAX_MS);
@@ -33,12 +33,13 @@ pub async fn try_lock(world: &Rc<World>, node: &Store) -> bool {
     if is_granted {
         node.release(&way, &key, Some(b"last"), None, &[], times(world), false).await.expect("a majority answers");
     }
-    // For the slowest master, and far less than the lease.
+    // Long enough for the slowest master, and much shorter than the lease.
     tokio::time::sleep(Duration::from_millis(200)).await;
     is_granted
 }
 
-/// Once faults, leases and guards are over, every node can lock with any minority of the masters away. The last node has been idle.
+/// Asserts that, once faults, leases and guards have ended, nodes can lock while any minority of the masters is unavailable. The last node
+/// in `nodes` has been idle.
 pub async fn check_liveness(world: &Rc<World>, nodes: &[Rc<Store>]) {
     // Without probes, a guard starts with the first request after the restart.
     let is_granted = try_lock(world, &nodes[if world.has_probes { nodes.len() - 1 } else { 0 }]).await;
@@ -54,7 +55,7 @@ pub async fn check_liveness(world: &Rc<World>, nodes: &[Rc<Store>]) {
     }
 }
 
-/// Only the record and the counters may remain.
+/// Asserts that only the run record and the fence counters remain on each master.
 pub fn check_leftovers(world: &World) {
     for master in &world.masters {
         let mut server = master.server.borrow_mut();
@@ -69,9 +70,9 @@ pub fn check_leftovers(world: &World) {
 /// How often the boundary cases occurred.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct TieCounts {
-    /// A master got the very fence that its counter had.
+    /// Votes whose fence was equal to the master's counter.
     pub fences: u64,
-    /// A master voted in the millisecond in which its guard ended.
+    /// Votes in the millisecond in which the master's restart guard ended.
     pub guards: u64,
 }
 

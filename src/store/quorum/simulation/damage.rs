@@ -1,9 +1,9 @@
-//! Faults of a single master that leave it running.
+//! Fault injection that damages one master without stopping it.
 
 use super::*;
 use crate::store::companion::{LIFE, shared_counter};
 
-/// Keeps damaging the first master: its counter, its record and the lock's key are deleted or overwritten, or it answers with errors.
+/// Repeatedly deletes or overwrites the first master's fence counter, run record and lock key, or makes it reply with errors.
 pub async fn damage_one_master(world: Rc<World>) {
     let (way, master) = (Way::to_all(&world), &world.masters[0]);
     let run = |words: &[&[u8]]| {
@@ -12,7 +12,7 @@ pub async fn damage_one_master(world: Rc<World>) {
         way.runs(&request)
     };
     let counter = shared_counter(&LockKey::new(0, b"job"));
-    // It cannot be relied on to remember the quorum.
+    // This master can lose its run record at any time, so it counts as emptied.
     master.was_emptied.set(true);
     while !world.is_calm.get() {
         let pause = Duration::from_millis(world.span(50, 800));
