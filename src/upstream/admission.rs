@@ -1,5 +1,5 @@
-//! Whether the upstream lets in those who come without credentials. It is asked for each of them, by a connection made for that: on a
-//! link that stands already they would have the rights of whoever came before the password was set.
+//! Checks whether the upstream accepts clients without credentials. Each check uses a new connection, because a link opened before a
+//! password was set keeps its permissions.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -9,21 +9,22 @@ use tokio::sync::Notify;
 use super::dial::{DialError, Greet, Identity, LinkKey};
 use super::links::Links;
 use crate::domain::Resp;
+use crate::testing::injected_bug;
 
-/// What a worker knows of it, and the question that is under way.
+/// A worker's last result of the authentication check, and the check in progress.
 #[derive(Default)]
 pub(super) struct Strangers {
-    /// The last answer; `None` before the first.
+    /// The last result; `None` before the first check.
     needs_auth: Cell<Option<bool>>,
     begun: Cell<u64>,
     answered: Cell<u64>,
-    /// Why the last question had no answer, if it had none.
+    /// The error of the last check, if it failed.
     in_vain: RefCell<Option<DialError>>,
     over: Notify,
 }
 
 impl Strangers {
-    /// A new connection without credentials has just been told so.
+    /// Records whether a new connection without credentials had to authenticate.
     pub(super) fn has_met(&self, needs_auth: bool) {
         self.needs_auth.set(Some(needs_auth));
     }
@@ -33,27 +34,27 @@ impl Strangers {
     }
 }
 
-/// Who a client without credentials is, as of now.
+/// Whether a client without credentials may run commands.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admitted {
-    /// The upstream has been asked.
+    /// The result of a fresh check; `true` if the client needs no authentication.
     Surely(bool),
-    /// It did not say; this is what it said before.
+    /// The upstream did not reply; this is the previous result.
     Perhaps(bool),
-    /// It lets nobody in just now, and says so with this error line (`-…` without the line end).
+    /// The upstream rejects all new connections with this error line (`-…` without CRLF).
     Nobody(Rc<[u8]>),
 }
 
 impl Links {
-    /// Whether the upstream demands that clients authenticate, as far as is known.
+    /// Whether the upstream required authentication at the last check.
     pub fn auth_required(&self) -> bool {
         self.strangers.needs_auth.get().unwrap_or(false)
     }
 
-    /// Asks whether a client that comes now may do anything without authenticating. Those who come while the upstream is asked share
-    /// the next question.
+    /// Checks whether a client that connects now may run commands without authenticating. Clients that arrive during a check share the next
+    /// one.
     pub async fn admits_strangers(self: Rc<Self>) -> Admitted {
-        let before = self.strangers.begun.get();
+        let before = if injected_bug("auth-check-cached-forever") { 0 } else { self.strangers.begun.get() };
         while self.strangers.answered.get() <= before {
             if self.away().is_some() {
                 return Admitted::Perhaps(!self.auth_required());
@@ -61,7 +62,7 @@ impl Links {
             let over = self.strangers.over.notified();
             if !self.strangers.is_asking() {
                 self.strangers.begun.set(self.strangers.begun.get() + 1);
-                // A client that leaves in between takes the answer from nobody.
+                // A separate task, so that a client that disconnects does not cancel the check for the others.
                 tokio::task::spawn_local(self.clone().ask_for_admission());
             }
             over.await;
@@ -90,7 +91,7 @@ impl Links {
     }
 }
 
-/// The question that is under way is over when this is dropped, whatever became of it.
+/// Marks the running check as finished on drop, even after a panic.
 struct QuestionOver(Rc<Links>);
 
 impl Drop for QuestionOver {

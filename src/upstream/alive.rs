@@ -1,6 +1,6 @@
-//! Whether an upstream that does not answer is there. A command that was sent waits for its reply as long as its link stands; what
-//! decides about a silent link is whether the *server* answers on another one. A script may keep it from answering anybody for five
-//! seconds, and from then on it says `-BUSY`: both is life.
+//! Decides whether a silent link is dead. A sent command waits for its reply while its link is open, so the test is whether the server
+//! responds on a new connection. A script can block the server for five seconds, after which it replies `-BUSY`; neither counts as a
+//! failure.
 
 use std::rc::Rc;
 
@@ -11,26 +11,24 @@ use super::dial::{DialError, Greet, is_busy, is_full};
 use super::link::Link;
 use super::links::Links;
 
-/// What a new connection has shown.
+/// The result of probing the server with a new connection.
 #[derive(Clone, Debug)]
 enum Proof {
-    /// The server answers, and a script keeps it from anything else: all that was sent will be answered. Or it has too many clients
-    /// to say more: it lives.
+    /// The server is alive, but is running a script or is at its client limit. Requests already sent will be answered.
     Busy,
-    /// The server answers: a link on which nothing comes is lost, or held back by the server.
+    /// The server responds normally, so a silent link is either lost or paused by the server.
     Free,
-    /// Nothing, for as long as is waited.
+    /// The server did not respond in time.
     Silent(Rc<str>),
 }
 
-/// When the last look for a proof ended, and with what; those who ask at the same time look once.
+/// The time and result of the last probe. Concurrent callers share one probe.
 #[derive(Default)]
 pub struct LastProof(Mutex<Option<(Instant, Proof)>>);
 
 impl Links {
-    /// Resolves, with the reason, once what was sent on `link` when it had been read `heard` times will not be answered as far as
-    /// anybody can tell: the server has been silent for
-    /// [`silence_max`](Links::silence_max), or answers on other links and holds nothing back on this one.
+    /// Resolves with the reason once a request sent on `link` at `read_count` is not expected to get a reply. Either the server has been
+    /// silent for [`Links::silence_timeout`], or it responds on other links and has not paused this one.
     pub(super) async fn is_dead(self: &Rc<Self>, link: &Rc<Link>, mut heard: u64) -> String {
         if let Some(stream) = link.stream() {
             return Box::pin(stream.is_dead()).await;
@@ -43,23 +41,23 @@ impl Links {
         loop {
             tokio::time::sleep(patience).await;
             if !link.is_silent_since(heard) {
-                // It is being dialled, or others are answered before.
+                // The link is still connecting, or is delivering earlier replies.
                 heard = link.heard();
                 doubted = None;
                 continue;
             }
             doubted = doubted.filter(|since| !link.was_held_upstream_since(*since));
             if let Some(since) = doubted {
-                // It is about to be ended, or to be found held back.
+                // Allow time for the link to be killed upstream, or to be found paused.
                 if since.elapsed() < self.silence_max() {
                     continue;
                 }
                 return format!("the upstream did not answer on this link within {:?}", since.elapsed());
             }
-            // Boxed, since it is rare and large.
+            // Boxed, because the future is large and rarely needed.
             match Box::pin(self.proof()).await {
                 Proof::Busy => {}
-                // It is ended upstream, so that nothing on it runs late, or found held back there.
+                // A suspect link is killed upstream so that its requests cannot run late, unless the server has paused it.
                 Proof::Free => {
                     link.doubt(heard);
                     doubted = Some(Instant::now());

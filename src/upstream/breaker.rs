@@ -1,29 +1,29 @@
-//! Whether a server is worth asking: closed while it answers, open after too many failures in a row, and half-open while it has to
-//! show that it is back. Pure: what was seen and the time come in.
+//! A circuit breaker for one server: closed while the server responds, open after too many consecutive failures, and half-open while it
+//! recovers. No I/O; the caller passes in events and the time.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Failures that come this close to each other have one cause: a server that ends takes many links with it.
+/// Failures this close together count once, because one server crash closes many links.
 const SAME_FAILURE: Duration = Duration::from_millis(20);
-/// Signs of life that come this close to each other are one: many links are dialled when a server is back.
+/// Successes this close together count once, because many links reconnect when a server recovers.
 const SAME_SIGN: Duration = Duration::from_millis(100);
 
-/// How a breaker stands.
+/// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum BreakerState {
-    /// The server is asked.
+    /// Requests are sent normally.
     #[default]
     Closed,
-    /// It is not asked. One attempt after the other looks whether it is back.
+    /// No requests are sent. Periodic probes check whether the server has recovered.
     Open,
-    /// It has answered again. It is asked, and the first failure opens the breaker.
+    /// The server has responded again. Requests are sent, and the first failure reopens the breaker.
     HalfOpen,
 }
 
 impl BreakerState {
-    /// As answers, events and logs name it.
+    /// The name used in replies, events and logs.
     pub fn name(self) -> &'static str {
         match self {
             BreakerState::Closed => "closed",
@@ -33,12 +33,12 @@ impl BreakerState {
     }
 }
 
-/// How many failures open it, and how many signs of life close it again.
+/// The counts at which a breaker changes state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Thresholds {
-    /// Failures in a row.
+    /// Consecutive failures that open the breaker.
     pub failures: u32,
-    /// Signs of life in a row.
+    /// Consecutive successes that close the breaker.
     pub signs: u32,
 }
 
@@ -48,31 +48,30 @@ impl Default for Thresholds {
     }
 }
 
-/// The breaker of one server.
+/// The circuit breaker of one server.
 #[derive(Debug, Default)]
 pub struct Breaker {
     thresholds: Thresholds,
     state: BreakerState,
-    /// Failures in a row while it is closed, signs of life in a row while it is half-open.
+    /// Consecutive failures while closed, or consecutive successes while half-open.
     count: u32,
     counted_at: Option<Instant>,
     tried_at: Option<Instant>,
-    /// How often it opened from half-open, since it was closed.
+    /// Transitions from half-open to open since the breaker was last closed.
     relapses: u32,
 }
 
 impl Breaker {
-    /// Closed.
+    /// Creates a closed breaker.
     pub fn new(thresholds: Thresholds) -> Breaker {
         Breaker { thresholds, ..Breaker::default() }
     }
 
-    /// How it stands.
     pub fn state(&self) -> BreakerState {
         self.state
     }
 
-    /// The server could not be reached, or ended a link with something unanswered on it. Returns the new state if it is another one.
+    /// Records a failed connect, or a link that closed with pending replies. Returns the new state if it changed.
     pub fn fails(&mut self, now: Instant) -> Option<BreakerState> {
         match self.state {
             BreakerState::Open => None,
@@ -90,7 +89,7 @@ impl Breaker {
         }
     }
 
-    /// The server has answered. Returns the new state if it is another one.
+    /// Records a response from the server. Returns the new state if it changed.
     pub fn answers(&mut self, now: Instant) -> Option<BreakerState> {
         match self.state {
             BreakerState::Closed => {
@@ -113,7 +112,7 @@ impl Breaker {
         }
     }
 
-    /// Whether somebody may try to reach a server that is away, who would pause for `pause`: of all who want to know, one tries.
+    /// Claims the next reconnect attempt. Succeeds at most once per half `pause`, so that only one of many callers connects.
     pub fn may_try(&mut self, now: Instant, pause: Duration) -> bool {
         let may = self.tried_at.is_none_or(|at| now.saturating_duration_since(at) >= pause / 2);
         if may {
@@ -122,7 +121,7 @@ impl Breaker {
         may
     }
 
-    /// The first pause between two attempts: `base`, doubled each time that the server was back and failed at once.
+    /// The first reconnect backoff: `base`, doubled for each time that the breaker reopened from half-open.
     pub fn first_pause(&self, base: Duration, longest: Duration) -> Duration {
         base.saturating_mul(1 << self.relapses.min(16)).min(longest)
     }
@@ -153,8 +152,8 @@ mod tests {
             Course(Breaker::new(Thresholds { failures, signs }), Instant::now())
         }
 
-        /// What becomes of the breaker by each: `x` is a failure, `o` an answer, a second after the one before; `,` shortens that to
-        /// a millisecond.
+        /// Feeds events one second apart and returns the state changes. `x` is a failure and `o` a success; `,` shortens the next gap to 1
+        /// ms.
         fn after(&mut self, seen: &str) -> Vec<&'static str> {
             let mut became = Vec::new();
             let mut step = Duration::from_secs(1);
@@ -174,7 +173,7 @@ mod tests {
     #[test]
     fn it_opens_after_failures_in_a_row_and_closes_after_signs_of_life_in_a_row() {
         let mut course = Course::new(3, 2);
-        assert_eq!(course.after("xxoxx"), Vec::<&str>::new(), "an answer in between begins anew");
+        assert_eq!(course.after("xxoxx"), Vec::<&str>::new(), "a success resets the count");
         assert_eq!(course.after("x"), ["open"]);
         assert_eq!(course.after("xxx"), Vec::<&str>::new());
         assert_eq!(course.after("o"), ["half_open"]);
@@ -206,6 +205,6 @@ mod tests {
         }
         assert_eq!(pauses, [50, 100, 200, 400, 800, 1000, 1000]);
         course.after("o");
-        assert_eq!(course.0.first_pause(base, longest), base, "it has held");
+        assert_eq!(course.0.first_pause(base, longest), base, "the backoff resets once the breaker closes");
     }
 }

@@ -1,4 +1,4 @@
-//! One command to the upstream, one whole raw reply back. What the lock engine sees of the links.
+//! The interface through which the lock engine uses the upstream: one command in, one complete raw reply out.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -8,21 +8,21 @@ use super::link::Link;
 use super::scripts::PipelinePosition;
 use crate::domain::Replicas;
 
-/// Why a command brought no reply.
+/// Why a command got no reply.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// Never reached the upstream: asking again is safe.
+    /// The command never reached the upstream, so a retry is safe.
     #[error("the upstream cannot be reached: {0}")]
     Unavailable(String),
-    /// Sent, but the link was lost before the reply: it may or may not have run.
+    /// The link was lost after the command was sent. The command may or may not have run.
     #[error("the link to the upstream was lost before the reply: {0}")]
     Lost(String),
 }
 
-/// One run of a server, from its start to its end.
+/// One run of a server process, from start to exit.
 #[derive(Debug, Clone, Default)]
 pub struct ServerRun {
-    /// Its `run_id`; `None` if `INFO` is denied.
+    /// The server's `run_id`; `None` if `INFO` is denied.
     pub id: Option<Rc<[u8]>>,
     /// How long ago this process first found the run at the server's address.
     pub observed_for: Duration,
@@ -37,24 +37,24 @@ pub enum BindError {
     Refused(Vec<u8>),
 }
 
-/// What came of waiting for replicas.
+/// The result of waiting for replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replicated {
-    /// So many have all that was written before.
+    /// The number of replicas that acknowledged all earlier writes.
     pub have_it: u64,
-    /// So many were to.
+    /// The number of replicas that had to acknowledge them.
     pub needed: u64,
-    /// The raw reply to `GET` on the key that was asked about, behind all of it.
+    /// The raw reply to a `GET` of the key, sent after `WAIT`.
     pub value: Vec<u8>,
 }
 
-/// A way to the upstream under one identity and in one database. Cheap to clone, bound to its worker thread.
+/// Sends commands to the upstream under one identity and in one database. Cheap to clone, and bound to its worker thread.
 ///
-/// Commands sent through one caller run in the order of the calls to [`call`](Caller::call): a command is sent when `call` is
-/// called, not when its future is first polled. Dropping the future does not unsend the command.
+/// Commands run in the order of the calls to [`call`](Caller::call): a command is sent when `call` is called, not when its future is first
+/// polled. Dropping the future does not cancel the command.
 pub trait Caller: Clone + 'static {
-    /// The ways to the masters of a quorum, one each, where this leads to one: most of them decide about locks. Everything else that is
-    /// asked by this caller the first of them answers.
+    /// One caller per master if the upstream is a quorum, where a majority decides about locks. Commands sent through `self` go to the
+    /// first master.
     fn masters(&self) -> Option<&[Self]> {
         None
     }
@@ -64,7 +64,7 @@ pub trait Caller: Clone + 'static {
         std::future::ready(Ok((self.clone(), ServerRun::default())))
     }
 
-    /// Sends `request`, one whole RESP command, and resolves to its whole reply.
+    /// Sends `request`, one complete RESP command, and resolves to its complete reply.
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static;
 
     /// The position of the next command, if commands of clients may be sent behind it before its reply.
@@ -83,25 +83,25 @@ pub trait Caller: Clone + 'static {
         None
     }
 
-    /// The same caller, bound anew to the link that its next command would use. Once that link is lost or retired, calls fail as
-    /// [`CallError::Unavailable`]: another link may lead to another master. A cluster's commands still follow its redirects.
+    /// Returns a caller bound to the link that the next command would use. Once that link is lost or retired, calls fail with
+    /// [`CallError::Unavailable`], because another link may lead to another master. Cluster commands still follow redirects.
     fn on_one_link(&self) -> Self {
         self.clone()
     }
 
-    /// Whether it is bound to a link that takes no more commands.
+    /// Whether the caller is bound to a link that accepts no more commands.
     fn has_lost_link(&self) -> bool {
         false
     }
 
-    /// Asks which master the next command on `key` would reach, unless that is known, and resolves to the raw reply to
-    /// `INFO replication`. That a link is open says nothing: another command may have opened it, to another master.
+    /// Resolves to the raw `INFO replication` of the master that the next command on `key` would reach, or to `None` if that master is
+    /// already identified. An open link is not enough: another command may have opened it, to a different master.
     fn reach(&self, _key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
         std::future::ready(Ok(None))
     }
 
-    /// Waits until replicas have all that was written before, and then looks at `key` on the same connection: what is found there was
-    /// written in the life of the server whose replicas have it. One `WAIT` serves all who ask meanwhile. `None` where this way cannot.
+    /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so the value comes from the same
+    /// server run. Concurrent callers share one `WAIT`. `None` if this caller does not support it.
     fn replicated(
         &self,
         _key: &[u8],

@@ -1,4 +1,4 @@
-//! One command over a shared link, one whole reply back.
+//! The `Caller` implementation that sends single commands over shared links.
 
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
@@ -15,30 +15,29 @@ use super::router::Router;
 use super::scripts::PipelinePosition;
 use crate::domain::Replicas;
 
-/// Longest reply that is collected, in bytes; the longest that Lockgate asks for is that of `COMMAND DOCS`.
+/// Size limit of a buffered reply. The largest reply that Lockgate requests is that of `COMMAND DOCS`.
 const REPLY_MAX: usize = 64 << 20;
 
 /// Sends single commands over the shared links of one pool.
 #[derive(Clone)]
 pub struct LinkCaller {
     way: Way,
-    /// The first command goes over this link, and so runs in its place among what else was sent there.
+    /// The link for the first command, which keeps its position among the other commands pipelined there.
     place: Option<InPlace>,
-    /// Every command goes over this link, see [`Caller::on_one_link`].
+    /// If set, every command uses this link; see [`Caller::pin_to_link`].
     only: Option<Rc<Link>>,
-    /// One for each master of a quorum.
+    /// One caller for each master of a quorum.
     masters: Option<Rc<[LinkCaller]>>,
-    /// It leads to the first master of a quorum. A majority can answer a lock call without that master, and the client's next command
+    /// The target is the first master of a quorum. A majority can answer a lock call without that master, and the client's next command
     /// runs there, so every script counts as followed.
     is_first_master: bool,
 }
 
-/// Where commands go.
+/// The server that a caller sends to.
 #[derive(Clone)]
 enum Way {
-    /// To one server.
     To(Rc<Links>, Rc<Pool>),
-    /// To whichever is master at each of them.
+    /// The master, resolved again for each command.
     Following(Rc<Following>),
 }
 
@@ -46,7 +45,7 @@ struct Following {
     router: Rc<Router>,
     key: LinkKey,
     lane: Lane,
-    /// The master that the last one went to.
+    /// The links and pool that the previous command used.
     last: RefCell<(Rc<Links>, Rc<Pool>)>,
 }
 
@@ -93,25 +92,25 @@ impl LinkCaller {
         LinkCaller { masters, ..first }
     }
 
-    /// The same for the server that is master now, whichever is later.
+    /// Returns a caller that stays with the current master, even after a failover.
     pub fn to_present_master(&self) -> LinkCaller {
         let (links, pool) = self.way.now();
         LinkCaller::new(links, pool)
     }
 
-    /// The same, but that the first command goes over `link`, at the returned position.
+    /// Returns a caller whose first command is pipelined on `link`, and that command's position.
     pub fn in_place(self, link: &Rc<Link>) -> (LinkCaller, Rc<PipelinePosition>) {
         let position = Rc::<PipelinePosition>::default();
         let place = Some(InPlace { link: link.clone(), position: position.clone() });
         (LinkCaller { place, ..self }, position)
     }
 
-    /// The link that the next command goes over where it has a place.
+    /// The pipelined link, if the first command is still unsent and the link is open.
     fn next_place(&self) -> Option<&InPlace> {
         self.place.as_ref().filter(|place| !place.position.is_sent() && place.link.is_open())
     }
 
-    /// The link that the next command goes over; it may still be connecting.
+    /// The link for the next command; it may still be connecting.
     fn next_link(&self, links: &Rc<Links>, pool: &Rc<Pool>) -> Result<Rc<Link>, Unavailable> {
         match (self.next_place(), &self.only) {
             (Some(place), _) => Ok(place.link.clone()),
@@ -122,7 +121,7 @@ impl LinkCaller {
     }
 }
 
-/// Sends one whole command over `link`, which is sent by the time this returns; resolves to its whole reply.
+/// Sends one command on `link` before returning. The future resolves to the complete reply.
 pub(super) fn call_over(
     links: Rc<Links>,
     link: Result<Rc<Link>, Unavailable>,
@@ -139,7 +138,7 @@ pub(super) fn call_over(
         Err(away) => slot.end(Err(CallError::Unavailable(away.0.to_string()))),
     }
     async move {
-        // Most replies come at once, and cost no timer.
+        // Most replies arrive quickly, so start no timer until the link reports a delay.
         let at_once = std::future::poll_fn(|cx| match slot.poll(cx) {
             Poll::Pending if !slot.is_kept_waiting.get() => Poll::Pending,
             reply => Poll::Ready(reply),
@@ -157,10 +156,10 @@ pub(super) fn call_over(
     }
 }
 
-/// What tells who a server is as a master.
+/// The reply contains the master's replication ID.
 const ASK_FOR_MASTER: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 
-/// Sends that over `link`, which has the identity of `key`. If its user may not ask, Lockgate's own account does.
+/// Sends `INFO replication` on `link`, which has the identity of `key`. Falls back to Lockgate's own account on `NOPERM`.
 fn ask_for_master(
     links: Rc<Links>,
     link: Result<Rc<Link>, Unavailable>,
@@ -300,18 +299,18 @@ impl Caller for LinkCaller {
     }
 }
 
-/// Whose master is being asked who it is.
+/// Where to record that a master has been identified.
 enum Meeting {
-    /// A single server is asked once over each link; `None` where there is no link.
+    /// A single server is identified once per link; `None` if no link is available.
     Link(Option<Rc<Link>>),
     Node(Rc<Cluster>, Rc<Node>),
 }
 
-/// The question on its way, and to whom it goes.
+/// The pending `INFO replication` call and its target; `None` if no call is needed.
 type CallUnderWay = Option<(Pin<Box<dyn Future<Output = Result<Vec<u8>, CallError>>>>, Meeting)>;
 
 impl Meeting {
-    /// `None` where the master behind `link`, which is of `pool`'s user, is known.
+    /// Returns `None` if the master behind `link` is already identified. `link` has the identity of `pool`.
     fn with_server(links: &Rc<Links>, link: Result<Rc<Link>, Unavailable>, pool: &Pool) -> CallUnderWay {
         if link.as_ref().is_ok_and(|link| link.has_met_master()) {
             return None;
@@ -320,7 +319,7 @@ impl Meeting {
         Some((Box::pin(ask_for_master(links.clone(), link, pool.key())), meeting))
     }
 
-    /// The same for the master of `key`.
+    /// Like `start_for_server`, for the cluster node that serves `key`.
     fn with_node(cluster: &Rc<Cluster>, place: Option<&Rc<Link>>, key: &[u8], pool: &Pool) -> CallUnderWay {
         let (node, link) = match place.and_then(|link| link.stream()) {
             Some(stream) => {
@@ -344,10 +343,10 @@ impl Meeting {
         Some((Box::pin(asked), Meeting::Node(cluster.clone(), node)))
     }
 
-    /// `info` as the store is to see it.
+    /// Marks the master as identified, and returns `info` in the form that the store expects.
     fn has_answered(self, info: Vec<u8>) -> Vec<u8> {
         match self {
-            // The next call asks again.
+            // The server is busy with a script; the next call retries the identification.
             _ if is_busy(&info) => info,
             Meeting::Link(link) => {
                 link.inspect(|link| link.meets_master());
@@ -358,7 +357,7 @@ impl Meeting {
     }
 }
 
-/// Collects one reply.
+/// A sink that buffers a single reply.
 #[derive(Default)]
 struct ReplySlot {
     bytes: RefCell<Vec<u8>>,

@@ -1,20 +1,20 @@
-//! A request that is still being put together, and already has its place on a shared link.
+//! A request that is still being built, but already has its position on a shared link.
 
 use std::any::Any;
 
 /// The link calls [`Deferred::send`] before it writes, takes another request, or is retired.
 pub trait Deferred: Any {
-    /// Gives the request to the link now.
+    /// Sends the request on the link immediately.
     fn send(self: Box<Self>);
 }
 
 /// Whether several lock calls may share one script on a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Batching {
-    /// The upstream has not been asked.
+    /// The user's key permissions have not been checked yet.
     Unknown,
-    /// The link's user may name any key.
+    /// The link's user may access any key.
     Allowed,
-    /// It may not, or the answer has not come yet.
+    /// The user has key restrictions, or the check is still in flight.
     Off,
 }

@@ -9,11 +9,11 @@ pub trait TopologyReport {
     fn is_same_deployment(&self, other: &Self) -> bool;
 }
 
-/// The reports of those that answer now.
+/// The reports of the members that currently respond.
 pub struct Reports<'a, R> {
-    /// From addresses in the URL.
+    /// Reports from the addresses in the URL.
     pub listed: Vec<&'a R>,
-    /// From addresses that the deployment in use has named.
+    /// Reports from addresses that the current deployment has announced.
     pub discovered: Vec<&'a R>,
     /// How many addresses the URL has.
     pub listed_total: usize,
@@ -33,8 +33,8 @@ impl<'a, R: TopologyReport> Reports<'a, R> {
         (!is_tied).then_some(best)
     }
 
-    /// The deployment that has replaced `current`: it has most listed addresses, and more members that answer. Silence of `current`
-    /// is not enough, because its clients may still hold locks.
+    /// The deployment that has replaced `current`: it has a majority of the listed addresses, and more responding members. It is not enough
+    /// that `current` is silent, because its clients may still hold locks.
     pub fn replacement(&self, current: &R) -> Option<&'a R> {
         let members = |report: &R| votes(&self.listed, report) + votes(&self.discovered, report);
         self.majority().filter(|other| !current.is_same_deployment(other) && members(other) > members(current))

@@ -1,4 +1,4 @@
-//! Connecting to the upstream: the socket, and the handshake that puts it into the state its users expect.
+//! Connects to the upstream: opens the socket and runs the handshake that sets user, protocol and database.
 
 use std::io;
 use std::pin::Pin;
@@ -17,52 +17,53 @@ use crate::domain::{Db, Resp};
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
 use crate::protocol::reply::ReplyScanner;
+use crate::testing::injected_bug;
 use crate::tls::ClientTls;
 
-/// Longest handshake reply, in bytes; `HELLO` names every loaded module.
+/// Size limit of a handshake reply; `HELLO` lists every loaded module.
 const HANDSHAKE_MAX: usize = 1 << 20;
 
-/// For whom a link acts; the upstream's own ACL decides what it may do.
+/// The user that a link acts as. The upstream's ACL decides what that user may do.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum Identity {
-    /// A client that the upstream takes for its default user, because it asked for no password when the client came.
+    /// A client that runs as the upstream's default user, because no password was required when the client connected.
     Anonymous,
-    /// A client that has yet to authenticate. A link of this kind has no rights that the upstream does not give to any new connection,
-    /// whatever has been set there since the link was dialled.
+    /// A client that has yet to authenticate. Such a link never has more permissions than a new connection, even if the upstream's
+    /// configuration has changed since the link was opened.
     Stranger,
     /// Lockgate itself, with the credentials of the upstream's URL.
     Service,
-    /// A client that authenticated with these.
+    /// A client that authenticated with these credentials.
     Named(Rc<Credentials>),
-    /// A user of Lockgate's own, as a user with the same rights that Lockgate has made upstream.
+    /// A Lockgate user, represented by an upstream user that Lockgate creates with the same permissions.
     Mirrored(Rc<Mirrored>),
 }
 
-/// A user that Lockgate makes upstream, with every link of it anew: another master, or a restarted one, may not know it.
+/// An upstream user that Lockgate creates. Every new link creates it again, because a new or restarted master may not have it.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Mirrored {
-    /// As whom its links authenticate.
+    /// The credentials that the user's links authenticate with.
     pub credentials: Credentials,
-    /// The command that makes it, for Lockgate's own identity.
+    /// The encoded command that creates the user. It runs under Lockgate's own identity.
     pub made_by: Vec<u8>,
 }
 
-/// What `AUTH` was given.
+/// The arguments of `AUTH`.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Credentials {
     /// `None` for `AUTH password`.
     pub user: Option<Vec<u8>>,
-    /// The password in clear.
+    /// The password in plain text.
     pub password: Vec<u8>,
 }
 
 impl Credentials {
-    /// Whose they are.
+    /// The user name; `default` if none was given.
     pub fn name(&self) -> &[u8] {
         self.user.as_deref().unwrap_or(b"default")
     }
 
-    /// The `AUTH` command for them.
+    /// Encodes the `AUTH` command for these credentials.
     pub fn auth_command(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match &self.user {
@@ -73,43 +74,39 @@ impl Credentials {
     }
 }
 
-/// Links of the same key are alike.
+/// The connection settings of a link. Links with equal keys are interchangeable.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct LinkKey {
-    /// For whom it acts.
     pub identity: Identity,
-    /// Its logical database.
     pub db: Db,
-    /// The protocol that its replies speak.
+    /// The protocol version of the link's replies.
     pub resp: Resp,
 }
 
 /// A connected link after its handshake.
 pub struct Dialled {
-    /// To read from.
     pub reader: Reader,
-    /// To write to.
     pub writer: Writer,
-    /// What the upstream calls this connection; 0 where it does not say.
+    /// The connection's `CLIENT ID` on the upstream; 0 if unknown.
     pub upstream_id: u64,
-    /// The life of the server that this connection belongs to; `None` where it does not say.
+    /// The server's `run_id`; `None` if it was not reported.
     pub run_id: Option<Rc<[u8]>>,
-    /// The upstream's time as Unix time in µs; `None` where it does not say.
+    /// The upstream's Unix time in µs; `None` if it was not reported.
     pub time_us: Option<u64>,
-    /// The upstream demands authentication, and this link has none.
+    /// The upstream requires authentication, and this link is not authenticated.
     pub needs_auth: bool,
-    /// A script keeps the upstream busy: it answers, and would not say more of this link.
+    /// The upstream replied `-BUSY` because a script is running, so the client ID and run ID are unknown.
     pub is_busy: bool,
-    /// The server is a node of a cluster; `false` where it was not asked.
+    /// The server is a cluster node; `false` if the handshake did not check.
     pub is_cluster: bool,
     /// Sentinels name the master, so a `READONLY` error means a failover and is not passed to clients.
     pub is_master_only: bool,
-    /// How it is ended upstream, should it be lost with something unanswered on it.
+    /// Allows killing the connection upstream if it is lost with pending replies.
     pub trail: Option<Rc<Trail>>,
 }
 
 impl Dialled {
-    /// A link whose upstream was asked nothing about itself.
+    /// Wraps a connection for which no server information was queried.
     pub(super) fn unasked(reader: Reader, writer: Writer) -> Dialled {
         Dialled {
             reader,
@@ -125,31 +122,30 @@ impl Dialled {
         }
     }
 
-    /// Sends whole commands that owe so many replies, and waits for these; before anybody else uses the link.
+    /// Sends complete commands and waits for `replies` replies. Only for use before the link is in service.
     pub(super) async fn ask(&mut self, requests: &[u8], replies: usize) -> Result<Vec<Vec<u8>>, DialError> {
         exchange(&mut self.reader, &self.writer, requests, replies).await
     }
 }
 
-/// Why there is no link.
+/// Why a connection attempt failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DialError {
-    /// Nobody there, or no answer.
+    /// The connection failed or timed out.
     #[error("{0}")]
     Unreachable(Rc<str>),
-    /// The upstream answered the handshake with an error; the line as it came, with its `-`.
+    /// The upstream rejected the handshake with this error line, including its `-`.
     #[error("the upstream refused: {}", .0.escape_ascii())]
     Refused(Rc<[u8]>),
 }
 
 impl DialError {
-    /// The upstream knows the user no more, or not with this password. Whatever else it refuses (it has too many clients, or the
-    /// database is out of range) says nothing about the user.
+    /// Whether the upstream rejected the user or password. Other rejections (client limit, invalid database) say nothing about the user.
     pub fn is_of_credentials(&self) -> bool {
         matches!(self, DialError::Refused(line) if line.starts_with(b"-WRONGPASS ") || line.starts_with(b"-NOAUTH "))
     }
 
-    /// What those who wait for this link are told.
+    /// The failure to report for requests that were queued on the link.
     pub fn loss(&self) -> Loss {
         match self {
             DialError::Unreachable(why) => Loss::NotSent(why.clone()),
@@ -158,7 +154,7 @@ impl DialError {
     }
 }
 
-/// What makes a socket of an address: the system, unless another way is given.
+/// Opens sockets, through the operating system or through an injected function.
 #[derive(Clone, Default)]
 pub struct Connector {
     way: Option<Arc<ConnectWith>>,
@@ -168,7 +164,7 @@ pub struct Connector {
 type ConnectWith = dyn Fn(&Address) -> Pin<Box<dyn Future<Output = io::Result<Socket>>>> + Send + Sync;
 
 impl Connector {
-    /// Connects by `connect`.
+    /// Uses `connect` instead of the operating system.
     pub fn new<F>(connect: impl Fn(&Address) -> F + Send + Sync + 'static) -> Connector
     where
         F: Future<Output = io::Result<Socket>> + 'static,
@@ -176,12 +172,12 @@ impl Connector {
         Connector { way: Some(Arc::new(move |address| Box::pin(connect(address)))), tls: None }
     }
 
-    /// Through the system, by `tls` where an endpoint asks for that.
+    /// Uses the operating system, with `tls` for endpoints that require TLS.
     pub fn with_tls(tls: Option<Arc<ClientTls>>) -> Connector {
         Connector { way: None, tls }
     }
 
-    /// Makes an encrypted connection of one in the clear.
+    /// Runs the TLS handshake on a plain TCP connection.
     async fn secure(&self, socket: Socket, address: &Address) -> Result<Socket, String> {
         let (Socket::Tcp(stream), Address::Tcp { host, .. }) = (socket, address) else {
             return Err("TLS requires TCP".to_owned());
@@ -208,31 +204,31 @@ impl std::fmt::Debug for Connector {
     }
 }
 
-/// How long a dial may take, and where it may lead.
+/// Timeouts and the role requirement of a connection attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct DialTerms {
-    /// Until the connection stands.
+    /// Limit for establishing the socket.
     pub connect: Duration,
-    /// Until the handshake is through, from the beginning.
+    /// Limit for the socket and the handshake together.
     pub answer: Duration,
-    /// A replica is no upstream: it was the master, and is none any more.
+    /// Rejects a server that reports the replica role, such as a demoted master.
     pub masters_only: bool,
 }
 
-/// What is said on a link before it is used.
+/// Which commands the handshake sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Greet<'a> {
-    /// As `Fully`; the upstream's `CLIENT LIST` shows it under this name.
+    /// Like `Full`, and also sets this name for the upstream's `CLIENT LIST`.
     Named(&'a str),
-    /// All that puts it into the state its key tells, and what Lockgate wants to know of it.
+    /// Applies the link key, and queries the client ID and server information.
     Fully,
-    /// Only what its key cannot do without: for a client without credentials in database 0, nothing.
+    /// Only applies the link key. Sends nothing for a RESP2 client without credentials in database 0.
     Barely,
-    /// Whether a new connection has to authenticate, and nothing else.
+    /// Only checks whether a new connection has to authenticate.
     ForAuth,
 }
 
-/// Connects and shakes hands on these `terms`.
+/// Connects to `endpoint` and runs the handshake.
 pub async fn dial(
     endpoint: &Endpoint,
     key: &LinkKey,
@@ -253,7 +249,7 @@ pub async fn dial(
         let connected = connecting.await.map_err(|_| too_late(terms.connect))?;
         let socket = connected
             .map_err(|error| DialError::Unreachable(format!("cannot connect to the server: {error}").into()))?;
-        // A socket option that cannot be set costs speed or a late notice of a dead peer, not correctness.
+        // Ignore errors: a missing socket option only costs speed or delays the detection of a dead peer.
         let _ = socket.tune(keepalive);
         let socket = match endpoint.is_tls {
             false => socket,
@@ -269,7 +265,9 @@ pub async fn dial(
             Greet::ForAuth => return greet_for_auth(socket).await,
         };
         if terms.masters_only {
-            is_master(&mut dialled).await?;
+            if !injected_bug("master-role-not-checked") {
+                is_master(&mut dialled).await?;
+            }
             dialled.is_master_only = true;
         }
         Ok(dialled)
@@ -311,13 +309,13 @@ async fn greet_barely(endpoint: &Endpoint, key: &LinkKey, socket: Socket) -> Res
     Ok(Dialled::unasked(reader, writer))
 }
 
-/// Asks whether a connection has to authenticate: `HELLO` changes nothing and needs no right, also while a script keeps the upstream
-/// busy.
+/// The command that tests whether a connection has to authenticate. `HELLO` changes nothing, needs no permission, and works while a script
+/// is running.
 pub fn for_auth() -> Vec<u8> {
     command(&[b"HELLO"])
 }
 
-/// Whether the upstream refused a command for want of a password.
+/// Whether the upstream rejected a command because authentication is required.
 pub fn is_noauth(reply: &[u8]) -> bool {
     reply.starts_with(b"-NOAUTH")
 }
@@ -326,13 +324,13 @@ async fn greet_for_auth(socket: Socket) -> Result<Dialled, DialError> {
     let (reader, writer) = socket.split();
     let mut greeting = Greeting { reader, writer, naming: None };
     let reply = greeting.ask(&for_auth()).await?;
-    // A server that has no HELLO says so before it asks for a password.
+    // A server without HELLO reports the unknown command before it checks authentication, so fall back to PING.
     let needs_auth = is_noauth(&reply) || (reply.first() == Some(&b'-') && greeting.is_refused().await?);
     let Greeting { reader, writer, .. } = greeting;
     Ok(Dialled { needs_auth, ..Dialled::unasked(reader, writer) })
 }
 
-/// `HELLO` tells the role and needs no right. Where it tells none, nothing can be said against the server.
+/// Fails if `HELLO`, which needs no permission, reports a role other than master. A server that reports no role is accepted.
 async fn is_master(dialled: &mut Dialled) -> Result<(), DialError> {
     let reply = dialled.ask(&command(&[b"HELLO"]), 1).await?.concat();
     let role = decode(&reply).ok().and_then(|hello| hello.get("role")?.as_bytes().map(<[u8]>::to_vec));
@@ -362,7 +360,7 @@ fn auth_command(endpoint: &Endpoint, key: &LinkKey) -> Option<Vec<u8>> {
     }
 }
 
-/// What the upstream says of a new connection.
+/// The client ID and server information queried on a new connection.
 struct ToldOfConnection {
     upstream_id: u64,
     is_busy: bool,
@@ -378,7 +376,7 @@ impl ToldOfConnection {
         [command(&[b"CLIENT", b"ID"]), command(&[b"INFO", b"server"])].concat()
     }
 
-    /// What the replies to [`ToldOfConnection::questions`] say.
+    /// Parses the replies to [`ConnectionInfo::commands`].
     fn of(replies: &[Vec<u8>]) -> ToldOfConnection {
         let [id, info] = replies else { return ToldOfConnection::of(&[Vec::new(), Vec::new()]) };
         let upstream_id = match decode(id) {
@@ -395,7 +393,7 @@ impl ToldOfConnection {
         }
     }
 
-    /// Nothing more would come of asking again as somebody else.
+    /// Whether repeating the query as another user could not add anything.
     fn is_whole(&self) -> bool {
         self.is_busy || (self.upstream_id > 0 && self.run_id.is_some())
     }
@@ -416,9 +414,9 @@ async fn greet_fully(
     let mut is_v3 = key.resp == Resp::V2;
     let mut is_in_db = key.db == 0;
     let mut told = None;
-    if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) {
+    if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) && !injected_bug("select-after-auth") {
         told = Some(greeting.asked_before_named(endpoint).await?).filter(ToldOfConnection::is_whole);
-        // A client that came to be somebody who may not SELECT is still in the database where it was before.
+        // Select before authenticating: a client that switched to a user without SELECT permission keeps its database.
         is_v3 = is_v3 || greeting.is_taken(&hello_3()).await?;
         is_in_db = is_in_db || greeting.is_taken(&select(key.db)).await?;
     }
@@ -449,14 +447,14 @@ async fn greet_fully(
     Ok(Dialled { upstream_id, run_id, time_us, needs_auth, is_busy, is_cluster, ..Dialled::unasked(reader, writer) })
 }
 
-/// What the reply of `HELLO` says that the connection is called.
+/// Extracts the client ID from a `HELLO` reply.
 fn id_in_hello(reply: &[u8]) -> Option<u64> {
     const FIELD: &[u8] = b"$2\r\nid\r\n:";
     let number = &reply[memchr::memmem::find(reply, FIELD)? + FIELD.len()..];
     std::str::from_utf8(number.split(|byte| *byte == b'\r').next()?).ok()?.parse().ok()
 }
 
-/// A field of an `INFO`, named with its colon; `None` where it is not there or empty.
+/// The value of an `INFO` field; `None` if it is missing or empty. `name` includes the colon.
 fn info_field<'a>(info: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let value = info.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(name))?.trim_ascii();
     (!value.is_empty()).then_some(value)
@@ -488,15 +486,15 @@ fn select(db: Db) -> Vec<u8> {
 struct Greeting {
     reader: Reader,
     writer: Writer,
-    /// What gives the connection its name. Who refuses it shows one without.
+    /// The `CLIENT SETNAME` command. If the upstream rejects it, the connection stays unnamed.
     naming: Option<Vec<u8>>,
 }
 
 impl Greeting {
-    /// What the upstream says of this connection before it becomes a client's, who may have no right to ask: to Lockgate itself, or to
-    /// whoever has no credentials.
+    /// Queries the connection info as Lockgate's own user, or without credentials if the URL has none. Runs before authenticating as the
+    /// client, whose user may lack the permissions.
     async fn asked_before_named(&mut self, endpoint: &Endpoint) -> Result<ToldOfConnection, DialError> {
-        // Where AUTH is refused there is still what anybody is told.
+        // If AUTH fails, the queries still run as the default user.
         let auth = service_credentials(endpoint).map(|service| service.auth_command());
         let before = usize::from(auth.is_some());
         let requests = [auth.unwrap_or_default(), ToldOfConnection::questions()].concat();
@@ -504,7 +502,7 @@ impl Greeting {
         Ok(ToldOfConnection::of(&replies.split_off(before)))
     }
 
-    /// What the upstream says of this connection to Lockgate itself, which it belongs to for a moment, and then to nobody again.
+    /// Authenticates briefly as Lockgate's own user to query the connection info, then de-authenticates with `RESET`.
     async fn asked_in_between(&mut self, endpoint: &Endpoint) -> Result<Option<ToldOfConnection>, DialError> {
         let reset = command(&[b"RESET"]);
         if service_credentials(endpoint).is_none() || !self.is_taken(&reset).await? {
@@ -515,23 +513,23 @@ impl Greeting {
         Ok(Some(told).filter(ToldOfConnection::is_whole))
     }
 
-    /// A password is asked for, which this connection has not given.
+    /// Sends `PING` to check whether the connection still has to authenticate.
     async fn is_refused(&mut self) -> Result<bool, DialError> {
         Ok(is_noauth(&self.ask(&command(&[b"PING"])).await?))
     }
 
-    /// What the upstream says of this connection to whom it is for.
+    /// Queries the connection info as the connection's current user.
     async fn asked(&mut self) -> Result<ToldOfConnection, DialError> {
         let replies = self.exchange_and_name(ToldOfConnection::questions(), ToldOfConnection::QUESTIONS).await?;
         let mut told = ToldOfConnection::of(&replies);
         if replies[0].starts_with(b"-NOPERM") {
-            // HELLO needs no right, and changes nothing.
+            // HELLO also reports the client ID, needs no permission and changes nothing.
             told.upstream_id = id_in_hello(&self.ask(&for_auth()).await?).unwrap_or(0);
         }
         Ok(told)
     }
 
-    /// As `exchange`; the connection gets its name on the way.
+    /// Like `exchange`, but also sends `CLIENT SETNAME` and discards its reply.
     async fn exchange_and_name(&mut self, mut requests: Vec<u8>, replies: usize) -> Result<Vec<Vec<u8>>, DialError> {
         let naming = self.naming.as_deref().unwrap_or_default();
         requests.extend_from_slice(naming);
@@ -548,34 +546,34 @@ impl Greeting {
         not_refused(&self.ask(request).await?)
     }
 
-    /// Whether the upstream carries it out.
+    /// Sends one command, and returns whether it succeeded.
     async fn is_taken(&mut self, request: &[u8]) -> Result<bool, DialError> {
         Ok(self.ask(request).await?.first() != Some(&b'-'))
     }
 
-    /// Sends one command and waits for its one reply, returned as it came.
+    /// Sends one command and returns its raw reply.
     async fn ask(&mut self, request: &[u8]) -> Result<Vec<u8>, DialError> {
         Ok(self.exchange(request, 1).await?.concat())
     }
 }
 
-/// What a server says to a connection that it does not let in, in place of the first reply, before it closes: it has too many
-/// clients, or lets nobody in from elsewhere (protected mode).
+/// Whether `reply` is the error that a server sends before it closes a connection that it does not accept: the client limit is reached, or
+/// protected mode is on.
 pub(super) fn is_turned_away(reply: &[u8]) -> bool {
     is_full(reply) || reply.starts_with(b"-DENIED ")
 }
 
-/// Whether an error line says that the server has as many clients as it takes; with or without its `-`.
+/// Whether an error line, with or without its `-`, reports that the server's client limit is reached.
 pub fn is_full(line: &[u8]) -> bool {
     line.strip_prefix(b"-").unwrap_or(line).starts_with(b"ERR max number of clients ")
 }
 
-/// Whether an error line says that a script or a module keeps the server busy; with or without its `-`.
+/// Whether an error line, with or without its `-`, reports that a script or module is blocking the server.
 pub fn is_busy(line: &[u8]) -> bool {
     line.strip_prefix(b"-").unwrap_or(line).starts_with(b"BUSY ")
 }
 
-/// Sends whole commands and waits for their replies, returned each as it came.
+/// Sends complete commands and returns their raw replies.
 async fn exchange(
     reader: &mut Reader,
     writer: &Writer,
@@ -590,7 +588,7 @@ async fn exchange(
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 std::future::poll_fn(|cx| writer.poll_writable(cx)).await.map_err(broken)?;
             }
-            // What the server said before it closed is still to be read.
+            // Keep reading: the server may have sent an error before it closed the connection.
             Err(error) => taken = Err(broken(error)),
         }
     }

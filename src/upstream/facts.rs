@@ -1,4 +1,4 @@
-//! What is known of the upstream: its commands, its version, its limits.
+//! Information about the upstream: its commands, version and limits.
 
 use super::call::CallError;
 use super::caller::LinkCaller;
@@ -8,43 +8,43 @@ use crate::access::Catalog;
 use crate::commands::CommandTable;
 use crate::protocol::frame::{Value, decode};
 
-/// Redis' own default for `proto-max-bulk-len`, in bytes.
+/// Redis' default for `proto-max-bulk-len`.
 const BULK_MAX: u64 = 512 << 20;
 
-/// What the upstream has told, as it came: for those who read more out of it.
+/// The raw replies behind [`UpstreamInfo`], for callers that need further details.
 pub struct RawFacts<'a> {
     /// The reply to `COMMAND`.
     pub commands: &'a [u8],
     /// The reply to `INFO server`.
     pub server: &'a [u8],
-    /// How many logical databases it has.
+    /// The number of logical databases.
     pub databases: u32,
 }
 
-/// As many as a server has that was not set up otherwise.
+/// Redis' default for `databases`.
 const DATABASES: u32 = 16;
 
-/// Asked anew whenever the upstream comes back.
+/// The upstream's commands, version and limits. Fetched again whenever the upstream recovers.
 pub struct Facts {
-    /// Names, flags and key positions of its commands.
+    /// Names, flags and key positions of the upstream's commands.
     pub table: CommandTable,
-    /// The same with subcommands and all that is known of keys.
+    /// The commands with their subcommands and full key specifications.
     pub catalog: Catalog,
-    /// Longest argument it takes, in bytes.
+    /// The upstream's `proto-max-bulk-len`.
     pub bulk_max: u64,
-    /// Major and minor version of the Redis it is or says it is compatible with; 0.0 where unknown.
+    /// Major and minor version from `redis_version`; 0.0 if unknown.
     pub version: (u32, u32),
     /// The server name and full version, as `HELLO` reports them.
     pub product: Option<(&'static str, String)>,
 }
 
 impl Facts {
-    /// `HELLO … SETNAME` of a client that has to authenticate is refused, and names it all the same: so do servers before Redis 7.2.
+    /// Whether `HELLO … SETNAME` sets the name even when it fails with `NOAUTH`, as it does before Redis 7.2.
     pub fn names_before_it_admits(&self) -> bool {
         self.version != (0, 0) && self.version < (7, 2)
     }
 
-    /// What holds as long as the upstream has not been heard.
+    /// The defaults that apply until the upstream has replied.
     pub fn before_contact() -> Facts {
         Facts {
             table: CommandTable::builtin(),
@@ -55,9 +55,8 @@ impl Facts {
         }
     }
 
-    /// Asks the upstream. What it refuses to tell keeps its default; `None` where a script keeps it busy, or it lets
-    /// nobody in just now.
-    /// `tell` hears of it first, where somebody wants to know.
+    /// Queries the upstream, and passes the raw replies to `on_info`. Values that the upstream refuses to report keep their defaults.
+    /// Returns `None` if it is busy with a script or rejects new connections.
     pub async fn ask(service: &LinkCaller, tell: Option<&dyn Fn(&RawFacts<'_>)>) -> Result<Option<Facts>, CallError> {
         let server = ask(service, &[b"INFO", b"server"]).await?;
         let limit = ask(service, &[b"CONFIG", b"GET", b"proto-max-bulk-len"]).await?;
@@ -79,7 +78,7 @@ impl Facts {
         Ok(Some(Facts { table, catalog, bulk_max, version, product: product(&server) }))
     }
 
-    /// The same as `settings` want it.
+    /// Removes the `LOCK.*` commands from the table if `settings` pass them through to the upstream.
     #[must_use]
     pub fn heeding(self, settings: &LinkSettings) -> Facts {
         match settings.passes_lock_commands {

@@ -1,5 +1,5 @@
-//! Own links that wait for their next session, and what is done to a link before another session may have it: it is washed, in a task
-//! of its own and off everybody's path, with every reply looked at. What cannot be washed is closed.
+//! The pool of idle dedicated links, and the reset that a link needs before another session may use it. The reset runs in a background task
+//! and checks every reply. A link that cannot be reset is closed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use super::own::OwnLink;
 use crate::domain::Resp;
 use crate::protocol::args::encode_command;
 
-/// Own links of one key that a worker keeps connected for the next session that needs one.
+/// Maximum idle dedicated links per link key and worker.
 const IDLE_OF_A_KEY_MAX: usize = 4;
-/// Those of all keys together.
+/// Maximum idle dedicated links per worker.
 const IDLE_MAX: usize = 16;
 
-/// Own links that no session uses, in the order in which they were given back. They count in no limit.
+/// Idle dedicated links, oldest first. They do not count towards `links.own_max`.
 #[derive(Default)]
 pub(super) struct IdleLinks {
     links: VecDeque<(OwnLink, Instant)>,
 }
 
 impl IdleLinks {
-    /// Keeps a link that is in the state its key tells, with nothing owed. The one that waited longest makes room.
+    /// Stores a link that matches its key and has no pending replies. Evicts the oldest link if the pool is full.
     pub(super) fn put(&mut self, link: OwnLink) {
         let same = self.links.iter().filter(|(other, _)| other.key() == link.key()).count();
         if same >= IDLE_OF_A_KEY_MAX {
@@ -37,7 +37,7 @@ impl IdleLinks {
         self.links.push_back((link, Instant::now()));
     }
 
-    /// The link of that key that was used last, if the upstream has not closed it.
+    /// Takes the most recently used link for `key` that the upstream has not closed.
     pub(super) fn take(&mut self, key: &LinkKey) -> Option<OwnLink> {
         loop {
             let at = self.links.iter().rposition(|(link, _)| link.key() == key)?;
@@ -48,7 +48,7 @@ impl IdleLinks {
         }
     }
 
-    /// Drops those that the upstream has closed, and gives their keys.
+    /// Drops the links that the upstream has closed, and returns their keys.
     pub(super) fn drop_closed(&mut self) -> Vec<LinkKey> {
         let mut closed = Vec::new();
         self.links.retain_mut(|(link, _)| {
@@ -61,24 +61,23 @@ impl IdleLinks {
         closed
     }
 
-    /// Closes those whose key matches.
+    /// Closes the links whose key matches.
     pub(super) fn close_where(&mut self, matches: impl Fn(&LinkKey) -> bool) {
         self.links.retain(|(link, _)| !matches(link.key()));
     }
 
-    /// Closes those that have waited for so long.
+    /// Closes the links that have been idle for `limit`.
     pub(super) fn close_older_than(&mut self, limit: Duration) {
         self.links.retain(|(_, since)| since.elapsed() < limit);
     }
 }
 
-/// Brings a link on which nothing is owed into the state that its key tells, whatever it was in; `None` where the upstream does not
-/// do all of it. `credentials` are those of the key's identity.
+/// Resets a link without pending replies to the state of its key; `None` if any command fails. `credentials` belong to the key's identity.
 pub(super) async fn washed(mut link: OwnLink, credentials: Option<Credentials>) -> Option<OwnLink> {
     let mut reset = Vec::new();
     encode_command(&[b"RESET"], &mut reset);
     link.push(&reset);
-    // What was on its way before it (messages, invalidations) is nobody's any more.
+    // Discard messages and invalidations that were in flight before RESET.
     while link.frame().await.ok()? != b"+RESET\r\n" {}
     let mut steps: Vec<Vec<u8>> = credentials.iter().map(Credentials::auth_command).collect();
     let mut step = |words: &[&[u8]]| {
@@ -89,11 +88,11 @@ pub(super) async fn washed(mut link: OwnLink, credentials: Option<Credentials>) 
     if link.key().resp == Resp::V3 {
         step(&[b"HELLO", b"3"]);
     }
-    // Whether a connection without credentials still has rights after RESET, the upstream says to SELECT.
+    // SELECT also shows whether a connection without credentials still has permissions after RESET.
     if link.key().db != 0 || link.key().identity == Identity::Anonymous {
         step(&[b"SELECT", link.key().db.to_string().as_bytes()]);
     }
-    // One by one: Redis 8.2 says nothing to a wrong password that comes behind anything in one write.
+    // Not pipelined: Redis 8.2 sends no reply to a wrong password that follows another command in the same write.
     for step in steps {
         if matches!(link.ask(&step).await.ok()?.first(), None | Some(b'-' | b'!')) {
             return None;
@@ -103,7 +102,7 @@ pub(super) async fn washed(mut link: OwnLink, credentials: Option<Credentials>) 
     Some(link)
 }
 
-/// The right to one of the process's own links; given back when dropped.
+/// One of the process's `links.own_max` permits for a dedicated link. Released on drop.
 #[derive(Debug)]
 pub(super) struct OwnPermit(Arc<AtomicUsize>);
 

@@ -1,4 +1,4 @@
-//! A link in a pair of sockets: what is said to the upstream, and what comes of its answers.
+//! Tests of link reset and the idle pool, over a socket pair.
 
 use std::rc::Rc;
 use std::sync::atomic::AtomicUsize;
@@ -20,14 +20,14 @@ fn named() -> Credentials {
     Credentials { user: Some(b"ann".to_vec()), password: b"secret".to_vec() }
 }
 
-/// A link of `key`, and the upstream's end of it.
+/// Returns a link for `key` and the upstream's end of its socket.
 fn link(key: LinkKey) -> (OwnLink, UnixStream) {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let (reader, writer) = Socket::Unix(ours).split();
     (OwnLink::new(key, Dialled::unasked(reader, writer), None, std::rc::Weak::new()), theirs)
 }
 
-/// Answers each command that comes, alone in its write, with the next of `replies`; returns what came. Closes behind the last.
+/// Answers each command with the next of `replies`, then closes. Expects one command per write, and returns the commands.
 async fn answers(mut upstream: UnixStream, replies: &[&str]) -> Vec<String> {
     let mut heard = Vec::new();
     for reply in replies {
@@ -43,7 +43,7 @@ async fn answers(mut upstream: UnixStream, replies: &[&str]) -> Vec<String> {
 async fn wash(key: LinkKey, credentials: Option<Credentials>, replies: &[&str]) -> (bool, Vec<String>) {
     let (link, upstream) = link(key.clone());
     let both = async { tokio::join!(washed(link, credentials), answers(upstream, replies)) };
-    let (washed, heard) = tokio::time::timeout(LIMIT, both).await.expect("it ends");
+    let (washed, heard) = tokio::time::timeout(LIMIT, both).await.expect("the reset finishes");
     assert!(washed.as_ref().is_none_or(|washed| washed.key() == &key));
     (washed.is_some(), heard)
 }
@@ -56,7 +56,7 @@ async fn a_wash_makes_the_link_what_its_key_says_one_command_after_the_other() {
     assert_eq!(heard, ["RESET ", "AUTH ann secret ", "HELLO 3 ", "SELECT 5 "]);
     let (is_washed, heard) = wash(key(0, Resp::V2), None, &["+RESET\r\n", "+OK\r\n"]).await;
     assert!(is_washed);
-    assert_eq!(heard, ["RESET ", "SELECT 0 "], "the reply shows whether it still may do anything without a password");
+    assert_eq!(heard, ["RESET ", "SELECT 0 "], "SELECT checks that the link still has permissions without a password");
     let of_service = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V2 };
     assert_eq!(wash(of_service, None, &["+RESET\r\n"]).await, (true, vec!["RESET ".to_owned()]));
 }
@@ -76,7 +76,7 @@ async fn a_link_of_which_any_step_is_refused_is_closed() {
         assert!(!wash(key(5, Resp::V2), None, &["+RESET\r\n", no]).await.0, "SELECT: {no}");
         assert!(!wash(key(5, Resp::V2), None, &[no]).await.0, "RESET: {no}");
     }
-    assert!(!wash(key(0, Resp::V2), None, &["+RES"]).await.0, "and where the upstream closes in the middle");
+    assert!(!wash(key(0, Resp::V2), None, &["+RES"]).await.0, "the upstream closes in the middle of a reply");
 }
 
 #[tokio::test]
@@ -93,8 +93,8 @@ async fn an_idle_link_is_lent_again_if_it_is_of_the_kind_and_quiet() {
         .collect();
     assert!(idle.take(&key(1, Resp::V2)).is_none());
     assert!(idle.take(&kinds[0]).is_some_and(|link| link.key() == &kinds[0]));
-    assert!(idle.take(&kinds[0]).is_none(), "it was lent");
-    // One says something that nobody asked for, the other is closed.
+    assert!(idle.take(&kinds[0]).is_none(), "the link is in use");
+    // One link receives unsolicited data, and the other is closed.
     upstreams[1].write_all(b">1\r\n+late\r\n").await.unwrap();
     upstreams.truncate(2);
     tokio::task::yield_now().await;
@@ -116,7 +116,7 @@ async fn idle_links_have_a_number_and_close_after_a_while() {
     tokio::time::advance(Duration::from_secs(5)).await;
     (1..=20).for_each(|db| put(&mut idle, db));
     assert_eq!(idle.links.len(), IDLE_MAX);
-    assert!(idle.take(&key(0, Resp::V2)).is_none(), "those that waited longest made room");
+    assert!(idle.take(&key(0, Resp::V2)).is_none(), "the oldest links were evicted");
     tokio::time::advance(Duration::from_secs(5)).await;
     put(&mut idle, 20);
     idle.close_older_than(Duration::from_secs(5));

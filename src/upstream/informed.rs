@@ -1,4 +1,4 @@
-//! Whom a server let run `INFO`, as far as was heard: it counts while the server is away. Shared by all threads.
+//! Remembers which users a server last allowed to run `INFO`, for use while the server is unavailable. Shared by all threads.
 
 use std::collections::HashSet;
 use std::collections::hash_map::RandomState;
@@ -7,10 +7,10 @@ use std::sync::{Mutex, PoisonError};
 
 use super::dial::Identity;
 
-/// So many users are known.
+/// Maximum number of remembered users.
 const USERS_MAX: usize = 1024;
 
-/// By the hash of who they are: passwords are kept nowhere.
+/// The users that may run `INFO`. Stores hashes of identities, so that no password is kept.
 #[derive(Default)]
 pub(super) struct Informed {
     hasher: RandomState,
@@ -18,7 +18,7 @@ pub(super) struct Informed {
 }
 
 impl Informed {
-    /// A new link of this user's has told whether it may.
+    /// Records whether a new link of `user` could run `INFO`.
     pub fn heard(&self, user: &Identity, may: bool) {
         let (number, mut users) =
             (self.hasher.hash_one(user), self.users.lock().unwrap_or_else(PoisonError::into_inner));
@@ -29,7 +29,7 @@ impl Informed {
         }
     }
 
-    /// Whether it could, when it was last heard.
+    /// Whether the last link of `user` could run `INFO`.
     pub fn could(&self, user: &Identity) -> bool {
         self.users.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.hasher.hash_one(user))
     }

@@ -1,5 +1,5 @@
-//! A pipelined link to the upstream that many sessions share. What they send within one turn of the worker leaves in
-//! one write; what comes back is cut at the ends of replies and handed to whom it is owed, in order.
+//! A pipelined upstream link shared by many sessions. Requests from one iteration of the worker's loop go out in one write. Incoming bytes
+//! are split at reply boundaries and delivered to their senders in order.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -25,53 +25,53 @@ use crate::observe::fault::{Fault, caught};
 use crate::protocol::reply::ReplyScanner;
 use crate::protocol::script_error::is_read_only;
 
-/// Requests not yet written, in bytes, at which sessions stop adding more to a link.
+/// Unwritten request bytes at which sessions stop adding to a link.
 pub const BACKLOG_MAX: usize = 1 << 20;
-/// A buffer that grew beyond this is given back once it is empty.
+/// A buffer that grew beyond this size is freed once it is empty.
 const BUFFER_KEPT: usize = 64 << 10;
-/// Bytes of one reply from which it is big: the link that carries it takes no new requests.
+/// A link that carries a reply larger than this accepts no new requests.
 const BIG_REPLY: u64 = 1 << 20;
-/// What those are told who were owed something on a link that panicked.
+/// The reason reported for pending replies after a panic in the link's task.
 const FAULT: &str = "an internal error closed the link to the upstream";
-/// Reads of one link in one turn, so that a flood on one does not hold up the others.
+/// Maximum reads before the link yields, so that one busy link cannot starve the others.
 const READS_PER_TURN: usize = 4;
 
-/// Who takes the replies to what he sent.
+/// Receives the replies to requests sent on a link.
 pub trait Sink {
-    /// `bytes` continue the replies owed to this sink; `ended` of them end within. Must not send on a link.
+    /// Delivers the next reply bytes, in which `completed` replies end. Must not send on a link.
     fn deliver(&self, bytes: &[u8], ended: u32);
     /// The bytes that were just delivered end within a reply.
     fn note_partial_reply(&self) {}
-    /// No more for now: what was delivered may go on its way.
+    /// Called after a series of deliveries, so that the sink can write them out.
     fn flush(&self);
-    /// Whether there is room for more of a big reply.
+    /// Whether the sink can accept more of a large reply.
     fn has_room(&self) -> bool {
         true
     }
-    /// Asks for a wake-up once there is room.
+    /// Registers `waker` to be woken when the sink has room.
     fn wake_when_room(&self, _waker: &Waker) {}
-    /// Nothing has come on the link for a while, or it takes no more requests: whoever has to know whether the reply will come begins to look.
+    /// Called when the link has been silent for a while or is retired. A sink that needs failure detection starts it here.
     fn is_kept_waiting(&self) {}
-    /// `replies` that were owed will not come; `cut`: the first of them was begun.
+    /// Called when `replies` pending replies will never arrive. `is_partial` means that the first was partly delivered.
     fn lost(&self, replies: u32, cut: bool, why: &Loss);
 }
 
-/// Why replies will not come.
+/// Why pending replies will not arrive.
 #[derive(Clone, Debug)]
 pub enum Loss {
-    /// The requests were never sent: asking again is safe.
+    /// The requests were never sent, so a retry is safe.
     NotSent(Rc<str>),
-    /// They were sent; they may or may not have run.
+    /// The requests were sent, and may or may not have run.
     Unknown(Rc<str>),
-    /// The upstream refused the link, with this error line (`-…` without the line end).
+    /// The upstream rejected the link with this error line (`-…` without CRLF).
     Refused(Rc<[u8]>),
 }
 
-/// Who hears what the upstream tells unasked, on a link that serves one connection alone.
+/// Receives the RESP3 pushes of a link that serves a single connection.
 pub trait Hears {
-    /// A whole push.
+    /// Receives one complete push frame.
     fn hear(&self, push: Vec<u8>);
-    /// The link is over.
+    /// Called when the link has closed.
     fn ended(&self);
 }
 
@@ -80,12 +80,12 @@ struct Owed {
     replies: u32,
 }
 
-/// How a link ended that stood.
+/// How an established link ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LinkEnded {
-    /// Nobody was owed anything on it, or it had been taken out of service.
+    /// No replies were pending, or Lockgate closed the link itself.
     Quietly,
-    /// With something unanswered on it.
+    /// The link broke with replies pending.
     Owing,
 }
 
@@ -96,13 +96,13 @@ enum LinkStage {
     Closed,
 }
 
-/// One connection's life as a shared link; lost is lost, the table of links makes another.
+/// One shared upstream connection. A lost link never reconnects; `Links` opens a new one.
 pub struct Link {
     stage: Cell<LinkStage>,
     retired: Cell<bool>,
-    /// The upstream has not authenticated this link and demands it.
+    /// The upstream requires authentication, and this link is not authenticated.
     needs_auth: Cell<bool>,
-    /// A write was refused as by a replica since that was last asked.
+    /// A `READONLY` error has arrived since the last `take_read_only`.
     was_read_only: Cell<bool>,
     out: RefCell<Vec<u8>>,
     /// The request that follows `out`, while it can still grow.
@@ -112,48 +112,48 @@ pub struct Link {
     owed_replies: Cell<u64>,
     waker: RefCell<Option<Waker>>,
     last_used: Cell<Instant>,
-    /// A reply was begun, and nothing of it has come since.
+    /// The time of the last read, if that read ended in the middle of a reply.
     stalled_since: Cell<Option<Instant>>,
     given_up: Cell<Option<&'static str>>,
-    /// When the upstream was last found to hold back what is on it.
+    /// When the upstream was last found to have paused this link's requests.
     held: Cell<Option<Instant>>,
     alarm: Rc<Alarm>,
     silence: Silence,
     is_stuck: Cell<bool>,
-    /// It was dialled while the upstream would not say how to end it.
+    /// The link was opened while the upstream was busy, so the IDs needed to kill it are unknown.
     is_stopgap: Cell<bool>,
-    /// Who its master is has been asked over it.
+    /// `INFO replication` has identified the master behind this link.
     has_met_master: Cell<bool>,
     scripts: ScriptSupport,
-    /// How often something was read.
+    /// The number of successful socket reads.
     heard: Cell<u64>,
     trail: RefCell<Option<Rc<Trail>>>,
-    /// Rings once it is known what came of the dial.
+    /// Notified when the connection attempt succeeds or fails.
     settled: Notify,
     refusal: RefCell<Option<Rc<[u8]>>>,
     /// Sessions that wait until the backlog is written.
     waiting_for_room: RefCell<Vec<Waker>>,
-    /// It leads to the nodes of a cluster, and is no connection itself.
+    /// Set if the link has no socket, and routes to the nodes of a cluster instead.
     stream: Option<LentStream>,
     hears: Option<Rc<dyn Hears>>,
     is_left: Cell<bool>,
-    /// What the upstream calls it.
+    /// The link's `CLIENT ID` on the upstream.
     upstream_id: Cell<u64>,
     run_id: RefCell<Option<Rc<[u8]>>>,
 }
 
 impl Link {
-    /// A link that is being connected; what is sent meanwhile waits in its buffer.
+    /// Creates a link that is still connecting. Requests sent meanwhile are buffered.
     pub fn connecting(alarm: &Rc<Alarm>) -> Rc<Link> {
         Rc::new(Link::new(alarm, LinkStage::Connecting, None, None))
     }
 
-    /// The same for one connection, which `hears` what is told unasked.
+    /// Like `connecting`, for a link that serves one connection and passes pushes to `push_listener`.
     pub fn connecting_for_one(alarm: &Rc<Alarm>, hears: Rc<dyn Hears>) -> Rc<Link> {
         Rc::new(Link::new(alarm, LinkStage::Connecting, None, Some(hears)))
     }
 
-    /// A way to all nodes of a cluster.
+    /// Creates a link that routes to all nodes of a cluster through `stream`.
     pub fn over(alarm: &Rc<Alarm>, stream: LentStream) -> Rc<Link> {
         Rc::new(Link::new(alarm, LinkStage::Open, Some(stream), None))
     }
@@ -193,17 +193,17 @@ impl Link {
         }
     }
 
-    /// Where it leads to the nodes of a cluster.
+    /// The cluster stream behind this link, if it has one.
     pub fn stream(&self) -> Option<&Rc<Stream>> {
         self.stream.as_deref()
     }
 
-    /// Who hears what is told unasked.
+    /// The receiver of pushes, unless the link is detached.
     pub fn hears(&self) -> Option<&Rc<dyn Hears>> {
         self.hears.as_ref().filter(|_| !self.is_left.get())
     }
 
-    /// What the upstream calls it; 0 where it has not said.
+    /// The link's `CLIENT ID` on the upstream; 0 if unknown.
     pub fn upstream_id(&self) -> u64 {
         self.upstream_id.get()
     }
@@ -213,17 +213,17 @@ impl Link {
         self.run_id.borrow().clone()
     }
 
-    /// Connected, and neither lost nor taken out of service.
+    /// Whether the link is connected and not retired.
     pub fn is_open(&self) -> bool {
         self.stage.get() == LinkStage::Open && !self.retired.get()
     }
 
-    /// Takes requests: connected or about to be.
+    /// Whether the link accepts requests: it is connected or connecting, and not retired.
     pub fn is_usable(&self) -> bool {
         self.stage.get() != LinkStage::Closed && !self.retired.get()
     }
 
-    /// Resolves once it is known what came of the dial.
+    /// Resolves once the connection attempt has succeeded or failed.
     pub async fn is_settled(&self) {
         let settled = self.settled.notified();
         if self.stage.get() == LinkStage::Connecting {
@@ -236,7 +236,7 @@ impl Link {
         self.refusal.borrow().clone()
     }
 
-    /// Whether the upstream demands authentication that this link does not have.
+    /// Whether the upstream requires authentication that this link does not have.
     pub fn needs_auth(&self) -> bool {
         self.needs_auth.get()
     }
@@ -247,31 +247,31 @@ impl Link {
         self.stream.as_ref().map_or_else(|| self.out.borrow().len(), |stream| stream.backlog())
     }
 
-    /// Replies that are still to come.
+    /// The number of replies that have not arrived yet.
     pub fn owed_replies(&self) -> u64 {
         self.stream.as_ref().map_or(self.owed_replies.get(), |stream| stream.owed() as u64)
     }
 
-    /// When something was last sent.
+    /// When a request was last written to the socket.
     pub fn last_used(&self) -> Instant {
         self.last_used.get()
     }
 
-    /// Ends the link if the upstream has stopped in the middle of a reply for so long. A reply that has not begun may
-    /// take its time: that is the command's business.
+    /// Aborts the link if a reply has stalled midway for `limit`. A reply that has not started has no limit, because its command may be
+    /// slow.
     pub fn give_up_if_stalled(&self, limit: Duration) {
         if self.stalled_since.get().is_some_and(|since| since.elapsed() > limit) {
             self.give_up("the upstream stopped in the middle of a reply");
         }
     }
 
-    /// Ends the link at once; what is owed on it is lost.
+    /// Closes the link immediately. Its pending replies are lost.
     pub fn give_up(&self, why: &'static str) {
         self.given_up.set(Some(why));
         self.wake();
     }
 
-    /// The connection over which the next command on `key` goes: the link itself, or one to a node of the cluster.
+    /// The link that carries the next command on `key`: this one, or a link to a cluster node.
     pub fn towards(self: &Rc<Self>, key: &[u8]) -> Option<Rc<Link>> {
         match &self.stream {
             Some(stream) => stream.towards(key).map(|(_, link)| link),
@@ -279,37 +279,36 @@ impl Link {
         }
     }
 
-    /// Whether who its master is has been asked over it.
+    /// Whether `INFO replication` has identified the master behind this link.
     pub fn has_met_master(&self) -> bool {
         self.has_met_master.get()
     }
 
-    /// It has been asked.
     pub fn meets_master(&self) {
         self.has_met_master.set(true);
     }
 
-    /// What is known about running lock scripts over it.
+    /// What is known about running lock scripts on this link.
     pub fn scripts(&self) -> &ScriptSupport {
         &self.scripts
     }
 
-    /// How often something has come: where that has not changed, nothing has.
+    /// The number of socket reads. If it is unchanged, nothing has arrived.
     pub fn heard(&self) -> u64 {
         self.heard.get()
     }
 
-    /// Connected, and nothing has come since it was read `heard` times.
+    /// Whether the link is connected and has read nothing since `read_count`.
     pub fn is_silent_since(&self, heard: u64) -> bool {
         self.stage.get() == LinkStage::Open && self.heard.get() == heard
     }
 
-    /// It owes replies and has brought none for a while: what can takes another one.
+    /// Whether replies are pending and none has arrived for a while. New requests prefer another link.
     pub fn is_stuck(&self) -> bool {
         self.is_stuck.get()
     }
 
-    /// A look at whether it has become stuck, or is so no more; `true` where it owes anything.
+    /// Runs one periodic check of whether the link is stuck. Returns `true` if replies are pending.
     pub fn look_for_silence(&self) -> bool {
         let owes = self.owed_replies.get() > 0;
         let is_open = self.stage.get() == LinkStage::Open;
@@ -324,25 +323,25 @@ impl Link {
         self.owed.borrow().iter().for_each(|owed| owed.sink.is_kept_waiting());
     }
 
-    /// Another link takes its place, which the upstream may by now say more about.
+    /// Retires a link that was opened while the upstream was busy, so that its replacement can learn the client ID and run ID.
     pub fn retire_if_stopgap(&self) {
         if self.is_stopgap.take() {
             self.retire();
         }
     }
 
-    /// The upstream holds back what is on this link (CLIENT PAUSE): it is not lost.
+    /// Records that the upstream has paused this link's requests (`CLIENT PAUSE`), so the link is not lost.
     pub fn is_held_upstream(&self) {
         self.held.set(Some(Instant::now()));
     }
 
-    /// Whether that was said since `moment`.
+    /// Whether `mark_held_upstream` was called at or after `moment`.
     pub fn was_held_upstream_since(&self, moment: Instant) -> bool {
         self.held.get().is_some_and(|said| said >= moment)
     }
 
-    /// Somebody waits in vain for a reply to what was sent when the link had been read `heard` times. If nothing at all has come
-    /// since, the link takes no more requests: what is on it may be lost, or come late. Should it have been slow, all is delivered.
+    /// Reports an overdue reply to a request sent at `read_count`. If nothing has arrived since, the link is retired, because its requests
+    /// may be lost or run late. A link that was only slow still delivers all replies.
     pub fn doubt(self: &Rc<Self>, heard: u64) {
         if self.is_silent_since(heard)
             && let Some(trail) = self.trail.borrow().as_ref()
@@ -352,9 +351,9 @@ impl Link {
         }
     }
 
-    /// Sends whole requests that owe `replies` in all. Never call this from within [`Sink::deliver`].
+    /// Sends complete requests that expect `replies` replies in total. Must not be called from [`Sink::deliver`].
     pub fn send(&self, requests: &[u8], sink: &Rc<dyn Sink>, replies: u32) {
-        debug_assert!(self.is_usable(), "requests for a link that takes none");
+        debug_assert!(self.is_usable(), "request sent on a closed or retired link");
         if let Some(stream) = &self.stream {
             return stream.send(requests, sink, false);
         }
@@ -377,7 +376,7 @@ impl Link {
         }
     }
 
-    /// The same for one command of Lockgate's own, which would rather hear soon that it does not go now.
+    /// Sends one of Lockgate's own commands. In a cluster, it fails immediately instead of waiting for an unavailable node.
     pub fn send_hurried(&self, request: &[u8], sink: &Rc<dyn Sink>) {
         match &self.stream {
             Some(stream) => stream.send(request, sink, true),
@@ -385,7 +384,7 @@ impl Link {
         }
     }
 
-    /// Keeps the next place for `request`, which either `is_new` or was just taken by [`Link::take_deferred`].
+    /// Reserves the next position for `request`, which either `is_new` or was just taken by [`Link::take_deferred`].
     pub fn defer(&self, request: Box<dyn Deferred>, is_new: bool) {
         debug_assert!(self.is_open() && self.stream.is_none(), "no task would send the request");
         self.send_deferred();
@@ -412,17 +411,16 @@ impl Link {
         }
     }
 
-    /// Whether several lock calls may share one script here.
+    /// Whether several lock calls may share one script on this link.
     pub fn batching(&self) -> Batching {
         self.batching.get()
     }
 
-    /// Records what the upstream has said about that.
     pub fn set_batching(&self, batching: Batching) {
         self.batching.set(batching);
     }
 
-    /// Wakes `waker` once the backlog is below [`BACKLOG_MAX`] again or the link is gone.
+    /// Wakes `waker` once the backlog is below [`BACKLOG_MAX_BYTES`] again or the link has closed.
     pub fn wake_when_room(&self, waker: &Waker) {
         if let Some(stream) = &self.stream {
             return stream.wake_when_room(waker);
@@ -430,17 +428,17 @@ impl Link {
         self.waiting_for_room.borrow_mut().push(waker.clone());
     }
 
-    /// Its only user is gone: what still arrives is dropped.
+    /// Closes the link because its only user has disconnected. The push listener is not notified.
     pub fn leaves_its_owner(&self) {
         self.is_left.set(true);
         self.give_up("its connection has ended");
     }
 
-    /// No new requests; what is owed is still delivered, then the link closes.
+    /// Stops accepting requests. Pending replies are still delivered, and then the link closes.
     pub fn retire(&self) {
         self.send_deferred();
         self.retired.set(true);
-        // Nobody looks at it from here on.
+        // Stuck-link detection skips retired links, so sinks must start their own failure detection.
         self.keeps_waiting();
         self.wake();
     }
@@ -451,7 +449,7 @@ impl Link {
         }
     }
 
-    /// Drives the link from the dial to its end; returns how it ended, or why the dial failed. `scratch` lends the worker's
+    /// Runs the link from the connection attempt until it closes. Returns how it ended, or why connecting failed. `scratch` is the worker's
     /// read buffer.
     pub async fn drive(
         self: Rc<Self>,
@@ -490,7 +488,7 @@ impl Link {
                     "internal error closed a shared upstream link; other links are unaffected; please report this \
                      with the panic above"
                 );
-                // How much of the reply at the front was handed on is not known.
+                // After a panic, it is unknown how much of the first reply was delivered.
                 self.close_cut(&Loss::Unknown(FAULT.into()), true);
                 return Ok(LinkEnded::Quietly);
             }
@@ -499,7 +497,7 @@ impl Link {
     }
 
     fn poll(&self, cx: &mut Context<'_>, wire: &mut Wire, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
-        // Without its waker meanwhile: the request is written below, and needs no further poll.
+        // Remove the waker while sending the deferred request: it is written below and needs no further poll.
         let waker = self.waker.take().filter(|waker| waker.will_wake(cx.waker()));
         self.send_deferred();
         self.waker.replace(waker.or_else(|| Some(cx.waker().clone())));
@@ -545,7 +543,7 @@ impl Link {
         Poll::Pending
     }
 
-    /// Writes the backlog as far as the socket takes it.
+    /// Writes as much of the backlog as the socket accepts.
     fn write(&self, cx: &mut Context<'_>, wire: &mut Wire) -> std::io::Result<()> {
         let mut out = self.out.borrow_mut();
         while wire.written < out.len() {
@@ -582,7 +580,8 @@ impl Link {
         Ok(())
     }
 
-    /// A big reply for somebody who reads slowly, and nobody else behind it: leave the rest with the upstream.
+    /// Retires a link that carries a large reply. Returns `true` if reading should pause, because the reply's sink is full and no other
+    /// sink waits behind it.
     fn must_pause(&self, cx: &mut Context<'_>, wire: &Wire) -> bool {
         if wire.scanner.is_at_boundary() {
             return false;
@@ -603,7 +602,7 @@ impl Link {
         true
     }
 
-    /// Whether a write has been refused as by a replica since this was last asked.
+    /// Whether a `READONLY` error has arrived since the last call.
     pub(super) fn take_read_only(&self) -> bool {
         self.was_read_only.take()
     }
@@ -618,7 +617,7 @@ impl Link {
             if wire.is_in_push {
                 let (n, head) = wire.scanner.next(bytes).map_err(|error| Rc::from(error.to_string()))?;
                 wire.is_in_push = head.is_none();
-                // Nobody on a shared link subscribes or tracks: nobody is meant.
+                // Clients neither subscribe nor track keys on a shared link, so a push without a listener is dropped.
                 if let Some(hears) = &self.hears {
                     wire.push.extend_from_slice(&bytes[..n]);
                     if head.is_some() {
@@ -631,7 +630,7 @@ impl Link {
             let Some(front) = owed.front_mut() else {
                 return Err("the upstream sent an unexpected reply".into());
             };
-            // A push may stand between two replies.
+            // With a listener, scan one reply at a time, because a push may arrive between two replies.
             let is_refused = may_be_demoted && wire.scanner.is_at_boundary() && is_read_only(bytes);
             let most = if self.hears.is_some() || may_be_demoted { 1 } else { front.replies };
             let scan = wire
@@ -678,7 +677,7 @@ impl Link {
         self.out.take();
         self.owed_replies.set(0);
         for owed in self.owed.take() {
-            // Each of them is told, whatever happens to another one.
+            // Notify every sink, even if an earlier one panics.
             let _ = catch_unwind(AssertUnwindSafe(|| {
                 owed.sink.lost(owed.replies, cut, why);
                 owed.sink.flush();
@@ -695,10 +694,10 @@ struct Wire {
     reader: Reader,
     writer: Writer,
     scanner: ReplyScanner,
-    /// How much of the link's `out` the socket has taken.
+    /// The number of bytes of the link's `out` buffer that are already written.
     written: usize,
     touched: Vec<Rc<dyn Sink>>,
-    /// A push is coming, which is dropped unless somebody hears it.
+    /// A push frame is being read. It is dropped unless the link has a listener.
     is_in_push: bool,
     push: Vec<u8>,
     /// See [`Dialled::is_master_only`].

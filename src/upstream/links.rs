@@ -1,5 +1,4 @@
-//! One worker's links to the upstream: the shared ones by key, the own ones that wait for their next session, and
-//! whether the upstream is there at all.
+//! One worker's links to one upstream server: the shared pools, the idle dedicated links, and the server's availability.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
@@ -35,68 +34,68 @@ use crate::domain::{Db, FastMap, Resp};
 use crate::observe::fault::kept_up;
 use crate::observe::seldom::Seldom;
 use crate::protocol::unavailable::{self, Upshot};
+use crate::testing::injected_bug;
 
-/// The upstream is tried again at least this often.
+/// Longest interval between reconnect attempts.
 pub(super) const RETRY_AT_LEAST: Duration = Duration::from_secs(1);
-/// Longest pause between two dials of a former master, on which something is to be ended.
+/// Longest interval between attempts to connect to a former master in order to kill lost links.
 const RETRY_FORMER: Duration = Duration::from_secs(30);
-/// Shared links of one worker from which on each new one closes the one that was idle for longest: users come and go, and each has
-/// links of his own.
+/// Shared links per worker above which each new link closes the longest-idle one. Every user has separate links, so they would otherwise
+/// accumulate.
 const SHARED_MAX: usize = 500;
-/// Pools of one worker from which on those that nobody uses are forgotten before the next look.
+/// Pools per worker above which unused pools are dropped without waiting for the next sweep.
 const POOLS_MAX: usize = 1024;
-/// What a client hears that has not authenticated.
+/// The error for a client that has not authenticated.
 const NOAUTH: &[u8] = b"-NOAUTH Authentication required.";
-/// Why a server that was master is not used any more.
+/// The reason reported for requests to a former master.
 const FORMER: &str = "another server has become the master";
-/// What is still owed by a server that was master has so long to come.
+/// How long pending replies from a former master may still take.
 const FORMER_GRACE: Duration = Duration::from_millis(500);
-/// Links of single sessions that a worker dials at a time while a server has to show that it is back.
+/// Maximum concurrent connects for dedicated links, per worker, while the breaker is half-open.
 const DIALS_WHILE_HALF_OPEN: usize = 8;
-/// Round trips of a dial with its handshake, about.
+/// Approximate round trips of a connect, including the handshake.
 const TRIPS_OF_A_DIAL: u32 = 3;
-/// A node of a cluster has so long to answer the watch link, on which the others are heard as well.
+/// Reply timeout for a cluster node on the watch link, which also carries the other nodes' notifications.
 const NODE_ANSWERS_WITHIN: Duration = Duration::from_millis(500);
-/// How often idle links are looked over.
+/// How often idle and stalled links are checked.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// How links are made and kept; `[links]` of the configuration.
+/// Link settings, mostly from the `[links]` section of the configuration.
 #[derive(Clone, Debug)]
 pub struct LinkSettings {
-    /// Shared links by worker and key.
+    /// Shared links per worker and pool.
     pub shared: usize,
-    /// Every client has a link of its own (`links.shared = 0`); only lock commands share links.
+    /// Every client has a dedicated link (`links.shared = 0`); only lock commands share links.
     pub is_relay: bool,
-    /// Most own links of the whole process.
+    /// Maximum dedicated links in the whole process.
     pub own_max: usize,
-    /// Longest connect; together with `reply_timeout` the longest handshake.
+    /// Limit for opening a socket. Its sum with `reply_timeout` limits the handshake.
     pub connect_timeout: Duration,
-    /// After so long without an answer Lockgate looks whether the upstream is there.
+    /// After this long without a reply, Lockgate probes the upstream.
     pub reply_timeout: Duration,
-    /// A link unused for so long is closed.
+    /// A link that is unused for this long is closed.
     pub idle_timeout: Duration,
     /// TCP keepalive towards the upstream.
     pub keepalive: Duration,
-    /// How long what was not sent yet is held while the upstream is away.
+    /// How long unsent requests wait while the upstream is unavailable.
     pub hold: Duration,
-    /// First pause between attempts to reach the upstream; it doubles.
+    /// The first reconnect backoff; it doubles with each attempt.
     pub retry_base: Duration,
-    /// Longest pause, cut at a second.
+    /// The longest reconnect backoff, capped at one second.
     pub retry_max: Duration,
-    /// The master may become another one, and each link is asked whether it leads to one.
+    /// The master can change, so every new link verifies that its server is a master.
     pub is_followed: bool,
-    /// Most replicas that a master of this process has had, as far as anybody has looked.
+    /// The highest replica count observed on any master of this process.
     pub replicas_seen: Arc<AtomicU64>,
-    /// `LOCK.*` is no command of Lockgate's: the upstream sees it, and says what it thinks of it.
+    /// Lockgate does not handle `LOCK.*` commands, and forwards them to the upstream.
     pub passes_lock_commands: bool,
-    /// The name that shared links have upstream.
+    /// The `CLIENT SETNAME` of shared links.
     pub name: Arc<str>,
-    /// What makes sockets.
     pub connector: Connector,
 }
 
 impl LinkSettings {
-    /// For a few questions that are to be answered within `limit`.
+    /// Settings for a few one-off requests with the timeout `limit`.
     pub fn for_questions(limit: Duration) -> LinkSettings {
         LinkSettings {
             shared: 1,
@@ -118,7 +117,7 @@ impl LinkSettings {
     }
 }
 
-/// The upstream is away; the text tells what happened and what to do.
+/// The upstream is unavailable. Holds the reason.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}", unavailable::because(.0, Upshot::AskLater))]
 pub struct Unavailable(pub Rc<str>);
@@ -130,13 +129,12 @@ fn exhausted(most: &usize) -> String {
     ))
 }
 
-/// Why a session gets no link of its own.
+/// Why a session cannot get a dedicated link.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum OwnError {
-    /// As many are in use as the configuration allows.
+    /// All `links.own_max` links are in use.
     #[error("{}", exhausted(.0))]
     Exhausted(usize),
-    /// The upstream is away.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
     /// The upstream refused the handshake; its error line without the leading `-`.
@@ -144,28 +142,28 @@ pub enum OwnError {
     Refused(Rc<[u8]>),
 }
 
-/// Takes the name of a user.
+/// Receives rejected credentials and the time at which they were tried.
 type OnRevoked = Box<dyn Fn(&Credentials, std::time::Instant)>;
-/// Takes the upstream's time, Unix time in µs, where it tells one.
+/// Receives the upstream's Unix time in µs, if it was reported.
 type TellTime = Box<dyn Fn(Option<u64>)>;
 
-/// Takes what the upstream tells of itself.
+/// Receives the upstream's raw `COMMAND` and `INFO server` replies.
 type OnFacts = Box<dyn Fn(&RawFacts<'_>)>;
 
-/// Where links lead.
+/// What a set of links connects to.
 pub enum Leads {
-    /// To a server that is an upstream by itself.
+    /// A standalone server, or one master of a quorum.
     ToServer,
-    /// To a node of a cluster: its commands are those of the others.
+    /// One node of a cluster. Its command table is fetched for the cluster as a whole.
     ToNode,
-    /// To all nodes of a cluster, as if they were one server.
+    /// All nodes of a cluster, presented as one server.
     ToCluster(Rc<Cluster>),
 }
 
-/// All links of one worker.
+/// All links of one worker to one server, or to a cluster as a whole.
 pub struct Links {
     leads: Leads,
-    /// How often a shared link was dialled.
+    /// The number of shared links that have connected so far.
     dials: Cell<u64>,
     endpoint: Endpoint,
     pub(super) settings: LinkSettings,
@@ -179,12 +177,12 @@ pub struct Links {
     is_probing: Cell<bool>,
     facts: RefCell<Rc<Facts>>,
     pub(super) strangers: Strangers,
-    /// What all threads know of it.
+    /// The server's state that all threads share.
     server: Arc<Server>,
-    /// Dials of single sessions, while the server has to show that it is back.
+    /// Limits concurrent connects for dedicated links while the breaker is half-open.
     turns: Semaphore,
     reached_when_down: Cell<u64>,
-    /// Rings when the upstream answers after it was away.
+    /// Notified when the upstream becomes available again.
     back: Notify,
     lost: Rc<LostLinks>,
     peers: Rc<Peers>,
@@ -193,22 +191,22 @@ pub struct Links {
     on_dialled: OnceCell<TellTime>,
     on_doubt: OnceCell<Box<dyn Fn()>>,
     on_told: OnceCell<OnFacts>,
-    /// Another server is master now: nothing is sent here any more.
+    /// Another server has become the master, so no more requests are sent to this one.
     is_former: Cell<bool>,
-    /// Rings when that comes to be so.
+    /// Notified when `is_former` is set.
     ceases: Notify,
-    /// How often another server had taken the place of this one when that was last looked at …
+    /// The server's replacement count when this worker last checked it.
     pub(super) replaced: Cell<u64>,
-    /// … and when a connection was last made to find that out.
+    /// When a connection was last opened to check whether the server was replaced.
     pub(super) looked_for_another: Cell<Option<Instant>>,
-    /// A write on a link of a session's own was refused as by a replica.
+    /// A dedicated link has received a `READONLY` error.
     pub(super) was_read_only: Cell<bool>,
-    /// Who waits for replicas.
+    /// Calls that are waiting for replicas.
     pub(super) waits: Waits,
 }
 
 impl Links {
-    /// The table of a worker; `own_in_use` and `server` are shared by all workers. Must run within a `LocalSet`.
+    /// Creates a worker's links. `dedicated_in_use` and `server` are shared by all workers. Must run within a `LocalSet`.
     pub(super) fn new(
         endpoint: Endpoint,
         settings: LinkSettings,
@@ -265,7 +263,7 @@ impl Links {
         links
     }
 
-    /// The cluster that they lead to as a whole.
+    /// The cluster, if these links target a whole cluster.
     pub fn cluster(&self) -> Option<&Rc<Cluster>> {
         match &self.leads {
             Leads::ToCluster(cluster) => Some(cluster),
@@ -273,43 +271,41 @@ impl Links {
         }
     }
 
-    /// What they lead to.
     pub(super) fn leads(&self) -> &Leads {
         &self.leads
     }
 
-    /// The connections whose peers are looked after.
+    /// The monitor that detects dead peers on these links.
     pub(super) fn peers(&self) -> &Peers {
         &self.peers
     }
 
-    /// Nothing new goes out on any link that stands.
+    /// Retires all shared links and closes the idle dedicated ones.
     pub(super) fn retire_all(&self) {
         self.idle_own.take();
         self.each_link(Link::retire);
     }
 
-    /// The server is a node of a cluster.
+    /// Whether the server is a cluster node.
     pub(super) fn is_node(&self) -> bool {
         matches!(self.leads, Leads::ToNode)
     }
 
-    /// How often a shared link was dialled.
+    /// The number of shared links that have connected so far.
     pub(super) fn dials(&self) -> u64 {
         self.dials.get()
     }
 
-    /// The database that a new connection begins in.
+    /// The database that a new connection starts in.
     pub fn default_db(&self) -> Db {
         self.endpoint.db
     }
 
-    /// What is known of the upstream.
     pub fn facts(&self) -> Rc<Facts> {
         self.facts.borrow().clone()
     }
 
-    /// Why the upstream cannot be used, if it cannot.
+    /// Why the upstream is unavailable, or `None` if it is available. Adopts state changes that other workers have detected.
     pub(super) fn away(self: &Rc<Self>) -> Option<Rc<str>> {
         if self.is_former.get() {
             return Some(FORMER.into());
@@ -321,7 +317,7 @@ impl Links {
                 None
             }
             None if self.server.state() == BreakerState::Open && !self.is_nowhere() => {
-                // Other threads have found out.
+                // Other workers have opened the breaker.
                 let why = self.server.last_failure().as_ref().into();
                 self.is_down(&why);
                 Some(why)
@@ -330,12 +326,12 @@ impl Links {
         }
     }
 
-    /// It is not known where it is: whoever knows has said why.
+    /// Whether discovery has not found a master. The placeholder address holds the reason.
     fn is_nowhere(&self) -> bool {
         matches!(self.endpoint.address, Address::Nowhere(_))
     }
 
-    /// Whether the upstream can be used, as far as is known.
+    /// Whether the upstream is believed to be available.
     pub fn is_there(self: &Rc<Self>) -> bool {
         self.away().is_none()
     }
@@ -345,7 +341,7 @@ impl Links {
         &self.scratch
     }
 
-    /// The pool of `key`. Service is Anonymous where the URL has no credentials, so that they share their links.
+    /// The pool for `key`. If the URL has no credentials, `Service` and `Anonymous` share a pool.
     pub fn pool(&self, mut key: LinkKey) -> Rc<Pool> {
         if key.identity == Identity::Service && !self.has_credentials {
             key.identity = Identity::Anonymous;
@@ -357,7 +353,7 @@ impl Links {
         pools.entry(key.clone()).or_insert_with(|| Pool::of(key)).clone()
     }
 
-    /// The pool of `key`, if a link of it stands; none is made.
+    /// The pool for `key`, if it has an open link. Opens no link.
     pub fn standing_pool(&self, key: &LinkKey) -> Option<Rc<Pool>> {
         let mut key = key.clone();
         if key.identity == Identity::Service && !self.has_credentials {
@@ -374,7 +370,7 @@ impl Links {
         self.pool(LinkKey { identity: Identity::Service, db, resp: Resp::V2 }).lane(Lane::Locks)
     }
 
-    /// Makes room for one more shared link: the one that was idle for longest closes. Where none is idle there is one more.
+    /// At the link limit, retires the longest-idle shared link. If none is idle, the limit is exceeded.
     fn make_room(&self) {
         let (mut count, mut idlest) = (0, None::<Rc<Link>>);
         for pool in self.all_pools() {
@@ -396,7 +392,7 @@ impl Links {
         self.drive(Link::connecting(&self.alarm), key)
     }
 
-    /// A link for one connection alone, which `hears` what is told unasked.
+    /// Opens a link for a single connection, whose pushes go to `push_listener`.
     pub(super) fn open_for_one(self: &Rc<Self>, key: LinkKey, hears: Rc<dyn Hears>) -> Result<Rc<Link>, Unavailable> {
         match self.away() {
             Some(why) => Err(Unavailable(why)),
@@ -426,7 +422,7 @@ impl Links {
                 hears.ended();
             }
             let Some(links) = weak.upgrade() else { return };
-            // A link from before the server went away says nothing of how it is now; one to a cluster says nothing of any server.
+            // Neither a link from before the breaker last opened nor a link to a whole cluster shows a server's current health.
             let is_telling = !links.is_former.get() && links.cluster().is_none() && server.openings() == openings;
             if is_telling && matches!(ended, Ok(LinkEnded::Owing)) {
                 server.fails("a link closed with unanswered requests");
@@ -448,7 +444,8 @@ impl Links {
         }
     }
 
-    /// The upstream closes the links of a user that was deleted or lost its password; its sessions go the same way.
+    /// Tests `key`'s credentials after one of its links closed, and reports a rejection. The upstream closes the links of a deleted user,
+    /// and that user's sessions must be closed too.
     async fn see_whether_revoked(self: &Rc<Self>, key: &LinkKey) {
         if self.is_former.get() {
             return;
@@ -460,23 +457,24 @@ impl Links {
         }
     }
 
-    /// Calls `tell` whenever a shared link has been dialled, before anything is sent on it: the upstream may have lost its newest writes
-    /// since it was heard last.
+    /// Calls `callback` whenever a shared link has connected, before it sends anything. The upstream may have lost recent writes since the
+    /// previous link.
     pub fn on_dialled(&self, tell: impl Fn(Option<u64>) + 'static) {
         let _ = self.on_dialled.set(Box::new(tell));
     }
 
-    /// Calls `tell` with credentials that the upstream does not take any more, and when it was asked. Others of the same user may be good.
+    /// Calls `callback` with credentials that the upstream has rejected, and the time of the check. The user's other passwords may still be
+    /// valid.
     pub fn on_revoked(&self, tell: impl Fn(&Credentials, std::time::Instant) + 'static) {
         let _ = self.on_revoked.set(Box::new(tell));
     }
 
-    /// Calls `tell` whenever it is in doubt whether this server is the master.
+    /// Calls `callback` whenever this server may no longer be the master.
     pub fn on_doubt(&self, tell: impl Fn() + 'static) {
         let _ = self.on_doubt.set(Box::new(tell));
     }
 
-    /// Calls `tell` whenever the upstream has told of its commands.
+    /// Calls `callback` whenever the upstream's command list has been fetched.
     pub fn on_told(&self, tell: impl Fn(&RawFacts<'_>) + 'static) {
         let _ = self.on_told.set(Box::new(tell));
     }
@@ -491,13 +489,13 @@ impl Links {
         self.dial_within(Greet::Fully, key, self.silence_max()).await
     }
 
-    /// A dial for one session. While the server has to show that it is back a few at a time are made, since all who were there before
-    /// want theirs at once.
+    /// Connects a dedicated link. Limits concurrency while the breaker is half-open, because all sessions reconnect at once after an
+    /// outage.
     async fn dial_in_turn(self: &Rc<Self>, key: &LinkKey) -> Result<Dialled, DialError> {
         if self.server.state() != BreakerState::HalfOpen {
             return self.dial(key).await;
         }
-        // It is never closed.
+        // The semaphore is never closed, so acquiring cannot fail.
         let _turn = self.turns.acquire().await;
         match self.away() {
             Some(why) => Err(DialError::Unreachable(why)),
@@ -505,18 +503,18 @@ impl Links {
         }
     }
 
-    /// So long an answer may take before Lockgate looks whether the upstream is there: `links.reply_timeout`, and more where it is slow.
+    /// How long a reply may take before the upstream is probed: `links.reply_timeout`, or longer for a slow server.
     pub fn patience(&self) -> Duration {
         self.server.patience(self.settings.reply_timeout)
     }
 
-    /// An upstream that has said nothing at all for so long, neither on a link nor on a new one, is away. A script may keep a server
-    /// silent for its `busy-reply-threshold` (5 s), so the sum of both is to be more than that.
+    /// The upstream counts as down after this long without a response on existing or new links. Must exceed `busy-reply-threshold` (5 s),
+    /// for which a script can keep a server silent.
     pub fn silence_max(&self) -> Duration {
         self.patience() + self.settings.connect_timeout
     }
 
-    /// What all threads know of the server.
+    /// The server's state that all threads share.
     pub fn server(&self) -> &Arc<Server> {
         &self.server
     }
@@ -533,21 +531,21 @@ impl Links {
             && matches!(key.identity, Identity::Anonymous | Identity::Stranger)
         {
             self.strangers.has_met(dialled.needs_auth);
-            if key.identity == Identity::Stranger && !dialled.needs_auth {
-                // It would keep its rights when a password is asked for again.
+            if key.identity == Identity::Stranger && !dialled.needs_auth && !injected_bug("unauthenticated-link-keeps-permissions") {
+                // Discard the link: it would keep its permissions if a password were set again.
                 self.came_up();
                 return Err(DialError::Refused(NOAUTH.into()));
             }
         }
         if let Ok(dialled) = &mut outcome {
             dialled.trail = self.lost.trail(dialled);
-            // Nothing is sent before that, and nobody has been told that the upstream is there.
+            // Kill lost links before sending anything, and before marking the upstream as available.
             if let Err(why) = self.end_lost_over(key, dialled).await {
                 outcome = Err(why);
             }
         }
         match &outcome {
-            // An upstream that refuses is there.
+            // A rejection also proves that the upstream is reachable.
             Ok(_) | Err(DialError::Refused(_)) => self.came_up(),
             Err(DialError::Unreachable(why)) => self.went_down(why),
         }
@@ -564,14 +562,14 @@ impl Links {
             return Box::pin(cluster.dial(greet, key, Patience::Holds)).await;
         }
         let LinkSettings { connector, connect_timeout, keepalive, is_followed, .. } = &self.settings;
-        // What was left on a former master is ended there whatever it is by now.
+        // Skip the role check for a former master: its lost links must be killed even if it is a replica.
         let was_former = self.is_former.get();
         let terms = DialTerms { connect: *connect_timeout, answer: limit, masters_only: *is_followed && !was_former };
         let begun = Instant::now();
         let dialled = tokio::select! {
             biased;
-            () = self.ceases(), if !was_former => return Err(DialError::Unreachable(FORMER.into())),
-            // Boxed: it would be part of every future that may have to connect, several times over.
+            () = self.ceases(), if !was_former && !injected_bug("failover-does-not-abort-connect") => return Err(DialError::Unreachable(FORMER.into())),
+            // Boxed, because this large future would otherwise be embedded several times in every future that can connect.
             dialled = Box::pin(dial(&self.endpoint, key, greet, connector, terms, *keepalive)) => dialled?,
         };
         self.server.took(begun.elapsed() / TRIPS_OF_A_DIAL);
@@ -590,17 +588,17 @@ impl Links {
         Ok(dialled)
     }
 
-    /// Why the upstream can judge nobody now, if it cannot, and whether it let this user run `INFO` when it last could.
+    /// If the upstream is unavailable, returns the reason and whether `user` was last allowed to run `INFO`.
     pub fn cannot_judge(self: &Rc<Self>, user: &Identity) -> Option<(Rc<str>, bool)> {
         let why = self.away()?;
-        // Without credentials Lockgate is the default user, too.
+        // Without URL credentials, Lockgate also runs as the default user.
         let is_as_service = *user == Identity::Anonymous && !self.has_credentials;
         let informed = &self.server.informed;
         Some((why, informed.could(user) || (is_as_service && informed.could(&Identity::Service))))
     }
 
-    /// What was lost with something unanswered on it is ended upstream, under Lockgate's own identity: `dialled` is the proof that the
-    /// upstream answers, and serves if nobody has more rights.
+    /// Kills lost links upstream under Lockgate's own identity. The new connection proves that the upstream responds, and is used for the
+    /// kill unless a service link would have more permissions.
     async fn end_lost_over(&self, key: &LinkKey, dialled: &mut Dialled) -> Result<(), DialError> {
         if dialled.needs_auth || !self.lost.are_there() {
             return Ok(());
@@ -627,27 +625,26 @@ impl Links {
         }
     }
 
-    /// A connected link for [`super::watch::WatchLink`], under Lockgate's own identity.
+    /// Connects a RESP3 link for [`super::watch::WatchLink`], under Lockgate's own identity.
     pub async fn dial_watch(self: &Rc<Self>) -> Result<Dialled, DialError> {
         let key = LinkKey { resp: Resp::V3, ..self.service_pool(self.endpoint.db).key().clone() };
         match self.cluster() {
-            // A node that is silent is not to keep the others from being heard.
+            // One silent node must not block notifications from the others.
             Some(cluster) => cluster.dial(Greet::Fully, &key, Patience::Within(NODE_ANSWERS_WITHIN)).await,
             None => self.dial(&key).await,
         }
     }
 
-    /// Where the upstream is, and as whom Lockgate reaches it.
+    /// The upstream's address and Lockgate's credentials for it.
     pub fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
-    /// How links are made and kept.
     pub fn settings(&self) -> &LinkSettings {
         &self.settings
     }
 
-    /// The upstream has answered.
+    /// Records that the upstream responded to a connection attempt.
     pub(super) fn came_up(self: &Rc<Self>) {
         self.server.is_met();
         self.is_back_up();
@@ -665,7 +662,7 @@ impl Links {
         }
     }
 
-    /// The upstream could not be reached.
+    /// Records that a connection attempt could not reach the upstream.
     pub(super) fn went_down(self: &Rc<Self>, why: &Rc<str>) {
         // A failover aborts the dials to the old master, which says nothing about its health.
         if self.is_former.get() {
@@ -697,7 +694,7 @@ impl Links {
         }
     }
 
-    /// Tries to reach the upstream until it answers, this worker or another one.
+    /// Reconnects with backoff until this worker or another one reaches the upstream.
     async fn probe(self: &Rc<Self>) {
         let gone = Instant::now();
         let mut pause = self.server.first_pause(self.settings.retry_base, self.knock_pause_max(Duration::ZERO));
@@ -706,7 +703,7 @@ impl Links {
             if self.is_former.get() || self.away().is_none() {
                 break;
             }
-            // Between half and the whole pause, so that the nodes do not knock together.
+            // Jitter the backoff between 50 and 100 %, so that Lockgate nodes do not reconnect in step.
             tokio::select! {
                 biased;
                 () = reached => continue,
@@ -734,9 +731,9 @@ impl Links {
         }
         let asked = loop {
             match Facts::ask(&service, self.on_told.get().map(|tell| &**tell)).await {
-                // Nobody says so when its nodes are there.
+                // A cluster has no recovery event that would restart this fetch, so keep retrying.
                 Err(_) if self.cluster().is_some() => tokio::time::sleep(RETRY_AT_LEAST).await,
-                // It has more urgent things to do just now.
+                // The upstream is busy with a script or rejects new connections.
                 Ok(None) => tokio::time::sleep(RETRY_AT_LEAST).await,
                 Ok(Some(facts)) => break Ok(facts),
                 Err(why) => break Err(why),
@@ -765,16 +762,16 @@ impl Links {
         LinkCaller::new(self.clone(), pool.clone())
     }
 
-    /// Resolves when the upstream answers again.
+    /// Resolves when the upstream is available again.
     pub(super) async fn comes_back(self: &Rc<Self>) {
         let back = self.back.notified();
-        // Another worker may have found out first.
+        // Another worker may already have reconnected.
         if self.away().is_some() {
             back.await;
         }
     }
 
-    /// A connected link for one session alone; fails at once where the upstream is away.
+    /// Takes or opens a dedicated link. Fails immediately if the upstream is unavailable.
     pub async fn take_own_now(self: &Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
         let most = self.settings.own_max;
         let permit = OwnPermit::take(&self.own_in_use, most).ok_or(OwnError::Exhausted(most))?;
@@ -793,8 +790,8 @@ impl Links {
         }
     }
 
-    /// A connected link for a connection to the cluster that this server is a node of; fails at once where it is away. The connection itself
-    /// counts in the limit.
+    /// Takes or opens a link to this cluster node for one cluster connection. Fails immediately if the node is unavailable. Needs no
+    /// permit, because the cluster connection already has one.
     pub(super) async fn take_leg_now(self: &Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
         let idle = self.idle_own.borrow_mut().take(key);
         if let Some(link) = idle {
@@ -810,13 +807,13 @@ impl Links {
         }
     }
 
-    /// A connection for one session's whole life, on which nothing is said that its key can do without; fails at once where the
-    /// upstream is away. It counts in no limit but that of the clients.
+    /// Opens a link for a session's whole lifetime, with a minimal handshake. Fails immediately if the upstream is unavailable. Only the
+    /// client limit bounds these links.
     pub async fn take_bare_now(self: &Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
         if let Some(why) = self.away() {
             return Err(Unavailable(why).into());
         }
-        // That a socket opens does not show that the upstream answers; that none does shows that it is away.
+        // Record only failures: an open socket does not prove that the upstream responds.
         match self.dial_and(Greet::Barely, key, self.silence_max()).await {
             Ok(dialled) => Ok(OwnLink::new(key.clone(), dialled, None, Rc::downgrade(self))),
             Err(DialError::Unreachable(why)) => {
@@ -827,7 +824,7 @@ impl Links {
         }
     }
 
-    /// Takes back an own link that is in the state its key tells, with nothing owed.
+    /// Returns a dedicated link to the idle pool. It must match its key and have no pending replies.
     pub fn give_back(self: &Rc<Self>, mut link: OwnLink) {
         let is_cheap = self.cluster().is_some();
         if link.key().identity == Identity::Stranger || self.is_former.get() || !link.is_of(self) || is_cheap {
@@ -837,11 +834,11 @@ impl Links {
         self.idle_own.borrow_mut().put(link);
     }
 
-    /// Takes back an own link with nothing owed, in whatever state it is: it is lent again only after the upstream has shown that it is
-    /// in the state its key tells.
+    /// Resets a dedicated link in the background, and returns it to the idle pool if that succeeds. It may be in any state, but must have
+    /// no pending replies.
     pub fn wash(self: &Rc<Self>, mut link: OwnLink) {
         link.is_left();
-        // RESET makes a stranger's what any new connection is, which may be more.
+        // RESET could give an unauthenticated link the default user's permissions.
         let is_cheap = self.cluster().is_some();
         if link.key().identity == Identity::Stranger || self.is_former.get() || !link.is_of(self) || is_cheap {
             return;
@@ -874,8 +871,8 @@ impl Links {
         }
     }
 
-    /// Another server has become the master: nothing is sent here any more. What is owed has a moment to come, then every connection is
-    /// closed, those of sessions too: this server may not have noticed yet, or never will.
+    /// Stops using this server after a failover. Pending replies get a grace period. Then all connections are closed, including dedicated
+    /// links, because the server may never notice its demotion.
     pub(super) fn is_master_no_more(self: &Rc<Self>) {
         self.is_former.set(true);
         self.server.is_the_master(false);
@@ -884,7 +881,7 @@ impl Links {
         self.back.notify_waiters();
         let links = self.clone();
         tokio::task::spawn_local(async move {
-            // Not at once: it may be told by a reply that one of them is just delivering.
+            // Deferred to a task: the trigger may be a reply that one of these links is still delivering.
             links.each_link(Link::retire);
             tokio::time::sleep(FORMER_GRACE).await;
             if links.is_former.get() {
@@ -894,12 +891,12 @@ impl Links {
         });
     }
 
-    /// It is the master, again perhaps.
+    /// Starts using this server as the master, possibly for a second time.
     pub(super) fn is_master_now(self: &Rc<Self>) {
         self.is_former.set(false);
         self.server.is_the_master(true);
         self.pools.borrow_mut().clear();
-        // A former master is not probed, and nothing else dials a server that counts as down.
+        // A former master is not probed, and nothing else connects to a server that is marked down.
         if self.down.borrow().is_some() {
             self.start_probing();
         }
@@ -909,7 +906,7 @@ impl Links {
         if self.patience().is_zero() {
             return;
         }
-        // A script may keep it busy for that long.
+        // A script can block the server for this long.
         let limit = self.silence_max();
         self.each_link(|link| link.give_up_if_stalled(limit));
     }
@@ -917,7 +914,7 @@ impl Links {
     fn close_idle(self: &Rc<Self>) {
         self.each_link(Link::retire_if_stopgap);
         for key in self.idle_own.borrow_mut().drop_closed() {
-            // It may be all that the upstream had of this user.
+            // The closed link may have been this user's only one, and so the only sign of a revocation.
             if matches!(key.identity, Identity::Named(_)) {
                 let links = self.clone();
                 tokio::task::spawn_local(async move { links.see_whether_revoked(&key).await });
@@ -949,7 +946,7 @@ async fn sweep(links: std::rc::Weak<Links>) {
     }
 }
 
-/// Sees to it that lost connections are ended upstream although nobody dials.
+/// Connects in order to kill lost links, in case no other connection attempt does so.
 async fn end_lost(links: std::rc::Weak<Links>, lost: Rc<LostLinks>) {
     loop {
         lost.come().await;
@@ -962,17 +959,17 @@ async fn end_lost(links: std::rc::Weak<Links>, lost: Rc<LostLinks>) {
             }
             let key = links.service_pool(links.endpoint.db).key().clone();
             if links.dial(&key).await.is_ok_and(|dialled| dialled.needs_auth) {
-                // Some client's link has to do it.
+                // Lockgate has no credentials, so a client's link has to send the kill.
                 break;
             }
-            // A former master may be gone for good, and nobody else waits for it.
+            // A former master may never return, and no request waits for it.
             let longest = if links.is_former.get() { RETRY_FORMER } else { RETRY_AT_LEAST };
             pause = (pause * 2).max(links.settings.retry_base).min(longest);
         }
     }
 }
 
-/// Asks one command of the service link and gives the raw reply.
+/// Encodes and sends one command, and returns its raw reply.
 pub async fn ask(caller: &LinkCaller, args: &[&[u8]]) -> Result<Vec<u8>, super::call::CallError> {
     let mut request = Vec::new();
     crate::protocol::args::encode_command(args, &mut request);

@@ -1,11 +1,11 @@
-//! Links to a simulated server.
+//! Tests of `Links` against a simulated server.
 
 use super::super::link::{Loss, Sink};
 use super::super::router::{Common, links_to};
 use super::super::simulated::net::{self, Net};
 use super::*;
 
-/// Tells, with the first reply, that the server is the master no more: as a reply of a cluster does that names another one.
+/// Demotes the server while it receives the first reply, as a cluster redirect can.
 struct Informed {
     links: Rc<Links>,
     heard: Rc<Cell<u32>>,
@@ -24,7 +24,7 @@ impl Sink for Informed {
     }
 }
 
-/// Found by ten minutes of a cluster whose masters fall.
+/// A reply can trigger the demotion while its link is still delivering.
 #[test]
 fn a_link_delivers_to_the_end_though_its_reply_says_that_its_server_is_the_master_no_more() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -36,7 +36,7 @@ fn a_link_delivers_to_the_end_though_its_reply_says_that_its_server_is_the_maste
         let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
         let links = links_to(&Common::of_one(endpoint.clone(), settings), endpoint, Leads::ToServer);
         let pool = links.service_pool(0);
-        let link = links.pick(&pool).unwrap_or_else(|_| panic!("nobody has been away"));
+        let link = links.pick(&pool).unwrap_or_else(|_| panic!("the upstream must be available"));
         let heard = Rc::new(Cell::new(0));
         let sink: Rc<dyn Sink> = Rc::new(Informed { links: links.clone(), heard: heard.clone() });
         link.send(&b"*1\r\n$4\r\nPING\r\n".repeat(3), &sink, 3);

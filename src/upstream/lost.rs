@@ -1,6 +1,6 @@
-//! Connections that were given up with something unanswered on them. What was sent there may still lie with the kernel, a relay or a
-//! server that stands still, and run long after its caller was told that it was lost. So the next link that is dialled ends such a
-//! connection upstream before anything else is sent over it: from then on what was sent there has run, or never will.
+//! Kills connections that were abandoned with pending replies. Their requests may still be buffered in the kernel, a proxy or a stalled
+//! server, and could run long after the caller got an error. The next new link therefore sends `CLIENT KILL` before anything else. After
+//! that, each lost request has either run or never will.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,21 +12,22 @@ use super::dial::{DialError, Dialled, is_busy};
 use super::link::Link;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
+use crate::testing::injected_bug;
 
-/// Most lost connections of a worker that are kept in mind; beyond that the oldest are forgotten.
+/// Maximum lost connections remembered per worker. The oldest are dropped first.
 const LOST_MAX: usize = 1024;
 
-/// A connection as the upstream knows it: by its number, which counts for one life of one server.
+/// Identifies a connection for `CLIENT KILL`. A client ID is valid only within one run of one server.
 pub struct Trail {
     upstream_id: u64,
     run_id: Rc<[u8]>,
-    /// It was ended upstream, or cannot be.
+    /// The connection has been killed upstream, or cannot be killed.
     is_over: Cell<bool>,
     lost: Weak<LostLinks>,
 }
 
 impl Trail {
-    /// Nobody hears any more what comes on the connection, and something on it was not answered.
+    /// Schedules a kill, because the connection was abandoned with pending replies.
     pub fn is_lost(self: &Rc<Self>) {
         let Some(lost) = self.lost.upgrade().filter(|_| !self.is_over.get()) else { return };
         let mut trails = lost.trails.borrow_mut();
@@ -37,8 +38,8 @@ impl Trail {
         lost.bell.notify_one();
     }
 
-    /// `link` has brought nothing for longer than its callers wait, since it had been read `heard` times: it is lost as soon as another
-    /// one shows that the upstream answers.
+    /// Records that `link` has been silent for too long since `read_count`. It is killed as soon as another link shows that the upstream
+    /// responds.
     pub fn is_doubted(self: &Rc<Self>, link: &Rc<Link>, heard: u64) {
         let Some(lost) = self.lost.upgrade() else { return };
         let mut doubts = lost.doubts.borrow_mut();
@@ -50,7 +51,7 @@ impl Trail {
     }
 }
 
-/// A link that is silent.
+/// A link that is suspected of being lost.
 struct SilentLink {
     trail: Rc<Trail>,
     link: Weak<Link>,
@@ -63,38 +64,38 @@ impl SilentLink {
     }
 }
 
-/// What one worker has lost.
+/// One worker's lost and suspect links.
 #[derive(Default)]
 pub struct LostLinks {
     trails: RefCell<VecDeque<Rc<Trail>>>,
     doubts: RefCell<Vec<SilentLink>>,
-    /// One link at a time ends them; others that are dialled meanwhile wait for it.
+    /// Lets one link at a time send the kills. Other new links wait for it.
     turn: Mutex<()>,
     bell: Notify,
     has_complained: Cell<bool>,
 }
 
 impl LostLinks {
-    /// What is kept of a connection that was just dialled; `None` where the upstream does not tell enough to end it later.
+    /// Creates the kill handle for a new connection; `None` if its client ID or run ID is unknown.
     pub fn trail(self: &Rc<Self>, dialled: &Dialled) -> Option<Rc<Trail>> {
         let run_id = dialled.run_id.clone()?;
         let (upstream_id, lost) = (dialled.upstream_id, Rc::downgrade(self));
         (upstream_id > 0).then(|| Rc::new(Trail { upstream_id, run_id, is_over: Cell::new(false), lost }))
     }
 
-    /// Something was lost or is in doubt, and nobody has ended it upstream yet.
+    /// Drops suspects that have received data again, and returns whether any link remains to be killed.
     pub fn are_there(&self) -> bool {
         self.doubts.borrow_mut().retain(|doubt| doubt.link().is_some());
-        !self.trails.borrow().is_empty() || !self.doubts.borrow().is_empty()
+        (!self.trails.borrow().is_empty() || !self.doubts.borrow().is_empty()) && !injected_bug("lost-link-not-killed")
     }
 
-    /// Resolves when there is something new.
+    /// Resolves when a lost or suspect link is added.
     pub async fn come(&self) {
         self.bell.notified().await;
     }
 
-    /// Ends them all over the link that `over` gives, which has just been answered and carries nothing yet. They are forgotten with the
-    /// first answer, whatever it is: then nothing more can be done. The exception is `-BUSY`, which passes; they are kept for a later link.
+    /// Kills all lost links through `connection`, which must be new and otherwise unused. Any reply, even an error, removes them from the
+    /// list, because nothing more can be done. After `-BUSY`, which is temporary, they are kept for a later link.
     pub async fn end<'a>(&self, over: impl Future<Output = Result<Over<'a>, DialError>>) -> Result<(), DialError> {
         let _turn = self.turn.lock().await;
         if !self.are_there() {
@@ -114,14 +115,14 @@ impl LostLinks {
         if dialled.is_busy {
             return Ok(());
         }
-        // Asked last: what was only slow has been heard by now.
+        // Collect the suspects as late as possible, so that links that were only slow have received their replies.
         let trails: Vec<Rc<Trail>> = self.trails.borrow().iter().cloned().collect();
         let silent: Vec<(Rc<Trail>, Rc<Link>)> =
             self.doubts.borrow().iter().filter_map(|doubt| Some((doubt.trail.clone(), doubt.link()?))).collect();
         let all: Vec<&Rc<Trail>> = trails.iter().chain(silent.iter().map(|(trail, _)| trail)).collect();
-        // The numbers begin anew with every life of the server, and each server has its own.
+        // Client IDs are per server, and start over with each server run.
         let same: Vec<&Rc<Trail>> =
-            all.iter().copied().filter(|trail| dialled.run_id.as_ref() == Some(&trail.run_id)).collect();
+            all.iter().copied().filter(|trail| dialled.run_id.as_ref() == Some(&trail.run_id) || injected_bug("kill-client-id-of-other-run")).collect();
         let held = held_back(dialled, &silent).await?;
         let same: Vec<&Rc<Trail>> = same.into_iter().filter(|trail| !held.contains(&trail.upstream_id)).collect();
         let mut request = Vec::new();
@@ -172,8 +173,8 @@ impl LostLinks {
     }
 }
 
-/// Which of the silent connections the upstream itself holds back (CLIENT PAUSE), by its own list: what was sent there has arrived, and
-/// will be answered.
+/// Returns the IDs of the silent connections that `CLIENT LIST` shows as blocked (`CLIENT PAUSE`). Their requests have arrived and will be
+/// answered.
 async fn held_back(dialled: &mut Dialled, silent: &[(Rc<Trail>, Rc<Link>)]) -> Result<Vec<u64>, DialError> {
     let of_this_server = silent.iter().filter(|(trail, _)| dialled.run_id.as_ref() == Some(&trail.run_id));
     let ids: Vec<String> = of_this_server.map(|(trail, _)| trail.upstream_id.to_string()).collect();
@@ -196,11 +197,11 @@ async fn held_back(dialled: &mut Dialled, silent: &[(Rc<Trail>, Rc<Link>)]) -> R
     Ok(String::from_utf8_lossy(&list).lines().filter(is_blocked).filter_map(id).collect())
 }
 
-/// The link over which lost ones are ended.
+/// The connection that sends `CLIENT KILL`.
 pub enum Over<'a> {
-    /// The one that was dialled in any case.
+    /// A connection that was opened for another purpose.
     AtHand(&'a mut Dialled),
-    /// One for this alone.
+    /// A connection that was opened only for the kill.
     Own(Box<Dialled>),
 }
 

@@ -1,4 +1,4 @@
-//! Why an upstream that answers is of no use to Lockgate all the same: found on its own link, and by `lockgate ping`.
+//! Reasons why Lockgate cannot use a reachable upstream. Detected on Lockgate's own links and by `lockgate ping`.
 
 use std::time::Duration;
 
@@ -7,39 +7,38 @@ use super::url::Endpoint;
 use crate::domain::Resp;
 use crate::protocol::args::encode_command;
 
-/// A digest that no script has: the upstream answers `-NOSCRIPT` to a user who may run scripts.
+/// A digest that matches no script. The upstream replies `-NOSCRIPT` if the user may run scripts.
 const NO_SCRIPT: &[u8] = b"0000000000000000000000000000000000000000";
 
-/// What is wrong with the upstream, or with what its URL says.
+/// A problem with the upstream or its URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Misfit {
-    /// It refuses the URL's user or password, with this line.
+    /// The upstream rejects the URL's user or password with this error line.
     #[error("the upstream refuses the user or password of its URL ({0}); correct them in 'upstream'")]
     Credentials(String),
-    /// It has no password and is in protected mode: it lets in nobody who comes from another machine.
+    /// The upstream has no password and is in protected mode, so it rejects remote clients.
     #[error(
         "the upstream is in protected mode and rejects remote clients; give it a password (requirepass) and add that \
          to 'upstream', or set protected-mode no there"
     )]
     Protected,
-    /// It is a node of a cluster.
+    /// The URL is for a single server, but the upstream is a cluster node.
     #[error(
         "the upstream is a node of a cluster, but redis:// is for a single server; use redis-cluster:// with the \
          same addresses in 'upstream'"
     )]
     Cluster,
-    /// A cluster is asked for, and it is none.
+    /// The URL is for a cluster, but the upstream is a standalone server.
     #[error("the upstream is not a cluster, but its URL is redis-cluster://; use redis:// in 'upstream'")]
     NoCluster,
-    /// It is a replica.
     #[error(
         "the upstream is a replica and rejects writes; set 'upstream' to its master or to redis-sentinel://sentinel:26379/name, or promote it (REPLICAOF NO ONE)"
     )]
     Replica,
-    /// No Sentinel names a master, for these reasons.
+    /// No Sentinel reports a master. Holds the reasons.
     #[error("{0}; correct 'upstream', or start the Sentinels")]
     Nobody(String),
-    /// The URL's user may not run scripts, with the upstream's line.
+    /// The URL's user may not run scripts. Holds the upstream's error line.
     #[error(
         "the upstream does not let the URL's user run scripts ({0}); see 'Upstream permissions' in docs/operations.md"
     )]
@@ -47,7 +46,7 @@ pub enum Misfit {
 }
 
 impl Misfit {
-    /// What a refused handshake of Lockgate's own link to `endpoint` says; `None` where it says nothing of this kind.
+    /// Classifies a handshake error on Lockgate's own link to `endpoint`; `None` for unrelated errors.
     pub fn of_refusal(endpoint: &Endpoint, line: &[u8]) -> Option<Misfit> {
         const OF_AUTH: [&[u8]; 4] = [b"-WRONGPASS ", b"-NOAUTH ", b"-ERR AUTH ", b"-ERR invalid password"];
         if service_credentials(endpoint).is_some() && OF_AUTH.iter().any(|code| line.starts_with(code)) {
@@ -59,25 +58,25 @@ impl Misfit {
         line.starts_with(b"-ERR SELECT is not allowed in cluster mode").then_some(Misfit::Cluster)
     }
 
-    /// What `INFO replication` says.
+    /// Detects a replica in a reply to `INFO replication`.
     pub fn of_role(info: &[u8]) -> Option<Misfit> {
         has_line(info, b"role:slave").then_some(Misfit::Replica)
     }
 
-    /// What a script that does not exist is answered.
+    /// Detects missing script permissions in the reply to [`script_probe_command`].
     pub fn of_trial(reply: &[u8]) -> Option<Misfit> {
         const OF_SCRIPTS: [&[u8]; 2] = [b"NOPERM", b"ERR unknown command "];
         let line = reply.strip_prefix(b"-").unwrap_or(reply);
         OF_SCRIPTS.iter().any(|code| line.starts_with(code)).then(|| Misfit::Scripts(shown(reply)))
     }
 
-    /// It may be over without anybody's doing, as after a failover: those who wait already go on waiting.
+    /// Whether the problem can resolve itself, as in a failover. Existing waiters then keep waiting.
     pub fn may_pass(&self) -> bool {
         *self == Misfit::Replica
     }
 }
 
-/// Whether `INFO server` tells of a cluster: `redis_mode` with Redis, `server_mode` with Valkey.
+/// Whether `INFO server` reports cluster mode: `redis_mode` on Redis, `server_mode` on Valkey.
 pub fn is_cluster(info: &[u8]) -> bool {
     has_line(info, b"redis_mode:cluster") || has_line(info, b"server_mode:cluster")
 }
@@ -90,7 +89,7 @@ fn shown(line: &[u8]) -> String {
     line.strip_prefix(b"-").unwrap_or(line).trim_ascii().escape_ascii().to_string()
 }
 
-/// Asks the upstream over a connection of its own. `None` where nothing is wrong, or it answers something that says neither.
+/// Checks the upstream on a new connection. `None` if it is compatible or its replies are inconclusive.
 ///
 /// # Errors
 /// The address and why it did not reply within `limit`.
@@ -100,10 +99,10 @@ pub async fn examine(endpoint: &Endpoint, connector: &Connector, limit: Duration
     found.unwrap_or_else(|_| Err(too_late())).or_else(|error| classify(endpoint, &error))
 }
 
-/// The same for a node that the URL of a cluster names.
+/// Checks that a node listed in a cluster URL is usable and is in cluster mode.
 ///
 /// # Errors
-/// As for [`examine`].
+/// As for [`check_compatibility`].
 pub async fn examine_cluster_node(
     endpoint: &Endpoint,
     connector: &Connector,
@@ -124,7 +123,7 @@ fn classify(endpoint: &Endpoint, error: &DialError) -> Result<Option<Misfit>, St
     }
 }
 
-/// The caller limits the time.
+/// Has no timeout; the caller must apply one.
 async fn look(endpoint: &Endpoint, connector: &Connector) -> Result<Option<Misfit>, DialError> {
     let identity = if service_credentials(endpoint).is_some() { Identity::Service } else { Identity::Anonymous };
     let key = LinkKey { identity, db: endpoint.db, resp: Resp::V2 };
@@ -140,7 +139,7 @@ async fn look(endpoint: &Endpoint, connector: &Connector) -> Result<Option<Misfi
     Ok(Misfit::of_role(&told[0]).or_else(|| Misfit::of_trial(&told[1])))
 }
 
-/// A script that does not exist, on a key of Lockgate's own: what it is answered shows whether scripts may be run.
+/// An `EVALSHA` of an unknown script on one of Lockgate's keys. Its error shows whether the user may run scripts.
 pub fn trial() -> [&'static [u8]; 4] {
     [b"EVALSHA", NO_SCRIPT, b"1", b"lockgate:fence"]
 }

@@ -1,5 +1,4 @@
-//! The servers behind Lockgate: where they are, the links to them (how these are dialled, shared, lent and lost), and
-//! the server that Lockgate minds itself.
+//! The servers behind Lockgate: master discovery, shared and dedicated links, failure detection, and the embedded server.
 
 pub mod admission;
 pub mod alive;

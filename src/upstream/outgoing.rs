@@ -1,14 +1,14 @@
-//! What is on its way to the upstream on a link that one owner writes to.
+//! The write buffer of an upstream link that has a single owner.
 
 use std::io;
 use std::task::Context;
 
 use super::socket::Writer;
 
-/// A buffer that grew beyond this is given back once it is empty.
+/// A buffer that grew beyond this size is freed once it is empty.
 const BUFFER_KEPT: usize = 64 << 10;
 
-/// Requests that the socket has not taken yet.
+/// Request bytes that are not yet written to the socket.
 #[derive(Default)]
 pub struct Outgoing {
     bytes: Vec<u8>,
@@ -16,17 +16,17 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Where more is added.
+    /// The buffer to append requests to.
     pub fn bytes_mut(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }
 
-    /// What waits to be written, in bytes.
+    /// The number of unwritten bytes.
     pub fn len(&self) -> usize {
         self.bytes.len() - self.written
     }
 
-    /// Writes what `writer` takes, and wakes the task when it takes more.
+    /// Writes as much as `writer` accepts, and wakes the task when it becomes writable again.
     pub fn poll_flush(&mut self, writer: &Writer, cx: &mut Context<'_>) -> io::Result<()> {
         while self.written < self.bytes.len() {
             match writer.try_write(&self.bytes[self.written..]) {

@@ -1,4 +1,4 @@
-//! An upstream link that one session has to itself, for as long as its connection has state of its own.
+//! A dedicated upstream link, which one session uses exclusively while its connection has state.
 
 use std::io;
 use std::rc::{Rc, Weak};
@@ -14,34 +14,34 @@ use super::socket::{Reader, Writer};
 use crate::protocol::reply::ReplyScanner;
 use crate::protocol::script_error::is_read_only;
 
-/// Longest reply that is collected before a session uses a link, in bytes.
+/// Size limit of a reply that `read_frame` buffers.
 const FRAME_MAX: usize = 16 << 20;
-/// What one read takes at most there, in bytes.
+/// Size of one socket read in `read_into`.
 const READ_MAX: usize = 4096;
 
-/// The wire; what is owed on it is the session's business.
+/// A connection that one session uses exclusively. The session keeps track of pending replies.
 pub struct OwnLink {
-    /// Whose server it leads to.
+    /// The links of the server that this one connects to.
     home: Weak<Links>,
     key: LinkKey,
     reader: Reader,
     writer: Writer,
     out: Outgoing,
-    /// Finds the ends of its replies.
+    /// Finds reply boundaries.
     pub scanner: ReplyScanner,
     upstream_id: u64,
     trail: Option<Rc<Trail>>,
-    /// Something was sent on it since it was lent.
+    /// A request has been sent since the link was taken from the pool.
     is_used: bool,
     is_broken: bool,
-    /// What came behind the frame that was asked for last.
+    /// Bytes that were read beyond the last returned frame.
     ahead: Vec<u8>,
-    /// `None` while no session uses it, and where it was not lent but opened for one session.
+    /// `None` while the link is idle, and for links that do not count towards `links.own_max`.
     permit: Option<OwnPermit>,
 }
 
 impl OwnLink {
-    /// The link just dialled for `key`.
+    /// Wraps a new connection for `key`.
     pub(super) fn new(key: LinkKey, dialled: Dialled, permit: Option<OwnPermit>, home: Weak<Links>) -> OwnLink {
         OwnLink {
             home,
@@ -59,7 +59,7 @@ impl OwnLink {
         }
     }
 
-    /// Whether it leads to the server of `links`.
+    /// Whether this link connects to the server of `links`.
     pub(super) fn is_of(&self, links: &Rc<Links>) -> bool {
         std::ptr::eq(self.home.as_ptr(), Rc::as_ptr(links))
     }
@@ -69,7 +69,7 @@ impl OwnLink {
         self.home.upgrade().is_some_and(|home| home.settings().is_followed) && may_refuse_writes(replies)
     }
 
-    /// Whether `reply` is a replica's refusal of a write. If so, no link to that server is used again.
+    /// Returns whether `reply` is a `READONLY` error. If so, all links to that server are retired.
     pub fn heeds_demotion(&self, reply: &[u8]) -> bool {
         let Some(home) = self.home.upgrade().filter(|_| is_read_only(reply)) else { return false };
         home.was_read_only.set(true);
@@ -77,38 +77,38 @@ impl OwnLink {
         true
     }
 
-    /// Identity, database and protocol that it is in.
+    /// The link's current identity, database and protocol.
     pub fn key(&self) -> &LinkKey {
         &self.key
     }
 
-    /// It was brought into the state that `key` tells (AUTH, SELECT, HELLO).
+    /// Records the link's new state after `AUTH`, `SELECT` or `HELLO`.
     pub fn rekey(&mut self, key: LinkKey) {
         self.key = key;
     }
 
-    /// No session uses it for now, and nothing on it is owed.
+    /// Releases the permit of a link that has no session and no pending replies.
     pub fn rests(&mut self) {
         self.is_used = false;
         self.permit = None;
     }
 
-    /// A session has it.
+    /// Marks the link as in use by a session.
     pub(super) fn is_lent(&mut self, permit: OwnPermit) {
         self.permit = Some(permit);
     }
 
-    /// No session has it, though something is still to be done on it.
+    /// Releases the permit of a link that has no session but still needs a reset.
     pub(super) fn is_left(&mut self) {
         self.permit = None;
     }
 
-    /// What the upstream calls this connection.
+    /// The link's `CLIENT ID` on the upstream.
     pub fn upstream_id(&self) -> u64 {
         self.upstream_id
     }
 
-    /// Still connected, and the upstream has said nothing that nobody has read.
+    /// Whether the link is still connected and has no unread data. May consume a byte, so discard the link on `false`.
     pub fn is_quiet(&mut self) -> bool {
         if !self.ahead.is_empty() {
             return false;
@@ -117,7 +117,7 @@ impl OwnLink {
         self.reader.poll_read(&mut Context::from_waker(Waker::noop()), &mut byte).is_pending()
     }
 
-    /// Adds to what is to be written.
+    /// Appends `bytes` to the write buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.is_used = true;
         self.out.bytes_mut().extend_from_slice(bytes);
@@ -128,8 +128,8 @@ impl OwnLink {
         self.out.len()
     }
 
-    /// Writes what the socket takes, and wakes the task when it takes more. Where it takes nothing any more the reader
-    /// tells the end, behind what the upstream has said before it closed.
+    /// Writes as much as the socket accepts, and wakes the task when it becomes writable again. A write error is not returned: the reader
+    /// reports the close, after any data that the upstream sent first.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) {
         if self.out.poll_flush(&self.writer, cx).is_err() {
             self.is_broken = true;
@@ -137,7 +137,7 @@ impl OwnLink {
         }
     }
 
-    /// Reads what has come: the number of bytes, 0 when the upstream has closed.
+    /// Reads into `buffer` and returns the byte count; 0 once the upstream has closed the link.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let outcome = self.reader.poll_read(cx, buffer);
         self.is_broken |= matches!(&outcome, Poll::Ready(Ok(0) | Err(_)));
@@ -151,7 +151,7 @@ impl OwnLink {
 }
 
 impl Drop for OwnLink {
-    /// What a client that has left had sent may run, as over a connection of its own; not what was lost with the link.
+    /// Schedules a kill only if the link broke. Requests of a client that merely disconnected may still run, as on a direct connection.
     fn drop(&mut self) {
         if let Some(trail) = self.trail.take().filter(|_| self.is_broken && self.is_used) {
             trail.is_lost();
@@ -160,13 +160,13 @@ impl Drop for OwnLink {
 }
 
 impl OwnLink {
-    /// One command, one reply as it came; for a link that no session uses yet.
+    /// Sends one command and returns its raw reply. No other replies may be pending.
     pub async fn ask(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         self.push(request);
         self.frame().await
     }
 
-    /// The next reply, piece by piece as it comes; `pass` is told whether a piece ends it. An error is not passed on but comes back, whole.
+    /// Streams the next reply to `on_chunk`, whose flag marks the last chunk. An error reply is returned whole instead.
     pub(super) async fn relay(&mut self, mut pass: impl FnMut(&[u8], bool)) -> io::Result<Option<Vec<u8>>> {
         let mut error: Option<Vec<u8>> = None;
         let mut is_push = false;
@@ -181,7 +181,7 @@ impl OwnLink {
                 let (piece, is_whole) = (std::mem::replace(&mut chunk, rest), scan.frames == 1);
                 match &mut error {
                     Some(line) => line.extend_from_slice(&piece),
-                    // What is told unasked is about another connection's doing, and nobody's here.
+                    // Pushes are caused by other connections, and have no receiver here.
                     None if is_push => {}
                     None => pass(&piece, is_whole),
                 }
@@ -194,7 +194,7 @@ impl OwnLink {
         }
     }
 
-    /// Sends what is to be sent, and waits for something to come.
+    /// Flushes pending requests, and waits for one read.
     async fn read_into(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
         chunk.resize(READ_MAX, 0);
         let n = std::future::poll_fn(|cx| {
@@ -209,7 +209,7 @@ impl OwnLink {
         Ok(())
     }
 
-    /// The next frame of those that were asked for.
+    /// Reads the next complete frame.
     pub(super) async fn frame(&mut self) -> io::Result<Vec<u8>> {
         let mut frame = Vec::new();
         let mut chunk = std::mem::take(&mut self.ahead);

@@ -1,11 +1,11 @@
-//! How long a server takes to answer, and from when on its silence means something. Pure.
+//! Estimates a server's round-trip time and derives a reply timeout from it. No I/O.
 
 use std::time::Duration;
 
-/// However slow the server is, its silence is looked into after so many times the configured patience.
+/// The timeout never exceeds this multiple of the configured one.
 const STRETCH_MAX: u32 = 4;
 
-/// Round trips, as TCP keeps them in mind: their average and how much they vary.
+/// The smoothed round-trip time and its deviation, computed as in TCP.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Pace {
     average_us: f64,
@@ -13,7 +13,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// An answer has taken so long.
+    /// Adds one round-trip sample.
     pub fn took(&mut self, trip: Duration) {
         let us = trip.as_secs_f64() * 1e6;
         if self.average_us == 0.0 {
@@ -24,8 +24,7 @@ impl Pace {
         self.average_us += (us - self.average_us) / 8.0;
     }
 
-    /// The patience that this server needs, where `least` is enough for a quick one: twice what nearly all answers take, within four
-    /// times of that.
+    /// Twice the usual upper bound of a round trip, clamped to between one and four times `base_timeout`.
     pub fn patience(&self, least: Duration) -> Duration {
         let nearly_all = Duration::from_secs_f64((self.average_us + 4.0 * self.deviation_us) / 1e6);
         (nearly_all * 2).clamp(least, least.saturating_mul(STRETCH_MAX))

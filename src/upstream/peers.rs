@@ -1,6 +1,6 @@
-//! Peers that vanish while they are owed data. Keepalive probes find a silent peer only on a connection where nothing is under way; with
-//! data under way the kernel repeats it for a quarter of an hour. TCP_USER_TIMEOUT would end that, and would end the connection of a
-//! client that lives and does not read, too: so the kernel is asked what was acknowledged, and decides nothing.
+//! Detects peers that vanish while data is in flight. TCP keepalive only works on an idle connection; otherwise the kernel retransmits for
+//! about 15 minutes. TCP_USER_TIMEOUT would shorten that, but would also disconnect a live client that does not read. This module therefore
+//! reads the acknowledgement state from the kernel and decides itself.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::socket::{TcpWriter, Unanswered, Writer};
 use crate::observe::fault::kept_up;
 
-/// Asks the kernel for `tcp_info`.
+/// The `TCP_INFO` socket option.
 #[derive(Clone, Copy, Debug)]
 struct TcpInfo;
 
@@ -30,16 +30,14 @@ mod option {
     );
 }
 
-/// A silent peer was sent the same at least so often.
+/// Minimum unanswered retransmissions or probes before a peer counts as dead.
 const REPEATS_MIN: u32 = 2;
-/// Two moments that the kernel tells may be off by so much, in ms.
+/// Tolerance when comparing two kernel timestamps.
 const TICK_MS: u32 = 10;
-/// A silence is looked for so often while it lasts.
 const LOOKS: u32 = 4;
-/// Between two looks at least so long.
 const LOOK_EVERY_MIN: Duration = Duration::from_millis(50);
 
-/// The connections of one thread whose peers are looked after.
+/// Monitors the TCP connections of one thread for dead peers.
 #[derive(Debug)]
 pub struct Peers {
     writers: RefCell<Vec<Weak<TcpWriter>>>,
@@ -47,7 +45,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// A peer that acknowledges nothing for `silence_max` while something is under way to it is gone; zero for never. To be made
+    /// Closes connections whose peer acknowledges nothing for `silence_timeout` while data is in flight; zero disables this. Must run
     /// within a `LocalSet`.
     pub fn new(silence_max: Duration) -> Rc<Peers> {
         let peers = Rc::new(Peers { writers: RefCell::default(), silence_max });
@@ -60,7 +58,7 @@ impl Peers {
         peers
     }
 
-    /// Looks after the peer of `writer` for as long as that lives.
+    /// Monitors the peer of `writer` until the writer is dropped.
     pub fn add(&self, writer: &Writer) {
         let Some(writer) = writer.tcp() else { return };
         let mut writers = self.writers.borrow_mut();
@@ -70,12 +68,12 @@ impl Peers {
         writers.push(Rc::downgrade(writer));
     }
 
-    /// Looks after none of them any more.
+    /// Stops monitoring all connections and returns them.
     pub fn take_all(&self) -> Vec<Weak<TcpWriter>> {
         self.writers.take()
     }
 
-    /// Closes all connections, whatever is under way on them.
+    /// Closes all connections, even those with data in flight.
     pub fn close_all(&self) {
         for writer in self.take_all() {
             if let Some(writer) = writer.upgrade() {
@@ -85,7 +83,7 @@ impl Peers {
     }
 
     fn look(&self, now: Instant) {
-        // The last look comes when the silence is complete, not up to a pause later.
+        // Subtract one check interval, so that a dead peer is detected at the timeout and not up to an interval later.
         let limit = self.silence_max - self.silence_max / LOOKS;
         let mut writers = self.writers.borrow_mut();
         writers.retain(|writer| {
@@ -111,7 +109,7 @@ async fn look_after(peers: Weak<Peers>, pause: Duration) {
     }
 }
 
-/// Nothing was acknowledged for `limit`, and something was under way in all that time.
+/// Updates the writer's acknowledgement state. Returns `true` if data has been in flight for `limit` without any acknowledgement.
 fn has_vanished(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
     if writer.is_settled() {
         return false;
@@ -125,7 +123,7 @@ fn has_vanished(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
     let heard = Duration::from_millis(info.tcpi_last_ack_recv.into());
     match writer.unanswered() {
         Some(Unanswered { since, repeats }) if is_unanswered && heard >= now.saturating_duration_since(since) => {
-            // A single answer may be left out: the peer's kernel limits how often it says that there is no room.
+            // One missing answer proves nothing: the peer's kernel rate-limits its zero-window replies.
             let [sent, tried] = repeated(&info);
             let asked_again = sent.saturating_sub(repeats[0]).max(tried.saturating_sub(repeats[1]));
             let asked_again = asked_again.max(info.tcpi_probes.into());
@@ -139,14 +137,14 @@ fn has_vanished(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
     }
 }
 
-/// Something was sent since the peer was heard. A peer that does not read answers each probe and each repetition, and these come minutes
-/// apart in the end: what is merely unacknowledged is no silence.
+/// Whether data or a probe was sent after the peer's last acknowledgement. Unacknowledged data alone is not enough: a peer that does not
+/// read still answers every probe and retransmission, and those are eventually minutes apart.
 fn is_unanswered(info: &libc::tcp_info) -> bool {
     let was_sent_since = info.tcpi_last_data_sent.saturating_add(TICK_MS) < info.tcpi_last_ack_recv;
     info.tcpi_probes > 0 || (info.tcpi_unacked > 0 && was_sent_since)
 }
 
-/// How often anything was sent again, and how often that was due: with a cable out, nothing is sent.
+/// The counts of retransmitted segments and of retransmission timeouts. With the cable unplugged, only the second grows.
 fn repeated(info: &libc::tcp_info) -> [u32; 2] {
     [info.tcpi_total_retrans, info.tcpi_retransmits.into()]
 }

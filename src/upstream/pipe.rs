@@ -1,15 +1,15 @@
-//! A connection in memory: what goes in on one side lies there until the other takes it out. One leads to a cluster as if that were one server,
-//! and simulations are made of them. Nothing here knows of time; the code that carries the bytes does.
+//! An in-memory duplex connection. It presents a cluster as one server, and replaces sockets in simulations. It adds no delay; the code
+//! that moves the bytes models time.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-/// What one direction holds at most before its writer has to wait.
+/// Bytes that one direction buffers before its writer has to wait.
 const ROOM: usize = 1 << 20;
 
-/// One direction.
+/// The buffer and wakers of one direction.
 #[derive(Debug, Default)]
 struct PipeLane {
     bytes: VecDeque<u8>,
@@ -19,20 +19,18 @@ struct PipeLane {
     closing: Option<Waker>,
 }
 
-/// One direction, shared by those who write and read it.
+/// One direction of a pipe, shared by its reader and writer.
 #[derive(Debug, Clone, Default)]
 pub struct Flow(Arc<Mutex<PipeLane>>);
 
 /// One end of a connection.
 #[derive(Debug, Clone)]
 pub struct PipeEnd {
-    /// What comes in.
     pub incoming: Flow,
-    /// What goes out.
     pub outgoing: Flow,
 }
 
-/// The two ends of a connection.
+/// Creates a pipe and returns its two ends.
 pub fn pipe() -> (PipeEnd, PipeEnd) {
     let (there, back) = (Flow::default(), Flow::default());
     (PipeEnd { incoming: back.clone(), outgoing: there.clone() }, PipeEnd { incoming: there, outgoing: back })
@@ -43,7 +41,7 @@ impl Flow {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads what has come into `buffer`: the number of bytes, 0 at the end.
+    /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut lane = self.lock();
         if lane.bytes.is_empty() {
@@ -63,7 +61,7 @@ impl Flow {
         Poll::Ready(Ok(n))
     }
 
-    /// Writes what fits.
+    /// Writes as many bytes as fit; `WouldBlock` if none do.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         let mut lane = self.lock();
         if lane.is_closed {
@@ -78,7 +76,7 @@ impl Flow {
         Ok(n)
     }
 
-    /// Ready once something can be written, or never can any more.
+    /// Ready once the channel has room or is closed.
     pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut lane = self.lock();
         if lane.is_closed || lane.bytes.len() < ROOM {
@@ -88,7 +86,7 @@ impl Flow {
         Poll::Pending
     }
 
-    /// Nothing more is written; what lies there can still be read.
+    /// Rejects further writes. Buffered bytes can still be read.
     pub fn close(&self) {
         let mut lane = self.lock();
         lane.is_closed = true;
@@ -97,12 +95,11 @@ impl Flow {
         wake(&mut lane.closing);
     }
 
-    /// Whether it was.
     pub fn is_closed(&self) -> bool {
         self.lock().is_closed
     }
 
-    /// Ends when it is.
+    /// Resolves when the channel is closed.
     pub async fn closed(&self) {
         std::future::poll_fn(|cx| {
             let mut lane = self.lock();
@@ -115,7 +112,7 @@ impl Flow {
         .await;
     }
 
-    /// All that lies there, at once; waits for something. `None` at the end.
+    /// Waits for data and returns all buffered bytes; `None` at the end of the stream.
     pub async fn take(&self) -> Option<Vec<u8>> {
         std::future::poll_fn(|cx| {
             let mut lane = self.lock();

@@ -1,4 +1,4 @@
-//! The shared links of one kind, in four lanes, and which of them takes the next requests.
+//! Pools of shared links, one per link key and lane, and the choice of a link for the next requests.
 
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
@@ -10,31 +10,30 @@ use super::link::{BACKLOG_MAX, Link};
 use super::links::{Links, Unavailable};
 use super::reach::Pick;
 
-/// Replies owed on a link from which another one is opened or preferred.
+/// Pending replies at which another link is preferred or opened.
 const BUSY_REPLIES: u64 = 1024;
-/// Requests unwritten on a link, in bytes, from which another one is opened or preferred.
+/// Unwritten request bytes at which another link is preferred or opened.
 const BUSY_BACKLOG: usize = 16 << 10;
-/// Links beyond `links.shared` that a pool may have where some of its links are stuck.
+/// Links beyond `links.shared` that a pool may open while all its links are stuck.
 const SPARE: usize = 2;
 
 const _: () = assert!(BUSY_BACKLOG < BACKLOG_MAX);
 
-/// What shares links with what. A reply that is long in coming holds up all that was sent behind it, so what may be long in coming for
-/// a reason of its own goes another way.
+/// A class of traffic with its own links. A slow reply delays everything behind it, so requests that can be slow for different reasons use
+/// different lanes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
     /// Plain commands of clients.
     Data,
-    /// Scripts of clients: one that does not end holds up its own link, while the server answers `-BUSY` to everybody else.
+    /// Client scripts. A runaway script blocks only its own link, while other clients get `-BUSY`.
     Scripts,
-    /// Lockgate's own, which write: `CLIENT PAUSE` holds them back, and reads go on.
+    /// Lockgate's lock scripts. They write, so `CLIENT PAUSE … WRITE` blocks them while reads continue.
     Locks,
-    /// `WAIT`, which holds up its link until replicas have what was written.
+    /// `WAIT`, which blocks its link until replicas acknowledge the writes.
     Replicas,
 }
 
 impl Lane {
-    /// How many there are.
     pub const COUNT: usize = 4;
 }
 
@@ -51,7 +50,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Without any link yet.
+    /// Creates an empty pool in [`Lane::Data`].
     pub(super) fn of(key: LinkKey) -> Rc<Pool> {
         Pool::in_one(key, Lane::Data)
     }
@@ -68,22 +67,20 @@ impl Pool {
         })
     }
 
-    /// What its links have in common.
     pub fn key(&self) -> &LinkKey {
         &self.key
     }
 
-    /// Which lane it is.
     pub fn in_lane(&self) -> Lane {
         self.lane
     }
 
-    /// Whether at least one link stands.
+    /// Whether at least one link is open.
     pub fn is_open(&self) -> bool {
         self.links.borrow().iter().any(|link| link.is_open())
     }
 
-    /// The pool of the same key in that lane, for one in [`Lane::Data`].
+    /// The pool with the same key in `lane`. `self` must be in [`Lane::Data`].
     pub fn lane(self: &Rc<Self>, lane: Lane) -> Rc<Pool> {
         let beside = match lane {
             Lane::Data => return self.clone(),
@@ -98,7 +95,7 @@ impl Pool {
         self.scripts.get().into_iter().chain(self.locks.get()).chain(self.replicas.get())
     }
 
-    /// Closes what nobody has used for `limit`; `false` where nobody needs the pool any more.
+    /// Retires links that have been idle for `limit`. Returns `false` if the pool can be dropped.
     pub(super) fn close_idle(self: &Rc<Self>, limit: Duration) -> bool {
         self.streams.clear();
         self.links.borrow_mut().retain(|link| {
@@ -109,11 +106,11 @@ impl Pool {
             link.is_usable()
         });
         let is_beside_needed = self.beside().filter(|pool| pool.close_idle(limit)).count() > 0;
-        // A session that still has the pool's Rc would otherwise go on with a pool that nobody else finds.
+        // Keep a pool that a session still references, or the session would use a pool that is missing from the table.
         is_beside_needed || Rc::strong_count(self) > 1 || !self.links.borrow().is_empty()
     }
 
-    /// An open or usable link that takes requests, the calmest one, and whether it is calm enough.
+    /// The first accepted link that is not busy, with `true`; otherwise the least busy one, with `false`.
     fn calmest(&self, takes: impl Fn(&Link) -> bool) -> Option<(Rc<Link>, bool)> {
         let mut links = self.links.borrow_mut();
         links.retain(|link| link.is_usable());
@@ -136,12 +133,12 @@ impl Pool {
         links.len() < shared + spare
     }
 
-    /// Whether a session or a caller has it in hand, besides the table and whoever asks.
+    /// Whether a session or caller references the pool, besides the pool table and the code that calls this.
     pub(super) fn is_used(self: &Rc<Self>) -> bool {
         Rc::strong_count(self) > 2
     }
 
-    /// Every link that stands is stuck, and none is being dialled.
+    /// Whether the pool has links and all of them are stuck. A connecting link is never stuck.
     pub(super) fn is_stuck(&self) -> bool {
         let links = self.links.borrow();
         !links.is_empty() && links.iter().all(|link| link.is_stuck())
@@ -149,7 +146,7 @@ impl Pool {
 }
 
 impl Links {
-    /// A usable link of the pool, the least busy one, also where it is yet being dialled; opens one where that helps.
+    /// Returns a usable link of the pool, which may still be connecting. Opens another if all are busy and the limit allows.
     pub fn pick(self: &Rc<Self>, pool: &Rc<Pool>) -> Result<Rc<Link>, Unavailable> {
         if let Some(cluster) = self.cluster() {
             return Ok(Link::over(&self.alarm, cluster.stream(pool, Patience::None)));
@@ -166,7 +163,8 @@ impl Links {
         }
     }
 
-    /// As [`Links::pick`], for those who can wait until a link stands: nothing of theirs is lost with a dial that fails.
+    /// Like [`Links::pick`], but reports a connecting link separately. The caller can wait for it, and loses no request if connecting
+    /// fails.
     pub fn pick_open(self: &Rc<Self>, pool: &Rc<Pool>) -> Pick {
         if let Some(cluster) = self.cluster() {
             return Pick::Open(Link::over(&self.alarm, cluster.stream(pool, Patience::Holds)));
@@ -196,7 +194,7 @@ impl Links {
         link
     }
 
-    /// A link beside those that are stuck, for what comes from here on.
+    /// Opens an extra link for new requests if all links of `pool` are stuck.
     pub(super) fn go_around(self: &Rc<Self>, pool: &Rc<Pool>) {
         if pool.is_stuck() && pool.has_room(self.settings.shared) && self.away().is_none() {
             self.add_link(pool);

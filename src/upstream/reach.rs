@@ -1,5 +1,5 @@
-//! What has not been sent yet, while no link stands: it waits for a link that is being dialled, and is held for `links.hold` where
-//! the upstream is away, so that a restart or a failover goes unnoticed.
+//! Holds unsent requests while no link is open. They wait for a connecting link, or for up to `links.hold` if the upstream is unavailable,
+//! so that clients do not notice a restart or failover.
 
 use std::future::Future;
 use std::pin::pin;
@@ -13,34 +13,33 @@ use super::links::{Links, OwnError, Unavailable};
 use super::own::OwnLink;
 use super::pools::Pool;
 
-/// Why nothing can be sent.
+/// Why no link is available.
 #[derive(Clone, Debug)]
 pub enum NoLink {
-    /// The upstream has been away for as long as is waited.
+    /// The upstream stayed unavailable for the whole hold timeout.
     Away(Unavailable),
-    /// The upstream refused the link, with this error line (`-…` without the line end).
+    /// The upstream rejected the link with this error line (`-…` without CRLF).
     Refused(Rc<[u8]>),
     /// Another server has become the master.
     Former,
 }
 
-/// A look at the links of a pool.
+/// The result of picking a link from a pool.
 pub enum Pick {
-    /// This one takes requests at once.
+    /// The link accepts requests immediately.
     Open(Rc<Link>),
-    /// This one is being dialled.
+    /// The link is still connecting.
     Dialling(Rc<Link>),
-    /// The upstream is away.
     Away(Unavailable),
 }
 
-/// Knocks at a gone upstream within [`LinkSettings::hold`](super::links::LinkSettings), so that what is held is sent soon.
+/// Reconnect attempts within one `links.hold` period, so that held requests are sent soon after a recovery.
 const KNOCKS_PER_HOLD: u32 = 10;
 /// Between retries of a held command when these links cannot tell when it could succeed, as after a failover.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 impl Links {
-    /// A link of `pool` that takes requests at once, as soon as there is one.
+    /// Waits for an open link of `pool`, for up to `links.hold` if the upstream is unavailable.
     pub async fn reach(self: Rc<Self>, pool: Rc<Pool>) -> Result<Rc<Link>, NoLink> {
         let mut hold = pin!(self.hold());
         loop {
@@ -64,17 +63,17 @@ impl Links {
         }
     }
 
-    /// A link for one session alone, held for as [`Links::reach`] holds.
+    /// Takes a dedicated link, waiting for up to `links.hold` if the upstream is unavailable.
     pub async fn take_own(self: &Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
         self.held(|| self.take_own_now(key)).await
     }
 
-    /// A link of a cluster's node for one connection, see [`Links::take_leg_now`], held for as [`Links::reach`] holds.
+    /// Like [`Links::try_take_node_link`], but waits for up to `links.hold` if the node is unavailable.
     pub(super) async fn take_leg(self: &Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
         self.held(|| self.take_leg_now(key)).await
     }
 
-    /// A connection for one session's whole life, see [`Links::take_bare_now`], held for as [`Links::reach`] holds.
+    /// Like [`Links::try_open_relay_link`], but waits for up to `links.hold` if the upstream is unavailable.
     pub async fn take_bare(self: &Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
         self.held(|| self.take_bare_now(key)).await
     }
@@ -96,7 +95,7 @@ impl Links {
         }
     }
 
-    /// One command over a shared link of `pool` and its reply; what was never sent is held as [`Links::reach`] holds.
+    /// Sends one command on a shared link of `pool` and returns its reply. An unsent command is retried for up to `links.hold`.
     pub async fn call(self: Rc<Self>, pool: Rc<Pool>, request: Vec<u8>) -> Result<Vec<u8>, CallError> {
         let caller = self.caller(&pool);
         let mut hold = pin!(self.hold());
@@ -112,14 +111,15 @@ impl Links {
         }
     }
 
-    /// The time for which something is held.
+    /// A timer that expires after `links.hold`.
     pub fn hold(&self) -> impl Future<Output = ()> + 'static {
         tokio::time::sleep(self.settings().hold)
     }
 
-    /// Whether a retry is worthwhile before `hold` ends: the server answers again, or another one has become the master.
+    /// Returns `true` once a retry is worthwhile, because the server has recovered or the master has changed; `false` if `hold` expires
+    /// first.
     ///
-    /// Always suspends before it says yes, so a retry loop around it cannot block the worker.
+    /// Always suspends before it returns `true`, so a retry loop around it cannot block the worker.
     pub async fn is_back(self: &Rc<Self>, hold: impl Future<Output = ()>) -> bool {
         let has_no_news = self.is_former() || self.is_there();
         tokio::select! {
@@ -131,7 +131,7 @@ impl Links {
         }
     }
 
-    /// The longest pause between two tries to reach an upstream that has been away for `since`.
+    /// The longest reconnect backoff for an upstream that has been unavailable for `down_for`.
     pub(super) fn knock_pause_max(&self, since: Duration) -> Duration {
         let hold = self.settings().hold;
         let longest = self.settings().retry_max.min(super::links::RETRY_AT_LEAST);

@@ -1,5 +1,5 @@
-//! A server behind a name, a Kubernetes Service or a proxy may be replaced while connections to it stand: they go on leading to what is a
-//! replica now. Where the upstream says on a standing link that it is one, a new connection shows whether another server is there.
+//! Detects that the server behind a DNS name, Kubernetes Service or proxy has been replaced. Open connections still lead to the old server,
+//! which has become a replica. When a link reports the replica role, a new connection checks whether the address leads to another server.
 
 use std::rc::Rc;
 use std::sync::LazyLock;
@@ -9,25 +9,26 @@ use memchr::memmem::Finder;
 use tokio::time::Instant;
 
 use super::links::{Leads, Links};
+use crate::testing::injected_bug;
 
-/// Every refusal of a write by a replica contains this, also inside a script.
+/// Part of every error with which a replica rejects a write, also inside a script.
 const READ_ONLY: &[u8] = b"-READONLY ";
-/// Why a write was not run.
+/// The reason reported for a write that a demoted master rejected.
 pub(super) const DEMOTED: &str = "the master has become a replica";
-/// Between two such connections to what stays a replica.
+/// Minimum interval between two checks for a replacement server.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// So long what is under way on a link to the old server has to be answered.
+/// How long pending replies from the old server may still take.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// Whether `replies` may contain a replica's refusal of a write.
+/// Whether `replies` may contain a `READONLY` error.
 pub(super) fn may_refuse_writes(replies: &[u8]) -> bool {
     static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(READ_ONLY));
-    FINDER.find(replies).is_some()
+    FINDER.find(replies).is_some() && !injected_bug("readonly-error-ignored")
 }
 
 impl Links {
-    /// The server of the life `run_id` says that it is a replica: all links that lead there are closed, on every worker, if new ones lead
-    /// elsewhere.
+    /// Handles the server with `run_id` reporting the replica role. If a new connection reaches another server, all workers close their old
+    /// links.
     pub fn is_a_replica(self: &Rc<Self>, run_id: Option<Rc<[u8]>>) {
         let is_looked_after = self.settings().is_followed || !matches!(self.leads(), Leads::ToServer);
         let is_too_soon = self.looked_for_another.get().is_some_and(|at| at.elapsed() < LOOK_AGAIN_AFTER);
@@ -45,7 +46,7 @@ impl Links {
         });
     }
 
-    /// Who cannot write here any more may be served by another server: whoever can tell is asked.
+    /// Requests a topology refresh if any link has received `READONLY`. With Sentinel, also retires all links.
     pub(super) fn heed_refused_writes(&self) {
         let mut was_any = self.was_read_only.take();
         self.each_link(|link| was_any |= link.take_read_only());
@@ -57,7 +58,7 @@ impl Links {
         }
     }
 
-    /// Closes what leads to a server that was replaced since this was last called.
+    /// Closes the old links if the server has been replaced since the last call.
     pub(super) fn leave_replaced(&self) {
         let times = self.server().times_replaced();
         if self.replaced.replace(times) == times {

@@ -1,7 +1,7 @@
-//! Waiting until replicas have what was written: one `WAIT` for all who ask meanwhile.
+//! Waits until replicas acknowledge earlier writes. Concurrent callers share one `WAIT`.
 //!
-//! `WAIT` speaks of the writes of its own connection, and offsets are the server's: a small write in front of it makes it speak of everything
-//! that has run before, on whichever connection. Without that write it would speak of nothing.
+//! `WAIT` covers only the writes of its own connection, but replication offsets are server-wide. A small write just before it therefore
+//! makes it cover all earlier writes of all connections. Without that write it would cover nothing.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -21,24 +21,25 @@ use super::pools::Lane;
 use crate::domain::{Db, FastMap, Replicas, Resp};
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
+use crate::testing::injected_bug;
 
-/// Replicas have so long to take what was written, in ms.
+/// The timeout argument of `WAIT`.
 const REPLICAS_HAVE_MS: &str = "1000";
-/// How often a master is asked how many replicas it has.
+/// How often a master's replica count is refreshed.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
-/// What the small write is about: the counter of fences stands where a grant was given, and stays as it is.
+/// The target of the no-op write. The fence counter exists wherever a lock was granted, and appending nothing leaves it unchanged.
 const COUNTER: &str = "lockgate:fence";
 
 type ReplicaOutcome = Result<Replicated, CallError>;
 
-/// Somebody who waits for replicas.
+/// One call that waits for replicas.
 struct ReplicaWait {
     key: Vec<u8>,
     replicas: Replicas,
     answer: oneshot::Sender<ReplicaOutcome>,
 }
 
-/// Who waits for replicas of one server, by database.
+/// The calls that wait for one server's replicas, by database.
 #[derive(Default)]
 pub(super) struct Waits {
     by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
@@ -69,7 +70,7 @@ impl Links {
         }
     }
 
-    /// One batch after the other, until nobody asks.
+    /// Serves one batch after another until no calls are waiting.
     async fn serve_waits(self: &Rc<Self>, db: Db) {
         loop {
             let batch = match self.waits.by_db.borrow_mut().get_mut(&db) {
@@ -92,7 +93,7 @@ impl Links {
         };
         let replicas = batch.first().map(|asked| asked.replicas).unwrap_or_default();
         let outcomes = match self.wait_over(&link, batch, replicas).await {
-            // Somebody has put something else in its place: it is nobody's but Lockgate's.
+            // A client has overwritten the counter with another type. The key is reserved for Lockgate, so delete it.
             Err(Unwaited::CounterIsNone(counter)) => {
                 let mut request = Vec::new();
                 encode_command(&[b"DEL", counter.as_bytes()], &mut request);
@@ -126,12 +127,12 @@ impl Links {
             self.waits.counted.set(Some(Instant::now()));
         }
         let needed = replicas.needed(self.settings.replicas_seen.load(Ordering::Relaxed));
-        // All of it goes out at once.
+        // APPEND, WAIT and the GETs are pipelined in one write.
         let counter = match batch.first().filter(|_| self.is_node()) {
             Some(asked) => format!("{COUNTER}:{{{}}}", Slot::of(&asked.key).tag()),
             None => COUNTER.to_owned(),
         };
-        let written = ask(&[b"APPEND", counter.as_bytes(), b""]);
+        let written = if injected_bug("wait-without-write") { ask(&[b"TOUCH", counter.as_bytes()]) } else { ask(&[b"APPEND", counter.as_bytes(), b""]) };
         let waited = ask(&[b"WAIT", needed.to_string().as_bytes(), REPLICAS_HAVE_MS.as_bytes()]);
         let values: Vec<_> = batch.iter().map(|asked| ask(&[b"GET", &asked.key])).collect();
         let written = written.await?;
@@ -148,11 +149,10 @@ impl Links {
     }
 }
 
-/// Why nothing is known of the replicas.
+/// Why waiting for replicas failed.
 enum Unwaited {
-    /// What is to be appended to, of this name, is no string.
+    /// The counter key with this name is not a string.
     CounterIsNone(String),
-    /// Anything else.
     Failed(CallError),
 }
 
@@ -171,7 +171,7 @@ impl From<Unwaited> for CallError {
     }
 }
 
-/// The batches of one database end, by a panic too: whoever still waits is told, and the next who asks begins anew.
+/// Removes a database's queue when its task ends, even by a panic. Waiting calls then fail, and the next call starts a new task.
 struct BatchesOver {
     links: Rc<Links>,
     db: Db,

@@ -1,5 +1,5 @@
-//! Which server a worker's commands go to: the present master. Another one takes its place as soon as the topology says so; nothing
-//! above knows what kind of upstream it is.
+//! Routes a worker's commands to the current master, and switches when the topology changes. Higher layers do not know the type of
+//! upstream.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -25,49 +25,46 @@ use super::url::Endpoint;
 use crate::domain::{Db, Resp};
 use crate::observe::fault::kept_up;
 
-/// What one read takes at most, in bytes.
+/// Size of the worker's read buffer.
 pub const SCRATCH: usize = 64 << 10;
-/// Servers that were master once and are kept in mind: one may become it again, with connections that were lost there.
+/// Former masters whose links are kept. One may become the master again, and still have lost links to kill.
 const FORMER_MAX: usize = 8;
 
-/// What the links of every server have in common.
+/// Settings, shared state and callbacks for a worker's links to all servers.
 pub struct Common {
-    /// Credentials and database of the upstream's URL; its address is the first master's, if that is known.
+    /// The credentials and database from the upstream URL, with the first master's address if it is known.
     pub endpoint: Endpoint,
     /// The other masters of a quorum.
     pub others: Vec<Endpoint>,
-    /// How links are made.
     pub settings: LinkSettings,
     /// The worker's read buffer.
     pub scratch: Rc<RefCell<Box<[u8]>>>,
-    /// Own links in use, in the whole process.
+    /// The number of dedicated links in use in the whole process.
     pub own_in_use: Arc<AtomicUsize>,
-    /// What the whole process knows of each server.
+    /// The per-server state that all threads share.
     pub servers: Servers,
-    /// Called with the server's time when a shared link has been dialled, see [`Links::on_dialled`].
+    /// Called with the server's time when a shared link has connected; see [`Links::on_connected`].
     pub on_dialled: Tell<Option<u64>>,
-    /// Called with credentials that the server takes no more, see [`Links::on_revoked`].
+    /// Called with credentials that the server has rejected; see [`Links::on_revoked`].
     pub on_revoked: TellRevoked,
-    /// Called with what a server tells of its commands, where somebody wants to know.
+    /// Called with a server's raw `COMMAND` and `INFO server` replies.
     pub on_told: Option<TellFacts>,
-    /// Called where it is in doubt whether the server is still the master.
+    /// Called when the server may no longer be the master.
     pub on_doubt: Tell<()>,
-    /// What the process knows of the cluster, where the upstream is one.
+    /// The process-wide cluster state, if the upstream is a cluster.
     pub cluster: Option<Arc<ClusterState>>,
 }
 
-/// Takes what there is to tell.
 pub type Tell<T> = Rc<dyn Fn(T)>;
-/// Takes what a server tells of itself.
 pub type TellFacts = Rc<dyn Fn(&RawFacts<'_>)>;
-/// Takes credentials that are refused, and when they were tried.
+/// Receives rejected credentials and the time at which they were tried.
 pub type TellRevoked = Rc<dyn Fn(&Credentials, std::time::Instant)>;
 
-/// [`Router::master`] or [`Router::speaker`].
+/// [`Router::master`] or [`Router::available_master`].
 pub type PickServer = fn(&Router) -> Rc<Links>;
 
 impl Common {
-    /// For one server alone; nobody is told anything.
+    /// A context for a single server, with callbacks that do nothing.
     pub fn of_one(endpoint: Endpoint, settings: LinkSettings) -> Common {
         Common {
             endpoint,
@@ -85,17 +82,17 @@ impl Common {
     }
 }
 
-/// The way to the upstream of one worker.
+/// One worker's entry point to the upstream.
 pub struct Router {
     common: Rc<Common>,
     master: RefCell<Rc<Links>>,
     former: RefCell<Vec<Rc<Links>>>,
-    /// Those to the other masters of a quorum.
+    /// The links to the other masters of a quorum.
     others: Vec<Rc<Links>>,
 }
 
 impl Router {
-    /// Follows what `topology` says, from now on. To be made within a `LocalSet`.
+    /// Creates a router that follows `topology`. Must run within a `LocalSet`.
     pub fn new(common: Common, mut topology: watch::Receiver<Master>) -> Rc<Router> {
         let common = Rc::new(common);
         let first = server(&common, &topology.borrow_and_update());
@@ -109,18 +106,18 @@ impl Router {
         router
     }
 
-    /// The way to one server that is always the master.
+    /// Creates a router for a single server that is always the master.
     pub fn to_one(common: Common) -> Rc<Router> {
         let master = Master::At(common.endpoint.address.clone());
         Router::new(common, watch::channel(master).1)
     }
 
-    /// The links to the present master.
+    /// The links to the current master.
     pub fn master(&self) -> Rc<Links> {
         self.master.borrow().clone()
     }
 
-    /// The links to a master that can say what none decides alone: the first, or, where it is away, another one of a quorum.
+    /// The links for requests that any master can answer: the first master, or another master of a quorum if the first is unavailable.
     pub fn speaker(&self) -> Rc<Links> {
         let first = self.master();
         match self.others.iter().find(|other| !first.is_there() && other.is_there()) {
@@ -129,27 +126,27 @@ impl Router {
         }
     }
 
-    /// A way to whichever server is master at each call: with the rights, in the database and in the lane that are named.
+    /// A caller for `key` and `lane` that resolves the current master on every call.
     pub fn caller(self: &Rc<Self>, key: LinkKey, lane: Lane) -> LinkCaller {
         LinkCaller::following(self.clone(), key, lane)
     }
 
-    /// A way for Lockgate's own work in `db`.
+    /// A caller for Lockgate's own commands in `db`.
     pub fn service(self: &Rc<Self>, db: Db) -> LinkCaller {
         self.caller(LinkKey { identity: Identity::Service, db, resp: Resp::V2 }, Lane::Locks)
     }
 
-    /// The links to the other masters of a quorum; there are none where one server decides alone.
+    /// The links to the other masters of a quorum; empty for other topologies.
     pub fn others(&self) -> &[Rc<Links>] {
         &self.others
     }
 
-    /// Most of several masters decide about locks.
+    /// Whether a majority of several masters decides about locks.
     pub fn is_quorum(&self) -> bool {
         !self.others.is_empty()
     }
 
-    /// As [`Links::admits_strangers`]; of the masters of a quorum the first that answers says so.
+    /// Like [`Links::check_anonymous_access`]. In a quorum, the first master to give a confirmed result decides.
     pub async fn admits_strangers(self: Rc<Self>) -> Admitted {
         let mut asked: FuturesUnordered<_> =
             std::iter::once(self.master()).chain(self.others.iter().cloned()).map(Links::admits_strangers).collect();
@@ -163,12 +160,11 @@ impl Router {
         said
     }
 
-    /// The database that a new connection begins in.
+    /// The database that a new connection starts in.
     pub fn default_db(&self) -> Db {
         self.common.endpoint.db
     }
 
-    /// How links are made and kept.
     pub fn settings(&self) -> &LinkSettings {
         &self.common.settings
     }
@@ -178,12 +174,12 @@ impl Router {
         &self.common.scratch
     }
 
-    /// As [`Links::take_own`], of whichever server is master in the end.
+    /// Like [`Links::take_dedicated`], but retries on the new master after a failover.
     pub async fn take_own(self: Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
         self.take_own_to(Router::master, key).await.map(|(_, link)| link)
     }
 
-    /// As [`Router::take_own`], to the server that `server` picks. The link must go back to the [`Links`] returned with it.
+    /// Like [`Router::take_dedicated`], for the server that `server` picks. The link must go back to the [`Links`] returned with it.
     pub async fn take_own_to(
         self: Rc<Self>,
         server: PickServer,
@@ -198,7 +194,7 @@ impl Router {
         }
     }
 
-    /// As [`Links::take_bare`], of whichever server is master in the end.
+    /// Like [`Links::open_relay_link`], but retries on the new master after a failover.
     pub async fn take_bare(self: Rc<Self>, key: &LinkKey) -> Result<OwnLink, OwnError> {
         loop {
             let master = self.master();
@@ -209,7 +205,7 @@ impl Router {
         }
     }
 
-    /// As [`Links::call`], to whichever server is master in the end, or speaks for the masters of a quorum.
+    /// Like [`Links::call`] on [`Router::available_master`], but retries on the new master after a failover.
     pub async fn call(self: Rc<Self>, key: LinkKey, request: Vec<u8>) -> Result<Vec<u8>, CallError> {
         loop {
             let master = self.speaker();
@@ -251,7 +247,7 @@ fn server(common: &Rc<Common>, master: &Master) -> Rc<Links> {
     followed(common, master.endpoint(&common.endpoint), leads)
 }
 
-/// The links to `endpoint`, of which others are told what happens to them.
+/// Creates the links to `endpoint` and registers the context's callbacks on them.
 pub(super) fn followed(common: &Common, endpoint: Endpoint, leads: Leads) -> Rc<Links> {
     let links = links_to(common, endpoint, leads);
     let (dialled, revoked, doubt) = (common.on_dialled.clone(), common.on_revoked.clone(), common.on_doubt.clone());
@@ -266,7 +262,7 @@ pub(super) fn followed(common: &Common, endpoint: Endpoint, leads: Leads) -> Rc<
 
 pub(super) fn links_to(common: &Common, endpoint: Endpoint, leads: Leads) -> Rc<Links> {
     let server = match &leads {
-        // It is no server, and does not fail where one of its own does.
+        // A cluster gets a separate breaker, so that one failing node does not mark the whole cluster as down.
         Leads::ToCluster(_) => common.servers.apart(&endpoint.address),
         Leads::ToServer | Leads::ToNode => common.servers.at(&endpoint.address),
     };
@@ -279,7 +275,7 @@ async fn follow(router: Weak<Router>, topology: &mut watch::Receiver<Master>) {
         let master = topology.borrow_and_update().clone();
         worker.has_become(&master);
         drop(worker);
-        // Nothing makes others where the master is always the same.
+        // The sender is dropped if the master can never change.
         if topology.changed().await.is_err() {
             return std::future::pending().await;
         }

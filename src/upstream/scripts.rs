@@ -5,12 +5,12 @@ use std::cell::Cell;
 /// Whether a link's user may run a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Permission {
-    /// It has not been tried on this link.
+    /// The command has not been tried on this link.
     #[default]
     Unknown,
-    /// It has run.
+    /// The command has run on this link.
     Allowed,
-    /// The server refused it.
+    /// The server rejected the command.
     Denied,
 }
 

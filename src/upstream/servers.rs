@@ -1,4 +1,4 @@
-//! What all threads together know of each server: whether it is worth asking, how quick it is, and that somebody has just reached it.
+//! Per-server state that all threads share: the circuit breaker, the round-trip time and recent connects.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -14,29 +14,27 @@ use super::pace::Pace;
 use super::url::Address;
 use crate::observe::seldom::Seldom;
 
-/// A breaker that has come to stand otherwise.
+/// A state change of a server's circuit breaker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BreakerChange {
-    /// Whose it is.
+    /// The server's address.
     pub server: String,
-    /// How it stands now.
+    /// The new state.
     pub state: BreakerState,
-    /// What the last failure was.
     pub why: Arc<str>,
 }
 
-/// A server as answers and metrics tell of it.
+/// A server's status, for replies and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerStanding {
-    /// Its address.
+    /// The server's address.
     pub server: String,
-    /// How its breaker stands.
     pub state: BreakerState,
-    /// Failures since this node began.
+    /// Failures since this process started.
     pub failures: u64,
-    /// How often its breaker has opened.
+    /// How often the breaker has opened.
     pub openings: u64,
-    /// Why it rejects Lockgate's own new connections, if it does.
+    /// Why the server rejects Lockgate's own new connections, if it does.
     pub rejection: Option<String>,
 }
 
@@ -60,29 +58,29 @@ struct AllServers {
 }
 
 impl Servers {
-    /// Nobody is known yet.
+    /// Creates an empty registry.
     pub fn new(thresholds: Thresholds) -> Servers {
         Servers(Arc::new(AllServers { thresholds, ..AllServers::default() }))
     }
 
-    /// Calls `tell` whenever a breaker has come to stand otherwise. Set once, before there are links.
+    /// Calls `callback` whenever a breaker changes state. Set once, before any link is opened.
     pub fn on_change(&self, tell: impl Fn(&BreakerChange) + Send + Sync + 'static) {
         let _ = self.0.on_change.set(Box::new(tell));
     }
 
-    /// The server at `address`.
+    /// The server at `address`, which is registered on first use.
     pub fn at(&self, address: &Address) -> Arc<Server> {
         let mut all = self.0.all.lock().unwrap_or_else(PoisonError::into_inner);
         let server = || Arc::new(Server::new(address.to_string(), self.0.clone()));
         all.entry(address.clone()).or_insert_with(server).clone()
     }
 
-    /// What stands for several servers and is none; nobody is told of it.
+    /// Creates an unregistered server, to represent a whole cluster. Its state changes are not reported.
     pub fn apart(&self, address: &Address) -> Arc<Server> {
         Arc::new(Server::new(address.to_string(), Arc::default()))
     }
 
-    /// Those that links lead to, in the order of their addresses. What was the master once and is none now is nobody's concern.
+    /// The status of the servers in use, sorted by address. Former masters are omitted.
     pub fn standings(&self) -> Vec<ServerStanding> {
         let all = self.0.all.lock().unwrap_or_else(PoisonError::into_inner);
         let is_of_use = |address: &Address, server: &Server| {
@@ -95,33 +93,33 @@ impl Servers {
     }
 }
 
-/// One server.
+/// The state of one server that all threads share.
 pub struct Server {
     address: String,
     common: Arc<AllServers>,
     breaker: Mutex<Breaker>,
-    /// The breaker's state, to be read without its lock.
+    /// A copy of the breaker's state that can be read without the lock.
     state: AtomicU8,
     pace: Mutex<Pace>,
     why: Mutex<Arc<str>>,
     rejection: Mutex<Option<String>>,
     failures: AtomicU64,
     openings: AtomicU64,
-    /// How often somebody has reached it.
+    /// How many connection attempts have reached the server.
     reached: AtomicU64,
-    /// Rings each time.
+    /// Notified whenever a connection attempt reaches the server.
     is_reached: Notify,
     told: Seldom,
     is_told_away: AtomicBool,
-    /// Another one has become the master in its place.
+    /// Another server has replaced this one as the master.
     is_former: AtomicBool,
-    /// How often another server was found behind the address.
+    /// How often a different server was found at this address.
     replaced: AtomicU64,
-    /// The `run_id` that it told last.
+    /// The `run_id` that the latest connection reported.
     life: Mutex<Option<Box<[u8]>>>,
     /// The newest `run_id` that a link or a probe has read, and when it was first read.
     observed_run: Mutex<Option<(Box<[u8]>, Instant)>>,
-    /// Whom it let run `INFO`.
+    /// The users that the server allowed to run `INFO`.
     pub(super) informed: Informed,
 }
 
@@ -149,7 +147,7 @@ impl Server {
         }
     }
 
-    /// How its breaker stands.
+    /// The state of the server's circuit breaker.
     pub fn state(&self) -> BreakerState {
         match self.state.load(Ordering::Acquire) {
             open if open == BreakerState::Open as u8 => BreakerState::Open,
@@ -158,7 +156,7 @@ impl Server {
         }
     }
 
-    /// It could not be reached, or ended a link with something unanswered on it.
+    /// Records a failed connect, or a link that closed with pending replies.
     pub fn fails(&self, why: &str) {
         self.failures.fetch_add(1, Ordering::Relaxed);
         *self.why.lock().unwrap_or_else(PoisonError::into_inner) = why.into();
@@ -167,47 +165,48 @@ impl Server {
         self.changes(breaker, changed);
     }
 
-    /// It has answered somebody.
+    /// Records a response from the server in its breaker.
     pub fn answers(&self) {
         let mut breaker = self.breaker();
         let changed = breaker.answers(Instant::now());
         self.changes(breaker, changed);
     }
 
-    /// Somebody has reached it: what one thread finds out ends the others' pause, too.
+    /// Records that a connection attempt reached the server. This also ends the other workers' backoff.
     pub fn is_met(&self) {
         self.answers();
         self.reached.fetch_add(1, Ordering::AcqRel);
         self.is_reached.notify_waiters();
     }
 
-    /// How often somebody has reached it.
+    /// How many connection attempts have reached the server.
     pub fn times_reached(&self) -> u64 {
         self.reached.load(Ordering::Acquire)
     }
 
-    /// Resolves when somebody reaches it after this call.
+    /// Resolves when a connection attempt reaches the server after this call.
     pub fn comes_into_reach(&self) -> impl Future<Output = ()> + '_ {
         self.is_reached.notified()
     }
 
-    /// Why it rejects Lockgate's own new connections, if it does.
+    /// Why the server rejects Lockgate's own new connections, if it does.
     pub(super) fn rejection(&self) -> Option<String> {
         self.rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets or clears that; returns whether the server has just started to reject them.
+    /// Sets or clears the rejection reason. Returns whether the server has just started to reject connections.
     pub(super) fn set_rejection(&self, why: Option<String>) -> bool {
         let mut rejection = self.rejection.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut *rejection, why).is_none() && rejection.is_some()
     }
 
-    /// What its last failure was.
+    /// The reason for the most recent failure.
     pub fn last_failure(&self) -> Arc<str> {
         self.why.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// A thread has found it away: how often that was so, when the log is to tell of it. One that comes and goes is told of now and then.
+    /// Returns the number of outages to report if this one should be logged. Rate-limited, so that a flapping server does not flood the
+    /// log.
     pub fn goes_away(&self) -> Option<u64> {
         let times = (!self.is_told_away.load(Ordering::Acquire)).then(|| self.told.happened()).flatten();
         if times.is_some() {
@@ -216,17 +215,17 @@ impl Server {
         times
     }
 
-    /// A thread has found it back; `true` where the log has told that it was away, and nobody has said yet that it is back.
+    /// Returns `true` if the outage was logged and the recovery has not been logged yet.
     pub fn comes_back(&self) -> bool {
         self.is_told_away.swap(false, Ordering::AcqRel)
     }
 
-    /// Whether it is the master that requests go to, or was it once.
+    /// Records whether this is the current master or a former one.
     pub fn is_the_master(&self, is_it: bool) {
         self.is_former.store(!is_it, Ordering::Relaxed);
     }
 
-    /// Another server is behind the address now.
+    /// Records that the address leads to a different server.
     pub fn is_replaced(&self) {
         self.replaced.fetch_add(1, Ordering::AcqRel);
     }
@@ -245,7 +244,7 @@ impl Server {
         observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// A new connection was told this `run_id`; whether the one before was told another.
+    /// Records the `run_id` of a new connection. Returns whether it differs from the previous one.
     pub fn lives_anew(&self, run_id: &[u8]) -> bool {
         let mut life = self.life.lock().unwrap_or_else(PoisonError::into_inner);
         if life.as_deref() == Some(run_id) {
@@ -254,12 +253,12 @@ impl Server {
         life.replace(run_id.into()).is_some()
     }
 
-    /// How often that has happened.
+    /// How often a different server was found at this address.
     pub fn times_replaced(&self) -> u64 {
         self.replaced.load(Ordering::Acquire)
     }
 
-    /// How often its breaker has opened.
+    /// How often the breaker has opened.
     pub fn openings(&self) -> u64 {
         self.openings.load(Ordering::Acquire)
     }
@@ -274,12 +273,12 @@ impl Server {
         self.breaker().first_pause(base, longest)
     }
 
-    /// An answer has taken so long.
+    /// Adds one round-trip sample.
     pub fn took(&self, trip: Duration) {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner).took(trip);
     }
 
-    /// See [`Pace::patience`]; zero stays zero.
+    /// See [`RttEstimator::timeout`]. A zero timeout stays zero.
     pub fn patience(&self, least: Duration) -> Duration {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner).patience(least)
     }

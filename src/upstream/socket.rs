@@ -1,5 +1,5 @@
-//! One stream socket, TCP (in the clear or encrypted) or unix, split into the half that its task reads and the half that anyone on the thread may
-//! write to. Clients and upstreams use the same type.
+//! A stream socket (TCP, TLS, Unix or in-memory) that splits into a read half for one task and a write half that any task on the thread may
+//! use. Client and upstream connections use the same type.
 
 use std::cell::Cell;
 use std::io;
@@ -20,57 +20,49 @@ use crate::tls::Secured;
 /// A connected socket.
 #[derive(Debug)]
 pub enum Socket {
-    /// Over TCP.
     Tcp(TcpStream),
-    /// Over TCP, encrypted.
     Tls(TcpStream, Box<Secured>),
-    /// Over a unix socket.
     Unix(UnixStream),
-    /// Within the process.
+    /// An in-memory pipe.
     Pipe(pipe::PipeEnd),
 }
 
-/// The half that is read by the one task that owns the connection.
+/// The read half of a socket, used only by the task that owns the connection.
 #[derive(Debug)]
 pub enum Reader {
-    /// Over TCP.
     Tcp(tcp::OwnedReadHalf),
-    /// Over TCP, encrypted.
     Tls(tcp::OwnedReadHalf, Rc<Secured>),
-    /// Over a unix socket.
     Unix(unix::OwnedReadHalf),
-    /// Within the process.
+    /// An in-memory pipe.
     Pipe(pipe::Flow),
 }
 
-/// The half that is written to; dropping it closes that direction.
+/// The write half of a socket. Dropping it closes that direction.
 #[derive(Debug)]
 pub enum Writer {
-    /// Over TCP; [`super::peers::Peers`] may look after it.
+    /// Reference-counted, so that [`super::peers::PeerMonitor`] can monitor it.
     Tcp(Rc<TcpWriter>),
-    /// Over TCP, encrypted.
     Tls(TlsWriter),
-    /// Over a unix socket.
     Unix(unix::OwnedWriteHalf),
-    /// Within the process.
+    /// An in-memory pipe.
     Pipe(PipeWriter),
 }
 
-/// The half of a TCP connection that is written to, and what is known of what its peer acknowledges.
+/// The write half of a TCP connection, with the peer's acknowledgement state.
 #[derive(Debug)]
 pub struct TcpWriter {
     half: tcp::OwnedWriteHalf,
-    /// All that was written was acknowledged when this was last looked at.
+    /// The peer had acknowledged all data at the last check, and nothing has been written since.
     is_settled: Cell<bool>,
     unanswered: Cell<Option<Unanswered>>,
 }
 
-/// What was sent and nothing was heard of.
+/// Sent data to which the peer has not responded.
 #[derive(Clone, Copy, Debug)]
 pub struct Unanswered {
-    /// When that was first seen.
+    /// When the missing response was first observed.
     pub since: Instant,
-    /// How often the kernel had repeated anything by then, and wished to.
+    /// The kernel's counts of retransmitted segments and of retransmission timeouts at that time.
     pub repeats: [u32; 2],
 }
 
@@ -79,30 +71,29 @@ impl TcpWriter {
         Rc::new(TcpWriter { half, is_settled: Cell::new(true), unanswered: Cell::new(None) })
     }
 
-    /// Nothing was written since all was acknowledged.
+    /// Whether nothing has been written since the peer acknowledged all data.
     pub fn is_settled(&self) -> bool {
         self.is_settled.get()
     }
 
-    /// All that was written is acknowledged.
+    /// Records that the peer has acknowledged all data.
     pub fn settles(&self) {
         self.is_settled.set(true);
         self.unanswered.set(None);
     }
 
-    /// Something is under way of which nothing was heard.
+    /// The record of sent data to which the peer has not responded, if there is any.
     pub fn unanswered(&self) -> Option<Unanswered> {
         self.unanswered.get()
     }
 
-    /// See [`TcpWriter::unanswered`].
     pub fn set_unanswered(&self, unanswered: Option<Unanswered>) {
         self.unanswered.set(unanswered);
     }
 
     /// Closes both directions, also while the other half is still in use.
     pub fn shut_down(&self) {
-        // A peer that has closed already is what was wanted.
+        // Ignore errors: the peer may have closed the connection already.
         let _ = socket2::SockRef::from(self.half.as_ref()).shutdown(std::net::Shutdown::Both);
     }
 }
@@ -113,7 +104,7 @@ impl AsFd for TcpWriter {
     }
 }
 
-/// What is written to is encrypted first. Dropping it tells the peer that nothing more comes.
+/// Encrypts data before writing it. Dropping it sends the TLS `close_notify` alert.
 #[derive(Debug)]
 pub struct TlsWriter {
     tcp: Rc<TcpWriter>,
@@ -133,7 +124,7 @@ impl Drop for TlsWriter {
     }
 }
 
-/// What is written to within the process, and what is read, since a peer that closes ends that.
+/// The write half of a pipe. It also keeps the incoming direction, to detect that the peer has closed.
 #[derive(Debug)]
 pub struct PipeWriter(pipe::PipeEnd);
 
@@ -143,7 +134,7 @@ impl Drop for PipeWriter {
     }
 }
 
-/// Has the kernel ask the peer whether it is still there, and end the connection when it has been silent for about that long.
+/// Enables TCP keepalive, so that the kernel closes the connection after about `silence_timeout` without a response.
 pub fn keep_alive(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
     let third = (silence_max / 3).max(Duration::from_secs(1));
     let probes = socket2::TcpKeepalive::new().with_time(third).with_interval(third).with_retries(2);
@@ -151,14 +142,14 @@ pub fn keep_alive(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
 }
 
 impl Socket {
-    /// No delay for small frames, and keepalive probes that give a vanished peer up after about `silence_max`.
+    /// Sets `TCP_NODELAY`, and enables keepalive unless `silence_timeout` is zero.
     pub fn tune(&self, silence_max: Duration) -> io::Result<()> {
         let (Socket::Tcp(stream) | Socket::Tls(stream, _)) = self else { return Ok(()) };
         stream.set_nodelay(true)?;
         if silence_max.is_zero() { Ok(()) } else { keep_alive(stream, silence_max) }
     }
 
-    /// `ip:port` of the other end, or the path of a unix socket, as `CLIENT LIST` shows them.
+    /// The peer and local addresses as `CLIENT LIST` shows them: `ip:port`, or the path of a Unix socket.
     pub fn peer_and_local(&self) -> (String, String) {
         match self {
             Socket::Tcp(stream) | Socket::Tls(stream, _) => (
@@ -174,7 +165,7 @@ impl Socket {
         }
     }
 
-    /// The address of the other end; `None` where it has none, as on a unix socket.
+    /// The peer's IP address; `None` for a Unix socket or a pipe.
     pub fn peer_address(&self) -> Option<IpAddr> {
         match self {
             Socket::Tcp(stream) | Socket::Tls(stream, _) => stream.peer_addr().ok().map(|address| address.ip()),
@@ -183,7 +174,7 @@ impl Socket {
         }
     }
 
-    /// Reads what has come, at least a byte; 0 at the end. Only while nobody shakes hands on it.
+    /// Reads at least one raw byte, or returns 0 at the end of the stream. Bypasses TLS, so it must not run during a handshake.
     pub async fn read_some(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let outcome = match self {
@@ -204,7 +195,7 @@ impl Socket {
         }
     }
 
-    /// The number of the file, as `CLIENT LIST` shows it.
+    /// The file descriptor, as `CLIENT LIST` shows it.
     pub fn fd(&self) -> i32 {
         use std::os::fd::AsRawFd;
         match self {
@@ -214,7 +205,7 @@ impl Socket {
         }
     }
 
-    /// Gives each direction its own half.
+    /// Splits the socket into its read and write halves.
     pub fn split(self) -> (Reader, Writer) {
         match self {
             Socket::Tcp(stream) => {
@@ -236,7 +227,7 @@ impl Socket {
 }
 
 impl Reader {
-    /// Reads what has come into `buffer`: the number of bytes, 0 at the end of the stream.
+    /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut buffer = ReadBuf::new(buffer);
         ready!(match self {
@@ -252,9 +243,9 @@ impl Reader {
 }
 
 impl Writer {
-    /// Ends when the peer has closed its side, whether or not all that it sent was read.
+    /// Resolves when the peer has closed its side, even if unread data remains.
     pub async fn closed_by_peer(&self) {
-        // The mask of PRIORITY holds "read closed" but not "readable", so bytes that wait do not end this.
+        // The PRIORITY mask includes "read closed" but not "readable", so unread data does not end the wait.
         let _ = match self {
             Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => tcp.half.ready(Interest::PRIORITY).await,
             Writer::Unix(half) => half.ready(Interest::PRIORITY).await,
@@ -262,7 +253,7 @@ impl Writer {
         };
     }
 
-    /// Writes what fits at once; `WouldBlock` when nothing does.
+    /// Writes as many bytes as the socket accepts immediately; `WouldBlock` if it accepts none.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Writer::Tcp(writer) => {
@@ -275,7 +266,7 @@ impl Writer {
         }
     }
 
-    /// Whether the peer has closed its side, asked of the kernel at this moment; the runtime may not have heard yet.
+    /// Whether the peer has closed its side. Asks the kernel directly, because the runtime may not have seen the event yet.
     pub fn peer_has_closed(&self) -> bool {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
         let fd = match self {
@@ -288,7 +279,7 @@ impl Writer {
         poll(&mut asked, Some(&Timespec::default())).is_ok() && asked[0].revents().intersects(ends)
     }
 
-    /// Of a TCP connection; [`super::peers::Peers`] looks after these.
+    /// The underlying TCP writer, if any, for [`super::peers::PeerMonitor`].
     pub fn tcp(&self) -> Option<&Rc<TcpWriter>> {
         match self {
             Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => Some(tcp),

@@ -1,5 +1,5 @@
-//! Links that owe replies and bring none: behind a script that does not end, or a `CLIENT PAUSE`. What comes next takes another link,
-//! as long as there is one. Looked at only while something is owed.
+//! Detects stuck links, which have pending replies but deliver none, for example behind a runaway script or `CLIENT PAUSE`. New requests
+//! use another link if possible. The check runs only while replies are pending.
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
@@ -9,10 +9,10 @@ use tokio::sync::Notify;
 
 use super::links::Links;
 
-/// How often links that owe something are looked at; one that was silent from one look to the next but one is stuck.
+/// How often links with pending replies are checked. A link is stuck after two silent intervals.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Rings when a link begins to owe something.
+/// Wakes the detection task when a link starts to wait for a reply.
 #[derive(Default)]
 pub struct Alarm {
     is_watching: Cell<bool>,
@@ -20,7 +20,7 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// A link owes replies, and did not before.
+    /// Called when a link goes from zero pending replies to some.
     pub fn something_is_owed(&self) {
         if !self.is_watching.get() {
             self.bell.notify_one();
@@ -28,16 +28,16 @@ impl Alarm {
     }
 }
 
-/// What a link's silence is measured by.
+/// Counts the consecutive checks in which one link was silent.
 #[derive(Default)]
 pub struct Silence {
-    /// How often the link had been read when it was looked at last.
+    /// The link's read count at the previous check.
     heard: Cell<u64>,
     looks: Cell<u32>,
 }
 
 impl Silence {
-    /// A look: whether it has gone on for so long that the link counts as stuck.
+    /// Records one check, and returns whether the link counts as stuck.
     pub fn looked_at(&self, owes: bool, heard: u64) -> bool {
         let goes_on = owes && self.heard.replace(heard) == heard;
         self.looks.set(if goes_on { self.looks.get().saturating_add(1) } else { 0 });
@@ -45,7 +45,7 @@ impl Silence {
     }
 }
 
-/// Looks at the links of a worker for as long as they owe something.
+/// Checks a worker's links periodically while any has pending replies.
 pub async fn watch_silence(links: Weak<Links>, alarm: Rc<Alarm>) {
     loop {
         alarm.is_watching.set(true);
@@ -73,10 +73,10 @@ mod tests {
     #[test]
     fn a_link_is_stuck_when_it_owes_and_two_looks_found_nothing_new() {
         let silence = Silence::default();
-        assert!(!silence.looked_at(true, 5), "it has been heard since the last look");
+        assert!(!silence.looked_at(true, 5), "data has arrived since the last check");
         assert!(!silence.looked_at(true, 5) && silence.looked_at(true, 5));
         assert!(!silence.looked_at(true, 6), "it was only slow");
         assert!(!silence.looked_at(true, 6) && silence.looked_at(true, 6));
-        assert!(!silence.looked_at(false, 6), "what owes nothing may be silent");
+        assert!(!silence.looked_at(false, 6), "a link without pending replies may be silent");
     }
 }

@@ -1,4 +1,4 @@
-//! Who is master, as of one version of the truth. Upstreams differ in what makes these, and nowhere else.
+//! Publishes the current master to all workers. The upstream types differ only in how the master is discovered.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,20 +13,19 @@ use super::sentinel;
 use super::url::{Address, Endpoint, Sentinels};
 use crate::url::Members;
 
-/// How often the first answer is looked for.
+/// How often `wait_until_known` checks for the first result.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// The master as it is known at one time.
+/// The current master, if it is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Master {
-    /// It listens here.
     At(Address),
-    /// Nobody has named one yet; the text says why.
+    /// No master is known. Holds the reason.
     Unknown(Arc<str>),
 }
 
 impl Master {
-    /// Where it is, with the credentials and the database of `like`.
+    /// The master's endpoint, with the credentials and database of `template`.
     pub fn endpoint(&self, like: &Endpoint) -> Endpoint {
         let address = match self {
             Master::At(address) => address.clone(),
@@ -36,31 +35,31 @@ impl Master {
     }
 }
 
-/// What tells who is master.
+/// How the master is determined.
 #[derive(Clone, Debug)]
 pub enum Authority {
-    /// Always this one.
+    /// A fixed server.
     One(Endpoint),
-    /// Whom these name.
+    /// The master that these Sentinels report.
     Sentinels(Sentinels),
-    /// Always the first of these, but for locks: most of them decide about those.
+    /// The first server handles data, and a majority of all servers decides about locks.
     Quorum(Members),
-    /// The nodes of a cluster, each for its own slots.
+    /// A cluster, in which each node is the master of its slots.
     Cluster(Seeds),
 }
 
-/// The master as the whole process knows it.
+/// The process-wide view of the current master.
 pub struct Topology {
     authority: Authority,
     tell: watch::Sender<Master>,
     master: watch::Receiver<Master>,
     doubt: Arc<Notify>,
-    /// Who is master of what, in a cluster. To everybody else that is one server, which is always the master.
+    /// The slot map, if the upstream is a cluster. Higher layers see a cluster as one server that is always the master.
     cluster: Option<Arc<ClusterState>>,
 }
 
 impl Topology {
-    /// Where `authority` tells who is master. Nobody is asked yet.
+    /// Creates the topology without contacting any server.
     pub fn new(authority: Authority) -> Topology {
         let first = match &authority {
             Authority::One(endpoint) => Master::At(endpoint.address.clone()),
@@ -83,7 +82,7 @@ impl Topology {
         }
     }
 
-    /// The other masters of a quorum; nobody else has any.
+    /// The other masters of a quorum; empty for other topologies.
     pub fn others(&self) -> &[Endpoint] {
         match &self.authority {
             Authority::Quorum(members) => &members.endpoints[1..],
@@ -91,17 +90,17 @@ impl Topology {
         }
     }
 
-    /// What is known of the cluster, where the upstream is one.
+    /// The cluster state, if the upstream is a cluster.
     pub fn cluster(&self) -> Option<&Arc<ClusterState>> {
         self.cluster.as_ref()
     }
 
-    /// Who is master, as it changes.
+    /// Subscribes to changes of the master.
     pub fn master(&self) -> watch::Receiver<Master> {
         self.master.clone()
     }
 
-    /// Waits until somebody has named one, for `limit` at most. Blocks the thread.
+    /// Blocks the thread for up to `limit` until a master is known, and returns whether one is.
     pub fn is_known_within(&self, limit: Duration) -> bool {
         let until = Instant::now() + limit;
         let is_known = || match &self.cluster {
@@ -114,7 +113,7 @@ impl Topology {
         is_known()
     }
 
-    /// It may be another one: whoever can tell is asked at once.
+    /// Triggers an immediate query of the Sentinels or cluster nodes, because the master may have changed.
     pub fn is_in_doubt(&self) {
         match &self.cluster {
             Some(cluster) => cluster.is_in_doubt(),
@@ -122,7 +121,7 @@ impl Topology {
         }
     }
 
-    /// Follows whoever is master, for as long as it is awaited; one worker does, in its `LocalSet`.
+    /// Tracks the master until the future is dropped. Runs on one worker, within its `LocalSet`.
     pub async fn keep_up(&self, settings: LinkSettings) {
         match &self.authority {
             Authority::One(_) | Authority::Quorum(_) => std::future::pending().await,

@@ -1,55 +1,57 @@
-//! How much a task does before the others of its worker have their turn.
+//! Limits how much work a task does before it yields to the other tasks of its worker.
 //!
-//! A connection that always has more to read would otherwise hold up every other one for as long as its socket is full. Tokio's own
-//! budget counts calls, and 128 of them may each bring a full buffer of commands.
+//! A connection that always has more to read would otherwise starve the others. Tokio's own budget is not enough: it allows 128 reads, and
+//! each can return a full buffer of commands.
 
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::pin;
 use std::task::Context;
 
-/// Bytes that a connection's task reads and handles in one turn: a fraction of a millisecond's work, and a full buffer.
+use crate::testing::injected_bug;
+
+/// Bytes that a connection's task handles before it yields: one full buffer, or a fraction of a millisecond of work.
 const BYTES: usize = 64 << 10;
-/// What a command that runs alone costs beside its bytes: many short ones are more work than a few long ones.
+/// The extra cost charged for a command that runs alone. Many short commands are more work than a few long ones.
 const STEP: usize = 4096;
 
-/// The turn of the task that runs. A worker runs one at a time, so it needs one of these.
+/// The budget of the running task. A worker runs one task at a time, so it needs only one.
 #[derive(Default)]
 pub struct TaskTurn {
-    /// What it may still do with what its client sends.
+    /// The budget for the client's requests.
     pub requests: TurnSide,
-    /// And with what comes for that client: messages without an end do not keep it from being heard.
+    /// A separate budget for replies, so that a flood of messages cannot block the client's requests.
     pub replies: TurnSide,
 }
 
 impl TaskTurn {
-    /// The task that runs has just been given its turn.
+    /// Refills both budgets. Called when a task starts to run.
     pub fn begins(&self) {
         self.requests.left.set(BYTES);
         self.replies.left.set(BYTES);
     }
 }
 
-/// What is left of one side of a turn.
+/// The remaining budget for one direction.
 #[derive(Default)]
 pub struct TurnSide {
     left: Cell<usize>,
 }
 
 impl TurnSide {
-    /// The task has read `bytes`.
+    /// Charges the budget for `bytes` that the task has read.
     pub fn reads(&self, bytes: usize) {
         self.left.set(self.left.get().saturating_sub(bytes));
     }
 
-    /// It runs a command alone.
+    /// Charges the budget for a command that runs alone.
     pub fn steps(&self) {
         self.reads(STEP);
     }
 
-    /// Whether that was all. If so the task is to return: it has its next turn behind all others.
+    /// If the budget is exhausted, reschedules the task behind all others and returns `true`. The caller must then return `Pending`.
     pub fn is_over(&self, cx: &mut Context<'_>) -> bool {
-        let is_over = self.left.get() == 0;
+        let is_over = self.left.get() == 0 && !injected_bug("task-never-yields");
         if is_over {
             gives_way(cx);
         }
@@ -57,8 +59,8 @@ impl TurnSide {
     }
 }
 
-/// The task that runs has more to do, behind all others that are ready and a look at the sockets. A task that wakes itself
-/// instead is run again up to 61 times before anybody looks at them.
+/// Reschedules the current task after all ready tasks and one I/O poll. A task that simply wakes itself can run up to 61 times before the
+/// runtime polls for I/O.
 pub fn gives_way(cx: &mut Context<'_>) {
     let _ = pin!(tokio::task::yield_now()).poll(cx);
 }

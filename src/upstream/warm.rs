@@ -1,4 +1,4 @@
-//! Shared links that are dialled before anybody needs them.
+//! Opens shared links before they are needed.
 
 use std::rc::Rc;
 
@@ -7,12 +7,12 @@ use super::links::Links;
 use super::pools::Lane;
 use crate::domain::Resp;
 
-/// Pools that get a link at once when the upstream is back; the others get theirs when they are asked.
+/// Maximum pools that reconnect immediately when the upstream recovers. The others reconnect on demand.
 const REDIALLED_MAX: usize = 32;
 
 impl Links {
-    /// Dials what is missing to `links.shared` links of Lockgate's own identity (which is that of clients, where nobody has to
-    /// authenticate), in the lanes that are used most; how many that are.
+    /// Fills the data and lock lanes of Lockgate's own identity up to `links.shared` links, and returns how many it opened. Without
+    /// authentication, clients use the same links.
     pub fn warm_up(self: &Rc<Self>) -> usize {
         if let Some(cluster) = self.cluster() {
             return cluster.warm_up();
@@ -28,7 +28,7 @@ impl Links {
         dialled
     }
 
-    /// The upstream is back: a link for each pool that somebody uses, before they ask for it.
+    /// Opens a link for each pool in use, after the upstream has recovered.
     pub(super) fn dial_what_is_used(self: &Rc<Self>) {
         for pool in self.all_pools().into_iter().filter(|pool| pool.is_used()).take(REDIALLED_MAX) {
             if self.away().is_some() {

@@ -1,5 +1,5 @@
-//! The one link of the process on which the upstream tells of itself: keys that changed (CLIENT TRACKING), and what others publish.
-//! Pipelined as the shared links are, in RESP3, so that what it tells comes between the replies. It knows nothing of locks.
+//! The watch link, on which the process receives key invalidations (`CLIENT TRACKING`) and pub/sub messages. It is pipelined and uses
+//! RESP3, so pushes arrive between replies. It knows nothing about locks.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,46 +16,43 @@ use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
 use crate::protocol::reply::{FrameHead, ReplyScanner};
 
-/// Longest reply or push that is collected, in bytes; of a longer reply only is told that it came.
+/// Size limit of a buffered frame. A longer reply is reported without its content.
 const FRAME_MAX: usize = 64 << 20;
-/// What one read takes at most, in bytes.
 const READ_BUFFER: usize = 16 << 10;
 
-/// What came on a watch link.
+/// A reply or push received on a watch link.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Heard<T> {
-    /// The reply to what was sent with this tag, as it came; `None` where it was too long to keep.
+    /// The raw reply to the command with this tag; `None` if it was too long to buffer.
     Reply(T, Option<Vec<u8>>),
-    /// Keys of these names have changed, in whichever databases; the upstream tells of each read but once.
+    /// Keys with these names have changed, in any database. The upstream sends one invalidation per read of a key.
     Changed(Vec<Vec<u8>>),
     /// Any key may have changed.
     AllChanged,
-    /// Somebody has published something.
+    /// A pub/sub message.
     Message {
-        /// Where.
         channel: Vec<u8>,
-        /// What.
         payload: Vec<u8>,
     },
 }
 
 struct ExpectedReply<T> {
     tag: T,
-    /// Acknowledgements still to come, for a SUBSCRIBE: RESP3 sends one push a channel, and no reply.
+    /// Outstanding acknowledgements of a SUBSCRIBE. RESP3 sends one push per channel and no reply.
     acks: usize,
     sent: Instant,
 }
 
-/// A connected watch link; `T` tags what is sent on it.
+/// A connected watch link. `T` is the tag that matches replies to commands.
 pub struct WatchLink<T> {
     reader: Reader,
     writer: Writer,
     out: Outgoing,
     input: Box<[u8]>,
-    /// What of `input` was read and not looked at yet.
+    /// The range of `input` that has been read but not scanned.
     unread: Range<usize>,
     scanner: ReplyScanner,
-    /// What came of the present frame, unless it is too long.
+    /// The bytes of the current frame so far, unless it is too long.
     frame: Vec<u8>,
     is_too_long: bool,
     expected: VecDeque<ExpectedReply<T>>,
@@ -71,7 +68,7 @@ impl<T> Drop for WatchLink<T> {
 }
 
 impl<T> WatchLink<T> {
-    /// The link just dialled, in RESP3.
+    /// Wraps a new RESP3 connection.
     pub fn new(dialled: Dialled) -> Self {
         WatchLink {
             reader: dialled.reader,
@@ -87,7 +84,7 @@ impl<T> WatchLink<T> {
         }
     }
 
-    /// Sends a command that owes one reply. It leaves with the next [`WatchLink::hear`].
+    /// Queues a command that has one reply. The next [`WatchLink::recv`] writes it.
     pub fn send(&mut self, command: &[&[u8]], tag: T) {
         self.push(command, tag, 0);
     }
@@ -103,12 +100,12 @@ impl<T> WatchLink<T> {
         self.expected.push_back(ExpectedReply { tag, acks, sent: Instant::now() });
     }
 
-    /// Since when the oldest reply is due; `None` where none is.
+    /// When the oldest unanswered command was queued; `None` if all are answered.
     pub fn due_since(&self) -> Option<Instant> {
         self.expected.front().map(|expected| expected.sent)
     }
 
-    /// What came next. May be dropped half-way and asked again. The error tells why the link is lost.
+    /// Waits for the next event. Cancel-safe. The error says why the link was lost.
     pub async fn hear(&mut self) -> Result<Heard<T>, String> {
         std::future::poll_fn(|cx| self.poll_hear(cx)).await
     }
@@ -129,7 +126,7 @@ impl<T> WatchLink<T> {
         }
     }
 
-    /// What has come with the last read and was not heard yet.
+    /// Returns the next event that is already buffered, without reading from the socket.
     pub fn heard_already(&mut self) -> Result<Option<Heard<T>>, String> {
         while !self.unread.is_empty() {
             let bytes = &self.input[self.unread.clone()];
@@ -192,7 +189,7 @@ impl<T> WatchLink<T> {
                     _ => None,
                 }
             }
-            // What a later upstream may tell of besides.
+            // Ignore push types that newer servers may add.
             _ => None,
         })
     }
@@ -233,7 +230,7 @@ mod tests {
         assert_eq!(link.hear().await, Ok(Heard::Reply("ping", Some(b"+PONG\r\n".to_vec()))));
         assert_eq!(link.due_since(), None);
         assert_eq!(link.hear().await, Ok(Heard::AllChanged));
-        assert!(link.hear().await.is_err(), "a reply that nobody asked for ends the link");
+        assert!(link.hear().await.is_err(), "an unexpected reply closes the link");
         let mut sent = vec![0; 1024];
         let n = upstream.read(&mut sent).await.unwrap();
         assert!(sent[..n].starts_with(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*3\r\n$9\r\nSUBSCRIBE\r\n"));
@@ -248,7 +245,7 @@ mod tests {
         assert_eq!(link.hear().await, Ok(Heard::Reply("subscribe", Some(b"-NOPERM no\r\n".to_vec()))));
         assert_eq!(link.hear().await, Ok(Heard::Reply("ping", Some(b"+PONG\r\n".to_vec()))));
         let silence = tokio::time::timeout(Duration::from_millis(5), link.hear()).await;
-        assert!(silence.is_err(), "hearing may be given up and taken up again");
+        assert!(silence.is_err(), "receiving can be cancelled and resumed");
         drop(upstream);
         assert!(link.hear().await.is_err());
     }

@@ -1,25 +1,23 @@
-//! What clients that know clusters are told: the nodes of Lockgate, among which the slots are shared. Where the upstream's own nodes are is
-//! nobody's business, and a client that went there would go past Lockgate.
+//! The topology shown to cluster-aware clients: Lockgate's own nodes, with the slots divided among them. The upstream's nodes stay hidden,
+//! because a client that connected to them would bypass Lockgate.
 
 use super::slot::SLOTS;
 use crate::domain::Resp;
 use crate::protocol::frame;
 
-/// A node of Lockgate as clients reach it.
+/// A Lockgate node with the address that clients connect to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Announced {
-    /// 40 hexadecimal digits, as servers have them.
+    /// 40 hexadecimal digits, like a Redis node ID.
     pub id: String,
-    /// Where clients connect.
     pub host: String,
-    /// And the port there.
     pub port: u16,
-    /// It is this one.
+    /// Whether this entry is the local node.
     pub is_self: bool,
 }
 
 impl Announced {
-    /// The node called `name`, which clients reach at `address`; `None` where that is no host and port.
+    /// Describes the node `name` at `address`; `None` if the address is not `host:port`.
     pub fn of(name: &str, address: &str, is_self: bool) -> Option<Announced> {
         let (host, port) = address.rsplit_once(':')?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -28,13 +26,13 @@ impl Announced {
     }
 }
 
-/// Whether `CLUSTER word` is answered before a single server, too, so that cluster clients can use it. `NODES` is not among them:
-/// StackExchange.Redis asks every server for them, takes one that answers for a cluster, and refuses keys of several slots from then on.
+/// Whether this `CLUSTER` subcommand is emulated even for a standalone upstream, so that cluster clients can connect. `NODES` is excluded:
+/// StackExchange.Redis sends it to every server, treats a reply as proof of a cluster, and then rejects multi-slot commands.
 pub fn is_told_before_one_server(word: &[u8]) -> bool {
     [&b"slots"[..], b"shards", b"info"].iter().any(|known| word.eq_ignore_ascii_case(known))
 }
 
-/// The answer to such a `CLUSTER word`.
+/// The reply to a subcommand for which [`is_emulated_for_single_server`] is true.
 pub fn before_one_server(word: &[u8], nodes: &mut [Announced], resp: Resp) -> Vec<u8> {
     nodes.sort();
     match word.len() {
@@ -51,19 +49,19 @@ pub fn before_one_server(word: &[u8], nodes: &mut [Announced], resp: Resp) -> Ve
     }
 }
 
-/// A question about the cluster.
+/// A `CLUSTER` subcommand that asks about nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClusterQuestion {
     Slots,
     Shards,
     Nodes,
     MyId,
-    /// Of which there are none.
+    /// `REPLICAS`, `SLAVES` or `LINKS`, of which Lockgate reports none.
     Others,
 }
 
 impl ClusterQuestion {
-    /// What `CLUSTER word` asks, if it is about nodes.
+    /// Parses a lowercase `CLUSTER` subcommand; `None` if it does not ask about nodes.
     pub(super) fn read(word: &str) -> Option<ClusterQuestion> {
         Some(match word {
             "slots" => ClusterQuestion::Slots,
@@ -75,7 +73,7 @@ impl ClusterQuestion {
         })
     }
 
-    /// The answer, with `nodes` in the order of their ids.
+    /// Encodes the reply. `nodes` must be sorted by ID.
     pub(super) fn answer(self, nodes: &[Announced], resp: Resp) -> Vec<u8> {
         let mut out = Vec::new();
         let count = nodes.len().max(1);

@@ -1,24 +1,24 @@
-//! How a connection to the cluster as a whole is reached from others: by its number, as a server's own connections are.
+//! Control requests (`CLIENT KILL`, `CLIENT UNBLOCK`) that other connections send to a cluster connection by its ID.
 
 use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::{Notify, oneshot};
 
-/// What is wanted of a connection.
+/// A request to kill or unblock a cluster connection.
 #[derive(Debug)]
 pub(super) enum ConnectionWish {
-    /// It is to end, and with it whatever it is blocked in.
+    /// Close the connection, and end any command that it is blocked in.
     End(oneshot::Sender<()>),
-    /// It is to be blocked no more; whether it was is told.
+    /// Unblock the connection.
     Unblock {
         /// `CLIENT UNBLOCK … ERROR`
         with_error: bool,
-        /// Takes the answer.
+        /// Receives whether the connection was blocked.
         answer: oneshot::Sender<bool>,
     },
 }
 
-/// One connection's bell.
+/// The pending control requests of one cluster connection.
 #[derive(Default)]
 pub(super) struct Bell {
     wishes: Mutex<Vec<ConnectionWish>>,
@@ -31,7 +31,7 @@ impl Bell {
         self.rings.notify_one();
     }
 
-    /// Resolves with the next wish.
+    /// Waits for the next request.
     pub(super) async fn rung(&self) -> ConnectionWish {
         loop {
             let wish = self.wishes.lock().unwrap_or_else(PoisonError::into_inner).pop();

@@ -1,4 +1,4 @@
-//! Asks the nodes who serves which slots: now and then, and at once where that is in doubt.
+//! Refreshes the slot map with `CLUSTER NODES`: periodically, and immediately when it may be stale.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,20 +17,20 @@ use crate::upstream::dial::{DialTerms, Dialled, Greet, Identity, LinkKey, dial};
 use crate::upstream::links::LinkSettings;
 use crate::upstream::url::{Address, Endpoint};
 
-/// How often a node is asked while nothing is in doubt.
+/// How often one node is queried while the map is stable.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// How often the nodes are asked while something is.
+/// How often all nodes are queried while the map is incomplete or may be stale.
 const LOOK_SOON: Duration = Duration::from_millis(100);
-/// For so long after the last reason for it the masters are in doubt.
+/// How long fast refreshes continue after the last sign of a stale map.
 const DOUBT_LASTS: Duration = Duration::from_secs(2);
-/// Once a node has answered the others have so long.
+/// How long the other nodes may take after the first has replied.
 const OTHERS_HAVE: Duration = Duration::from_millis(100);
-/// The same, while their answers are needed to choose between clusters.
+/// Replaces `OTHER_NODES_TIMEOUT` while more replies are needed to choose between clusters.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Most nodes that are asked at once.
+/// Maximum nodes queried at once.
 const ASKED_MAX: usize = 16;
 
-/// Keeps `state` up to date for as long as it is awaited.
+/// Keeps `state` up to date until the future is dropped.
 pub async fn follow(seeds: &Seeds, settings: &LinkSettings, state: &ClusterState) {
     let identity = ClusterIdentity::new(&seeds.addresses);
     let mut asker = SeedAsker { seeds, settings, identity, links: HashMap::new(), turn: 0 };
@@ -53,7 +53,7 @@ pub async fn follow(seeds: &Seeds, settings: &LinkSettings, state: &ClusterState
             biased;
             () = state.has_doubts() => {
                 doubted = Some(Instant::now());
-                // Those who are in doubt together are served together.
+                // Wait briefly, so that one refresh serves a burst of requests.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             () = state.wants_refresh.notified() => tokio::time::sleep(Duration::from_millis(5)).await,
@@ -66,13 +66,13 @@ struct SeedAsker<'a> {
     seeds: &'a Seeds,
     settings: &'a LinkSettings,
     identity: ClusterIdentity,
-    /// Connections that have answered.
+    /// Connections to nodes that have replied before.
     links: HashMap<Address, Dialled>,
     turn: usize,
 }
 
 impl SeedAsker<'_> {
-    /// What the nodes say, or where nothing is in doubt what one of them does.
+    /// Collects the views of all known nodes, or of just one unless `query_all` is set.
     async fn ask_around(&mut self, known: &SlotMap, all: bool) -> Vec<View> {
         let mut places: Vec<Address> = known.masters.iter().map(|master| master.address.clone()).collect();
         places.extend(known.others.iter().chain(&self.seeds.addresses).cloned());
@@ -124,7 +124,7 @@ impl SeedAsker<'_> {
     }
 }
 
-/// What the node at `place` says, over `link` if that still stands.
+/// Sends `CLUSTER NODES` to `address`, reusing `link` if it still works.
 async fn tell(
     link: Option<Dialled>,
     place: &Address,

@@ -8,7 +8,7 @@ use crate::upstream::url::Address;
 pub struct ClusterIdentity {
     /// The addresses in the URL, each once.
     seeds: Vec<Address>,
-    /// A recent view of it; `None` until one has been chosen.
+    /// A recent view of the cluster; `None` until one has been chosen.
     current: Option<View>,
     /// The addresses that have been logged as foreign.
     foreign: Vec<Address>,
@@ -78,7 +78,7 @@ mod tests {
         Address::Tcp { host: "h".into(), port }
     }
 
-    /// What the node at `port` says of a cluster whose only master has this ID.
+    /// The view of the node at `port`, in a cluster whose only master has this ID.
     fn view(port: u16, id: &str, slots: &str) -> (Address, View) {
         (at(port), View::read(&format!("{id} h:9@1 master - 0 0 1 connected {slots}"), &at(port), false))
     }

@@ -8,7 +8,7 @@ use crate::upstream::dial::{DialError, Greet};
 
 /// A request that has waited this long starts a probe, and checks its outcome at this interval.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// A node that does not greet a new connection in this time is silent.
+/// A node that does not complete a handshake in this time counts as silent.
 const SILENT_AFTER: Duration = Duration::from_millis(700);
 /// The pause between two probes of a node.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
@@ -23,7 +23,7 @@ impl Cluster {
         tokio::task::spawn_local(async move {
             let key = node.links.service_pool(0).key().clone();
             while !node.links.is_former() {
-                // A node that is known to be down is dialled under its breaker, and not here.
+                // A node that is already marked down is left to its own reconnect loop.
                 let is_silent = !node.links.is_there() || {
                     let greeted =
                         tokio::time::timeout(SILENT_AFTER, node.links.dial_and(Greet::ForAuth, &key, SILENT_AFTER));
@@ -47,7 +47,7 @@ impl Cluster {
         node.is_silent.get() && self.nodes.borrow().masters.iter().any(|master| master.is_responsive())
     }
 
-    /// The outcome of `work`, or `None` once another master should do it in place of `node`.
+    /// Returns the result of `work`, or `None` once `node` is silent and another master should be used.
     pub(super) async fn unless_silent<T>(self: &Rc<Self>, node: &Rc<Node>, work: impl Future<Output = T>) -> Option<T> {
         let is_avoided = async {
             loop {
@@ -67,7 +67,7 @@ impl Cluster {
 }
 
 impl Node {
-    /// Neither down nor silent, as far as is known.
+    /// Whether the node is neither marked down nor silent.
     pub(super) fn is_responsive(&self) -> bool {
         !self.is_silent.get() && self.links.is_there()
     }

@@ -1,4 +1,4 @@
-//! Which master serves which slots, put together from what the nodes say. Pure.
+//! The slot map, built from the nodes' `CLUSTER NODES` replies. No I/O.
 
 use std::collections::HashMap;
 
@@ -9,29 +9,28 @@ use crate::upstream::url::Address;
 /// A master that serves slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotMaster {
-    /// What the cluster calls it, for as long as it is part of it.
+    /// The node ID, which is stable while the node is part of the cluster.
     pub id: Box<str>,
-    /// Where it is.
     pub address: Address,
-    /// The first of its slots: stands for all of them where every master is asked.
+    /// The master's lowest slot, used to address it when a command goes to all masters.
     pub first: Slot,
 }
 
-/// Masters and their slots, as of one time.
+/// A snapshot of the masters and their slots.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SlotMap {
-    /// In the order of their ids.
+    /// Sorted by ID.
     pub masters: Vec<SlotMaster>,
-    /// Where else the cluster can be asked.
+    /// Nodes without slots, which can also be queried for the topology.
     pub others: Vec<Address>,
-    /// For each slot the place of its master among `masters`, or [`NOBODY`].
+    /// For each slot, the index of its master in `masters`, or [`NO_MASTER`].
     by_slot: Box<[u16]>,
     fingerprint: u8,
 }
 
 /// The largest prime that fits a fingerprint.
 const PRIME: u64 = 251;
-/// No master.
+/// Marks a slot that no master serves.
 const NOBODY: u16 = u16::MAX;
 
 impl Default for SlotMap {
@@ -48,7 +47,7 @@ impl std::fmt::Debug for SlotMap {
 }
 
 impl SlotMap {
-    /// What `views` come to: a slot is its newest claimant's, by the epoch of the claim.
+    /// Merges `views`. Each slot goes to the node that claims it with the highest epoch.
     pub fn of(views: &[View]) -> SlotMap {
         let mut claims: Vec<Option<(u64, &ToldNode)>> = vec![None; SLOTS];
         let mut known: HashMap<&str, &ToldNode> = HashMap::new();
@@ -93,18 +92,18 @@ impl SlotMap {
         self.fingerprint
     }
 
-    /// The place of the master of `slot` among [`SlotMap::masters`].
+    /// The index in [`SlotMap::masters`] of the master of `slot`.
     pub fn place(&self, slot: Slot) -> Option<usize> {
         Some(self.by_slot[slot.index()]).filter(|place| *place != NOBODY).map(usize::from)
     }
 
-    /// The slots of the master at that place.
+    /// The slots of the master at `index`.
     pub fn slots_at(&self, place: usize) -> impl Iterator<Item = Slot> {
         let is_its = move |of: &u16| usize::from(*of) == place;
         (0_u16..).zip(&self.by_slot).filter(move |(_, of)| is_its(of)).filter_map(|(slot, _)| Slot::numbered(slot))
     }
 
-    /// Every slot has a master.
+    /// Whether every slot has a master.
     pub fn is_whole(&self) -> bool {
         !self.by_slot.contains(&NOBODY)
     }
@@ -115,17 +114,17 @@ impl SlotMap {
     }
 }
 
-/// A node as one of them describes it.
+/// One node, as described by a line of `CLUSTER NODES`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ToldNode {
     id: Box<str>,
     address: Address,
     epoch: u64,
-    /// First and last of each range; none where it is no master.
+    /// Inclusive slot ranges; empty for a replica.
     slots: Vec<(u16, u16)>,
 }
 
-/// What one node says of the cluster.
+/// The cluster topology according to one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
     nodes: Vec<ToldNode>,
@@ -134,7 +133,7 @@ pub struct View {
 }
 
 impl View {
-    /// Reads the answer to `CLUSTER NODES` of the node at `asked`, who may not know its own address.
+    /// Parses the `CLUSTER NODES` reply of the node at `queried`, which may not know its own address.
     pub fn read(text: &str, asked: &Address, prefers_names: bool) -> View {
         View {
             nodes: text.lines().filter_map(|line| read_line(line, asked, prefers_names)).collect(),
@@ -142,12 +141,12 @@ impl View {
         }
     }
 
-    /// Whether anything was told.
+    /// Whether the view lists no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Whether it knows a master of any slot. A node that has not joined a cluster does not.
+    /// Whether any node in the view serves a slot. False for a node that has not joined a cluster.
     pub fn has_slots(&self) -> bool {
         self.nodes.iter().any(|node| !node.slots.is_empty())
     }
@@ -184,7 +183,7 @@ fn read_line(line: &str, asked: &Address, prefers_names: bool) -> Option<ToldNod
     Some(ToldNode { id: (*id).into(), address, epoch: epoch.parse().unwrap_or(0), slots })
 }
 
-/// `5` or `5-17`; a slot on its way elsewhere stands in brackets, and once more without.
+/// Parses `5` or `5-17`. Bracketed migration entries are ignored, because a migrating slot is also listed normally.
 fn read_range(range: &str) -> Option<(u16, u16)> {
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let (first, last) = (first.parse().ok()?, last.parse().ok()?);

@@ -1,4 +1,4 @@
-//! How the answers of several nodes become one.
+//! Merges the replies of several nodes into one.
 
 use super::announced::ClusterQuestion;
 use super::scan::Position;
@@ -8,44 +8,44 @@ use crate::protocol::frame::{self, Value, decode};
 use crate::protocol::reply::ReplyScanner;
 use crate::upstream::url::Address;
 
-/// What is made of the answers.
+/// How the replies to the parts of a command are combined.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Merge {
-    /// All say the same, or the first error counts.
+    /// All replies are equal: returns the first, or the first error.
     Same,
-    /// Numbers add up.
+    /// Adds the integer replies.
     Sum,
-    /// The elements of each answer belong at these places.
+    /// Puts the elements of each reply at these positions of one array.
     Places(Vec<Vec<usize>>),
-    /// One array of all elements.
+    /// Concatenates the arrays.
     Concat,
-    /// Arrays of numbers, of which each is 1 where it is so everywhere.
+    /// Arrays of 0 and 1: an element is 1 only if it is 1 in every reply.
     All,
-    /// Names and numbers, which add up name by name.
+    /// Arrays of names and counts: adds the counts of each name.
     Counts,
-    /// One of those that are not nil.
+    /// Picks a random reply that is not nil.
     NotNil,
-    /// Whoever did something.
+    /// Returns the first reply that is not an error.
     One,
-    /// `INFO`: of the first who answers, with the keys of all.
+    /// `INFO`: the first node's text, with keyspaces and counters summed over all nodes.
     Info,
-    /// `SLOWLOG GET`: so many of the newest entries.
+    /// `SLOWLOG GET`: this many of the newest entries.
     SlowEntries(usize),
     /// `SLOWLOG LEN`
     SlowCount,
-    /// What Lockgate says of its own nodes, where the question was allowed.
+    /// Replaces the reply with Lockgate's own topology, unless the node rejected the command.
     Told(ClusterQuestion),
-    /// The one answer, with another cursor in it.
+    /// `SCAN`: the single reply, with its cursor rewritten.
     Scan(Position),
 }
 
 impl Merge {
-    /// Nodes that do not answer are left out.
+    /// Whether nodes that do not reply can be left out of the result.
     pub(super) fn spares_the_absent(&self) -> bool {
         matches!(self, Merge::Info | Merge::SlowEntries(_) | Merge::SlowCount)
     }
 
-    /// One answer of `parts`, each with the node that it is from.
+    /// Merges `parts`, each a reply with the node that sent it.
     pub(super) fn merged(
         self,
         mut parts: Vec<(Option<Address>, Vec<u8>)>,
@@ -123,7 +123,7 @@ fn array_of(elements: Vec<&[u8]>) -> Vec<u8> {
     out
 }
 
-/// Slow log entries by their time, which is in whole seconds. Within a second each master's order is kept.
+/// Merges slow log entries by time, which is in whole seconds. Within a second, each master's order is kept.
 fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
     let second = |entry: &[u8]| decode(entry).ok()?.as_array()?.get(1)?.as_integer();
     let mut entries: Vec<_> = replies.iter().flat_map(|reply| elements(reply).into_iter().rev().enumerate()).collect();
@@ -131,7 +131,7 @@ fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
     array_of(entries.into_iter().rev().take(count).map(|(_, entry)| entry).collect())
 }
 
-/// The elements of an array, each as it came.
+/// The raw elements of an array reply.
 fn elements(reply: &[u8]) -> Vec<&[u8]> {
     let Some(head) = memchr::memchr(b'\n', reply) else { return Vec::new() };
     let (mut rest, mut elements, mut scanner) = (&reply[head + 1..], Vec::new(), ReplyScanner::new());
@@ -144,7 +144,7 @@ fn elements(reply: &[u8]) -> Vec<&[u8]> {
     elements
 }
 
-/// The numbers at the same place of each array; 0 for what is none.
+/// For each position, the integers of all array replies at that position. Other values count as 0.
 fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
     let rows: Vec<Vec<i64>> = replies
         .iter()
@@ -163,7 +163,7 @@ fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
 /// Fields of `INFO` that are 1 while they are on any master, since `BGSAVE` and `BGREWRITEAOF` run on all of them.
 const BUSY_FLAGS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
 
-/// Fields of `INFO` that add up over nodes.
+/// Fields of `INFO` that are summed over the nodes.
 const SUMS: [&str; 16] = [
     "connected_clients",
     "blocked_clients",
@@ -185,7 +185,7 @@ const SUMS: [&str; 16] = [
 
 fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) -> Vec<u8> {
     let mut texts = Vec::new();
-    // Twice, so that each knows of the losses that the others have told.
+    // Two passes, so that every text includes the possible write losses that the other nodes' replies reveal.
     for _ in 0..2 {
         texts = parts
             .iter()
@@ -221,7 +221,7 @@ fn info_text(first: &str, others: &[String]) -> String {
         let name = line.split(':').next().unwrap_or_default();
         let is_replica = name.strip_prefix("slave").is_some_and(|rest| rest.parse::<u32>().is_ok());
         if keyspace(line).is_some() || is_replica {
-            // The first are told together below, and where replicas are is nobody's business.
+            // Keyspace lines are merged below, and replica addresses are hidden from clients.
             continue;
         }
         let values =

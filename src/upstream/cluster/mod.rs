@@ -1,5 +1,5 @@
-//! A cluster as if it were one server. Each command goes to the node that has its keys, and the answers come in the order of the commands
-//! ([`stream`]); a connection that has state of its own leads to [`connection`]. Nothing above `upstream` knows of slots.
+//! Presents a cluster as one server. Each command goes to the node that serves its keys, and replies return in command order ([`stream`]).
+//! A stateful connection is served by [`connection`]. No layer above `upstream` knows about slots.
 
 pub mod announced;
 mod bell;
@@ -35,9 +35,10 @@ use super::links::{Leads, Links};
 use super::pools::Pool;
 use super::router::{Common, followed};
 use super::url::{Address, Endpoint};
+use crate::testing::injected_bug;
 pub use crate::url::Seeds;
 
-/// Nodes that were masters once and are kept in mind: their connections may still have to be ended.
+/// Former masters whose links are kept, because they may still have lost links to kill.
 const FORMER_MAX: usize = 8;
 
 /// For this long after an `ASK` has named it, a master without slots gets the commands that go to all masters.
@@ -45,19 +46,18 @@ const IMPORTS_FOR: Duration = Duration::from_secs(10);
 
 /// The links of one worker to a node.
 pub struct Node {
-    /// They lead to this server alone.
     pub links: Rc<Links>,
     address: Address,
-    /// How often it had been dialled when it was last asked who it is as a master; 0 before.
+    /// The connect count of `links` when the master was last identified; 0 if it never was.
     met_after: Cell<u64>,
     /// When an `ASK` last named it.
     asked_at: Cell<Option<Instant>>,
-    /// It did not answer the last probe, see [`liveness`].
+    /// The node did not answer the last probe; see [`liveness`].
     is_silent: Cell<bool>,
     is_probed: Cell<bool>,
 }
 
-/// The nodes of a cluster, as one worker reaches them.
+/// One worker's view of a cluster, with its links to the nodes.
 pub struct Cluster {
     common: Rc<Common>,
     state: Arc<ClusterState>,
@@ -72,15 +72,15 @@ pub struct Cluster {
 #[derive(Default)]
 struct ClusterNodes {
     map: Arc<SlotMap>,
-    /// In the order of the map.
+    /// In the same order as the map's masters.
     masters: Vec<Rc<Node>>,
-    /// Slots that a node has said to be elsewhere, until there is a newer map.
+    /// Slots that `MOVED` has redirected since the last map update.
     moved: HashMap<Slot, Rc<Node>>,
     former: Vec<Rc<Node>>,
 }
 
 impl Cluster {
-    /// To be made within a `LocalSet`.
+    /// Must run within a `LocalSet`.
     pub(super) fn new(common: Rc<Common>, state: Arc<ClusterState>) -> Rc<Cluster> {
         let mut map = state.map();
         map.mark_changed();
@@ -89,7 +89,7 @@ impl Cluster {
         Rc::new(Cluster { common, state, map: RefCell::new(map), nodes, facts, routes_version, deferred })
     }
 
-    /// What the cluster's servers have said of their commands.
+    /// Stores the command table and limits that the cluster's servers have reported.
     pub(super) fn has_learned(&self, facts: Rc<Facts>) {
         self.facts.replace(facts);
     }
@@ -98,12 +98,12 @@ impl Cluster {
         self.facts.borrow().clone()
     }
 
-    /// What all workers know of the cluster.
+    /// The cluster state that all workers share.
     fn state(&self) -> &Arc<ClusterState> {
         &self.state
     }
 
-    /// Takes over a newer map, if there is one.
+    /// Applies a newer slot map, if there is one.
     pub(super) fn follow(&self) {
         if !self.map.borrow().has_changed().unwrap_or(false) {
             return;
@@ -147,13 +147,13 @@ impl Cluster {
         Rc::new(Node { links, address: address.clone(), met_after, asked_at, is_silent, is_probed })
     }
 
-    /// The master of `slot`, as far as is known.
+    /// The master of `slot`, after applying any newer map.
     pub(super) fn master_of(&self, slot: Slot) -> Option<Rc<Node>> {
         self.follow();
         self.known_master_of(slot)
     }
 
-    /// The same without a look for a newer map.
+    /// Like `master_of`, without checking for a newer map.
     fn known_master_of(&self, slot: Slot) -> Option<Rc<Node>> {
         let nodes = self.nodes.borrow();
         if !nodes.moved.is_empty()
@@ -164,7 +164,7 @@ impl Cluster {
         nodes.masters.get(nodes.map.place(slot)?).cloned()
     }
 
-    /// The master that has what is in no slot: the first one that is there.
+    /// The master for commands without keys: the first responsive one, if there is any.
     pub(super) fn home(&self) -> Option<Rc<Node>> {
         self.follow();
         let nodes = self.nodes.borrow();
@@ -183,10 +183,12 @@ impl Cluster {
         nodes.moved.is_empty().then(|| nodes.map.clone())
     }
 
-    /// The node that an `ASK` has named.
+    /// Returns the node that an `ASK` has named, and records that it is importing a slot.
     fn importer(&self, address: &Address) -> Rc<Node> {
         let node = self.at(address);
-        node.asked_at.set(Some(Instant::now()));
+        if !injected_bug("broadcast-skips-importing-node") {
+            node.asked_at.set(Some(Instant::now()));
+        }
         node
     }
 
@@ -201,7 +203,7 @@ impl Cluster {
         nodes.former.iter().filter(imports).map(|node| node.address.clone()).collect()
     }
 
-    /// A slot of each master, in the order of their ids; of one that no map knows yet those come last.
+    /// One slot of each master, in ID order. Masters known only from redirects come last.
     fn shards(&self) -> Vec<Slot> {
         self.follow();
         let nodes = self.nodes.borrow();
@@ -232,7 +234,7 @@ impl Cluster {
         self.nodes.borrow().map.clone()
     }
 
-    /// The node at `address`, which another one has named.
+    /// The node at an address from a redirect. Created if it is unknown.
     fn at(&self, address: &Address) -> Rc<Node> {
         self.follow();
         let mut nodes = self.nodes.borrow_mut();
@@ -252,7 +254,7 @@ impl Cluster {
         node
     }
 
-    /// A node has said that `slot` is at `address`.
+    /// Records a `MOVED` redirect, and requests a map refresh.
     fn has_moved(&self, slot: Slot, address: &Address) {
         let node = self.at(address);
         if self.known_master_of(slot).is_none_or(|known| !Rc::ptr_eq(&known, &node)) {
@@ -262,7 +264,7 @@ impl Cluster {
         self.state.is_in_doubt();
     }
 
-    /// Resolves when there is a newer map than the one that was looked at last.
+    /// Resolves when there is a newer map than the one last applied.
     async fn changes(&self) {
         let mut map = self.map.borrow().clone();
         if map.changed().await.is_err() {
@@ -270,7 +272,7 @@ impl Cluster {
         }
     }
 
-    /// Resolves once it is known who belongs to the cluster.
+    /// Resolves once the slot map has at least one master.
     pub(super) async fn is_known(&self) {
         let mut map = self.state.map();
         if map.wait_for(|map| !map.masters.is_empty()).await.is_err() {
@@ -278,28 +280,28 @@ impl Cluster {
         }
     }
 
-    /// A way for the commands of one connection: over links that others use, too.
+    /// Takes a stream that sends one connection's commands over shared links.
     pub(super) fn stream(self: &Rc<Self>, pool: &Rc<Pool>, patience: Patience) -> LentStream {
         LentStream::take(self, pool, patience)
     }
 
-    /// Where the next command on `key` goes: the links to that node, and the pool that is as `pool` is.
+    /// The node that serves `key`, and its pool with the same key and lane as `pool`.
     pub(super) fn towards(&self, key: &[u8], pool: &Pool) -> Option<(Rc<Node>, Rc<Pool>)> {
         let node = self.master_of(Slot::of(key))?;
         let pool = node.links.pool(pool.key().clone()).lane(pool.in_lane());
         Some((node, pool))
     }
 
-    /// How long what has not run is tried again.
+    /// How long a command that has not run is retried.
     fn hold(&self) -> Duration {
         self.common.settings.hold
     }
 
-    /// A node has told `info` of itself as a master: the same as the cluster's.
+    /// Records a node's `INFO replication`, and returns the text with the cluster-wide replication ID.
     pub(super) fn has_met(&self, node: &Node, info: &[u8]) -> Vec<u8> {
         node.met_after.set(node.links.dials());
         let mut text = info;
-        // `$length`, the text, and the end of the frame.
+        // Skip the `$length` header of the bulk string.
         if info.first() == Some(&b'$')
             && let Some(end) = memchr::memchr(b'\n', info)
         {
@@ -308,14 +310,14 @@ impl Cluster {
         self.state.met(&node.address, text)
     }
 
-    /// Dials links to every node that are missing; how many that are.
+    /// Opens missing links to every master, and returns how many it opened.
     pub(super) fn warm_up(&self) -> usize {
         self.follow();
         let masters = self.nodes.borrow().masters.clone();
         masters.iter().map(|node| node.links.warm_up()).sum()
     }
 
-    /// A connection to the cluster as a whole.
+    /// Opens a connection to the whole cluster.
     pub(super) async fn dial(
         self: &Rc<Self>,
         greet: Greet<'_>,
@@ -327,7 +329,7 @@ impl Cluster {
         if self.nodes.borrow().masters.is_empty() {
             tokio::time::timeout(self.common.settings.connect_timeout, self.is_known()).await.map_err(|_| nobody())?;
         }
-        // One that stands still is found out soon, where another can say as much.
+        // Any master can validate the handshake, so move on from one that is unreachable or silent.
         let mut others = self.nodes.borrow().masters.len().saturating_sub(1);
         loop {
             let home = self.home().ok_or_else(nobody)?;
@@ -343,7 +345,7 @@ impl Cluster {
         }
     }
 
-    /// The same, with what `home` says of the client.
+    /// Like `connect`, with the handshake validated by `default_node`.
     async fn dial_by(
         self: &Rc<Self>,
         home: &Rc<Node>,
@@ -355,7 +357,7 @@ impl Cluster {
         if greet == Greet::ForAuth {
             return Box::pin(home.links.dial_and(greet, key, limit)).await;
         }
-        // A node says whether somebody may come in, unless it has just done so.
+        // An open link with the same key proves that the node accepts it. Otherwise, test a handshake.
         let has_said = home.links.standing_pool(key).is_some();
         let (needs_auth, is_busy, time_us) = match has_said {
             true => (false, false, None),
@@ -369,11 +371,11 @@ impl Cluster {
 }
 
 impl Node {
-    /// Who it is as a master has been asked since it was dialled last: it may have begun anew in between.
+    /// Whether the master has been identified since its last new link, which could lead to a restarted server.
     pub(super) fn is_known(&self) -> bool {
         self.met_after.get() > 0 && self.met_after.get() == self.links.dials()
     }
 }
 
-/// Why nothing can be sent.
+/// The error reason when no master is known for a request.
 pub(super) const NOBODY: &str = "no cluster node reported a slot map";

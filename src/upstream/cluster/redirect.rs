@@ -1,25 +1,26 @@
-//! What a node says of a command that it does not run: where it belongs, or that it is to come later.
+//! Parses the errors with which a cluster node redirects or postpones a command.
 
 use super::slot::Slot;
+use crate::testing::injected_bug;
 use crate::upstream::url::Address;
 
-/// Nothing has run.
+/// Why a node did not run a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Redirect {
-    /// The slot is another node's. Without a host it is at the one that was asked.
+    /// `MOVED`: another node serves the slot. An empty host means the host of the replying node.
     Moved(Slot, Address),
-    /// The key is on its way, and has arrived there already or is to be made there.
+    /// `ASK`: the slot is migrating, and the key has already moved or must be created on the target.
     Ask(Address),
-    /// Some of the keys are on their way.
+    /// `TRYAGAIN`: only some of the keys have migrated.
     TryAgain,
-    /// Nobody serves the slot just now.
+    /// `CLUSTERDOWN`: no node currently serves the slot.
     Down,
-    /// The node was a master, and is none any more.
+    /// `READONLY`: the node is no longer a master.
     NoMaster,
 }
 
 impl Redirect {
-    /// What `line` says, a whole error with its `-` and its end; `None` where it is the command's own.
+    /// Parses an error line, including `-` and CRLF. `None` if it is an ordinary command error.
     pub(super) fn read(line: &[u8], asked: &Address) -> Option<Redirect> {
         let text = std::str::from_utf8(line.strip_prefix(b"-")?).ok()?.trim_end();
         let mut words = text.split(' ');
@@ -41,8 +42,8 @@ impl Redirect {
 }
 
 impl Redirect {
-    /// The same of a script, which may answer with any error that it likes: it says where it belongs only in the server's own words, and never
-    /// to where it was. Otherwise it would run again and again.
+    /// Like `parse`, for a script, which can return any error text. Accepts only the server's exact messages and redirects to another node.
+    /// Otherwise a script could be rerun indefinitely.
     pub(super) fn read_of_script(line: &[u8], asked: &Address, slot: Option<Slot>) -> Option<Redirect> {
         const OWN_WORDS: [&[u8]; 6] = [
             b"-TRYAGAIN Multiple keys request during rehashing of slot\r\n",
@@ -56,7 +57,7 @@ impl Redirect {
             Redirect::Moved(to, address) if Some(to) == slot && address != *asked => Some(Redirect::Moved(to, address)),
             Redirect::Ask(address) if address != *asked => Some(Redirect::Ask(address)),
             Redirect::Moved(..) | Redirect::Ask(_) => None,
-            redirect => OWN_WORDS.contains(&line).then_some(redirect),
+            redirect => (OWN_WORDS.contains(&line) && !(injected_bug("script-tryagain-not-retried") && redirect == Redirect::TryAgain)).then_some(redirect),
         }
     }
 }

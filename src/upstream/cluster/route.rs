@@ -1,4 +1,4 @@
-//! Where a command belongs: to the node of its keys, to all masters, or to several nodes in parts. Pure.
+//! Decides where a command goes: to the node of its keys, to all masters, or in parts to several nodes. No I/O.
 
 use std::collections::HashMap;
 
@@ -9,38 +9,39 @@ use crate::access::{Catalog, Found};
 use crate::commands::{CommandTable, Flags};
 use crate::protocol::args::{args, encode_command};
 use crate::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
+use crate::testing::injected_bug;
 
-/// What each slot gets of a command.
+/// The sub-commands of a split command, each with its slot.
 pub(super) type SlotParts = Vec<(Slot, Vec<u8>)>;
 
-/// What becomes of a command.
+/// Where a command is sent.
 #[derive(Debug, PartialEq)]
 pub(super) enum Route {
-    /// It goes to the master of this slot.
+    /// To the master of this slot.
     Slot(Slot),
-    /// It has no keys: the home node has it.
+    /// To the default node, because the command has no keys.
     Home,
-    /// Every master gets it as it is.
+    /// Unchanged to every master.
     Masters(Merge),
-    /// Its keys are in several slots, each of which gets its own.
+    /// As one sub-command per slot, because the keys span several slots.
     Parts(SlotParts, Merge),
-    /// The home node says whether it may be asked, and this is made of its answer.
+    /// To the default node as a permission check. Lockgate then builds the reply.
     Judged(Merge),
-    /// One master after the other is gone through.
+    /// To one master after another, according to the cursor.
     Scan,
-    /// It is about a connection by its number; the words that follow `CLIENT`.
+    /// To a cluster connection by its ID. Holds the arguments after `CLIENT`.
     Connection(Vec<Vec<u8>>),
-    /// This is the answer.
+    /// Nowhere: Lockgate sends this reply itself.
     Here(&'static [u8]),
 }
 
-/// What the upstream's servers have told of their commands.
+/// The command metadata that the upstream has reported.
 pub(super) struct KnownCommands<'a> {
     pub table: &'a CommandTable,
     pub catalog: &'a Catalog,
 }
 
-/// The command at the front of `input`. Its session has checked its size.
+/// Scans the command at the start of `input`. The session has already checked its size.
 pub(super) fn frame_of(input: &[u8]) -> Option<RequestFrame> {
     const LIMITS: RequestLimits =
         RequestLimits { args_max: i32::MAX as u64, bulk_max: u64::MAX >> 1, unauthenticated: false };
@@ -54,14 +55,14 @@ pub(super) fn has_one_leading_key(table: &CommandTable, name: &[u8]) -> bool {
         .is_some_and(|entry| (entry.first_key, entry.last_key) == (1, 1) && !entry.flags.has(Flags::MOVABLE_KEYS))
 }
 
-/// Whether a command for the home node may be repeated on another one.
+/// Whether a command for the default node may be retried on another node.
 pub(super) fn is_for_any_node(name: &[u8]) -> bool {
     ["ping", "echo", "time", "hello", "select", "client", "command", "cluster", "config", "role"]
         .iter()
         .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
-/// Where the whole command `command` goes.
+/// Routes one complete command.
 pub(super) fn route(known: &KnownCommands<'_>, command: &[u8], frame: &RequestFrame) -> Route {
     let entry = known.table.find(&command[frame.name.clone()]);
     let place = |place: i32| usize::try_from(place).ok().filter(|place| *place > 0);
@@ -109,12 +110,12 @@ pub(super) fn keys_of<'a>(catalog: &Catalog, words: &[&'a [u8]]) -> Vec<&'a [u8]
 }
 
 fn first_key<'a>(catalog: &Catalog, words: &[&'a [u8]]) -> Option<&'a [u8]> {
-    let Found::Command(id) = catalog.find(words) else { return None };
+    let Found::Command(id) = catalog.find(if injected_bug("subcommand-key-not-routed") { &words[..1] } else { words }) else { return None };
     let keys = catalog.command(id).keys(words);
     words.get(keys.as_slice().first()?.at).copied()
 }
 
-/// The keys of one slot stay together, and in their order.
+/// Splits a multi-key command by slot. Keys of the same slot stay together and keep their order.
 fn split(words: &[&[u8]], step: usize, merge: impl FnOnce(Vec<Vec<usize>>) -> Merge) -> Route {
     let Some((name, rest)) = words.split_first() else { return Route::Home };
     let mut places: HashMap<Slot, usize> = HashMap::new();
@@ -143,7 +144,7 @@ fn split(words: &[&[u8]], step: usize, merge: impl FnOnce(Vec<Vec<usize>>) -> Me
     }
 }
 
-/// The same command with one key in each part: for a slot whose keys are on their way.
+/// Splits a multi-key command into one command per key, for a slot that is migrating.
 pub(super) fn one_by_one(command: &[u8]) -> Option<(SlotParts, Merge)> {
     let words: Vec<&[u8]> = args(command).collect();
     let (name, rest) = words.split_first()?;

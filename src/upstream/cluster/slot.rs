@@ -1,8 +1,7 @@
-//! Hash slots: which part of a cluster a key belongs to.
+//! Hash slots, which assign keys to cluster nodes.
 
 use std::sync::LazyLock;
 
-/// So many slots has every cluster.
 pub const SLOTS: usize = 16_384;
 
 /// The number of a hash slot.
@@ -10,33 +9,32 @@ pub const SLOTS: usize = 16_384;
 pub struct Slot(u16);
 
 impl Slot {
-    /// The slot of `key`: that of its hash tag, where it has one.
+    /// The slot of `key`, or of its hash tag if it has one.
     pub fn of(key: &[u8]) -> Slot {
         Slot(crc16(hashed_part(key)) % SLOTS as u16)
     }
 
-    /// The slot of that number; `None` beyond the last one.
+    /// `None` if `number` is out of range.
     pub fn numbered(number: u16) -> Option<Slot> {
         (usize::from(number) < SLOTS).then_some(Slot(number))
     }
 
-    /// Its number.
     pub fn number(self) -> u16 {
         self.0
     }
 
-    /// Its place in a table of all slots.
+    /// The slot number as a table index.
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
 
-    /// A short word that belongs to this slot: between braces it puts any key there.
+    /// A short hash tag that maps to this slot. In braces, it puts any key into the slot.
     pub fn tag(self) -> &'static str {
         &TAGS[self.index()]
     }
 }
 
-/// What stands between the first `{` and the next `}`, if anything does; else the whole key.
+/// The text between the first `{` and the next `}` if it is not empty; otherwise the whole key.
 fn hashed_part(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else { return key };
     let rest = &key[open + 1..];
@@ -82,7 +80,7 @@ static TAGS: LazyLock<Vec<Box<str>>> = LazyLock::new(|| {
     let mut tags: Vec<Option<Box<str>>> = vec![None; SLOTS];
     let (mut left, mut number) = (SLOTS, 0_usize);
     while left > 0 {
-        // The letters are the digits of a number, of which each is tried.
+        // Try all base-62 strings in order, and keep the first one for each slot.
         let (mut word, mut rest) = (String::new(), number);
         while rest > 0 || word.is_empty() {
             word.push(char::from(LETTERS[rest % LETTERS.len()]));

@@ -1,4 +1,4 @@
-//! What the whole process knows of its cluster.
+//! The cluster state that all workers share.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,31 +11,31 @@ use super::announced::Announced;
 use super::map::SlotMap;
 use crate::upstream::url::Address;
 
-/// Shared by all workers; one of them keeps it up to date ([`super::follow`]).
+/// The slot map, replication history and connection registry. One worker keeps the map up to date ([`super::follow`]).
 pub struct ClusterState {
     map: watch::Sender<Arc<SlotMap>>,
     doubt: Notify,
-    /// Callers of [`ClusterState::refreshed`]; each learns whether a slot is being moved.
+    /// Callers of [`ClusterState::refresh_now`]; each is told whether a slot is migrating.
     refreshes: Mutex<Vec<oneshot::Sender<bool>>>,
     pub(super) wants_refresh: Notify,
     histories: Mutex<Histories>,
     announced: Mutex<Vec<Announced>>,
-    /// The last number that a connection to the cluster as a whole was given.
+    /// The last ID assigned to a cluster connection.
     last_connection: AtomicU64,
     pub(super) connections: Mutex<HashMap<u64, Arc<super::bell::Bell>>>,
 }
 
-/// Connections to the cluster as a whole are numbered from here on; no server gives such numbers.
+/// Cluster connections get IDs above this value, which no server's client IDs reach.
 pub(super) const CONNECTIONS_FROM: u64 = 1 << 52;
 
 /// The longest wait for an up-to-date map.
 const REFRESH_MAX: Duration = Duration::from_secs(1);
 
-/// The replication ids of the masters that were met.
+/// The replication IDs of the masters identified so far.
 #[derive(Default)]
 struct Histories {
     by_master: HashMap<Address, Vec<u8>>,
-    /// Grows whenever one of them may have lost writes.
+    /// Incremented whenever a master may have lost writes.
     losses: u64,
 }
 
@@ -55,22 +55,22 @@ impl Default for ClusterState {
 }
 
 impl ClusterState {
-    /// The masters as they are known, and as they change.
+    /// Subscribes to the slot map.
     pub fn map(&self) -> watch::Receiver<Arc<SlotMap>> {
         self.map.subscribe()
     }
 
-    /// They may be others by now: the nodes are asked at once.
+    /// Triggers an immediate refresh, because the slot map may be stale.
     pub fn is_in_doubt(&self) {
         self.doubt.notify_one();
     }
 
-    /// Resolves when that was said.
+    /// Resolves after a call to `mark_map_suspect`.
     pub(super) async fn has_doubts(&self) {
         self.doubt.notified().await;
     }
 
-    /// Asks the nodes now: the map, and whether a slot may be moving.
+    /// Queries the nodes now. Returns the map, and whether a slot may be migrating.
     pub(super) async fn refreshed(&self) -> (Arc<SlotMap>, bool) {
         let (done, is_done) = oneshot::channel();
         self.refreshes.lock().unwrap_or_else(PoisonError::into_inner).push(done);
@@ -83,13 +83,13 @@ impl ClusterState {
         std::mem::take(&mut self.refreshes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The nodes have told of these masters.
+    /// Publishes a new slot map.
     pub(super) fn has_map(&self, map: SlotMap) {
         let mut histories = self.histories.lock().unwrap_or_else(PoisonError::into_inner);
         let before = histories.by_master.len();
         histories.by_master.retain(|met, _| map.masters.iter().any(|master| master.address == *met));
         if histories.by_master.len() < before {
-            // Its slots went to somebody who may not have had all of its writes.
+            // A master has left, and the node that took its slots may lack some of its writes.
             histories.losses += 1;
         }
         drop(histories);
@@ -103,8 +103,8 @@ impl ClusterState {
         });
     }
 
-    /// A master has told its `INFO replication`: the same text with a history that is the whole cluster's in it. It is another one as soon as any
-    /// master may have lost writes, so that fences go on above all that were given out.
+    /// Records a master's `INFO replication`, and returns it with a cluster-wide `master_replid`. That ID changes whenever any master may
+    /// have lost writes, so that new fences stay above all earlier ones.
     pub(super) fn met(&self, master: &Address, info: &[u8]) -> Vec<u8> {
         const ID: &[u8] = b"master_replid:";
         let field = |name: &[u8]| {
@@ -118,7 +118,7 @@ impl ClusterState {
             Some(known) if *known == id => {}
             Some(_) => *losses += 1,
             None => {
-                // A replica of one that was met has taken its place.
+                // Check whether this is a promoted replica of a known master.
                 let followed = by_master.iter().find(|(_, known)| Some(*known) == before.as_ref());
                 if let Some(followed) = followed.map(|(address, _)| address.clone()) {
                     by_master.remove(&followed);
@@ -134,23 +134,23 @@ impl ClusterState {
         lines.join(&b"\r\n"[..])
     }
 
-    /// These are the nodes of Lockgate, this one among them.
+    /// Sets the Lockgate nodes that clients are shown, including this one.
     pub fn announces(&self, mut nodes: Vec<Announced>) {
         nodes.sort();
         *self.announced.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
     }
 
-    /// Those that clients are told of.
+    /// The Lockgate nodes that clients are shown.
     pub(super) fn announced(&self) -> Vec<Announced> {
         self.announced.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// A number for a connection.
+    /// Allocates an ID for a cluster connection.
     pub(super) fn next_connection(&self) -> u64 {
         self.last_connection.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// The connection of that number.
+    /// The control inbox of the cluster connection with this ID.
     pub(super) fn connection(&self, number: u64) -> Option<Arc<super::bell::Bell>> {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
     }
@@ -181,9 +181,9 @@ mod tests {
         let met = |port, id, before| String::from_utf8(state.met(&at(port), &info(id, before))).unwrap();
         let first = met(1, "a", "0");
         assert!(first.contains("role:master\r\nmaster_replid:cluster-0\r\nmaster_replid2:0"), "{first}");
-        assert!(met(2, "b", "0").contains("cluster-0"), "to meet more of them is no loss");
+        assert!(met(2, "b", "0").contains("cluster-0"), "identifying another master is not a loss");
         assert!(met(1, "a", "0").contains("cluster-0"));
-        assert!(met(1, "x", "0").contains("cluster-1"), "it began anew");
+        assert!(met(1, "x", "0").contains("cluster-1"), "the master restarted");
         assert!(met(3, "c", "b").contains("cluster-2"), "a replica has taken its place");
         state.has_map(map(&[1, 3]));
         assert!(met(1, "x", "0").contains("cluster-2"), "that was known already");

@@ -1,4 +1,4 @@
-//! The data folder: one Lockgate at a time, and a socket path that the kernel takes.
+//! The embedded server's data folder: its exclusive lock, and a socket path short enough for the kernel.
 
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
@@ -10,10 +10,10 @@ use crate::upstream::url::SOCKET_PATH_MAX;
 
 const LOCK_FILE: &str = "lockgate.lock";
 const SOCKET_FILE: &str = "redis.sock";
-/// Only its owner may enter.
+/// Access for the owner only.
 const PRIVATE: u32 = 0o700;
 
-/// An open data folder. Its lock lasts as long as this value, and ends with the process however that ends.
+/// An open data folder. Its lock is released when this value is dropped or the process exits for any reason.
 pub(super) struct DataFolder {
     path: PathBuf,
     socket: PathBuf,
@@ -21,7 +21,7 @@ pub(super) struct DataFolder {
 }
 
 impl DataFolder {
-    /// Makes the folder where needed, and takes its lock.
+    /// Creates the folder if necessary, and locks it.
     pub fn open(wanted: Option<&Path>) -> Result<Self, EmbeddedError> {
         let wanted = match wanted {
             Some(path) => path.to_owned(),
@@ -34,12 +34,12 @@ impl DataFolder {
         Ok(DataFolder { path, socket, _lock: lock })
     }
 
-    /// The folder's absolute path, links resolved.
+    /// The folder's absolute path, with symlinks resolved.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The server's socket, in the folder or, where that path is too long, in a short private one.
+    /// The server's socket: in the data folder, or in a private temporary folder if that path would be too long.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
@@ -47,14 +47,14 @@ impl DataFolder {
 
 impl Drop for DataFolder {
     fn drop(&mut self) {
-        // A folder that was made for the socket alone goes with it; one with something in it stays.
+        // Remove a folder that was created only for the socket, unless it still contains files.
         if let Some(folder) = self.socket.parent().filter(|folder| *folder != self.path) {
             let _ = std::fs::remove_dir(folder);
         }
     }
 }
 
-/// The socket of the server that a running Lockgate minds in that folder, if there is one.
+/// The socket of the embedded server that a running Lockgate has in this folder, if there is one.
 pub fn running(wanted: Option<&Path>) -> Option<PathBuf> {
     let folder = wanted.map(Path::to_owned).or_else(default_folder)?.canonicalize().ok()?;
     socket_for(&folder).ok().filter(|socket| socket.exists())
@@ -74,7 +74,7 @@ fn create(path: &Path) -> Result<(), EmbeddedError> {
 
 fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
     let path = folder.join(LOCK_FILE);
-    // Not truncated on opening: until the lock is ours, the process id in it is another's.
+    // Do not truncate on open: until the lock is taken, the file holds another process's ID.
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let mut file = options.open(&path).map_err(failed("open", &path))?;
@@ -105,12 +105,12 @@ fn socket_for(folder: &Path) -> Result<PathBuf, EmbeddedError> {
     if inside.as_os_str().len() <= SOCKET_PATH_MAX {
         return Ok(inside);
     }
-    // Always the same name for the same folder, so that the next Lockgate finds what this one left.
+    // The name depends only on the user and folder, so that the next Lockgate finds a leftover server's socket.
     let name = format!("lockgate-{}-{:016x}", nix::unistd::getuid(), fnv1a(folder.as_os_str().as_encoded_bytes()));
     let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|path| path.is_dir());
     let private = runtime.unwrap_or_else(|| PathBuf::from("/tmp")).join(name);
     create(&private)?;
-    // Anyone may have made that name in /tmp before us, as a link or as a folder of his own.
+    // Another user may have created this name in /tmp first, as a symlink or as their own folder.
     let found = private.symlink_metadata().map_err(failed("open", &private))?;
     let is_ours = found.is_dir() && found.uid() == nix::unistd::getuid().as_raw() && found.mode() & 0o077 == 0;
     let socket = private.join(SOCKET_FILE);

@@ -1,15 +1,15 @@
-//! The server's own log lines become ours.
+//! Forwards the embedded server's output to Lockgate's log.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, PipeReader, Read};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// A longer line is cut into several.
+/// Longer lines are split.
 const LINE_MAX: u64 = 4096;
-/// The last lines are kept, to say why the server ended.
+/// How many lines are kept to explain why the server exited.
 const LAST_WORDS_MAX: usize = 3;
 
-/// The server's last lines.
+/// The most recent lines of the server's output.
 #[derive(Clone, Default)]
 pub(super) struct LastWords(Arc<Mutex<VecDeque<String>>>);
 
@@ -22,14 +22,14 @@ impl LastWords {
         lines.push_back(line.to_owned());
     }
 
-    /// On one line.
+    /// The lines joined into one.
     pub fn joined(&self) -> String {
         let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lines.iter().map(String::as_str).collect::<Vec<_>>().join(" / ")
     }
 }
 
-/// Reads until the server has closed its output. Runs on a thread of its own.
+/// Logs the server's output until it is closed. Runs on a separate thread.
 pub(super) fn forward(output: PipeReader, last_words: &LastWords) {
     let mut reader = BufReader::new(output);
     let mut line = Vec::new();
@@ -52,7 +52,7 @@ fn say(line: &str, last_words: &LastWords) {
     let (mark, text) = split(line).unwrap_or(('#', line));
     last_words.heard(text);
     let lower = text.to_ascii_lowercase();
-    // '#' is the server's mark for warnings, and also for its greeting and its goodbye.
+    // Redis marks warnings with '#', but also its startup and shutdown messages.
     let is_bad =
         ["warning", "error", "fatal", "crash", "can't", "bad ", "fail"].iter().any(|word| lower.contains(word));
     if mark == '#' && is_bad {
@@ -62,7 +62,7 @@ fn say(line: &str, last_words: &LastWords) {
     }
 }
 
-/// `123:M 21 Nov 2026 16:09:32.123 * Ready to accept connections` gives the mark and the text.
+/// Splits `123:M 21 Nov 2026 16:09:32.123 * Ready to accept connections` into the level mark and the text.
 fn split(line: &str) -> Option<(char, &str)> {
     let mut rest = line;
     for _ in 0..5 {

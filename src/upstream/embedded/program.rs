@@ -1,4 +1,4 @@
-//! Finding redis-server and starting it the way Lockgate needs it.
+//! Finds the server program and starts it with the options that Lockgate needs.
 
 use std::ffi::OsString;
 use std::io::{self, PipeReader};
@@ -13,19 +13,19 @@ use nix::sys::signal::{SigSet, Signal};
 use super::EmbeddedError;
 use super::folder::DataFolder;
 
-/// Looked for in this order.
+/// In order of preference.
 const NAMES: [&str; 2] = ["redis-server", "valkey-server"];
 /// Major and minor.
 const OLDEST: (u32, u32) = (6, 2);
-/// What the server is given for Lockgate's own links and for people who look at it directly.
+/// The lowest `maxclients`, which leaves room for Lockgate's own links and for direct connections.
 const CONNECTIONS_MIN: usize = 10_000;
 
-/// A server program of a version that will do.
+/// A server program of a supported version.
 pub(super) struct Program {
     path: PathBuf,
 }
 
-/// All that is needed to start the server, as often as it takes.
+/// Everything needed to start and restart the server.
 #[derive(Clone)]
 pub(super) struct EmbeddedServer {
     program: PathBuf,
@@ -35,7 +35,7 @@ pub(super) struct EmbeddedServer {
 }
 
 impl Program {
-    /// The first on the PATH.
+    /// Finds the first server program on the `PATH`, and checks its version.
     pub fn find() -> Result<Self, EmbeddedError> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let candidates =
@@ -69,7 +69,7 @@ impl Program {
         }
     }
 
-    /// How to start it in this folder.
+    /// The launch settings for this program in `folder`.
     pub fn server(self, folder: &DataFolder, connections_max: usize) -> EmbeddedServer {
         EmbeddedServer {
             program: self.path,
@@ -81,14 +81,14 @@ impl Program {
 }
 
 impl EmbeddedServer {
-    /// Starts it. The thread that calls this has to live as long as the server shall: the kernel ends the child when the
-    /// thread that forked it ends, not only when the process does.
+    /// Starts the server. The calling thread must outlive it, because the kernel signals the child when the forking thread exits, not only
+    /// when the process does.
     pub fn spawn(&self) -> io::Result<(Child, PipeReader)> {
         let (lines, output) = io::pipe()?;
         let mut command = Command::new(&self.program);
         command.args(self.arguments()).current_dir(&self.folder);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        // Ctrl-C in a terminal goes to the whole group; the server has to outlive the drain.
+        // Use a separate process group: Ctrl-C in a terminal signals the whole group, and the server must outlive the drain.
         command.process_group(0);
         end_with_parent(&mut command);
         Ok((command.spawn()?, lines))
@@ -103,7 +103,7 @@ impl EmbeddedServer {
             ("--supervised", "no"),
             ("--appendonly", "yes"),
             ("--appendfsync", "everysec"),
-            // A crash may cut the last command short: what is whole is loaded, the rest was never answered.
+            // A crash may truncate the last command. Load the complete ones; the truncated one was never acknowledged.
             ("--aof-load-truncated", "yes"),
             ("--save", ""),
             ("--loglevel", "notice"),
@@ -121,9 +121,9 @@ fn end_with_parent(command: &mut Command) {
     let parent = nix::unistd::getpid();
     let prepare = move || {
         nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?;
-        // Lockgate waits for signals on a thread and blocks them elsewhere; the server must hear its own.
+        // Lockgate blocks signals on all but one thread, and the child must not inherit that mask.
         SigSet::empty().thread_set_mask()?;
-        // Had the parent died before the first line, nobody would send the signal any more.
+        // If the parent died before set_pdeathsig, the signal would never be sent.
         if nix::unistd::getppid() != parent {
             return Err(Errno::ESRCH.into());
         }

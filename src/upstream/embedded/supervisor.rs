@@ -1,4 +1,4 @@
-//! The thread that minds the server: starts it, waits for its end, starts it again, and lets it end when told to.
+//! The thread that supervises the embedded server: starts it, restarts it when it exits, and stops it on request.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -15,23 +15,23 @@ use super::logs::{self, LastWords};
 use super::orphan;
 use super::program::EmbeddedServer;
 
-/// The first pause before a server that died is started again; doubled each time up to the longest.
+/// The first pause before a restart; it doubles up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A server that ran this long died of something new, so the pauses begin anew.
+/// The restart backoff is reset if the server ran for this long.
 const RAN_WELL: Duration = Duration::from_secs(10);
-/// How long an orphan may take to answer before it is told to end.
+/// How long an orphan may take to reply before it gets SIGTERM.
 const ORPHAN_PATIENCE: Duration = Duration::from_secs(10);
-/// How long it may take to end before it is killed.
+/// How long an orphan may take to exit before it gets SIGKILL.
 const ORPHAN_END_MAX: Duration = Duration::from_secs(5);
-/// Between two looks at something that gives no notice.
+/// Polling interval for conditions that have no notification.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
-/// The same for an adopted server, which is no child of ours and so cannot be waited for.
+/// Polling interval for an adopted server, which is not a child process and cannot be waited for.
 const LOOK_AT_ADOPTED: Duration = Duration::from_millis(200);
-/// How long a server that is merely dropped may take.
+/// How long the server may take to exit when the supervisor is dropped without `stop`.
 const STOP_WHEN_DROPPED: Duration = Duration::from_secs(5);
 
-/// The minded server.
+/// A handle to the supervisor thread.
 pub(super) struct Supervisor {
     shared: Arc<Supervised>,
     thread: Option<JoinHandle<()>>,
@@ -45,13 +45,13 @@ struct Supervised {
 
 #[derive(Default)]
 struct SupervisorState {
-    /// Set once, never cleared: nothing is started any more.
+    /// Set once and never cleared: no more servers are started.
     stopping: bool,
-    /// The server that runs. A child is only reaped under this lock, so its id cannot have become another's.
+    /// The running server. A child is only reaped under this lock, so its process ID cannot have been reused.
     running: Option<Pid>,
-    /// A server has ended, or could not be started.
+    /// A server has exited, or could not be started.
     failed: bool,
-    /// The thread has ended, and with it the server.
+    /// The supervisor thread has finished, and the server has exited.
     ended: bool,
 }
 
@@ -64,11 +64,11 @@ impl Supervisor {
         Ok(Supervisor { shared, thread: Some(thread) })
     }
 
-    /// Whether the server answers within `limit`; `false` at once when it fails instead.
+    /// Waits up to `limit` for the server to reply. Returns `false` immediately if it fails to start.
     pub fn wait_for_answer(&self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         loop {
-            // A look at `running` first: until an orphan has been dealt with, its answers are not ours.
+            // Check `running` first: replies from an orphan that has not been adopted do not count.
             let (is_running, has_failed) = {
                 let state = self.shared.lock();
                 (state.running.is_some(), state.failed)
@@ -83,7 +83,7 @@ impl Supervisor {
         }
     }
 
-    /// Lets the server write out and exit; kills it after `limit`.
+    /// Asks the server to flush its data and exit, and kills it after `limit`.
     pub fn stop(mut self, limit: Duration) {
         self.end(limit);
     }
@@ -144,8 +144,8 @@ impl Supervised {
         self.changed.notify_all();
     }
 
-    /// A server that works in our folder, which nobody but us may use, and answers. One that does not is ended: two servers
-    /// on one append-only file would destroy it.
+    /// Returns a responsive server that is already running in the data folder. An unresponsive one is terminated, because two servers would
+    /// corrupt the append-only file.
     fn find_orphan(&self) -> Option<Pid> {
         let deadline = Instant::now() + ORPHAN_PATIENCE;
         let mut told_to_end = false;
@@ -201,7 +201,7 @@ impl Supervised {
             tracing::warn!(%error, "cannot read the embedded upstream's log");
         }
         let status = self.wait_for(child, pid);
-        // Not joined: a forked helper of the server may hold the output open. Its last lines are there in a moment.
+        // Wait briefly for the last lines instead of joining: a forked child of the server may keep the output open.
         if let Ok(listener) = listener {
             let deadline = Instant::now() + Duration::from_millis(200);
             while !listener.is_finished() && Instant::now() < deadline {
@@ -214,7 +214,7 @@ impl Supervised {
         }
     }
 
-    /// Waits without reaping, then reaps under the lock, so that no signal can go to a process id that is free again.
+    /// Waits without reaping, then reaps under the lock, so that no signal can go to a reused process ID.
     fn wait_for(&self, mut child: Child, pid: Pid) -> io::Result<ExitStatus> {
         while let Err(nix::errno::Errno::EINTR) = waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) {}
         let mut state = self.lock();
@@ -223,19 +223,19 @@ impl Supervised {
         status
     }
 
-    /// Notes the running server; `false` where it should end at once, as a stop came while it was being started.
+    /// Records the running server. Returns `false` if a stop was requested during startup, so it must be terminated.
     fn runs(&self, pid: Pid) -> bool {
         let mut state = self.lock();
         state.running = Some(pid);
         !state.stopping
     }
 
-    /// Waits for `pause`, or until told to stop.
+    /// Sleeps for `pause`, or until a stop is requested.
     fn rest(&self, pause: Duration) {
         let state = self.lock();
         if state.stopping {
             drop(state);
-            // The stop is known already; this only keeps a loop from spinning.
+            // A stop is already requested; sleep only to keep the caller's loop from spinning.
             std::thread::sleep(pause.min(LOOK_AGAIN));
         } else {
             drop(self.changed.wait_timeout(state, pause).unwrap_or_else(PoisonError::into_inner));

@@ -1,22 +1,22 @@
-//! What one Sentinel answers, read off its replies.
+//! Parses one Sentinel's replies into a report.
 
 use super::verdict::SaidBySentinel;
 use crate::protocol::frame::{Value, decode};
 use crate::upstream::deployment::TopologyReport;
 use crate::upstream::url::Address;
 
-/// The replies to one round of questions.
+/// One Sentinel's replies to one poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SentinelAnswer {
-    /// The master that it names.
+    /// The master and epoch that the Sentinel reports.
     pub said: SaidBySentinel,
-    /// The other Sentinels that it knows for this master.
+    /// The other Sentinels that monitor this master.
     pub others: Vec<Address>,
-    /// It was elected to replace this master, and is promoting a replica.
+    /// The Sentinel was elected to run a failover, and is promoting a replica.
     pub is_promoting: bool,
-    /// The master that it monitors. During a failover this is still the old one.
+    /// The master that the Sentinel monitors. During a failover this is still the old one.
     pub monitored: Option<Address>,
-    /// The replicas that it knows, former masters included; `None` if it refuses to list them.
+    /// The known replicas, including former masters; `None` if the Sentinel refuses to list them.
     pub replicas: Option<Vec<Address>>,
 }
 
@@ -37,7 +37,7 @@ impl TopologyReport for SentinelAnswer {
     }
 }
 
-/// Reads the replies to `SENTINEL GET-MASTER-ADDR-BY-NAME`, `MASTER`, `REPLICAS` and `SENTINELS`. The error tells what is wrong, for people.
+/// Parses the replies to `SENTINEL GET-MASTER-ADDR-BY-NAME`, `MASTER`, `REPLICAS` and `SENTINELS`. The error is a message for operators.
 pub fn read([address, state, replicas, others]: [&[u8]; 4], name: &str) -> Result<SentinelAnswer, String> {
     let unknown = || format!("it knows no master named '{name}'");
     let master = match whole(address)? {
@@ -62,7 +62,7 @@ fn addresses(reply: &[u8]) -> Option<Vec<Address>> {
     Some(whole(reply).ok()?.as_array()?.iter().filter_map(seat).collect())
 }
 
-/// A failover on request does not count: its master is healthy, and stays in use until the switch.
+/// A manual failover does not count: its master is healthy, and stays in use until the switch.
 fn is_promoting(state: &Value<'_>) -> bool {
     let text = |name| state.get(name).and_then(Value::as_str).unwrap_or_default();
     matches!(text("failover-state"), "send_slaveof_noone" | "wait_promotion")

@@ -1,4 +1,4 @@
-//! What the Sentinels have said, put together.
+//! Combines the reports of all Sentinels and publishes the resulting master.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -12,12 +12,12 @@ use crate::upstream::deployment::{Reports, TopologyReport};
 use crate::upstream::topology::Master;
 use crate::upstream::url::{Address, Sentinels};
 
-/// Most Sentinels that are talked to; a deployment has three or five.
+/// Maximum Sentinels to poll; a typical deployment has three or five.
 const SEATS_MAX: usize = 16;
-/// For so long after the last reason for it the master is in doubt.
+/// How long fast polling continues after the last sign that the master may have changed.
 const DOUBT_LASTS: Duration = Duration::from_secs(10);
 
-/// One Sentinel.
+/// Identifies a Sentinel by its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Seat {
     pub address: Address,
@@ -25,9 +25,9 @@ pub(super) struct Seat {
 
 struct KnownSentinel {
     seat: Seat,
-    /// What it says; `Err` why it says nothing, `None` before it was asked.
+    /// The last report, or the reason for having none; `None` before the first poll.
     said: Option<Result<SentinelAnswer, String>>,
-    /// Its answer is about another deployment than the one in use.
+    /// The report is about a different deployment than the one in use.
     is_foreign: bool,
 }
 
@@ -36,7 +36,7 @@ impl KnownSentinel {
         self.said.as_ref()?.as_ref().ok()
     }
 
-    /// Its answer, if that is about the deployment in use.
+    /// The last report, if it is about the deployment in use.
     fn trusted_answer(&self) -> Option<&SentinelAnswer> {
         self.answer().filter(|_| !self.is_foreign)
     }
@@ -46,16 +46,16 @@ impl KnownSentinel {
     }
 }
 
-/// All of them.
+/// All known Sentinels with their latest reports.
 pub(super) struct Council {
     sentinels: Sentinels,
     seats: RefCell<Vec<KnownSentinel>>,
-    /// Those of the seats that nobody talks to yet.
+    /// Sentinels that have no polling task yet.
     new: RefCell<Vec<Seat>>,
     arrived: Notify,
-    /// The latest answer that named the master in use. It also identifies the deployment.
+    /// The latest report that named the master in use. It also identifies the deployment.
     believed: RefCell<Option<SentinelAnswer>>,
-    /// None of them answers, which the log has told.
+    /// No Sentinel replies, and this has been logged.
     is_deserted: Cell<bool>,
     master: watch::Sender<Master>,
     doubted: Cell<Option<Instant>>,
@@ -71,7 +71,7 @@ impl Council {
             believed: RefCell::default(),
             is_deserted: Cell::new(false),
             master,
-            // Nothing is known yet.
+            // Poll fast at startup, because no master is known yet.
             doubted: Cell::new(Some(Instant::now())),
             doubt: Notify::new(),
             sentinels,
@@ -99,12 +99,12 @@ impl Council {
         self.new.borrow_mut().pop()
     }
 
-    /// Resolves when one is known that nobody talks to yet.
+    /// Resolves when a Sentinel without a polling task is added.
     pub(super) async fn has_new_seats(&self) {
         self.arrived.notified().await;
     }
 
-    /// The master may be another one.
+    /// Starts or extends fast polling, because the master may have changed.
     pub(super) fn is_in_doubt(&self) {
         let had_doubts = self.doubts();
         self.doubted.set(Some(Instant::now()));
@@ -113,12 +113,12 @@ impl Council {
         }
     }
 
-    /// Whether the master may be another one.
+    /// Whether there was a recent sign that the master may have changed.
     pub(super) fn doubts(&self) -> bool {
         self.doubted.get().is_some_and(|since| since.elapsed() < DOUBT_LASTS)
     }
 
-    /// Resolves when it comes to be in doubt.
+    /// Resolves when the master becomes suspect.
     pub(super) async fn has_doubts(&self) {
         self.doubt.notified().await;
     }
@@ -127,8 +127,8 @@ impl Council {
         self.hears(seat, Ok(answer));
     }
 
-    /// Whether a silent one is there no more: it is none of the URL's, and no other that answers tells of it. Sentinels that are set up
-    /// anew at other addresses would else never be most of all.
+    /// Removes a silent Sentinel that is neither in the URL nor listed by any responding peer, and returns whether it did. Otherwise
+    /// Sentinels recreated at new addresses could never reach a majority.
     pub(super) fn dismisses(&self, seat: &Seat) -> bool {
         let mut seats = self.seats.borrow_mut();
         let answers = || seats.iter().filter_map(KnownSentinel::trusted_answer);
@@ -158,7 +158,7 @@ impl Council {
         self.publish();
     }
 
-    /// An answer that identifies the deployment to follow. Forgets the master if the deployment has changed.
+    /// A report that identifies the deployment to follow. Forgets the master if the deployment has changed.
     fn select_deployment(&self) -> Option<SentinelAnswer> {
         let (seats, mut believed) = (self.seats.borrow(), self.believed.borrow_mut());
         let (listed, discovered): (Vec<_>, Vec<_>) =
@@ -210,13 +210,13 @@ impl Council {
         let members = seats.iter().filter(|known| !known.is_foreign).count();
         let master = master_of(&all, members, believed.as_ref().map(|answer| &answer.said));
         let naming_it = answers().filter(|answer| Some(&answer.said) == master.as_ref());
-        // If none names it now, the last known master is still the best guess.
+        // If no Sentinel names the master now, the last known one is still the best guess.
         if let Some(answer) = naming_it.max_by_key(|answer| answer.replicas.as_ref().map(Vec::len)) {
             *believed = Some(answer.clone());
         }
     }
 
-    /// The peers of a foreign Sentinel are never asked.
+    /// Adds the peers that trusted Sentinels report. The peers of a foreign Sentinel are never polled.
     fn discover_peers(&self) {
         let seats = self.seats.borrow();
         let answers = seats.iter().filter_map(KnownSentinel::trusted_answer);
@@ -228,12 +228,12 @@ impl Council {
     fn publish(&self) {
         let seats = self.seats.borrow();
         let now = match self.believed.borrow().as_ref().map(|answer| &answer.said) {
-            // A failed master that returns now, perhaps empty, still calls itself the master. What it is sent would be lost.
+            // A failed master that returns now, perhaps empty, still reports the master role. Writes sent to it would be lost.
             Some(said) if seats.iter().any(|known| known.is_replacing(said)) => {
                 Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.sentinels.name).into())
             }
             Some(said) => Master::At(said.master.clone()),
-            // Some may yet say it.
+            // Some Sentinels have not replied yet.
             None if seats.iter().any(|known| known.said.is_none()) => return,
             None => Master::Unknown(self.why_nobody(&seats).into()),
         };
@@ -366,8 +366,8 @@ mod tests {
             council.has_answered(&seat(one), names(70, 9, &others));
         }
         council.is_silent(&seat(2), "gone");
-        assert!(!council.dismisses(&seat(2)), "the others tell of it");
-        // All three are set up anew, two of them elsewhere.
+        assert!(!council.dismisses(&seat(2)), "its peers still list it");
+        // All three Sentinels are recreated, two of them at new addresses.
         council.is_silent(&seat(3), "gone");
         for (one, others) in [(1, [12, 13]), (12, [1, 13]), (13, [1, 12])] {
             council.has_answered(&seat(one), names(71, 0, &others));

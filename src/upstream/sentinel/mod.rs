@@ -1,5 +1,5 @@
-//! Follows the master that Sentinels name. One worker of the process talks to each of them: it asks now and then, at once when one tells
-//! of a switch, and many times a second while the master is in doubt. What they say together is handed on as it changes.
+//! Follows the master that the Sentinels report. One worker polls each Sentinel: periodically, immediately after a failover event, and ten
+//! times a second while the master is suspect. Changes of the combined result are published to all workers.
 
 mod answer;
 mod council;
@@ -23,20 +23,20 @@ use super::watch::{Heard, WatchLink};
 use crate::domain::Resp;
 use crate::observe::fault::kept_up;
 
-/// How often a Sentinel is asked where nothing seems to be wrong.
+/// The normal polling interval.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// And where the master may have changed.
+/// The polling interval while the master may have changed.
 const ASK_IN_DOUBT_EVERY: Duration = Duration::from_millis(100);
-/// A Sentinel that has not answered for so long says nothing.
+/// A Sentinel that has not replied within this time counts as unreachable.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Longest pause before a Sentinel that is gone is tried again.
+/// Longest pause before reconnecting to an unreachable Sentinel.
 const REDIAL_MAX: Duration = Duration::from_secs(1);
 
-/// What they publish when a master changes, the first of them already at the promotion.
+/// The channels on which Sentinels announce the stages of a failover.
 const CHANNELS: [&[u8]; 3] = [b"+switch-master", b"+selected-slave", b"+promoted-slave"];
 
-/// Tells `master` of whom the Sentinels name, for as long as it is awaited. `doubt` rings when the links have reason to believe that
-/// it is another one. To be awaited within a `LocalSet`.
+/// Publishes the reported master on `master` until the future is dropped. `refresh_requested` is notified when links suspect that the
+/// master has changed. Must run within a `LocalSet`.
 pub async fn follow(sentinels: Sentinels, settings: LinkSettings, master: watch::Sender<Master>, doubt: Arc<Notify>) {
     let council = Rc::new(Council::new(sentinels, master));
     let mut talks = JoinSet::new();
@@ -54,7 +54,7 @@ pub async fn follow(sentinels: Sentinels, settings: LinkSettings, master: watch:
     }
 }
 
-/// Asks the Sentinels once, within `limit`; the error tells what each of them answered.
+/// Asks the Sentinels for the master once, within `limit`. The error lists what each of them replied.
 pub async fn find(sentinels: &Sentinels, connector: &Connector, limit: Duration) -> Result<Endpoint, String> {
     let (tell, mut told) = watch::channel(sentinels.nobody_yet());
     let settings = LinkSettings { connector: connector.clone(), ..LinkSettings::for_questions(limit) };
@@ -78,7 +78,7 @@ pub async fn find(sentinels: &Sentinels, connector: &Connector, limit: Duration)
     }
 }
 
-/// What a reply on a Sentinel's link is about.
+/// The tag that matches a Sentinel's reply to its request.
 enum SentinelReply {
     Subscription,
     Address,
@@ -121,7 +121,7 @@ async fn connect(
     Ok(WatchLink::new(dialled))
 }
 
-/// Asks over `link` until it is lost; returns why.
+/// Polls the Sentinel on `link` until the link is lost, and returns the reason.
 async fn converse(council: &Rc<Council>, seat: &Seat, mut link: WatchLink<SentinelReply>) -> String {
     let name = council.sentinels().name.clone();
     link.subscribe(&CHANNELS, SentinelReply::Subscription);
@@ -162,19 +162,19 @@ async fn ask(link: &mut WatchLink<SentinelReply>, name: &str) -> Result<Sentinel
             Heard::Reply(SentinelReply::Others, reply) => {
                 return answer::read([&address, &state, &replicas, &reply.unwrap_or_default()], name);
             }
-            // Told in the meantime, and asked already.
+            // Events need no handling here, because a poll is already in progress.
             _ => {}
         }
     }
 }
 
-/// `+switch-master` begins with the master's name, the others name it as `@ name ip port`.
+/// `+switch-master` starts with the master's name; the other events contain it as `@ name ip port`.
 fn is_about(payload: &[u8], name: &str) -> bool {
     payload.split(|byte| *byte == b' ').any(|word| word == name.as_bytes())
 }
 
 impl Sentinels {
-    /// What is known before any of them has answered.
+    /// The state before any Sentinel has replied.
     pub fn nobody_yet(&self) -> Master {
         Master::Unknown(format!("no Sentinel has reported the master '{}' yet", self.name).into())
     }

@@ -1,27 +1,26 @@
-//! Which server is the master, from what several Sentinels say. They may be old, cut off, or of two minds.
+//! Chooses the master from the votes of several Sentinels, which may be outdated, partitioned or in disagreement.
 
 use crate::upstream::url::Address;
 
-/// What one Sentinel says.
+/// The master according to one Sentinel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SaidBySentinel {
-    /// The master that it names.
     pub master: Address,
-    /// The epoch of its configuration: each failover has a higher one.
+    /// The configuration epoch, which each failover increases.
     pub epoch: u64,
 }
 
-/// Whom to believe. `said` is what those say who answer just now, of `seats` Sentinels that are known; `known` is who was believed last.
+/// Chooses the master. `reported` holds the votes of the responding Sentinels, out of `sentinel_count`; `known` is the previous choice.
 ///
-/// The newest configuration counts, as among the Sentinels themselves; of equally new ones what most of them say. An older one than
-/// was known already is believed where more than half of all Sentinels have come to agree on it: then they were set up anew.
+/// The highest epoch wins, as among the Sentinels themselves, and then the most votes. An epoch below the known one is accepted only if a
+/// majority of all Sentinels agrees on it, which means that they were recreated.
 pub fn master_of(said: &[SaidBySentinel], seats: usize, known: Option<&SaidBySentinel>) -> Option<SaidBySentinel> {
     let newest = said.iter().map(|said| said.epoch).max()?;
     if known.is_some_and(|known| known.epoch > newest) {
         return said.iter().find(|one| 2 * votes(said, one) > seats).or(known).cloned();
     }
     let newest = said.iter().filter(|said| said.epoch == newest);
-    // Of two that are named as often, the one that was believed before.
+    // On a tie, prefer the previously known master.
     newest.max_by_key(|one| (votes(said, one), known.is_some_and(|known| known.master == one.master))).cloned()
 }
 

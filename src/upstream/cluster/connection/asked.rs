@@ -1,4 +1,4 @@
-//! What is asked about a connection to the cluster by its number.
+//! `CLIENT` subcommands that address a cluster connection by its ID.
 
 use tokio::sync::oneshot;
 
@@ -14,7 +14,7 @@ pub(in crate::upstream::cluster) enum AskedOfClient {
 }
 
 impl AskedOfClient {
-    /// The words behind `CLIENT`; `None` where they are about nobody here.
+    /// Parses the arguments after `CLIENT`; `None` unless they address a cluster connection.
     pub(in crate::upstream::cluster) fn read(words: &[Vec<u8>]) -> Option<AskedOfClient> {
         let is = |at: usize, word: &str| words.get(at).is_some_and(|found| found.eq_ignore_ascii_case(word.as_bytes()));
         let number = |at: usize| {
@@ -30,7 +30,7 @@ impl AskedOfClient {
         }
     }
 
-    /// Asks the connection; its answer, as a server would give it.
+    /// Sends the request to the connection, and returns the reply that Redis would give.
     pub(in crate::upstream::cluster) async fn answer(self, state: &ClusterState) -> Vec<u8> {
         let number = match &self {
             AskedOfClient::End(number) | AskedOfClient::Unblock { number, .. } => *number,

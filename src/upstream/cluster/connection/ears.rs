@@ -1,5 +1,5 @@
-//! Subscriptions of a connection to the cluster, and `MONITOR`. Channels and patterns are one node's business, since the nodes tell one another
-//! what is published; sharded channels are where their slot is, and go where it goes.
+//! Subscriptions and `MONITOR` of a cluster connection. Channels and patterns use a single node, because nodes forward published messages
+//! to each other. A sharded channel is subscribed on the master of its slot, and follows the slot when it moves.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -13,6 +13,7 @@ use crate::commands::Channel;
 use crate::domain::Resp;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{self, Value, decode};
+use crate::testing::injected_bug;
 use crate::upstream::cluster::redirect::Redirect;
 use crate::upstream::cluster::slot::Slot;
 use crate::upstream::cluster::stream::Patience;
@@ -21,47 +22,46 @@ use crate::upstream::dial::LinkKey;
 use crate::upstream::link::Sink;
 use crate::upstream::own::OwnLink;
 
-/// What may be sent under RESP2 while something is subscribed to.
+/// Whether a RESP2 client may send the command `name` while it has subscriptions.
 pub(super) fn may_run(name: &str) -> bool {
     name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset")
 }
 
-/// Tries to subscribe to a sharded channel whose slot has just moved.
+/// Maximum attempts to subscribe, for example while a sharded channel's slot is moving.
 const TRIES_MAX: u32 = 100;
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
 /// How often the subscriptions are compared with the list of masters.
 const MAINTAIN_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
-/// How the channels of keyspace notifications begin.
+/// The prefix of keyspace notification channels.
 const KEYSPACE: &[u8] = b"__key";
 
-/// What a link is there for.
+/// What a subscription link is used for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Purpose {
     /// Channels and patterns.
     Plain,
     /// Sharded channels.
     Shard,
-    /// Keyspace notifications of a master other than that of `Plain`.
+    /// Keyspace notifications from a master other than the one that `Plain` uses.
     Keyspace,
     Monitor,
 }
 
-/// A link on which a node tells something.
+/// A link on which one node sends messages or `MONITOR` output.
 struct Ear {
     purpose: Purpose,
     node: Rc<Node>,
     out: RefCell<Vec<u8>>,
     waker: RefCell<Option<Waker>>,
-    /// Acknowledgements that are to come.
     expected: Cell<usize>,
-    /// They are not for the client.
+    /// The pending acknowledgements are not forwarded to the client.
     is_quiet: Cell<bool>,
     refused: RefCell<Option<Vec<u8>>>,
     has_news: Notify,
     is_over: Cell<bool>,
 }
 
-/// See the module.
+/// The subscriptions of one cluster connection.
 #[derive(Clone)]
 pub(super) struct ClusterEars(Rc<All>);
 
@@ -86,12 +86,12 @@ impl ClusterEars {
         ClusterEars(Rc::new(All { cluster, out, key, ears, names, is_monitor, following, patience }))
     }
 
-    /// Something is subscribed to.
+    /// Whether any channel or pattern is subscribed.
     pub(super) fn are_open(&self) -> bool {
         self.0.names.borrow().iter().any(|names| !names.is_empty())
     }
 
-    /// Nothing is heard any more.
+    /// Closes all subscription links and clears the subscriptions.
     pub(super) fn close(&mut self) {
         for ear in self.0.ears.take() {
             ear.ends();
@@ -99,7 +99,7 @@ impl ClusterEars {
         self.0.names.take();
     }
 
-    /// The error is the answer, or empty where the connection is over.
+    /// The error is the reply for the client, or empty if the connection must close.
     pub(super) async fn subscribe(
         &mut self,
         key: &LinkKey,
@@ -147,7 +147,7 @@ impl ClusterEars {
             while ear.expected.get() > 0 && !ear.is_over.get() {
                 if let Some(line) = ear.refused.take() {
                     ear.ends();
-                    // Who has heard that it is one is none any more where another node does not have it.
+                    // If the client already got +OK, a later node's rejection can only close the connection.
                     return Err(if self.0.is_monitor.get() { Vec::new() } else { line });
                 }
                 ear.has_news.notified().await;
@@ -158,7 +158,7 @@ impl ClusterEars {
 }
 
 impl All {
-    /// The link of this purpose to `node`, opened if there is none.
+    /// Returns the link to `node` for `purpose`, and opens it if necessary.
     async fn ear(self: Rc<Self>, purpose: Purpose, node: Rc<Node>) -> Result<Rc<Ear>, Vec<u8>> {
         let is_it =
             |ear: &&Rc<Ear>| ear.purpose == purpose && (purpose == Purpose::Plain || Rc::ptr_eq(&ear.node, &node));
@@ -188,7 +188,7 @@ impl All {
         Ok(ear)
     }
 
-    /// Subscribes to `names` on the node that is responsible. With `is_quiet` the client gets no acknowledgements.
+    /// Subscribes to `names` on the responsible node, following redirects. With `suppress_acks`, the client gets no acknowledgements.
     async fn asks(self: &Rc<Self>, kind: Channel, names: &[Vec<u8>], is_quiet: bool) -> Result<(), Vec<u8>> {
         for _ in 0..TRIES_MAX {
             let plain = self.ears.borrow().iter().find(|ear| ear.purpose == Purpose::Plain).map(|ear| ear.node.clone());
@@ -255,8 +255,8 @@ impl All {
         self.ears.borrow_mut().extract_if(.., |ear| is_meant(ear)).for_each(|ear| ear.ends());
     }
 
-    /// Keyspace notifications stay on the node of their key, so every master besides `plain` is subscribed to them as well. `new` names
-    /// are added everywhere; a master without a link yet gets the earlier ones, too.
+    /// Keyspace notifications stay on the node of their key, so every master other than `plain` is subscribed to them too. `new` names are
+    /// added on all of them; a master without a link also gets the earlier names.
     async fn hear_keyspace(self: &Rc<Self>, plain: &Rc<Node>, new_kind: Channel, new: &[Vec<u8>]) {
         let is_keyspace = |name: &&Vec<u8>| name.starts_with(KEYSPACE);
         let known = [Channel::Plain, Channel::Pattern].map(|kind| {
@@ -279,9 +279,10 @@ impl All {
         }
     }
 
-    /// Runs beside the link for channels and patterns; returns when that link should be given up.
+    /// Keeps the keyspace subscriptions in step with the masters. Returns when the link to `plain` should be abandoned.
     async fn maintain(self: &Rc<Self>, plain: &Rc<Node>) {
-        // Lockgate's nodes must keep hearing each other. A client would lose messages over a mere slow script.
+        // Only the watch link leaves a silent node, because Lockgate nodes must keep receiving each other's messages. A client would lose
+        // messages because of a mere slow script.
         while !(matches!(self.patience, Patience::Within(_)) && self.cluster.avoids(plain)) {
             tokio::time::sleep(MAINTAIN_EVERY).await;
             let _one = self.following.lock().await;
@@ -289,7 +290,7 @@ impl All {
         }
     }
 
-    /// The node is not to tell of `name` any more.
+    /// Unsubscribes from `name` on all relevant links, without waiting for acknowledgements.
     async fn forgets(self: Rc<Self>, kind: Channel, name: &[u8]) -> Result<(), Vec<u8>> {
         let command: &[u8] = match kind {
             Channel::Plain => b"UNSUBSCRIBE",
@@ -306,7 +307,7 @@ impl All {
         Ok(())
     }
 
-    /// `subscribe`, `punsubscribe` and so on, with the number of what is subscribed to in all.
+    /// Sends the client an acknowledgement (`subscribe`, `punsubscribe` and so on) with its subscription count.
     fn acknowledge(&self, kind: Channel, is_new: bool, name: Option<&[u8]>, resp: Resp) {
         let names = self.names.borrow();
         let count = match kind {
@@ -332,7 +333,7 @@ impl All {
         self.out.tell(out);
     }
 
-    /// Brings what the node tells to the client until the link ends.
+    /// Forwards the node's messages to the client until the link closes.
     async fn listen(self: Rc<Self>, ear: &Rc<Ear>, mut link: OwnLink) {
         let mut frame = Vec::new();
         let mut chunk = vec![0; 16 << 10];
@@ -344,7 +345,7 @@ impl All {
         let was_wanted = !ear.is_over.replace(true);
         self.ears.borrow_mut().retain(|other| !Rc::ptr_eq(other, ear));
         ear.has_news.notify_one();
-        if !was_wanted || ear.purpose == Purpose::Keyspace {
+        if !was_wanted || ear.purpose == Purpose::Keyspace || (injected_bug("subscriber-outlives-its-node") && ear.purpose != Purpose::Shard) {
             return;
         }
         if ear.purpose != Purpose::Shard {
@@ -374,7 +375,7 @@ impl All {
                 link.push(&out);
             }
             link.poll_flush(cx);
-            // The node keeps the messages for a slow subscriber, up to its own limit.
+            // Stop reading for a slow subscriber. The node buffers the messages, up to its own limit.
             if self.out.is_full() {
                 self.out.wake_when_room(cx.waker());
                 return Poll::Pending;
@@ -402,7 +403,7 @@ impl All {
             (Purpose::Monitor, _) if ear.expected.get() > 0 && frame.first() != Some(&b'-') => {
                 ear.expected.set(0);
                 ear.has_news.notify_one();
-                // Once, and before anything that is told then.
+                // Forward only the first node's +OK, before any monitor output.
                 if !self.is_monitor.replace(true) {
                     self.out.tell(frame);
                 }
@@ -421,13 +422,13 @@ impl All {
                     b"subscribe" => Channel::Plain,
                     b"psubscribe" => Channel::Pattern,
                     b"ssubscribe" => Channel::Shard,
-                    // The slot of the channel has gone elsewhere, unless the client does not want it any more.
+                    // The client did not unsubscribe, so the channel's slot has moved to another node.
                     b"sunsubscribe" if self.names.borrow()[Channel::Shard as usize].contains(name) => {
                         tokio::task::spawn_local(self.clone().follows(name.to_vec()));
                         return;
                     }
                     b"unsubscribe" | b"punsubscribe" | b"sunsubscribe" => return,
-                    // No message comes before the acknowledgement of its subscription, or after that of its end.
+                    // Drop messages that arrive before the subscribe acknowledgement or after the unsubscribe acknowledgement.
                     b"message" | b"pmessage" | b"smessage"
                         if !self.names.borrow().iter().any(|names| names.contains(name)) =>
                     {
@@ -453,14 +454,14 @@ impl All {
         }
     }
 
-    /// A sharded channel is heard where its slot is now.
+    /// Subscribes to a sharded channel again, on the current master of its slot.
     async fn follows(self: Rc<Self>, channel: Vec<u8>) {
         for _ in 0..TRIES_MAX {
             self.cluster.state().is_in_doubt();
             let one = self.following.lock().await;
             let is_wanted = self.names.borrow()[Channel::Shard as usize].contains(&channel);
-            if !is_wanted || self.asks(Channel::Shard, std::slice::from_ref(&channel), true).await.is_ok() {
-                // The client may have left meanwhile.
+            if !is_wanted || injected_bug("shard-channel-not-resubscribed") || self.asks(Channel::Shard, std::slice::from_ref(&channel), true).await.is_ok() {
+                // The client may have unsubscribed or disconnected meanwhile.
                 return self.end_ears(|ear| {
                     ear.purpose == Purpose::Shard && self.names.borrow()[Channel::Shard as usize].is_empty()
                 });

@@ -1,8 +1,8 @@
-//! A connection to the cluster as a whole, for a user that needs its own: a session whose connection has state, and the watch link. To them
-//! it is a server. It is a task of the same worker at the other end of a pipe.
+//! A stateful connection to the whole cluster, used as a session's dedicated link or as the watch link. It is a task on the same worker
+//! that acts as a server at the other end of an in-memory pipe.
 //!
-//! Plain commands go over links that others use, too. What may hold up a link or leaves something on it goes over links of this connection
-//! alone; transactions and subscriptions have a node each ([`transaction`], [`ears`]).
+//! Stateless commands use shared links. Commands that can block or leave state on a link use links dedicated to this connection.
+//! Transactions and subscriptions each use one node ([`transaction`], [`subscriptions`]).
 
 mod asked;
 mod ears;
@@ -38,17 +38,17 @@ use crate::upstream::own::OwnLink;
 use crate::upstream::pipe::{Flow, pipe};
 use crate::upstream::socket::Socket;
 
-/// Replies that may be owed before no more is taken in.
+/// Pending replies above which the connection stops reading commands.
 const OWED_MAX: usize = 1024;
-/// Commands that go to one node as they come are taken in whole up to so many bytes.
+/// Size limit of one argument. Commands are buffered completely before they are routed.
 const HELD_MAX: usize = 512 << 20;
-/// Most databases besides the present one in which keys stay tracked.
+/// Maximum databases, other than the current one, in which keys stay tracked.
 const PARKED_MAX: usize = 16;
 
-/// The connection is over.
+/// The error that ends a cluster connection's task.
 struct Ended;
 
-/// Opens one that acts as `key` says.
+/// Opens a cluster connection with the identity, database and protocol of `key`.
 pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, patience: Patience) -> Dialled {
     let (ours, theirs) = pipe();
     let number = cluster.state().next_connection();
@@ -83,7 +83,7 @@ pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, patience: Patience) -> D
     Dialled { upstream_id: number, ..Dialled::unasked(reader, writer) }
 }
 
-/// Others find the connection for as long as this is there.
+/// Keeps the connection registered for `CLIENT KILL` and `CLIENT UNBLOCK` until it is dropped.
 struct RegisteredConnection {
     state: Arc<ClusterState>,
     number: u64,
@@ -111,13 +111,13 @@ struct Connection {
     sink: Rc<dyn Sink>,
     input: BytesMut,
     scanner: RequestScanner,
-    /// For what leaves nothing on a link and is answered at once.
+    /// For commands that neither block nor leave state on a link.
     shared: Rc<Stream>,
-    /// For everything else.
+    /// For all other commands.
     own: Option<Rc<Stream>>,
-    /// The streams from before a `SELECT` or `AUTH`. Nodes send the invalidations for what was read then on their links.
+    /// The streams from before a `SELECT` or `AUTH`. They stay open, because nodes send invalidations on the links that read the keys.
     parked: Vec<(LinkKey, Rc<Stream>)>,
-    /// `CLIENT TRACKING …`, which begins each link of its own: then all commands go there.
+    /// The `CLIENT TRACKING` command that starts each dedicated link. While it is set, all commands use dedicated links.
     preamble: Option<Vec<u8>>,
     transaction: Option<Transaction>,
     ears: ClusterEars,
@@ -134,7 +134,7 @@ impl Drop for Connection {
     }
 }
 
-/// Commands that make no sense for several servers at once, and what to do instead.
+/// Commands that cannot apply to several servers at once, each with the advice for the error reply.
 const REFUSED: [(&str, &str); 9] = [
     ("sync", "a cluster has no single replication stream"),
     ("psync", "a cluster has no single replication stream"),
@@ -157,7 +157,7 @@ impl Connection {
         }
     }
 
-    /// The next whole command, as a multibulk one.
+    /// Takes the next complete command from the input buffer, converted to multibulk form.
     async fn next_command(&mut self) -> Result<Option<Vec<u8>>, Ended> {
         const LIMITS: RequestLimits =
             RequestLimits { args_max: i32::MAX as u64, bulk_max: HELD_MAX as u64, unauthenticated: false };
@@ -187,7 +187,7 @@ impl Connection {
         }
     }
 
-    /// Waits for more to come, and does meanwhile what others want of this connection.
+    /// Waits for more input or handles one control request.
     async fn take_in(&mut self) -> Result<(), Ended> {
         tokio::select! {
             biased;
@@ -200,7 +200,7 @@ impl Connection {
         }
     }
 
-    /// Waits until all that was asked is answered.
+    /// Waits until all pending replies have arrived, and handles control requests meanwhile.
     async fn settled(&mut self) -> Result<(), Ended> {
         while self.owed() > 0 {
             let incoming = self.incoming.clone();
@@ -220,7 +220,7 @@ impl Connection {
         self.shared.owed() + self.own.as_ref().map_or(0, |own| own.owed())
     }
 
-    /// Somebody wants something of this connection by its number.
+    /// Executes a `CLIENT KILL` or `CLIENT UNBLOCK` that addresses this connection.
     async fn fulfil(&mut self, wish: ConnectionWish) -> Result<(), Ended> {
         match wish {
             ConnectionWish::End(ended) => {
@@ -321,7 +321,7 @@ impl Connection {
         }
     }
 
-    /// What is said to a command of that name where it cannot run now, or not at all.
+    /// The error text if the command `name` is unsupported, or not allowed while subscribed.
     fn refusal_of(&self, name: &str) -> Option<String> {
         if self.key.resp == Resp::V2 && self.ears.are_open() && !ears::may_run(name) {
             return Some(format!(
@@ -332,7 +332,7 @@ impl Connection {
         Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {instead}"))
     }
 
-    /// Lets `ears` do something that may take its time, for as long as somebody is there for whom it does.
+    /// Runs a subscription operation that may take long, and cancels it if the client disconnects.
     async fn until_closed<A>(
         &mut self,
         act: impl AsyncFnOnce(&mut ClusterEars, &LinkKey, A) -> Result<(), Vec<u8>>,
@@ -354,10 +354,10 @@ impl Connection {
         Ok(())
     }
 
-    /// A command that leaves nothing behind and is answered at once. What follows it need not wait for that.
+    /// Sends a command that neither blocks nor leaves state. Later commands do not wait for its reply.
     async fn plain(&mut self, command: &[u8]) -> Result<(), Ended> {
         if self.preamble.is_some() {
-            // What is read elsewhere would not be tracked.
+            // Keys read on a shared link would not be tracked.
             return self.over_own(command).await;
         }
         if self.own.as_ref().is_some_and(|own| own.owed() > 0) || self.shared.owed() > OWED_MAX || self.out.is_full() {
@@ -367,7 +367,7 @@ impl Connection {
         Ok(())
     }
 
-    /// A command that may hold up its link, or leave something on it.
+    /// Sends a command that may block or leave state on a dedicated link, and waits for its reply.
     async fn run_alone(&mut self, command: &[u8]) -> Result<(), Ended> {
         self.over_own(command).await?;
         self.settled().await
@@ -389,7 +389,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Everything as on a new connection.
+    /// Handles `RESET`: restores the state of a new connection.
     async fn reset(&mut self) -> Result<(), Ended> {
         self.settled().await?;
         self.transaction = None;
@@ -415,7 +415,7 @@ impl Connection {
         self.key = key;
     }
 
-    /// `AUTH`, `HELLO` or `SELECT`: a node judges it on a link of its own.
+    /// Handles `AUTH`, `HELLO` or `SELECT`. A node validates the command on a dedicated link before the new settings apply.
     async fn becomes(&mut self, command: &[u8]) -> Result<(), Ended> {
         self.settled().await?;
         let Some((node, mut link, reply)) = self.ask_home(command).await? else { return Ok(()) };
@@ -430,7 +430,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Asks any responsive master on a link that is not shared. `None` if the link was refused; the client has got that error.
+    /// Sends `command` to any responsive master on a dedicated link. `None` if the link was rejected; the client has received that error.
     async fn ask_home(&self, command: &[u8]) -> Result<Option<(Rc<Node>, OwnLink, Vec<u8>)>, Ended> {
         loop {
             let home = self.cluster.home().ok_or(Ended)?;
@@ -445,7 +445,7 @@ impl Connection {
         }
     }
 
-    /// A link to `node` for this connection alone. `None` if it was refused; the client has got that error.
+    /// Takes a dedicated link to `node`. `None` if it was rejected; the client has received that error.
     async fn leg(&self, node: &Node) -> Result<Option<OwnLink>, Ended> {
         match node.links.take_leg(&self.key).await {
             Ok(link) => Ok(Some(link)),
@@ -457,7 +457,7 @@ impl Connection {
         }
     }
 
-    /// `CLIENT …`: sessions answer most of it themselves, and ask only whether they may.
+    /// Handles `CLIENT`. Sessions answer most subcommands themselves, and send them here only as a permission check.
     async fn client(&mut self, command: &[u8]) -> Result<(), Ended> {
         let words: Vec<&[u8]> = args(command).collect();
         let word = words.get(1).map(|word| word.to_ascii_lowercase()).unwrap_or_default();
@@ -469,7 +469,7 @@ impl Connection {
                 Ok(())
             }
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
-                // It is judged, and forgotten: no link to a node is this connection's for long.
+                // Validated but not applied, because this connection keeps no link to a node for long.
                 self.settled().await?;
                 let Some((_, _, reply)) = self.ask_home(command).await? else { return Ok(()) };
                 self.answer(&reply);
@@ -486,7 +486,7 @@ impl Connection {
         }
     }
 
-    /// All masters tell of the keys that are read from here on.
+    /// Handles `CLIENT TRACKING`: every master sends invalidations for the keys that are read afterwards.
     async fn track(&mut self, command: &[u8], words: &[&[u8]]) -> Result<(), Ended> {
         self.settled().await?;
         let has = |option: &str| words.iter().any(|word| word.eq_ignore_ascii_case(option.as_bytes()));
@@ -501,7 +501,7 @@ impl Connection {
             self.preamble = words.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
             (self.own, self.parked) = (None, Vec::new());
             if has("bcast") {
-                // They tell of keys that nobody has read through this connection.
+                // BCAST covers keys that were never read, so open a link to every master with a command that goes to all of them.
                 let mut ping = Vec::new();
                 encode_command(&[&b"DBSIZE"[..]], &mut ping);
                 let ignored: Rc<dyn Sink> = Rc::new(out::Nobody(self.out.clone()));
@@ -516,7 +516,7 @@ impl Connection {
         Ok(())
     }
 
-    /// `WAIT` and `WAITAOF` of every master, each behind a write of its own: the least that one of them says.
+    /// Runs `WAIT` or `WAITAOF` on every master, each after a dummy write, and replies with the minimum.
     async fn wait_for_replicas(&mut self, command: &[u8]) -> Result<(), Ended> {
         self.settled().await?;
         let mut least: Option<Vec<i64>> = None;
@@ -559,7 +559,7 @@ impl Connection {
     }
 }
 
-/// A write that changes nothing for long, and what `command` says behind it.
+/// Writes a key that expires at once, then sends `command` and returns its reply.
 async fn wait_on(node: Rc<Node>, mut link: OwnLink, slot: super::slot::Slot, command: &[u8]) -> Option<Vec<u8>> {
     let key = format!("lockgate:wait:{{{}}}", slot.tag());
     let mut write = Vec::new();
@@ -567,14 +567,14 @@ async fn wait_on(node: Rc<Node>, mut link: OwnLink, slot: super::slot::Slot, com
     let written = link.ask(&write).await.ok()?;
     let reply = link.ask(command).await.ok()?;
     node.links.give_back(link);
-    // Without a write of its own the connection is told that all is well, whatever the others have written.
+    // If the write failed, WAIT reports success regardless of other connections' writes, so report zero replicas.
     if written.starts_with(b"-") && reply.starts_with(b":") {
         return Some(b":0\r\n".to_vec());
     }
     Some(reply)
 }
 
-/// What a connection is that was `key` when these words were accepted.
+/// The link key after a successful `AUTH`, `SELECT` or `HELLO` with these arguments.
 fn key_after(key: &LinkKey, words: &[&[u8]]) -> LinkKey {
     let named = |user: Option<&[u8]>, password: &[u8]| {
         Identity::Named(Rc::new(Credentials { user: user.map(<[u8]>::to_vec), password: password.to_vec() }))
@@ -599,7 +599,7 @@ fn key_after(key: &LinkKey, words: &[&[u8]]) -> LinkKey {
     key
 }
 
-/// Where a whole command belongs.
+/// The route of a complete command.
 fn route_of(cluster: &Cluster, command: &[u8]) -> Option<Route> {
     let (facts, frame) = (cluster.facts(), frame_of(command)?);
     Some(route(&KnownCommands { table: &facts.table, catalog: &facts.catalog }, command, &frame))

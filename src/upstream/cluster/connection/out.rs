@@ -1,4 +1,4 @@
-//! What a connection to the cluster says: replies in order, and between them what the nodes tell unasked.
+//! The output of a cluster connection: replies in order, with the nodes' pushes inserted between them.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -9,16 +9,16 @@ use tokio::sync::Notify;
 use crate::upstream::link::{Hears, Loss, Sink};
 use crate::upstream::pipe::Flow;
 
-/// What waits to be taken, in bytes, from which on links leave the rest with the nodes.
+/// Overflow size above which links stop reading from the nodes.
 const ROOM: usize = 1 << 20;
 
 pub(super) struct Out {
     me: Weak<Out>,
     outgoing: Flow,
-    /// What did not fit.
+    /// Bytes that did not fit into the pipe.
     waiting: RefCell<Vec<u8>>,
     is_writing: Cell<bool>,
-    /// The beginning of a reply is out.
+    /// A reply is partly written, so pushes must wait.
     is_within: Cell<bool>,
     told: RefCell<Vec<Vec<u8>>>,
     came: Notify,
@@ -43,19 +43,19 @@ impl Out {
         })
     }
 
-    /// Resolves when a reply has come since this was asked last.
+    /// Resolves when a reply has arrived since the previous call.
     pub(super) async fn came(&self) {
         self.came.notified().await;
     }
 
-    /// Resolves when the connection cannot go on.
+    /// Resolves when the connection is broken.
     pub(super) async fn is_lost(&self) {
         if !self.is_lost.get() {
             self.lost.notified().await;
         }
     }
 
-    /// The connection cannot go on.
+    /// Marks the connection as broken, which ends its task.
     pub(super) fn breaks(&self) {
         self.is_lost.set(true);
         self.lost.notify_one();
@@ -72,7 +72,7 @@ impl Out {
             match self.outgoing.try_write(rest) {
                 Ok(n) => rest = &rest[n..],
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
-                // The reader is gone.
+                // The reader has closed the pipe.
                 Err(_) => return,
             }
         }
@@ -86,7 +86,7 @@ impl Out {
         }
     }
 
-    /// Brings out what did not fit, as it is taken.
+    /// Starts a task that writes the overflow as the pipe drains, unless one is running.
     fn keeps_writing(self: &Rc<Self>) {
         if self.is_writing.replace(true) {
             return;
@@ -117,7 +117,7 @@ impl Out {
         self.tell(b">2\r\n$10\r\ninvalidate\r\n_\r\n".to_vec());
     }
 
-    /// Something to be told between two replies.
+    /// Writes a push frame, or queues it until the current reply is complete.
     pub(super) fn tell(&self, frame: Vec<u8>) {
         if self.is_within.get() {
             self.told.borrow_mut().push(frame);
@@ -157,16 +157,16 @@ impl Sink for Out {
                     self.deliver(&[line, &b"\r\n"[..]].concat(), 1);
                 }
             }
-            // The same as when a server closes the connection: the client connects again.
+            // Close the connection as a failed server would, so that the client reconnects.
             Loss::NotSent(_) | Loss::Unknown(_) => self.breaks(),
         }
     }
 }
 
-/// Hears what nodes tell on links of a connection's own.
+/// Forwards the pushes from a cluster connection's dedicated links.
 pub(super) struct NodeHearer {
     pub out: Rc<Out>,
-    /// They tell of keys that were read.
+    /// `CLIENT TRACKING` is enabled on the links.
     pub is_tracking: bool,
 }
 
@@ -177,7 +177,7 @@ impl Hears for NodeHearer {
 
     fn ended(&self) {
         if self.is_tracking {
-            // What was read there is not watched any more.
+            // Keys read on the closed link are no longer tracked.
             self.out.invalidates_all();
         }
     }

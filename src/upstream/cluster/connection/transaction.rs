@@ -1,5 +1,5 @@
-//! `MULTI` and `WATCH` on a cluster: one node has all of a transaction. Where the slot goes elsewhere before anything has run, the commands
-//! are queued there anew, and nobody sees it; where keys were watched, the transaction comes to nothing, as if one had changed.
+//! `MULTI` and `WATCH` on a cluster. A transaction runs on one node. If its slot moves before `EXEC`, the commands are queued again on the
+//! new node without the client noticing. If keys were watched, the transaction aborts as if one had changed.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -11,6 +11,7 @@ use super::{Connection, Ended, route_of, slot_of};
 use crate::commands::{Effect, Treatment, resolve};
 use crate::domain::Resp;
 use crate::protocol::args::{args, encode_command};
+use crate::testing::injected_bug;
 use crate::upstream::caller::call_over;
 use crate::upstream::cluster::Node;
 use crate::upstream::cluster::merge::Merge;
@@ -20,64 +21,64 @@ use crate::upstream::cluster::slot::Slot;
 use crate::upstream::link::Sink;
 use crate::upstream::own::OwnLink;
 
-/// Pause before a node is asked once more.
+/// Pause before a retry after `TRYAGAIN` or `CLUSTERDOWN`.
 const PAUSE: Duration = Duration::from_millis(20);
-/// What is said of a key that belongs to another node than the rest.
+/// The error for a key in a different slot than the rest of the transaction.
 const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 /// The error when no node has taken the transaction within `links.hold`.
 const MOVING: &str = "TRYAGAIN the keys of this transaction are moving to another node; try again";
-/// A server refuses this, and with it the transaction.
+/// A `GET` without a key. The server rejects it, which makes `EXEC` abort the transaction.
 const SPOILS: &[u8] = b"*1\r\n$3\r\nGET\r\n";
 const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 const DISCARD: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
-/// So much of a reply tells what it is.
+/// Enough of a reply to tell its kind.
 const FIRST_MAX: usize = 32;
 
-/// What a connection has queued or watches.
+/// The queued commands and watch state of a cluster connection.
 #[derive(Default)]
 pub(super) struct Transaction {
-    /// That of the first key.
+    /// The slot of the first key.
     slot: Option<Slot>,
     leg: Option<(Rc<Node>, OwnLink)>,
     /// The node that an `ASK` has named.
     importer: Option<Rc<Node>>,
     /// `MULTI` was accepted.
     is_open: bool,
-    /// What was queued since.
+    /// The commands queued since `MULTI`.
     queued: Vec<Vec<u8>>,
     is_watching: bool,
-    /// What was watched may have changed without anybody noticing.
+    /// The link that held the watches was replaced, so a watched key may have changed unnoticed.
     is_void: bool,
-    /// A command was refused when it was to be queued, so that `EXEC` runs none.
+    /// A command was rejected while being queued, so `EXEC` runs nothing.
     is_spoilt: bool,
-    /// Something of it stays on its link.
+    /// A command leaves state on the link, which must be reset before reuse.
     leaves_traces: bool,
 }
 
 impl Transaction {
-    /// Between `MULTI` and its end.
+    /// Whether `MULTI` has been accepted, and `EXEC` or `DISCARD` has not.
     pub(super) fn is_open(&self) -> bool {
         self.is_open
     }
 }
 
-/// Whom a command is about that a transaction cannot have.
+/// Why a command cannot be part of a transaction: it spans several nodes or several slots.
 enum Several {
     Nodes,
     Slots,
 }
 
-/// A command of a batch.
+/// One command of a transaction.
 struct TransactionStep {
     name: Vec<u8>,
     command: Vec<u8>,
-    /// The client gets this error, and the transaction comes to nothing.
+    /// If set, the client gets this error and the transaction aborts.
     refusal: Option<String>,
 }
 
 impl Connection {
-    /// Runs `command`, and with it whatever of the same transaction has come behind it.
+    /// Runs `command`, together with any buffered commands of the same transaction.
     pub(super) async fn transact(&mut self, command: Vec<u8>) -> Result<(), Ended> {
         self.settled().await?;
         let mut transaction = self.transaction.take().unwrap_or_default();
@@ -128,14 +129,14 @@ impl Connection {
         TransactionStep { name, command, refusal }
     }
 
-    /// What one node could not do alone.
+    /// Whether `command` needs several nodes or slots; `None` if one node can run it.
     fn is_for_several(&self, command: &[u8]) -> Option<Several> {
         let name = args(command).next().unwrap_or_default().to_ascii_lowercase();
         if matches!(&*name, b"auth" | b"hello" | b"select" | b"cluster" | b"monitor") || name.ends_with(b"subscribe") {
             return Some(Several::Nodes);
         }
         match route_of(&self.cluster, command)? {
-            // What any of them says is as good.
+            // Any one master's reply is acceptable.
             Route::Masters(Merge::Info | Merge::NotNil) => None,
             Route::Masters(_) | Route::Scan => Some(Several::Nodes),
             Route::Parts(..) => Some(Several::Slots),
@@ -154,7 +155,7 @@ impl Connection {
         name == b"client" || !(effect == Effect::None || of_transaction.contains(&effect))
     }
 
-    /// Answers each of `steps`; `false` if nothing is open or watched afterwards.
+    /// Runs and answers `steps`, following redirects. Returns `false` if no transaction or watch remains.
     async fn run(&self, transaction: &mut Transaction, mut steps: &mut [TransactionStep]) -> Result<bool, Ended> {
         let until = Instant::now() + self.cluster.hold();
         while !steps.is_empty() {
@@ -165,7 +166,7 @@ impl Connection {
             let outcome = if is_keyless { self.cluster.unless_silent(&node, tried).await } else { Some(tried.await) };
             steps = &mut steps[done..];
             let Some(redirect) = outcome.transpose()?.flatten() else { continue };
-            // Nothing has run: the link was closed with all that it had queued.
+            // Nothing has run: the link was closed together with its queued commands.
             transaction.importer = None;
             match redirect {
                 _ if Instant::now() > until => steps = self.give_up(transaction, steps),
@@ -186,7 +187,7 @@ impl Connection {
         master.or_else(|| Some(transaction.leg.as_ref()?.0.clone())).or_else(|| self.cluster.home())
     }
 
-    /// Refuses the first of `steps`, which aborts the transaction, and returns the others.
+    /// Rejects the first of `steps`, which aborts the transaction, and returns the others.
     fn give_up<'a>(
         &self,
         transaction: &mut Transaction,
@@ -242,7 +243,7 @@ impl Connection {
                 }
             });
             let error = relayed.await.map_err(|_| Ended)?;
-            if let Some(redirect) = error.as_ref().and_then(|line| Redirect::read(line, &node.address)) {
+            if let Some(redirect) = error.as_ref().and_then(|line| Redirect::read(line, &node.address)).filter(|_| !injected_bug("transaction-redirect-reaches-client")) {
                 return Ok(Some(redirect));
             }
             match (&error, &step.refusal) {
@@ -258,8 +259,9 @@ impl Connection {
         Ok(None)
     }
 
-    /// Whether the slot's master would redirect every key of `steps` too. An `ASK` for a watched key says nothing about other keys, and
-    /// `importer` ignores watched keys when it checks that a transaction's keys have arrived: it would create a second copy of one.
+    /// Whether the slot's master would redirect every key of `steps` too. An `ASK` for a watched key says nothing about other keys. The
+    /// importing node ignores watched keys when it checks that a transaction's keys have arrived, so it could create a second copy of a
+    /// key.
     async fn have_left(&self, importer: &Rc<Node>, transaction: &Transaction, steps: &[TransactionStep]) -> bool {
         let Some(source) = transaction.slot.and_then(|slot| self.cluster.master_of(slot)) else { return false };
         let mut words: Vec<&[u8]> = vec![b"EXISTS"];
@@ -280,24 +282,24 @@ impl Connection {
         matches!(Redirect::read(&reply, &source.address), Some(Redirect::Ask(_) | Redirect::Moved(..)))
     }
 
-    /// What `EXEC` says where a watched key has changed.
+    /// The nil reply of `EXEC` when a watched key has changed.
     fn nothing(&self) -> &'static [u8] {
         if self.key.resp == Resp::V3 { b"_\r\n" } else { b"*-1\r\n" }
     }
 
-    /// The link to `node` that has all that was queued so far.
+    /// Returns a link to `node` on which all commands so far are queued. Replays them if the link is new.
     async fn leg_on(&self, node: &Rc<Node>, transaction: &mut Transaction) -> Result<Result<OwnLink, Redirect>, Ended> {
         match transaction.leg.take() {
             Some((old, leg)) if Rc::ptr_eq(&old, node) => return Ok(Ok(leg)),
             Some((old, leg)) if !transaction.leaves_traces => old.links.wash(leg),
             _ => {}
         }
-        // The watches have ended with the old link.
+        // The watches ended with the old link.
         transaction.is_void |= transaction.is_watching;
         let mut leg = match node.links.take_leg(&self.key).await {
             Ok(leg) => leg,
             Err(_) if node.links.is_former() => return Ok(Err(Redirect::NoMaster)),
-            // Commands that are pipelined behind must not run outside their transaction.
+            // Close the connection: pipelined commands must not run outside their transaction.
             Err(_) => return Err(Ended),
         };
         if !transaction.is_open {
@@ -324,7 +326,7 @@ impl Connection {
     }
 }
 
-/// More may belong to the same transaction behind these.
+/// Whether the transaction is still open after `steps`.
 fn opens(steps: &[TransactionStep], is_open: bool) -> bool {
     steps.iter().fold(is_open, |is_open, step| match &*step.name {
         b"multi" => true,
@@ -338,7 +340,7 @@ impl Transaction {
         *self = Transaction { leg: self.leg.take(), leaves_traces: self.leaves_traces, ..Transaction::default() };
     }
 
-    /// The node has answered `step` with a frame that begins like this.
+    /// Updates the state after the node has answered `step`. `reply` may be only the start of the frame.
     fn took(&mut self, step: &TransactionStep, reply: &[u8]) {
         let is_refused = reply.first() == Some(&b'-');
         match &*step.name {
@@ -350,7 +352,7 @@ impl Transaction {
             b"watch" if !is_refused && !self.is_open => self.is_watching = true,
             b"unwatch" if !is_refused && !self.is_open => (self.is_watching, self.is_void) = (false, false),
             _ if self.is_open && reply.starts_with(b"+QUEUED") => self.queued.push(step.command.clone()),
-            // These are refused, and the rest runs.
+            // Redis rejects these inside MULTI without aborting the transaction.
             b"multi" | b"watch" => {}
             _ => self.is_spoilt |= self.is_open && is_refused,
         }

@@ -1,4 +1,4 @@
-//! From a run of commands to one run for each node. A command with one key costs no allocation.
+//! Distributes a batch of commands over the node pipelines. A command with one key needs no allocation.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use super::queue::{AnswerState, Destination, PartId, StreamEntry};
 use super::strand::Strand;
 use super::{Patience, Stream, StreamState};
 use crate::protocol::args::{args, outline};
+use crate::testing::injected_bug;
 use crate::upstream::cluster::connection::AskedOfClient;
 use crate::upstream::cluster::map::SlotMap;
 use crate::upstream::cluster::route::{KnownCommands, Route, frame_of, has_one_leading_key, route};
@@ -19,18 +20,18 @@ use crate::upstream::url::Address;
 
 const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
 
-/// A shortcut from slots to strands, valid for one version of the cluster's routes.
+/// Maps slots to node pipelines. Valid for one version of the cluster's routes.
 #[derive(Default)]
 pub(super) struct RouteCache {
     version: u64,
     /// `None` while redirects overrule the map.
     map: Option<Arc<SlotMap>>,
-    /// The strand of each master of the map, once it was used.
+    /// For each master in the map, the index of its pipeline once it has been used.
     strands: Vec<Option<usize>>,
 }
 
 impl Stream {
-    /// Sends whole commands, whose replies go to `sink`. With `is_hurried`, a command that cannot be sent now fails at once.
+    /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
     pub fn send(self: &Rc<Self>, requests: &[u8], sink: &Rc<dyn Sink>, is_hurried: bool) {
         self.update(|state| {
             self.update_routes(state);
@@ -48,7 +49,7 @@ impl Stream {
     fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], has_deadline: bool) {
         let facts = self.cluster.facts();
         let known = KnownCommands { table: &facts.table, catalog: &facts.catalog };
-        // Pipelines repeat their commands.
+        // Pipelines tend to repeat a command, so cache the last single-key command name.
         let mut keyed_name = None;
         let mut at = 0;
         while at < requests.len() {
@@ -85,7 +86,7 @@ impl Stream {
         }
     }
 
-    /// The slot of a command, and what its reply is made of.
+    /// Returns the slot of a command and the initial state of its reply.
     fn plan(self: &Rc<Self>, route: Route, request: &[u8], command: u64) -> (Option<Slot>, AnswerState) {
         let answer = match route {
             Route::Slot(slot) => return (Some(slot), AnswerState::Awaited),
@@ -93,7 +94,11 @@ impl Stream {
             Route::Here(reply) => Some(AnswerState::Whole(reply.to_vec())),
             Route::Parts(parts, merge) => Some(AnswerState::by_slot(parts, merge)),
             Route::Masters(merge) => {
-                let masters = self.cluster.shards().into_iter().map(Destination::Slot);
+                let mut shards = self.cluster.shards();
+                if injected_bug("broadcast-sent-twice") {
+                    shards = shards.repeat(2);
+                }
+                let masters = shards.into_iter().map(Destination::Slot);
                 let importers = self.cluster.importers().into_iter().map(Destination::Node);
                 let parts: Vec<_> = masters.chain(importers).map(|to| (to, request.to_vec())).collect();
                 (!parts.is_empty()).then(|| AnswerState::split(parts, merge))
@@ -117,9 +122,12 @@ impl Stream {
         }
     }
 
-    /// Stages one request. `asking` is the node that an `ASK` has named.
+    /// Stages one request. `ask_target` is the node that an `ASK` has named.
     pub(super) fn send_job(self: &Rc<Self>, state: &mut StreamState, job: PartId, asking: Option<&Address>) {
         let Some((to, _)) = state.queue.request(job) else { return };
+        if injected_bug("redirect-resends-next-command") && asking.is_some() && state.queue.set(job.command + 1, AnswerState::Awaited).is_some() {
+            self.send_command(state, job.command + 1);
+        }
         let node = match (asking, &to) {
             (Some(address), _) => Some(self.cluster.importer(address)),
             (None, Destination::Node(address)) => Some(self.cluster.at(address)),
@@ -155,7 +163,7 @@ impl Stream {
         state.strands[at].stage(Some(job), request, self.own.as_ref())
     }
 
-    /// Takes over changed routes. If a request in flight is about to be redirected, new ones are held: they would overtake it.
+    /// Applies changed routes. If a request in flight is about to be redirected, new ones are held, because they would overtake it.
     pub(super) fn update_routes(&self, state: &mut StreamState) {
         let version = self.cluster.routes_version();
         if state.routes.version == version {
@@ -179,7 +187,7 @@ impl Stream {
         }
     }
 
-    /// The place of the strand to the master of `slot`.
+    /// The index of the pipeline to the master of `slot`.
     #[inline]
     pub(super) fn strand_of(self: &Rc<Self>, state: &mut StreamState, slot: Slot) -> Option<usize> {
         let master = state.routes.map.as_ref().and_then(|map| map.place(slot));

@@ -1,5 +1,5 @@
-//! When replies are written to the client. A pipeline's replies come from several nodes, and a write costs more than routing dozens of
-//! commands. So the first replies of a pipeline wait a moment for the rest.
+//! Decides when replies are written to the client. A pipeline's replies come from several nodes, and a write costs more than routing dozens
+//! of commands. The first replies of a pipeline therefore wait briefly for the rest.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Stream;
 
-/// The longest such wait.
+/// The longest time that a reply waits for the rest of its pipeline.
 const DEFERRED_MAX: Duration = Duration::from_millis(5);
 
 /// The streams of a worker with unwritten replies. They share one timer.

@@ -36,31 +36,31 @@ use crate::upstream::links::{Links, ask};
 use crate::upstream::pools::Lane;
 use crate::upstream::url::Address;
 
-/// How long a stream waits for a node.
+/// How long a stream waits for an unavailable node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
     /// A command that has not run is retried for `links.hold`.
     Holds,
-    /// A command that cannot be sent now fails now.
+    /// A command that cannot be sent fails immediately.
     None,
-    /// As `None`, and a command without a reply after this time gets an error.
+    /// Like `FailFast`, and a command without a reply after this time gets an error.
     Within(Duration),
 }
 
-/// See the module.
+/// Routes one connection's commands to the cluster nodes, and returns the replies in order.
 pub struct Stream {
     cluster: Rc<Cluster>,
     key: LinkKey,
     lane: Lane,
     patience: Cell<Patience>,
-    /// Set if it shares no links.
+    /// Set if the stream uses dedicated links.
     own: Option<Own>,
     state: RefCell<StreamState>,
     /// Wakes the task that retries.
     bell: Notify,
 }
 
-/// The settings of a stream that shares no links.
+/// The settings of a stream that uses dedicated links.
 struct Own {
     /// The commands that start every link to a node, and their number.
     preamble: (Vec<u8>, u32),
@@ -74,7 +74,7 @@ struct StreamState {
     routes: RouteCache,
     retries: Retries,
     pushes: RepeatedPushes,
-    /// Set while replies are owed, so that a redirected command still runs after its client has disconnected.
+    /// A self-reference while replies are pending, so that a redirected command still runs after its client has disconnected.
     keep_alive: Option<Rc<Stream>>,
     /// A task checks for silent nodes.
     is_watched: bool,
@@ -87,7 +87,7 @@ impl Stream {
         Rc::new(Self::new(cluster, key, lane, patience, None))
     }
 
-    /// A stream with its own links. Each starts with the commands of `preamble`; `hears` gets their pushes.
+    /// Creates a stream with dedicated links. Each starts with the commands of `preamble`; `push_listener` gets their pushes.
     pub(super) fn over_own(
         cluster: Rc<Cluster>,
         key: LinkKey,
@@ -144,7 +144,7 @@ impl Stream {
         outcome
     }
 
-    /// Ends every change of the state.
+    /// Delivers due replies and pushes, and schedules retries. Must follow every change of the state.
     fn settle(self: &Rc<Self>, state: &mut StreamState) {
         state.queue.deliver_due();
         if let Some(own) = &self.own {
@@ -158,7 +158,7 @@ impl Stream {
         self.schedule_retries(state);
     }
 
-    /// A reply, or a piece of it, has arrived.
+    /// Handles a reply, or a chunk of one.
     #[inline]
     fn answered(self: &Rc<Self>, queue: &mut ReplyQueue, job: PartId, piece: &[u8], is_whole: bool, by: &Address) {
         if !(is_whole && queue.store_short(job.command, piece)) && queue.receive(job, piece, is_whole, by) {
@@ -166,7 +166,7 @@ impl Stream {
         }
     }
 
-    /// `job` will get no reply.
+    /// Handles a request that will get no reply.
     fn lose(self: &Rc<Self>, queue: &mut ReplyQueue, job: PartId, loss: Loss) {
         let must_answer = matches!(self.patience.get(), Patience::Within(_));
         if queue.lose(job, loss, must_answer) {
@@ -199,21 +199,21 @@ impl Stream {
         });
     }
 
-    /// The nodes that owe a reply, each with its client id for the link.
+    /// The nodes with pending replies, each with the link's client ID on that node.
     fn owing_ids(&self) -> Vec<(Rc<Links>, String)> {
         let state = self.state.borrow();
         let ids = state.strands.iter().filter_map(|strand| Some((&strand.node, strand.owing_link()?.upstream_id())));
         ids.filter(|(_, id)| *id > 0).map(|(node, id)| (node.links.clone(), id.to_string())).collect()
     }
 
-    /// Kills its busy links on the nodes, so that nothing runs for a client that has disconnected.
+    /// Kills the links with pending replies on their nodes, so that nothing runs for a client that has disconnected.
     pub(super) async fn ends_upstream(&self) {
         for (links, id) in self.owing_ids() {
             let _ = ask(&links.caller(&links.service_pool(0)), &[b"CLIENT", b"KILL", b"ID", id.as_bytes()]).await;
         }
     }
 
-    /// Closes its own links, so that a blocked command cannot pop an element for a client that has disconnected.
+    /// Closes the dedicated links, so that a blocked command cannot pop an element for a client that has disconnected.
     pub(super) fn ends(&self) {
         if self.own.is_none() {
             return;
@@ -225,7 +225,7 @@ impl Stream {
         self.bell.notify_one();
     }
 
-    /// Unblocks its own links; `true` if one was blocked.
+    /// Sends `CLIENT UNBLOCK` for the dedicated links. Returns `true` if one was blocked.
     pub(super) async fn unblocks(&self, with_error: bool) -> bool {
         let mode: &[u8] = if with_error { b"ERROR" } else { b"TIMEOUT" };
         let mut was_blocked = false;

@@ -5,12 +5,13 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 
 use super::Stream;
+use crate::testing::injected_bug;
 use crate::upstream::link::Hears;
 
-/// Most invalidations that wait to be repeated. More become one for all keys.
+/// Maximum invalidations that wait to be repeated. Beyond that, they collapse into one for all keys.
 const REPEATS_MAX: usize = 1024;
 
-/// Each with the number of the command whose reply it follows. `None` stands for all keys.
+/// Invalidations to repeat, each with the number of the command whose reply it follows. `None` invalidates all keys.
 #[derive(Default)]
 pub(super) struct RepeatedPushes(VecDeque<(u64, Option<Vec<u8>>)>);
 
@@ -23,14 +24,14 @@ impl RepeatedPushes {
         self.0.push_back((behind, push));
     }
 
-    /// Passes on those that follow the replies to commands below `first`.
+    /// Forwards the pushes that follow the replies to commands below `first`.
     pub(super) fn deliver_due(&mut self, first: u64, to: &dyn Hears) {
         let due = self.0.iter().take_while(|(behind, _)| *behind < first).count();
         self.0.drain(..due).for_each(|(_, push)| pass_on(push, to));
     }
 }
 
-/// Takes the pushes of a stream's links.
+/// Receives the pushes of a stream's links, and repeats those that overtake a reply.
 pub(super) struct OrderedPushes {
     pub stream: Weak<Stream>,
     pub to: Rc<dyn Hears>,
@@ -41,7 +42,7 @@ impl OrderedPushes {
         if let Some(stream) = self.stream.upgrade() {
             let state = &mut *stream.state.borrow_mut();
             stream.settle(state);
-            if let Some(behind) = state.queue.last_arrived() {
+            if let Some(behind) = state.queue.last_arrived().filter(|_| !injected_bug("invalidation-overtakes-reply")) {
                 state.pushes.add(behind, push.clone());
             }
         }

@@ -1,4 +1,4 @@
-//! The commands of a stream that wait for their replies, in order. Replies arrive in any order and leave in this one. No I/O.
+//! The commands of a stream that wait for their replies. Replies arrive in any order and are delivered in command order. No I/O.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use crate::upstream::cluster::slot::Slot;
 use crate::upstream::link::{Loss, Sink};
 use crate::upstream::url::Address;
 
-/// Bytes of replies that arrived before their turn, from which links stop reading big replies.
+/// Buffered out-of-order reply bytes at which links stop reading large replies.
 const EARLY_MAX: usize = 4 << 20;
 /// Longest reply that is stored in its batch's buffer, in bytes. A longer one is freed as soon as it is delivered.
 const SHORT_MAX: usize = 512;
@@ -23,7 +23,7 @@ const BUFFER_KEPT: usize = 8 << 10;
 /// Room for this many commands is kept for reuse.
 pub(super) const ENTRIES_KEPT: usize = 128;
 
-/// See the module. Commands are numbered from 0 over the life of the stream.
+/// Restores the order of replies. Commands are numbered from 0 over the lifetime of the stream.
 #[derive(Default)]
 pub(super) struct ReplyQueue {
     entries: VecDeque<StreamEntry>,
@@ -34,13 +34,13 @@ pub(super) struct ReplyQueue {
     spare: (Vec<u8>, Vec<u8>),
     /// Short replies that are joined for one delivery.
     joined: Vec<u8>,
-    /// Bytes of long replies that wait for their turn.
+    /// Bytes of long replies that wait for earlier ones.
     early: usize,
-    /// Links that wait until `early` falls.
+    /// Links that wait for `early_bytes` to fall.
     stalled: Vec<Waker>,
-    /// Sinks that got something since the last flush.
+    /// Sinks that have received data since the last flush.
     touched: SmallVec<[Rc<dyn Sink>; 2]>,
-    /// They got more than the first short replies of a batch.
+    /// More than the first short replies of a batch was delivered, so the flush cannot be deferred.
     must_flush: bool,
 }
 
@@ -51,38 +51,38 @@ pub(super) struct RequestBatch {
     pub is_hurried: bool,
     /// When missing replies become errors, if ever.
     pub deadline: Option<Instant>,
-    /// The number after that of its last command.
+    /// One past the number of the batch's last command.
     end: u64,
     requests: Vec<u8>,
     replies: Vec<u8>,
 }
 
-/// One command.
+/// One command in the reply queue.
 pub(super) struct StreamEntry {
-    /// Its bytes in the batch.
+    /// The command's range in the batch's request buffer.
     pub request: Range<usize>,
-    /// `None` for the home node.
+    /// `None` for the default node.
     pub slot: Option<Slot>,
     pub answer: AnswerState,
 }
 
-/// How far the reply to a command is.
+/// The progress of the reply to a command.
 pub(super) enum AnswerState {
     /// Nothing has arrived.
     Awaited,
-    /// Its beginning was delivered.
+    /// Part of the reply has been delivered to the sink.
     Begun,
-    /// Its beginning arrived before its turn.
+    /// Part of the reply has arrived, but earlier replies are still pending.
     Early(Vec<u8>),
-    /// It is complete, at this place in the batch's buffer.
+    /// The complete reply is at this range of the batch's reply buffer.
     Short(Range<usize>),
-    /// It is complete.
+    /// The complete reply, in a separate buffer.
     Whole(Vec<u8>),
-    /// A task will provide it.
+    /// A task will provide the reply.
     Computed,
-    /// There will be none; `true` if its beginning was delivered.
+    /// No reply will arrive; `true` if part of it was already delivered.
     Lost(Box<Loss>, bool),
-    /// Several replies make it up.
+    /// The reply is merged from the replies to several requests.
     Parts(Box<SplitCommand>),
 }
 
@@ -180,7 +180,7 @@ impl ReplyQueue {
         self.first + self.entries.len() as u64
     }
 
-    /// The last command of which some reply may have arrived and is not delivered yet.
+    /// The last command whose reply may have arrived, at least in part, and is not delivered yet.
     pub(super) fn last_arrived(&self) -> Option<u64> {
         let has_arrived = |entry: &StreamEntry| !matches!(entry.answer, AnswerState::Awaited | AnswerState::Begun);
         self.entries.iter().rposition(has_arrived).map(|at| self.first + at as u64)
@@ -221,12 +221,12 @@ impl ReplyQueue {
         }
     }
 
-    /// Drops all commands without a reply to their sinks.
+    /// Drops all commands without notifying their sinks.
     pub(super) fn clear(&mut self) {
         *self = ReplyQueue { first: self.end(), ..ReplyQueue::default() };
     }
 
-    /// The place of `command` in `entries`; out of range once it has left.
+    /// The index of `command` in `entries`; out of range once it has been removed.
     fn place(&self, command: u64) -> usize {
         usize::try_from(command.wrapping_sub(self.first)).unwrap_or(usize::MAX)
     }
@@ -258,7 +258,7 @@ impl ReplyQueue {
         }
     }
 
-    /// The destination and bytes of `job`; `None` if its reply is no longer needed.
+    /// The destination and bytes of a request; `None` if its reply is no longer needed.
     pub(super) fn request(&self, job: PartId) -> Option<(Destination, &[u8])> {
         let entry = self.entries.get(self.place(job.command))?;
         match &entry.answer {
@@ -271,12 +271,12 @@ impl ReplyQueue {
         }
     }
 
-    /// Whether the command can be answered without `job`.
+    /// Whether the command can be answered without this part.
     pub(super) fn is_optional(&mut self, job: PartId) -> bool {
         matches!(self.answer(job.command), Some(AnswerState::Parts(split)) if split.merge.spares_the_absent())
     }
 
-    /// A node has named the slot of `job`.
+    /// Sets the slot of a request to the one that a redirect has named.
     pub(super) fn correct_slot(&mut self, job: PartId, slot: Slot) {
         let Some(entry) = self.entries.get_mut(self.place(job.command)) else { return };
         match &mut entry.answer {
@@ -285,7 +285,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Replaces `job` by `pieces`, and returns their part numbers.
+    /// Replaces a request by `pieces`, and returns their part numbers.
     pub(super) fn split(&mut self, job: PartId, pieces: SlotParts, merge: Merge) -> Range<usize> {
         let count = pieces.len();
         let Some(AnswerState::Parts(split)) = self.answer(job.command) else {
@@ -323,7 +323,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Takes a piece of a reply; `true` if that completes the parts of a split command.
+    /// Stores or delivers a chunk of a reply. Returns `true` if that completes the parts of a split command.
     pub(super) fn receive(&mut self, job: PartId, piece: &[u8], is_whole: bool, by: &Address) -> bool {
         let is_front = job.command == self.first;
         let Some(answer) = self.answer(job.command) else { return false };
@@ -352,7 +352,8 @@ impl ReplyQueue {
         false
     }
 
-    /// `job` will get no reply; `true` if that completes the parts of a split command. With `must_answer` the sink gets an error, not a loss.
+    /// Records that a request will get no reply. Returns `true` if that completes the parts of a split command. With `must_answer`, the
+    /// sink gets an error reply instead of a loss.
     pub(super) fn lose(&mut self, job: PartId, loss: Loss, must_answer: bool) -> bool {
         const SILENT: &[u8] = b"-TRYAGAIN a node of the cluster does not answer\r\n";
         let lost = match (self.answer(job.command), loss) {
@@ -380,7 +381,7 @@ impl ReplyQueue {
         false
     }
 
-    /// Drops what has arrived of the reply to `job`; `false` if the sink has some of it already.
+    /// Discards the partial reply to a request before a retry. Returns `false` if the sink has already received some of it.
     pub(super) fn rewind(&mut self, job: PartId) -> bool {
         match self.answer(job.command) {
             Some(AnswerState::Parts(split)) => split.parts[job.part].reply.clear(),
@@ -390,7 +391,7 @@ impl ReplyQueue {
         true
     }
 
-    /// Delivers all replies whose turn it is.
+    /// Delivers all replies that no earlier reply is blocking.
     pub(super) fn deliver_due(&mut self) {
         while let Some(front) = self.entries.front() {
             match front.answer {
@@ -433,7 +434,7 @@ impl ReplyQueue {
         self.advance(u32::from(is_last_piece));
     }
 
-    /// The sink of the first batch got something that ended `count` replies.
+    /// Removes `count` delivered replies from the front, and marks the first batch's sink for a flush.
     fn advance(&mut self, count: u32) {
         self.entries.drain(..count as usize);
         self.first += u64::from(count);
@@ -453,7 +454,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Only the first short replies of a batch wait for a flush.
+    /// Whether the flush may wait, which is only the case for the first short replies of a batch.
     pub(super) fn may_defer_flush(&self) -> bool {
         !self.must_flush && !self.touched.is_empty()
     }
@@ -464,7 +465,7 @@ impl ReplyQueue {
         self.touched.pop()
     }
 
-    /// Whether a link may read more of a big reply. `owes_front`: the reply that is delivered next comes over it.
+    /// Whether a link may read more of a large reply. `carries_next_reply` is set if the link carries the reply that is delivered next.
     pub(super) fn has_room(&self, owes_front: bool) -> bool {
         match self.batches.front() {
             Some(batch) if owes_front => batch.sink.has_room(),

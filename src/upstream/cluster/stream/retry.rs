@@ -11,6 +11,7 @@ use super::strand::Strand;
 use super::{Patience, Stream, StreamState};
 use crate::commands::lock_writes::is_script;
 use crate::protocol::args::args;
+use crate::testing::injected_bug;
 use crate::upstream::cluster::redirect::Redirect;
 use crate::upstream::cluster::route::{is_for_any_node, one_by_one};
 use crate::upstream::link::Loss;
@@ -24,12 +25,12 @@ const MOVING_MAX: Duration = Duration::from_secs(5);
 const WHOLE_FOR: Duration = Duration::from_millis(50);
 /// The first pause before a retry; it doubles.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// The longest one.
+/// The longest pause before a retry.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The reply if the redirects do not end.
 const ASTRAY: &[u8] = b"-CLUSTERDOWN the cluster nodes disagree on which one serves this key; try again\r\n";
 
-/// See the module.
+/// The scheduled retries of a stream, and the point from which new commands are held.
 #[derive(Default)]
 pub(super) struct Retries {
     due: BTreeMap<PartId, Again>,
@@ -44,9 +45,9 @@ pub(super) struct Retries {
 /// How a request is sent again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Again {
-    /// At once, by the present routes.
+    /// Immediately, using the current routes.
     Elsewhere,
-    /// At once to this node, after `ASKING`.
+    /// Immediately to this node, after `ASKING`.
     Asking(Address),
     /// After a pause.
     Later,
@@ -63,12 +64,12 @@ impl Retries {
         self.held_from.get_or_insert(command);
     }
 
-    /// Schedules `job` for the node that is now responsible.
+    /// Schedules a retry on the node that is now responsible.
     pub(super) fn reroute(&mut self, queue: &ReplyQueue, job: PartId) {
         self.add(queue, job, Again::Elsewhere, Duration::MAX);
     }
 
-    /// Schedules `job`; `false` if it has been failing for `limit`.
+    /// Schedules a retry. Returns `false` if the request has already been failing for `limit`.
     fn add(&mut self, queue: &ReplyQueue, job: PartId, how: Again, limit: Duration) -> bool {
         if limit.is_zero() {
             return false;
@@ -96,14 +97,14 @@ impl Retries {
 }
 
 impl StreamState {
-    /// No request is in flight whose reply is still needed.
+    /// Whether no request is in flight whose reply is still needed.
     fn is_drained(&self) -> bool {
         self.strands.iter().flat_map(Strand::jobs).all(|job| job.command < self.queue.first())
     }
 }
 
 impl Stream {
-    /// The node `by` has answered `job` with the error `line`.
+    /// Handles the error `line` from the node `sender`: follows a redirect, or passes the error on.
     pub(super) fn refused(
         self: &Rc<Self>,
         queue: &mut ReplyQueue,
@@ -137,7 +138,7 @@ impl Stream {
         }
     }
 
-    /// `job` was not sent, or its link broke. It is retried if it has not run or may run twice.
+    /// Handles a request that was not sent or whose link broke. It is retried if it has not run or is safe to run twice.
     pub(super) fn failed(self: &Rc<Self>, queue: &mut ReplyQueue, retries: &mut Retries, job: PartId, loss: Loss) {
         let Some((to, request)) = queue.request(job) else { return };
         let name = args(request).next().unwrap_or_default();
@@ -156,7 +157,7 @@ impl Stream {
         }
     }
 
-    /// How long `job` waits for a node that is down.
+    /// How long a request waits for a node that is down.
     fn hold(&self, queue: &mut ReplyQueue, job: PartId) -> Duration {
         let is_hurried = queue.is_optional(job) || queue.batch(job.command).is_some_and(|batch| batch.is_hurried);
         if self.patience.get() == Patience::Holds && !is_hurried { self.cluster.hold() } else { Duration::ZERO }
@@ -208,7 +209,7 @@ impl Stream {
     fn resend(self: &Rc<Self>, state: &mut StreamState) {
         self.update_routes(state);
         for (job, how) in std::mem::take(&mut state.retries.due) {
-            let has_waited = state.retries.failures.get(&job).is_some_and(|(first, last)| *last - *first > WHOLE_FOR);
+            let has_waited = state.retries.failures.get(&job).is_some_and(|(first, last)| *last - *first > WHOLE_FOR || injected_bug("split-on-first-tryagain"));
             if how == Again::Migrating
                 && has_waited
                 && let Some((pieces, merge)) = state.queue.request(job).and_then(|(_, request)| one_by_one(request))

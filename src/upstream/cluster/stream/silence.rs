@@ -1,4 +1,4 @@
-//! Requests in flight to a node that has stopped answering. Only those for its own keys wait for it.
+//! Handles requests in flight to a node that has stopped answering. Only requests for that node's keys keep waiting.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::upstream::cluster::route::is_for_any_node;
 use crate::upstream::link::{Link, Loss};
 use crate::upstream::links::Links;
 
-/// Why a request was given up.
+/// The reason reported for a request that was abandoned on a silent node.
 pub(super) const SILENT: &str = "a node of the cluster does not answer";
 
 impl Stream {
@@ -37,7 +37,8 @@ impl Stream {
         });
     }
 
-    /// Gives up or reroutes the requests that need not wait for their node. Those numbered below `old_below` have waited for a while.
+    /// Fails or reroutes the requests that need not wait for their node. Only commands numbered below `overdue_below` have waited long
+    /// enough.
     fn leave_silent(self: &Rc<Self>, StreamState { queue, strands, retries, .. }: &mut StreamState, old_below: u64) {
         let now = Instant::now();
         for strand in strands {
@@ -63,7 +64,7 @@ impl Stream {
         }
     }
 
-    /// Resolves, with the reason, once the next reply is not expected to arrive any more.
+    /// Resolves with the reason once the next reply is no longer expected to arrive.
     pub async fn is_dead(&self) -> String {
         loop {
             let Some((links, link)) = self.front_link() else {
@@ -83,7 +84,7 @@ impl Stream {
         }
     }
 
-    /// The link that owes the oldest reply.
+    /// The link that carries the oldest pending reply.
     fn front_link(&self) -> Option<(Rc<Links>, Rc<Link>)> {
         let state = self.state.borrow();
         let oldest = state.strands.iter().filter_map(|strand| Some((strand.jobs().min()?, strand)));

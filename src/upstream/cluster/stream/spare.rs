@@ -8,7 +8,7 @@ use super::{Patience, Stream};
 use crate::upstream::cluster::Cluster;
 use crate::upstream::pools::Pool;
 
-/// Most idle streams of one pool.
+/// Maximum idle streams per pool.
 const SPARE_MAX: usize = 256;
 
 /// The idle streams of a pool.
@@ -16,13 +16,13 @@ const SPARE_MAX: usize = 256;
 pub struct SpareStreams(RefCell<Vec<Rc<Stream>>>);
 
 impl SpareStreams {
-    /// Frees them all.
+    /// Frees all idle streams.
     pub fn clear(&self) {
         self.0.take();
     }
 }
 
-/// A stream in use. Dropped while it is idle, it returns to its pool.
+/// A stream in use. It returns to its pool if it is idle when dropped.
 pub struct LentStream {
     stream: Rc<Stream>,
     pool: Rc<Pool>,

@@ -1,4 +1,4 @@
-//! One node's share of a stream: the link in use, the requests staged for it, and the replies that it owes.
+//! One node's share of a stream: the link in use, the requests staged for it, and its pending replies.
 
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
@@ -11,10 +11,10 @@ use crate::upstream::cluster::Node;
 use crate::upstream::link::{Link, Loss, Sink};
 use crate::upstream::pools::Pool;
 
-/// See the module.
+/// The requests of one stream to one node.
 pub(super) struct Strand {
     pub node: Rc<Node>,
-    /// What the link owes, in order; `None` for a reply that is dropped.
+    /// The requests with pending replies, in order; `None` for a reply that is discarded.
     pub awaited: VecDeque<Option<PartId>>,
     sink: Rc<dyn Sink>,
     pool: Rc<Pool>,
@@ -22,11 +22,11 @@ pub(super) struct Strand {
     /// Requests that go to the link in one piece, and their number.
     staged: (Vec<u8>, u32),
     scanner: ReplyScanner,
-    /// The beginning of an error. It may be a redirect, so it is read whole first.
+    /// The start of an error reply. It may be a redirect, so it is buffered until it is complete.
     error: Vec<u8>,
 }
 
-/// Takes the replies of one node for a stream.
+/// Receives one node's replies for a stream.
 struct StrandSink {
     stream: Weak<Stream>,
     node: Rc<Node>,
@@ -51,7 +51,7 @@ impl Strand {
         self.pool = self.node.links.pool(self.pool.key().clone()).lane(self.pool.in_lane());
     }
 
-    /// The link, if it owes a reply.
+    /// The link, if it has pending replies.
     pub(super) fn owing_link(&self) -> Option<&Rc<Link>> {
         self.link.as_ref().filter(|_| !self.awaited.is_empty())
     }
@@ -93,7 +93,7 @@ impl Strand {
         Ok(self.link.insert(link))
     }
 
-    /// Adds a request to those that [`Strand::commit`] sends.
+    /// Adds a request to those that [`NodePipeline::commit`] sends.
     #[inline]
     pub(super) fn stage(&mut self, job: Option<PartId>, request: &[u8], own: Option<&Own>) -> Result<(), Rc<str>> {
         if self.staged.1 == 0 {
@@ -114,7 +114,7 @@ impl Strand {
 }
 
 impl StrandSink {
-    /// Calls `act` with the stream, its state and the place of this strand, unless the stream has ended.
+    /// Calls `act` with the stream, its state and the index of this pipeline, unless the stream has ended.
     fn with<T>(&self, act: impl FnOnce(&Rc<Stream>, &mut StreamState, usize) -> T) -> Option<T> {
         let stream = self.stream.upgrade()?;
         let mut state = stream.state.borrow_mut();
