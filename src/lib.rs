@@ -19,6 +19,7 @@ pub mod observe;
 pub mod protocol;
 pub mod proxy;
 pub mod store;
+pub mod testing;
 pub mod text;
 pub mod tls;
 pub mod upstream;

@@ -1,0 +1,16 @@
+//! Injected bugs: named wrong behaviours that a test switches on, to show that the checkers notice them (docs/testing/mutations.md).
+
+use std::sync::LazyLock;
+
+/// Whether the environment variable `INJECTED_BUG` names this bug. Always false without the `testing` feature.
+#[inline(always)]
+pub fn injected_bug(name: &str) -> bool {
+    active_bug() == Some(name)
+}
+
+/// The name of the injected bug, if any.
+#[inline(always)]
+pub fn active_bug() -> Option<&'static str> {
+    static ACTIVE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("INJECTED_BUG").ok());
+    if cfg!(feature = "testing") { ACTIVE.as_deref() } else { None }
+}
