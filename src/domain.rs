@@ -16,11 +16,11 @@ pub type Db = u32;
 
 /// The hasher for client-supplied names on hot paths. It is several times faster than the standard one, and still randomly seeded per
 /// process. Unit tests use a fixed seed, so that map iteration is deterministic and a simulation run can be replayed.
-pub type Hashing = Seeded;
+pub type FastHasher = Seeded;
 /// A map for hot paths, or for cases where iteration order affects behaviour.
-pub type FastMap<K, V> = HashMap<K, V, Hashing>;
+pub type FastMap<K, V> = HashMap<K, V, FastHasher>;
 /// The set counterpart of [`FastMap`].
-pub type FastSet<K> = HashSet<K, Hashing>;
+pub type FastSet<K> = HashSet<K, FastHasher>;
 
 /// Identifies a lock: a Redis key in one logical database. The name is binary-safe and may be empty.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,13 +33,13 @@ pub struct LockKey {
 
 impl LockKey {
     pub fn new(db: Db, name: &[u8]) -> Self {
-        LockKey::at(db, name.into())
+        LockKey::from_shared_name(db, name.into())
     }
 
     /// Like [`LockKey::new`], without copying the name.
-    pub fn at(db: Db, name: Arc<[u8]>) -> Self {
-        static HASHING: LazyLock<Hashing> = LazyLock::new(Hashing::default);
-        let hash = HASHING.hash_one((db, &*name));
+    pub fn from_shared_name(db: Db, name: Arc<[u8]>) -> Self {
+        static HASHER: LazyLock<FastHasher> = LazyLock::new(FastHasher::default);
+        let hash = HASHER.hash_one((db, &*name));
         LockKey { db, name, hash }
     }
 
@@ -99,23 +99,23 @@ impl fmt::Display for OwnerId {
 
 /// How many replicas must acknowledge a grant before the client gets its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Replicas {
+pub enum ReplicaRequirement {
     #[default]
-    NotAsked,
+    NotRequired,
     /// A fixed number of replicas, at least one.
     AtLeast(u32),
     /// Enough replicas to form a majority of all servers together with the master.
     Majority,
 }
 
-impl Replicas {
+impl ReplicaRequirement {
     /// The number of acknowledgements required. `max_replicas_seen` is the most replicas that the master has had, so a lost replica does
     /// not shrink the majority.
-    pub fn needed(self, seen: u64) -> u64 {
+    pub fn required_acks(self, max_replicas_seen: u64) -> u64 {
         match self {
-            Replicas::NotAsked => 0,
-            Replicas::AtLeast(count) => u64::from(count),
-            Replicas::Majority => seen.div_ceil(2).max(1),
+            ReplicaRequirement::NotRequired => 0,
+            ReplicaRequirement::AtLeast(count) => u64::from(count),
+            ReplicaRequirement::Majority => max_replicas_seen.div_ceil(2).max(1),
         }
     }
 }
@@ -126,18 +126,18 @@ pub struct Fence(pub u64);
 
 /// The expiry requested by a `SET NX`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum PlainLease {
+pub enum SetNxExpiry {
     /// Expires this many milliseconds after the grant.
-    Ms(u64),
+    AfterMs(u64),
     /// Expires at this Unix time in milliseconds.
-    AtMs(u64),
+    AtUnixMs(u64),
     /// Never expires.
-    Forever,
+    Never,
 }
 
 /// The priority of a lock request. Higher levels are granted first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
-pub enum Level {
+pub enum PriorityLevel {
     Low,
     /// The default for a request without `PRIORITY`.
     #[default]
@@ -146,14 +146,14 @@ pub enum Level {
     Critical,
 }
 
-impl Level {
+impl PriorityLevel {
     /// Parses `low`, `normal`, `high` or `critical` (case-insensitive), or a number from 0 to 3.
-    pub fn parse(word: &[u8]) -> Option<Self> {
-        match word.to_ascii_lowercase().as_slice() {
-            b"low" | b"0" => Some(Level::Low),
-            b"normal" | b"1" => Some(Level::Normal),
-            b"high" | b"2" => Some(Level::High),
-            b"critical" | b"3" => Some(Level::Critical),
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        match text.to_ascii_lowercase().as_slice() {
+            b"low" | b"0" => Some(PriorityLevel::Low),
+            b"normal" | b"1" => Some(PriorityLevel::Normal),
+            b"high" | b"2" => Some(PriorityLevel::High),
+            b"critical" | b"3" => Some(PriorityLevel::Critical),
             _ => None,
         }
     }
@@ -165,10 +165,10 @@ impl Level {
 
     pub fn name(self) -> &'static str {
         match self {
-            Level::Low => "low",
-            Level::Normal => "normal",
-            Level::High => "high",
-            Level::Critical => "critical",
+            PriorityLevel::Low => "low",
+            PriorityLevel::Normal => "normal",
+            PriorityLevel::High => "high",
+            PriorityLevel::Critical => "critical",
         }
     }
 }
@@ -189,14 +189,14 @@ pub struct WallClock(Option<Arc<dyn Fn() -> u64 + Send + Sync>>);
 
 impl WallClock {
     /// Creates a clock that reads the time from `now_us`.
-    pub fn new(tell: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
-        WallClock(Some(Arc::new(tell)))
+    pub fn new(now_us: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+        WallClock(Some(Arc::new(now_us)))
     }
 
     /// The current Unix time in µs. It is not monotonic.
     pub fn unix_us(&self) -> u64 {
         match &self.0 {
-            Some(tell) => tell(),
+            Some(now_us) => now_us(),
             None => {
                 let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
@@ -213,15 +213,15 @@ impl fmt::Debug for WallClock {
 
 /// A point on this node's monotonic clock, in µs since the node started. It is meaningless on other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
-pub struct Moment(pub u64);
+pub struct MonotonicTime(pub u64);
 
-impl Moment {
+impl MonotonicTime {
     pub fn plus_ms(self, ms: u64) -> Self {
-        Moment(self.0.saturating_add(ms.saturating_mul(1000)))
+        MonotonicTime(self.0.saturating_add(ms.saturating_mul(1000)))
     }
 
     /// Microseconds elapsed since `earlier`, saturating at 0.
-    pub fn since_us(self, earlier: Moment) -> u64 {
+    pub fn since_us(self, earlier: MonotonicTime) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
@@ -234,9 +234,9 @@ pub struct CallId(pub u64);
 impl CallId {
     /// Parses the base-36 form used in a lock's value.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let is_plain = !text.is_empty() && text.iter().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase());
+        let is_canonical = !text.is_empty() && text.iter().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase());
         let number = u64::from_str_radix(std::str::from_utf8(text).ok()?, 36).ok()?;
-        is_plain.then_some(CallId(number))
+        is_canonical.then_some(CallId(number))
     }
 }
 
@@ -244,10 +244,10 @@ impl CallId {
     /// Appends the base-36 form used in a lock's value.
     pub fn push(self, out: &mut Vec<u8>) {
         let mut digits = [0u8; 13];
-        out.extend_from_slice(self.written(&mut digits));
+        out.extend_from_slice(self.to_base36(&mut digits));
     }
 
-    fn written(self, digits: &mut [u8; 13]) -> &[u8] {
+    fn to_base36(self, digits: &mut [u8; 13]) -> &[u8] {
         let (mut at, mut rest) = (digits.len(), self.0);
         loop {
             at -= 1;
@@ -262,7 +262,7 @@ impl CallId {
 
 impl fmt::Display for CallId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(std::str::from_utf8(self.written(&mut [0; 13])).unwrap_or_default())
+        f.write_str(std::str::from_utf8(self.to_base36(&mut [0; 13])).unwrap_or_default())
     }
 }
 
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_number_reads_back_as_it_was_written() {
+    fn call_ids_round_trip() {
         for number in [0, 35, 36, 1_763_740_000_000_000, u64::MAX] {
             assert_eq!(CallId::parse(CallId(number).to_string().as_bytes()), Some(CallId(number)));
         }

@@ -8,7 +8,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Instant;
 
-use lockgate::access::{Catalog, Dialect, Found, Request, User, Users, judge};
+use lockgate::access::{Catalog, CommandLookup, Dialect, Request, User, Users, authorize};
 
 thread_local!(static ALLOCATED: Cell<u64> = const { Cell::new(0) });
 
@@ -55,8 +55,8 @@ const USUAL: &[&str] = &[
 ];
 
 fn find_and_judge(user: &User, catalog: &Catalog, args: &[&[u8]]) -> bool {
-    let Found::Command(command) = catalog.find(args) else { return false };
-    judge(user, catalog, Request { command, args, db: 0, databases: 16 }).is_ok()
+    let CommandLookup::Command(command) = catalog.find(args) else { return false };
+    authorize(user, catalog, Request { command, args, db: 0, database_count: 16 }).is_ok()
 }
 
 #[test]

@@ -5,11 +5,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use lockgate::admin::{self, Admin};
-use lockgate::config::{CliFlags, LiveConfig, Sources, load};
-use lockgate::proxy::{self, Before, Running};
+use lockgate::admin::{self, AdminServer};
+use lockgate::config::{CliFlags, ConfigSources, LiveConfig, load};
+use lockgate::proxy::{self, Inheritance, RunningProxy};
 use lockgate::upstream::embedded::{self, Embedded, EmbeddedOptions};
-use lockgate::upstream::topology::Authority;
+use lockgate::upstream::topology::MasterSource;
 
 /// An answer takes less, and many requests have none.
 const PATIENCE: Duration = Duration::from_millis(20);
@@ -18,8 +18,8 @@ const LIVES_WITHIN: Duration = Duration::from_secs(30);
 
 struct Live {
     clients: SocketAddr,
-    admin: Admin,
-    _running: Running,
+    admin: AdminServer,
+    _running: RunningProxy,
     _server: Embedded,
     _folder: tempfile::TempDir,
 }
@@ -28,13 +28,13 @@ static LIVE: LazyLock<Live> = LazyLock::new(|| {
     let folder = tempfile::tempdir().expect("a folder");
     let flags =
         CliFlags { listen: Some("127.0.0.1:0".into()), admin: Some("127.0.0.1:0".into()), ..CliFlags::default() };
-    let config = load(&Sources { flags, ..Sources::default() }).expect("a configuration").config;
+    let config = load(&ConfigSources { flags, ..ConfigSources::default() }).expect("a configuration").config;
     let options = EmbeddedOptions { data_dir: Some(folder.path().join("data")), connections_max: 1000 };
     let server = embedded::start(&options).expect("a redis-server");
     let live = Arc::new(LiveConfig::new(config.clone()));
     let config = Arc::new(config);
-    let authority = Authority::One(server.endpoint());
-    let running = proxy::start(config.clone(), live, authority, &mut Before::default()).expect("Lockgate");
+    let authority = MasterSource::Single(server.endpoint());
+    let running = proxy::start(config.clone(), live, authority, &mut Inheritance::default()).expect("Lockgate");
     let address = config.admin.as_ref().expect("an admin server");
     let admin = admin::start(address, None, None, false, running.handle()).expect("an admin server");
     let clients = running.address().parse().expect("an address");

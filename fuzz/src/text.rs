@@ -3,15 +3,15 @@
 use std::io::Write;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
-use lockgate::access::{Catalog, Dialect, Found, Request, Users, judge};
-use lockgate::commands::lock_args::{LockRequest, NameLimits};
-use lockgate::commands::set_nx::PlainCall;
-use lockgate::config::{CliFlags, Sources, dump, load};
+use lockgate::access::{Catalog, CommandLookup, Dialect, Request, Users, authorize};
+use lockgate::commands::lock_args::{LockArgLimits, LockRequest};
+use lockgate::commands::set_nx::SetNxArgs;
+use lockgate::config::{CliFlags, ConfigSources, dump, load};
 
 /// The arguments of `LOCK.*` commands and of `SET`, a line each.
 pub fn lock_arguments(data: &[u8]) {
     let words: Vec<&[u8]> = data.split(|byte| *byte == b'\n').collect();
-    let _ = PlainCall::of_set(words.iter().skip(1).copied());
+    let _ = SetNxArgs::parse_set(words.iter().skip(1).copied());
     let Ok(request) = LockRequest::parse(&words) else { return };
     let shouted = words[0].to_ascii_uppercase();
     let again: Vec<&[u8]> = std::iter::once(&shouted[..]).chain(words[1..].iter().copied()).collect();
@@ -20,7 +20,7 @@ pub fn lock_arguments(data: &[u8]) {
         assert!(words.contains(&&**key), "a key that nobody has named");
     }
     if let LockRequest::Engine(command) = &request {
-        let _ = command.too_long(&NameLimits { owner: 1 << 10, meta: 4 << 10 });
+        let _ = command.length_error(&LockArgLimits { owner: 1 << 10, meta: 4 << 10 });
     }
 }
 
@@ -39,10 +39,14 @@ pub fn acl_rules(data: &[u8]) {
         let again = Users::load(&saved, "users.acl", CATALOG.clone(), dialect);
         let again = again.unwrap_or_else(|why| panic!("what was saved: {}", String::from_utf8_lossy(&why)));
         assert_eq!(again.save().expect("it was read").escape_ascii().to_string(), saved.escape_ascii().to_string());
-        let Found::Command(id) = CATALOG.find(&words) else { continue };
+        let CommandLookup::Command(id) = CATALOG.find(&words) else { continue };
         for (user, same) in users.iter().zip(again.iter()) {
-            let request = Request { command: id, args: &words, db: 0, databases: 16 };
-            assert_eq!(judge(user, &CATALOG, request), judge(same, &CATALOG, request), "a saved user has other rights");
+            let request = Request { command: id, args: &words, db: 0, database_count: 16 };
+            assert_eq!(
+                authorize(user, &CATALOG, request),
+                authorize(same, &CATALOG, request),
+                "a saved user has other rights"
+            );
         }
     }
 }
@@ -58,7 +62,7 @@ pub fn configuration(data: &[u8]) {
     std::io::Seek::rewind(&mut *file).expect("its beginning");
     file.write_all(data).expect("the settings");
     let flags = CliFlags { config: Some(file.path().to_owned()), ..CliFlags::default() };
-    match load(&Sources { flags, ..Sources::default() }) {
+    match load(&ConfigSources { flags, ..ConfigSources::default() }) {
         Ok(loaded) => drop(dump(&loaded)),
         Err(problems) => assert!(problems.iter().all(|problem| !problem.to_string().is_empty())),
     }

@@ -81,7 +81,7 @@ pub fn replies(data: &[u8]) {
     let mut from = 0;
     for end in whole.0 {
         let _ = frame::decode(&stream[from..end]);
-        let _ = lockgate::access::Catalog::learn(&stream[from..end]);
+        let _ = lockgate::access::Catalog::from_command_reply(&stream[from..end]);
         from = end;
     }
 }
@@ -90,15 +90,15 @@ pub fn replies(data: &[u8]) {
 pub fn proxy_header(data: &[u8]) {
     let mut came = 0;
     loop {
-        match proxy_header::read(&data[..came]) {
-            Ok(Header::Wants(more)) => {
+        match proxy_header::parse(&data[..came]) {
+            Ok(Header::Incomplete(more)) => {
                 assert!(more > 0, "it is not whole, and wants nothing");
                 if came + more > data.len() {
                     return;
                 }
                 came += more;
             }
-            Ok(Header::Whole(_)) => {
+            Ok(Header::Complete(_)) => {
                 assert!(data[0] == b'\r' || data[..came].ends_with(b"\r\n"), "it took what belongs to the client");
                 return;
             }

@@ -5,12 +5,12 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 use super::builtin;
 use super::category::{Categories, CategoryNames};
-use super::channels::Channels;
-use super::databases::Reach;
+use super::channels::ChannelUsage;
+use super::command_info::{self, CommandInfo};
+use super::command_reply;
+use super::databases::DatabaseScope;
 use super::keys::{KeyFinder, KeyRefs};
-use super::learn;
-use super::told::{self, ToldCommand};
-use crate::commands::LearnError;
+use crate::commands::CommandTableError;
 
 /// The index of a command in its [`Catalog`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -31,40 +31,40 @@ pub struct Command {
     pub arity: i32,
     pub categories: Categories,
     /// Whether the command needs no permission and is allowed before `AUTH`.
-    pub is_free: bool,
+    pub is_no_auth: bool,
     pub(super) is_module: bool,
     /// Whether only the command's module can locate its keys.
-    pub(super) is_opaque: bool,
+    pub(super) has_opaque_keys: bool,
     pub(super) parent: Option<CommandId>,
     pub(super) subcommands: Vec<CommandId>,
     /// Lockgate commands that a rule for this command also allows or denies.
-    pub(super) followers: Vec<CommandId>,
+    pub(super) inheriting_commands: Vec<CommandId>,
     pub(super) keys: KeyFinder,
-    pub(super) channels: Option<Channels>,
-    pub(super) reach: Reach,
+    pub(super) channels: Option<ChannelUsage>,
+    pub(super) database_scope: DatabaseScope,
     /// The argument index of a nested command (`LOCK.GUARD`), which is authorized as well.
-    pub(super) inner_at: Option<usize>,
-    pub(super) beyond: Beyond,
+    pub(super) nested_command_index: Option<usize>,
+    pub(super) implicit_access: ImplicitAccess,
 }
 
 /// Data that a command can access without naming it in its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Beyond {
+pub(super) enum ImplicitAccess {
     #[default]
-    Nothing,
+    None,
     /// Keys selected by a pattern: `SORT … BY` and `SORT … GET`.
     KeysByPattern,
     /// Anything that the command's script or function accesses.
     Script,
 }
 
-impl Beyond {
+impl ImplicitAccess {
     /// Classifies a lowercase command name.
-    fn of(name: &str) -> Beyond {
+    fn for_command(name: &str) -> ImplicitAccess {
         match name {
-            "sort" | "sort_ro" => Beyond::KeysByPattern,
-            "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "fcall" | "fcall_ro" => Beyond::Script,
-            _ => Beyond::Nothing,
+            "sort" | "sort_ro" => ImplicitAccess::KeysByPattern,
+            "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "fcall" | "fcall_ro" => ImplicitAccess::Script,
+            _ => ImplicitAccess::None,
         }
     }
 }
@@ -76,21 +76,21 @@ impl Command {
     }
 
     /// Whether Redis accepts `args` arguments for this command, including its name.
-    pub fn takes(&self, args: usize) -> bool {
-        let least = self.arity.unsigned_abs() as usize;
-        if self.arity < 0 { args >= least } else { args == least }
+    pub fn accepts_arg_count(&self, args: usize) -> bool {
+        let min_args = self.arity.unsigned_abs() as usize;
+        if self.arity < 0 { args >= min_args } else { args == min_args }
     }
 }
 
 /// The result of looking up a command in a [`Catalog`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Found {
+pub enum CommandLookup {
     /// A command or subcommand.
     Command(CommandId),
     /// The command exists, but the given subcommand does not.
-    NoSubcommand(CommandId),
+    UnknownSubcommand(CommandId),
     /// The command is not in the catalog.
-    Nothing,
+    UnknownCommand,
 }
 
 /// All commands of an upstream, plus Lockgate's own.
@@ -104,98 +104,99 @@ pub struct Catalog {
 }
 
 /// The categories added by the modules bundled with Redis 8.
-const OF_MODULES: [&str; 9] =
+const MODULE_CATEGORIES: [&str; 9] =
     ["search", "json", "timeseries", "bloom", "cuckoo", "cms", "topk", "tdigest", "vectorset"];
 
 /// Upper bound on the length of a command name on any server.
-const NAME_MAX: usize = 64;
+const NAME_MAX_BYTES: usize = 64;
 
 impl Catalog {
     /// The catalog of Redis 8.2 and Valkey 9.1, used until the upstream's `COMMAND` reply is known.
     pub fn builtin() -> Catalog {
-        Catalog { is_builtin: true, ..Catalog::from_told(builtin::commands()) }
+        Catalog { is_builtin: true, ..Catalog::with_lockgate_commands(builtin::commands()) }
     }
 
     /// Builds a catalog from the upstream's `COMMAND` reply (RESP2 or RESP3), and adds Lockgate's commands.
-    pub fn learn(reply: &[u8]) -> Result<Catalog, LearnError> {
-        Ok(Catalog::from_told(learn::commands(reply)?))
+    pub fn from_command_reply(reply: &[u8]) -> Result<Catalog, CommandTableError> {
+        Ok(Catalog::with_lockgate_commands(command_reply::parse_commands(reply)?))
     }
 
     /// Like [`Catalog::from_command_reply`], but without Lockgate's commands, so that it matches the upstream's own ACL checks.
-    pub fn learn_bare(reply: &[u8]) -> Result<Catalog, LearnError> {
-        Ok(Catalog::of(learn::commands(reply)?.into_iter()))
+    pub fn upstream_only(reply: &[u8]) -> Result<Catalog, CommandTableError> {
+        Ok(Catalog::from_infos(command_reply::parse_commands(reply)?.into_iter()))
     }
 
-    fn from_told(told: Vec<ToldCommand>) -> Catalog {
-        let mut catalog = Catalog::of(told.into_iter().chain(told::of_lockgate()));
-        catalog.let_follow();
+    fn with_lockgate_commands(info: Vec<CommandInfo>) -> Catalog {
+        let mut catalog = Catalog::from_infos(info.into_iter().chain(command_info::lockgate_commands()));
+        catalog.apply_inherited_permissions();
         catalog
     }
 
-    fn of(told: impl Iterator<Item = ToldCommand>) -> Catalog {
+    fn from_infos(info: impl Iterator<Item = CommandInfo>) -> Catalog {
         let mut catalog = Catalog {
             commands: Vec::new(),
             by_name: HashMap::default(),
             categories: CategoryNames::default(),
             is_builtin: false,
         };
-        told.for_each(|command| catalog.add(command));
+        info.for_each(|command| catalog.add(command));
         catalog
     }
 
-    fn add(&mut self, told: ToldCommand) {
-        let ToldCommand { subcommands, .. } = &told;
+    fn add(&mut self, info: CommandInfo) {
+        let CommandInfo { subcommands, .. } = &info;
         let subcommands = subcommands.clone();
-        let Some(parent) = self.add_one(told, None) else { return };
+        let Some(parent) = self.add_entry(info, None) else { return };
         for subcommand in subcommands {
-            if let Some(id) = self.add_one(subcommand, Some(parent)) {
+            if let Some(id) = self.add_entry(subcommand, Some(parent)) {
                 self.commands[parent.index()].subcommands.push(id);
             }
         }
     }
 
     /// Adds one entry. Returns `None` if the name is a duplicate or too long, or the catalog is full.
-    fn add_one(&mut self, told: ToldCommand, parent: Option<CommandId>) -> Option<CommandId> {
-        let lower = told.name.to_ascii_lowercase();
-        if lower.len() > NAME_MAX || self.by_name.contains_key(lower.as_bytes()) {
+    fn add_entry(&mut self, info: CommandInfo, parent: Option<CommandId>) -> Option<CommandId> {
+        let lower = info.name.to_ascii_lowercase();
+        if lower.len() > NAME_MAX_BYTES || self.by_name.contains_key(lower.as_bytes()) {
             return None;
         }
         let id = CommandId(u16::try_from(self.commands.len()).ok()?);
-        let categories = told
+        let categories = info
             .categories
             .iter()
-            .fold(Categories::NONE, |all, name| all.and(self.categories.find_or_add(name.as_bytes())));
-        let keys = KeyFinder::new(&lower, told.specs);
-        let reach = Reach::of(&lower, categories, keys.has_keys());
+            .fold(Categories::NONE, |all, name| all.union(self.categories.find_or_add(name.as_bytes())));
+        let keys = KeyFinder::new(&lower, info.specs);
+        let database_scope = DatabaseScope::for_command(&lower, categories, keys.has_keys());
         self.commands.push(Command {
-            name: told.name,
-            arity: told.arity,
+            name: info.name,
+            arity: info.arity,
             categories,
-            is_free: told.is_free,
-            is_module: told.is_module,
-            is_opaque: told.is_opaque,
+            is_no_auth: info.is_no_auth,
+            is_module: info.is_module,
+            has_opaque_keys: info.has_opaque_keys,
             parent,
             subcommands: Vec::new(),
-            followers: Vec::new(),
+            inheriting_commands: Vec::new(),
             keys,
-            channels: Channels::of(&lower),
-            reach,
-            inner_at: told.inner_at,
-            beyond: Beyond::of(&lower),
+            channels: ChannelUsage::for_command(&lower),
+            database_scope,
+            nested_command_index: info.nested_command_index,
+            implicit_access: ImplicitAccess::for_command(&lower),
         });
         self.by_name.insert(lower.into_bytes().into(), id);
         Some(id)
     }
 
     /// Makes some Lockgate commands inherit the categories and rules of an upstream command, as `LOCK.STATS` does from `INFO`.
-    fn let_follow(&mut self) {
-        for (leader, follower) in told::FOLLOWERS {
-            let (Some(leader), Some(follower)) = (self.named(leader.as_bytes()), self.named(follower.as_bytes()))
+    fn apply_inherited_permissions(&mut self) {
+        for (source, inheritor) in command_info::INHERITED_PERMISSIONS {
+            let (Some(source), Some(inheritor)) =
+                (self.find_by_name(source.as_bytes()), self.find_by_name(inheritor.as_bytes()))
             else {
                 continue;
             };
-            self.commands[follower.index()].categories = self.commands[leader.index()].categories;
-            self.commands[leader.index()].followers.push(follower);
+            self.commands[inheritor.index()].categories = self.commands[source.index()].categories;
+            self.commands[source.index()].inheriting_commands.push(inheritor);
         }
     }
 
@@ -218,10 +219,10 @@ impl Catalog {
     }
 
     /// Whether a rule may use this unknown name, because it could belong to a module of an upstream that has not been queried yet.
-    pub(super) fn may_come(&self, name: &[u8]) -> bool {
+    pub(super) fn may_belong_to_module(&self, name: &[u8]) -> bool {
         self.is_builtin
             && match name.strip_prefix(b"@") {
-                Some(category) => OF_MODULES.iter().any(|known| category.eq_ignore_ascii_case(known.as_bytes())),
+                Some(category) => MODULE_CATEGORIES.iter().any(|known| category.eq_ignore_ascii_case(known.as_bytes())),
                 None => name.contains(&b'.'),
             }
     }
@@ -231,8 +232,8 @@ impl Catalog {
     }
 
     /// Looks up a name as written in a rule, such as `get` or `config|get`, ignoring case.
-    pub fn named(&self, name: &[u8]) -> Option<CommandId> {
-        let mut lower = [0; NAME_MAX];
+    pub fn find_by_name(&self, name: &[u8]) -> Option<CommandId> {
+        let mut lower = [0; NAME_MAX_BYTES];
         let lower = lower.get_mut(..name.len())?;
         lower.copy_from_slice(name);
         lower.make_ascii_lowercase();
@@ -240,19 +241,23 @@ impl Catalog {
     }
 
     /// Looks up the command or subcommand that `args` invokes, as Redis does. Never allocates.
-    pub fn find(&self, args: &[&[u8]]) -> Found {
-        let Some((name, rest)) = args.split_first() else { return Found::Nothing };
-        let Some(id) = self.named(name).filter(|id| self.command(*id).parent.is_none()) else { return Found::Nothing };
-        let command = self.command(id);
-        let Some(word) = rest.first().filter(|_| !command.subcommands.is_empty()) else { return Found::Command(id) };
-        let is_word = |sub: &&CommandId| {
-            let name = self.command(**sub).name.as_bytes();
-            name.len() == command.name.len() + 1 + word.len()
-                && name[command.name.len() + 1..].eq_ignore_ascii_case(word)
+    pub fn find(&self, args: &[&[u8]]) -> CommandLookup {
+        let Some((name, rest)) = args.split_first() else { return CommandLookup::UnknownCommand };
+        let Some(id) = self.find_by_name(name).filter(|id| self.command(*id).parent.is_none()) else {
+            return CommandLookup::UnknownCommand;
         };
-        match command.subcommands.iter().find(is_word) {
-            Some(sub) => Found::Command(*sub),
-            None => Found::NoSubcommand(id),
+        let command = self.command(id);
+        let Some(subcommand) = rest.first().filter(|_| !command.subcommands.is_empty()) else {
+            return CommandLookup::Command(id);
+        };
+        let is_requested = |sub: &&CommandId| {
+            let name = self.command(**sub).name.as_bytes();
+            name.len() == command.name.len() + 1 + subcommand.len()
+                && name[command.name.len() + 1..].eq_ignore_ascii_case(subcommand)
+        };
+        match command.subcommands.iter().find(is_requested) {
+            Some(sub) => CommandLookup::Command(*sub),
+            None => CommandLookup::UnknownSubcommand(id),
         }
     }
 }
@@ -288,12 +293,12 @@ impl Hasher for NameHasher {
 mod tests {
     use super::*;
 
-    fn found(catalog: &Catalog, line: &str) -> String {
+    fn lookup(catalog: &Catalog, line: &str) -> String {
         let args: Vec<&[u8]> = line.split_whitespace().map(str::as_bytes).collect();
         match catalog.find(&args) {
-            Found::Command(id) => catalog.command(id).name.to_string(),
-            Found::NoSubcommand(id) => format!("{}?", catalog.command(id).name),
-            Found::Nothing => "?".into(),
+            CommandLookup::Command(id) => catalog.command(id).name.to_string(),
+            CommandLookup::UnknownSubcommand(id) => format!("{}?", catalog.command(id).name),
+            CommandLookup::UnknownCommand => "?".into(),
         }
     }
 
@@ -311,24 +316,24 @@ mod tests {
             ("LOCK.Acquire k o", "lock.acquire"),
             ("lock.slowlog RESET", "lock.slowlog|reset"),
         ] {
-            assert_eq!(found(&catalog, line), name, "{line}");
+            assert_eq!(lookup(&catalog, line), name, "{line}");
         }
-        assert_eq!(found(&catalog, &"x".repeat(1000)), "?");
+        assert_eq!(lookup(&catalog, &"x".repeat(1000)), "?");
     }
 
     #[test]
-    fn what_tells_of_lockgate_goes_with_what_tells_of_the_upstream() {
+    fn lock_status_commands_inherit_upstream_categories() {
         let catalog = Catalog::builtin();
-        let categories = |name: &str| catalog.named(name.as_bytes()).map(|id| catalog.command(id).categories);
+        let categories = |name: &str| catalog.find_by_name(name.as_bytes()).map(|id| catalog.command(id).categories);
         assert_eq!(categories("lock.stats"), categories("info"));
         assert_eq!(categories("lock.graph"), categories("slowlog|get"));
         assert_eq!(categories("lock.slowlog|reset"), categories("slowlog|reset"));
         let lock = catalog.categories().find(b"lock").expect("ours");
         for name in ["lock.force", "lock.config", "lock.config|set", "lock.cleanup", "lock.stats"] {
-            assert!(!categories(name).expect("ours").has_any(lock), "{name}");
+            assert!(!categories(name).expect("ours").intersects(lock), "{name}");
         }
         for name in ["lock.acquire", "lock.info", "lock.guard", "lock.help"] {
-            assert!(categories(name).expect("ours").has_any(lock), "{name}");
+            assert!(categories(name).expect("ours").intersects(lock), "{name}");
         }
     }
 }

@@ -11,18 +11,18 @@ impl Categories {
     pub const WRITE: Categories = Categories(1 << 2);
 
     /// Whether the two sets have a category in common.
-    pub const fn has_any(self, others: Categories) -> bool {
+    pub const fn intersects(self, others: Categories) -> bool {
         self.0 & others.0 != 0
     }
 
     #[must_use]
-    pub const fn and(self, others: Categories) -> Categories {
+    pub const fn union(self, others: Categories) -> Categories {
         Categories(self.0 | others.0)
     }
 }
 
 /// The built-in categories, in `ACL CAT` order.
-const KNOWN: [&str; 22] = [
+const BUILTIN_CATEGORIES: [&str; 22] = [
     "keyspace",
     "read",
     "write",
@@ -49,7 +49,7 @@ const KNOWN: [&str; 22] = [
 ];
 
 /// The number of bits in [`Categories`].
-const MAX: usize = 64;
+const CATEGORIES_MAX: usize = 64;
 
 /// Maps category names to bits: the standard categories, `lock`, and those added by the upstream's modules.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,15 +57,15 @@ pub struct CategoryNames(Vec<Box<str>>);
 
 impl Default for CategoryNames {
     fn default() -> Self {
-        CategoryNames(KNOWN.iter().map(|&name| name.into()).collect())
+        CategoryNames(BUILTIN_CATEGORIES.iter().map(|&name| name.into()).collect())
     }
 }
 
 impl CategoryNames {
     /// Looks up a category by name, without the `@` prefix and ignoring case.
     pub fn find(&self, name: &[u8]) -> Option<Categories> {
-        let place = self.0.iter().position(|known| known.as_bytes().eq_ignore_ascii_case(name))?;
-        Some(Categories(1 << place))
+        let index = self.0.iter().position(|known| known.as_bytes().eq_ignore_ascii_case(name))?;
+        Some(Categories(1 << index))
     }
 
     /// Like [`CategoryNames::find`], but registers an unknown name. Returns the empty set if the name is invalid or all 64 bits are in use.
@@ -74,7 +74,7 @@ impl CategoryNames {
             return found;
         }
         match std::str::from_utf8(name) {
-            Ok(name) if self.0.len() < MAX && !name.is_empty() => {
+            Ok(name) if self.0.len() < CATEGORIES_MAX && !name.is_empty() => {
                 self.0.push(name.to_ascii_lowercase().into());
                 Categories(1 << (self.0.len() - 1))
             }
@@ -84,7 +84,7 @@ impl CategoryNames {
 
     /// Iterates over the names and their categories, in `ACL CAT` order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, Categories)> {
-        self.0.iter().enumerate().map(|(place, name)| (&**name, Categories(1 << place)))
+        self.0.iter().enumerate().map(|(index, name)| (&**name, Categories(1 << index)))
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
         for number in 0..100 {
             names.find_or_add(format!("more{number}").as_bytes());
         }
-        assert_eq!(names.iter().count(), MAX);
+        assert_eq!(names.iter().count(), CATEGORIES_MAX);
         assert_eq!(names.find_or_add(b"toomany"), Categories::NONE);
     }
 }

@@ -2,7 +2,7 @@
 
 /// How a command uses channels. Unsubscribing needs no permission, so it has no variant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Channels {
+pub(super) enum ChannelUsage {
     /// The command publishes to its first argument.
     Published,
     /// Every argument is a channel to subscribe to.
@@ -11,22 +11,22 @@ pub(super) enum Channels {
     Patterns,
 }
 
-impl Channels {
+impl ChannelUsage {
     /// Returns the channel usage for a lowercase command name, if any.
-    pub fn of(name: &str) -> Option<Channels> {
+    pub fn for_command(name: &str) -> Option<ChannelUsage> {
         match name {
-            "publish" | "spublish" => Some(Channels::Published),
-            "subscribe" | "ssubscribe" => Some(Channels::Subscribed),
-            "psubscribe" => Some(Channels::Patterns),
+            "publish" | "spublish" => Some(ChannelUsage::Published),
+            "subscribe" | "ssubscribe" => Some(ChannelUsage::Subscribed),
+            "psubscribe" => Some(ChannelUsage::Patterns),
             _ => None,
         }
     }
 
     /// The indices of the channel arguments in a command with `args` arguments.
-    pub fn places(self, args: usize) -> std::ops::Range<usize> {
+    pub fn arg_indices(self, args: usize) -> std::ops::Range<usize> {
         match self {
-            Channels::Published => 1..args.min(2),
-            Channels::Subscribed | Channels::Patterns => 1..args,
+            ChannelUsage::Published => 1..args.min(2),
+            ChannelUsage::Subscribed | ChannelUsage::Patterns => 1..args,
         }
     }
 }

@@ -3,8 +3,8 @@
 use super::catalog::{Catalog, CommandId};
 use super::category::Categories;
 use super::dialect::Dialect;
-use super::keys::Touch;
-use super::selector::{Commands, KeyPattern, Selector};
+use super::keys::KeyPermission;
+use super::selector::{AllowedCommands, KeyPattern, Selector};
 
 /// The `ACL GETUSER` fields of one selector.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -17,13 +17,14 @@ pub struct SelectorText {
 }
 
 impl SelectorText {
-    pub(super) fn of(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> SelectorText {
-        let keys = if selector.all_keys { b"~*".to_vec() } else { joined(selector.keys.iter().map(key_rule)) };
+    pub(super) fn from_selector(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> SelectorText {
+        let keys =
+            if selector.all_keys { b"~*".to_vec() } else { join_with_spaces(selector.keys.iter().map(key_rule)) };
         let channels = match selector.all_channels {
             true => b"&*".to_vec(),
-            false => joined(selector.channels.iter().map(|pattern| [b"&", pattern.text()].concat())),
+            false => join_with_spaces(selector.channels.iter().map(|pattern| [b"&", pattern.text()].concat())),
         };
-        let databases = dialect.has_databases.then(|| match selector.all_databases {
+        let databases = dialect.supports_db_rules.then(|| match selector.all_databases {
             true => b"alldbs".to_vec(),
             false => database_rule(selector).unwrap_or_default(),
         });
@@ -33,36 +34,37 @@ impl SelectorText {
 
 /// Formats the rules that recreate `selector`, on one line.
 pub(super) fn rules(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
-    let mut words = reach(selector);
-    words.push(command_rules(&selector.commands, catalog, dialect));
-    joined(words.into_iter())
+    let mut tokens = resource_rules(selector);
+    tokens.push(command_rules(&selector.commands, catalog, dialect));
+    join_with_spaces(tokens.into_iter())
 }
 
 /// The key, channel and database rules of `selector`.
-pub(super) fn reach(selector: &Selector) -> Vec<Vec<u8>> {
-    let mut words: Vec<Vec<u8>> = Vec::new();
+pub(super) fn resource_rules(selector: &Selector) -> Vec<Vec<u8>> {
+    let mut tokens: Vec<Vec<u8>> = Vec::new();
     if selector.all_keys {
-        words.push(b"~*".to_vec());
+        tokens.push(b"~*".to_vec());
     }
-    words.extend(selector.keys.iter().map(key_rule));
-    words.push(if selector.all_channels { b"&*".to_vec() } else { b"resetchannels".to_vec() });
-    words.extend(selector.channels.iter().map(|pattern| [b"&", pattern.text()].concat()));
+    tokens.extend(selector.keys.iter().map(key_rule));
+    tokens.push(if selector.all_channels { b"&*".to_vec() } else { b"resetchannels".to_vec() });
+    tokens.extend(selector.channels.iter().map(|pattern| [b"&", pattern.text()].concat()));
     if !selector.all_databases {
-        words.push(database_rule(selector).unwrap_or_else(|| b"resetdbs".to_vec()));
+        tokens.push(database_rule(selector).unwrap_or_else(|| b"resetdbs".to_vec()));
     }
-    words
+    tokens
 }
 
-fn joined(words: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
-    words.collect::<Vec<_>>().join(&b' ')
+fn join_with_spaces(tokens: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
+    tokens.collect::<Vec<_>>().join(&b' ')
 }
 
 fn key_rule(key: &KeyPattern) -> Vec<u8> {
-    let sign: &[u8] = match (key.touch.has(Touch::READ), key.touch.has(Touch::WRITE)) {
-        (true, false) => b"%R~",
-        (false, true) => b"%W~",
-        _ => b"~",
-    };
+    let sign: &[u8] =
+        match (key.permission.contains(KeyPermission::READ), key.permission.contains(KeyPermission::WRITE)) {
+            (true, false) => b"%R~",
+            (false, true) => b"%W~",
+            _ => b"~",
+        };
     [sign, key.pattern.text()].concat()
 }
 
@@ -74,74 +76,76 @@ fn database_rule(selector: &Selector) -> Option<Vec<u8>> {
     Some(format!("db={}", numbers.join(",")).into_bytes())
 }
 
-fn command_rules(commands: &Commands, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
-    let mut words = vec![if commands.future { b"+@all".to_vec() } else { b"-@all".to_vec() }];
-    if dialect.keeps_rules {
-        words.extend(commands.rules.iter().map(|rule| signed(rule.allows, &rule.name)));
+fn command_rules(commands: &AllowedCommands, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
+    let mut tokens = vec![if commands.allows_future_commands { b"+@all".to_vec() } else { b"-@all".to_vec() }];
+    if dialect.lists_rules_verbatim {
+        tokens.extend(commands.rules.iter().map(|rule| signed_rule(rule.allows, &rule.name)));
     } else {
-        worked_out(commands, catalog, dialect, &mut words);
+        reconstruct_rules(commands, catalog, dialect, &mut tokens);
     }
-    joined(words.into_iter())
+    join_with_spaces(tokens.into_iter())
 }
 
-fn signed(allows: bool, name: &[u8]) -> Vec<u8> {
+fn signed_rule(allows: bool, name: &[u8]) -> Vec<u8> {
     [if allows { b"+" } else { b"-" }, name].concat()
 }
 
 /// Reconstructs command rules as Redis 7.0 does, since it does not store them. Greedily adds the best category while one fixes more
 /// commands than it breaks, then corrects the remaining commands individually.
-fn worked_out(commands: &Commands, catalog: &Catalog, dialect: Dialect, words: &mut Vec<Vec<u8>>) {
-    let adds = !commands.future;
-    let mut made = Commands::none(catalog);
-    made.set_all(commands.future, catalog);
-    let mut left = commands.clone();
-    let mut taken = Categories::NONE;
-    while let Some((name, category)) = best_category(&left, taken, adds, catalog) {
-        made.set_category(category, adds, catalog, dialect);
-        left.set_category(category, !adds, catalog, dialect);
-        taken = taken.and(category);
-        words.push(signed(adds, [b"@", name.as_bytes()].concat().as_slice()));
+fn reconstruct_rules(commands: &AllowedCommands, catalog: &Catalog, dialect: Dialect, tokens: &mut Vec<Vec<u8>>) {
+    let adds = !commands.allows_future_commands;
+    let mut reconstructed = AllowedCommands::none(catalog);
+    reconstructed.set_all(commands.allows_future_commands, catalog);
+    let mut remaining = commands.clone();
+    let mut used_categories = Categories::NONE;
+    while let Some((name, category)) = best_category(&remaining, used_categories, adds, catalog) {
+        reconstructed.set_category(category, adds, catalog, dialect);
+        remaining.set_category(category, !adds, catalog, dialect);
+        used_categories = used_categories.union(category);
+        tokens.push(signed_rule(adds, [b"@", name.as_bytes()].concat().as_slice()));
     }
     for (id, command) in catalog.iter() {
-        let is_allowed = commands.allowed.has(id);
-        if is_allowed != made.allowed.has(id) {
-            words.push(signed(is_allowed, command.name.as_bytes()));
-            made.set(id, is_allowed, catalog);
+        let is_allowed = commands.allowed.contains(id);
+        if is_allowed != reconstructed.allowed.contains(id) {
+            tokens.push(signed_rule(is_allowed, command.name.as_bytes()));
+            reconstructed.set(id, is_allowed, catalog);
         }
         if !is_allowed {
-            first_args(commands, id, command.name.as_bytes(), words);
+            append_first_arg_rules(commands, id, command.name.as_bytes(), tokens);
         }
     }
 }
 
-fn first_args(commands: &Commands, id: CommandId, name: &[u8], words: &mut Vec<Vec<u8>>) {
-    for (_, args) in commands.first_args.iter().filter(|(of, _)| *of == id) {
-        words.extend(args.iter().map(|arg| [b"+", name, b"|", arg].concat()));
+fn append_first_arg_rules(commands: &AllowedCommands, id: CommandId, name: &[u8], tokens: &mut Vec<Vec<u8>>) {
+    for (_, args) in commands.first_args.iter().filter(|(command_id, _)| *command_id == id) {
+        tokens.extend(args.iter().map(|arg| [b"+", name, b"|", arg].concat()));
     }
 }
 
 /// Picks the category with the fewest mismatched commands, among those with more matches than mismatches. Ties go to the one with more
 /// matches, then to the first.
 fn best_category<'c>(
-    left: &Commands,
-    taken: Categories,
+    remaining: &AllowedCommands,
+    used_categories: Categories,
     adds: bool,
     catalog: &'c Catalog,
 ) -> Option<(&'c str, Categories)> {
     let mut best: Option<(usize, usize, &str, Categories)> = None;
-    for (name, category) in catalog.categories().iter().filter(|(_, category)| !taken.has_any(*category)) {
-        let of_it = catalog.iter().filter(|(_, command)| command.categories.has_any(category));
-        let (mut wrong, mut right) = (0, 0);
-        for (id, _) in of_it {
-            if left.allowed.has(id) == adds {
-                right += 1;
+    for (name, category) in catalog.categories().iter().filter(|(_, category)| !used_categories.intersects(*category)) {
+        let members = catalog.iter().filter(|(_, command)| command.categories.intersects(category));
+        let (mut mismatches, mut matches) = (0, 0);
+        for (id, _) in members {
+            if remaining.allowed.contains(id) == adds {
+                matches += 1;
             } else {
-                wrong += 1;
+                mismatches += 1;
             }
         }
-        let is_better = best.is_none_or(|(fewest, most, ..)| wrong < fewest || wrong == fewest && right > most);
-        if right > wrong && is_better {
-            best = Some((wrong, right, name, category));
+        let is_better = best.is_none_or(|(best_mismatches, best_matches, ..)| {
+            mismatches < best_mismatches || mismatches == best_mismatches && matches > best_matches
+        });
+        if matches > mismatches && is_better {
+            best = Some((mismatches, matches, name, category));
         }
     }
     best.map(|(_, _, name, category)| (name, category))

@@ -9,62 +9,66 @@ pub enum Product {
 
 /// How a server stores the `sanitize-payload` flag, which makes `RESTORE` validate payloads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Payload {
+pub enum SanitizePayloadMode {
     /// The flag is listed only after a rule has set it.
-    WhenSet,
+    ListedWhenSet,
     /// Every new user has `sanitize-payload`.
-    FromTheStart,
+    OnByDefault,
     /// The rules are accepted and ignored.
-    Forgotten,
+    Ignored,
 }
 
 /// How a server version parses, lists and enforces ACL rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dialect {
     /// Whether command rules are listed as given, minus overridden ones. Otherwise they are recomputed from the allowed commands.
-    pub keeps_rules: bool,
+    pub lists_rules_verbatim: bool,
     /// Whether `NOPERM` errors include the user name.
-    pub names_the_user: bool,
+    pub errors_include_user_name: bool,
     /// Whether `db=` rules are supported.
-    pub has_databases: bool,
+    pub supports_db_rules: bool,
     /// Whether category rules skip module commands.
-    pub spares_modules: bool,
+    pub categories_skip_modules: bool,
     /// Whether a `(` inside an open selector starts a new selector and discards the open one.
-    pub brackets_begin_anew: bool,
-    pub payload: Payload,
+    pub nested_paren_restarts_selector: bool,
+    pub sanitize_payload: SanitizePayloadMode,
     /// Whether an unauthenticated client gets `NOAUTH` even for unknown commands, so that it cannot discover which commands exist.
-    pub hides_commands: bool,
+    pub hides_commands_before_auth: bool,
 }
 
 impl Dialect {
     /// Redis 7.0 and before.
     pub const REDIS_7_0: Dialect = Dialect {
-        keeps_rules: false,
-        names_the_user: false,
-        has_databases: false,
-        spares_modules: true,
-        brackets_begin_anew: true,
-        payload: Payload::WhenSet,
-        hides_commands: false,
+        lists_rules_verbatim: false,
+        errors_include_user_name: false,
+        supports_db_rules: false,
+        categories_skip_modules: true,
+        nested_paren_restarts_selector: true,
+        sanitize_payload: SanitizePayloadMode::ListedWhenSet,
+        hides_commands_before_auth: false,
     };
     /// Redis from 7.2, and Valkey before 9.1.
     pub const REDIS_7_2: Dialect = Dialect {
-        keeps_rules: true,
-        names_the_user: true,
-        has_databases: false,
-        spares_modules: false,
-        brackets_begin_anew: false,
-        payload: Payload::FromTheStart,
-        hides_commands: false,
+        lists_rules_verbatim: true,
+        errors_include_user_name: true,
+        supports_db_rules: false,
+        categories_skip_modules: false,
+        nested_paren_restarts_selector: false,
+        sanitize_payload: SanitizePayloadMode::OnByDefault,
+        hides_commands_before_auth: false,
     };
     /// Valkey from 9.1.
-    pub const VALKEY_9_1: Dialect =
-        Dialect { has_databases: true, payload: Payload::Forgotten, hides_commands: true, ..Dialect::REDIS_7_2 };
+    pub const VALKEY_9_1: Dialect = Dialect {
+        supports_db_rules: true,
+        sanitize_payload: SanitizePayloadMode::Ignored,
+        hides_commands_before_auth: true,
+        ..Dialect::REDIS_7_2
+    };
     /// The dialect used until the upstream is known. It accepts every rule that any server accepts.
     pub const NEWEST: Dialect = Dialect::VALKEY_9_1;
 
     /// Selects the dialect for the product and version reported by `INFO server`.
-    pub const fn of(product: Product, major: u32, minor: u32) -> Dialect {
+    pub const fn for_version(product: Product, major: u32, minor: u32) -> Dialect {
         match product {
             Product::Valkey if major > 9 || major == 9 && minor >= 1 => Dialect::VALKEY_9_1,
             Product::Redis if major < 7 || major == 7 && minor < 2 => Dialect::REDIS_7_0,
@@ -79,11 +83,11 @@ mod tests {
 
     #[test]
     fn a_version_has_its_dialect() {
-        assert_eq!(Dialect::of(Product::Redis, 6, 2), Dialect::REDIS_7_0);
-        assert_eq!(Dialect::of(Product::Redis, 7, 0), Dialect::REDIS_7_0);
-        assert_eq!(Dialect::of(Product::Redis, 8, 2), Dialect::REDIS_7_2);
-        assert_eq!(Dialect::of(Product::Valkey, 8, 1), Dialect::REDIS_7_2);
-        assert_eq!(Dialect::of(Product::Valkey, 9, 1), Dialect::VALKEY_9_1);
-        assert_eq!(Dialect::of(Product::Valkey, 10, 0), Dialect::VALKEY_9_1);
+        assert_eq!(Dialect::for_version(Product::Redis, 6, 2), Dialect::REDIS_7_0);
+        assert_eq!(Dialect::for_version(Product::Redis, 7, 0), Dialect::REDIS_7_0);
+        assert_eq!(Dialect::for_version(Product::Redis, 8, 2), Dialect::REDIS_7_2);
+        assert_eq!(Dialect::for_version(Product::Valkey, 8, 1), Dialect::REDIS_7_2);
+        assert_eq!(Dialect::for_version(Product::Valkey, 9, 1), Dialect::VALKEY_9_1);
+        assert_eq!(Dialect::for_version(Product::Valkey, 10, 0), Dialect::VALKEY_9_1);
     }
 }

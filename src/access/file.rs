@@ -2,31 +2,31 @@
 
 use std::sync::Arc;
 
-use super::arguments::{has_blank, up_to_zero};
+use super::arguments::{has_whitespace_or_nul, truncate_at_nul};
 use super::catalog::Catalog;
 use super::dialect::Dialect;
 use super::rule::RuleError;
 use super::user::User;
-use super::users::{Users, merge_brackets};
+use super::users::{Users, merge_selector_args};
 
 pub(super) fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dialect) -> Result<Users, Vec<u8>> {
-    let mut users = Users::nobody(Arc::clone(&catalog), dialect);
+    let mut users = Users::empty(Arc::clone(&catalog), dialect);
     let mut errors = Vec::new();
-    for (number, line) in (1..).zip(up_to_zero(text).split(|byte| *byte == b'\n')) {
+    for (number, line) in (1..).zip(truncate_at_nul(text).split(|byte| *byte == b'\n')) {
         let line = trim(line, b" \t\r\n");
         if line.is_empty() {
             continue;
         }
-        let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        match new_user(&words, &users) {
+        let tokens: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        match parse_user_line(&tokens, &users) {
             Ok((user_name, rules)) => {
                 let mut user = User::new(user_name, &catalog, dialect);
-                let problems = apply(&mut user, rules, &catalog, dialect);
-                problems.iter().for_each(|problem| problem.tell(name, number, &mut errors));
+                let line_errors = apply_rules(&mut user, rules, &catalog, dialect);
+                line_errors.iter().for_each(|line_error| line_error.append_message(name, number, &mut errors));
                 // Insert the user even if it has errors, so that a duplicate name is still detected.
                 users.insert(user);
             }
-            Err(problem) => problem.tell(name, number, &mut errors),
+            Err(line_error) => line_error.append_message(name, number, &mut errors),
         }
     }
     if errors.is_empty() {
@@ -39,36 +39,36 @@ pub(super) fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dial
 }
 
 /// An error in one line of an ACL file.
-enum LineProblem {
-    NoUser,
+enum LineError {
+    MissingUserKeyword,
     BadName(Vec<u8>),
     Duplicate(Vec<u8>),
-    OpenBracket,
+    UnclosedSelector,
     /// A rule with an unknown command or category. It contains no secret, so the error message quotes it.
-    Unknown(Vec<u8>),
+    UnknownCommand(Vec<u8>),
     Rule(RuleError),
 }
 
-impl LineProblem {
-    fn tell(&self, file: &str, number: usize, out: &mut Vec<u8>) {
-        let place = format!("{file}:{number}");
-        let place = place.as_bytes();
+impl LineError {
+    fn append_message(&self, file: &str, number: usize, out: &mut Vec<u8>) {
+        let location = format!("{file}:{number}");
+        let location = location.as_bytes();
         let number = number.to_string();
         let parts: &[&[u8]] = match self {
-            LineProblem::NoUser => &[place, b" should start with user keyword followed by the username. "],
-            LineProblem::BadName(name) => &[b"'", place, b": username '", name, b"' contains invalid characters. "],
-            LineProblem::Duplicate(name) => {
+            LineError::MissingUserKeyword => &[location, b" should start with user keyword followed by the username. "],
+            LineError::BadName(name) => &[b"'", location, b": username '", name, b"' contains invalid characters. "],
+            LineError::Duplicate(name) => {
                 &[b"WARNING: Duplicate user '", name, b"' found on line ", number.as_bytes(), b". "]
             }
-            LineProblem::OpenBracket => &[place, b": Unmatched parenthesis in selector definition."],
-            LineProblem::Unknown(rule) => {
-                let says = RuleError::Unknown.to_string();
+            LineError::UnclosedSelector => &[location, b": Unmatched parenthesis in selector definition."],
+            LineError::UnknownCommand(rule) => {
+                let message = RuleError::Unknown.to_string();
                 return out.extend(
-                    [place, b": Error in applying operation '", rule, b"': ", says.as_bytes(), b". "].concat(),
+                    [location, b": Error in applying operation '", rule, b"': ", message.as_bytes(), b". "].concat(),
                 );
             }
-            LineProblem::Rule(error) => {
-                return out.extend([place, b": ", error.to_string().as_bytes(), b". "].concat());
+            LineError::Rule(error) => {
+                return out.extend([location, b": ", error.to_string().as_bytes(), b". "].concat());
             }
         };
         out.extend(parts.concat());
@@ -76,32 +76,32 @@ impl LineProblem {
 }
 
 /// Validates a line's `user name` prefix and returns the name and the rules.
-fn new_user<'l>(words: &'l [&'l [u8]], known: &Users) -> Result<(&'l [u8], &'l [&'l [u8]]), LineProblem> {
-    let [b"user", name, rules @ ..] = words else { return Err(LineProblem::NoUser) };
-    if has_blank(name) {
-        return Err(LineProblem::BadName(name.to_vec()));
+fn parse_user_line<'l>(tokens: &'l [&'l [u8]], known: &Users) -> Result<(&'l [u8], &'l [&'l [u8]]), LineError> {
+    let [b"user", name, rules @ ..] = tokens else { return Err(LineError::MissingUserKeyword) };
+    if has_whitespace_or_nul(name) {
+        return Err(LineError::BadName(name.to_vec()));
     }
-    if known.has(name) {
-        return Err(LineProblem::Duplicate(name.to_vec()));
+    if known.contains(name) {
+        return Err(LineError::Duplicate(name.to_vec()));
     }
     Ok((name, rules))
 }
 
-fn apply(user: &mut User, rules: &[&[u8]], catalog: &Catalog, dialect: Dialect) -> Vec<LineProblem> {
-    let Ok(rules) = merge_brackets(rules, dialect) else { return vec![LineProblem::OpenBracket] };
-    let mut problems = Vec::new();
+fn apply_rules(user: &mut User, rules: &[&[u8]], catalog: &Catalog, dialect: Dialect) -> Vec<LineError> {
+    let Ok(rules) = merge_selector_args(rules, dialect) else { return vec![LineError::UnclosedSelector] };
+    let mut line_errors = Vec::new();
     for rule in rules.iter().map(|rule| trim(rule, b"\t\r\n")) {
         match user.apply(rule, catalog, dialect) {
             Ok(()) => {}
-            Err(RuleError::Unknown) => problems.push(LineProblem::Unknown(rule.to_vec())),
+            Err(RuleError::Unknown) => line_errors.push(LineError::UnknownCommand(rule.to_vec())),
             // Report only the first such error, because it may have caused the later ones.
-            Err(error) if !problems.iter().any(|problem| matches!(problem, LineProblem::Rule(_))) => {
-                problems.push(LineProblem::Rule(error));
+            Err(error) if !line_errors.iter().any(|line_error| matches!(line_error, LineError::Rule(_))) => {
+                line_errors.push(LineError::Rule(error));
             }
             Err(_) => {}
         }
     }
-    problems
+    line_errors
 }
 
 fn trim<'a>(text: &'a [u8], blanks: &[u8]) -> &'a [u8] {

@@ -1,29 +1,29 @@
 //! Finds the keys of a command and the permissions that they need, using the key specifications from `COMMAND`.
 
-use super::arguments::whole_number;
-use super::keys_by_hand::ByHand;
+use super::arguments::parse_integer;
+use super::custom_keys::CustomKeyFinder;
 
 /// A set of ACL key permissions (read, write), either required by a command or granted by a rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Touch(u8);
+pub struct KeyPermission(u8);
 
-impl Touch {
+impl KeyPermission {
     /// The command neither reads nor modifies the key's data.
-    pub const NONE: Touch = Touch(0);
+    pub const NONE: KeyPermission = KeyPermission(0);
     /// The command returns or copies the key's data.
-    pub const READ: Touch = Touch(1);
+    pub const READ: KeyPermission = KeyPermission(1);
     /// The command modifies the key's data.
-    pub const WRITE: Touch = Touch(1 << 1);
-    pub const BOTH: Touch = Touch(3);
+    pub const WRITE: KeyPermission = KeyPermission(1 << 1);
+    pub const READ_WRITE: KeyPermission = KeyPermission(3);
 
     /// Whether this set includes all permissions in `other`.
-    pub const fn has(self, other: Touch) -> bool {
+    pub const fn contains(self, other: KeyPermission) -> bool {
         self.0 & other.0 == other.0
     }
 
     #[must_use]
-    pub const fn and(self, other: Touch) -> Touch {
-        Touch(self.0 | other.0)
+    pub const fn union(self, other: KeyPermission) -> KeyPermission {
+        KeyPermission(self.0 | other.0)
     }
 }
 
@@ -31,26 +31,26 @@ impl Touch {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct KeyRef {
     /// The argument index; the command name has index 0.
-    pub at: usize,
+    pub arg_index: usize,
     /// The permission that the command needs on this key.
-    pub touch: Touch,
+    pub permission: KeyPermission,
 }
 
 /// The number of keys that [`KeyRefs`] stores without allocating.
-const INLINE: usize = 8;
+const INLINE_KEYS_MAX: usize = 8;
 
 /// The keys of a command, in the order in which Redis checks them.
 #[derive(Clone, Debug, Default)]
 pub struct KeyRefs {
-    inline: [KeyRef; INLINE],
+    inline: [KeyRef; INLINE_KEYS_MAX],
     count: usize,
     spilled: Vec<KeyRef>,
 }
 
 impl KeyRefs {
-    pub(super) fn push(&mut self, at: usize, touch: Touch) {
-        let key = KeyRef { at, touch };
-        if self.spilled.is_empty() && self.count < INLINE {
+    pub(super) fn push(&mut self, at: usize, permission: KeyPermission) {
+        let key = KeyRef { arg_index: at, permission };
+        if self.spilled.is_empty() && self.count < INLINE_KEYS_MAX {
             self.inline[self.count] = key;
         } else {
             if self.spilled.is_empty() {
@@ -73,84 +73,96 @@ impl KeyRefs {
 
 /// The `begin_search` step of a key specification: where the search for keys starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Begin {
+pub(super) enum BeginSearch {
     /// At a fixed argument index.
     Index(i64),
     /// After a keyword, which is searched for starting at `from`. A negative `from` counts from the end and searches backwards.
-    Keyword { word: Box<[u8]>, from: i64 },
+    Keyword {
+        keyword: Box<[u8]>,
+        from: i64,
+    },
     Unknown,
 }
 
 /// The `find_keys` step of a key specification: which arguments after the start are keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Find {
+pub(super) enum FindKeys {
     /// Keys run to `last`, which is relative to the first key or, if negative, to the end. A nonzero `limit` restricts them to 1/`limit` of
     /// the remaining arguments.
-    Range { last: i64, step: i64, limit: i64 },
+    Range {
+        last: i64,
+        step: i64,
+        limit: i64,
+    },
     /// The argument at offset `index` is the number of keys, and the keys start at offset `first`.
-    Count { index: i64, first: i64, step: i64 },
+    Count {
+        index: i64,
+        first: i64,
+        step: i64,
+    },
     Unknown,
 }
 
 /// A key specification as reported by `COMMAND`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct KeySpec {
-    pub touch: Touch,
+    pub permission: KeyPermission,
     /// Whether the argument is routed like a key without being one, such as a shard channel.
     pub is_not_key: bool,
     /// Whether the command may have keys that this specification does not find.
     pub is_incomplete: bool,
     /// Whether the required permission depends on other arguments.
-    pub is_variable: bool,
-    pub begin: Begin,
-    pub find: Find,
+    pub has_variable_flags: bool,
+    pub begin: BeginSearch,
+    pub find: FindKeys,
 }
 
 /// A key specification cannot determine the keys of the given arguments.
-struct SpecMisfit;
+struct SpecMismatch;
 
 impl KeySpec {
-    fn find(&self, args: &[&[u8]], keys: &mut KeyRefs) -> Result<(), SpecMisfit> {
-        let Some(first) = self.beginning(args)? else { return Ok(()) };
-        let count = i64::try_from(args.len()).map_err(|_| SpecMisfit)?;
+    fn find(&self, args: &[&[u8]], keys: &mut KeyRefs) -> Result<(), SpecMismatch> {
+        let Some(first) = self.start_index(args)? else { return Ok(()) };
+        let count = i64::try_from(args.len()).map_err(|_| SpecMismatch)?;
         let (first, last, step) = match self.find {
-            Find::Range { last, step, .. } if last >= 0 => (first, first.saturating_add(last), step),
-            Find::Range { last, step, limit: 0 } => (first, count + last, step),
-            Find::Range { last, step, limit } => (first, first + ((count - first) / limit + last), step),
-            Find::Count { index, first: offset, step } => {
-                let told = usize::try_from(first + index).ok().and_then(|at| args.get(at)).ok_or(SpecMisfit)?;
-                let number = whole_number(told).filter(|number| *number >= 0).ok_or(SpecMisfit)?;
+            FindKeys::Range { last, step, .. } if last >= 0 => (first, first.saturating_add(last), step),
+            FindKeys::Range { last, step, limit: 0 } => (first, count + last, step),
+            FindKeys::Range { last, step, limit } => (first, first + ((count - first) / limit + last), step),
+            FindKeys::Count { index, first: offset, step } => {
+                let numkeys_arg =
+                    usize::try_from(first + index).ok().and_then(|at| args.get(at)).ok_or(SpecMismatch)?;
+                let number = parse_integer(numkeys_arg).filter(|number| *number >= 0).ok_or(SpecMismatch)?;
                 let first = first + offset;
                 (first, first.saturating_add((number - 1).saturating_mul(step)), step)
             }
-            Find::Unknown => return Err(SpecMisfit),
+            FindKeys::Unknown => return Err(SpecMismatch),
         };
         if last >= count || last < first || first >= count || first < 0 || step < 1 {
-            return Err(SpecMisfit);
+            return Err(SpecMismatch);
         }
         let mut at = first;
         while at <= last {
-            keys.push(usize::try_from(at).map_err(|_| SpecMisfit)?, self.touch);
+            keys.push(usize::try_from(at).map_err(|_| SpecMismatch)?, self.permission);
             at += step;
         }
-        if self.is_incomplete { Err(SpecMisfit) } else { Ok(()) }
+        if self.is_incomplete { Err(SpecMismatch) } else { Ok(()) }
     }
 
     /// The argument index at which the search starts, or `None` if the keyword is absent.
-    fn beginning(&self, args: &[&[u8]]) -> Result<Option<i64>, SpecMisfit> {
-        let (word, from) = match &self.begin {
-            Begin::Index(at) => return Ok(Some(*at)),
-            Begin::Unknown => return Err(SpecMisfit),
-            Begin::Keyword { word, from } => (word, *from),
+    fn start_index(&self, args: &[&[u8]]) -> Result<Option<i64>, SpecMismatch> {
+        let (keyword, from) = match &self.begin {
+            BeginSearch::Index(at) => return Ok(Some(*at)),
+            BeginSearch::Unknown => return Err(SpecMismatch),
+            BeginSearch::Keyword { keyword, from } => (keyword, *from),
         };
-        let count = i64::try_from(args.len()).map_err(|_| SpecMisfit)?;
+        let count = i64::try_from(args.len()).map_err(|_| SpecMismatch)?;
         // As in Redis, the search stops before the argument at `end`.
         let (start, end) = if from > 0 { (from, count - 1) } else { (count + from, 1) };
         let step = if start <= end { 1 } else { -1 };
         let mut at = start;
         while at != end && (1..count).contains(&at) {
-            let is_word = usize::try_from(at).is_ok_and(|at| args[at].eq_ignore_ascii_case(word));
-            if is_word {
+            let is_keyword = usize::try_from(at).is_ok_and(|at| args[at].eq_ignore_ascii_case(keyword));
+            if is_keyword {
                 return Ok(Some(at + 1));
             }
             at += step;
@@ -163,21 +175,21 @@ impl KeySpec {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct KeyFinder {
     specs: Box<[KeySpec]>,
-    by_hand: Option<ByHand>,
+    custom_finder: Option<CustomKeyFinder>,
     prefers_specs: bool,
     has_keys: bool,
 }
 
 impl KeyFinder {
     pub fn new(name: &str, specs: Vec<KeySpec>) -> Self {
-        let by_hand = ByHand::of(name);
+        let custom_finder = CustomKeyFinder::for_command(name);
         let has_spec = specs.iter().any(|spec| !spec.is_not_key);
         KeyFinder {
             // Variable flags do not change key positions, so the specifications also work for a command without a custom finder, such as
             // `DELEX`.
-            prefers_specs: has_spec && (by_hand.is_none() || !specs.iter().any(|spec| spec.is_variable)),
-            has_keys: has_spec || by_hand.is_some(),
-            by_hand,
+            prefers_specs: has_spec && (custom_finder.is_none() || !specs.iter().any(|spec| spec.has_variable_flags)),
+            has_keys: has_spec || custom_finder.is_some(),
+            custom_finder,
             specs: specs.into(),
         }
     }
@@ -189,22 +201,24 @@ impl KeyFinder {
 
     /// Finds the keys of a command when only `seen` of its `count` arguments have arrived. Returns `None` if more keys may follow. The flag
     /// is `true` if the permissions are a worst-case assumption.
-    pub fn find_early(&self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
+    pub fn find_in_prefix(&self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
         if !self.has_keys {
             return Some((KeyRefs::default(), false));
         }
         if !self.prefers_specs {
-            return self.by_hand.and_then(|by_hand| by_hand.find_early(seen, count));
+            return self.custom_finder.and_then(|custom_finder| custom_finder.find_in_prefix(seen, count));
         }
         let mut keys = KeyRefs::default();
         for spec in self.specs.iter().filter(|spec| !spec.is_not_key) {
-            let (Begin::Index(first), Find::Range { last, step, .. }) = (&spec.begin, spec.find) else { return None };
+            let (BeginSearch::Index(first), FindKeys::Range { last, step, .. }) = (&spec.begin, spec.find) else {
+                return None;
+            };
             let end = usize::try_from(first.saturating_add(last)).ok().filter(|_| last >= 0 && !spec.is_incomplete)?;
             if end >= seen.len() || step < 1 {
                 return None;
             }
             let first = usize::try_from(*first).ok()?;
-            (first..=end).step_by(usize::try_from(step).ok()?).for_each(|at| keys.push(at, spec.touch));
+            (first..=end).step_by(usize::try_from(step).ok()?).for_each(|at| keys.push(at, spec.permission));
         }
         Some((keys, false))
     }
@@ -219,8 +233,8 @@ impl KeyFinder {
             }
             keys.clear();
         }
-        if let Some(by_hand) = self.by_hand {
-            by_hand.find(args, &mut keys);
+        if let Some(custom_finder) = self.custom_finder {
+            custom_finder.find(args, &mut keys);
         }
         keys
     }
@@ -232,20 +246,26 @@ mod tests {
 
     #[test]
     fn a_key_with_variable_flags_is_found() {
-        let (begin, find) = (Begin::Index(1), Find::Range { last: 0, step: 1, limit: 0 });
-        let spec =
-            KeySpec { touch: Touch::WRITE, is_not_key: false, is_incomplete: false, is_variable: true, begin, find };
+        let (begin, find) = (BeginSearch::Index(1), FindKeys::Range { last: 0, step: 1, limit: 0 });
+        let spec = KeySpec {
+            permission: KeyPermission::WRITE,
+            is_not_key: false,
+            is_incomplete: false,
+            has_variable_flags: true,
+            begin,
+            find,
+        };
         let keys = KeyFinder::new("delex", vec![spec]).find(&[b"DELEX", b"key"]);
-        assert_eq!(keys.as_slice(), [KeyRef { at: 1, touch: Touch::WRITE }]);
+        assert_eq!(keys.as_slice(), [KeyRef { arg_index: 1, permission: KeyPermission::WRITE }]);
     }
 
     #[test]
-    fn more_keys_than_fit_are_kept_all_the_same() {
+    fn keys_spill_to_the_heap() {
         let mut keys = KeyRefs::default();
         for at in 0..20 {
-            keys.push(at, Touch::READ);
+            keys.push(at, KeyPermission::READ);
             assert_eq!(keys.as_slice().len(), at + 1);
         }
-        assert!(keys.as_slice().iter().enumerate().all(|(place, key)| key.at == place));
+        assert!(keys.as_slice().iter().enumerate().all(|(index, key)| key.arg_index == index));
     }
 }

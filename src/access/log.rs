@@ -73,34 +73,34 @@ impl LogEntry {
         now_ms.saturating_sub(self.updated_ms) as f64 / 1000.0
     }
 
-    fn is_like(&self, other: &LogEntry) -> bool {
+    fn can_merge_with(&self, other: &LogEntry) -> bool {
         self.reason == other.reason
             && self.context == other.context
-            && self.updated_ms.abs_diff(other.updated_ms) <= GROUPED_WITHIN_MS
+            && self.updated_ms.abs_diff(other.updated_ms) <= MERGE_WINDOW_MS
             && self.object == other.object
             && self.user == other.user
     }
 }
 
-const GROUPED_WITHIN_MS: u64 = 60_000;
+const MERGE_WINDOW_MS: u64 = 60_000;
 /// How many of the newest entries are searched for one to merge with.
-const LOOKED_AT: usize = 10;
+const MERGE_SEARCH_DEPTH: usize = 10;
 
 /// A bounded log of ACL denials.
 #[derive(Clone, Debug)]
-pub struct Log {
+pub struct AclLog {
     entries: VecDeque<LogEntry>,
     entries_max: usize,
     next_id: u64,
 }
 
-impl Log {
+impl AclLog {
     /// Redis' default for `acllog-max-len`.
     pub const ENTRIES_MAX: usize = 128;
 
     /// Creates a log of at most `entries_max` entries; 0 disables logging.
     pub fn new(entries_max: usize) -> Self {
-        Log { entries: VecDeque::new(), entries_max, next_id: 0 }
+        AclLog { entries: VecDeque::new(), entries_max, next_id: 0 }
     }
 
     /// Records a denial, merging it with a recent identical one if there is one.
@@ -127,8 +127,8 @@ impl Log {
             created_ms: now_ms,
             updated_ms: now_ms,
         };
-        let like = self.entries.iter().take(LOOKED_AT).position(|entry| entry.is_like(&new));
-        match like.and_then(|place| self.entries.remove(place)) {
+        let duplicate = self.entries.iter().take(MERGE_SEARCH_DEPTH).position(|entry| entry.can_merge_with(&new));
+        match duplicate.and_then(|index| self.entries.remove(index)) {
             Some(old) => self.entries.push_front(LogEntry {
                 count: old.count + 1,
                 client_info: new.client_info,
@@ -158,31 +158,31 @@ impl Log {
 mod tests {
     use super::*;
 
-    fn key(log: &mut Log, now_ms: u64, key: &str) {
+    fn key(log: &mut AclLog, now_ms: u64, key: &str) {
         log.add(now_ms, Reason::Key, Context::TopLevel, key.as_bytes(), b"app", b"id=1");
     }
 
-    fn told(log: &Log) -> Vec<(String, u64, u64)> {
+    fn summary(log: &AclLog) -> Vec<(String, u64, u64)> {
         let text = |entry: &LogEntry| String::from_utf8_lossy(&entry.object).into_owned();
         log.entries().map(|entry| (text(entry), entry.count, entry.id)).collect()
     }
 
     #[test]
     fn equal_refusals_within_a_minute_are_one_entry() {
-        let mut log = Log::new(10);
+        let mut log = AclLog::new(10);
         key(&mut log, 0, "a");
         key(&mut log, 10, "b");
         key(&mut log, 60_000, "a");
-        assert_eq!(told(&log), [("a".into(), 2, 0), ("b".into(), 1, 1)]);
+        assert_eq!(summary(&log), [("a".into(), 2, 0), ("b".into(), 1, 1)]);
         key(&mut log, 120_001, "a");
-        assert_eq!(told(&log), [("a".into(), 1, 2), ("a".into(), 2, 0), ("b".into(), 1, 1)]);
+        assert_eq!(summary(&log), [("a".into(), 1, 2), ("a".into(), 2, 0), ("b".into(), 1, 1)]);
         let newest = log.entries().next().expect("an entry");
         assert!((newest.age_s(121_501) - 1.5).abs() < 1e-9);
     }
 
     #[test]
     fn reason_context_and_user_keep_refusals_apart() {
-        let mut log = Log::new(10);
+        let mut log = AclLog::new(10);
         key(&mut log, 0, "get");
         log.add(0, Reason::Command, Context::TopLevel, b"get", b"app", b"");
         log.add(0, Reason::Key, Context::Multi, b"get", b"app", b"");
@@ -191,8 +191,8 @@ mod tests {
     }
 
     #[test]
-    fn only_ten_are_looked_at_and_only_so_many_are_kept() {
-        let mut log = Log::new(12);
+    fn merge_search_and_log_size_are_bounded() {
+        let mut log = AclLog::new(12);
         for number in 0..11 {
             key(&mut log, 0, &number.to_string());
         }
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(log.entries().len(), 0);
         key(&mut log, 0, "y");
         assert_eq!(log.entries().next().map(|entry| entry.id), Some(13));
-        let mut none = Log::new(0);
+        let mut none = AclLog::new(0);
         key(&mut none, 0, "a");
         assert_eq!(none.entries().len(), 0);
     }

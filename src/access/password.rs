@@ -10,7 +10,7 @@ use super::rule::RuleError;
 pub struct PasswordHash([u8; 32]);
 
 impl PasswordHash {
-    pub fn of(password: &[u8]) -> Self {
+    pub fn from_password(password: &[u8]) -> Self {
         PasswordHash(Sha256::digest(password).into())
     }
 
@@ -32,7 +32,7 @@ impl PasswordHash {
     }
 
     /// Compares two hashes in constant time.
-    pub fn is(&self, other: &PasswordHash) -> Choice {
+    pub fn constant_time_eq(&self, other: &PasswordHash) -> Choice {
         self.0.ct_eq(&other.0)
     }
 
@@ -48,9 +48,9 @@ impl std::fmt::Debug for PasswordHash {
 }
 
 /// Whether `password` matches any of `hashes`. Always compares all of them, so that timing reveals nothing.
-pub(super) fn is_among(password: &[u8], hashes: &[PasswordHash]) -> bool {
-    let given = PasswordHash::of(password);
-    hashes.iter().fold(Choice::from(0), |found, hash| found | hash.is(&given)).into()
+pub(super) fn matches_any_hash(password: &[u8], hashes: &[PasswordHash]) -> bool {
+    let given = PasswordHash::from_password(password);
+    hashes.iter().fold(Choice::from(0), |found, hash| found | hash.constant_time_eq(&given)).into()
 }
 
 /// The maximum number of bits for `ACL GENPASS`.
@@ -79,8 +79,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_reads_back_as_it_was_written() {
-        let hash = PasswordHash::of(b"x");
+    fn hashes_round_trip_through_hex() {
+        let hash = PasswordHash::from_password(b"x");
         assert_eq!(hash.hex(), "2d711642b726b04401627ca9fbac32f5c8530fb1903cc4db02258717921a4881");
         assert_eq!(PasswordHash::parse(hash.hex().as_bytes()), Ok(hash.clone()));
         assert!(!format!("{hash:?}").contains("2d71"));
@@ -90,20 +90,20 @@ mod tests {
     }
 
     #[test]
-    fn any_of_several_passwords_is_right() {
-        let hashes = [PasswordHash::of(b"a"), PasswordHash::of(b"b")];
-        assert!(is_among(b"a", &hashes) && is_among(b"b", &hashes));
-        assert!(!is_among(b"c", &hashes) && !is_among(b"", &hashes) && !is_among(b"a", &[]));
+    fn any_of_several_passwords_is_accepted() {
+        let hashes = [PasswordHash::from_password(b"a"), PasswordHash::from_password(b"b")];
+        assert!(matches_any_hash(b"a", &hashes) && matches_any_hash(b"b", &hashes));
+        assert!(!matches_any_hash(b"c", &hashes) && !matches_any_hash(b"", &hashes) && !matches_any_hash(b"a", &[]));
     }
 
     #[test]
     fn a_generated_password_has_a_digit_for_four_bits() {
-        let made = |bits| genpass(bits, |bytes| bytes.fill(0xab));
-        assert_eq!(made(256).map(|text| text.len()), Some(64));
-        assert_eq!(made(5).as_deref(), Some("ab"));
-        assert_eq!(made(9).as_deref(), Some("aba"));
-        assert_eq!(made(1).as_deref(), Some("a"));
-        assert_eq!(made(4096).map(|text| text.len()), Some(1024));
-        assert_eq!([made(0), made(-1), made(4097)], [None, None, None]);
+        let generate = |bits| genpass(bits, |bytes| bytes.fill(0xab));
+        assert_eq!(generate(256).map(|text| text.len()), Some(64));
+        assert_eq!(generate(5).as_deref(), Some("ab"));
+        assert_eq!(generate(9).as_deref(), Some("aba"));
+        assert_eq!(generate(1).as_deref(), Some("a"));
+        assert_eq!(generate(4096).map(|text| text.len()), Some(1024));
+        assert_eq!([generate(0), generate(-1), generate(4097)], [None, None, None]);
     }
 }

@@ -11,9 +11,9 @@ pub(super) struct AclPattern {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PatternKind {
-    Everything,
+    Any,
     /// The pattern has no wildcards.
-    Exactly,
+    Literal,
     /// The only wildcard is a trailing `*`.
     Prefix,
     Glob,
@@ -21,11 +21,11 @@ enum PatternKind {
 
 impl AclPattern {
     pub fn new(text: &[u8]) -> Self {
-        let is_plain = |text: &[u8]| !text.iter().any(|byte| b"*?[\\".contains(byte));
+        let is_literal = |text: &[u8]| !text.iter().any(|byte| b"*?[\\".contains(byte));
         let kind = match text.split_last() {
-            Some((b'*', [])) => PatternKind::Everything,
-            Some((b'*', prefix)) if is_plain(prefix) => PatternKind::Prefix,
-            _ if is_plain(text) => PatternKind::Exactly,
+            Some((b'*', [])) => PatternKind::Any,
+            Some((b'*', prefix)) if is_literal(prefix) => PatternKind::Prefix,
+            _ if is_literal(text) => PatternKind::Literal,
             _ => PatternKind::Glob,
         };
         AclPattern { text: text.into(), kind }
@@ -41,8 +41,8 @@ impl AclPattern {
             return self.text.is_empty();
         }
         match self.kind {
-            PatternKind::Everything => true,
-            PatternKind::Exactly => *self.text == *text,
+            PatternKind::Any => true,
+            PatternKind::Literal => *self.text == *text,
             PatternKind::Prefix => text.starts_with(&self.text[..self.text.len() - 1]),
             PatternKind::Glob => glob::matches(&self.text, text),
         }

@@ -12,13 +12,13 @@ pub enum RuleError {
         "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any effect. Try 'resetkeys' to start with \
          an empty list of patterns"
     )]
-    KeysAfterAll,
+    KeyPatternAfterAllKeys,
     /// A channel pattern was added although all channels are already allowed.
     #[error(
         "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any effect. Try 'resetchannels' to \
          start with an empty list of channels"
     )]
-    ChannelsAfterAll,
+    ChannelPatternAfterAllChannels,
     #[error("The password you are trying to remove from the user does not exist")]
     NoSuchPassword,
     #[error("The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters")]

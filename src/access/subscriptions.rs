@@ -14,10 +14,10 @@ pub fn may_stay_subscribed<'a>(
         return true;
     }
     let allowed = || after.selectors.iter().flat_map(|selector| &selector.channels);
-    let stands = before.selectors.iter().all(|selector| {
+    let keeps_all_rules = before.selectors.iter().all(|selector| {
         !selector.all_channels && selector.channels.iter().all(|known| allowed().any(|rule| rule == known))
     });
-    stands
+    keeps_all_rules
         || channels.all(|channel| allowed().any(|rule| rule.matches(channel)))
             && patterns.all(|pattern| allowed().any(|rule| rule.text() == pattern))
 }

@@ -16,7 +16,7 @@ fn bytes(line: &str) -> Vec<&[u8]> {
     line.split(' ').map(str::as_bytes).collect()
 }
 
-fn with(rules: &str) -> Users {
+fn users_with(rules: &str) -> Users {
     let mut users = Users::new(Arc::new(Catalog::builtin()), Dialect::NEWEST);
     users.set(b"u", &bytes(rules)).map_err(|error| String::from_utf8_lossy(&error).into_owned()).expect("good rules");
     users
@@ -27,30 +27,30 @@ fn roles() -> Users {
 }
 
 /// Authorizes `line` for the user `name`. Returns "ok", or the kind of denial and the denied argument.
-fn says_in(users: &Users, name: &str, line: &str, db: u32) -> String {
+fn decision_in_db(users: &Users, name: &str, line: &str, db: u32) -> String {
     let args = bytes(line);
-    let Found::Command(command) = users.catalog().find(&args) else { panic!("no such command: {line}") };
+    let CommandLookup::Command(command) = users.catalog().find(&args) else { panic!("no such command: {line}") };
     let user = users.get(name.as_bytes()).expect("a user");
-    match judge(user, users.catalog(), Request { command, args: &args, db, databases: 16 }) {
+    match authorize(user, users.catalog(), Request { command, args: &args, db, database_count: 16 }) {
         Ok(()) => "ok".into(),
-        Err(denied) => format!("{:?} {}", denied.what, String::from_utf8_lossy(args[denied.at])),
+        Err(denied) => format!("{:?} {}", denied.kind, String::from_utf8_lossy(args[denied.arg_index])),
     }
 }
 
-fn says(users: &Users, name: &str, line: &str) -> String {
-    says_in(users, name, line, 0)
+fn decision_for(users: &Users, name: &str, line: &str) -> String {
+    decision_in_db(users, name, line, 0)
 }
 
 fn text(rules: &str) -> String {
-    let users = with(rules);
+    let users = users_with(rules);
     let line = users.list().into_iter().find(|line| line.starts_with(b"user u ")).expect("the user is listed");
     String::from_utf8_lossy(&line["user u ".len()..]).into_owned()
 }
 
 #[test]
-fn the_roles_reach_what_they_name_and_no_more() {
+fn the_example_roles_allow_exactly_what_they_list() {
     let users = roles();
-    for (name, line, verdict) in [
+    for (name, line, expected) in [
         ("admin", "LOCK.FORCE locks:a", "ok"),
         ("admin", "LOCK.CONFIG SET mode off", "ok"),
         ("admin", "FLUSHALL", "ok"),
@@ -76,14 +76,14 @@ fn the_roles_reach_what_they_name_and_no_more() {
         ("monitor", "SET any x", "Command SET"),
         ("monitor", "PING", "ok"),
     ] {
-        assert_eq!(says(&users, name, line), verdict, "{name}: {line}");
+        assert_eq!(decision_for(&users, name, line), expected, "{name}: {line}");
     }
 }
 
 #[test]
 fn lock_commands_have_a_category_of_their_own_and_rules_of_their_own() {
-    let users = with("on ~* +@lock -lock.transfer +lock.slowlog|len");
-    for (line, verdict) in [
+    let users = users_with("on ~* +@lock -lock.transfer +lock.slowlog|len");
+    for (line, expected) in [
         ("LOCK.ACQUIRE k ann", "ok"),
         ("LOCK.TRANSFER k ann bob", "Command LOCK.TRANSFER"),
         ("LOCK.FORCE k", "Command LOCK.FORCE"),
@@ -91,14 +91,14 @@ fn lock_commands_have_a_category_of_their_own_and_rules_of_their_own() {
         ("LOCK.SLOWLOG LEN", "ok"),
         ("LOCK.SLOWLOG RESET", "Command LOCK.SLOWLOG"),
     ] {
-        assert_eq!(says(&users, "u", line), verdict, "{line}");
+        assert_eq!(decision_for(&users, "u", line), expected, "{line}");
     }
 }
 
 #[test]
-fn who_may_ask_the_upstream_how_it_is_may_ask_lockgate() {
-    let users = with("on +info +slowlog|get -lock.nodes");
-    for (line, verdict) in [
+fn info_and_slowlog_permissions_cover_lock_status_commands() {
+    let users = users_with("on +info +slowlog|get -lock.nodes");
+    for (line, expected) in [
         ("LOCK.STATS", "ok"),
         ("LOCK.NODES", "Command LOCK.NODES"),
         ("LOCK.GRAPH", "ok"),
@@ -106,14 +106,14 @@ fn who_may_ask_the_upstream_how_it_is_may_ask_lockgate() {
         ("LOCK.SLOWLOG GET", "ok"),
         ("LOCK.SLOWLOG RESET", "Command LOCK.SLOWLOG"),
     ] {
-        assert_eq!(says(&users, "u", line), verdict, "{line}");
+        assert_eq!(decision_for(&users, "u", line), expected, "{line}");
     }
 }
 
 #[test]
-fn a_guarded_command_is_judged_as_if_it_came_by_itself() {
-    let users = with("on ~a* +lock.guard +get (+set %W~b*)");
-    for (line, verdict) in [
+fn a_guarded_command_is_authorized_like_a_standalone_one() {
+    let users = users_with("on ~a* +lock.guard +get (+set %W~b*)");
+    for (line, expected) in [
         ("LOCK.GUARD a 1 GET ab", "ok"),
         ("LOCK.GUARD x 1 GET ab", "Key x"),
         ("LOCK.GUARD a 1 GET x", "Key x"),
@@ -121,62 +121,62 @@ fn a_guarded_command_is_judged_as_if_it_came_by_itself() {
         ("LOCK.GUARD a 1 SET b 2", "ok"),
         ("LOCK.GUARD a 1 nosuch", "Command nosuch"),
     ] {
-        assert_eq!(says(&users, "u", line), verdict, "{line}");
+        assert_eq!(decision_for(&users, "u", line), expected, "{line}");
     }
 }
 
 #[test]
-fn what_nobody_can_judge_is_for_those_who_may_do_everything() {
-    let users = with("on ~* &* +@all");
-    assert!(may_all(users.get(b"u").expect("the user exists")));
-    assert_eq!(says(&users, "u", "LOCK.GUARD a 1 nosuch"), "ok");
+fn commands_with_unknown_keys_need_unrestricted_access() {
+    let users = users_with("on ~* &* +@all");
+    assert!(is_unrestricted(users.get(b"u").expect("the user exists")));
+    assert_eq!(decision_for(&users, "u", "LOCK.GUARD a 1 nosuch"), "ok");
     for rules in ["on ~* &* +@all -get", "on ~a* &* +@all", "on ~* +@all", "on ~* &* +@all db=0", "on ~* &* (+@all)"] {
-        assert!(!may_all(with(rules).get(b"u").expect("the user exists")), "{rules}");
+        assert!(!is_unrestricted(users_with(rules).get(b"u").expect("the user exists")), "{rules}");
     }
     // A module command with movable keys, which only the module can locate.
     let reply = b"*1\r\n*10\r\n$8\r\nmine.get\r\n:-2\r\n*2\r\n+module\r\n+movablekeys\r\n:1\r\n:1\r\n:1\r\n*0\r\n*0\r\n*0\r\n*0\r\n";
-    let mut users = Users::new(Arc::new(Catalog::learn(reply).expect("good")), Dialect::NEWEST);
+    let mut users = Users::new(Arc::new(Catalog::from_command_reply(reply).expect("good")), Dialect::NEWEST);
     users.set(b"u", &bytes("on ~a* +mine.get")).expect("good rules");
-    assert_eq!(says(&users, "u", "MINE.GET a1"), "Key MINE.GET");
+    assert_eq!(decision_for(&users, "u", "MINE.GET a1"), "Key MINE.GET");
     users.set(b"u", &bytes("allkeys")).expect("good rules");
-    assert_eq!(says(&users, "u", "MINE.GET a1"), "ok");
+    assert_eq!(decision_for(&users, "u", "MINE.GET a1"), "ok");
 }
 
 #[test]
-fn one_set_of_rights_must_allow_the_whole_command() {
-    let users = with("on +get ~a* (+set ~b* &news) (+publish &n*)");
-    assert_eq!(says(&users, "u", "GET ab"), "ok");
-    assert_eq!(says(&users, "u", "SET b 1"), "ok");
-    assert_eq!(says(&users, "u", "GET b"), "Key b", "the key is reported rather than the command");
-    assert_eq!(says(&users, "u", "SET a 1"), "Key a");
-    assert_eq!(says(&users, "u", "PUBLISH other x"), "Channel other");
-    assert_eq!(says(&users, "u", "DEL a"), "Command DEL");
+fn one_selector_must_allow_the_whole_command() {
+    let users = users_with("on +get ~a* (+set ~b* &news) (+publish &n*)");
+    assert_eq!(decision_for(&users, "u", "GET ab"), "ok");
+    assert_eq!(decision_for(&users, "u", "SET b 1"), "ok");
+    assert_eq!(decision_for(&users, "u", "GET b"), "Key b", "the key is reported rather than the command");
+    assert_eq!(decision_for(&users, "u", "SET a 1"), "Key a");
+    assert_eq!(decision_for(&users, "u", "PUBLISH other x"), "Channel other");
+    assert_eq!(decision_for(&users, "u", "DEL a"), "Command DEL");
 }
 
 #[test]
-fn patterns_of_channels_are_compared_as_they_stand() {
-    let users = with("on +@pubsub &news:* &a");
-    assert_eq!(says(&users, "u", "SUBSCRIBE a news:1"), "ok");
-    assert_eq!(says(&users, "u", "SUBSCRIBE a b"), "Channel b");
-    assert_eq!(says(&users, "u", "PSUBSCRIBE news:*"), "ok");
-    assert_eq!(says(&users, "u", "PSUBSCRIBE news:1"), "Channel news:1");
-    assert_eq!(says(&users, "u", "UNSUBSCRIBE b"), "ok");
+fn channel_patterns_are_compared_literally() {
+    let users = users_with("on +@pubsub &news:* &a");
+    assert_eq!(decision_for(&users, "u", "SUBSCRIBE a news:1"), "ok");
+    assert_eq!(decision_for(&users, "u", "SUBSCRIBE a b"), "Channel b");
+    assert_eq!(decision_for(&users, "u", "PSUBSCRIBE news:*"), "ok");
+    assert_eq!(decision_for(&users, "u", "PSUBSCRIBE news:1"), "Channel news:1");
+    assert_eq!(decision_for(&users, "u", "UNSUBSCRIBE b"), "ok");
 }
 
 #[test]
-fn databases_are_those_of_the_connection_and_of_the_arguments() {
-    let users = with("on ~* +@all db=0,2");
-    assert_eq!(says_in(&users, "u", "GET k", 2), "ok");
-    assert_eq!(says_in(&users, "u", "GET k", 1), "Database GET");
-    assert_eq!(says(&users, "u", "SELECT 1"), "Database 1");
-    assert_eq!(says(&users, "u", "MOVE k 3"), "Database 3");
-    assert_eq!(says(&users, "u", "FLUSHALL"), "Database FLUSHALL");
-    assert_eq!(says_in(&users, "u", "PING", 5), "ok");
-    assert_eq!(says_in(&users, "u", "LOCK.ACQUIRE k ann", 5), "Database LOCK.ACQUIRE");
+fn selected_and_named_databases_are_checked() {
+    let users = users_with("on ~* +@all db=0,2");
+    assert_eq!(decision_in_db(&users, "u", "GET k", 2), "ok");
+    assert_eq!(decision_in_db(&users, "u", "GET k", 1), "Database GET");
+    assert_eq!(decision_for(&users, "u", "SELECT 1"), "Database 1");
+    assert_eq!(decision_for(&users, "u", "MOVE k 3"), "Database 3");
+    assert_eq!(decision_for(&users, "u", "FLUSHALL"), "Database FLUSHALL");
+    assert_eq!(decision_in_db(&users, "u", "PING", 5), "ok");
+    assert_eq!(decision_in_db(&users, "u", "LOCK.ACQUIRE k ann", 5), "Database LOCK.ACQUIRE");
 }
 
 #[test]
-fn rules_are_shown_as_they_were_given_but_for_void_ones() {
+fn rules_are_listed_as_given_except_overridden_ones() {
     assert_eq!(
         text("on ~a %R~b +GET -@Write +config|set +config"),
         "on ~a %R~b resetchannels -@all +get -@write +config"
@@ -187,17 +187,16 @@ fn rules_are_shown_as_they_were_given_but_for_void_ones() {
 }
 
 #[test]
-fn what_cannot_be_read_back_is_refused() {
-    let mut users = with("on");
+fn a_rule_that_cannot_round_trip_is_rejected() {
+    let mut users = users_with("on");
     let error = users.set(b"u", &[b"+get|a b"]).expect_err("a blank");
     assert_eq!(String::from_utf8_lossy(&error), "Error in ACL SETUSER modifier '+get|a b': Syntax error");
 }
 
 #[test]
-fn what_could_not_be_read_again_is_not_written() {
+fn save_fails_if_the_file_would_not_load() {
     let load = |text: &str| {
-        Users::load(text.as_bytes(), "users", Arc::clone(roles().catalog()), roles().dialect())
-            .expect("valid rules")
+        Users::load(text.as_bytes(), "users", Arc::clone(roles().catalog()), roles().dialect()).expect("valid rules")
     };
     // When saved, the channel pattern is not last in the selector, so its `)` closes the selector early.
     let why = load("user app on nopass (+set ~a* &x))").save().expect_err("Redis saves it and does not start again");
@@ -206,7 +205,7 @@ fn what_could_not_be_read_again_is_not_written() {
 }
 
 #[test]
-fn what_is_saved_loads_as_the_same_users() {
+fn saved_users_round_trip() {
     let users = roles();
     let again = Users::load(&users.save().expect("plain rules"), "again", Arc::clone(users.catalog()), users.dialect())
         .expect("good");
@@ -217,49 +216,49 @@ fn what_is_saved_loads_as_the_same_users() {
 }
 
 #[test]
-fn another_upstream_has_the_same_rules_as_far_as_it_knows_them() {
-    let mut users = with("on +@all -@dangerous -vadd +lock.force");
+fn rules_survive_a_catalog_change() {
+    let mut users = users_with("on +@all -@dangerous -vadd +lock.force");
     let before = users.list();
     let bare = b"*1\r\n*10\r\n$3\r\nget\r\n:2\r\n*0\r\n:1\r\n:1\r\n:1\r\n*1\r\n+@read\r\n*0\r\n*0\r\n*0\r\n";
-    users.relearn(Arc::new(Catalog::learn(bare).expect("good")), Dialect::NEWEST);
-    assert_eq!(says(&users, "u", "LOCK.CLEANUP"), "Command LOCK.CLEANUP");
-    users.relearn(Arc::new(Catalog::builtin()), Dialect::NEWEST);
+    users.set_catalog(Arc::new(Catalog::from_command_reply(bare).expect("good")), Dialect::NEWEST);
+    assert_eq!(decision_for(&users, "u", "LOCK.CLEANUP"), "Command LOCK.CLEANUP");
+    users.set_catalog(Arc::new(Catalog::builtin()), Dialect::NEWEST);
     assert_eq!(users.list(), before);
 }
 
 #[test]
 fn subscriptions_end_with_the_rule_that_allowed_them() {
-    let user = |rules: &str| Arc::clone(with(rules).get(b"u").expect("the user exists"));
-    let stays = |before: &str, after: &str| {
+    let user = |rules: &str| Arc::clone(users_with(rules).get(b"u").expect("the user exists"));
+    let stays_subscribed = |before: &str, after: &str| {
         let (channels, patterns) = ([&b"news:1"[..]], [&b"a*"[..]]);
         may_stay_subscribed(&user(before), &user(after), channels.into_iter(), patterns.into_iter())
     };
-    assert!(stays("&news:* &a*", "&a* &news:* &more"), "nothing was taken away");
-    assert!(stays("&*", "&*") && stays("&x", "&*"));
-    assert!(stays("&*", "&news:? &a*"), "existing subscriptions are still allowed");
-    assert!(!stays("&*", "&news:*"), "the pattern is not");
-    assert!(!stays("&*", "&a*"), "the channel is not");
-    assert!(!stays("&news:* &a*", "on"));
-    assert!(stays("&news:* &a*", "(&a*) (&news:*)"), "selectors are combined");
+    assert!(stays_subscribed("&news:* &a*", "&a* &news:* &more"), "nothing was taken away");
+    assert!(stays_subscribed("&*", "&*") && stays_subscribed("&x", "&*"));
+    assert!(stays_subscribed("&*", "&news:? &a*"), "existing subscriptions are still allowed");
+    assert!(!stays_subscribed("&*", "&news:*"), "the pattern is not");
+    assert!(!stays_subscribed("&*", "&a*"), "the channel is not");
+    assert!(!stays_subscribed("&news:* &a*", "on"));
+    assert!(stays_subscribed("&news:* &a*", "(&a*) (&news:*)"), "selectors are combined");
 }
 
 #[test]
-fn refusals_have_each_servers_words() {
-    let users = with("on ~a +get");
+fn denial_messages_match_each_dialect() {
+    let users = users_with("on ~a +get");
     let user = users.get(b"u").expect("the user exists");
-    let noperm = |what, dialect| {
-        let command = users.catalog().named(b"config|get").expect("known");
-        let denied = Denied { what, command, at: 0, from: 0 };
-        String::from_utf8_lossy(&denied.noperm(user, users.catalog(), dialect)).into_owned()
+    let noperm = |kind, dialect| {
+        let command = users.catalog().find_by_name(b"config|get").expect("known");
+        let denied = Denial { kind, command, arg_index: 0, command_start: 0 };
+        String::from_utf8_lossy(&denied.noperm_error(user, users.catalog(), dialect)).into_owned()
     };
     let old = Dialect::REDIS_7_0;
-    assert_eq!(noperm(DeniedWhat::Command, old), "NOPERM this user has no permissions to run the 'config|get' command");
+    assert_eq!(noperm(DenialKind::Command, old), "NOPERM this user has no permissions to run the 'config|get' command");
     assert_eq!(
-        noperm(DeniedWhat::Command, Dialect::NEWEST),
+        noperm(DenialKind::Command, Dialect::NEWEST),
         "NOPERM User u has no permissions to run the 'config|get' command"
     );
-    assert_eq!(noperm(DeniedWhat::Key, Dialect::NEWEST), "NOPERM No permissions to access a key");
-    assert_eq!(noperm(DeniedWhat::Database, Dialect::NEWEST), "NOPERM No permissions to access database");
+    assert_eq!(noperm(DenialKind::Key, Dialect::NEWEST), "NOPERM No permissions to access a key");
+    assert_eq!(noperm(DenialKind::Database, Dialect::NEWEST), "NOPERM No permissions to access database");
 }
 
 /// Generates rules from valid fragments mixed with random bytes.
@@ -317,17 +316,17 @@ proptest! {
         let _ = command.keys(&args);
         for user in users.iter() {
             // Authorization must not panic with too few arguments either.
-            let _ = judge(user, &catalog, Request { command: id, args: &args, db, databases: 16 });
-            let _ = judge(user, &catalog, Request { command: id, args: &args[..1], db, databases: 16 });
+            let _ = authorize(user, &catalog, Request { command: id, args: &args, db, database_count: 16 });
+            let _ = authorize(user, &catalog, Request { command: id, args: &args[..1], db, database_count: 16 });
         }
         let words: Vec<&[u8]> = [&b"ACL"[..], b"SETUSER"].into_iter().chain(rules.iter().map(Vec::as_slice)).collect();
-        let mut log = Log::new(2);
+        let mut log = AclLog::new(2);
         for subcommand in ["SETUSER", "DRYRUN", "GETUSER", "DELUSER", "LOG", "CAT", "GENPASS", "", "x"] {
             let me = Arc::clone(users.get(b"default").expect("the default user exists"));
-            let asker = AclAsker { user: &me, db, databases: 16, resp: Resp::V3 };
+            let asker = AclCaller { user: &me, db, database_count: 16, resp: Resp::V3 };
             let words = [&[words[0], subcommand.as_bytes()], &words[2..]].concat();
-            let _ = acl(&words, asker, &mut users, &mut log, 0, |_| ());
-            let _ = auth(&words[1..], &users);
+            let _ = execute_acl(&words, asker, &mut users, &mut log, 0, |_| ());
+            let _ = execute_auth(&words[1..], &users);
         }
         let _ = users.save();
         // Authorize as a session does: both the complete command and a prefix, as for a streamed command.
@@ -335,23 +334,23 @@ proptest! {
         encode_command(&args, &mut said);
         let users = Arc::new(users);
         for user in users.iter() {
-            let _ = mirror_of(user, &catalog);
-            let judge = Judge::Own(Rc::new(Rights::new(users.clone(), user.clone(), db % 2 == 0, 16)));
+            let _ = mirror_rules(user, &catalog);
+            let judge = Authorizer::Local(Rc::new(ClientPermissions::new(users.clone(), user.clone(), db % 2 == 0, 16)));
             let limits = RequestLimits { args_max: 1 << 20, bulk_max: 1 << 20, unauthenticated: false };
             let frame = RequestScanner::new().advance(&said, &limits).expect("a good command").expect("a complete command");
-            let is_permitted = judge.permits(&said, frame, db).is_ok();
-            let begun = judge.permits_beginning(&said[..said.len() / 2], args.len() as u32, db);
-            prop_assert!(!matches!(begun, Begun::Permitted(_)) || is_permitted, "a permitted prefix was later denied");
+            let is_permitted = judge.authorize(&said, frame, db).is_ok();
+            let begun = judge.authorize_prefix(&said[..said.len() / 2], args.len() as u32, db);
+            prop_assert!(!matches!(begun, PrefixDecision::Permitted(_)) || is_permitted, "a permitted prefix was later denied");
         }
     }
 
     #[test]
     fn no_reply_makes_learning_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), cut in 0..400_usize) {
-        let _ = Catalog::learn(&bytes);
+        let _ = Catalog::from_command_reply(&bytes);
         let good = b"*1\r\n*10\r\n$5\r\nxread\r\n:-4\r\n*1\r\n+readonly\r\n:0\r\n:0\r\n:0\r\n*1\r\n+@read\r\n*0\r\n*1\r\n*6\r\n+flags\r\n*1\r\n+access\r\n\
                      +begin_search\r\n*4\r\n+type\r\n+keyword\r\n+spec\r\n*4\r\n+keyword\r\n+STREAMS\r\n+startfrom\r\n:1\r\n+find_keys\r\n*4\r\n+type\r\n\
                      +range\r\n+spec\r\n*6\r\n+lastkey\r\n:-1\r\n+keystep\r\n:1\r\n+limit\r\n:2\r\n*0\r\n";
-        prop_assert!(Catalog::learn(good).is_ok());
-        let _ = Catalog::learn(&good[..cut.min(good.len())]);
+        prop_assert!(Catalog::from_command_reply(good).is_ok());
+        let _ = Catalog::from_command_reply(&good[..cut.min(good.len())]);
     }
 }

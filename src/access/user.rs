@@ -1,11 +1,11 @@
 //! An ACL user: its enabled flag, passwords and selectors.
 
-use super::arguments::{split, up_to_zero};
-use super::catalog::{Catalog, Found};
+use super::arguments::{split_quoted, truncate_at_nul};
+use super::catalog::{Catalog, CommandLookup};
 use super::describe::{self, SelectorText};
-use super::dialect::{Dialect, Payload};
-use super::keys::Touch;
-use super::password::{PasswordHash, is_among};
+use super::dialect::{Dialect, SanitizePayloadMode};
+use super::keys::KeyPermission;
+use super::password::{PasswordHash, matches_any_hash};
 use super::rule::RuleError;
 use super::selector::Selector;
 use super::users::Users;
@@ -14,10 +14,10 @@ use super::users::Users;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct User {
     name: Box<[u8]>,
-    is_on: bool,
-    needs_no_password: bool,
+    is_enabled: bool,
+    is_nopass: bool,
     /// The `sanitize-payload` flag; `None` if it is not listed.
-    sanitizes: Option<bool>,
+    sanitize_payload: Option<bool>,
     passwords: Vec<PasswordHash>,
     /// The root selector, followed by the parenthesized ones.
     pub(super) selectors: Vec<Selector>,
@@ -27,16 +27,16 @@ impl User {
     pub(super) fn new(name: &[u8], catalog: &Catalog, dialect: Dialect) -> User {
         User {
             name: name.into(),
-            is_on: false,
-            needs_no_password: false,
-            sanitizes: (dialect.payload == Payload::FromTheStart).then_some(true),
+            is_enabled: false,
+            is_nopass: false,
+            sanitize_payload: (dialect.sanitize_payload == SanitizePayloadMode::OnByDefault).then_some(true),
             passwords: Vec::new(),
-            selectors: vec![Selector::nothing(catalog)],
+            selectors: vec![Selector::deny_all(catalog)],
         }
     }
 
     /// Creates an unnamed user without permissions.
-    pub fn nobody(users: &Users) -> User {
+    pub fn without_permissions(users: &Users) -> User {
         User::new(b"", users.catalog(), users.dialect())
     }
 
@@ -44,18 +44,18 @@ impl User {
         &self.name
     }
 
-    pub fn is_on(&self) -> bool {
-        self.is_on
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
     /// Whether the user has `nopass`, so that any password is accepted.
-    pub fn needs_no_password(&self) -> bool {
-        self.needs_no_password
+    pub fn is_nopass(&self) -> bool {
+        self.is_nopass
     }
 
     /// Whether the user is enabled and `password` is valid.
-    pub fn accepts(&self, password: &[u8]) -> bool {
-        self.is_on && (self.needs_no_password || is_among(password, &self.passwords))
+    pub fn accepts_password(&self, password: &[u8]) -> bool {
+        self.is_enabled && (self.is_nopass || matches_any_hash(password, &self.passwords))
     }
 
     /// The password hashes in hex, as `ACL GETUSER` reports them.
@@ -65,26 +65,30 @@ impl User {
 
     /// The flags of `ACL GETUSER`.
     pub fn flags(&self) -> Vec<&'static str> {
-        let mut flags = vec![if self.is_on { "on" } else { "off" }];
-        flags.extend(self.needs_no_password.then_some("nopass"));
-        flags.extend(self.sanitizes.map(|does| if does { "sanitize-payload" } else { "skip-sanitize-payload" }));
+        let mut flags = vec![if self.is_enabled { "on" } else { "off" }];
+        flags.extend(self.is_nopass.then_some("nopass"));
+        flags.extend(
+            self.sanitize_payload.map(|enabled| if enabled { "sanitize-payload" } else { "skip-sanitize-payload" }),
+        );
         flags
     }
 
     /// Whether any selector allows reading `key` in the database `db`.
-    pub(super) fn reads_key(&self, key: &[u8], db: u32) -> bool {
-        self.selectors.iter().any(|selector| selector.allows_database(db) && selector.allows_key(key, Touch::READ))
+    pub(super) fn can_read_key(&self, key: &[u8], db: u32) -> bool {
+        self.selectors
+            .iter()
+            .any(|selector| selector.allows_database(db) && selector.allows_key(key, KeyPermission::READ))
     }
 
     /// Whether a single selector allows both this command and reading all keys.
-    pub(super) fn reads_all_keys(&self, args: &[&[u8]], catalog: &Catalog) -> bool {
-        let Found::Command(id) = catalog.find(args) else { return false };
-        self.selectors.iter().any(|selector| selector.commands.allows(id, args) && selector.reads_all_keys())
+    pub(super) fn can_read_all_keys(&self, args: &[&[u8]], catalog: &Catalog) -> bool {
+        let CommandLookup::Command(id) = catalog.find(args) else { return false };
+        self.selectors.iter().any(|selector| selector.commands.allows(id, args) && selector.can_read_all_keys())
     }
 
     /// The selectors as `ACL GETUSER` reports them, starting with the root selector.
     pub fn selectors(&self, catalog: &Catalog, dialect: Dialect) -> Vec<SelectorText> {
-        self.selectors.iter().map(|selector| SelectorText::of(selector, catalog, dialect)).collect()
+        self.selectors.iter().map(|selector| SelectorText::from_selector(selector, catalog, dialect)).collect()
     }
 
     /// The rules that recreate this user, as `ACL LIST` shows them after the name.
@@ -97,9 +101,9 @@ impl User {
         for password in self.passwords() {
             line.extend_from_slice(format!("#{password} ").as_bytes());
         }
-        for (place, selector) in self.selectors.iter().enumerate() {
+        for (index, selector) in self.selectors.iter().enumerate() {
             let rules = describe::rules(selector, catalog, dialect);
-            match place {
+            match index {
                 0 => line.extend(rules),
                 _ => line.extend([b" (", rules.as_slice(), b")"].concat()),
             }
@@ -108,63 +112,65 @@ impl User {
     }
 
     /// Reapplies the command rules to a new catalog.
-    pub(super) fn relearn(&mut self, catalog: &Catalog, dialect: Dialect) {
+    pub(super) fn set_catalog(&mut self, catalog: &Catalog, dialect: Dialect) {
         for selector in &mut self.selectors {
-            selector.commands.relearn(catalog, dialect);
+            selector.commands.set_catalog(catalog, dialect);
         }
     }
 
     /// Applies one ACL rule. A parenthesized selector counts as one rule.
     pub(super) fn apply(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         let Some(&first) = rule.first() else { return Ok(()) };
-        match up_to_zero(rule).to_ascii_lowercase().as_slice() {
-            b"on" => self.is_on = true,
-            b"off" => self.is_on = false,
-            b"nopass" => (self.needs_no_password, self.passwords) = (true, Vec::new()),
-            b"resetpass" => (self.needs_no_password, self.passwords) = (false, Vec::new()),
-            b"sanitize-payload" => self.sanitize(true, dialect),
-            b"skip-sanitize-payload" => self.sanitize(false, dialect),
+        match truncate_at_nul(rule).to_ascii_lowercase().as_slice() {
+            b"on" => self.is_enabled = true,
+            b"off" => self.is_enabled = false,
+            b"nopass" => (self.is_nopass, self.passwords) = (true, Vec::new()),
+            b"resetpass" => (self.is_nopass, self.passwords) = (false, Vec::new()),
+            b"sanitize-payload" => self.set_sanitize_payload(true, dialect),
+            b"skip-sanitize-payload" => self.set_sanitize_payload(false, dialect),
             b"clearselectors" => self.selectors.truncate(1),
             b"reset" => {
                 *self = User::new(&self.name, catalog, dialect);
-                self.sanitize(true, dialect);
+                self.set_sanitize_payload(true, dialect);
             }
             _ => match first {
                 b'>' | b'#' => self.add_password(rule)?,
                 b'<' | b'!' => self.remove_password(rule)?,
-                b'(' if rule.ends_with(b")") => self.selectors.push(bracket(rule, catalog, dialect)?),
+                b'(' if rule.ends_with(b")") => self.selectors.push(parse_selector(rule, catalog, dialect)?),
                 _ => self.selectors[0].apply(rule, catalog, dialect)?,
             },
         }
         Ok(())
     }
 
-    fn sanitize(&mut self, does: bool, dialect: Dialect) {
-        self.sanitizes = (dialect.payload != Payload::Forgotten).then_some(does);
+    fn set_sanitize_payload(&mut self, enabled: bool, dialect: Dialect) {
+        self.sanitize_payload = (dialect.sanitize_payload != SanitizePayloadMode::Ignored).then_some(enabled);
     }
 
     fn add_password(&mut self, rule: &[u8]) -> Result<(), RuleError> {
-        let hash = if rule[0] == b'>' { PasswordHash::of(&rule[1..]) } else { PasswordHash::parse(&rule[1..])? };
+        let hash =
+            if rule[0] == b'>' { PasswordHash::from_password(&rule[1..]) } else { PasswordHash::parse(&rule[1..])? };
         if !self.passwords.contains(&hash) {
             self.passwords.push(hash);
         }
-        self.needs_no_password = false;
+        self.is_nopass = false;
         Ok(())
     }
 
     fn remove_password(&mut self, rule: &[u8]) -> Result<(), RuleError> {
-        let hash = if rule[0] == b'<' { PasswordHash::of(&rule[1..]) } else { PasswordHash::parse(&rule[1..])? };
-        let place = self.passwords.iter().position(|known| *known == hash).ok_or(RuleError::NoSuchPassword)?;
-        self.passwords.remove(place);
+        let hash =
+            if rule[0] == b'<' { PasswordHash::from_password(&rule[1..]) } else { PasswordHash::parse(&rule[1..])? };
+        let index = self.passwords.iter().position(|known| *known == hash).ok_or(RuleError::NoSuchPassword)?;
+        self.passwords.remove(index);
         Ok(())
     }
 }
 
 /// Parses a selector `(rule …)`. As in Redis, unbalanced quotes yield an empty selector.
-fn bracket(rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<Selector, RuleError> {
-    let mut selector = Selector::nothing(catalog);
+fn parse_selector(rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<Selector, RuleError> {
+    let mut selector = Selector::deny_all(catalog);
     let inner = rule.get(1..rule.len() - 1).unwrap_or_default();
-    for rule in split(inner).unwrap_or_default() {
+    for rule in split_quoted(inner).unwrap_or_default() {
         selector.apply(&rule, catalog, dialect)?;
     }
     Ok(selector)

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::arguments::{has_blank, up_to_zero};
+use super::arguments::{has_whitespace_or_nul, truncate_at_nul};
 use super::catalog::Catalog;
+use super::decision::is_unrestricted;
 use super::dialect::Dialect;
 use super::file;
 use super::user::User;
-use super::verdict::may_all;
 
 /// The name of the user that a new connection starts as.
-pub const DEFAULT: &[u8] = b"default";
+pub const DEFAULT_USER: &[u8] = b"default";
 
 /// All ACL users by name. Each is in an `Arc`, so that a session can keep a reference to its user.
 #[derive(Clone, Debug)]
@@ -24,22 +24,22 @@ pub struct Users {
 impl Users {
     /// Creates a table with only the default user, which has all permissions.
     pub fn new(catalog: Arc<Catalog>, dialect: Dialect) -> Users {
-        let mut users = Users::nobody(catalog, dialect);
+        let mut users = Users::empty(catalog, dialect);
         users.add_default();
         users
     }
 
     /// Creates a table without users, so that no client can authenticate.
-    pub fn nobody(catalog: Arc<Catalog>, dialect: Dialect) -> Users {
+    pub fn empty(catalog: Arc<Catalog>, dialect: Dialect) -> Users {
         Users { catalog, dialect, by_name: BTreeMap::new() }
     }
 
     /// Adds an unrestricted default user if there is no default user yet.
     pub(super) fn add_default(&mut self) {
-        if self.by_name.contains_key(DEFAULT) {
+        if self.by_name.contains_key(DEFAULT_USER) {
             return;
         }
-        let mut user = User::new(DEFAULT, &self.catalog, self.dialect);
+        let mut user = User::new(DEFAULT_USER, &self.catalog, self.dialect);
         for rule in [&b"+@all"[..], b"~*", b"&*", b"on", b"nopass"] {
             let _ = user.apply(rule, &self.catalog, self.dialect);
         }
@@ -53,8 +53,8 @@ impl Users {
     }
 
     /// Whether the default user is enabled, needs no password and has all permissions.
-    pub fn are_open(&self) -> bool {
-        self.get(DEFAULT).is_some_and(|user| user.is_on() && user.needs_no_password() && may_all(user))
+    pub fn allows_anonymous_full_access(&self) -> bool {
+        self.get(DEFAULT_USER).is_some_and(|user| user.is_enabled() && user.is_nopass() && is_unrestricted(user))
     }
 
     /// The command catalog that the rules refer to.
@@ -70,7 +70,7 @@ impl Users {
         self.by_name.insert(user.name().into(), Arc::new(user));
     }
 
-    pub(super) fn has(&self, name: &[u8]) -> bool {
+    pub(super) fn contains(&self, name: &[u8]) -> bool {
         self.by_name.contains_key(name)
     }
 
@@ -80,7 +80,7 @@ impl Users {
 
     /// Returns the user `name` if it is enabled and accepts `password`.
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
-        self.get(name).filter(|user| user.accepts(password))
+        self.get(name).filter(|user| user.accepts_password(password))
     }
 
     /// Iterates over the users in name order.
@@ -90,11 +90,13 @@ impl Users {
 
     /// Implements `ACL SETUSER`, creating the user if necessary. Applies either all rules or none; the error is the reply text.
     pub fn set(&mut self, name: &[u8], rules: &[&[u8]]) -> Result<(), Vec<u8>> {
-        if has_blank(name) {
+        if has_whitespace_or_nul(name) {
             return Err(b"Usernames can't contain spaces or null characters".to_vec());
         }
-        let rules = merge_brackets(rules, self.dialect).map_err(|at| {
-            one_line([b"Unmatched parenthesis in acl selector starting at '", up_to_zero(rules[at]), b"'."].concat())
+        let rules = merge_selector_args(rules, self.dialect).map_err(|at| {
+            to_single_line(
+                [b"Unmatched parenthesis in acl selector starting at '", truncate_at_nul(rules[at]), b"'."].concat(),
+            )
         })?;
         let mut user = match self.get(name) {
             Some(user) => User::clone(user),
@@ -102,8 +104,10 @@ impl Users {
         };
         for rule in &rules {
             user.apply(rule, &self.catalog, self.dialect).map_err(|error| {
-                let rule = up_to_zero(rule);
-                one_line([b"Error in ACL SETUSER modifier '", rule, b"': ", error.to_string().as_bytes()].concat())
+                let rule = truncate_at_nul(rule);
+                to_single_line(
+                    [b"Error in ACL SETUSER modifier '", rule, b"': ", error.to_string().as_bytes()].concat(),
+                )
             })?;
         }
         self.insert(user);
@@ -112,7 +116,7 @@ impl Users {
 
     /// Implements `ACL DELUSER`. Returns the number of users deleted, or the error text.
     pub fn delete(&mut self, names: &[&[u8]]) -> Result<usize, &'static str> {
-        if names.iter().any(|name| up_to_zero(name) == DEFAULT) {
+        if names.iter().any(|name| truncate_at_nul(name) == DEFAULT_USER) {
             return Err("The 'default' user cannot be removed");
         }
         Ok(names.iter().filter(|name| self.by_name.remove(**name).is_some()).count())
@@ -131,34 +135,34 @@ impl Users {
     pub fn save(&self) -> Result<Vec<u8>, String> {
         let text: Vec<u8> = self.list().into_iter().flat_map(|line| [line.as_slice(), b"\n"].concat()).collect();
         match Users::load(&text, "line", self.catalog.clone(), self.dialect) {
-            Ok(again) if again.list() == self.list() => Ok(text),
+            Ok(reloaded) if reloaded.list() == self.list() => Ok(text),
             Ok(_) => Err("a user's rules would change meaning".into()),
-            Err(why) => Err(why.escape_ascii().to_string()),
+            Err(error) => Err(error.escape_ascii().to_string()),
         }
     }
 
     /// Reapplies all rules to a new catalog and dialect. Rules for commands that the catalog lacks are kept but inactive.
-    pub fn relearn(&mut self, catalog: Arc<Catalog>, dialect: Dialect) {
+    pub fn set_catalog(&mut self, catalog: Arc<Catalog>, dialect: Dialect) {
         for user in self.by_name.values_mut() {
-            Arc::make_mut(user).relearn(&catalog, dialect);
+            Arc::make_mut(user).set_catalog(&catalog, dialect);
         }
         (self.catalog, self.dialect) = (catalog, dialect);
     }
 }
 
 /// Joins each parenthesized selector that spans several arguments into one rule. The error is the index of an unclosed `(`.
-pub(super) fn merge_brackets(rules: &[&[u8]], dialect: Dialect) -> Result<Vec<Vec<u8>>, usize> {
+pub(super) fn merge_selector_args(rules: &[&[u8]], dialect: Dialect) -> Result<Vec<Vec<u8>>, usize> {
     let mut merged = Vec::new();
     let mut open: Option<(usize, Vec<u8>)> = None;
     for (at, rule) in rules.iter().enumerate() {
         let opens = rule.starts_with(b"(") && !rule.ends_with(b")");
         match open.take() {
-            _ if opens && dialect.brackets_begin_anew => open = Some((at, rule.to_vec())),
+            _ if opens && dialect.nested_paren_restarts_selector => open = Some((at, rule.to_vec())),
             None if opens => open = Some((at, rule.to_vec())),
             None => merged.push(rule.to_vec()),
             Some((from, mut text)) => {
                 text.push(b' ');
-                text.extend_from_slice(up_to_zero(rule));
+                text.extend_from_slice(truncate_at_nul(rule));
                 match rule.ends_with(b")") {
                     true => merged.push(text),
                     false => open = Some((from, text)),
@@ -173,7 +177,7 @@ pub(super) fn merge_brackets(rules: &[&[u8]], dialect: Dialect) -> Result<Vec<Ve
 }
 
 /// Replaces line breaks with spaces, because an error reply must be a single line.
-pub(super) fn one_line(mut text: Vec<u8>) -> Vec<u8> {
+pub(super) fn to_single_line(mut text: Vec<u8>) -> Vec<u8> {
     text.iter_mut().filter(|byte| matches!(byte, b'\r' | b'\n')).for_each(|byte| *byte = b' ');
     text
 }

@@ -13,68 +13,68 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::desk::{Job, Shared};
-use super::problem;
-use crate::coordinator::Coordinator;
-use crate::events::{Ears, Notice, of_notice};
+use super::error_response;
+use super::state::{AdminJob, SharedState};
+use crate::coordinator::LockService;
+use crate::events::{SubscriptionGuard, SystemEvent, system_event_json};
 use crate::upstream::links::Links;
-use crate::upstream::watch::{Heard, WatchLink};
+use crate::upstream::watch::{WatchEvent, WatchLink};
 
 /// Maximum concurrent streams. Each uses a dedicated upstream link.
-const STREAMS_MAX: usize = 64;
+const MAX_STREAMS: usize = 64;
 /// Maximum buffered events per reader. Further events are dropped, and the reader is sent their count.
-const WAITING_MAX: usize = 1000;
-const CHANNEL: &[u8] = b"lockgate:events";
+const MAX_BUFFERED_EVENTS: usize = 1000;
+const EVENTS_CHANNEL: &[u8] = b"lockgate:events";
 
 /// Timeout for connecting and subscribing.
-const SUBSCRIBE_MAX: Duration = Duration::from_secs(5);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-static STREAMS: Semaphore = Semaphore::const_new(STREAMS_MAX);
+static STREAM_PERMITS: Semaphore = Semaphore::const_new(MAX_STREAMS);
 
 /// Replies once the subscription is in place, so the reader gets every later event of this node.
-pub(super) async fn stream(State(shared): State<Shared>) -> Response {
-    let Ok(place) = STREAMS.try_acquire() else {
-        return problem(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
+pub(super) async fn stream(State(shared): State<SharedState>) -> Response {
+    let Ok(permit) = STREAM_PERMITS.try_acquire() else {
+        return error_response(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
     };
-    let (tell, told) = mpsc::channel::<String>(WAITING_MAX);
-    let mut ears = Ears::of(shared.0.handle.coordinator().events());
-    ears.subscribe(CHANNEL, false);
-    let coordinator = shared.0.handle.coordinator().clone();
-    let (confirm, confirmed) = oneshot::channel();
-    let job: Job = Box::new(move |router| {
+    let (event_tx, event_rx) = mpsc::channel::<String>(MAX_BUFFERED_EVENTS);
+    let mut subscriptions = SubscriptionGuard::new(shared.0.handle.lock_service().events());
+    subscriptions.subscribe(EVENTS_CHANNEL, false);
+    let coordinator = shared.0.handle.lock_service().clone();
+    let (subscribed_tx, subscribed_rx) = oneshot::channel();
+    let job: AdminJob = Box::new(move |router| {
         Box::pin(async move {
-            let _kept = (place, ears);
+            let _guards = (permit, subscriptions);
             let links = router.master();
-            let link = tokio::time::timeout(SUBSCRIBE_MAX, subscribe(&links)).await;
+            let link = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribe(&links)).await;
             let link = link.unwrap_or_else(|_| Err("timed out".to_owned()));
             // The reader may have disconnected.
-            let _ = confirm.send(link.as_ref().err().cloned());
+            let _ = subscribed_tx.send(link.as_ref().err().cloned());
             let Ok(link) = link else { return };
             tokio::select! {
-                () = tell.closed() => {}
+                () = event_tx.closed() => {}
                 // A former master gets no more events; the reader reconnects.
-                () = links.ceases() => {}
-                () = pass_on(link, coordinator, &tell) => {}
+                () = links.demoted() => {}
+                () = forward_events(link, coordinator, &event_tx) => {}
             }
         })
     });
     if shared.0.jobs.send(job).is_err() {
-        return problem(StatusCode::SERVICE_UNAVAILABLE, "shutting down");
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, "shutting down");
     }
-    if let Ok(Some(why)) = confirmed.await {
-        return problem(StatusCode::SERVICE_UNAVAILABLE, &format!("could not subscribe to events: {why}"));
+    if let Ok(Some(reason)) = subscribed_rx.await {
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, &format!("could not subscribe to events: {reason}"));
     }
-    let events = ReceiverStream::new(told).map(|text| Ok::<_, Infallible>(Event::default().data(text)));
+    let events = ReceiverStream::new(event_rx).map(|text| Ok::<_, Infallible>(Event::default().data(text)));
     Sse::new(events).keep_alive(KeepAlive::default()).into_response()
 }
 
 async fn subscribe(links: &Rc<Links>) -> Result<WatchLink<()>, String> {
-    let mut link = WatchLink::new(links.dial_watch().await.map_err(|error| error.to_string())?);
+    let mut link = WatchLink::new(links.connect_watch_link().await.map_err(|error| error.to_string())?);
     link.send(&[b"CLIENT", b"SETNAME", b"lockgate-events"], ());
-    link.hear().await?;
-    link.subscribe(&[CHANNEL], ());
-    match link.hear().await? {
-        Heard::Reply((), Some(reply)) if reply.starts_with(b"-") => {
+    link.recv().await?;
+    link.subscribe(&[EVENTS_CHANNEL], ());
+    match link.recv().await? {
+        WatchEvent::Reply((), Some(reply)) if reply.starts_with(b"-") => {
             Err(String::from_utf8_lossy(reply[1..].trim_ascii()).into_owned())
         }
         _ => Ok(link),
@@ -82,23 +82,24 @@ async fn subscribe(links: &Rc<Links>) -> Result<WatchLink<()>, String> {
 }
 
 /// Forwards published events to the reader until the link is lost or the reader disconnects.
-async fn pass_on(mut link: WatchLink<()>, coordinator: Arc<Coordinator>, tell: &mpsc::Sender<String>) {
-    let mut missing = 0;
+async fn forward_events(mut link: WatchLink<()>, coordinator: Arc<LockService>, event_tx: &mpsc::Sender<String>) {
+    let mut dropped_count = 0;
     loop {
-        let heard = tokio::select! {
+        let received = tokio::select! {
             biased;
-            room = tell.reserve(), if missing > 0 => {
-                let Ok(room) = room else { return };
-                let notice = Notice::Dropped { count: std::mem::take(&mut missing) };
-                room.send(of_notice(&notice, coordinator.node(), coordinator.unix_ms()));
+            permit = event_tx.reserve(), if dropped_count > 0 => {
+                let Ok(permit) = permit else { return };
+                let notice = SystemEvent::Dropped { count: std::mem::take(&mut dropped_count) };
+                permit.send(system_event_json(&notice, coordinator.node(), coordinator.unix_ms()));
                 continue;
             }
-            heard = link.hear() => heard,
+            received = link.recv() => received,
         };
-        match heard {
-            Ok(Heard::Message { payload, .. }) => {
-                let is_late = missing > 0 || tell.try_send(String::from_utf8_lossy(&payload).into_owned()).is_err();
-                missing += u64::from(is_late);
+        match received {
+            Ok(WatchEvent::Message { payload, .. }) => {
+                let is_dropped =
+                    dropped_count > 0 || event_tx.try_send(String::from_utf8_lossy(&payload).into_owned()).is_err();
+                dropped_count += u64::from(is_dropped);
             }
             Ok(_) => {}
             Err(_) => return,

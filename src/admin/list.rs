@@ -6,17 +6,17 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::desk::Shared;
 use super::query::Query;
-use super::{json as as_json, reply};
+use super::state::SharedState;
+use super::{json as as_json, reply_response};
 use crate::coordinator::LockReply;
 use crate::domain::Db;
 
 /// The page size if `count` is not given, and its upper bound.
-const COUNT: usize = 100;
-const COUNT_MAX: usize = 1000;
+const DEFAULT_PAGE_SIZE: usize = 100;
+const MAX_PAGE_SIZE: usize = 1000;
 /// `LOCK.LIST` steps per request. One step covers part of one master and often finds nothing.
-const STEPS_MAX: usize = 16;
+const MAX_SCAN_STEPS: usize = 16;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -30,22 +30,22 @@ pub(super) struct ListQuery {
 }
 
 /// Scans until the page is full, the scan ends or the steps are used up.
-pub(super) async fn list(State(shared): State<Shared>, Query(query): Query<ListQuery>) -> Response {
-    let count = query.count.unwrap_or(COUNT).min(COUNT_MAX);
+pub(super) async fn list_locks(State(shared): State<SharedState>, Query(query): Query<ListQuery>) -> Response {
+    let count = query.count.unwrap_or(DEFAULT_PAGE_SIZE).min(MAX_PAGE_SIZE);
     let mut options: Vec<Vec<u8>> = Vec::new();
     for (option, value) in [("MATCH", query.glob), ("OWNER", query.owner), ("COUNT", Some(count.to_string()))] {
         options.extend(value.into_iter().flat_map(|value| [option.into(), value.into_bytes()]));
     }
     let (mut cursor, mut locks) = (query.cursor.unwrap_or_else(|| "0".to_owned()), Vec::new());
-    for _ in 0..STEPS_MAX {
+    for _ in 0..MAX_SCAN_STEPS {
         let command = [&[b"LOCK.LIST".to_vec(), cursor.clone().into_bytes()], options.as_slice()].concat();
-        let step = shared.0.ask(query.db, command).await;
-        match page_in(&step) {
-            Some((next, found)) => {
+        let step = shared.0.run_lock_command(query.db, command).await;
+        match parse_page(&step) {
+            Some((next, page)) => {
                 cursor = String::from_utf8_lossy(next).into_owned();
-                locks.extend(found.iter().map(as_json::of));
+                locks.extend(page.iter().map(as_json::from_reply));
             }
-            None if locks.is_empty() => return reply(&step),
+            None if locks.is_empty() => return reply_response(&step),
             // The request for the next page reports the error.
             None => break,
         }
@@ -56,7 +56,7 @@ pub(super) async fn list(State(shared): State<Shared>, Query(query): Query<ListQ
     Json(json!({ "cursor": cursor, "locks": locks })).into_response()
 }
 
-fn page_in(reply: &LockReply) -> Option<(&[u8], &[LockReply])> {
+fn parse_page(reply: &LockReply) -> Option<(&[u8], &[LockReply])> {
     let LockReply::Array(parts) = reply else { return None };
     let [LockReply::Bulk(cursor), LockReply::Array(locks)] = parts.as_slice() else { return None };
     Some((cursor, locks))

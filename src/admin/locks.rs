@@ -12,15 +12,15 @@ use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::desk::Shared;
 use super::query::Query;
-use super::{json as as_json, problem, reply};
+use super::state::SharedState;
+use super::{error_response, json as as_json, reply_response};
 use crate::config::units::parse_duration;
 use crate::coordinator::LockReply;
 use crate::domain::Db;
 
-const LOCKS: &str = "/api/locks/";
-const TERRAFORM: &str = "/api/terraform/";
+const LOCKS_PREFIX: &str = "/api/locks/";
+const TERRAFORM_PREFIX: &str = "/api/terraform/";
 /// The default lease of a Terraform lock. Terraform never renews it.
 const TERRAFORM_TTL: Duration = Duration::from_secs(2 * 60 * 60);
 
@@ -37,88 +37,90 @@ pub(super) struct LockQuery {
     ttl: Option<String>,
 }
 
-fn key_in(asked: &LockQuery, path: &str, before: &str, behind: &str) -> Option<Vec<u8>> {
-    let key = path.strip_prefix(before)?.strip_suffix(behind)?;
-    asked.key.clone().map(String::into_bytes).or_else(|| (!key.is_empty()).then(|| percent_decode_str(key).collect()))
+fn key_from_request(query: &LockQuery, path: &str, prefix: &str, suffix: &str) -> Option<Vec<u8>> {
+    let key = path.strip_prefix(prefix)?.strip_suffix(suffix)?;
+    query.key.clone().map(String::into_bytes).or_else(|| (!key.is_empty()).then(|| percent_decode_str(key).collect()))
 }
 
-fn words(words: &[&[u8]]) -> Vec<Vec<u8>> {
-    words.iter().map(|word| word.to_vec()).collect()
+fn to_args(args: &[&[u8]]) -> Vec<Vec<u8>> {
+    args.iter().map(|arg| arg.to_vec()).collect()
 }
 
 /// Inspects a lock (`GET`), force-releases it (`DELETE`) or promotes a waiter (`POST …/promote`).
-pub(super) async fn one(
-    State(shared): State<Shared>,
+pub(super) async fn handle_lock(
+    State(shared): State<SharedState>,
     uri: Uri,
-    Query(asked): Query<LockQuery>,
+    Query(query): Query<LockQuery>,
     method: Method,
 ) -> Response {
-    let desk = &shared.0;
+    let admin = &shared.0;
     if method == Method::POST {
-        let Some(key) = key_in(&asked, uri.path(), LOCKS, "/promote") else {
-            return problem(
+        let Some(key) = key_from_request(&query, uri.path(), LOCKS_PREFIX, "/promote") else {
+            return error_response(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "method not allowed; to promote a waiter, POST to …/promote",
             );
         };
-        let (Some(owner), Some(level)) = (&asked.owner, &asked.level) else {
-            return problem(
+        let (Some(owner), Some(level)) = (&query.owner, &query.level) else {
+            return error_response(
                 StatusCode::BAD_REQUEST,
                 "missing owner or level; use ?owner=…&level=low|normal|high|critical",
             );
         };
-        let promoted = desk.ask(asked.db, words(&[b"LOCK.PROMOTE", &key, owner.as_bytes(), level.as_bytes()])).await;
+        let promoted = admin
+            .run_lock_command(query.db, to_args(&[b"LOCK.PROMOTE", &key, owner.as_bytes(), level.as_bytes()]))
+            .await;
         return match promoted {
-            LockReply::Integer(place) => Json(json!({ "place": place })).into_response(),
-            LockReply::Nil => problem(StatusCode::NOT_FOUND, "that owner is not waiting for this lock"),
-            other => reply(&other),
+            LockReply::Integer(position) => Json(json!({ "place": position })).into_response(),
+            LockReply::Nil => error_response(StatusCode::NOT_FOUND, "that owner is not waiting for this lock"),
+            other => reply_response(&other),
         };
     }
-    let Some(key) = key_in(&asked, uri.path(), LOCKS, "") else {
-        return problem(StatusCode::NOT_FOUND, "no such path");
+    let Some(key) = key_from_request(&query, uri.path(), LOCKS_PREFIX, "") else {
+        return error_response(StatusCode::NOT_FOUND, "no such path");
     };
     if method == Method::DELETE {
-        return match desk.ask(asked.db, words(&[b"LOCK.FORCE", &key])).await {
+        return match admin.run_lock_command(query.db, to_args(&[b"LOCK.FORCE", &key])).await {
             LockReply::Integer(1) => Json(json!({ "forced": true })).into_response(),
-            LockReply::Integer(_) => problem(StatusCode::NOT_FOUND, "this lock is not held"),
-            other => reply(&other),
+            LockReply::Integer(_) => error_response(StatusCode::NOT_FOUND, "this lock is not held"),
+            other => reply_response(&other),
         };
     }
-    let info = desk.ask(asked.db, words(&[b"LOCK.INFO", &key])).await;
-    let queue = desk.ask(asked.db, words(&[b"LOCK.QUEUE", &key])).await;
+    let info = admin.run_lock_command(query.db, to_args(&[b"LOCK.INFO", &key])).await;
+    let queue = admin.run_lock_command(query.db, to_args(&[b"LOCK.QUEUE", &key])).await;
     match (&info, &queue) {
         (LockReply::Map(_), LockReply::Array(_)) => {
-            let mut told = as_json::of(&info);
-            if let Value::Object(fields) = &mut told {
-                fields.insert("queue".to_owned(), as_json::of(&queue));
+            let mut body = as_json::from_reply(&info);
+            if let Value::Object(fields) = &mut body {
+                fields.insert("queue".to_owned(), as_json::from_reply(&queue));
             }
-            Json(told).into_response()
+            Json(body).into_response()
         }
-        (LockReply::Map(_), error) | (error, _) => reply(error),
+        (LockReply::Map(_), error) | (error, _) => reply_response(error),
     }
 }
 
 /// The locking API of Terraform's and OpenTofu's HTTP backend: `LOCK` and `UNLOCK`, or `POST` and `DELETE`. The body is JSON lock info. Its
 /// `ID` becomes the owner, and the whole body is stored as the lock's meta.
-pub(super) async fn terraform(
-    State(shared): State<Shared>,
+pub(super) async fn handle_terraform(
+    State(shared): State<SharedState>,
     uri: Uri,
-    Query(asked): Query<LockQuery>,
+    Query(query): Query<LockQuery>,
     method: Method,
     body: Result<Bytes, BytesRejection>,
 ) -> Response {
     let body = match body {
         Ok(body) => body,
-        Err(refused) => return problem(refused.status(), &refused.body_text()),
+        Err(rejection) => return error_response(rejection.status(), &rejection.body_text()),
     };
-    let Some(key) = key_in(&asked, uri.path(), TERRAFORM, "") else {
-        return problem(StatusCode::NOT_FOUND, "no such path");
+    let Some(key) = key_from_request(&query, uri.path(), TERRAFORM_PREFIX, "") else {
+        return error_response(StatusCode::NOT_FOUND, "no such path");
     };
     let is_lock = match method.as_str() {
         "LOCK" | "POST" => true,
         "UNLOCK" | "DELETE" => false,
         _ => {
-            return problem(
+            return error_response(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "method not allowed; use LOCK (or POST) or UNLOCK (or DELETE)",
             );
@@ -127,33 +129,55 @@ pub(super) async fn terraform(
     let info: Option<Value> = serde_json::from_slice(&body).ok();
     let id = info.as_ref().and_then(|info| info.get("ID")?.as_str());
     if !is_lock && id.is_none() && !body.trim_ascii().is_empty() {
-        let says = "the body must be JSON lock info with an ID; send no body to force-unlock";
-        return problem(StatusCode::BAD_REQUEST, says);
+        let message = "the body must be JSON lock info with an ID; send no body to force-unlock";
+        return error_response(StatusCode::BAD_REQUEST, message);
     }
-    if is_lock { lock(&shared, &key, &asked, id, &body).await } else { unlock(&shared, &key, &asked, id).await }
+    if is_lock {
+        terraform_lock(&shared, &key, &query, id, &body).await
+    } else {
+        terraform_unlock(&shared, &key, &query, id).await
+    }
 }
 
-async fn lock(shared: &Shared, key: &[u8], asked: &LockQuery, id: Option<&str>, body: &[u8]) -> Response {
-    let Some(id) = id else { return problem(StatusCode::BAD_REQUEST, "the body must be JSON lock info with an ID") };
-    let times = (in_ms(asked.ttl.as_deref(), TERRAFORM_TTL), in_ms(asked.wait.as_deref(), Duration::ZERO));
-    let (Some(ttl), Some(wait)) = times else {
-        return problem(StatusCode::BAD_REQUEST, "invalid wait or ttl; use a duration such as 60s");
+async fn terraform_lock(
+    shared: &SharedState,
+    key: &[u8],
+    query: &LockQuery,
+    id: Option<&str>,
+    body: &[u8],
+) -> Response {
+    let Some(id) = id else {
+        return error_response(StatusCode::BAD_REQUEST, "the body must be JSON lock info with an ID");
     };
-    let desk = &shared.0;
-    let acquire =
-        words(&[b"LOCK.ACQUIRE", key, id.as_bytes(), b"TTL", ttl.as_bytes(), b"WAIT", wait.as_bytes(), b"META", body]);
-    match desk.ask(asked.db, acquire).await {
+    let times =
+        (duration_arg_ms(query.ttl.as_deref(), TERRAFORM_TTL), duration_arg_ms(query.wait.as_deref(), Duration::ZERO));
+    let (Some(ttl), Some(wait)) = times else {
+        return error_response(StatusCode::BAD_REQUEST, "invalid wait or ttl; use a duration such as 60s");
+    };
+    let admin = &shared.0;
+    let acquire = to_args(&[
+        b"LOCK.ACQUIRE",
+        key,
+        id.as_bytes(),
+        b"TTL",
+        ttl.as_bytes(),
+        b"WAIT",
+        wait.as_bytes(),
+        b"META",
+        body,
+    ]);
+    match admin.run_lock_command(query.db, acquire).await {
         LockReply::Integer(_) => StatusCode::OK.into_response(),
-        LockReply::Nil => match desk.ask(asked.db, words(&[b"LOCK.INFO", key])).await {
-            LockReply::Map(fields) => (StatusCode::LOCKED, holder(&fields)).into_response(),
-            other => reply(&other),
+        LockReply::Nil => match admin.run_lock_command(query.db, to_args(&[b"LOCK.INFO", key])).await {
+            LockReply::Map(fields) => (StatusCode::LOCKED, holder_lock_info(&fields)).into_response(),
+            other => reply_response(&other),
         },
-        other => reply(&other),
+        other => reply_response(&other),
     }
 }
 
 /// The holder's lock info as Terraform sent it. For any other holder, lock info is built from the owner name.
-fn holder(fields: &[(&'static str, LockReply)]) -> String {
+fn holder_lock_info(fields: &[(&'static str, LockReply)]) -> String {
     let field = |name: &str| fields.iter().find(|(known, _)| *known == name).map(|(_, value)| value);
     if let Some(LockReply::Bulk(meta)) = field("meta")
         && let Ok(info) = serde_json::from_slice::<Value>(meta)
@@ -161,31 +185,31 @@ fn holder(fields: &[(&'static str, LockReply)]) -> String {
     {
         return info.to_string();
     }
-    let owner = field("owner").map_or(Value::Null, as_json::of);
+    let owner = field("owner").map_or(Value::Null, as_json::from_reply);
     json!({ "ID": owner, "Info": "held by another client of Lockgate", "Who": owner }).to_string()
 }
 
-async fn unlock(shared: &Shared, key: &[u8], asked: &LockQuery, id: Option<&str>) -> Response {
-    let desk = &shared.0;
+async fn terraform_unlock(shared: &SharedState, key: &[u8], query: &LockQuery, id: Option<&str>) -> Response {
+    let admin = &shared.0;
     // `terraform force-unlock` sends no body.
     let Some(id) = id else {
-        return match desk.ask(asked.db, words(&[b"LOCK.FORCE", key])).await {
+        return match admin.run_lock_command(query.db, to_args(&[b"LOCK.FORCE", key])).await {
             LockReply::Integer(_) => StatusCode::OK.into_response(),
-            other => reply(&other),
+            other => reply_response(&other),
         };
     };
-    match desk.ask(asked.db, words(&[b"LOCK.RELEASE", key, id.as_bytes()])).await {
+    match admin.run_lock_command(query.db, to_args(&[b"LOCK.RELEASE", key, id.as_bytes()])).await {
         // -1 means that the lock was already free, which counts as success.
         LockReply::Integer(1 | -1) => StatusCode::OK.into_response(),
-        LockReply::Integer(_) => match desk.ask(asked.db, words(&[b"LOCK.INFO", key])).await {
-            LockReply::Map(fields) => (StatusCode::CONFLICT, holder(&fields)).into_response(),
-            other => reply(&other),
+        LockReply::Integer(_) => match admin.run_lock_command(query.db, to_args(&[b"LOCK.INFO", key])).await {
+            LockReply::Map(fields) => (StatusCode::CONFLICT, holder_lock_info(&fields)).into_response(),
+            other => reply_response(&other),
         },
-        other => reply(&other),
+        other => reply_response(&other),
     }
 }
 
-fn in_ms(text: Option<&str>, default: Duration) -> Option<String> {
+fn duration_arg_ms(text: Option<&str>, default: Duration) -> Option<String> {
     let duration = match text {
         Some(text) => parse_duration(text)?,
         None => default,

@@ -12,28 +12,28 @@ use prometheus_client::registry::Registry;
 
 use super::tls_metrics::TlsMetrics;
 use super::upstream_metrics::UpstreamMetrics;
-use crate::coordinator::{Buckets, Figures};
-use crate::health::Report;
+use crate::coordinator::{Buckets, Metrics};
+use crate::health::HealthReport;
 use crate::upstream::breaker::BreakerState;
-use crate::upstream::servers::ServerStanding;
+use crate::upstream::servers::ServerStatus;
 
 /// The values reported by one scrape.
 #[derive(Debug)]
-pub(super) struct Scrape {
-    pub figures: Figures,
+pub(super) struct MetricsSnapshot {
+    pub stats: Metrics,
     pub clients: u64,
-    pub own_links: u64,
-    pub own_links_taken: Vec<(&'static str, u64)>,
+    pub dedicated_links: u64,
+    pub dedicated_links_by_reason: Vec<(&'static str, u64)>,
     pub commands: [(&'static str, u64); 3],
     pub wrong_passwords: u64,
     pub tls: TlsMetrics,
     pub is_ready: bool,
-    pub upstreams: Vec<ServerStanding>,
+    pub upstreams: Vec<ServerStatus>,
 }
 
-impl Scrape {
+impl MetricsSnapshot {
     /// Encodes these metrics and the upstream's health report as OpenMetrics text.
-    pub(super) fn text(self, upstream: Report) -> Result<String, fmt::Error> {
+    pub(super) fn to_openmetrics(self, upstream: HealthReport) -> Result<String, fmt::Error> {
         let mut registry = Registry::with_prefix("lockgate");
         registry.register_collector(Box::new(self));
         registry.register_collector(Box::new(UpstreamMetrics(upstream)));
@@ -44,101 +44,103 @@ impl Scrape {
 }
 
 /// Converts OpenMetrics text to the classic Prometheus format: counter descriptors get the `_total` suffix, and `# EOF` is removed.
-pub(super) fn plain(open: &str) -> String {
-    let of_counter = |line: &str| line.strip_prefix("# TYPE ")?.strip_suffix(" counter").map(str::to_owned);
-    let counters: HashSet<String> = open.lines().filter_map(of_counter).collect();
-    let mut plain = String::with_capacity(open.len());
-    for line in open.lines().filter(|line| *line != "# EOF") {
+pub(super) fn to_prometheus_text(openmetrics: &str) -> String {
+    let counter_name = |line: &str| line.strip_prefix("# TYPE ")?.strip_suffix(" counter").map(str::to_owned);
+    let counters: HashSet<String> = openmetrics.lines().filter_map(counter_name).collect();
+    let mut output = String::with_capacity(openmetrics.len());
+    for line in openmetrics.lines().filter(|line| *line != "# EOF") {
         let described = line.strip_prefix("# HELP ").or_else(|| line.strip_prefix("# TYPE "));
         let name = described.and_then(|rest| rest.split(' ').next()).filter(|name| counters.contains(*name));
         match name {
             // "# HELP " and "# TYPE " have the same length.
             Some(name) => {
                 let (kind, rest) = line.split_at("# HELP ".len());
-                plain.extend([kind, name, "_total", &rest[name.len()..]]);
+                output.extend([kind, name, "_total", &rest[name.len()..]]);
             }
-            None => plain.push_str(line),
+            None => output.push_str(line),
         }
-        plain.push('\n');
+        output.push('\n');
     }
-    plain
+    output
 }
 
-impl Collector for Scrape {
-    fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let figures = &self.figures;
+impl Collector for MetricsSnapshot {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let stats = &self.stats;
         for (name, help, value) in [
-            ("lock_requests", "Lock requests", figures.requests),
-            ("locks_expired", "Leases detected as expired", figures.expired),
-            ("locks_released", "Locks released", figures.released),
-            (
-                "fallback_events",
-                "SET NX requests passed through because their queue was unavailable",
-                figures.fallbacks,
-            ),
-            ("deadlocks_detected", "Deadlocks detected and broken", figures.deadlocks),
-            ("events_dropped", "Events dropped because a buffer was full", figures.events_dropped),
+            ("lock_requests", "Lock requests", stats.requests),
+            ("locks_expired", "Leases detected as expired", stats.expired),
+            ("locks_released", "Locks released", stats.released),
+            ("fallback_events", "SET NX requests passed through because their queue was unavailable", stats.fallbacks),
+            ("deadlocks_detected", "Deadlocks detected and broken", stats.deadlocks),
+            ("events_dropped", "Events dropped because a buffer was full", stats.events_dropped),
             ("wrong_passwords", "Failed client authentications", self.wrong_passwords),
-            ("calls_denied", "LOCK.* requests denied for missing permissions", figures.denied),
+            ("calls_denied", "LOCK.* requests denied for missing permissions", stats.denied),
         ] {
             let counter = ConstCounter::new(value);
-            counter.encode(to.encode_descriptor(name, help, None, MetricType::Counter)?)?;
+            counter.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
         for (name, help, value) in [
-            ("lock_queue_depth", "Requests waiting for a lock", figures.queue_depth),
-            ("locks_active", "Locks granted by this node and not known to have ended", figures.active_locks),
-            ("locks_bound", "Locks that are renewed for a connection", figures.bound_locks),
-            ("nodes", "Live Lockgate nodes, including this one", figures.nodes),
+            ("lock_queue_depth", "Requests waiting for a lock", stats.queue_depth),
+            ("locks_active", "Locks granted by this node and not known to have ended", stats.active_locks),
+            ("locks_bound", "Locks that are renewed for a connection", stats.renewed_locks),
+            ("nodes", "Live Lockgate nodes, including this one", stats.nodes),
             (
                 "nodes_lost",
                 "Nodes that went silent without a shutdown in the last 30 minutes and are still gone",
-                figures.nodes_lost,
+                stats.nodes_lost,
             ),
-            ("mode", "Locking mode: 2 on, 1 shadow, 0 off", figures.mode.level()),
-            ("health_score", "Health of the upstream and the certificates, from 0 to 100", figures.health_score),
+            ("mode", "Locking mode: 2 on, 1 shadow, 0 off", stats.mode.level()),
+            ("health_score", "Health of the upstream and the certificates, from 0 to 100", stats.health_score),
             ("clients_connected", "Client connections", self.clients),
-            ("redis_connections_active", "Upstream connections dedicated to one client", self.own_links),
+            ("redis_connections_active", "Upstream connections dedicated to one client", self.dedicated_links),
             (
                 "audit_blocked",
                 "1 while locks are refused because the audit log cannot be written",
-                u64::from(figures.is_unaudited),
+                u64::from(stats.is_audit_blocked),
             ),
             ("backend_health_status", "1 while the upstream can grant locks, else 0", u64::from(self.is_ready)),
         ] {
             let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
-            gauge.encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+            gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
         let (name, help) = ("lock_longest_wait_seconds", "Longest current wait at the head of a queue");
-        let longest = ConstGauge::new(figures.longest_wait_ms as f64 / 1000.0);
-        longest.encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
-        self.tls.encode(&mut to)?;
-        let ends = figures.ends.iter().map(|(end, count)| (*end, *count));
-        family(&mut to, "lock_results", "Lock requests by result", "result", ends)?;
-        let shadow = figures.shadow.figures().into_iter();
-        family(&mut to, "shadow", "What queueing would have done to SET NX requests in shadow mode", "what", shadow)?;
+        let longest = ConstGauge::new(stats.longest_wait_ms as f64 / 1000.0);
+        longest.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        self.tls.encode(&mut encoder)?;
+        let results = stats.outcomes.iter().map(|(result, count)| (*result, *count));
+        family(&mut encoder, "lock_results", "Lock requests by result", "result", results)?;
+        let shadow = stats.shadow.named_counts().into_iter();
+        family(
+            &mut encoder,
+            "shadow",
+            "What queueing would have done to SET NX requests in shadow mode",
+            "what",
+            shadow,
+        )?;
         let commands = self.commands.iter().copied();
-        family(&mut to, "commands", "Client commands by processing path", "path", commands)?;
-        let taken = self.own_links_taken.iter().copied();
-        family(&mut to, "sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken)?;
-        self.upstreams(&mut to)?;
+        family(&mut encoder, "commands", "Client commands by processing path", "path", commands)?;
+        let taken = self.dedicated_links_by_reason.iter().copied();
+        family(&mut encoder, "sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken)?;
+        self.upstreams(&mut encoder)?;
         for (name, help, buckets) in [
-            ("lock_acquisition_duration_seconds", "Time from request to grant", &figures.acquisition),
-            ("lock_wait_seconds", "Wait time of requests that may wait, granted or not", &figures.wait),
-            ("lock_hold_seconds", "Time from grant to release", &figures.hold),
-            ("lock_hand_over_seconds", "Time from release to the next waiter's grant", &figures.hand_over),
+            ("lock_acquisition_duration_seconds", "Time from request to grant", &stats.acquisition),
+            ("lock_wait_seconds", "Wait time of requests that may wait, granted or not", &stats.wait),
+            ("lock_hold_seconds", "Time from grant to release", &stats.hold),
+            ("lock_hand_over_seconds", "Time from release to the next waiter's grant", &stats.hand_over),
         ] {
-            histogram(to.encode_descriptor(name, help, None, MetricType::Histogram)?, buckets)?;
+            encode_histogram(encoder.encode_descriptor(name, help, None, MetricType::Histogram)?, buckets)?;
         }
         Ok(())
     }
 }
 
-impl Scrape {
+impl MetricsSnapshot {
     /// Encodes the circuit breaker metrics, with one series for each server that has been part of the topology.
-    fn upstreams(&self, to: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let label = |upstream: &ServerStanding| [("upstream", upstream.server.clone())];
+    fn upstreams(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let label = |upstream: &ServerStatus| [("upstream", upstream.server.clone())];
         let help = "Circuit breaker state: 0 closed, 1 half-open, 2 open";
-        let mut family = to.encode_descriptor("upstream_breaker", help, None, MetricType::Gauge)?;
+        let mut family = encoder.encode_descriptor("upstream_breaker", help, None, MetricType::Gauge)?;
         for upstream in &self.upstreams {
             let state: i64 = match upstream.state {
                 BreakerState::Closed => 0,
@@ -148,12 +150,12 @@ impl Scrape {
             ConstGauge::new(state).encode(family.encode_family(&label(upstream))?)?;
         }
         let help = "Failed upstream connections and connection attempts";
-        let mut family = to.encode_descriptor("upstream_failures", help, None, MetricType::Counter)?;
+        let mut family = encoder.encode_descriptor("upstream_failures", help, None, MetricType::Counter)?;
         for upstream in &self.upstreams {
             ConstCounter::new(upstream.failures).encode(family.encode_family(&label(upstream))?)?;
         }
         let help = "Times the circuit breaker opened";
-        let mut family = to.encode_descriptor("upstream_breaker_openings", help, None, MetricType::Counter)?;
+        let mut family = encoder.encode_descriptor("upstream_breaker_openings", help, None, MetricType::Counter)?;
         for upstream in &self.upstreams {
             ConstCounter::new(upstream.openings).encode(family.encode_family(&label(upstream))?)?;
         }
@@ -162,22 +164,22 @@ impl Scrape {
 }
 
 fn family(
-    to: &mut DescriptorEncoder<'_>,
+    encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
     label: &'static str,
     counts: impl Iterator<Item = (&'static str, u64)>,
 ) -> fmt::Result {
-    let mut family = to.encode_descriptor(name, help, None, MetricType::Counter)?;
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
     for (value, count) in counts {
         ConstCounter::new(count).encode(family.encode_family(&[(label, value)])?)?;
     }
     Ok(())
 }
 
-fn histogram(mut to: MetricEncoder<'_>, buckets: &Buckets) -> fmt::Result {
+fn encode_histogram(mut encoder: MetricEncoder<'_>, buckets: &Buckets) -> fmt::Result {
     let Buckets { sum_seconds, count, buckets } = buckets;
-    to.encode_histogram::<NoLabelSet>(*sum_seconds, *count, buckets, None)
+    encoder.encode_histogram::<NoLabelSet>(*sum_seconds, *count, buckets, None)
 }
 
 #[cfg(test)]
@@ -185,10 +187,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_are_described_by_the_names_of_their_samples() {
-        let open = "# HELP a_waits Waits.\n# TYPE a_waits counter\na_waits_total 3\n# HELP a_depth Depth.\n# TYPE a_depth gauge\na_depth 1\n# EOF\n";
+    fn counter_descriptors_get_the_total_suffix() {
+        let openmetrics = "# HELP a_waits Waits.\n# TYPE a_waits counter\na_waits_total 3\n# HELP a_depth Depth.\n# TYPE a_depth gauge\na_depth 1\n# EOF\n";
         assert_eq!(
-            plain(open),
+            to_prometheus_text(openmetrics),
             "# HELP a_waits_total Waits.\n# TYPE a_waits_total counter\na_waits_total 3\n# HELP a_depth Depth.\n# TYPE a_depth gauge\na_depth 1\n"
         );
     }

@@ -6,10 +6,10 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use axum::routing::get;
 
-use super::desk::Shared;
+use super::state::SharedState;
 
 /// Allows only the dashboard's own files. Inline scripts and styles are forbidden, so markup injected through a key name cannot run.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// A static file of the dashboard.
@@ -29,41 +29,41 @@ macro_rules! file {
     };
 }
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const STYLE: &str = "text/css; charset=utf-8";
+const JS_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
+const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
 
 const FILES: [File; 15] = [
     file!("/", "text/html; charset=utf-8", "index.html"),
-    file!("page.css", STYLE),
+    file!("page.css", CSS_CONTENT_TYPE),
     file!("icon.svg", "image/svg+xml"),
-    file!("theme.js", SCRIPT),
-    file!("main.js", SCRIPT),
-    file!("api.js", SCRIPT),
-    file!("charts.js", SCRIPT),
-    file!("detail.js", SCRIPT),
-    file!("dom.js", SCRIPT),
-    file!("graph.js", SCRIPT),
-    file!("model.js", SCRIPT),
-    file!("panels.js", SCRIPT),
-    file!("table.js", SCRIPT),
-    file!("uPlot.iife.min.js", SCRIPT),
-    file!("uPlot.min.css", STYLE),
+    file!("theme.js", JS_CONTENT_TYPE),
+    file!("main.js", JS_CONTENT_TYPE),
+    file!("api.js", JS_CONTENT_TYPE),
+    file!("charts.js", JS_CONTENT_TYPE),
+    file!("detail.js", JS_CONTENT_TYPE),
+    file!("dom.js", JS_CONTENT_TYPE),
+    file!("graph.js", JS_CONTENT_TYPE),
+    file!("model.js", JS_CONTENT_TYPE),
+    file!("panels.js", JS_CONTENT_TYPE),
+    file!("table.js", JS_CONTENT_TYPE),
+    file!("uPlot.iife.min.js", JS_CONTENT_TYPE),
+    file!("uPlot.min.css", CSS_CONTENT_TYPE),
 ];
 
 /// Whether `path` is a dashboard file, for which browsers get a basic authentication challenge.
-pub(super) fn is_of(path: &str) -> bool {
+pub(super) fn is_dashboard_path(path: &str) -> bool {
     FILES.iter().any(|file| file.path == path)
 }
 
 /// One route for each dashboard file.
-pub(super) fn routes() -> Routes<Shared> {
+pub(super) fn routes() -> Routes<SharedState> {
     FILES.into_iter().fold(Routes::new(), |routes, file| {
         routes.route(
             file.path,
-            get(async move |State(shared): State<Shared>| {
+            get(async move |State(shared): State<SharedState>| {
                 let headers = [
                     (header::CONTENT_TYPE, file.kind),
-                    (header::CONTENT_SECURITY_POLICY, POLICY),
+                    (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
                     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
                     (header::X_FRAME_OPTIONS, "DENY"),
                     (header::REFERRER_POLICY, "no-referrer"),

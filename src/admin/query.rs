@@ -6,7 +6,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 
-use super::problem;
+use super::error_response;
 
 /// Like axum's `Query`, but rejects with the API's JSON error format.
 pub(super) struct Query<T>(pub T);
@@ -16,8 +16,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
         match axum::extract::Query::try_from_uri(&parts.uri) {
-            Ok(axum::extract::Query(asked)) => Ok(Query(asked)),
-            Err(error) => Err(problem(StatusCode::BAD_REQUEST, &error.body_text())),
+            Ok(axum::extract::Query(query)) => Ok(Query(query)),
+            Err(error) => Err(error_response(StatusCode::BAD_REQUEST, &error.body_text())),
         }
     }
 }

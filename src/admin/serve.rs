@@ -10,49 +10,49 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-use super::desk::CLIENT_ID;
-use crate::observe::seldom::Seldom;
-use crate::proxy::Handle;
+use super::state::CLIENT_ID;
+use crate::observe::rate_limit::LogRateLimiter;
+use crate::proxy::ProxyHandle;
 use crate::upstream::socket::keep_alive;
 
 /// Maximum concurrent connections. Further ones wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 256;
+const MAX_CONNECTIONS: usize = 256;
 /// Timeout for a request's headers, counted from the accept or from the previous response.
-const HEAD_WITHIN: Duration = Duration::from_secs(30);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// TCP keepalive detects a dead peer after about this long. That matters because the peer may be waiting for a lock.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed accept, which may mean that the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts and serves connections until the future is dropped.
-pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: Handle) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: ProxyHandle) {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let Ok(place) = room.clone().acquire_owned().await else { return };
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                static TOLD: Seldom = Seldom::new();
-                if let Some(times) = TOLD.happened() {
+                static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+                if let Some(times) = LOG_LIMITER.record() {
                     tracing::warn!(%error, times, "the admin server could not accept a connection");
                 }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let (routes, client) = (routes.clone(), handle.admin_client(peer.to_string()));
+        let (routes, client) = (routes.clone(), handle.register_admin_client(peer.to_string()));
         tokio::task::spawn_local(async move {
-            let (_place, client) = (place, client);
-            CLIENT_ID.scope(client.id, converse(stream, routes)).await;
+            let (_permit, client) = (permit, client);
+            CLIENT_ID.scope(client.id, serve_connection(stream, routes)).await;
         });
     }
 }
 
-async fn converse(stream: TcpStream, routes: Routes) {
+async fn serve_connection(stream: TcpStream, routes: Routes) {
     // Best effort: the connection works without these options, but a dead peer goes unnoticed.
-    let _ = stream.set_nodelay(true).and_then(|()| keep_alive(&stream, SILENCE_MAX));
+    let _ = stream.set_nodelay(true).and_then(|()| keep_alive(&stream, DEAD_PEER_TIMEOUT));
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     // Connection errors are caused by the client, so they are not logged.
     let _ = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes)).await;
 }

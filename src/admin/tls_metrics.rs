@@ -18,21 +18,21 @@ pub(super) struct TlsMetrics {
 }
 
 impl TlsMetrics {
-    pub(super) fn encode(&self, to: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let listener = self.periods.iter().filter(|period| period.role == TlsRole::Listener);
         if let Some(at) = listener.map(|period| period.not_after).min() {
             let (name, help) = ("certificate_end_timestamp_seconds", "Expiry time of the TLS server certificate");
-            ConstGauge::new(at).encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+            ConstGauge::new(at).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
         let help = "Expiry time of the certificates or revocation lists that a setting names";
-        self.minimum_by_setting(to, "tls_expiry_timestamp_seconds", help, |period| period.not_after)?;
+        self.encode_minimum_by_setting(encoder, "tls_expiry_timestamp_seconds", help, |period| period.not_after)?;
         let help = "0 if a file that the setting names has expired or is not yet valid, else 1";
-        self.minimum_by_setting(to, "tls_valid", help, |period| period.is_valid_at(self.now_s).into())
+        self.encode_minimum_by_setting(encoder, "tls_valid", help, |period| period.is_valid_at(self.now_s).into())
     }
 
-    fn minimum_by_setting(
+    fn encode_minimum_by_setting(
         &self,
-        to: &mut DescriptorEncoder<'_>,
+        encoder: &mut DescriptorEncoder<'_>,
         name: &str,
         help: &str,
         read: impl Fn(&ValidityPeriod) -> i64,
@@ -45,7 +45,7 @@ impl TlsMetrics {
         if values.is_empty() {
             return Ok(());
         }
-        let mut family = to.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (setting, value) in values {
             ConstGauge::new(value).encode(family.encode_family(&[("setting", setting)])?)?;
         }

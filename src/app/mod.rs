@@ -1,8 +1,8 @@
 //! Starts Lockgate from its configuration (upstream, proxy, admin server) and runs it until a shutdown signal.
 
-mod files;
-mod notify;
+mod file_limit;
 mod signals;
+mod systemd;
 mod take_over;
 
 use std::io::{IsTerminal, Write};
@@ -12,29 +12,29 @@ use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
-use crate::admin::{self, Admin, AdminError};
-use crate::config::{self, Config, LiveConfig, Problem, Sources};
+use crate::admin::{self, AdminError, AdminServer};
+use crate::config::{self, Config, ConfigProblem, ConfigSources, LiveConfig};
 use crate::observe::log;
-use crate::proxy::{self, Before, Handle, StartError};
+use crate::proxy::{self, Inheritance, ProxyHandle, StartError};
 use crate::upstream::embedded::{self, Embedded, EmbeddedError, EmbeddedOptions};
-use crate::upstream::topology::Authority;
+use crate::upstream::topology::MasterSource;
 use crate::upstream::url::Upstream;
-use signals::{OperatorEvent, Signals};
-use take_over::{SocketOffer, TakenOver};
+use signals::{OperatorEvent, SignalEvents};
+use take_over::{PendingTakeOver, SocketOffer};
 
 /// How long the embedded server may take to flush and exit. It normally needs milliseconds, but its disk may hang.
-const EMBEDDED_STOP_MAX: Duration = Duration::from_secs(5);
+const EMBEDDED_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the old and the new process wait to discover each other during a take-over. After that they continue anyway.
-const MEETS_WITHIN: Duration = Duration::from_secs(5);
+const NODE_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Appended to the node ID if the predecessor process has the same ID.
-const NEXT_LIFE: &str = ".2";
+const SUCCESSOR_ID_SUFFIX: &str = ".2";
 
 /// Why Lockgate did not start.
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// All problems found in the configuration.
     #[error("the configuration has {} problem(s)", .0.len())]
-    Config(Vec<Problem>),
+    Config(Vec<ConfigProblem>),
     /// The embedded Redis server did not start.
     #[error(transparent)]
     Embedded(#[from] EmbeddedError),
@@ -52,137 +52,144 @@ pub enum ServeError {
 }
 
 /// The options of `lockgate serve`.
-pub struct Serve {
+pub struct ServeOptions {
     /// The configuration sources, read at startup and on every SIGHUP.
-    pub sources: Sources,
+    pub sources: ConfigSources,
     /// Print getting-started hints even if standard output is not a terminal.
-    pub hint: bool,
+    pub show_hints: bool,
     /// Take over from the Lockgate process on the same address, if there is one.
-    pub takes_over: bool,
+    pub take_over: bool,
 }
 
 /// Runs until SIGTERM or SIGINT, drains, and returns.
-pub fn serve(serve: &Serve) -> Result<(), ServeError> {
-    let mut loaded = config::load(&serve.sources).map_err(ServeError::Config)?;
+pub fn serve(options: &ServeOptions) -> Result<(), ServeError> {
+    let mut loaded = config::load(&options.sources).map_err(ServeError::Config)?;
     // Must run before any other thread starts, because threads inherit the signal mask.
-    let signals = Signals::watch().map_err(ServeError::Signals)?;
+    let signals = SignalEvents::install().map_err(ServeError::Signals)?;
     let log = Arc::new(log::start(&loaded.config.log));
     if let Some(file) = &loaded.file {
         tracing::info!(file = %file.display(), "loaded the configuration");
     }
-    loaded.notes.iter().for_each(|note| tracing::warn!("{note}"));
-    files::raise_limit(&loaded.config);
+    loaded.warnings.iter().for_each(|note| tracing::warn!("{note}"));
+    file_limit::raise_open_file_limit(&loaded.config);
 
-    let (taken_over, mut before) = comes_after(serve.takes_over, &mut loaded.config)?;
+    let (pending_take_over, mut startup) = inherit_sockets(options.take_over, &mut loaded.config)?;
     let loaded_origins = loaded.origins.clone();
     let config = Arc::new(loaded.config.clone());
-    let (embedded, authority) = reach_upstream(&config)?;
+    let (embedded, authority) = prepare_upstream(&config)?;
     let live = Arc::new(LiveConfig::new(loaded.config));
-    let heeding = Arc::clone(&log);
-    live.on_change(move |config| heeding.set_level(config.log.level));
-    let mut running = proxy::start(Arc::clone(&config), Arc::clone(&live), authority, &mut before)?;
-    let is_wished = loaded_origins.contains_key("admin");
-    let mut admin = start_admin(&config, is_wished, running.handle(), &mut before)?;
-    for place in before.inherited.left() {
-        tracing::warn!("ignoring the inherited socket on {place}: it does not match listen, listen_tls or admin");
+    let logger = Arc::clone(&log);
+    live.on_change(move |config| logger.set_level(config.log.level));
+    let mut running = proxy::start(Arc::clone(&config), Arc::clone(&live), authority, &mut startup)?;
+    let is_explicit = loaded_origins.contains_key("admin");
+    let mut admin = start_admin(&config, is_explicit, running.handle(), &mut startup)?;
+    for address in startup.inherited.remaining_addresses() {
+        tracing::warn!("ignoring the inherited socket on {address}: it does not match listen, listen_tls or admin");
     }
-    running.knows_its_master();
-    announce(&running.address(), &describe_upstream(&config, embedded.as_ref()), serve.hint);
-    notify::is_ready();
-    if let Some(taken_over) = taken_over {
-        succeeds(taken_over, &running.handle());
+    running.wait_for_master();
+    print_listening_message(&running.address(), &describe_upstream(&config, embedded.as_ref()), options.show_hints);
+    systemd::notify_ready();
+    if let Some(pending_take_over) = pending_take_over {
+        complete_take_over(pending_take_over, &running.handle());
     }
-    let mut handles = running.take_handles();
-    handles.extend(admin.as_mut().and_then(admin::Admin::take_handle));
-    let offer = SocketOffer::new(running.handle().coordinator().node(), handles);
+    let mut sockets = running.take_listener_fds();
+    sockets.extend(admin.as_mut().and_then(admin::AdminServer::take_socket));
+    let offer = SocketOffer::new(running.handle().lock_service().node(), sockets);
     let sender = signals.sender();
-    take_over::await_successor(&running.address(), offer.clone(), move |name| {
-        let _ = sender.send(OperatorEvent::Succeeded(name));
+    take_over::spawn_successor_listener(&running.address(), offer.clone(), move |name| {
+        let _ = sender.send(OperatorEvent::TakenOver(name));
     });
 
-    let is_succeeded = wait_for_end(&signals, &serve.sources, &live, &running.handle());
+    let was_taken_over = wait_for_shutdown(&signals, &options.sources, &live, &running.handle());
     // After a take-over the service continues in the successor, so systemd must not be told that it is stopping.
-    if !is_succeeded {
-        notify::is_stopping();
+    if !was_taken_over {
+        systemd::notify_stopping();
     }
     let drain_timeout = live.read(|config| config.drain_timeout);
     offer.withdraw();
-    let admin = admin.filter(|_| !is_succeeded);
-    running.drain(drain_timeout, is_succeeded);
+    let admin = admin.filter(|_| !was_taken_over);
+    running.drain(drain_timeout, was_taken_over);
     drop(admin);
     if let Some(embedded) = embedded {
-        embedded.stop(EMBEDDED_STOP_MAX);
+        embedded.stop(EMBEDDED_STOP_TIMEOUT);
     }
     tracing::info!("stopped");
     Ok(())
 }
 
 /// Collects the listening sockets inherited from systemd and, with `--take-over`, from the predecessor process.
-fn comes_after(takes_over: bool, config: &mut Config) -> Result<(Option<TakenOver>, Before), ServeError> {
-    let mut before = Before::default();
-    before.inherited.keep(sockets_of_systemd());
-    if !takes_over {
-        return Ok((None, before));
+fn inherit_sockets(
+    should_take_over: bool,
+    config: &mut Config,
+) -> Result<(Option<PendingTakeOver>, Inheritance), ServeError> {
+    let mut startup = Inheritance::default();
+    startup.inherited.add_systemd_sockets(systemd_sockets());
+    if !should_take_over {
+        return Ok((None, startup));
     }
-    let place = proxy::place_of(&config.listen);
-    let Some((taken_over, sockets)) =
-        take_over::take_over(&place, || proxy::is_taken(&config.listen)).map_err(ServeError::TakeOver)?
+    let address = proxy::canonical_address(&config.listen);
+    let Some((pending_take_over, sockets)) =
+        take_over::take_over(&address, || proxy::is_address_in_use(&config.listen)).map_err(ServeError::TakeOver)?
     else {
-        tracing::info!("no Lockgate listens on {place}: there is nothing to take over");
-        return Ok((None, before));
+        tracing::info!("no Lockgate listens on {address}: there is nothing to take over");
+        return Ok((None, startup));
     };
     if config.upstream == Upstream::Embedded {
         let why = "the embedded server stops with it; give both processes an external upstream";
         return Err(ServeError::TakeOver(std::io::Error::other(why)));
     }
-    tracing::info!(node = taken_over.node, sockets = sockets.len(), "taking over from the Lockgate on {place}");
-    before.inherited.extend(sockets);
-    before.has_predecessor = true;
+    tracing::info!(
+        node = pending_take_over.node,
+        sockets = sockets.len(),
+        "taking over from the Lockgate on {address}"
+    );
+    startup.inherited.extend(sockets);
+    startup.has_predecessor = true;
     // Both processes run for a while, and node IDs must be unique.
-    if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == taken_over.node) {
-        *id = format!("{id}{NEXT_LIFE}");
+    if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == pending_take_over.node) {
+        *id = format!("{id}{SUCCESSOR_ID_SUFFIX}");
     }
-    Ok((Some(taken_over), before))
+    Ok((Some(pending_take_over), startup))
 }
 
 /// The sockets passed by systemd socket activation (`LISTEN_FDS`).
-fn sockets_of_systemd() -> Vec<OwnedFd> {
-    let mut given = listenfd::ListenFd::from_env();
-    let sockets = (0..given.len()).filter_map(|number| match given.take_tcp_listener(number) {
+fn systemd_sockets() -> Vec<OwnedFd> {
+    let mut listen_fds = listenfd::ListenFd::from_env();
+    let sockets = (0..listen_fds.len()).filter_map(|number| match listen_fds.take_tcp_listener(number) {
         Ok(socket) => socket.map(OwnedFd::from),
-        Err(_) => given.take_unix_listener(number).ok().flatten().map(OwnedFd::from),
+        Err(_) => listen_fds.take_unix_listener(number).ok().flatten().map(OwnedFd::from),
     });
     sockets.collect()
 }
 
 /// Tells the predecessor to shut down. The nodes must discover each other first, so that its waiters keep their queue positions here.
-fn succeeds(taken_over: TakenOver, handle: &Handle) {
-    meets(handle, &taken_over.node);
-    taken_over.ends(handle.coordinator().node());
+fn complete_take_over(pending_take_over: PendingTakeOver, handle: &ProxyHandle) {
+    wait_for_node(handle, &pending_take_over.node);
+    pending_take_over.confirm(handle.lock_service().node());
 }
 
 /// Blocks until this node has discovered `node`, or until the timeout.
-fn meets(handle: &Handle, node: &str) {
-    let until = Instant::now() + MEETS_WITHIN;
-    while !handle.coordinator().knows_node(node) && Instant::now() < until {
+fn wait_for_node(handle: &ProxyHandle, node: &str) {
+    let deadline = Instant::now() + NODE_DISCOVERY_TIMEOUT;
+    while !handle.lock_service().knows_node(node) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-fn reach_upstream(config: &Config) -> Result<(Option<Embedded>, Authority), EmbeddedError> {
+fn prepare_upstream(config: &Config) -> Result<(Option<Embedded>, MasterSource), EmbeddedError> {
     match &config.upstream {
-        Upstream::Standalone(endpoint) => Ok((None, Authority::One(endpoint.clone()))),
-        Upstream::Sentinel(sentinels) => Ok((None, Authority::Sentinels(sentinels.clone()))),
-        Upstream::Quorum(members) => Ok((None, Authority::Quorum(members.clone()))),
-        Upstream::Cluster(seeds) => Ok((None, Authority::Cluster(seeds.clone()))),
+        Upstream::Standalone(endpoint) => Ok((None, MasterSource::Single(endpoint.clone()))),
+        Upstream::Sentinel(sentinels) => Ok((None, MasterSource::Sentinels(sentinels.clone()))),
+        Upstream::Quorum(members) => Ok((None, MasterSource::Quorum(members.clone()))),
+        Upstream::Cluster(seeds) => Ok((None, MasterSource::Cluster(seeds.clone()))),
         Upstream::Embedded => {
             let options = EmbeddedOptions {
                 data_dir: config.data_dir.clone(),
-                connections_max: files::upstream_links_max(config),
+                connections_max: file_limit::max_upstream_links(config),
             };
             let embedded = embedded::start(&options)?;
             let endpoint = embedded.endpoint();
-            Ok((Some(embedded), Authority::One(endpoint)))
+            Ok((Some(embedded), MasterSource::Single(endpoint)))
         }
     }
 }
@@ -190,14 +197,14 @@ fn reach_upstream(config: &Config) -> Result<(Option<Embedded>, Authority), Embe
 /// Starts the admin server, if enabled. Failing to bind the default address (another Lockgate may have it) is only a warning.
 fn start_admin(
     config: &Config,
-    is_wished: bool,
-    handle: Handle,
-    before: &mut Before,
-) -> Result<Option<Admin>, AdminError> {
+    is_explicit: bool,
+    handle: ProxyHandle,
+    startup: &mut Inheritance,
+) -> Result<Option<AdminServer>, AdminError> {
     let Some(address) = &config.admin else { return Ok(None) };
     match admin::start(
         address,
-        before.inherited.take_tcp(address),
+        startup.inherited.take_tcp(address),
         config.admin_token.as_ref().map(|token| token.0.clone()),
         config.admin_benchmark,
         handle,
@@ -206,7 +213,7 @@ fn start_admin(
             tracing::info!(address = %admin.address(), "the admin server is listening");
             Ok(Some(admin))
         }
-        Err(error) if is_wished => Err(error),
+        Err(error) if is_explicit => Err(error),
         Err(error) => {
             tracing::warn!("{error}");
             Ok(None)
@@ -222,12 +229,12 @@ fn describe_upstream(config: &Config, embedded: Option<&Embedded>) -> String {
 }
 
 /// Prints the readiness line that scripts wait for and, for interactive users, getting-started hints.
-fn announce(address: &str, upstream: &str, hint: bool) {
+fn print_listening_message(address: &str, upstream: &str, show_hints: bool) {
     let mut out = std::io::stdout().lock();
     // Write errors are ignored: the parent process may have closed standard output.
     let _ = writeln!(out, "Lockgate is listening on {address} (upstream: {upstream})");
-    if hint || out.is_terminal() {
-        let client = client_command(address);
+    if show_hints || out.is_terminal() {
+        let client = redis_cli_command(address);
         let _ = writeln!(
             out,
             "\nTry it from another terminal:\n\n  \
@@ -240,7 +247,7 @@ fn announce(address: &str, upstream: &str, hint: bool) {
     let _ = out.flush();
 }
 
-fn client_command(address: &str) -> String {
+fn redis_cli_command(address: &str) -> String {
     if let Some(path) = address.strip_prefix("unix://") {
         return format!("redis-cli -s {path}");
     }
@@ -253,21 +260,21 @@ fn client_command(address: &str) -> String {
 }
 
 /// Handles reloads until shutdown. Returns `true` if another process has taken over.
-fn wait_for_end(signals: &Signals, sources: &Sources, live: &LiveConfig, handle: &Handle) -> bool {
+fn wait_for_shutdown(signals: &SignalEvents, sources: &ConfigSources, live: &LiveConfig, handle: &ProxyHandle) -> bool {
     loop {
-        match signals.next() {
+        match signals.recv() {
             OperatorEvent::Reload => reload(sources, live),
-            OperatorEvent::End(name) => {
+            OperatorEvent::Shutdown(name) => {
                 tracing::info!(
                     "{name}: no new connections; running commands have {} to finish (a second signal stops \
                      immediately)",
-                    config::units::show_duration(live.read(|config| config.drain_timeout))
+                    config::units::format_duration(live.read(|config| config.drain_timeout))
                 );
                 return false;
             }
-            OperatorEvent::Succeeded(node) => {
+            OperatorEvent::TakenOver(node) => {
                 tracing::info!(node, "another Lockgate has taken over; shutting down");
-                meets(handle, &node);
+                wait_for_node(handle, &node);
                 return true;
             }
         }
@@ -275,9 +282,9 @@ fn wait_for_end(signals: &Signals, sources: &Sources, live: &LiveConfig, handle:
 }
 
 /// Handles SIGHUP: applies the keys that can change at run time and logs those that need a restart. An invalid configuration is ignored.
-fn reload(sources: &Sources, live: &LiveConfig) {
-    let mut wanted = match config::load(sources) {
-        Ok(wanted) => wanted,
+fn reload(sources: &ConfigSources, live: &LiveConfig) {
+    let mut reloaded = match config::load(sources) {
+        Ok(reloaded) => reloaded,
         Err(problems) => {
             for problem in problems {
                 tracing::error!("the configuration was not reloaded: {problem}");
@@ -287,13 +294,13 @@ fn reload(sources: &Sources, live: &LiveConfig) {
     };
     // After a take-over the node ID may have a suffix, which is not a configuration change.
     let id = live.read(|config| config.nodes.id.clone());
-    if id.is_some() && id == wanted.config.nodes.id.as_ref().map(|id| format!("{id}{NEXT_LIFE}")) {
-        wanted.config.nodes.id = id;
+    if id.is_some() && id == reloaded.config.nodes.id.as_ref().map(|id| format!("{id}{SUCCESSOR_ID_SUFFIX}")) {
+        reloaded.config.nodes.id = id;
     }
-    let changes = live.reload(&wanted.config);
-    let changed = if changes.at_run_time.is_empty() { "nothing".to_owned() } else { changes.at_run_time.join(", ") };
+    let changes = live.reload(&reloaded.config);
+    let changed = if changes.applied_now.is_empty() { "nothing".to_owned() } else { changes.applied_now.join(", ") };
     tracing::info!("reloaded the configuration; changed: {changed}");
-    if !changes.after_restart.is_empty() {
-        tracing::warn!("these keys changed and need a restart to take effect: {}", changes.after_restart.join(", "));
+    if !changes.need_restart.is_empty() {
+        tracing::warn!("these keys changed and need a restart to take effect: {}", changes.need_restart.join(", "));
     }
 }

@@ -10,27 +10,29 @@ pub(super) enum OperatorEvent {
     /// SIGHUP.
     Reload,
     /// SIGTERM or SIGINT, with the signal's name.
-    End(&'static str),
+    Shutdown(&'static str),
     /// Another process has taken over, with this node ID.
-    Succeeded(String),
+    TakenOver(String),
 }
 
 /// Delivers signals as a sequence of [`OperatorEvent`]s.
-pub(super) struct Signals {
+pub(super) struct SignalEvents {
     events: Receiver<OperatorEvent>,
     sender: Sender<OperatorEvent>,
 }
 
-impl Signals {
+impl SignalEvents {
     /// Blocks the signals in this thread and in all threads that it starts, and waits for them on a dedicated thread. No code runs inside a
     /// signal handler.
-    pub fn watch() -> io::Result<Self> {
+    pub fn install() -> io::Result<Self> {
         let watched = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
         watched.thread_block()?;
         let (sender, events) = mpsc::channel();
-        let forwarding = sender.clone();
-        std::thread::Builder::new().name("signals".to_owned()).spawn(move || forward(watched, &forwarding))?;
-        Ok(Signals { events, sender })
+        let thread_sender = sender.clone();
+        std::thread::Builder::new()
+            .name("signals".to_owned())
+            .spawn(move || forward_signals(watched, &thread_sender))?;
+        Ok(SignalEvents { events, sender })
     }
 
     /// A sender for events that are not signals.
@@ -39,27 +41,27 @@ impl Signals {
     }
 
     /// Blocks until the next event.
-    pub fn next(&self) -> OperatorEvent {
+    pub fn recv(&self) -> OperatorEvent {
         // `recv` cannot fail, because `self` holds a sender.
-        self.events.recv().unwrap_or(OperatorEvent::End("the signal channel is closed"))
+        self.events.recv().unwrap_or(OperatorEvent::Shutdown("the signal channel is closed"))
     }
 }
 
-fn forward(watched: SigSet, events: &Sender<OperatorEvent>) {
-    let mut is_ending = false;
+fn forward_signals(watched: SigSet, events: &Sender<OperatorEvent>) {
+    let mut is_shutting_down = false;
     loop {
         let Ok(signal) = watched.wait() else { continue };
         let event = match signal {
             Signal::SIGHUP => OperatorEvent::Reload,
-            _ if is_ending => {
+            _ if is_shutting_down => {
                 // Bypasses the logger, whose buffer would not be flushed.
                 eprintln!("lockgate: {signal} again: stopping immediately");
                 // The kernel signals the embedded server when this process exits, and the server flushes its data.
                 std::process::exit(128 + signal as i32);
             }
             _ => {
-                is_ending = true;
-                OperatorEvent::End(signal.as_str())
+                is_shutting_down = true;
+                OperatorEvent::Shutdown(signal.as_str())
             }
         };
         if events.send(event).is_err() {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 /// The `prev` hash of the first line.
-pub(super) const NOTHING: &str = "0000000000000000000000000000000000000000000000000000000000000000";
+pub(super) const GENESIS_HASH: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
 /// The end of a hash chain: the sequence number and hash of its last line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,33 +16,33 @@ pub(super) struct ChainLink {
 
 impl Default for ChainLink {
     fn default() -> Self {
-        ChainLink { seq: 0, hash: NOTHING.to_owned() }
+        ChainLink { seq: 0, hash: GENESIS_HASH.to_owned() }
     }
 }
 
 impl ChainLink {
     /// Appends the chain fields to the JSON `object`. Returns the line, including its newline, and the new end of the chain.
-    pub fn next(&self, object: &str) -> (String, ChainLink) {
-        let open = object.strip_suffix('}').unwrap_or(object);
+    pub fn append_record(&self, object: &str) -> (String, ChainLink) {
+        let unclosed = object.strip_suffix('}').unwrap_or(object);
         let seq = self.seq + 1;
-        let line = format!("{open},\"seq\":{seq},\"prev\":\"{}\"}}", self.hash);
+        let line = format!("{unclosed},\"seq\":{seq},\"prev\":\"{}\"}}", self.hash);
         let hash = hash(line.as_bytes());
         (line + "\n", ChainLink { seq, hash })
     }
 
     /// Parses a line without its newline. Returns the line's own link and the hash that it records for the previous line.
-    pub fn read(line: &[u8]) -> Option<(ChainLink, String)> {
+    pub fn parse(line: &[u8]) -> Option<(ChainLink, String)> {
         let object: Value = serde_json::from_slice(line).ok()?;
-        let (seq, before) = (object.get("seq")?.as_u64()?, object.get("prev")?.as_str()?.to_owned());
-        Some((ChainLink { seq, hash: hash(line) }, before))
+        let (seq, previous_hash) = (object.get("seq")?.as_u64()?, object.get("prev")?.as_str()?.to_owned());
+        Some((ChainLink { seq, hash: hash(line) }, previous_hash))
     }
 }
 
 /// Whether `text` could be the start of an audit record.
-pub(super) fn may_begin(text: &[u8]) -> bool {
-    [&br#"{"event":""#[..], br#"{"addr":"#].iter().any(|beginning| {
-        let common = text.len().min(beginning.len());
-        text[..common] == beginning[..common]
+pub(super) fn is_record_prefix(text: &[u8]) -> bool {
+    [&br#"{"event":""#[..], br#"{"addr":"#].iter().any(|prefix| {
+        let common = text.len().min(prefix.len());
+        text[..common] == prefix[..common]
     })
 }
 
@@ -51,11 +51,11 @@ fn hash(line: &[u8]) -> String {
 }
 
 /// The record that reports `count` dropped records.
-pub(super) fn gap(count: u64) -> String {
+pub(super) fn gap_record(count: u64) -> String {
     json!({ "event": "audit_gap", "left_out": count }).to_string()
 }
 
 /// The record that reports the removal of an incomplete line, which a crash left behind.
-pub(super) fn torn(bytes: usize) -> String {
+pub(super) fn torn_line_record(bytes: usize) -> String {
     json!({ "event": "audit_torn", "bytes": bytes }).to_string()
 }

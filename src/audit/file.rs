@@ -13,11 +13,11 @@ use nix::unistd::{AccessFlags, access};
 use super::chain::{self, ChainLink};
 
 /// How many bytes at the end of a file are searched for its last line.
-const TAIL: u64 = 1 << 20;
+const TAIL_BYTES: u64 = 1 << 20;
 
 /// A write or rotation failed.
 #[derive(Debug)]
-pub(super) struct Unwritable(pub io::Error);
+pub(super) struct WriteError(pub io::Error);
 
 /// An open audit log file, exclusively locked by this process.
 pub(super) struct AuditFile {
@@ -25,21 +25,23 @@ pub(super) struct AuditFile {
     file: Flock<File>,
     /// The length of the complete lines, in bytes.
     length: u64,
-    last: ChainLink,
-    size_max: u64,
+    last_link: ChainLink,
+    max_size_bytes: u64,
     keep: usize,
 }
 
 impl AuditFile {
     /// Opens the log and continues the chain after the last complete line of `path`, or of the previous file if `path` is empty.
-    pub fn open(path: &Path, size_max: u64, keep: usize) -> io::Result<AuditFile> {
+    pub fn open(path: &Path, max_size_bytes: u64, keep: usize) -> io::Result<AuditFile> {
         let mut file = open(path)?;
-        let FileEnd { length, last, torn } = read_end(&mut file, path)?;
+        let FileEnd { length, last_link, torn_bytes } = read_end(&mut file, path)?;
         // Truncate only after `read_end` has confirmed that the file is an audit log.
         file.set_len(length)?;
-        let mut opened = AuditFile { path: path.to_owned(), file, length, last, size_max, keep };
-        if torn > 0 {
-            opened.append(&mut VecDeque::from([chain::torn(torn)])).map_err(|Unwritable(error)| error)?;
+        let mut opened = AuditFile { path: path.to_owned(), file, length, last_link, max_size_bytes, keep };
+        if torn_bytes > 0 {
+            opened
+                .append(&mut VecDeque::from([chain::torn_line_record(torn_bytes)]))
+                .map_err(|WriteError(error)| error)?;
         }
         Ok(opened)
     }
@@ -49,29 +51,29 @@ impl AuditFile {
     }
 
     /// Writes `objects` as chained lines and removes those that were written. After an error, the rest stay in `objects`.
-    pub fn append(&mut self, objects: &mut VecDeque<String>) -> Result<(), Unwritable> {
+    pub fn append(&mut self, objects: &mut VecDeque<String>) -> Result<(), WriteError> {
         while !objects.is_empty() {
-            let (mut text, mut last, mut count) = (String::new(), self.last.clone(), 0);
+            let (mut text, mut last_link, mut count) = (String::new(), self.last_link.clone(), 0);
             for object in objects.iter() {
-                let (line, link) = last.next(object);
-                let is_full = self.length + (text.len() + line.len()) as u64 > self.size_max;
+                let (line, link) = last_link.append_record(object);
+                let is_full = self.length + (text.len() + line.len()) as u64 > self.max_size_bytes;
                 if is_full && (self.length > 0 || count > 0) {
                     break;
                 }
                 text.push_str(&line);
-                (last, count) = (link, count + 1);
+                (last_link, count) = (link, count + 1);
             }
             if count == 0 {
-                self.rotate().map_err(Unwritable)?;
+                self.rotate().map_err(WriteError)?;
                 continue;
             }
             if let Err(error) = self.file.write_all(text.as_bytes()) {
                 // Remove a partially written line.
                 let _ = self.file.set_len(self.length);
-                return Err(Unwritable(error));
+                return Err(WriteError(error));
             }
             self.length += text.len() as u64;
-            self.last = last;
+            self.last_link = last_link;
             objects.drain(..count);
         }
         Ok(())
@@ -90,9 +92,9 @@ impl AuditFile {
     }
 
     fn is_in_place(&self) -> bool {
-        let place = |of: fs::Metadata| (of.dev(), of.ino());
-        let (there, here) = (fs::metadata(&self.path).map(place), self.file.metadata().map(place));
-        there.is_ok_and(|there| here.is_ok_and(|here| here == there))
+        let file_id = |of: fs::Metadata| (of.dev(), of.ino());
+        let (at_path, opened) = (fs::metadata(&self.path).map(file_id), self.file.metadata().map(file_id));
+        at_path.is_ok_and(|at_path| opened.is_ok_and(|opened| opened == at_path))
     }
 }
 
@@ -100,31 +102,31 @@ impl AuditFile {
 struct FileEnd {
     /// The length of the complete lines.
     length: u64,
-    last: ChainLink,
+    last_link: ChainLink,
     /// The length of an incomplete last line.
-    torn: usize,
+    torn_bytes: usize,
 }
 
 /// Fails if `file` is not an audit log.
 fn read_end(file: &mut File, path: &Path) -> io::Result<FileEnd> {
-    let (start, mut tail) = (file.metadata()?.len().saturating_sub(TAIL), Vec::new());
+    let (start, mut tail) = (file.metadata()?.len().saturating_sub(TAIL_BYTES), Vec::new());
     file.seek(SeekFrom::Start(start))?;
-    file.take(TAIL).read_to_end(&mut tail)?;
-    let torn = tail.iter().rev().take_while(|byte| **byte != b'\n').count();
-    let rest = tail.split_off(tail.len() - torn);
+    file.take(TAIL_BYTES).read_to_end(&mut tail)?;
+    let torn_bytes = tail.iter().rev().take_while(|byte| **byte != b'\n').count();
+    let rest = tail.split_off(tail.len() - torn_bytes);
     let length = start + tail.len() as u64;
-    let foreign =
+    let not_audit_log =
         || io::Error::new(io::ErrorKind::InvalidData, "its last line is not an audit record; move the file away");
-    let last = match last_line(&tail) {
-        Some(line) => ChainLink::read(line).map(|(link, _)| link).ok_or_else(foreign)?,
+    let last_link = match last_line(&tail) {
+        Some(line) => ChainLink::parse(line).map(|(link, _)| link).ok_or_else(not_audit_log)?,
         // The file has no complete line. Accept it only if its content could be the start of an audit record.
-        None if length > 0 || !chain::may_begin(&rest) => return Err(foreign()),
-        None => fs::read(numbered(path, 1))
+        None if length > 0 || !chain::is_record_prefix(&rest) => return Err(not_audit_log()),
+        None => fs::read(archive_path(path, 1))
             .ok()
-            .and_then(|text| Some(ChainLink::read(last_line(&text)?)?.0))
+            .and_then(|text| Some(ChainLink::parse(last_line(&text)?)?.0))
             .unwrap_or_default(),
     };
-    Ok(FileEnd { length, last, torn })
+    Ok(FileEnd { length, last_link, torn_bytes })
 }
 
 /// Checks that [`AuditFile::open`] would succeed, without creating, changing or locking the file: a running node may be using it.
@@ -145,11 +147,11 @@ fn archive(path: &Path, keep: usize) -> io::Result<()> {
         return ignore_missing(fs::remove_file(path));
     }
     // Only the files below the first free number move, so that retrying a failed rotation does not push out another file each time.
-    let free = (1..keep).find(|number| !numbered(path, *number).exists()).unwrap_or(keep);
+    let free = (1..keep).find(|number| !archive_path(path, *number).exists()).unwrap_or(keep);
     for number in (1..free).rev() {
-        ignore_missing(fs::rename(numbered(path, number), numbered(path, number + 1)))?;
+        ignore_missing(fs::rename(archive_path(path, number), archive_path(path, number + 1)))?;
     }
-    ignore_missing(fs::rename(path, numbered(path, 1)))
+    ignore_missing(fs::rename(path, archive_path(path, 1)))
 }
 
 fn ignore_missing(outcome: io::Result<()>) -> io::Result<()> {
@@ -168,7 +170,7 @@ fn open(path: &Path) -> io::Result<Flock<File>> {
     })
 }
 
-fn numbered(path: &Path, number: usize) -> PathBuf {
+fn archive_path(path: &Path, number: usize) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()
@@ -185,7 +187,7 @@ mod tests {
 
     /// The contents of `path.1` to `path.4`; empty where there is no file.
     fn archived(path: &Path) -> Vec<String> {
-        (1..=4).map(|number| fs::read_to_string(numbered(path, number)).unwrap_or_default()).collect()
+        (1..=4).map(|number| fs::read_to_string(archive_path(path, number)).unwrap_or_default()).collect()
     }
 
     fn write_and_archive(path: &Path, text: &str, keep: usize) {

@@ -5,7 +5,7 @@ mod chain;
 mod file;
 mod verify;
 
-pub use verify::{ChainVerdict, verify};
+pub use verify::{ChainStatus, verify};
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,17 +15,17 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use self::file::{AuditFile, Unwritable};
-use crate::config::{self, OnFailure};
-use crate::observe::seldom::Seldom;
+use self::file::{AuditFile, WriteError};
+use crate::config::{self, AuditFailurePolicy};
+use crate::observe::rate_limit::LogRateLimiter;
 
 /// Maximum number of queued records. Further records are dropped, and their count is written to the log.
-const WAITING_MAX: usize = 100_000;
+const MAX_QUEUED_RECORDS: usize = 100_000;
 /// The pause after a failed write.
-const RETRY: Duration = Duration::from_millis(200);
+const WRITE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often to retry opening a file that a predecessor process has locked. Short, so that this process gets the lock before a later one
 /// can start and take it.
-const TAKES_OVER_WITHIN: Duration = Duration::from_millis(2);
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The audit log could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -42,152 +42,156 @@ pub fn check_writable(path: &Path) -> Result<(), AuditError> {
 
 /// The queue of records for the writer thread, shared by all workers.
 #[derive(Debug)]
-pub struct Audit {
+pub struct AuditLog {
     queue: Mutex<AuditQueue>,
-    bell: Condvar,
+    wakeup: Condvar,
     /// The last write failed.
     is_failing: AtomicBool,
-    on_failure: OnFailure,
+    on_failure: AuditFailurePolicy,
 }
 
 #[derive(Debug, Default)]
 struct AuditQueue {
     /// JSON objects without the chain fields.
     lines: VecDeque<String>,
-    left_out: u64,
+    dropped: u64,
     is_closing: bool,
 }
 
 /// Owns the writer thread. Dropping it writes the queued records and joins the thread.
 #[derive(Debug)]
-pub struct Auditor {
-    audit: Arc<Audit>,
+pub struct AuditWriter {
+    audit: Arc<AuditLog>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Auditor {
+impl AuditWriter {
     /// Starts the writer thread, which appends to the file. With `has_predecessor`, a file that is still locked by an exiting Lockgate
     /// process is opened as soon as that process has released it.
-    pub fn start(settings: &config::AuditConfig, path: &Path, has_predecessor: bool) -> Result<Auditor, AuditError> {
+    pub fn start(
+        settings: &config::AuditConfig,
+        path: &Path,
+        has_predecessor: bool,
+    ) -> Result<AuditWriter, AuditError> {
         let failed = |why| AuditError { path: path.to_owned(), why };
-        let (of_file, size_max, keep) = (path.to_owned(), settings.max_size.0 as u64, settings.keep);
-        let open = move || AuditFile::open(&of_file, size_max, keep);
+        let (file_path, max_size_bytes, keep) = (path.to_owned(), settings.max_size.0 as u64, settings.keep);
+        let open = move || AuditFile::open(&file_path, max_size_bytes, keep);
         let file = match open() {
             Err(why) if has_predecessor && why.kind() == io::ErrorKind::WouldBlock => None,
             file => Some(file.map_err(failed)?),
         };
-        let audit = Arc::new(Audit {
+        let audit = Arc::new(AuditLog {
             queue: Mutex::default(),
-            bell: Condvar::new(),
+            wakeup: Condvar::new(),
             is_failing: AtomicBool::new(false),
             on_failure: settings.on_failure,
         });
-        let writing = audit.clone();
+        let writer_log = audit.clone();
         let thread = std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
-            if let Some(file) = file.or_else(|| writing.opens(open)) {
-                writing.write_all(file);
+            if let Some(file) = file.or_else(|| writer_log.open_with_retry(open)) {
+                writer_log.run_writer(file);
             }
         });
-        Ok(Auditor { audit, thread: Some(thread.map_err(failed)?) })
+        Ok(AuditWriter { audit, thread: Some(thread.map_err(failed)?) })
     }
 
-    pub fn audit(&self) -> &Arc<Audit> {
+    pub fn audit(&self) -> &Arc<AuditLog> {
         &self.audit
     }
 }
 
-impl Drop for Auditor {
+impl Drop for AuditWriter {
     fn drop(&mut self) {
         self.audit.queue().is_closing = true;
-        self.audit.bell.notify_one();
+        self.audit.wakeup.notify_one();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-impl Audit {
+impl AuditLog {
     fn queue(&self) -> MutexGuard<'_, AuditQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a JSON object for writing. Never waits for the disk.
-    pub fn note(&self, object: String) {
+    pub fn append(&self, object: String) {
         let mut queue = self.queue();
-        if queue.lines.len() >= WAITING_MAX {
-            queue.left_out += 1;
+        if queue.lines.len() >= MAX_QUEUED_RECORDS {
+            queue.dropped += 1;
             return;
         }
         queue.lines.push_back(object);
         drop(queue);
-        self.bell.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Whether audited actions must be refused, because writes are failing and `on_failure` is `refuse`.
-    pub fn refuses(&self) -> bool {
-        self.on_failure == OnFailure::Refuse && self.is_failing.load(Ordering::Relaxed)
+    pub fn should_refuse(&self) -> bool {
+        self.on_failure == AuditFailurePolicy::Refuse && self.is_failing.load(Ordering::Relaxed)
     }
 
     /// Retries until the file can be opened; records stay queued meanwhile. Returns `None` if this process shuts down first.
-    fn opens(&self, open: impl Fn() -> io::Result<AuditFile>) -> Option<AuditFile> {
+    fn open_with_retry(&self, open: impl Fn() -> io::Result<AuditFile>) -> Option<AuditFile> {
         loop {
             match open() {
                 Ok(file) => return Some(file),
                 Err(_) if self.queue().is_closing => return None,
-                Err(_) => std::thread::sleep(TAKES_OVER_WITHIN),
+                Err(_) => std::thread::sleep(OPEN_RETRY_INTERVAL),
             }
         }
     }
 
-    fn write_all(&self, mut file: AuditFile) {
+    fn run_writer(&self, mut file: AuditFile) {
         loop {
             let mut queue = self.queue();
-            while queue.lines.is_empty() && queue.left_out == 0 && !queue.is_closing {
-                queue = self.bell.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            while queue.lines.is_empty() && queue.dropped == 0 && !queue.is_closing {
+                queue = self.wakeup.wait(queue).unwrap_or_else(PoisonError::into_inner);
             }
             let is_closing = queue.is_closing;
-            let (lines, left_out) = (std::mem::take(&mut queue.lines), std::mem::take(&mut queue.left_out));
+            let (lines, dropped) = (std::mem::take(&mut queue.lines), std::mem::take(&mut queue.dropped));
             drop(queue);
-            let is_done = self.write(&mut file, lines, left_out);
+            let is_written = self.write_batch(&mut file, lines, dropped);
             if is_closing {
                 let queue = self.queue();
-                let missing = queue.lines.len() as u64 + queue.left_out;
-                if !is_done && missing > 0 {
+                let missing = queue.lines.len() as u64 + queue.dropped;
+                if !is_written && missing > 0 {
                     tracing::error!(missing, "the last audit records could not be written before shutdown");
                 }
-                if !is_done || missing == 0 {
+                if !is_written || missing == 0 {
                     return;
                 }
             }
-            if !is_done {
-                std::thread::sleep(RETRY);
+            if !is_written {
+                std::thread::sleep(WRITE_RETRY_DELAY);
             }
         }
     }
 
     /// Writes `lines`, followed by a gap record if `dropped` is not 0. Returns `false` if the write failed. Depending on `on_failure`, the
     /// unwritten lines are then requeued ahead of newer ones or counted as dropped.
-    fn write(&self, file: &mut AuditFile, mut lines: VecDeque<String>, left_out: u64) -> bool {
-        if left_out > 0 {
-            lines.push_back(chain::gap(left_out));
+    fn write_batch(&self, file: &mut AuditFile, mut lines: VecDeque<String>, dropped: u64) -> bool {
+        if dropped > 0 {
+            lines.push_back(chain::gap_record(dropped));
         }
         let outcome = file.append(&mut lines);
         self.is_failing.store(outcome.is_err(), Ordering::Relaxed);
-        let Err(Unwritable(error)) = outcome else { return true };
-        static TOLD: Seldom = Seldom::new();
-        if let Some(times) = TOLD.happened() {
+        let Err(WriteError(error)) = outcome else { return true };
+        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+        if let Some(times) = LOG_LIMITER.record() {
             let path = file.path().display().to_string();
             tracing::error!(%error, times, path, on_failure = self.on_failure.name(), "the audit log cannot be written");
         }
         let mut queue = self.queue();
-        if left_out > 0 {
+        if dropped > 0 {
             // Remove the gap record, and put its count back.
             lines.pop_back();
-            queue.left_out += left_out;
+            queue.dropped += dropped;
         }
         match self.on_failure {
-            OnFailure::Drop => queue.left_out += lines.len() as u64,
-            OnFailure::Refuse => {
+            AuditFailurePolicy::Drop => queue.dropped += lines.len() as u64,
+            AuditFailurePolicy::Refuse => {
                 lines.append(&mut queue.lines);
                 queue.lines = lines;
             }

@@ -62,7 +62,7 @@ pub(super) enum CliCommand {
         /// The lock
         key: String,
         /// How long to wait for the lock
-        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration_or_none)]
+        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration_allow_zero)]
         wait: Duration,
         /// low, normal, high or critical
         #[arg(long, value_name = "LEVEL")]
@@ -71,10 +71,10 @@ pub(super) enum CliCommand {
         #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
         ttl: Duration,
         /// Time between SIGTERM and SIGKILL; shortened if the lease would end first
-        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration_or_none)]
+        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration_allow_zero)]
         grace: Duration,
         #[command(flatten)]
-        connect: Connect,
+        connect: ConnectArgs,
         /// The command and its arguments
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<std::ffi::OsString>,
@@ -100,7 +100,7 @@ pub(super) enum CliCommand {
         #[arg(long)]
         json: bool,
         #[command(flatten)]
-        connect: Connect,
+        connect: ConnectArgs,
     },
     /// Show a live view of locks and queues; without a terminal, print one table
     Top {
@@ -111,7 +111,7 @@ pub(super) enum CliCommand {
         #[arg(long)]
         json: bool,
         #[command(flatten)]
-        connect: Connect,
+        connect: ConnectArgs,
     },
     /// Watch Redis or Lockgate traffic, detect lock keys, report the cost of polling and suggest rules
     ///
@@ -124,7 +124,7 @@ pub(super) enum CliCommand {
         #[arg(long)]
         json: bool,
         #[command(flatten)]
-        connect: Connect,
+        connect: ConnectArgs,
     },
     /// Manage locks directly on the upstream; needs no running Lockgate
     Locks {
@@ -164,13 +164,13 @@ pub(super) enum CliCommand {
         #[arg(long, conflicts_with = "strict")]
         live: bool,
         #[command(flatten)]
-        connect: Connect,
+        connect: ConnectArgs,
     },
 }
 
 /// Which running Lockgate is asked.
 #[derive(Args)]
-pub(super) struct Connect {
+pub(super) struct ConnectArgs {
     /// The Lockgate to connect to [env: LOCKGATE_CONNECT] [default: the listen address]
     #[arg(long, value_name = "URL")]
     pub connect: Option<String>,
@@ -184,7 +184,7 @@ pub(super) enum LocksCommand {
     /// List the held locks
     List {
         #[command(flatten)]
-        wanted: WantedLocks,
+        wanted: LockFilterArgs,
         /// Print JSON lines, like export
         #[arg(long)]
         json: bool,
@@ -192,7 +192,7 @@ pub(super) enum LocksCommand {
     /// Write the held locks to standard output as JSON lines
     Export {
         #[command(flatten)]
-        wanted: WantedLocks,
+        wanted: LockFilterArgs,
     },
     /// Create locks from JSON lines on standard input; existing keys are skipped
     ///
@@ -207,7 +207,7 @@ pub(super) enum LocksCommand {
 }
 
 #[derive(Args)]
-pub(super) struct WantedLocks {
+pub(super) struct LockFilterArgs {
     /// Only keys that match, as in KEYS
     #[arg(long = "match", value_name = "GLOB")]
     pattern: Option<String>,
@@ -216,9 +216,9 @@ pub(super) struct WantedLocks {
     owner: Option<String>,
 }
 
-impl From<WantedLocks> for super::locks::LockFilter {
-    fn from(wanted: WantedLocks) -> Self {
-        Self { pattern: wanted.pattern, owner: wanted.owner }
+impl From<LockFilterArgs> for super::locks::LockFilter {
+    fn from(filter: LockFilterArgs) -> Self {
+        Self { pattern: filter.pattern, owner: filter.owner }
     }
 }
 
@@ -260,11 +260,11 @@ fn connections(text: &str) -> Result<usize, &'static str> {
     text.parse().ok().filter(|count| (1..=1000).contains(count)).ok_or("use a number from 1 to 1000")
 }
 
-fn duration_or_none(text: &str) -> Result<Duration, String> {
+fn parse_duration_allow_zero(text: &str) -> Result<Duration, String> {
     units::read_duration(text).map_err(|cause| format!("{cause}; use a duration such as \"500ms\" or \"3s\""))
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    let duration = Some(duration_or_none(text)?).filter(|duration| !duration.is_zero());
+    let duration = Some(parse_duration_allow_zero(text)?).filter(|duration| !duration.is_zero());
     duration.ok_or_else(|| "it must be longer than zero; use a duration such as \"500ms\" or \"3s\"".to_owned())
 }

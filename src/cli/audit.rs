@@ -3,23 +3,23 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use super::{FAILURE, print};
-use crate::audit::{self, ChainVerdict};
+use super::{EXIT_FAILURE, print};
+use crate::audit::{self, ChainStatus};
 use crate::text::print_error;
 
 pub(super) fn verify(files: &[PathBuf]) -> ExitCode {
     match audit::verify(files) {
-        Ok(ChainVerdict::Whole { lines, first, last }) => {
+        Ok(ChainStatus::Intact { lines, first_seq: first, last_hash: last }) => {
             print(&format!("{lines} lines verified, starting at number {first}; last hash: {last}\n"))
         }
-        Ok(ChainVerdict::Empty) => print("no lines\n"),
-        Ok(ChainVerdict::Broken { file, line, why }) => {
-            print_error(format_args!("{}:{line}: {why}", file.display()));
-            ExitCode::from(FAILURE)
+        Ok(ChainStatus::Empty) => print("no lines\n"),
+        Ok(ChainStatus::Broken { file, line, reason }) => {
+            print_error(format_args!("{}:{line}: {reason}", file.display()));
+            ExitCode::from(EXIT_FAILURE)
         }
         Err((file, error)) => {
             print_error(format_args!("cannot read {} ({error}); check the path and its permissions", file.display()));
-            ExitCode::from(FAILURE)
+            ExitCode::from(EXIT_FAILURE)
         }
     }
 }

@@ -10,26 +10,27 @@ use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use super::client::{Client, ServerPlace};
-use super::table::table;
-use super::{FAILURE, print};
+use super::client::{BlockingClient, ServerTarget};
+use super::table::format_table;
+use super::{EXIT_FAILURE, print};
 use crate::protocol::frame::{Value, decode};
 use crate::text::print_error;
 
 /// Timeout for connecting and for each reply.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lease of every lock, in ms. It bounds how long the locks of a killed benchmark remain.
 const LEASE_MS: &str = "10000";
 /// Average delay between `SET NX` attempts, typical of lock libraries.
-const POLLS_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a contended lock is held. Each client also pauses this long after releasing it.
-const HOLD: Duration = Duration::from_millis(5);
+const HOLD_TIME: Duration = Duration::from_millis(5);
 /// Compare-and-delete script that releases a `SET NX` lock.
-const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+const RELEASE_SCRIPT: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
 /// The options of `lockgate bench`.
-pub(super) struct Bench {
-    pub place: ServerPlace,
+pub(super) struct BenchOptions {
+    pub server: ServerTarget,
     /// The duration of each of the three phases.
     pub duration: Duration,
     pub connections: usize,
@@ -40,209 +41,231 @@ pub(super) struct Bench {
 
 /// The three phases of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum BenchPart {
+enum BenchPhase {
     /// Each connection locks its own key.
-    Alone,
+    Uncontended,
     /// All connections queue for one key.
-    InLine,
+    Queued,
     /// All connections poll one key with `SET NX`.
     Polling,
 }
 
-impl BenchPart {
+impl BenchPhase {
     fn name(self) -> &'static str {
         match self {
-            BenchPart::Alone => "alone",
-            BenchPart::InLine => "in line",
-            BenchPart::Polling => "polling",
+            BenchPhase::Uncontended => "alone",
+            BenchPhase::Queued => "in line",
+            BenchPhase::Polling => "polling",
         }
     }
 }
 
 /// The results of one phase. Histogram values are in µs.
-struct Measured {
+struct PhaseResult {
     /// Time from request to grant.
-    waits: Histogram<u64>,
+    acquire_latency_us: Histogram<u64>,
     /// Time from a release to the next grant.
-    gaps: Histogram<u64>,
+    hand_over_us: Histogram<u64>,
     locks: u64,
     commands: u64,
-    took: Duration,
+    elapsed: Duration,
 }
 
 /// State shared by the threads of one phase.
-struct BenchShared {
-    began: Instant,
-    is_over: AtomicBool,
+struct PhaseState {
+    started_at: Instant,
+    should_stop: AtomicBool,
     /// Time of the last release, in ns since the phase started; 0 before the first release.
-    released_ns: AtomicU64,
+    last_release_ns: AtomicU64,
     locks: AtomicU64,
 }
 
-impl BenchShared {
+impl PhaseState {
     fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 
 /// Runs all phases and prints the results as a table or as JSON.
-pub(super) fn bench(bench: &Bench) -> ExitCode {
-    let mut all = Vec::new();
-    for part in [BenchPart::Alone, BenchPart::InLine, BenchPart::Polling] {
-        match measured(bench, part) {
-            Ok(measured) => all.push((part, measured)),
+pub(super) fn bench(bench: &BenchOptions) -> ExitCode {
+    let mut results = Vec::new();
+    for phase in [BenchPhase::Uncontended, BenchPhase::Queued, BenchPhase::Polling] {
+        match run_phase(bench, phase) {
+            Ok(result) => results.push((phase, result)),
             Err(error) => {
-                print_error(format_args!("{}: {}", bench.place, bench.place.explain(error)));
-                return ExitCode::from(FAILURE);
+                print_error(format_args!("{}: {}", bench.server, bench.server.diagnose_error(error)));
+                return ExitCode::from(EXIT_FAILURE);
             }
         }
     }
     if bench.as_json {
-        let all = all.iter().map(|(part, measured)| as_json(*part, measured)).collect();
-        return print(&format!("{}\n", serde_json::Value::Array(all)));
+        let results = results.iter().map(|(phase, result)| as_json(*phase, result)).collect();
+        return print(&format!("{}\n", serde_json::Value::Array(results)));
     }
-    print(&report(bench, &all))
+    print(&format_report(bench, &results))
 }
 
-fn measured(bench: &Bench, part: BenchPart) -> io::Result<Measured> {
-    let clients: Vec<Client> =
-        (0..bench.connections).map(|_| bench.place.connect(ANSWER_MAX)).collect::<io::Result<_>>()?;
-    let shared = BenchShared {
-        began: Instant::now(),
-        is_over: AtomicBool::new(false),
-        released_ns: AtomicU64::new(0),
+fn run_phase(bench: &BenchOptions, phase: BenchPhase) -> io::Result<PhaseResult> {
+    let clients: Vec<BlockingClient> =
+        (0..bench.connections).map(|_| bench.server.connect(REPLY_TIMEOUT)).collect::<io::Result<_>>()?;
+    let shared = PhaseState {
+        started_at: Instant::now(),
+        should_stop: AtomicBool::new(false),
+        last_release_ns: AtomicU64::new(0),
         locks: AtomicU64::new(0),
     };
     let results = std::thread::scope(|scope| {
         let shared = &shared;
-        let work = clients.into_iter().enumerate().map(|(number, client)| {
+        let threads = clients.into_iter().enumerate().map(|(number, client)| {
             scope.spawn(move || {
-                let mut runner = Runner::new(bench, part, number, client, shared);
-                let done = runner.run();
+                let mut worker = BenchWorker::new(bench, phase, number, client, shared);
+                let result = worker.run();
                 // An error in one thread stops the others.
-                shared.is_over.fetch_or(done.is_err(), Ordering::SeqCst);
-                done.map(|()| runner)
+                shared.should_stop.fetch_or(result.is_err(), Ordering::SeqCst);
+                result.map(|()| worker)
             })
         });
-        let work: Vec<_> = work.collect();
-        wait(bench, part, shared);
-        work.into_iter()
+        let threads: Vec<_> = threads.collect();
+        wait_with_progress(bench, phase, shared);
+        threads
+            .into_iter()
             .map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a benchmark thread panicked"))))
-            .collect::<io::Result<Vec<Runner<'_>>>>()
+            .collect::<io::Result<Vec<BenchWorker<'_>>>>()
     })?;
-    let took = shared.began.elapsed();
-    let (mut waits, mut gaps) = (histogram(), histogram());
+    let elapsed = shared.started_at.elapsed();
+    let (mut waits, mut gaps) = (new_histogram(), new_histogram());
     let (mut locks, mut commands) = (0, 0);
-    for runner in results {
-        waits.add(&runner.waits).and_then(|()| gaps.add(&runner.gaps)).map_err(io::Error::other)?;
-        locks += runner.locks;
-        commands += runner.commands;
+    for worker in results {
+        waits
+            .add(&worker.acquire_latency_us)
+            .and_then(|()| gaps.add(&worker.hand_over_us))
+            .map_err(io::Error::other)?;
+        locks += worker.locks;
+        commands += worker.commands;
     }
-    Ok(Measured { waits, gaps, locks, commands, took })
+    Ok(PhaseResult { acquire_latency_us: waits, hand_over_us: gaps, locks, commands, elapsed })
 }
 
 /// Waits for the phase's duration, with a progress bar on a terminal, and then stops the threads.
-fn wait(bench: &Bench, part: BenchPart, shared: &BenchShared) {
-    let steps = u64::try_from(bench.duration.as_millis()).unwrap_or(u64::MAX);
-    let bar = if io::stderr().is_terminal() { ProgressBar::new(steps) } else { ProgressBar::hidden() };
+fn wait_with_progress(bench: &BenchOptions, phase: BenchPhase, shared: &PhaseState) {
+    let total_ms = u64::try_from(bench.duration.as_millis()).unwrap_or(u64::MAX);
+    let bar = if io::stderr().is_terminal() { ProgressBar::new(total_ms) } else { ProgressBar::hidden() };
     if let Ok(style) = ProgressStyle::with_template("{prefix:>8} {bar:40} {msg}") {
         bar.set_style(style);
     }
-    bar.set_prefix(part.name());
-    while shared.began.elapsed() < bench.duration && !shared.is_over.load(Ordering::SeqCst) {
+    bar.set_prefix(phase.name());
+    while shared.started_at.elapsed() < bench.duration && !shared.should_stop.load(Ordering::SeqCst) {
         std::thread::sleep(Duration::from_millis(50).min(bench.duration));
-        bar.set_position(u64::try_from(shared.began.elapsed().as_millis()).unwrap_or(steps).min(steps));
+        bar.set_position(u64::try_from(shared.started_at.elapsed().as_millis()).unwrap_or(total_ms).min(total_ms));
         bar.set_message(format!("{} locks", shared.locks.load(Ordering::Relaxed)));
     }
-    shared.is_over.store(true, Ordering::SeqCst);
+    shared.should_stop.store(true, Ordering::SeqCst);
     bar.finish_and_clear();
 }
 
-fn histogram() -> Histogram<u64> {
+fn new_histogram() -> Histogram<u64> {
     // The upper bound, one minute, exceeds any wait in the benchmark.
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are in order")
 }
 
 /// The benchmark loop and measurements of one connection.
-struct Runner<'a> {
-    bench: &'a Bench,
-    part: BenchPart,
-    shared: &'a BenchShared,
-    client: Client,
+struct BenchWorker<'a> {
+    options: &'a BenchOptions,
+    phase: BenchPhase,
+    shared: &'a PhaseState,
+    client: BlockingClient,
     key: String,
     owner: String,
-    waits: Histogram<u64>,
-    gaps: Histogram<u64>,
+    acquire_latency_us: Histogram<u64>,
+    hand_over_us: Histogram<u64>,
     locks: u64,
     commands: u64,
 }
 
-impl<'a> Runner<'a> {
-    fn new(bench: &'a Bench, part: BenchPart, number: usize, client: Client, shared: &'a BenchShared) -> Self {
+impl<'a> BenchWorker<'a> {
+    fn new(
+        bench: &'a BenchOptions,
+        phase: BenchPhase,
+        number: usize,
+        client: BlockingClient,
+        shared: &'a PhaseState,
+    ) -> Self {
         let process = std::process::id();
-        let key = match part {
-            BenchPart::Alone => format!("lockgate-bench:{process}:{number}"),
-            BenchPart::InLine => format!("lockgate-bench:{process}:line"),
-            BenchPart::Polling => format!("lockgate-bench:{process}:polled"),
+        let key = match phase {
+            BenchPhase::Uncontended => format!("lockgate-bench:{process}:{number}"),
+            BenchPhase::Queued => format!("lockgate-bench:{process}:line"),
+            BenchPhase::Polling => format!("lockgate-bench:{process}:polled"),
         };
         let owner = format!("bench-{process}-{number}");
-        Runner { bench, part, shared, client, key, owner, waits: histogram(), gaps: histogram(), locks: 0, commands: 0 }
+        BenchWorker {
+            options: bench,
+            phase,
+            shared,
+            client,
+            key,
+            owner,
+            acquire_latency_us: new_histogram(),
+            hand_over_us: new_histogram(),
+            locks: 0,
+            commands: 0,
+        }
     }
 
     fn run(&mut self) -> io::Result<()> {
         let pause = self
-            .bench
+            .options
             .rate
-            .map(|rate| Duration::from_secs(1).mul_f64(self.bench.connections as f64 / f64::from(rate.max(1))));
+            .map(|rate| Duration::from_secs(1).mul_f64(self.options.connections as f64 / f64::from(rate.max(1))));
         let mut due = Instant::now();
-        while !self.shared.is_over.load(Ordering::Relaxed) {
-            let mut began = Instant::now();
-            if let (BenchPart::Alone, Some(pause)) = (self.part, pause) {
-                std::thread::sleep(due.saturating_duration_since(began));
+        while !self.shared.should_stop.load(Ordering::Relaxed) {
+            let mut started_at = Instant::now();
+            if let (BenchPhase::Uncontended, Some(pause)) = (self.phase, pause) {
+                std::thread::sleep(due.saturating_duration_since(started_at));
                 // Latency is measured from the scheduled time, to avoid coordinated omission.
-                began = due;
+                started_at = due;
                 due += pause;
             }
-            let is_mine = match self.part {
-                BenchPart::Alone => self.acquires("0")?,
-                BenchPart::InLine => self.acquires("1000")?,
-                BenchPart::Polling => self.polls()?,
+            let is_acquired = match self.phase {
+                BenchPhase::Uncontended => self.acquire("0")?,
+                BenchPhase::Queued => self.acquire("1000")?,
+                BenchPhase::Polling => self.poll_set_nx()?,
             };
-            if is_mine {
-                self.has_it(began)?;
+            if is_acquired {
+                self.hold_and_release(started_at)?;
             }
         }
         Ok(())
     }
 
     /// Records a grant, holds the lock briefly if it is contended, and releases it.
-    fn has_it(&mut self, began: Instant) -> io::Result<()> {
-        self.waits.saturating_record(us(began.elapsed()));
+    fn hold_and_release(&mut self, started_at: Instant) -> io::Result<()> {
+        self.acquire_latency_us.saturating_record(to_micros(started_at.elapsed()));
         self.locks += 1;
         self.shared.locks.fetch_add(1, Ordering::Relaxed);
-        if self.part == BenchPart::Alone {
-            return self.releases();
+        if self.phase == BenchPhase::Uncontended {
+            return self.release();
         }
-        let released = self.shared.released_ns.load(Ordering::SeqCst);
+        let released = self.shared.last_release_ns.load(Ordering::SeqCst);
         if released > 0 {
-            self.gaps.saturating_record(us(Duration::from_nanos(self.shared.now_ns().saturating_sub(released))));
+            self.hand_over_us
+                .saturating_record(to_micros(Duration::from_nanos(self.shared.now_ns().saturating_sub(released))));
         }
-        std::thread::sleep(HOLD);
-        self.shared.released_ns.store(self.shared.now_ns(), Ordering::SeqCst);
-        self.releases()?;
-        std::thread::sleep(HOLD);
+        std::thread::sleep(HOLD_TIME);
+        self.shared.last_release_ns.store(self.shared.now_ns(), Ordering::SeqCst);
+        self.release()?;
+        std::thread::sleep(HOLD_TIME);
         Ok(())
     }
 
-    fn ask(&mut self, words: &[&[u8]]) -> io::Result<Vec<u8>> {
+    fn call(&mut self, args: &[&[u8]]) -> io::Result<Vec<u8>> {
         self.commands += 1;
-        self.client.send(words)?;
-        self.client.reply(Instant::now() + ANSWER_MAX)
+        self.client.send(args)?;
+        self.client.read_reply(Instant::now() + REPLY_TIMEOUT)
     }
 
-    fn acquires(&mut self, wait_ms: &str) -> io::Result<bool> {
+    fn acquire(&mut self, wait_ms: &str) -> io::Result<bool> {
         let (key, owner) = (self.key.clone(), self.owner.clone());
-        let words: [&[u8]; 7] = [
+        let args: [&[u8]; 7] = [
             b"LOCK.ACQUIRE",
             key.as_bytes(),
             owner.as_bytes(),
@@ -251,7 +274,7 @@ impl<'a> Runner<'a> {
             b"WAIT",
             wait_ms.as_bytes(),
         ];
-        let reply = self.ask(&words)?;
+        let reply = self.call(&args)?;
         match decode(&reply) {
             Ok(Value::Integer(_)) => Ok(true),
             Ok(Value::Null) => Ok(false),
@@ -260,92 +283,96 @@ impl<'a> Runner<'a> {
         }
     }
 
-    fn releases(&mut self) -> io::Result<()> {
+    fn release(&mut self) -> io::Result<()> {
         let (key, owner) = (self.key.clone(), self.owner.clone());
-        match self.part {
-            BenchPart::Polling => {
-                self.ask(&[b"EVAL", RELEASE.as_bytes(), b"1", key.as_bytes(), owner.as_bytes()]).map(drop)
+        match self.phase {
+            BenchPhase::Polling => {
+                self.call(&[b"EVAL", RELEASE_SCRIPT.as_bytes(), b"1", key.as_bytes(), owner.as_bytes()]).map(drop)
             }
-            _ => self.ask(&[b"LOCK.RELEASE", key.as_bytes(), owner.as_bytes()]).map(drop),
+            _ => self.call(&[b"LOCK.RELEASE", key.as_bytes(), owner.as_bytes()]).map(drop),
         }
     }
 
     /// Retries `SET NX` with pauses, as lock libraries do. Returns `false` if the phase ends first.
-    fn polls(&mut self) -> io::Result<bool> {
+    fn poll_set_nx(&mut self) -> io::Result<bool> {
         let (key, owner) = (self.key.clone(), self.owner.clone());
-        let words: [&[u8]; 6] = [b"SET", key.as_bytes(), owner.as_bytes(), b"NX", b"PX", LEASE_MS.as_bytes()];
-        while !self.shared.is_over.load(Ordering::Relaxed) {
-            let reply = self.ask(&words)?;
+        let args: [&[u8]; 6] = [b"SET", key.as_bytes(), owner.as_bytes(), b"NX", b"PX", LEASE_MS.as_bytes()];
+        while !self.shared.should_stop.load(Ordering::Relaxed) {
+            let reply = self.call(&args)?;
             match decode(&reply) {
                 Ok(Value::Simple(_)) => return Ok(true),
                 Ok(Value::Error(line)) => return Err(io::Error::other(String::from_utf8_lossy(line).into_owned())),
                 // Jitter keeps the clients from retrying in lockstep.
-                _ => std::thread::sleep(POLLS_EVERY.mul_f64(0.5 + fastrand::f64())),
+                _ => std::thread::sleep(POLL_INTERVAL.mul_f64(0.5 + fastrand::f64())),
             }
         }
         Ok(false)
     }
 }
 
-fn us(time: Duration) -> u64 {
+fn to_micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX).max(1)
 }
 
-fn ms(times: &Histogram<u64>, quantile: f64) -> f64 {
-    times.value_at_quantile(quantile) as f64 / 1000.0
+fn quantile_ms(latencies: &Histogram<u64>, quantile: f64) -> f64 {
+    latencies.value_at_quantile(quantile) as f64 / 1000.0
 }
 
-fn per_second(measured: &Measured) -> f64 {
-    measured.locks as f64 / measured.took.as_secs_f64()
+fn locks_per_second(result: &PhaseResult) -> f64 {
+    result.locks as f64 / result.elapsed.as_secs_f64()
 }
 
-fn per_lock(measured: &Measured) -> f64 {
-    measured.commands as f64 / measured.locks.max(1) as f64
+fn commands_per_lock(result: &PhaseResult) -> f64 {
+    result.commands as f64 / result.locks.max(1) as f64
 }
 
-fn report(bench: &Bench, all: &[(BenchPart, Measured)]) -> String {
-    let rows: Vec<Vec<String>> = all
+fn format_report(bench: &BenchOptions, results: &[(BenchPhase, PhaseResult)]) -> String {
+    let rows: Vec<Vec<String>> = results
         .iter()
-        .map(|(part, measured)| {
-            let cell = |quantile| format!("{:.2}", ms(&measured.waits, quantile));
-            let gap = if *part == BenchPart::Alone { String::new() } else { format!("{:.2}", ms(&measured.gaps, 0.5)) };
+        .map(|(phase, result)| {
+            let cell = |quantile| format!("{:.2}", quantile_ms(&result.acquire_latency_us, quantile));
+            let gap = if *phase == BenchPhase::Uncontended {
+                String::new()
+            } else {
+                format!("{:.2}", quantile_ms(&result.hand_over_us, 0.5))
+            };
             vec![
-                part.name().to_owned(),
-                format!("{:.0}", per_second(measured)),
+                phase.name().to_owned(),
+                format!("{:.0}", locks_per_second(result)),
                 cell(0.5),
                 cell(0.95),
                 cell(0.99),
                 cell(0.999),
-                format!("{:.2}", measured.waits.max() as f64 / 1000.0),
+                format!("{:.2}", result.acquire_latency_us.max() as f64 / 1000.0),
                 gap,
-                format!("{:.1}", per_lock(measured)),
+                format!("{:.1}", commands_per_lock(result)),
             ]
         })
         .collect();
-    let head = ["", "LOCKS/S", "MEDIAN", "P95", "P99", "P99.9", "LONGEST", "GAP", "COMMANDS/LOCK"];
-    let how = match bench.rate {
+    let headers = ["", "LOCKS/S", "MEDIAN", "P95", "P99", "P99.9", "LONGEST", "GAP", "COMMANDS/LOCK"];
+    let setup = match bench.rate {
         Some(rate) => format!("{} connections, {rate} requests per second in the first part", bench.connections),
         None => format!("{} connections", bench.connections),
     };
     format!(
-        "{how}; times in ms from request to grant; GAP: median time from release to the next grant.\n\
+        "{setup}; times in ms from request to grant; GAP: median time from release to the next grant.\n\
          alone: one key per client; in line and polling: one key, held for {} ms\n\n{}",
-        HOLD.as_millis(),
-        table(&head, &[1, 2, 3, 4, 5, 6, 7, 8], &rows)
+        HOLD_TIME.as_millis(),
+        format_table(&headers, &[1, 2, 3, 4, 5, 6, 7, 8], &rows)
     )
 }
 
-fn as_json(part: BenchPart, measured: &Measured) -> serde_json::Value {
+fn as_json(phase: BenchPhase, result: &PhaseResult) -> serde_json::Value {
     json!({
-        "part": part.name(),
-        "locks": measured.locks,
-        "locks_per_second": per_second(measured),
-        "commands_per_lock": per_lock(measured),
-        "p50_ms": ms(&measured.waits, 0.5),
-        "p95_ms": ms(&measured.waits, 0.95),
-        "p99_ms": ms(&measured.waits, 0.99),
-        "p999_ms": ms(&measured.waits, 0.999),
-        "longest_ms": measured.waits.max() as f64 / 1000.0,
-        "gap_p50_ms": if part == BenchPart::Alone { serde_json::Value::Null } else { json!(ms(&measured.gaps, 0.5)) },
+        "part": phase.name(),
+        "locks": result.locks,
+        "locks_per_second": locks_per_second(result),
+        "commands_per_lock": commands_per_lock(result),
+        "p50_ms": quantile_ms(&result.acquire_latency_us, 0.5),
+        "p95_ms": quantile_ms(&result.acquire_latency_us, 0.95),
+        "p99_ms": quantile_ms(&result.acquire_latency_us, 0.99),
+        "p999_ms": quantile_ms(&result.acquire_latency_us, 0.999),
+        "longest_ms": result.acquire_latency_us.max() as f64 / 1000.0,
+        "gap_p50_ms": if phase == BenchPhase::Uncontended { serde_json::Value::Null } else { json!(quantile_ms(&result.hand_over_us, 0.5)) },
     })
 }

@@ -16,7 +16,7 @@ use crate::tls::ClientTls;
 use crate::upstream::url::{Address, Endpoint};
 
 /// Size of the read buffer, in bytes.
-const READ: usize = 16_384;
+const READ_BUFFER_BYTES: usize = 16_384;
 
 enum ClientStream {
     Tcp(TcpStream),
@@ -26,98 +26,98 @@ enum ClientStream {
 
 impl ClientStream {
     /// Reads the available bytes, waiting up to `timeout` for the first.
-    fn read_within(&mut self, left: Duration, chunk: &mut [u8]) -> io::Result<usize> {
+    fn read_with_timeout(&mut self, timeout: Duration, chunk: &mut [u8]) -> io::Result<usize> {
         match self {
-            ClientStream::Tcp(stream) => stream.set_read_timeout(Some(left)).and_then(|()| stream.read(chunk)),
-            ClientStream::Tls(stream) => stream.sock.set_read_timeout(Some(left)).and_then(|()| stream.read(chunk)),
-            ClientStream::Unix(stream) => stream.set_read_timeout(Some(left)).and_then(|()| stream.read(chunk)),
+            ClientStream::Tcp(stream) => stream.set_read_timeout(Some(timeout)).and_then(|()| stream.read(chunk)),
+            ClientStream::Tls(stream) => stream.sock.set_read_timeout(Some(timeout)).and_then(|()| stream.read(chunk)),
+            ClientStream::Unix(stream) => stream.set_read_timeout(Some(timeout)).and_then(|()| stream.read(chunk)),
         }
     }
 }
 
 /// A server's endpoint and the TLS settings for connecting to it.
 #[derive(Clone, Debug)]
-pub(super) struct ServerPlace {
+pub(super) struct ServerTarget {
     pub endpoint: Endpoint,
     /// Set if the endpoint uses TLS.
     pub tls: Option<Arc<ClientTls>>,
 }
 
-impl ServerPlace {
+impl ServerTarget {
     /// Connects and authenticates within `timeout`.
-    pub(super) fn connect(&self, limit: Duration) -> io::Result<Client> {
-        self.open(limit)?.handshake(&self.endpoint, limit)
+    pub(super) fn connect(&self, timeout: Duration) -> io::Result<BlockingClient> {
+        self.connect_without_handshake(timeout)?.handshake(&self.endpoint, timeout)
     }
 
     /// Connects within `timeout` and sends nothing, so the connection is in RESP2 and unauthenticated.
-    pub(super) fn open(&self, limit: Duration) -> io::Result<Client> {
-        Client::connect(&self.endpoint, self.tls.as_deref(), limit)
+    pub(super) fn connect_without_handshake(&self, timeout: Duration) -> io::Result<BlockingClient> {
+        BlockingClient::connect(&self.endpoint, self.tls.as_deref(), timeout)
     }
 }
 
-impl std::fmt::Display for ServerPlace {
+impl std::fmt::Display for ServerTarget {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.endpoint.address.fmt(f)
     }
 }
 
 /// A blocking connection. It uses RESP3 after the handshake.
-pub(super) struct Client {
+pub(super) struct BlockingClient {
     stream: ClientStream,
     scanner: ReplyScanner,
     /// Received bytes, starting at the current frame.
     input: Vec<u8>,
-    seen: usize,
+    scanned_bytes: usize,
 }
 
-impl Client {
-    fn connect(endpoint: &Endpoint, tls: Option<&ClientTls>, limit: Duration) -> io::Result<Client> {
+impl BlockingClient {
+    fn connect(endpoint: &Endpoint, tls: Option<&ClientTls>, timeout: Duration) -> io::Result<BlockingClient> {
         let stream = match &endpoint.address {
             Address::Tcp { host, port } => {
-                let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve");
+                let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve");
                 let mut connected = None;
-                for place in (host.as_str(), *port).to_socket_addrs()? {
-                    match TcpStream::connect_timeout(&place, limit) {
+                for socket_address in (host.as_str(), *port).to_socket_addrs()? {
+                    match TcpStream::connect_timeout(&socket_address, timeout) {
                         Ok(stream) => {
                             connected = Some(stream);
                             break;
                         }
-                        Err(error) => last = error,
+                        Err(error) => last_error = error,
                     }
                 }
-                let stream = connected.ok_or(last)?;
+                let stream = connected.ok_or(last_error)?;
                 stream.set_nodelay(true)?;
                 match tls.filter(|_| endpoint.is_tls) {
                     None => ClientStream::Tcp(stream),
                     Some(tls) => {
-                        let session = tls.session(host).map_err(io::Error::other)?;
-                        stream.set_read_timeout(Some(limit))?;
+                        let session = tls.new_connection(host).map_err(io::Error::other)?;
+                        stream.set_read_timeout(Some(timeout))?;
                         ClientStream::Tls(Box::new(StreamOwned::new(session, stream)))
                     }
                 }
             }
             Address::Unix(path) => ClientStream::Unix(UnixStream::connect(path)?),
-            Address::Nowhere(why) => return Err(io::Error::other(why.to_string())),
+            Address::Unresolved(reason) => return Err(io::Error::other(reason.to_string())),
         };
-        Ok(Client { stream, scanner: ReplyScanner::new(), input: Vec::new(), seen: 0 })
+        Ok(BlockingClient { stream, scanner: ReplyScanner::new(), input: Vec::new(), scanned_bytes: 0 })
     }
 
-    fn handshake(mut self, endpoint: &Endpoint, limit: Duration) -> io::Result<Client> {
-        let deadline = Instant::now() + limit;
+    fn handshake(mut self, endpoint: &Endpoint, timeout: Duration) -> io::Result<BlockingClient> {
+        let deadline = Instant::now() + timeout;
         let mut hello: Vec<&[u8]> = vec![b"HELLO", b"3"];
         if let Some(password) = &endpoint.password {
             let user = endpoint.user.as_deref().unwrap_or("default");
             hello.extend([b"AUTH", user.as_bytes(), password.as_bytes()]);
         }
         self.send(&hello)?;
-        let reply = self.reply(deadline)?;
+        let reply = self.read_reply(deadline)?;
         if reply.first() == Some(&b'-') {
             let hint = endpoint.rejection_hint(&reply).map(|hint| format!(" Note: {hint}")).unwrap_or_default();
             return Err(io::Error::other(escape(reply[1..].trim_ascii_end()) + &hint));
         }
         if endpoint.db != 0 {
             self.send(&[b"SELECT", endpoint.db.to_string().as_bytes()])?;
-            let reply = self.reply(deadline)?;
+            let reply = self.read_reply(deadline)?;
             if reply.first() == Some(&b'-') {
                 return Err(io::Error::other(String::from_utf8_lossy(&reply[1..]).trim_end().to_owned()));
             }
@@ -125,9 +125,9 @@ impl Client {
         Ok(self)
     }
 
-    pub(super) fn send(&mut self, words: &[&[u8]]) -> io::Result<()> {
+    pub(super) fn send(&mut self, args: &[&[u8]]) -> io::Result<()> {
         let mut command = Vec::new();
-        encode_command(words, &mut command);
+        encode_command(args, &mut command);
         self.send_raw(&command)
     }
 
@@ -141,9 +141,9 @@ impl Client {
     }
 
     /// Returns the next reply as raw RESP, skipping push messages.
-    pub(super) fn reply(&mut self, until: Instant) -> io::Result<Vec<u8>> {
+    pub(super) fn read_reply(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
         loop {
-            let frame = self.frame(until)?;
+            let frame = self.read_frame(deadline)?;
             if frame.first() != Some(&b'>') {
                 return Ok(frame);
             }
@@ -151,17 +151,17 @@ impl Client {
     }
 
     /// Returns the next frame as raw RESP. Fails with [`io::ErrorKind::TimedOut`] if no frame is complete by `deadline`.
-    pub(super) fn frame(&mut self, until: Instant) -> io::Result<Vec<u8>> {
+    pub(super) fn read_frame(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
         loop {
-            if let Some(frame) = self.whole_frame()? {
+            if let Some(frame) = self.take_complete_frame()? {
                 return Ok(frame);
             }
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            let mut chunk = [0; READ];
-            let read = self.stream.read_within(left, &mut chunk);
+            let mut chunk = [0; READ_BUFFER_BYTES];
+            let read = self.stream.read_with_timeout(remaining, &mut chunk);
             match read {
                 Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
                 Ok(read) => self.input.extend_from_slice(&chunk[..read]),
@@ -174,19 +174,19 @@ impl Client {
         }
     }
 
-    fn whole_frame(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let (used, head) = self.scanner.next(&self.input[self.seen..]).map_err(io::Error::other)?;
-        self.seen += used;
+    fn take_complete_frame(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let (used, head) = self.scanner.next(&self.input[self.scanned_bytes..]).map_err(io::Error::other)?;
+        self.scanned_bytes += used;
         if head.is_none() {
             return Ok(None);
         }
-        let frame = self.input.drain(..self.seen).collect();
-        self.seen = 0;
+        let frame = self.input.drain(..self.scanned_bytes).collect();
+        self.scanned_bytes = 0;
         Ok(Some(frame))
     }
 }
 
-impl AsFd for Client {
+impl AsFd for BlockingClient {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.stream {
             ClientStream::Tcp(stream) => stream.as_fd(),

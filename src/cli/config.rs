@@ -6,9 +6,9 @@ use std::process::ExitCode;
 
 use nix::unistd::{AccessFlags, access};
 
-use super::{print, refuse};
+use super::{print, report_config_problems};
 use crate::audit::check_writable;
-use crate::config::{self, Loaded, Problem, Sources};
+use crate::config::{self, ConfigProblem, ConfigSources, LoadedConfig};
 use crate::domain::WallClock;
 use crate::text::{escape, print_error};
 use crate::tls::{TlsFindings, check_files};
@@ -16,54 +16,56 @@ use crate::upstream::embedded;
 use crate::url::Upstream;
 
 /// The file name that users may wrongly expect to be read without `--config`.
-const USUAL_FILE: &str = "lockgate.toml";
+const CONVENTIONAL_FILE_NAME: &str = "lockgate.toml";
 
 /// Loads everything that `serve` loads before it listens, and changes nothing.
-pub(super) fn check(sources: &Sources) -> ExitCode {
+pub(super) fn check(sources: &ConfigSources) -> ExitCode {
     let (mut loaded, mut problems) = config::load_partial(sources);
     check_resources(&mut loaded, &mut problems);
     note_missing_file(&loaded);
     if !problems.is_empty() {
-        let code = refuse(&problems);
+        let code = report_config_problems(&problems);
         if let Some(file) = &loaded.file {
             print_error(format_args!("the configuration is not valid ({})", file.display()));
         }
         return code;
     }
-    for note in &loaded.notes {
+    for note in &loaded.warnings {
         print_error(format_args!("note: {note}"));
     }
-    let read = loaded.file.map(|file| format!(" ({})", file.display())).unwrap_or_default();
-    print(&format!("the configuration is valid{}\n", escape(read)))
+    let file_note = loaded.file.map(|file| format!(" ({})", file.display())).unwrap_or_default();
+    print(&format!("the configuration is valid{}\n", escape(file_note)))
 }
 
-pub(super) fn dump(sources: &Sources, defaults: bool) -> ExitCode {
+pub(super) fn dump(sources: &ConfigSources, defaults: bool) -> ExitCode {
     if defaults {
         return print(&config::dump_defaults());
     }
     match config::load(sources) {
         Ok(loaded) => print(&config::dump(&loaded)),
-        Err(problems) => refuse(&problems),
+        Err(problems) => report_config_problems(&problems),
     }
 }
 
-fn note_missing_file(loaded: &Loaded) {
+fn note_missing_file(loaded: &LoadedConfig) {
     if loaded.file.is_some() {
         return;
     }
     print_error("note: no configuration file was read; only the defaults, the environment and the flags were checked");
-    if Path::new(USUAL_FILE).is_file() {
-        print_error(format_args!("note: ./{USUAL_FILE} is not read by default; add --config {USUAL_FILE}"));
+    if Path::new(CONVENTIONAL_FILE_NAME).is_file() {
+        print_error(format_args!(
+            "note: ./{CONVENTIONAL_FILE_NAME} is not read by default; add --config {CONVENTIONAL_FILE_NAME}"
+        ));
     }
 }
 
 /// Checks the files and programs that the configuration names.
-fn check_resources(loaded: &mut Loaded, problems: &mut Vec<Problem>) {
+fn check_resources(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigProblem>) {
     let config = &loaded.config;
     let now_s = (WallClock::default().unix_us() / 1_000_000).cast_signed();
-    let TlsFindings { problems: mut found, mut notes } = check_files(config, now_s);
+    let TlsFindings { problems: mut resource_problems, mut notes } = check_files(config, now_s);
     if let Some(Err(error)) = config.audit.file.as_deref().map(check_writable) {
-        found.push(("audit.file", error.to_string()));
+        resource_problems.push(("audit.file", error.to_string()));
     }
     // An upstream that could not be read has its default value.
     let is_upstream_known = problems.iter().all(|problem| problem.key.as_deref().is_some_and(|key| key != "upstream"));
@@ -71,15 +73,15 @@ fn check_resources(loaded: &mut Loaded, problems: &mut Vec<Problem>) {
         if let Some(folder) = &config.data_dir
             && let Err(error) = check_data_dir(folder)
         {
-            let says = format!("cannot write to {} ({error}); check the path and its permissions", folder.display());
-            found.push(("data_dir", says));
+            let message = format!("cannot write to {} ({error}); check the path and its permissions", folder.display());
+            resource_problems.push(("data_dir", message));
         }
         // Only a note: it is not a fault of the configuration, which may be meant for another machine.
         notes.extend(embedded::check_program().err().map(|error| ("upstream", error.to_string())));
     }
-    problems.extend(found.into_iter().map(|(key, says)| loaded.problem(key, says)));
-    let notes: Vec<String> = notes.into_iter().map(|(key, says)| loaded.problem(key, says).to_string()).collect();
-    loaded.notes.extend(notes);
+    problems.extend(resource_problems.into_iter().map(|(key, message)| loaded.problem(key, message)));
+    let notes: Vec<String> = notes.into_iter().map(|(key, message)| loaded.problem(key, message).to_string()).collect();
+    loaded.warnings.extend(notes);
 }
 
 /// The folder is created with its parents, so the nearest one that exists decides.

@@ -8,11 +8,11 @@
 //! - The *job* is the command with all its descendants. It stays in the wrapper's process group, so the terminal and the shell's job
 //!   control treat it as if it had been started directly.
 
-mod family;
 mod job;
 mod lease;
-mod line;
+mod lock;
 mod monitor;
+mod process_tree;
 mod signals;
 mod supervisor;
 mod wrapper;
@@ -22,17 +22,17 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-pub(super) use self::job::{TRAMPOLINE, become_command};
-use super::client::ServerPlace;
-use super::table::text;
-use super::{FAILURE, USAGE};
+pub(super) use self::job::{TRAMPOLINE, run_trampoline};
+use super::client::ServerTarget;
+use super::table::escape_truncated;
+use super::{EXIT_FAILURE, EXIT_USAGE};
 
 /// With a shorter lease, an ordinary scheduling delay would be enough to stop the job.
-const TTL_MIN: Duration = Duration::from_secs(1);
+const MIN_TTL: Duration = Duration::from_secs(1);
 
 /// The options of `lockgate exec`.
 #[derive(Clone)]
-pub(super) struct Exec {
+pub(super) struct ExecOptions {
     pub key: String,
     pub wait: Duration,
     pub ttl: Duration,
@@ -42,33 +42,33 @@ pub(super) struct Exec {
 }
 
 /// Runs as the wrapper or as the supervisor. `server` is evaluated late, because it may read files that can be read only once (pipes).
-pub(super) fn exec(exec: Exec, place: impl FnOnce() -> Result<ServerPlace, ExitCode>) -> ExitCode {
+pub(super) fn exec(exec: ExecOptions, server: impl FnOnce() -> Result<ServerTarget, ExitCode>) -> ExitCode {
     if exec.key.is_empty() {
-        report("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
-        return ExitCode::from(USAGE);
+        print_diagnostic("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
+        return ExitCode::from(EXIT_USAGE);
     }
-    let exec = Exec { ttl: exec.ttl.max(TTL_MIN), ..exec };
+    let exec = ExecOptions { ttl: exec.ttl.max(MIN_TTL), ..exec };
     let outcome = match wrapper::Handoff::from_environment() {
-        None => wrapper::run(&exec, place),
-        Some(handoff) => match place() {
-            Ok(place) => supervisor::run(exec, place, &handoff),
+        None => wrapper::run(&exec, server),
+        Some(handoff) => match server() {
+            Ok(server) => supervisor::run(exec, server, &handoff),
             Err(code) => Ok(code),
         },
     };
-    outcome.unwrap_or_else(|error| failure(&format!("cannot start the command: {error}")))
+    outcome.unwrap_or_else(|error| report_failure(&format!("cannot start the command: {error}")))
 }
 
 /// Unlike `eprintln!`, does not panic if the terminal or the pipe is gone.
-fn report(message: &str) {
+fn print_diagnostic(message: &str) {
     let _ = io::stderr().write_all(format!("lockgate: {message}\n").as_bytes());
 }
 
-fn failure(why: &str) -> ExitCode {
-    report(why);
-    ExitCode::from(FAILURE)
+fn report_failure(reason: &str) -> ExitCode {
+    print_diagnostic(reason);
+    ExitCode::from(EXIT_FAILURE)
 }
 
 /// Text from the user or the server, made safe for a terminal.
 fn escaped(untrusted: &str) -> String {
-    text(untrusted.as_bytes(), usize::MAX)
+    escape_truncated(untrusted.as_bytes(), usize::MAX)
 }

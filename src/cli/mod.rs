@@ -23,95 +23,97 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use crate::app::{self, Serve, ServeError};
-use crate::config::{CONNECT_VARIABLE, Config, Origin, Problem, Sources, UpstreamTls};
+use crate::app::{self, ServeError, ServeOptions};
+use crate::config::{CONNECT_VARIABLE, Config, ConfigProblem, ConfigSources, Origin, UpstreamTlsConfig};
 use crate::coordinator::Rules;
 use crate::text::{escape_lines, print_error};
 use crate::tls::ClientTls;
 use crate::upstream::url::{Endpoint, Upstream};
-use args::{Arguments, AuditCommand, CliCommand, ConfigCommand, Connect, LocksCommand};
-use client::ServerPlace;
+use args::{Arguments, AuditCommand, CliCommand, ConfigCommand, ConnectArgs, LocksCommand};
+use client::ServerTarget;
 
 /// Exit code for a failure, or for a blocker found by `lockgate check`.
-const FAILURE: u8 = 1;
+const EXIT_FAILURE: u8 = 1;
 /// Exit code for an invalid command line.
-const USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 
 /// Runs the subcommand that the arguments select. The exit code is 0 for success, 1 for a failure and 2 for a usage error.
 pub fn run() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
-            let given: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
-            let error = usage::sanitize(error, &given);
+            let raw_args: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
+            let error = usage::sanitize(error, &raw_args);
             let _ = error.print();
-            return ExitCode::from(if error.use_stderr() { USAGE } else { 0 });
+            return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
         }
     };
-    let mut sources = Sources::of_process(arguments.sources.into());
+    let mut sources = ConfigSources::from_process(arguments.sources.into());
     // Like every other variable, `LOCKGATE_CONNECT` counts as unset if it is empty.
     sources.environment.retain(|name, value| name != CONNECT_VARIABLE || !value.is_empty());
     match arguments.command.unwrap_or_default() {
-        CliCommand::Serve { hint, take_over } => serve(&Serve { sources, hint, takes_over: take_over }),
+        CliCommand::Serve { hint, take_over } => {
+            serve(&ServeOptions { sources, show_hints: hint, take_over: take_over })
+        }
         CliCommand::Config { command: ConfigCommand::Check } => config::check(&sources),
         CliCommand::Config { command: ConfigCommand::Dump { defaults } } => config::dump(&sources, defaults),
         CliCommand::Check { json } => check::check(&sources, json),
-        CliCommand::Bench { duration, connections, rate, json, connect } => match running_lockgate(&sources, connect) {
-            Ok(place) => bench::bench(&bench::Bench { place, duration, connections, rate, as_json: json }),
+        CliCommand::Bench { duration, connections, rate, json, connect } => match resolve_lockgate(&sources, connect) {
+            Ok(server) => bench::bench(&bench::BenchOptions { server, duration, connections, rate, as_json: json }),
             Err(code) => code,
         },
         CliCommand::Learn { duration, json, connect } => {
             // Falls back to the default lock rules if the configuration cannot be loaded.
             let config = crate::config::load(&sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
-            match running_lockgate(&sources, connect) {
-                Ok(place) => learn::learn(&place, duration, &Rules::of(&config.lock_keys), json),
+            match resolve_lockgate(&sources, connect) {
+                Ok(server) => learn::learn(&server, duration, &Rules::of(&config.lock_keys), json),
                 Err(code) => code,
             }
         }
-        CliCommand::Top { every, json, connect } => match running_lockgate(&sources, connect) {
-            Ok(place) => top::top(&place, every, json),
+        CliCommand::Top { every, json, connect } => match resolve_lockgate(&sources, connect) {
+            Ok(server) => top::top(&server, every, json),
             Err(code) => code,
         },
         CliCommand::Locks { command } => match command {
-            LocksCommand::List { wanted, json } => locks::list(&sources, &wanted.into(), json),
-            LocksCommand::Export { wanted } => locks::export(&sources, &wanted.into()),
+            LocksCommand::List { wanted: filter, json } => locks::list(&sources, &filter.into(), json),
+            LocksCommand::Export { wanted: filter } => locks::export(&sources, &filter.into()),
             LocksCommand::Import => locks::import(&sources),
             LocksCommand::Force { keys } => locks::force(&sources, &keys),
         },
-        CliCommand::Completions { shell } => shell::completions(shell),
-        CliCommand::Man { folder } => shell::man_pages(&folder),
+        CliCommand::Completions { shell } => shell::print_completions(shell),
+        CliCommand::Man { folder } => shell::write_man_pages(&folder),
         CliCommand::Audit { command: AuditCommand::Verify { files } } => audit::verify(&files),
-        CliCommand::Become { command } => exec::become_command(&command),
+        CliCommand::Become { command } => exec::run_trampoline(&command),
         CliCommand::Ping { timeout, strict, live, connect } => {
             if !strict && !live && connect.connect.is_none() && !sources.environment.contains_key(CONNECT_VARIABLE) {
                 return ping::ping(&sources, timeout);
             }
-            match running_lockgate(&sources, connect) {
-                Ok(place) if live => ping::ping_live(&place, timeout),
-                Ok(place) => ping::ping_place(&place, timeout, strict),
+            match resolve_lockgate(&sources, connect) {
+                Ok(server) if live => ping::ping_live(&server, timeout),
+                Ok(server) => ping::ping_server(&server, timeout, strict),
                 Err(code) => code,
             }
         }
         CliCommand::Exec { key, wait, priority, ttl, grace, connect, command } => {
-            let exec = exec::Exec { key, wait, ttl, grace, priority, command };
-            exec::exec(exec, || running_lockgate(&sources, connect))
+            let exec = exec::ExecOptions { key, wait, ttl, grace, priority, command };
+            exec::exec(exec, || resolve_lockgate(&sources, connect))
         }
     }
 }
 
-fn serve(wanted: &Serve) -> ExitCode {
-    match app::serve(wanted) {
+fn serve(options: &ServeOptions) -> ExitCode {
+    match app::serve(options) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(ServeError::Config(problems)) => refuse(&problems),
+        Err(ServeError::Config(problems)) => report_config_problems(&problems),
         Err(error) => {
             print_error(error);
-            ExitCode::from(FAILURE)
+            ExitCode::from(EXIT_FAILURE)
         }
     }
 }
 
 /// The Lockgate to connect to: `--connect`, else `LOCKGATE_CONNECT`, else the configured listen address.
-fn running_lockgate(sources: &Sources, connect: Connect) -> Result<ServerPlace, ExitCode> {
+fn resolve_lockgate(sources: &ConfigSources, connect: ConnectArgs) -> Result<ServerTarget, ExitCode> {
     match connect.connect.or_else(|| sources.environment.get(CONNECT_VARIABLE).cloned()) {
         Some(url) => match Upstream::parse(&url) {
             Ok(Upstream::Standalone(endpoint)) => with_tls(endpoint, connect.ca),
@@ -119,28 +121,28 @@ fn running_lockgate(sources: &Sources, connect: Connect) -> Result<ServerPlace, 
                 print_error(
                     "--connect must point to one Lockgate node; use redis://[user:password@]host:port, rediss:// or unix:///path",
                 );
-                Err(ExitCode::from(USAGE))
+                Err(ExitCode::from(EXIT_USAGE))
             }
             Err(error) => {
                 print_error(format_args!("the URL of --connect {error}"));
-                Err(ExitCode::from(USAGE))
+                Err(ExitCode::from(EXIT_USAGE))
             }
         },
         None => match crate::config::load(sources) {
-            Ok(loaded) => with_tls(Endpoint::at(ping::reachable(loaded.config.listen)), None),
-            Err(problems) => Err(refuse(&problems)),
+            Ok(loaded) => with_tls(Endpoint::at(ping::connect_address(loaded.config.listen)), None),
+            Err(problems) => Err(report_config_problems(&problems)),
         },
     }
 }
 
 /// Adds TLS settings if the endpoint needs them. The server certificate is verified against `ca`, or else the system trust store.
-fn with_tls(endpoint: Endpoint, ca: Option<PathBuf>) -> Result<ServerPlace, ExitCode> {
-    let wanted = UpstreamTls { ca, ..UpstreamTls::default() };
-    match endpoint.is_tls.then(|| ClientTls::load(&wanted)).transpose() {
-        Ok(tls) => Ok(ServerPlace { endpoint, tls }),
+fn with_tls(endpoint: Endpoint, ca: Option<PathBuf>) -> Result<ServerTarget, ExitCode> {
+    let tls_config = UpstreamTlsConfig { ca, ..UpstreamTlsConfig::default() };
+    match endpoint.is_tls.then(|| ClientTls::load(&tls_config)).transpose() {
+        Ok(tls) => Ok(ServerTarget { endpoint, tls }),
         Err(error) => {
             print_error(error);
-            Err(ExitCode::from(FAILURE))
+            Err(ExitCode::from(EXIT_FAILURE))
         }
     }
 }
@@ -151,17 +153,17 @@ fn print(text: &str) -> ExitCode {
     match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             print_error(format_args!("cannot write to standard output: {error}"));
-            ExitCode::from(FAILURE)
+            ExitCode::from(EXIT_FAILURE)
         }
         _ => ExitCode::SUCCESS,
     }
 }
 
 /// Prints each configuration problem on its own line. A problem in a flag is a usage error.
-fn refuse(problems: &[Problem]) -> ExitCode {
+fn report_config_problems(problems: &[ConfigProblem]) -> ExitCode {
     for problem in problems {
         print_error(problem);
     }
     let is_usage = problems.iter().any(|problem| matches!(problem.origin, Origin::Flag(_)));
-    ExitCode::from(if is_usage { USAGE } else { FAILURE })
+    ExitCode::from(if is_usage { EXIT_USAGE } else { EXIT_FAILURE })
 }

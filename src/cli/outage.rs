@@ -4,40 +4,40 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::client::ServerPlace;
+use super::client::ServerTarget;
 
 /// What every subcommand prints about a live node during an outage.
-pub(super) const UPSTREAM_DOWN: &str = "Lockgate answers, but its upstream does not";
+pub(super) const UPSTREAM_DOWN_MESSAGE: &str = "Lockgate answers, but its upstream does not";
 /// The time limit of each probe that [`ServerTarget::diagnose_error`] adds.
-const PROBE_MAX: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl ServerPlace {
+impl ServerTarget {
     /// Succeeds if the node itself replies. `QUIT` needs neither a password nor the upstream. An error reply counts: a node at its
     /// connection limit is alive.
-    pub(super) fn check_alive(&self, limit: Duration) -> io::Result<()> {
-        let deadline = Instant::now() + limit;
-        let mut client = self.open(limit)?;
+    pub(super) fn check_alive(&self, timeout: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + timeout;
+        let mut client = self.connect_without_handshake(timeout)?;
         client.send(&[b"QUIT"])?;
-        client.reply(deadline).map(drop)
+        client.read_reply(deadline).map(drop)
     }
 
     /// Replaces `error`, which ended an exchange with this node, if an upstream outage is its cause.
-    pub(super) fn explain(&self, error: io::Error) -> io::Error {
+    pub(super) fn diagnose_error(&self, error: io::Error) -> io::Error {
         let is_outage = is_unanswered(&error)
-            && self.check_alive(PROBE_MAX).is_ok()
+            && self.check_alive(PROBE_TIMEOUT).is_ok()
             && self.ping_upstream().is_err_and(|error| is_unanswered(&error));
         if is_outage {
-            io::Error::other(format!("{UPSTREAM_DOWN}; run 'lockgate check' for the reason"))
+            io::Error::other(format!("{UPSTREAM_DOWN_MESSAGE}; run 'lockgate check' for the reason"))
         } else {
             error
         }
     }
 
     fn ping_upstream(&self) -> io::Result<()> {
-        let deadline = Instant::now() + PROBE_MAX;
-        let mut client = self.connect(PROBE_MAX)?;
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let mut client = self.connect(PROBE_TIMEOUT)?;
         client.send(&[b"PING"])?;
-        client.reply(deadline).map(drop)
+        client.read_reply(deadline).map(drop)
     }
 }
 

@@ -7,23 +7,23 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 
 use super::args::Arguments;
-use super::{FAILURE, print};
+use super::{EXIT_FAILURE, print};
 use crate::text::print_error;
 
-pub(super) fn completions(shell: Shell) -> ExitCode {
+pub(super) fn print_completions(shell: Shell) -> ExitCode {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "lockgate", &mut script);
     print(&String::from_utf8_lossy(&script))
 }
 
 /// Writes one man page for the program and one for each subcommand.
-pub(super) fn man_pages(folder: &Path) -> ExitCode {
+pub(super) fn write_man_pages(folder: &Path) -> ExitCode {
     let written = std::fs::create_dir_all(folder).and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
     match written {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             print_error(format_args!("cannot write to {}: {error}", folder.display()));
-            ExitCode::from(FAILURE)
+            ExitCode::from(EXIT_FAILURE)
         }
     }
 }

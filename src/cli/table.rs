@@ -3,38 +3,40 @@
 use crate::text::escape;
 
 /// Formats a table whose columns fit their widest cell. The columns listed in `right_aligned` are aligned to the right.
-pub(super) fn table(head: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
+pub(super) fn format_table(headers: &[&str], right_aligned: &[usize], rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(escape).collect()).collect();
-    let wide = |text: &str| text.chars().count();
-    let widths: Vec<usize> = (0..head.len())
-        .map(|column| rows.iter().map(|row| wide(&row[column])).chain([wide(head[column])]).max().unwrap_or(0))
+    let char_count = |output: &str| output.chars().count();
+    let widths: Vec<usize> = (0..headers.len())
+        .map(|column| {
+            rows.iter().map(|row| char_count(&row[column])).chain([char_count(headers[column])]).max().unwrap_or(0)
+        })
         .collect();
     let line = |cells: &[&str]| {
-        let mut text = String::new();
+        let mut output = String::new();
         for (column, cell) in cells.iter().enumerate() {
-            let gap = " ".repeat(widths[column] - wide(cell));
+            let gap = " ".repeat(widths[column] - char_count(cell));
             if column > 0 {
-                text.push_str("  ");
+                output.push_str("  ");
             }
-            if right.contains(&column) {
-                text.push_str(&gap);
-                text.push_str(cell);
+            if right_aligned.contains(&column) {
+                output.push_str(&gap);
+                output.push_str(cell);
             } else {
-                text.push_str(cell);
-                text.push_str(&gap);
+                output.push_str(cell);
+                output.push_str(&gap);
             }
         }
-        text.trim_end().to_owned() + "\n"
+        output.trim_end().to_owned() + "\n"
     };
-    let mut text = line(head);
+    let mut output = line(headers);
     for row in rows {
-        text.push_str(&line(&row.iter().map(String::as_str).collect::<Vec<_>>()));
+        output.push_str(&line(&row.iter().map(String::as_str).collect::<Vec<_>>()));
     }
-    text
+    output
 }
 
 /// Formats a duration with at most two units, such as `1m01s`.
-pub(super) fn time(ms: u64) -> String {
+pub(super) fn format_duration_ms(ms: u64) -> String {
     let (s, m, h, d) = (ms / 1000, ms / 60_000, ms / 3_600_000, ms / 86_400_000);
     match ms {
         0..1000 => format!("{ms}ms"),
@@ -47,12 +49,12 @@ pub(super) fn time(ms: u64) -> String {
 }
 
 /// Escapes bytes for a terminal and truncates the result to `max_chars`.
-pub(super) fn text(bytes: &[u8], most: usize) -> String {
-    let shown = escape(bytes);
-    if shown.chars().count() <= most {
-        return shown;
+pub(super) fn escape_truncated(bytes: &[u8], max_chars: usize) -> String {
+    let escaped = escape(bytes);
+    if escaped.chars().count() <= max_chars {
+        return escaped;
     }
-    shown.chars().take(most.saturating_sub(1)).chain(['…']).collect()
+    escaped.chars().take(max_chars.saturating_sub(1)).chain(['…']).collect()
 }
 
 #[cfg(test)]
@@ -62,18 +64,18 @@ mod tests {
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
         let rows = [vec!["orders".into(), "7".into()], vec!["é".into(), "1000".into()]];
-        assert_eq!(table(&["KEY", "FENCE"], &[1], &rows), "KEY     FENCE\norders      7\né        1000\n");
+        assert_eq!(format_table(&["KEY", "FENCE"], &[1], &rows), "KEY     FENCE\norders      7\né        1000\n");
     }
 
     #[test]
     fn times_have_two_units_at_most() {
-        let told = [0, 999, 1500, 59_999, 61_000, 3_660_000, 90_000_000].map(time);
-        assert_eq!(told, ["0ms", "999ms", "1.5s", "59s", "1m01s", "1h01m", "1d01h"]);
+        let formatted = [0, 999, 1500, 59_999, 61_000, 3_660_000, 90_000_000].map(format_duration_ms);
+        assert_eq!(formatted, ["0ms", "999ms", "1.5s", "59s", "1m01s", "1h01m", "1d01h"]);
     }
 
     #[test]
-    fn what_a_terminal_would_obey_is_escaped() {
-        assert_eq!(text(b"\x1b[2J", 99), "\\x1b[2J");
-        assert_eq!(text("größer".as_bytes(), 5), "größ…");
+    fn control_characters_are_escaped() {
+        assert_eq!(escape_truncated(b"\x1b[2J", 99), "\\x1b[2J");
+        assert_eq!(escape_truncated("größer".as_bytes(), 5), "größ…");
     }
 }

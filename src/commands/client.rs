@@ -7,13 +7,13 @@
 use crate::protocol::args::encode_command;
 
 /// A client ID that no server ever assigns.
-const NOBODY: &[u8] = b"9223372036854775807";
+const UNUSED_CLIENT_ID: &[u8] = b"9223372036854775807";
 /// An address that no client can have.
-const NOWHERE: &[u8] = b"255.255.255.255:0";
+const UNUSED_ADDRESS: &[u8] = b"255.255.255.255:0";
 
 /// A `CLIENT` command that Lockgate executes once the upstream has accepted its probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ClientCall<'a> {
+pub enum ClientSubcommand<'a> {
     Id,
     GetName,
     Info,
@@ -38,67 +38,67 @@ pub enum ClientCall<'a> {
     Pause {
         ms: u64,
         /// Whether reads are paused as well as writes.
-        is_of_all: bool,
+        pauses_reads: bool,
     },
     Unpause,
 }
 
-impl<'a> ClientCall<'a> {
+impl<'a> ClientSubcommand<'a> {
     /// Parses a command, including its name. Returns `None` if it should be forwarded unchanged: the subcommand is not handled locally, or
     /// is malformed and will be rejected by the upstream.
-    pub fn read(args: &'a [&'a [u8]]) -> Option<Self> {
+    pub fn parse(args: &'a [&'a [u8]]) -> Option<Self> {
         let [name, subcommand, rest @ ..] = args else { return None };
         if !name.eq_ignore_ascii_case(b"client") {
             return None;
         }
         Some(match (subcommand.to_ascii_lowercase().as_slice(), rest) {
-            (b"id", []) => ClientCall::Id,
-            (b"getname", []) => ClientCall::GetName,
-            (b"info", []) => ClientCall::Info,
-            (b"getredir", []) => ClientCall::GetRedir,
-            (b"trackinginfo", []) => ClientCall::TrackingInfo,
-            (b"list", filters) => ClientCall::List(filters),
-            (b"setname", [name]) if is_plain_word(name) => ClientCall::SetName(name),
-            (b"setinfo", [field, value]) if is_plain_word(value) => ClientCall::SetInfo(field, value),
-            (b"capa", [_, ..]) => ClientCall::Capa(rest),
-            (b"kill", [_, ..]) => ClientCall::Kill(rest),
+            (b"id", []) => ClientSubcommand::Id,
+            (b"getname", []) => ClientSubcommand::GetName,
+            (b"info", []) => ClientSubcommand::Info,
+            (b"getredir", []) => ClientSubcommand::GetRedir,
+            (b"trackinginfo", []) => ClientSubcommand::TrackingInfo,
+            (b"list", filters) => ClientSubcommand::List(filters),
+            (b"setname", [name]) if is_valid_client_name(name) => ClientSubcommand::SetName(name),
+            (b"setinfo", [field, value]) if is_valid_client_name(value) => ClientSubcommand::SetInfo(field, value),
+            (b"capa", [_, ..]) => ClientSubcommand::Capa(rest),
+            (b"kill", [_, ..]) => ClientSubcommand::Kill(rest),
             // Extra arguments need no check here: Valkey then ignores the mode, and other servers reject the command.
             (b"unblock", [id, how @ ..]) => {
                 let with_error = matches!(how, [how] if how.eq_ignore_ascii_case(b"error"));
-                ClientCall::Unblock { id: integer(id)?, with_error }
+                ClientSubcommand::Unblock { id: parse_integer(id)?, with_error }
             }
-            (b"pause", [ms, mode @ ..]) => ClientCall::Pause {
-                ms: integer(ms).and_then(|ms| u64::try_from(ms).ok())?,
-                is_of_all: !mode.first().is_some_and(|mode| mode.eq_ignore_ascii_case(b"write")),
+            (b"pause", [ms, mode @ ..]) => ClientSubcommand::Pause {
+                ms: parse_integer(ms).and_then(|ms| u64::try_from(ms).ok())?,
+                pauses_reads: !mode.first().is_some_and(|mode| mode.eq_ignore_ascii_case(b"write")),
             },
-            (b"unpause", []) => ClientCall::Unpause,
+            (b"unpause", []) => ClientSubcommand::Unpause,
             _ => return None,
         })
     }
 
     /// Encodes the probe that is sent upstream in place of the command `args`.
-    pub fn stand_in(&self, args: &[&[u8]]) -> Vec<u8> {
-        let mut words = args.to_vec();
+    pub fn encode_probe(&self, args: &[&[u8]]) -> Vec<u8> {
+        let mut probe_args = args.to_vec();
         match self {
             // These are sent unchanged, because they are read-only or must also take effect upstream.
-            ClientCall::Id | ClientCall::GetName | ClientCall::Info | ClientCall::GetRedir => {}
-            ClientCall::TrackingInfo | ClientCall::Pause { .. } | ClientCall::Unpause => {}
-            ClientCall::List([]) => words.extend([&b"ID"[..], NOBODY]),
-            ClientCall::List(_) => {}
-            ClientCall::SetName(_) => words[2] = b"",
-            ClientCall::SetInfo(..) => words[3] = b"",
+            ClientSubcommand::Id | ClientSubcommand::GetName | ClientSubcommand::Info | ClientSubcommand::GetRedir => {}
+            ClientSubcommand::TrackingInfo | ClientSubcommand::Pause { .. } | ClientSubcommand::Unpause => {}
+            ClientSubcommand::List([]) => probe_args.extend([&b"ID"[..], UNUSED_CLIENT_ID]),
+            ClientSubcommand::List(_) => {}
+            ClientSubcommand::SetName(_) => probe_args[2] = b"",
+            ClientSubcommand::SetInfo(..) => probe_args[3] = b"",
             // The upstream accepts and ignores unknown capabilities.
-            ClientCall::Capa(_) => words.splice(2.., [&b"lockgate"[..]]).for_each(drop),
-            ClientCall::Kill([_]) => words[2] = NOWHERE,
+            ClientSubcommand::Capa(_) => probe_args.splice(2.., [&b"lockgate"[..]]).for_each(drop),
+            ClientSubcommand::Kill([_]) => probe_args[2] = UNUSED_ADDRESS,
             // The `LADDR` filter goes last so that it overrides the client's, unless the last filter lacks a value and would consume it.
-            ClientCall::Kill(filters) if ends_without_value(filters) => {
-                words.splice(2..2, [&b"LADDR"[..], NOWHERE]).for_each(drop);
+            ClientSubcommand::Kill(filters) if last_filter_lacks_value(filters) => {
+                probe_args.splice(2..2, [&b"LADDR"[..], UNUSED_ADDRESS]).for_each(drop);
             }
-            ClientCall::Kill(_) => words.extend([&b"LADDR"[..], NOWHERE]),
-            ClientCall::Unblock { .. } => words[2] = NOBODY,
+            ClientSubcommand::Kill(_) => probe_args.extend([&b"LADDR"[..], UNUSED_ADDRESS]),
+            ClientSubcommand::Unblock { .. } => probe_args[2] = UNUSED_CLIENT_ID,
         }
         let mut out = Vec::new();
-        encode_command(&words, &mut out);
+        encode_command(&probe_args, &mut out);
         out
     }
 
@@ -106,38 +106,38 @@ impl<'a> ClientCall<'a> {
     pub fn is_accepted(&self, reply: &[u8]) -> bool {
         match self {
             // The probe's address matches no client, so this error means that the command was permitted.
-            ClientCall::Kill([_]) => reply.starts_with(b"-ERR No such client"),
+            ClientSubcommand::Kill([_]) => reply.starts_with(b"-ERR No such client"),
             _ => !matches!(reply.first(), None | Some(b'-' | b'!')),
         }
     }
 }
 
 /// Whether the last filter lacks its value. `ID` and `NOT-ID` can take several values.
-fn ends_without_value(filters: &[&[u8]]) -> bool {
+fn last_filter_lacks_value(filters: &[&[u8]]) -> bool {
     let mut rest = filters;
-    while let [word, _, behind @ ..] = rest {
-        let is_id = word.eq_ignore_ascii_case(b"id") || word.eq_ignore_ascii_case(b"not-id");
-        let more = behind.iter().take_while(|word| is_id && integer(word).is_some()).count();
-        rest = &behind[more..];
+    while let [arg, _, after @ ..] = rest {
+        let is_id = arg.eq_ignore_ascii_case(b"id") || arg.eq_ignore_ascii_case(b"not-id");
+        let more = after.iter().take_while(|arg| is_id && parse_integer(arg).is_some()).count();
+        rest = &after[more..];
     }
     !rest.is_empty()
 }
 
 /// Client names and attribute values are truncated to this many bytes.
-const NAME_KEPT: usize = 4 << 10;
+const NAME_MAX_BYTES: usize = 4 << 10;
 
 /// Truncates a client name or attribute value to the stored length.
-pub fn kept_name(name: &[u8]) -> &[u8] {
-    &name[..name.len().min(NAME_KEPT)]
+pub fn truncate_name(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(NAME_MAX_BYTES)]
 }
 
 /// Whether servers accept this client name or attribute value: printable ASCII without spaces, possibly empty.
-pub fn is_plain_word(word: &[u8]) -> bool {
-    word.iter().all(|byte| (b'!'..=b'~').contains(byte))
+pub fn is_valid_client_name(arg: &[u8]) -> bool {
+    arg.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 
 /// Parses an integer in the canonical form that Redis requires.
-pub fn integer(text: &[u8]) -> Option<i64> {
+pub fn parse_integer(text: &[u8]) -> Option<i64> {
     let number: i64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     (number.to_string().as_bytes() == text).then_some(number)
 }
@@ -147,14 +147,14 @@ mod tests {
     use super::*;
     use crate::protocol::args::args;
 
-    fn stand_in(line: &str) -> Option<String> {
-        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let sent = ClientCall::read(&words)?.stand_in(&words);
+    fn probe_for(line: &str) -> Option<String> {
+        let probe_args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        let sent = ClientSubcommand::parse(&probe_args)?.encode_probe(&probe_args);
         Some(args(&sent).map(String::from_utf8_lossy).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
-    fn what_goes_upstream_touches_nobody_there() {
+    fn probes_affect_no_upstream_client() {
         for (line, sent) in [
             ("CLIENT ID", "CLIENT ID"),
             ("client Kill 1.2.3.4:5", "client Kill 255.255.255.255:0"),
@@ -172,12 +172,12 @@ mod tests {
             ("CLIENT LIST TYPE normal", "CLIENT LIST TYPE normal"),
             ("CLIENT PAUSE 5 WRITE", "CLIENT PAUSE 5 WRITE"),
         ] {
-            assert_eq!(stand_in(line).as_deref(), Some(sent), "{line}");
+            assert_eq!(probe_for(line).as_deref(), Some(sent), "{line}");
         }
     }
 
     #[test]
-    fn what_the_upstream_will_refuse_goes_there_as_it_is() {
+    fn invalid_subcommands_are_forwarded_unchanged() {
         for line in [
             "CLIENT",
             "CLIENT NOSUCH",
@@ -193,18 +193,18 @@ mod tests {
             "CLIENT UNPAUSE 1",
             "CLIENT CAPA",
         ] {
-            assert_eq!(stand_in(line), None, "{line}");
+            assert_eq!(probe_for(line), None, "{line}");
         }
     }
 
     #[test]
-    fn a_refusal_is_told_from_nobody_found() {
+    fn no_such_client_counts_as_accepted() {
         let old = [&b"CLIENT"[..], b"KILL", b"1.2.3.4:5"];
-        let old = ClientCall::read(&old).expect("well formed");
+        let old = ClientSubcommand::parse(&old).expect("well formed");
         assert!(old.is_accepted(b"-ERR No such client\r\n"));
         assert!(!old.is_accepted(b"-NOPERM this user\r\n"));
         let new = [&b"CLIENT"[..], b"KILL", b"ID", b"5"];
-        let new = ClientCall::read(&new).expect("well formed");
+        let new = ClientSubcommand::parse(&new).expect("well formed");
         assert!(new.is_accepted(b":0\r\n"));
         assert!(!new.is_accepted(b"-ERR syntax error\r\n"));
     }

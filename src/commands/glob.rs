@@ -6,7 +6,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
 }
 
 /// Like [`matches`], but ignores ASCII case.
-pub fn matches_in_any_case(pattern: &[u8], text: &[u8]) -> bool {
+pub fn matches_ignore_case(pattern: &[u8], text: &[u8]) -> bool {
     matches_folded(pattern, text, |byte| byte.to_ascii_lowercase())
 }
 
@@ -23,7 +23,7 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
         match (p < pattern.len(), text.get(t)) {
             (false, None) => return true,
             (true, Some(&byte)) => {
-                if let Some(next) = one(pattern, p, byte, fold) {
+                if let Some(next) = match_element(pattern, p, byte, fold) {
                     (p, t) = (next, t + 1);
                     continue;
                 }
@@ -41,23 +41,23 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
 }
 
 /// Matches the pattern element at `p` against `byte`. On a match, returns the index of the next element.
-fn one(pattern: &[u8], p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
+fn match_element(pattern: &[u8], p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
     let byte = fold(byte);
     match pattern[p] {
         b'?' => Some(p + 1),
-        b'[' => class(pattern, p + 1, byte, fold),
+        b'[' => match_class(pattern, p + 1, byte, fold),
         b'\\' if p + 1 < pattern.len() => (fold(pattern[p + 1]) == byte).then_some(p + 2),
         literal => (fold(literal) == byte).then_some(p + 1),
     }
 }
 
 /// Matches a `[…]` class, with `p` just after the `[`. As in Redis, an unclosed class ends at the end of the pattern.
-fn class(pattern: &[u8], mut p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
+fn match_class(pattern: &[u8], mut p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
     let is_negated = pattern.get(p) == Some(&b'^');
     if is_negated {
         p += 1;
     }
-    let mut is_in = false;
+    let mut is_in_class = false;
     loop {
         match (pattern.get(p), pattern.get(p + 1), pattern.get(p + 2)) {
             (None, ..) => break,
@@ -66,26 +66,26 @@ fn class(pattern: &[u8], mut p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<u
                 break;
             }
             (Some(b'\\'), Some(literal), _) => {
-                is_in |= fold(*literal) == byte;
+                is_in_class |= fold(*literal) == byte;
                 p += 2;
             }
             (Some(from), Some(b'-'), Some(to)) => {
                 let (from, to) = (fold(*from), fold(*to));
-                is_in |= (from.min(to)..=from.max(to)).contains(&byte);
+                is_in_class |= (from.min(to)..=from.max(to)).contains(&byte);
                 p += 3;
             }
             (Some(literal), ..) => {
-                is_in |= fold(*literal) == byte;
+                is_in_class |= fold(*literal) == byte;
                 p += 1;
             }
         }
     }
-    (is_in != is_negated).then_some(p)
+    (is_in_class != is_negated).then_some(p)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{matches, matches_in_any_case};
+    use super::{matches, matches_ignore_case};
 
     #[test]
     fn patterns_match_as_in_redis() {
@@ -93,15 +93,15 @@ mod tests {
         for pattern in
             ["*", "LOCK.*", "lock.acquire", "l*e", "*.*", "lock?a[a-c]quire", "lock.[^b]*", "lock\\.acquire", "**e"]
         {
-            assert!(matches_in_any_case(pattern.as_bytes(), name), "{pattern}");
+            assert!(matches_ignore_case(pattern.as_bytes(), name), "{pattern}");
         }
         for pattern in ["", "lock", "l*x", "lock.acquire?", "[^l]*", "lock.[b-z]*", "*q", "lock.acquire\\"] {
-            assert!(!matches_in_any_case(pattern.as_bytes(), name), "{pattern}");
+            assert!(!matches_ignore_case(pattern.as_bytes(), name), "{pattern}");
         }
-        assert!(matches_in_any_case(b"*", b"") && matches_in_any_case(b"", b""));
+        assert!(matches_ignore_case(b"*", b"") && matches_ignore_case(b"", b""));
     }
     #[test]
-    fn case_counts_where_keys_are_matched() {
+    fn key_matching_is_case_sensitive() {
         assert!(matches(b"lock:*", b"lock:\x00\xff") && matches(b"a[d-b]e", b"ace"));
         assert!(!matches(b"lock:*", b"LOCK:a") && !matches(b"a[b-d]e", b"aCe"));
     }

@@ -12,7 +12,7 @@ pub struct LockSpec {
     pub flags: &'static [&'static str],
     /// ACL categories, including the `@` prefix.
     pub categories: &'static [&'static str],
-    pub keys: Keys,
+    pub keys: KeyLayout,
     /// A one-sentence description.
     pub summary: &'static str,
     /// The Lockgate version that introduced the command.
@@ -26,7 +26,7 @@ pub struct LockSpec {
 
 /// The positions of a command's keys. Each variant carries the key specification's flags, such as `RW` or `access`.
 #[derive(Clone, Copy, Debug)]
-pub enum Keys {
+pub enum KeyLayout {
     None,
     /// The first argument is the only key.
     First(&'static [&'static str]),
@@ -43,7 +43,7 @@ pub struct Argument {
     pub name: &'static str,
     /// The placeholder shown in redis-cli hints.
     pub display: &'static str,
-    pub kind: Kind,
+    pub kind: ArgumentKind,
     /// The keyword that precedes the value, or for [`ArgumentKind::Token`] the keyword itself.
     pub token: Option<&'static str>,
     pub is_optional: bool,
@@ -53,13 +53,13 @@ pub struct Argument {
 
 /// The type of an argument in `COMMAND DOCS`.
 #[derive(Debug)]
-pub enum Kind {
+pub enum ArgumentKind {
     Key,
     /// A binary-safe string.
-    Text,
+    String,
     Integer,
     /// A keyword without a value.
-    Word,
+    Token,
     /// A glob pattern.
     Pattern,
     /// Exactly one of the nested arguments.
@@ -71,207 +71,223 @@ pub enum Kind {
 /// The command group, as in redis-cli's `HELP @lock`.
 pub const GROUP: &str = "lock";
 
-const fn plain(name: &'static str, kind: Kind) -> Argument {
+const fn required(name: &'static str, kind: ArgumentKind) -> Argument {
     Argument { name, display: name, kind, token: None, is_optional: false, is_multiple: false }
 }
 
-const fn several(name: &'static str, kind: Kind) -> Argument {
+const fn repeated(name: &'static str, kind: ArgumentKind) -> Argument {
     Argument { name, display: name, kind, token: None, is_optional: false, is_multiple: true }
 }
 
-const fn option(token: &'static str, name: &'static str, display: &'static str, kind: Kind) -> Argument {
+const fn option(token: &'static str, name: &'static str, display: &'static str, kind: ArgumentKind) -> Argument {
     Argument { name, display, kind, token: Some(token), is_optional: true, is_multiple: false }
 }
 
-const fn word(name: &'static str, token: &'static str) -> Argument {
-    Argument { name, display: name, kind: Kind::Word, token: Some(token), is_optional: false, is_multiple: false }
+const fn keyword(name: &'static str, token: &'static str) -> Argument {
+    Argument {
+        name,
+        display: name,
+        kind: ArgumentKind::Token,
+        token: Some(token),
+        is_optional: false,
+        is_multiple: false,
+    }
 }
 
 /// Describes a subcommand and its arguments.
-const fn block(name: &'static str, token: &'static str, arguments: &'static [Argument]) -> Argument {
-    let kind = Kind::Block(arguments);
+const fn subcommand(name: &'static str, token: &'static str, arguments: &'static [Argument]) -> Argument {
+    let kind = ArgumentKind::Block(arguments);
     Argument { name, display: name, kind, token: Some(token), is_optional: false, is_multiple: false }
 }
 
-const KEY: Argument = plain("key", Kind::Key);
-const OWNER: Argument = plain("owner", Kind::Text);
-const LEVELS: Kind =
-    Kind::OneOf(&[word("low", "LOW"), word("normal", "NORMAL"), word("high", "HIGH"), word("critical", "CRITICAL")]);
-const TTL: Argument = option("TTL", "ttl-ms", "ms", Kind::Integer);
-const WAIT: Argument = option("WAIT", "wait-ms", "ms", Kind::Integer);
+const KEY: Argument = required("key", ArgumentKind::Key);
+const OWNER: Argument = required("owner", ArgumentKind::String);
+const LEVELS: ArgumentKind = ArgumentKind::OneOf(&[
+    keyword("low", "LOW"),
+    keyword("normal", "NORMAL"),
+    keyword("high", "HIGH"),
+    keyword("critical", "CRITICAL"),
+]);
+const TTL: Argument = option("TTL", "ttl-ms", "ms", ArgumentKind::Integer);
+const WAIT: Argument = option("WAIT", "wait-ms", "ms", ArgumentKind::Integer);
 const PRIORITY: Argument = option("PRIORITY", "level", "level", LEVELS);
-const META: Argument = option("META", "text", "text", Kind::Text);
+const META: Argument = option("META", "text", "text", ArgumentKind::String);
 const BINDING: Argument = Argument {
     name: "binding",
     display: "binding",
-    kind: Kind::OneOf(&[word("keepalive", "KEEPALIVE"), word("ephemeral", "EPHEMERAL")]),
+    kind: ArgumentKind::OneOf(&[keyword("keepalive", "KEEPALIVE"), keyword("ephemeral", "EPHEMERAL")]),
     token: None,
     is_optional: true,
     is_multiple: false,
 };
-const FENCE: Argument = option("FENCE", "fence", "fence", Kind::Integer);
-const COUNT: Argument = option("COUNT", "count", "count", Kind::Integer);
-const NUMKEYS: Argument = plain("numkeys", Kind::Integer);
-const KEYS: Argument = several("key", Kind::Key);
+const FENCE: Argument = option("FENCE", "fence", "fence", ArgumentKind::Integer);
+const COUNT: Argument = option("COUNT", "count", "count", ArgumentKind::Integer);
+const NUMKEYS: Argument = required("numkeys", ArgumentKind::Integer);
+const KEYS: Argument = repeated("key", ArgumentKind::Key);
 
 // All are `noscript` and `no_multi`: Lockgate executes these commands, so they cannot run in an upstream script or transaction.
-const WAITING: &[&str] = &["write", "denyoom", "noscript", "blocking", "no_multi"];
-const WAITING_FOR_MANY: &[&str] = &["write", "denyoom", "noscript", "blocking", "movablekeys", "no_multi"];
-const CHANGING: &[&str] = &["write", "noscript", "fast", "no_multi"];
-const CHANGING_MANY: &[&str] = &["write", "noscript", "movablekeys", "no_multi"];
-const LOOKING: &[&str] = &["readonly", "noscript", "fast", "no_multi"];
-const LOOKING_LONG: &[&str] = &["readonly", "noscript", "no_multi"];
-const TELLING: &[&str] = &["noscript", "fast", "no_multi"];
-const RULING: &[&str] = &["admin", "noscript", "no_multi"];
-const RULING_AND_CHANGING: &[&str] = &["write", "admin", "noscript", "no_multi"];
+const BLOCKING_FLAGS: &[&str] = &["write", "denyoom", "noscript", "blocking", "no_multi"];
+const BLOCKING_MULTI_KEY_FLAGS: &[&str] = &["write", "denyoom", "noscript", "blocking", "movablekeys", "no_multi"];
+const WRITE_FLAGS: &[&str] = &["write", "noscript", "fast", "no_multi"];
+const WRITE_MULTI_KEY_FLAGS: &[&str] = &["write", "noscript", "movablekeys", "no_multi"];
+const FAST_READ_FLAGS: &[&str] = &["readonly", "noscript", "fast", "no_multi"];
+const SLOW_READ_FLAGS: &[&str] = &["readonly", "noscript", "no_multi"];
+const HELP_FLAGS: &[&str] = &["noscript", "fast", "no_multi"];
+const ADMIN_FLAGS: &[&str] = &["admin", "noscript", "no_multi"];
+const ADMIN_WRITE_FLAGS: &[&str] = &["write", "admin", "noscript", "no_multi"];
 
-const WAITS: &[&str] = &["@write", "@slow", "@blocking", "@lock"];
-const CHANGES: &[&str] = &["@write", "@fast", "@lock"];
-const CHANGES_SLOWLY: &[&str] = &["@write", "@slow", "@lock"];
-const LOOKS: &[&str] = &["@read", "@fast", "@lock"];
-const LOOKS_LONG: &[&str] = &["@read", "@slow", "@lock"];
-const TELLS: &[&str] = &["@fast", "@lock"];
+const BLOCKING_CATEGORIES: &[&str] = &["@write", "@slow", "@blocking", "@lock"];
+const FAST_WRITE_CATEGORIES: &[&str] = &["@write", "@fast", "@lock"];
+const SLOW_WRITE_CATEGORIES: &[&str] = &["@write", "@slow", "@lock"];
+const FAST_READ_CATEGORIES: &[&str] = &["@read", "@fast", "@lock"];
+const SLOW_READ_CATEGORIES: &[&str] = &["@read", "@slow", "@lock"];
+const HELP_CATEGORIES: &[&str] = &["@fast", "@lock"];
 // Administrative commands must not be granted by `+@lock` or `+@write`.
-const RULES: &[&str] = &["@admin", "@dangerous"];
+const ADMIN_CATEGORIES: &[&str] = &["@admin", "@dangerous"];
 // Commands that reveal other clients' activity have the same categories as `INFO` or `SLOWLOG`.
-const LIKE_INFO: &[&str] = &["@slow", "@dangerous"];
-const LIKE_SLOW_LOG: &[&str] = &["@admin", "@slow", "@dangerous"];
+const INFO_CATEGORIES: &[&str] = &["@slow", "@dangerous"];
+const SLOWLOG_CATEGORIES: &[&str] = &["@admin", "@slow", "@dangerous"];
 
-const UPDATE: &[&str] = &["RW", "access", "update"];
-const DELETE: &[&str] = &["RW", "access", "delete"];
-const ACCESS: &[&str] = &["RO", "access"];
+const UPDATE_KEY_FLAGS: &[&str] = &["RW", "access", "update"];
+const DELETE_KEY_FLAGS: &[&str] = &["RW", "access", "delete"];
+const READ_KEY_FLAGS: &[&str] = &["RO", "access"];
 
-const BY_WAITERS: &str = "O(log(N)) with N being the number of waiters for the key";
-const BY_KEYS: &str = "O(N) with N being the number of keys";
+const LOG_WAITERS_COMPLEXITY: &str = "O(log(N)) with N being the number of waiters for the key";
+const LINEAR_KEYS_COMPLEXITY: &str = "O(N) with N being the number of keys";
 
 /// All `LOCK.*` commands, in documentation order.
 pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.acquire",
         arity: -3,
-        flags: WAITING,
-        categories: WAITS,
-        keys: Keys::First(UPDATE),
+        flags: BLOCKING_FLAGS,
+        categories: BLOCKING_CATEGORIES,
+        keys: KeyLayout::First(UPDATE_KEY_FLAGS),
         summary: "Acquires the lock on a key, optionally waiting in its queue. Safe to repeat.",
         since: "0.1.0",
-        complexity: BY_WAITERS,
+        complexity: LOG_WAITERS_COMPLEXITY,
         arguments: &[KEY, OWNER, TTL, WAIT, PRIORITY, META, BINDING],
         returns: "The fencing token, or nil if the lock was not granted in time.",
     },
     LockSpec {
         name: "lock.priority",
         arity: -4,
-        flags: WAITING,
-        categories: WAITS,
-        keys: Keys::First(UPDATE),
+        flags: BLOCKING_FLAGS,
+        categories: BLOCKING_CATEGORIES,
+        keys: KeyLayout::First(UPDATE_KEY_FLAGS),
         summary: "Acquires the lock on a key at a given priority, optionally waiting in its queue.",
         since: "0.1.0",
-        complexity: BY_WAITERS,
-        arguments: &[KEY, OWNER, plain("level", LEVELS), TTL, WAIT, META, BINDING],
+        complexity: LOG_WAITERS_COMPLEXITY,
+        arguments: &[KEY, OWNER, required("level", LEVELS), TTL, WAIT, META, BINDING],
         returns: "The fencing token, or nil if the lock was not granted in time.",
     },
     LockSpec {
         name: "lock.release",
         arity: -3,
-        flags: CHANGING,
-        categories: CHANGES,
-        keys: Keys::First(DELETE),
+        flags: WRITE_FLAGS,
+        categories: FAST_WRITE_CATEGORIES,
+        keys: KeyLayout::First(DELETE_KEY_FLAGS),
         summary: "Releases a lock and hands it to the next waiter.",
         since: "0.1.0",
-        complexity: BY_WAITERS,
+        complexity: LOG_WAITERS_COMPLEXITY,
         arguments: &[KEY, OWNER, FENCE],
         returns: "1 if released, 0 if held by another owner or under another fence, -1 if not held.",
     },
     LockSpec {
         name: "lock.extend",
         arity: -4,
-        flags: CHANGING,
-        categories: CHANGES,
-        keys: Keys::First(UPDATE),
+        flags: WRITE_FLAGS,
+        categories: FAST_WRITE_CATEGORIES,
+        keys: KeyLayout::First(UPDATE_KEY_FLAGS),
         summary: "Sets the remaining lease of a lock that its owner still holds.",
         since: "0.1.0",
         complexity: "O(1)",
-        arguments: EXTEND,
+        arguments: EXTEND_ARGS,
         returns: "1, or 0 if the owner does not hold the lock.",
     },
     LockSpec {
         name: "lock.refresh",
         arity: -4,
-        flags: CHANGING,
-        categories: CHANGES,
-        keys: Keys::First(UPDATE),
+        flags: WRITE_FLAGS,
+        categories: FAST_WRITE_CATEGORIES,
+        keys: KeyLayout::First(UPDATE_KEY_FLAGS),
         summary: "An alias of LOCK.EXTEND.",
         since: "0.1.0",
         complexity: "O(1)",
-        arguments: EXTEND,
+        arguments: EXTEND_ARGS,
         returns: "1, or 0 if the owner does not hold the lock.",
     },
     LockSpec {
         name: "lock.guard",
         arity: -4,
-        flags: CHANGING_MANY,
-        categories: CHANGES_SLOWLY,
-        keys: Keys::FirstAndInner(ACCESS),
+        flags: WRITE_MULTI_KEY_FLAGS,
+        categories: SLOW_WRITE_CATEGORIES,
+        keys: KeyLayout::FirstAndInner(READ_KEY_FLAGS),
         summary: "Atomically runs a command if the lock is still held under the given fence.",
         since: "0.1.0",
         complexity: "O(1) plus the complexity of the command",
-        arguments: &[KEY, plain("fence", Kind::Integer), plain("command", Kind::Text), OPTIONAL_ARGS],
+        arguments: &[
+            KEY,
+            required("fence", ArgumentKind::Integer),
+            required("command", ArgumentKind::String),
+            OPTIONAL_ARGS,
+        ],
         returns: "The command's own reply, or a FENCED error.",
     },
     LockSpec {
         name: "lock.transfer",
         arity: -4,
-        flags: CHANGING,
-        categories: CHANGES,
-        keys: Keys::First(UPDATE),
+        flags: WRITE_FLAGS,
+        categories: FAST_WRITE_CATEGORIES,
+        keys: KeyLayout::First(UPDATE_KEY_FLAGS),
         summary: "Transfers a lock to another owner, skipping the queue.",
         since: "0.1.0",
         complexity: "O(1)",
-        arguments: &[KEY, plain("from", Kind::Text), plain("to", Kind::Text), TTL, FENCE],
+        arguments: &[KEY, required("from", ArgumentKind::String), required("to", ArgumentKind::String), TTL, FENCE],
         returns: "The new fencing token, or nil if the first owner does not hold the lock.",
     },
     LockSpec {
         name: "lock.cancel",
         arity: 3,
-        flags: CHANGING,
-        categories: CHANGES,
-        keys: Keys::First(&["RW", "update"]),
+        flags: WRITE_FLAGS,
+        categories: FAST_WRITE_CATEGORIES,
+        keys: KeyLayout::First(&["RW", "update"]),
         summary: "Cancels an owner's wait for a key; the waiting call gets nil.",
         since: "0.1.0",
-        complexity: BY_WAITERS,
+        complexity: LOG_WAITERS_COMPLEXITY,
         arguments: &[KEY, OWNER],
         returns: "1 if the waiter was removed, otherwise 0.",
     },
     LockSpec {
         name: "lock.promote",
         arity: 4,
-        flags: CHANGING,
-        categories: CHANGES,
-        keys: Keys::First(&["RW", "update"]),
+        flags: WRITE_FLAGS,
+        categories: FAST_WRITE_CATEGORIES,
+        keys: KeyLayout::First(&["RW", "update"]),
         summary: "Changes the priority level of a waiter.",
         since: "0.1.0",
-        complexity: BY_WAITERS,
-        arguments: &[KEY, OWNER, plain("level", LEVELS)],
+        complexity: LOG_WAITERS_COMPLEXITY,
+        arguments: &[KEY, OWNER, required("level", LEVELS)],
         returns: "The waiter's new position, or nil if the owner is not waiting.",
     },
     LockSpec {
         name: "lock.position",
         arity: 3,
-        flags: LOOKING,
-        categories: LOOKS,
-        keys: Keys::First(ACCESS),
+        flags: FAST_READ_FLAGS,
+        categories: FAST_READ_CATEGORIES,
+        keys: KeyLayout::First(READ_KEY_FLAGS),
         summary: "Returns an owner's position in the queue for a key.",
         since: "0.1.0",
-        complexity: BY_WAITERS,
+        complexity: LOG_WAITERS_COMPLEXITY,
         arguments: &[KEY, OWNER],
         returns: "0 for the holder, the position (from 1) for a waiter, otherwise nil.",
     },
     LockSpec {
         name: "lock.info",
         arity: 2,
-        flags: LOOKING,
-        categories: LOOKS,
-        keys: Keys::First(ACCESS),
+        flags: FAST_READ_FLAGS,
+        categories: FAST_READ_CATEGORIES,
+        keys: KeyLayout::First(READ_KEY_FLAGS),
         summary: "Returns a lock's holder, remaining lease and number of waiters.",
         since: "0.1.0",
         complexity: "O(1)",
@@ -281,9 +297,9 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.queue",
         arity: -2,
-        flags: LOOKING_LONG,
-        categories: LOOKS_LONG,
-        keys: Keys::First(ACCESS),
+        flags: SLOW_READ_FLAGS,
+        categories: SLOW_READ_CATEGORIES,
+        keys: KeyLayout::First(READ_KEY_FLAGS),
         summary: "Lists a lock's waiters in grant order.",
         since: "0.1.0",
         complexity: "O(N) with N being the number of waiters returned",
@@ -293,77 +309,81 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.list",
         arity: -2,
-        flags: LOOKING_LONG,
-        categories: LOOKS_LONG,
-        keys: Keys::None,
+        flags: SLOW_READ_FLAGS,
+        categories: SLOW_READ_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Iterates over the locks in the database, like SCAN.",
         since: "0.1.0",
         complexity: "O(1) per call, O(N) for a full iteration with N being the number of keys in the database",
         arguments: &[
-            plain("cursor", Kind::Integer),
-            option("MATCH", "pattern", "pattern", Kind::Pattern),
+            required("cursor", ArgumentKind::Integer),
+            option("MATCH", "pattern", "pattern", ArgumentKind::Pattern),
             COUNT,
-            option("OWNER", "owner", "owner", Kind::Text),
+            option("OWNER", "owner", "owner", ArgumentKind::String),
         ],
         returns: "The next cursor and an array of LOCK.INFO maps.",
     },
     LockSpec {
         name: "lock.force",
         arity: 2,
-        flags: RULING_AND_CHANGING,
-        categories: RULES,
-        keys: Keys::First(DELETE),
+        flags: ADMIN_WRITE_FLAGS,
+        categories: ADMIN_CATEGORIES,
+        keys: KeyLayout::First(DELETE_KEY_FLAGS),
         summary: "Releases a lock regardless of its holder and hands it to the next waiter.",
         since: "0.1.0",
-        complexity: BY_WAITERS,
+        complexity: LOG_WAITERS_COMPLEXITY,
         arguments: &[KEY],
         returns: "1 if a lock was released, otherwise 0.",
     },
     LockSpec {
         name: "lock.acquireall",
         arity: -4,
-        flags: WAITING_FOR_MANY,
-        categories: WAITS,
-        keys: Keys::Counted(UPDATE),
+        flags: BLOCKING_MULTI_KEY_FLAGS,
+        categories: BLOCKING_CATEGORIES,
+        keys: KeyLayout::Counted(UPDATE_KEY_FLAGS),
         summary: "Acquires several locks, all or none, holding none while it waits.",
         since: "0.1.0",
-        complexity: BY_KEYS,
+        complexity: LINEAR_KEYS_COMPLEXITY,
         arguments: &[NUMKEYS, KEYS, OWNER, TTL, WAIT, PRIORITY],
         returns: "The fencing tokens in the order of the keys, or nil if the locks were not granted in time.",
     },
     LockSpec {
         name: "lock.releaseall",
         arity: -4,
-        flags: CHANGING_MANY,
-        categories: CHANGES_SLOWLY,
-        keys: Keys::Counted(DELETE),
+        flags: WRITE_MULTI_KEY_FLAGS,
+        categories: SLOW_WRITE_CATEGORIES,
+        keys: KeyLayout::Counted(DELETE_KEY_FLAGS),
         summary: "Releases several locks and hands each to its next waiter.",
         since: "0.1.0",
-        complexity: BY_KEYS,
+        complexity: LINEAR_KEYS_COMPLEXITY,
         arguments: &[NUMKEYS, KEYS, OWNER],
         returns: "The number of locks released.",
     },
     LockSpec {
         name: "lock.slowlog",
         arity: -2,
-        flags: LOOKING,
-        categories: LIKE_SLOW_LOG,
-        keys: Keys::None,
+        flags: FAST_READ_FLAGS,
+        categories: SLOWLOG_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Returns or resets this node's longest waits and holds.",
         since: "0.1.0",
         complexity: "O(N) with N being the number of entries returned",
-        arguments: &[plain(
+        arguments: &[required(
             "subcommand",
-            Kind::OneOf(&[block("get", "GET", &[COUNT_OF_ENTRIES]), word("reset", "RESET"), word("len", "LEN")]),
+            ArgumentKind::OneOf(&[
+                subcommand("get", "GET", &[SLOWLOG_COUNT]),
+                keyword("reset", "RESET"),
+                keyword("len", "LEN"),
+            ]),
         )],
         returns: "GET: an array of maps: id, when, kind, ms, key, owner; LEN: their number; RESET: OK.",
     },
     LockSpec {
         name: "lock.graph",
         arity: 1,
-        flags: LOOKING_LONG,
-        categories: LIKE_SLOW_LOG,
-        keys: Keys::None,
+        flags: SLOW_READ_FLAGS,
+        categories: SLOWLOG_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Returns the wait-for graph of all nodes.",
         since: "0.1.0",
         complexity: "O(N log(N)) with N being the number of waiting calls",
@@ -373,9 +393,9 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.deadlocks",
         arity: -1,
-        flags: LOOKING,
-        categories: LIKE_SLOW_LOG,
-        keys: Keys::None,
+        flags: FAST_READ_FLAGS,
+        categories: SLOWLOG_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Returns the detected deadlocks, newest first.",
         since: "0.1.0",
         complexity: "O(N) with N being the number of deadlocks returned",
@@ -385,9 +405,9 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.stats",
         arity: 1,
-        flags: LOOKING_LONG,
-        categories: LIKE_INFO,
-        keys: Keys::None,
+        flags: SLOW_READ_FLAGS,
+        categories: INFO_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Returns this node's lock counters and its wait and hold times.",
         since: "0.1.0",
         complexity: "O(N) with N being the number of keys with waiters",
@@ -397,9 +417,9 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.health",
         arity: 1,
-        flags: LOOKING,
-        categories: LIKE_INFO,
-        keys: Keys::None,
+        flags: FAST_READ_FLAGS,
+        categories: INFO_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Returns the upstream's health score (0 to 100) and the reasons for it.",
         since: "0.1.0",
         complexity: "O(1)",
@@ -409,9 +429,9 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.nodes",
         arity: 1,
-        flags: LOOKING,
-        categories: LIKE_INFO,
-        keys: Keys::None,
+        flags: FAST_READ_FLAGS,
+        categories: INFO_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Lists the Lockgate nodes on this upstream and shows the leader.",
         since: "0.1.0",
         complexity: "O(N) with N being the number of nodes",
@@ -421,9 +441,9 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.cleanup",
         arity: 1,
-        flags: RULING_AND_CHANGING,
-        categories: RULES,
-        keys: Keys::None,
+        flags: ADMIN_WRITE_FLAGS,
+        categories: ADMIN_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Removes queue entries left by dead nodes.",
         since: "0.1.0",
         complexity: "O(N) with N being the number of keys upstream",
@@ -433,25 +453,37 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.config",
         arity: -3,
-        flags: RULING,
-        categories: RULES,
-        keys: Keys::None,
+        flags: ADMIN_FLAGS,
+        categories: ADMIN_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Reads or changes Lockgate's configuration at run time.",
         since: "0.1.0",
         complexity: "O(N) with N being the number of settings",
-        arguments: &[plain(
+        arguments: &[required(
             "subcommand",
-            Kind::OneOf(&[
-                block("get", "GET", &[several("pattern", Kind::Pattern)]),
-                block(
+            ArgumentKind::OneOf(&[
+                subcommand("get", "GET", &[repeated("pattern", ArgumentKind::Pattern)]),
+                subcommand(
                     "set",
                     "SET",
-                    &[several("data", Kind::Block(&[plain("name", Kind::Text), plain("value", Kind::Text)]))],
+                    &[repeated(
+                        "data",
+                        ArgumentKind::Block(&[
+                            required("name", ArgumentKind::String),
+                            required("value", ArgumentKind::String),
+                        ]),
+                    )],
                 ),
-                block(
+                subcommand(
                     "setall",
                     "SETALL",
-                    &[several("data", Kind::Block(&[plain("name", Kind::Text), plain("value", Kind::Text)]))],
+                    &[repeated(
+                        "data",
+                        ArgumentKind::Block(&[
+                            required("name", ArgumentKind::String),
+                            required("value", ArgumentKind::String),
+                        ]),
+                    )],
                 ),
             ]),
         )],
@@ -460,9 +492,9 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     LockSpec {
         name: "lock.help",
         arity: 1,
-        flags: TELLING,
-        categories: TELLS,
-        keys: Keys::None,
+        flags: HELP_FLAGS,
+        categories: HELP_CATEGORIES,
+        keys: KeyLayout::None,
         summary: "Lists the LOCK commands.",
         since: "0.1.0",
         complexity: "O(1)",
@@ -471,13 +503,19 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
     },
 ];
 
-const EXTEND: &[Argument] = &[KEY, OWNER, plain("ttl", Kind::Integer), FENCE];
-const OPTIONAL_ARGS: Argument =
-    Argument { name: "arg", display: "arg", kind: Kind::Text, token: None, is_optional: true, is_multiple: true };
-const COUNT_OF_ENTRIES: Argument = Argument {
+const EXTEND_ARGS: &[Argument] = &[KEY, OWNER, required("ttl", ArgumentKind::Integer), FENCE];
+const OPTIONAL_ARGS: Argument = Argument {
+    name: "arg",
+    display: "arg",
+    kind: ArgumentKind::String,
+    token: None,
+    is_optional: true,
+    is_multiple: true,
+};
+const SLOWLOG_COUNT: Argument = Argument {
     name: "count",
     display: "count",
-    kind: Kind::Integer,
+    kind: ArgumentKind::Integer,
     token: None,
     is_optional: true,
     is_multiple: false,
@@ -488,19 +526,19 @@ pub fn lock_command(name: &[u8]) -> Option<&'static LockSpec> {
     LOCK_COMMANDS.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-impl Keys {
+impl KeyLayout {
     /// The index of the command's fixed key, or 0 if it has none. `COMMAND` reports this value as first key, last key and step.
-    pub(super) fn fixed_place(self) -> i32 {
+    pub(super) fn fixed_key_index(self) -> i32 {
         match self {
-            Keys::First(_) | Keys::FirstAndInner(_) => 1,
-            Keys::None | Keys::Counted(_) => 0,
+            KeyLayout::First(_) | KeyLayout::FirstAndInner(_) => 1,
+            KeyLayout::None | KeyLayout::Counted(_) => 0,
         }
     }
 }
 
 impl LockSpec {
     /// Whether the command accepts `args` arguments, including its name.
-    pub fn takes(&self, args: usize) -> bool {
+    pub fn accepts_arg_count(&self, args: usize) -> bool {
         super::table::arity_allows(self.arity, args)
     }
 }
@@ -510,22 +548,22 @@ mod tests {
     use super::*;
 
     /// The minimum and maximum number of command arguments that `argument` can expand to.
-    fn words(argument: &Argument) -> (usize, usize) {
+    fn arg_count_range(argument: &Argument) -> (usize, usize) {
         let has_token = usize::from(argument.token.is_some());
-        let (least, most) = match argument.kind {
-            Kind::Word => (1, 1),
-            Kind::OneOf(choices) => {
-                let choices = choices.iter().map(words);
-                let least = choices.clone().map(|(least, _)| least).min().unwrap_or(0) + has_token;
-                (least, choices.map(|(_, most)| most).max().unwrap_or(0).saturating_add(has_token))
+        let (min, max) = match argument.kind {
+            ArgumentKind::Token => (1, 1),
+            ArgumentKind::OneOf(choices) => {
+                let choices = choices.iter().map(arg_count_range);
+                let min = choices.clone().map(|(min, _)| min).min().unwrap_or(0) + has_token;
+                (min, choices.map(|(_, max)| max).max().unwrap_or(0).saturating_add(has_token))
             }
-            Kind::Block(arguments) => arguments
+            ArgumentKind::Block(arguments) => arguments
                 .iter()
-                .map(words)
-                .fold((has_token, has_token), |sum, (least, most)| (sum.0 + least, sum.1.saturating_add(most))),
+                .map(arg_count_range)
+                .fold((has_token, has_token), |sum, (min, max)| (sum.0 + min, sum.1.saturating_add(max))),
             _ => (1 + has_token, 1 + has_token),
         };
-        (if argument.is_optional { 0 } else { least }, if argument.is_multiple { usize::MAX } else { most })
+        (if argument.is_optional { 0 } else { min }, if argument.is_multiple { usize::MAX } else { max })
     }
 
     #[test]
@@ -533,24 +571,24 @@ mod tests {
         for spec in LOCK_COMMANDS {
             assert!(spec.name.starts_with("lock.") && spec.name == spec.name.to_ascii_lowercase(), "{}", spec.name);
             assert!(spec.summary.ends_with('.') && spec.returns.ends_with('.'), "{}", spec.name);
-            let all = Argument { is_multiple: false, ..plain("all", Kind::Block(spec.arguments)) };
-            let (least, most) = words(&all);
-            let arity = i32::try_from(least).expect("few arguments") + 1;
-            assert_eq!(spec.arity, if most > least { -arity } else { arity }, "{}", spec.name);
-            let key = spec.arguments.iter().position(|argument| matches!(argument.kind, Kind::Key));
+            let all = Argument { is_multiple: false, ..required("all", ArgumentKind::Block(spec.arguments)) };
+            let (min, max) = arg_count_range(&all);
+            let arity = i32::try_from(min).expect("few arguments") + 1;
+            assert_eq!(spec.arity, if max > min { -arity } else { arity }, "{}", spec.name);
+            let key = spec.arguments.iter().position(|argument| matches!(argument.kind, ArgumentKind::Key));
             let expected = match spec.keys {
-                Keys::None => None,
-                Keys::First(_) | Keys::FirstAndInner(_) => Some(0),
-                Keys::Counted(_) => Some(1),
+                KeyLayout::None => None,
+                KeyLayout::First(_) | KeyLayout::FirstAndInner(_) => Some(0),
+                KeyLayout::Counted(_) => Some(1),
             };
             assert_eq!(key, expected, "{}", spec.name);
-            let are_movable = matches!(spec.keys, Keys::Counted(_) | Keys::FirstAndInner(_));
+            let are_movable = matches!(spec.keys, KeyLayout::Counted(_) | KeyLayout::FirstAndInner(_));
             assert_eq!(spec.flags.contains(&"movablekeys"), are_movable, "{}", spec.name);
         }
     }
 
     #[test]
-    fn what_changes_something_is_a_write_what_looks_is_a_read_and_what_rules_is_neither() {
+    fn flags_and_acl_categories_are_consistent() {
         for spec in LOCK_COMMANDS {
             let has = |flag: &str| spec.flags.contains(&flag);
             if ["lock.force", "lock.config", "lock.cleanup"].contains(&spec.name) {

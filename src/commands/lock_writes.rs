@@ -14,16 +14,14 @@ pub enum KeyAccess {
     /// Can create a string, and its reply shows whether the key was free.
     Create,
     /// Works on a hash, a list or another type that plain locks do not use.
-    Collection {
-        is_write: bool,
-    },
+    Collection { is_write: bool },
     /// Blocks until a collection changes.
     Blocking,
 }
 
 impl KeyAccess {
     /// Classifies a command that writes strings or keys of any type.
-    pub fn of_write(words: &[&[u8]]) -> KeyAccess {
+    pub fn classify_write(args: &[&[u8]]) -> KeyAccess {
         const UPDATES: [&str; 13] = [
             "del",
             "unlink",
@@ -39,9 +37,9 @@ impl KeyAccess {
             "move",
             "migrate",
         ];
-        let name = words.first().copied().unwrap_or_default();
+        let name = args.first().copied().unwrap_or_default();
         let is_unconditional_set = is_one_of(name, &["set"])
-            && !words.iter().skip(3).any(|option| is_one_of(option, &["nx", "get", "ifeq", "ifne", "ifdeq", "ifdne"]));
+            && !args.iter().skip(3).any(|option| is_one_of(option, &["nx", "get", "ifeq", "ifne", "ifdeq", "ifdne"]));
         if is_one_of(name, &UPDATES) {
             KeyAccess::Update
         } else if is_unconditional_set || is_one_of(name, &["setex", "psetex", "mset"]) {
@@ -72,17 +70,17 @@ impl KeyAccess {
 pub struct LockKeyUse {
     pub access: KeyAccess,
     /// Whether the command must run on the first master, because it uses data keys or connection state.
-    pub needs_first: bool,
+    pub needs_first_master: bool,
     /// Whether the command also names a [signal key](is_signal_key).
-    pub has_signal: bool,
+    pub has_signal_key: bool,
     /// Whether the command is the `EXEC` of a transaction that writes lock keys.
     pub is_exec: bool,
 }
 
 impl LockKeyUse {
     /// Describes a command that uses only lock keys.
-    pub fn of(access: KeyAccess) -> LockKeyUse {
-        LockKeyUse { access, needs_first: false, has_signal: false, is_exec: false }
+    pub fn lock_keys_only(access: KeyAccess) -> LockKeyUse {
+        LockKeyUse { access, needs_first_master: false, has_signal_key: false, is_exec: false }
     }
 }
 
@@ -116,8 +114,8 @@ pub fn uses_undeclared_keys(script: &[u8]) -> bool {
     memchr::memmem::find_iter(script, b"call(").any(|at| is_undeclared(&script[at + b"call(".len()..]))
 }
 
-fn is_one_of(word: &[u8], names: &[&str]) -> bool {
-    names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes()))
+fn is_one_of(arg: &[u8], names: &[&str]) -> bool {
+    names.iter().any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 #[cfg(test)]
@@ -126,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_write_can_acquire_only_if_its_reply_shows_that_the_key_was_free() {
-        let access = |line: &str| KeyAccess::of_write(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        let access = |line: &str| KeyAccess::classify_write(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
         assert_eq!(["DEL a", "pexpire a 5", "GETEX a"].map(access), [KeyAccess::Update; 3]);
         assert_eq!(["SET a nx", "SET a v PX 5", "MSET a 1"].map(access), [KeyAccess::Overwrite; 3]);
         assert_eq!(["SET a v NX GET", "GETSET a v", "MSETNX a 1", "INCR a"].map(access), [KeyAccess::Create; 4]);

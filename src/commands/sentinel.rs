@@ -6,7 +6,7 @@ use crate::protocol::frame::{self, Value};
 
 /// A host and port reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SentinelPlace {
+pub struct AdvertisedAddress {
     /// A hostname, an IPv4 address, or an IPv6 address without brackets.
     pub host: String,
     pub port: u16,
@@ -14,55 +14,55 @@ pub struct SentinelPlace {
 
 /// Another Lockgate node, reported as a Sentinel.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Other {
+pub struct SentinelPeer {
     pub id: String,
     /// The address at which the node accepts clients.
-    pub place: SentinelPlace,
+    pub address: AdvertisedAddress,
 }
 
 /// The topology that Lockgate reports in `SENTINEL` replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SentinelTold<'a> {
+pub struct SentinelView<'a> {
     /// The master name reported by `SENTINEL MASTERS`.
-    pub name: &'a str,
+    pub master_name: &'a str,
     /// This node's ID.
-    pub id: &'a str,
+    pub node_id: &'a str,
     /// The address at which the client reaches this node.
-    pub own: SentinelPlace,
+    pub own_address: AdvertisedAddress,
     /// The other live nodes.
-    pub others: Vec<Other>,
+    pub peers: Vec<SentinelPeer>,
     /// How long a node may be silent before it is considered down.
     pub down_after_ms: u64,
 }
 
 /// The error for `SENTINEL` subcommands that are not about discovery.
-const ONLY_TOLD: &str = "ERR Lockgate supports only the SENTINEL subcommands for master discovery; send others to \
+const UNSUPPORTED_SUBCOMMAND_ERROR: &str = "ERR Lockgate supports only the SENTINEL subcommands for master discovery; send others to \
                          the Sentinels directly";
 
 type SentinelFields<'a> = Vec<(&'a str, String)>;
 
-impl SentinelTold<'_> {
+impl SentinelView<'_> {
     /// Builds the reply to a `SENTINEL` command. `args` includes the command name.
-    pub fn answer(&self, args: &[&[u8]], resp: Resp) -> Vec<u8> {
+    pub fn reply(&self, args: &[&[u8]], resp: Resp) -> Vec<u8> {
         let mut out = Vec::new();
-        let word = args.get(1).map(|word| word.to_ascii_lowercase()).unwrap_or_default();
+        let subcommand = args.get(1).map(|subcommand| subcommand.to_ascii_lowercase()).unwrap_or_default();
         let name = args.get(2).map(|name| String::from_utf8_lossy(name).into_owned());
-        match (word.as_slice(), name, args.len()) {
+        match (subcommand.as_slice(), name, args.len()) {
             (b"get-master-addr-by-name", Some(_), 3) => {
                 frame::array(2, &mut out);
-                frame::bulk(&self.own.host, &mut out);
-                frame::bulk(self.own.port.to_string(), &mut out);
+                frame::bulk(&self.own_address.host, &mut out);
+                frame::bulk(self.own_address.port.to_string(), &mut out);
             }
-            (b"masters", None, 2) => all(&[self.master(self.name)], resp, &mut out),
-            (b"master", Some(name), 3) => one(&self.master(&name), resp, &mut out),
+            (b"masters", None, 2) => encode_instances(&[self.master_fields(self.master_name)], resp, &mut out),
+            (b"master", Some(name), 3) => encode_instance(&self.master_fields(&name), resp, &mut out),
             (b"slaves" | b"replicas", Some(_), 3) => frame::array(0, &mut out),
             (b"sentinels", Some(_), 3) => {
-                let others: Vec<SentinelFields<'_>> = self.others.iter().map(|other| self.sentinel(other)).collect();
-                all(&others, resp, &mut out);
+                let peers: Vec<SentinelFields<'_>> = self.peers.iter().map(|peer| self.sentinel_fields(peer)).collect();
+                encode_instances(&peers, resp, &mut out);
             }
-            (b"myid", None, 2) => frame::bulk(run_id(self.id), &mut out),
+            (b"myid", None, 2) => frame::bulk(run_id(self.node_id), &mut out),
             (b"ckquorum", Some(_), 3) => {
-                let count = self.others.len() + 1;
+                let count = self.peers.len() + 1;
                 frame::simple(
                     format!("OK {count} usable Sentinels. Quorum and failover authorization can be reached").as_str(),
                     &mut out,
@@ -79,17 +79,17 @@ impl SentinelTold<'_> {
                 | b"ckquorum",
                 ..,
             ) => {
-                let word = String::from_utf8_lossy(&word).into_owned();
-                frame::error(format!("ERR wrong number of arguments for 'sentinel|{word}' command"), &mut out);
+                let subcommand = String::from_utf8_lossy(&subcommand).into_owned();
+                frame::error(format!("ERR wrong number of arguments for 'sentinel|{subcommand}' command"), &mut out);
             }
-            _ => frame::error(ONLY_TOLD, &mut out),
+            _ => frame::error(UNSUPPORTED_SUBCOMMAND_ERROR, &mut out),
         }
         out
     }
 
-    fn master<'a>(&self, name: &str) -> SentinelFields<'a> {
-        let count = self.others.len();
-        let mut fields = self.instance(name, &self.own, run_id(self.id), "master");
+    fn master_fields<'a>(&self, name: &str) -> SentinelFields<'a> {
+        let count = self.peers.len();
+        let mut fields = self.instance_fields(name, &self.own_address, run_id(self.node_id), "master");
         fields.extend([
             ("info-refresh", "0".to_owned()),
             ("role-reported", "master".to_owned()),
@@ -104,9 +104,9 @@ impl SentinelTold<'_> {
         fields
     }
 
-    fn sentinel<'a>(&self, other: &Other) -> SentinelFields<'a> {
-        let id = run_id(&other.id);
-        let mut fields = self.instance(&id, &other.place, id.clone(), "sentinel");
+    fn sentinel_fields<'a>(&self, peer: &SentinelPeer) -> SentinelFields<'a> {
+        let id = run_id(&peer.id);
+        let mut fields = self.instance_fields(&id, &peer.address, id.clone(), "sentinel");
         fields.extend([
             ("last-hello-message", "0".to_owned()),
             ("voted-leader", "?".to_owned()),
@@ -115,11 +115,17 @@ impl SentinelTold<'_> {
         fields
     }
 
-    fn instance<'a>(&self, name: &str, place: &SentinelPlace, run_id: String, flags: &str) -> SentinelFields<'a> {
+    fn instance_fields<'a>(
+        &self,
+        name: &str,
+        address: &AdvertisedAddress,
+        run_id: String,
+        flags: &str,
+    ) -> SentinelFields<'a> {
         vec![
             ("name", name.to_owned()),
-            ("ip", place.host.clone()),
-            ("port", place.port.to_string()),
+            ("ip", address.host.clone()),
+            ("port", address.port.to_string()),
             ("runid", run_id),
             ("flags", flags.to_owned()),
             ("link-pending-commands", "0".to_owned()),
@@ -137,7 +143,7 @@ fn run_id(node: &str) -> String {
     sha1_smol::Sha1::from(node).digest().to_string()
 }
 
-fn one(fields: &SentinelFields<'_>, resp: Resp, out: &mut Vec<u8>) {
+fn encode_instance(fields: &SentinelFields<'_>, resp: Resp, out: &mut Vec<u8>) {
     frame::map(resp, fields.len(), out);
     for (name, value) in fields {
         frame::bulk(name, out);
@@ -145,17 +151,17 @@ fn one(fields: &SentinelFields<'_>, resp: Resp, out: &mut Vec<u8>) {
     }
 }
 
-fn all(instances: &[SentinelFields<'_>], resp: Resp, out: &mut Vec<u8>) {
+fn encode_instances(instances: &[SentinelFields<'_>], resp: Resp, out: &mut Vec<u8>) {
     frame::array(instances.len(), out);
-    instances.iter().for_each(|fields| one(fields, resp, out));
+    instances.iter().for_each(|fields| encode_instance(fields, resp, out));
 }
 
 /// Replaces the server addresses in a `ROLE` or `INFO` reply with `own`. A reply without addresses is returned unchanged.
-pub fn hides_addresses(reply: Vec<u8>, own: &SentinelPlace) -> Vec<u8> {
+pub fn hide_addresses(reply: Vec<u8>, own: &AdvertisedAddress) -> Vec<u8> {
     let hidden = match frame::decode(&reply) {
-        Ok(Value::Array(role)) => role_of(&role, own),
+        Ok(Value::Array(role)) => rewrite_role(&role, own),
         Ok(text) if matches!(reply.first(), Some(b'$' | b'=')) => {
-            text.as_bytes().and_then(|text| info_of(text, own)).map(|text| told_as(&reply, &text))
+            text.as_bytes().and_then(|text| rewrite_info(text, own)).map(|text| encode_like(&reply, &text))
         }
         _ => None,
     };
@@ -163,12 +169,12 @@ pub fn hides_addresses(reply: Vec<u8>, own: &SentinelPlace) -> Vec<u8> {
 }
 
 /// Rewrites a `ROLE` reply, in which a master lists its replicas and a replica names its master.
-fn role_of(role: &[Value<'_>], own: &SentinelPlace) -> Option<Vec<u8>> {
+fn rewrite_role(role: &[Value<'_>], own: &AdvertisedAddress) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     match role {
-        [Value::Bulk(word), Value::Integer(offset), Value::Array(replicas)] if !replicas.is_empty() => {
+        [Value::Bulk(role_name), Value::Integer(offset), Value::Array(replicas)] if !replicas.is_empty() => {
             frame::array(3, &mut out);
-            frame::bulk(word, &mut out);
+            frame::bulk(role_name, &mut out);
             frame::integer(*offset, &mut out);
             frame::array(replicas.len(), &mut out);
             for replica in replicas {
@@ -179,9 +185,9 @@ fn role_of(role: &[Value<'_>], own: &SentinelPlace) -> Option<Vec<u8>> {
                 frame::bulk(offset, &mut out);
             }
         }
-        [Value::Bulk(word), Value::Bulk(_), Value::Integer(_), Value::Bulk(state), Value::Integer(offset)] => {
+        [Value::Bulk(role_name), Value::Bulk(_), Value::Integer(_), Value::Bulk(state), Value::Integer(offset)] => {
             frame::array(5, &mut out);
-            frame::bulk(word, &mut out);
+            frame::bulk(role_name, &mut out);
             frame::bulk(&own.host, &mut out);
             frame::integer(i64::from(own.port), &mut out);
             frame::bulk(state, &mut out);
@@ -193,14 +199,17 @@ fn role_of(role: &[Value<'_>], own: &SentinelPlace) -> Option<Vec<u8>> {
 }
 
 /// Rewrites the text of an `INFO` reply. Returns `None` if it contains no address.
-fn info_of(text: &[u8], own: &SentinelPlace) -> Option<Vec<u8>> {
-    const BEGINNINGS: [&[u8]; 5] = [b"slave", b"master_host:", b"master_port:", b"tcp_port:", b"listener"];
+fn rewrite_info(text: &[u8], own: &AdvertisedAddress) -> Option<Vec<u8>> {
+    const ADDRESS_LINE_PREFIXES: [&[u8]; 5] = [b"slave", b"master_host:", b"master_port:", b"tcp_port:", b"listener"];
     let mut has_hidden = false;
     let mut out = Vec::with_capacity(text.len());
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let end: &[u8] = if line.ends_with(b"\r\n") { b"\r\n" } else { b"\n" };
-        let hidden =
-            BEGINNINGS.iter().any(|beginning| line.starts_with(beginning)).then(|| hidden_line(line, own)).flatten();
+        let hidden = ADDRESS_LINE_PREFIXES
+            .iter()
+            .any(|prefix| line.starts_with(prefix))
+            .then(|| rewrite_info_line(line, own))
+            .flatten();
         match hidden {
             Some(hidden) => {
                 has_hidden = true;
@@ -215,7 +224,7 @@ fn info_of(text: &[u8], own: &SentinelPlace) -> Option<Vec<u8>> {
 
 /// Rewrites one `INFO` line with an address: `slave0:ip=…,port=…`, `master_host:…`, `master_port:…`, `tcp_port:…` or
 /// `listener0:name=tcp,bind=…,port=…`.
-fn hidden_line(line: &[u8], own: &SentinelPlace) -> Option<String> {
+fn rewrite_info_line(line: &[u8], own: &AdvertisedAddress) -> Option<String> {
     let line = std::str::from_utf8(line).ok()?.trim_end();
     let (name, value) = line.split_once(':')?;
     match name {
@@ -236,7 +245,7 @@ fn hidden_line(line: &[u8], own: &SentinelPlace) -> Option<String> {
 }
 
 /// Encodes `text` with the same type as `reply`: a RESP3 verbatim string or a bulk string.
-fn told_as(reply: &[u8], text: &[u8]) -> Vec<u8> {
+fn encode_like(reply: &[u8], text: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     if reply.first() != Some(&b'=') {
         frame::bulk(text, &mut out);
@@ -252,39 +261,45 @@ fn told_as(reply: &[u8], text: &[u8]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn own() -> SentinelPlace {
-        SentinelPlace { host: "10.9.9.9".into(), port: 7379 }
+    fn own() -> AdvertisedAddress {
+        AdvertisedAddress { host: "10.9.9.9".into(), port: 7379 }
     }
 
     #[test]
-    fn replicas_are_told_with_lockgates_address_and_nothing_else_changes() {
+    fn only_replica_addresses_are_replaced() {
         let info = "# Replication\r\nrole:master\r\nconnected_slaves:1\r\nslave0:ip=10.0.0.2,port=6380,state=online,offset=7,lag=0\r\n\
                     slave_read_only:1\r\n";
         for kind in ["$", "="] {
             let mark = if kind == "=" { "txt:" } else { "" };
             let reply = |info: &str| format!("{kind}{}\r\n{mark}{info}\r\n", info.len() + mark.len()).into_bytes();
             let hidden = info.replace("10.0.0.2,port=6380", "10.9.9.9,port=7379");
-            assert_eq!(hides_addresses(reply(info), &own()), reply(&hidden));
+            assert_eq!(hide_addresses(reply(info), &own()), reply(&hidden));
             let plain = "# Server\r\nrole:master\r\nconnected_slaves:0\r\n";
-            assert_eq!(hides_addresses(reply(plain), &own()), reply(plain));
+            assert_eq!(hide_addresses(reply(plain), &own()), reply(plain));
         }
         let role = b"*3\r\n$6\r\nmaster\r\n:5\r\n*1\r\n*3\r\n$8\r\n10.0.0.2\r\n$4\r\n6380\r\n$1\r\n5\r\n".to_vec();
         let hidden = b"*3\r\n$6\r\nmaster\r\n:5\r\n*1\r\n*3\r\n$8\r\n10.9.9.9\r\n$4\r\n7379\r\n$1\r\n5\r\n".to_vec();
-        assert_eq!(hides_addresses(role, &own()), hidden);
+        assert_eq!(hide_addresses(role, &own()), hidden);
         let alone = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n".to_vec();
-        assert_eq!(hides_addresses(alone.clone(), &own()), alone);
+        assert_eq!(hide_addresses(alone.clone(), &own()), alone);
     }
 
     #[test]
-    fn the_master_is_lockgate_whatever_it_is_called() {
-        let told = SentinelTold { name: "mymaster", id: "a", own: own(), others: Vec::new(), down_after_ms: 3000 };
-        let said = told.answer(&[b"SENTINEL", b"Get-Master-Addr-By-Name", b"orders"], Resp::V2);
-        assert_eq!(said, b"*2\r\n$8\r\n10.9.9.9\r\n$4\r\n7379\r\n");
+    fn lockgate_is_the_master_for_any_master_name() {
+        let view = SentinelView {
+            master_name: "mymaster",
+            node_id: "a",
+            own_address: own(),
+            peers: Vec::new(),
+            down_after_ms: 3000,
+        };
+        let reply = view.reply(&[b"SENTINEL", b"Get-Master-Addr-By-Name", b"orders"], Resp::V2);
+        assert_eq!(reply, b"*2\r\n$8\r\n10.9.9.9\r\n$4\r\n7379\r\n");
         assert!(
-            told.answer(&[b"SENTINEL", b"masters"], Resp::V2)
+            view.reply(&[b"SENTINEL", b"masters"], Resp::V2)
                 .starts_with(b"*1\r\n*40\r\n$4\r\nname\r\n$8\r\nmymaster\r\n")
         );
-        assert!(told.answer(&[b"SENTINEL", b"failover", b"x"], Resp::V2).starts_with(b"-ERR Lockgate"));
-        assert!(told.answer(&[b"SENTINEL", b"master"], Resp::V2).starts_with(b"-ERR wrong number"));
+        assert!(view.reply(&[b"SENTINEL", b"failover", b"x"], Resp::V2).starts_with(b"-ERR Lockgate"));
+        assert!(view.reply(&[b"SENTINEL", b"master"], Resp::V2).starts_with(b"-ERR wrong number"));
     }
 }

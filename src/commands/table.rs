@@ -3,78 +3,78 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use super::builtin::{self, Known};
+use super::builtin::{self, BuiltinCommand};
+use super::cursor::{Cursor, MalformedReply, Token};
+use super::handling::{ConnectionEffect, DedicatedReason, Handling, LocalCommand};
 use super::lock_spec::{LOCK_COMMANDS, LockSpec};
-use super::treatment::{Effect, Here, Treatment, Why};
-use super::wire::{Cursor, Malformed, Token};
 
 /// The subset of `COMMAND` flags that Lockgate uses.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct Flags(u16);
+pub struct CommandFlags(u16);
 
-impl Flags {
-    pub const NONE: Flags = Flags(0);
+impl CommandFlags {
+    pub const NONE: CommandFlags = CommandFlags(0);
     /// The command may modify data.
-    pub const WRITE: Flags = Flags(1);
+    pub const WRITE: CommandFlags = CommandFlags(1);
     /// The command only reads data.
-    pub const READONLY: Flags = Flags(1 << 1);
+    pub const READONLY: CommandFlags = CommandFlags(1 << 1);
     /// The key positions depend on other arguments; `COMMAND GETKEYS` finds them.
-    pub const MOVABLE_KEYS: Flags = Flags(1 << 2);
-    pub const BLOCKING: Flags = Flags(1 << 3);
-    pub const PUBSUB: Flags = Flags(1 << 4);
+    pub const MOVABLE_KEYS: CommandFlags = CommandFlags(1 << 2);
+    pub const BLOCKING: CommandFlags = CommandFlags(1 << 3);
+    pub const PUBSUB: CommandFlags = CommandFlags(1 << 4);
     /// Not allowed in scripts.
-    pub const NO_SCRIPT: Flags = Flags(1 << 5);
-    pub const ADMIN: Flags = Flags(1 << 6);
+    pub const NO_SCRIPT: CommandFlags = CommandFlags(1 << 5);
+    pub const ADMIN: CommandFlags = CommandFlags(1 << 6);
     /// Not allowed in transactions.
-    pub const NO_MULTI: Flags = Flags(1 << 7);
+    pub const NO_MULTI: CommandFlags = CommandFlags(1 << 7);
     /// Allowed before `AUTH`.
-    pub const NO_AUTH: Flags = Flags(1 << 8);
+    pub const NO_AUTH: CommandFlags = CommandFlags(1 << 8);
     /// The command is provided by a module.
-    pub const MODULE: Flags = Flags(1 << 9);
+    pub const MODULE: CommandFlags = CommandFlags(1 << 9);
     /// The command runs in constant or logarithmic time.
-    pub const FAST: Flags = Flags(1 << 10);
+    pub const FAST: CommandFlags = CommandFlags(1 << 10);
     /// A read that may be propagated to replicas, so `CLIENT PAUSE … WRITE` blocks it. `COMMAND` does not report this flag.
-    pub const MAY_REPLICATE: Flags = Flags(1 << 11);
+    pub const MAY_REPLICATE: CommandFlags = CommandFlags(1 << 11);
 
     /// Whether all flags in `other` are set.
-    pub const fn has(self, other: Flags) -> bool {
+    pub const fn contains(self, other: CommandFlags) -> bool {
         self.0 & other.0 == other.0
     }
 
     /// Whether any flag in `other` is set.
-    pub const fn has_any(self, other: Flags) -> bool {
+    pub const fn intersects(self, other: CommandFlags) -> bool {
         self.0 & other.0 != 0
     }
 
     #[must_use]
-    pub const fn only(self, others: Flags) -> Flags {
-        Flags(self.0 & others.0)
+    pub const fn intersection(self, others: CommandFlags) -> CommandFlags {
+        CommandFlags(self.0 & others.0)
     }
 
     #[must_use]
-    pub const fn and(self, other: Flags) -> Flags {
-        Flags(self.0 | other.0)
+    pub const fn union(self, other: CommandFlags) -> CommandFlags {
+        CommandFlags(self.0 | other.0)
     }
 
-    fn by_name(name: &[u8]) -> Flags {
+    fn from_name(name: &[u8]) -> CommandFlags {
         match name {
-            b"write" => Flags::WRITE,
-            b"readonly" => Flags::READONLY,
-            b"movablekeys" => Flags::MOVABLE_KEYS,
-            b"blocking" => Flags::BLOCKING,
-            b"pubsub" => Flags::PUBSUB,
-            b"noscript" => Flags::NO_SCRIPT,
-            b"admin" => Flags::ADMIN,
-            b"no_multi" => Flags::NO_MULTI,
-            b"no_auth" => Flags::NO_AUTH,
-            b"module" => Flags::MODULE,
-            b"fast" => Flags::FAST,
-            _ => Flags::NONE,
+            b"write" => CommandFlags::WRITE,
+            b"readonly" => CommandFlags::READONLY,
+            b"movablekeys" => CommandFlags::MOVABLE_KEYS,
+            b"blocking" => CommandFlags::BLOCKING,
+            b"pubsub" => CommandFlags::PUBSUB,
+            b"noscript" => CommandFlags::NO_SCRIPT,
+            b"admin" => CommandFlags::ADMIN,
+            b"no_multi" => CommandFlags::NO_MULTI,
+            b"no_auth" => CommandFlags::NO_AUTH,
+            b"module" => CommandFlags::MODULE,
+            b"fast" => CommandFlags::FAST,
+            _ => CommandFlags::NONE,
         }
     }
 }
 
-impl fmt::Debug for Flags {
+impl fmt::Debug for CommandFlags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Flags({:#b})", self.0)
     }
@@ -86,9 +86,9 @@ pub struct CommandEntry {
     /// The lowercase command name.
     pub name: Box<str>,
     /// How a session in the default connection state handles the command.
-    pub treatment: Treatment,
+    pub handling: Handling,
     /// The effect on connection state. For [`Handling::ByArgs`], [`resolve`](super::resolve) determines the effect instead.
-    pub effect: Effect,
+    pub effect: ConnectionEffect,
     /// The number of arguments, including the name. A negative value means at least that many.
     pub arity: i32,
     /// The index of the first key; 0 if there is none.
@@ -97,40 +97,40 @@ pub struct CommandEntry {
     pub last_key: i32,
     /// The distance between consecutive keys.
     pub step: i32,
-    pub flags: Flags,
+    pub flags: CommandFlags,
 }
 
 impl CommandEntry {
     /// Whether the command may modify data.
     pub fn is_write(&self) -> bool {
-        self.flags.has(Flags::WRITE)
+        self.flags.contains(CommandFlags::WRITE)
     }
 
     /// Whether the command only reads data and is never propagated to replicas.
     pub fn is_readonly(&self) -> bool {
-        self.flags.has(Flags::READONLY) && !self.flags.has(Flags::MAY_REPLICATE)
+        self.flags.contains(CommandFlags::READONLY) && !self.flags.contains(CommandFlags::MAY_REPLICATE)
     }
 
     /// Whether Redis accepts `args` arguments for this command, including its name.
-    pub fn takes(&self, args: usize) -> bool {
+    pub fn accepts_arg_count(&self, args: usize) -> bool {
         arity_allows(self.arity, args)
     }
 }
 
 /// Whether a command with this arity accepts `args` arguments, including its name.
 pub(super) fn arity_allows(arity: i32, args: usize) -> bool {
-    let least = arity.unsigned_abs() as usize;
-    if arity < 0 { args >= least } else { args == least }
+    let min_args = arity.unsigned_abs() as usize;
+    if arity < 0 { args >= min_args } else { args == min_args }
 }
 
 /// The reason why a command table could not be built from a `COMMAND` reply.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum LearnError {
+pub enum CommandTableError {
     /// The upstream rejected `COMMAND`, for example because of its ACL or because it is still loading.
     #[error("the upstream refused COMMAND: {0}")]
     Refused(String),
     #[error("invalid COMMAND reply from the upstream: {0}")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedReply),
 }
 
 /// All commands that the upstream and Lockgate know.
@@ -138,20 +138,20 @@ pub enum LearnError {
 pub struct CommandTable {
     entries: Vec<CommandEntry>,
     /// The packed name of each entry; zero for names that are too long to pack.
-    keys: Vec<Packed>,
+    packed_names: Vec<PackedName>,
     /// An open-addressing hash table over the packed names. 0 marks a free slot; any other value is the entry's index plus one.
     slots: Vec<u16>,
     /// Entry indices for names longer than 16 bytes.
-    long: HashMap<Box<str>, u16>,
+    long_names: HashMap<Box<str>, u16>,
 }
 
 /// A lowercase command name of up to 16 bytes, zero-padded.
-type Packed = [u64; 2];
+type PackedName = [u64; 2];
 
-const PACKED_MAX: usize = 16;
+const PACKED_MAX_BYTES: usize = 16;
 
 /// Longer names are treated as unknown without a lookup.
-const NAME_MAX: usize = 128;
+const NAME_MAX_BYTES: usize = 128;
 
 /// Bounds the memory that a faulty upstream can make the table use. Real modules add a few hundred commands.
 const ENTRIES_MAX: usize = 16_384;
@@ -167,28 +167,28 @@ impl CommandTable {
     /// A known command keeps its built-in handling and takes its arity, keys and flags from the upstream. An unknown command uses a shared
     /// link if its flags show a plain read or write. A module command must also be `fast`, because a module may reply to slow commands from
     /// a background thread.
-    pub fn learn(upstream_command_reply: &[u8]) -> Result<CommandTable, LearnError> {
+    pub fn from_command_reply(upstream_command_reply: &[u8]) -> Result<CommandTable, CommandTableError> {
         let known: HashMap<Box<str>, CommandEntry> =
             builtin_entries().map(|entry| (entry.name.clone(), entry)).collect();
         let mut entries: HashMap<Box<str>, CommandEntry> = known
             .values()
-            .filter(|entry| stands_alone(entry))
+            .filter(|entry| exists_without_listing(entry))
             .map(|entry| (entry.name.clone(), entry.clone()))
             .collect();
         let mut cursor = Cursor::new(upstream_command_reply);
-        let count = match cursor.next().map_err(LearnError::Malformed)? {
+        let count = match cursor.next().map_err(CommandTableError::Malformed)? {
             Token::Array(count) => count,
-            Token::Error(text) => return Err(LearnError::Refused(String::from_utf8_lossy(text).into_owned())),
-            _ => return Err(LearnError::Malformed(Malformed { at: 0 })),
+            Token::Error(text) => return Err(CommandTableError::Refused(String::from_utf8_lossy(text).into_owned())),
+            _ => return Err(CommandTableError::Malformed(MalformedReply { offset: 0 })),
         };
         for _ in 0..count.min(ENTRIES_MAX) {
-            let Some(told) = read_entry(&mut cursor)? else { continue };
-            let entry = match known.get(&told.name) {
-                Some(ours) => {
-                    let flags = told.flags.and(ours.flags.only(Flags::MAY_REPLICATE));
-                    CommandEntry { treatment: ours.treatment, effect: ours.effect, flags, ..told }
+            let Some(reported) = read_entry(&mut cursor)? else { continue };
+            let entry = match known.get(&reported.name) {
+                Some(builtin_entry) => {
+                    let flags = reported.flags.union(builtin_entry.flags.intersection(CommandFlags::MAY_REPLICATE));
+                    CommandEntry { handling: builtin_entry.handling, effect: builtin_entry.effect, flags, ..reported }
                 }
-                None => judge(told),
+                None => classify_unknown(reported),
             };
             entries.insert(entry.name.clone(), entry);
         }
@@ -199,9 +199,9 @@ impl CommandTable {
     #[must_use]
     pub fn without_lock_commands(self) -> CommandTable {
         let mut entries = self.entries;
-        entries.retain(|entry| entry.treatment != Treatment::Here(Here::Lock));
-        for entry in entries.iter_mut().filter(|entry| entry.treatment == Treatment::Here(Here::Command)) {
-            entry.treatment = Treatment::Share;
+        entries.retain(|entry| entry.handling != Handling::Local(LocalCommand::Lock));
+        for entry in entries.iter_mut().filter(|entry| entry.handling == Handling::Local(LocalCommand::Command)) {
+            entry.handling = Handling::Shared;
         }
         CommandTable::from_entries(entries)
     }
@@ -209,16 +209,16 @@ impl CommandTable {
     /// Looks up a command by name, ignoring case. On `None` the caller uses a dedicated link, because the upstream may still accept the
     /// command, for example after loading a module.
     pub fn find(&self, name: &[u8]) -> Option<&CommandEntry> {
-        if name.len() > PACKED_MAX {
+        if name.len() > PACKED_MAX_BYTES {
             return self.find_long(name);
         }
-        let key = pack(name);
+        let key = pack_name(name);
         let mask = self.slots.len() - 1;
         let mut slot = hash(key) & mask;
         loop {
-            let place = usize::from(self.slots[slot].checked_sub(1)?);
-            if self.keys[place] == key {
-                let entry = &self.entries[place];
+            let index = usize::from(self.slots[slot].checked_sub(1)?);
+            if self.packed_names[index] == key {
+                let entry = &self.entries[index];
                 // A name with trailing NUL bytes packs to the same value, so compare the lengths too.
                 return (entry.name.len() == name.len()).then_some(entry);
             }
@@ -232,67 +232,80 @@ impl CommandTable {
     }
 
     fn find_long(&self, name: &[u8]) -> Option<&CommandEntry> {
-        if name.len() > NAME_MAX {
+        if name.len() > NAME_MAX_BYTES {
             return None;
         }
-        let mut lower = [0; NAME_MAX];
-        let lower = &mut lower[..name.len()];
-        lower.copy_from_slice(name);
-        lower.make_ascii_lowercase();
-        let place = *self.long.get(std::str::from_utf8(lower).ok()?)?;
-        self.entries.get(usize::from(place))
+        let mut lowercase = [0; NAME_MAX_BYTES];
+        let lowercase = &mut lowercase[..name.len()];
+        lowercase.copy_from_slice(name);
+        lowercase.make_ascii_lowercase();
+        let index = *self.long_names.get(std::str::from_utf8(lowercase).ok()?)?;
+        self.entries.get(usize::from(index))
     }
 
     fn from_entries(entries: Vec<CommandEntry>) -> CommandTable {
         let slots = vec![0; (entries.len() * 4).next_power_of_two()];
-        let mut table = CommandTable { keys: Vec::with_capacity(entries.len()), slots, long: HashMap::new(), entries };
+        let mut table = CommandTable {
+            packed_names: Vec::with_capacity(entries.len()),
+            slots,
+            long_names: HashMap::new(),
+            entries,
+        };
         let mask = table.slots.len() - 1;
-        for (place, entry) in (0_u16..).zip(&table.entries) {
-            if entry.name.len() > PACKED_MAX {
-                table.keys.push([0; 2]);
-                table.long.insert(entry.name.clone(), place);
+        for (index, entry) in (0_u16..).zip(&table.entries) {
+            if entry.name.len() > PACKED_MAX_BYTES {
+                table.packed_names.push([0; 2]);
+                table.long_names.insert(entry.name.clone(), index);
                 continue;
             }
-            let key = pack(entry.name.as_bytes());
-            table.keys.push(key);
+            let key = pack_name(entry.name.as_bytes());
+            table.packed_names.push(key);
             let mut slot = hash(key) & mask;
             while table.slots[slot] != 0 {
                 slot = (slot + 1) & mask;
             }
-            table.slots[slot] = place + 1;
+            table.slots[slot] = index + 1;
         }
         table
     }
 }
 
 fn builtin_entries() -> impl Iterator<Item = CommandEntry> {
-    let lists = [builtin::ABOUT_THE_CONNECTION, builtin::ON_AN_OWN_LINK, builtin::BY_ARGUMENTS, builtin::SHARED];
+    let lists = [
+        builtin::CONNECTION_COMMANDS,
+        builtin::DEDICATED_LINK_COMMANDS,
+        builtin::ARG_DEPENDENT_COMMANDS,
+        builtin::SHARED_LINK_COMMANDS,
+    ];
     lists.into_iter().flatten().map(CommandEntry::from).chain(LOCK_COMMANDS.iter().map(CommandEntry::from))
 }
 
 impl From<&LockSpec> for CommandEntry {
     fn from(spec: &LockSpec) -> Self {
-        let flags = spec.flags.iter().fold(Flags::NONE, |flags, name| flags.and(Flags::by_name(name.as_bytes())));
-        let place = spec.keys.fixed_place();
+        let flags = spec
+            .flags
+            .iter()
+            .fold(CommandFlags::NONE, |flags, name| flags.union(CommandFlags::from_name(name.as_bytes())));
+        let index = spec.keys.fixed_key_index();
         CommandEntry {
             name: spec.name.into(),
-            treatment: Treatment::Here(Here::Lock),
-            effect: Effect::None,
+            handling: Handling::Local(LocalCommand::Lock),
+            effect: ConnectionEffect::None,
             arity: spec.arity,
-            first_key: place,
-            last_key: place,
-            step: place,
+            first_key: index,
+            last_key: index,
+            step: index,
             flags,
         }
     }
 }
 
-impl From<&Known> for CommandEntry {
-    fn from(known: &Known) -> Self {
+impl From<&BuiltinCommand> for CommandEntry {
+    fn from(known: &BuiltinCommand) -> Self {
         let [first_key, last_key, step] = known.keys;
         CommandEntry {
             name: known.name.into(),
-            treatment: known.treatment,
+            handling: known.handling,
             effect: known.effect,
             arity: known.arity,
             first_key,
@@ -304,73 +317,84 @@ impl From<&Known> for CommandEntry {
 }
 
 /// Whether the command exists even if the upstream does not list it: `LOCK.*`, and commands that older servers omit from `COMMAND`.
-fn stands_alone(entry: &CommandEntry) -> bool {
-    matches!(entry.treatment, Treatment::Hang | Treatment::Here(Here::Lock | Here::Quit))
+fn exists_without_listing(entry: &CommandEntry) -> bool {
+    matches!(entry.handling, Handling::Disconnect | Handling::Local(LocalCommand::Lock | LocalCommand::Quit))
 }
 
 /// Parses one entry of a `COMMAND` reply. Returns `None` if its name is empty, too long or not UTF-8.
-fn read_entry(cursor: &mut Cursor<'_>) -> Result<Option<CommandEntry>, Malformed> {
-    let fields = cursor.values()?;
+fn read_entry(cursor: &mut Cursor<'_>) -> Result<Option<CommandEntry>, MalformedReply> {
+    let fields = cursor.read_aggregate_len()?;
     if fields < 6 {
-        return Err(Malformed { at: cursor.position() });
+        return Err(MalformedReply { offset: cursor.position() });
     }
-    let name = cursor.text()?.to_ascii_lowercase();
-    let arity = cursor.int()?;
-    let mut flags = Flags::NONE;
-    for _ in 0..cursor.values()? {
-        flags = flags.and(Flags::by_name(cursor.text()?));
+    let name = cursor.read_text()?.to_ascii_lowercase();
+    let arity = cursor.read_int()?;
+    let mut flags = CommandFlags::NONE;
+    for _ in 0..cursor.read_aggregate_len()? {
+        flags = flags.union(CommandFlags::from_name(cursor.read_text()?));
     }
-    let (first_key, last_key, step) = (cursor.int()?, cursor.int()?, cursor.int()?);
+    let (first_key, last_key, step) = (cursor.read_int()?, cursor.read_int()?, cursor.read_int()?);
     for _ in 6..fields {
         cursor.skip()?;
     }
     let Ok(name) = String::from_utf8(name) else { return Ok(None) };
-    if name.is_empty() || name.len() > NAME_MAX {
+    if name.is_empty() || name.len() > NAME_MAX_BYTES {
         return Ok(None);
     }
-    let small = |number: i64| i32::try_from(number).unwrap_or_default();
+    let to_i32 = |number: i64| i32::try_from(number).unwrap_or_default();
     Ok(Some(CommandEntry {
         name: name.into(),
-        treatment: Treatment::Own(Why::Unknown),
-        effect: Effect::Sticky,
-        arity: small(arity),
-        first_key: small(first_key),
-        last_key: small(last_key),
-        step: small(step),
+        handling: Handling::Dedicated(DedicatedReason::Unknown),
+        effect: ConnectionEffect::PermanentState,
+        arity: to_i32(arity),
+        first_key: to_i32(first_key),
+        last_key: to_i32(last_key),
+        step: to_i32(step),
         flags,
     }))
 }
 
 /// Prefixes of module commands that reply immediately from the main thread, even if they are not flagged `fast`.
-const PROMPT_FAMILIES: [&str; 6] = ["json.", "bf.", "cf.", "cms.", "topk.", "tdigest."];
+const MAIN_THREAD_MODULE_PREFIXES: [&str; 6] = ["json.", "bf.", "cf.", "cms.", "topk.", "tdigest."];
 
 /// Whether a module command is known not to use a background thread. Multi-series `TS.*` commands are excluded, because they query other
 /// cluster nodes.
-fn is_prompt(name: &str) -> bool {
+fn is_main_thread_module_command(name: &str) -> bool {
     let series = name.strip_prefix("ts.").is_some_and(|rest| !rest.starts_with('m') && rest != "queryindex");
-    series || PROMPT_FAMILIES.iter().any(|family| name.starts_with(family))
+    series || MAIN_THREAD_MODULE_PREFIXES.iter().any(|family| name.starts_with(family))
 }
 
 /// Chooses the handling of a command that is not built in, based on the flags that the upstream reports.
-fn judge(told: CommandEntry) -> CommandEntry {
-    const ODD: Flags = Flags::BLOCKING
-        .and(Flags::PUBSUB)
-        .and(Flags::NO_SCRIPT)
-        .and(Flags::ADMIN)
-        .and(Flags::NO_MULTI)
-        .and(Flags::NO_AUTH);
-    let works_on_data = told.flags.has_any(Flags::READONLY.and(Flags::WRITE)) && !told.flags.has_any(ODD);
-    let is_prompt = !told.flags.has(Flags::MODULE) || told.flags.has(Flags::FAST) || is_prompt(&told.name);
-    match (works_on_data, is_prompt) {
-        (true, true) => CommandEntry { treatment: Treatment::Share, effect: Effect::None, ..told },
-        (true, false) => CommandEntry { treatment: Treatment::Own(Why::Module), effect: Effect::None, ..told },
-        (false, _) => CommandEntry { treatment: Treatment::Own(Why::Unknown), effect: Effect::Sticky, ..told },
+fn classify_unknown(reported: CommandEntry) -> CommandEntry {
+    const UNSHAREABLE_FLAGS: CommandFlags = CommandFlags::BLOCKING
+        .union(CommandFlags::PUBSUB)
+        .union(CommandFlags::NO_SCRIPT)
+        .union(CommandFlags::ADMIN)
+        .union(CommandFlags::NO_MULTI)
+        .union(CommandFlags::NO_AUTH);
+    let is_plain_data_command = reported.flags.intersects(CommandFlags::READONLY.union(CommandFlags::WRITE))
+        && !reported.flags.intersects(UNSHAREABLE_FLAGS);
+    let replies_immediately = !reported.flags.contains(CommandFlags::MODULE)
+        || reported.flags.contains(CommandFlags::FAST)
+        || is_main_thread_module_command(&reported.name);
+    match (is_plain_data_command, replies_immediately) {
+        (true, true) => CommandEntry { handling: Handling::Shared, effect: ConnectionEffect::None, ..reported },
+        (true, false) => CommandEntry {
+            handling: Handling::Dedicated(DedicatedReason::Module),
+            effect: ConnectionEffect::None,
+            ..reported
+        },
+        (false, _) => CommandEntry {
+            handling: Handling::Dedicated(DedicatedReason::Unknown),
+            effect: ConnectionEffect::PermanentState,
+            ..reported
+        },
     }
 }
 
 /// Packs a name of up to 16 bytes into two lowercase `u64`s. Uses overlapping reads instead of a byte loop, because it runs for every
 /// command.
-fn pack(name: &[u8]) -> Packed {
+fn pack_name(name: &[u8]) -> PackedName {
     let word = |at: usize| u64::from_le_bytes(name[at..at + 8].try_into().unwrap_or_default());
     let half = |at: usize| u64::from(u32::from_le_bytes(name[at..at + 4].try_into().unwrap_or_default()));
     let length = name.len();
@@ -384,11 +408,11 @@ fn pack(name: &[u8]) -> Packed {
         }
         _ => [0, 0],
     };
-    [lower(words[0]), lower(words[1])]
+    [lowercase_packed(words[0]), lowercase_packed(words[1])]
 }
 
 /// Lowercases eight ASCII bytes at once by setting bit 0x20 in those from `A` to `Z`.
-fn lower(word: u64) -> u64 {
+fn lowercase_packed(word: u64) -> u64 {
     const ONES: u64 = u64::MAX / 255;
     let ascii = !word & (ONES * 0x80);
     let low = word & (ONES * 0x7f);
@@ -398,7 +422,7 @@ fn lower(word: u64) -> u64 {
 }
 
 /// Multiplicative hash. Returns the product's top 20 bits, which depend on the whole name and cover the largest table.
-fn hash([low, high]: Packed) -> usize {
+fn hash([low, high]: PackedName) -> usize {
     ((low ^ high.rotate_left(29)).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 44) as usize
 }
 
@@ -418,12 +442,12 @@ mod tests {
         out.into_bytes()
     }
 
-    fn learned(commands: &[(&str, &[&str])]) -> CommandTable {
-        CommandTable::learn(&reply(commands)).expect("a good reply")
+    fn table_from(commands: &[(&str, &[&str])]) -> CommandTable {
+        CommandTable::from_command_reply(&reply(commands)).expect("a good reply")
     }
 
-    fn treatment(table: &CommandTable, name: &str) -> Option<Treatment> {
-        table.find(name.as_bytes()).map(|entry| entry.treatment)
+    fn handling_of(table: &CommandTable, name: &str) -> Option<Handling> {
+        table.find(name.as_bytes()).map(|entry| entry.handling)
     }
 
     #[test]
@@ -441,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_none_are_not_found() {
+    fn invalid_names_are_not_found() {
         let table = CommandTable::builtin();
         for name in
             ["", "ge", "gett", "get\0", "\0", "GET ", "zrangebyscor\u{0}", "georadiusbymembex", "@", "[", "\u{e9}"]
@@ -452,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_stands_twice_in_the_table() {
+    fn builtin_names_are_unique() {
         let mut names: Vec<_> = builtin_entries().map(|entry| entry.name).collect();
         let count = names.len();
         names.sort();
@@ -464,34 +488,34 @@ mod tests {
     fn probes_are_short() {
         let table = CommandTable::builtin();
         let mask = table.slots.len() - 1;
-        for (slot, &place) in table.slots.iter().enumerate().filter(|(_, place)| **place != 0) {
-            let home = hash(table.keys[usize::from(place) - 1]) & mask;
-            assert!((slot.wrapping_sub(home) & mask) < 8, "{:?}", table.entries[usize::from(place) - 1].name);
+        for (slot, &index) in table.slots.iter().enumerate().filter(|(_, index)| **index != 0) {
+            let home = hash(table.packed_names[usize::from(index) - 1]) & mask;
+            assert!((slot.wrapping_sub(home) & mask) < 8, "{:?}", table.entries[usize::from(index) - 1].name);
         }
     }
 
     #[test]
-    fn the_upstream_decides_what_exists_and_we_how_it_is_treated() {
-        let table = learned(&[("get", &["readonly"]), ("blpop", &["write"]), ("flushall", &["write"])]);
-        assert_eq!(treatment(&table, "GET"), Some(Treatment::Share));
-        assert_eq!(treatment(&table, "blpop"), Some(Treatment::Own(Why::Blocking)));
-        assert_eq!(treatment(&table, "set"), None, "this upstream has none");
-        assert_eq!(treatment(&table, "config"), None);
+    fn the_upstream_lists_commands_and_builtin_handling_is_kept() {
+        let table = table_from(&[("get", &["readonly"]), ("blpop", &["write"]), ("flushall", &["write"])]);
+        assert_eq!(handling_of(&table, "GET"), Some(Handling::Shared));
+        assert_eq!(handling_of(&table, "blpop"), Some(Handling::Dedicated(DedicatedReason::Blocking)));
+        assert_eq!(handling_of(&table, "set"), None, "this upstream has none");
+        assert_eq!(handling_of(&table, "config"), None);
         assert_eq!(table.find(b"get").map(|entry| entry.arity), Some(-2), "arity is the upstream's");
     }
 
     #[test]
-    fn what_older_servers_do_not_list_is_there_all_the_same() {
-        let table = learned(&[]);
-        assert_eq!(treatment(&table, "quit"), Some(Treatment::Here(Here::Quit)));
-        assert_eq!(treatment(&table, "POST"), Some(Treatment::Hang));
-        assert_eq!(treatment(&table, "Host:"), Some(Treatment::Hang));
-        assert_eq!(treatment(&table, "lock.acquire"), Some(Treatment::Here(Here::Lock)));
+    fn commands_that_older_servers_omit_are_kept() {
+        let table = table_from(&[]);
+        assert_eq!(handling_of(&table, "quit"), Some(Handling::Local(LocalCommand::Quit)));
+        assert_eq!(handling_of(&table, "POST"), Some(Handling::Disconnect));
+        assert_eq!(handling_of(&table, "Host:"), Some(Handling::Disconnect));
+        assert_eq!(handling_of(&table, "lock.acquire"), Some(Handling::Local(LocalCommand::Lock)));
     }
 
     #[test]
-    fn an_unknown_command_is_shared_only_if_its_flags_leave_no_doubt() {
-        let table = learned(&[
+    fn an_unknown_command_is_shared_only_if_its_flags_are_safe() {
+        let table = table_from(&[
             ("newread", &["readonly", "fast"]),
             ("newwrite", &["write", "denyoom", "movablekeys"]),
             ("newpop", &["write", "blocking"]),
@@ -505,29 +529,33 @@ mod tests {
             ("ft.search", &["readonly", "module"]),
             ("mine.peek", &["readonly", "module", "fast"]),
         ]);
-        let unknown = Some(Treatment::Own(Why::Unknown));
+        let unknown = Some(Handling::Dedicated(DedicatedReason::Unknown));
         for name in ["newread", "newwrite", "json.get", "ts.add", "mine.peek"] {
-            assert_eq!(treatment(&table, name), Some(Treatment::Share), "{name}");
+            assert_eq!(handling_of(&table, name), Some(Handling::Shared), "{name}");
         }
         for name in ["newpop", "newsub", "newadmin", "newstate", "newcontainer"] {
-            assert_eq!(treatment(&table, name), unknown, "{name}");
-            assert_eq!(table.find(name.as_bytes()).map(|entry| entry.effect), Some(Effect::Sticky), "{name}");
+            assert_eq!(handling_of(&table, name), unknown, "{name}");
+            assert_eq!(
+                table.find(name.as_bytes()).map(|entry| entry.effect),
+                Some(ConnectionEffect::PermanentState),
+                "{name}"
+            );
         }
         for name in ["ts.mrange", "ft.search"] {
-            assert_eq!(treatment(&table, name), Some(Treatment::Own(Why::Module)), "{name}");
+            assert_eq!(handling_of(&table, name), Some(Handling::Dedicated(DedicatedReason::Module)), "{name}");
         }
     }
 
     #[test]
-    fn a_refusal_or_nonsense_teaches_nothing() {
-        let refused = CommandTable::learn(b"-NOAUTH Authentication required.\r\n");
-        assert_eq!(refused.err(), Some(LearnError::Refused("NOAUTH Authentication required.".into())));
+    fn an_error_or_malformed_reply_builds_no_table() {
+        let refused = CommandTable::from_command_reply(b"-NOAUTH Authentication required.\r\n");
+        assert_eq!(refused.err(), Some(CommandTableError::Refused("NOAUTH Authentication required.".into())));
         let long = b"*99999999\r\n*7\r\n".as_slice();
         for nonsense in
             [b"".as_slice(), b"+OK\r\n", b"*1\r\n:1\r\n", b"*1\r\n*2\r\n:1\r\n:1\r\n", b"*2\r\n", long, b"*-5\r\n"]
         {
             assert!(
-                matches!(CommandTable::learn(nonsense), Err(LearnError::Malformed(_))),
+                matches!(CommandTable::from_command_reply(nonsense), Err(CommandTableError::Malformed(_))),
                 "{}",
                 nonsense.escape_ascii()
             );
@@ -536,18 +564,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packing_is_lower_case_padded_with_zeros(name in proptest::collection::vec(any::<u8>(), 0..=PACKED_MAX)) {
-            let mut plain = [0; PACKED_MAX];
+        fn packing_is_lower_case_padded_with_zeros(name in proptest::collection::vec(any::<u8>(), 0..=PACKED_MAX_BYTES)) {
+            let mut plain = [0; PACKED_MAX_BYTES];
             plain[..name.len()].copy_from_slice(&name.to_ascii_lowercase());
-            let packed: Vec<u8> = pack(&name).iter().flat_map(|word| word.to_le_bytes()).collect();
+            let packed: Vec<u8> = pack_name(&name).iter().flat_map(|word| word.to_le_bytes()).collect();
             prop_assert_eq!(packed, plain);
         }
 
         #[test]
         fn no_reply_makes_learning_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), cut in 0..400_usize) {
-            let _ = CommandTable::learn(&bytes);
+            let _ = CommandTable::from_command_reply(&bytes);
             let good = reply(&[("get", &["readonly"]), ("blpop", &["write", "blocking"])]);
-            let _ = CommandTable::learn(&good[..cut.min(good.len())]);
+            let _ = CommandTable::from_command_reply(&good[..cut.min(good.len())]);
         }
     }
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use super::keys::{Key, key};
 use super::tree::{TreeValue, parse_variable};
 use crate::access::normalize_acl;
-use crate::domain::Level;
+use crate::domain::PriorityLevel;
 
 /// Lockgate's own users. If neither `file` nor `users` is set there are none, and the upstream authorizes its own users.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Acl {
+pub struct AclConfig {
     /// A Redis-style ACL file with one line per user.
     pub file: Option<PathBuf>,
     /// ACL lines given inline instead of in a file.
@@ -25,16 +25,16 @@ pub struct Acl {
     pub limits: BTreeMap<String, UserLimitsConfig>,
 }
 
-impl Acl {
+impl AclConfig {
     /// Whether Lockgate manages its own users.
     pub fn has_users(&self) -> bool {
         self.file.is_some() || !self.users.0.is_empty()
     }
 }
 
-impl Default for Acl {
+impl Default for AclConfig {
     fn default() -> Self {
-        Acl {
+        AclConfig {
             file: None,
             users: AclLines::default(),
             upstream_auth: UpstreamAuth::Service,
@@ -57,22 +57,22 @@ impl AclLines {
 
     /// The lines with passwords and password hashes masked.
     pub(super) fn masked(&self) -> Vec<String> {
-        let word = |word: &str| match word.chars().next() {
+        let mask_rule = |mask_rule: &str| match mask_rule.chars().next() {
             Some(sign @ ('>' | '<' | '#' | '!')) => format!("{sign}***"),
-            _ => word.to_owned(),
+            _ => mask_rule.to_owned(),
         };
         let text = self.text();
         text.lines()
             .filter(|line| !line.is_empty())
-            .map(|line| line.split(' ').map(word).collect::<Vec<_>>().join(" "))
+            .map(|line| line.split(' ').map(mask_rule).collect::<Vec<_>>().join(" "))
             .collect()
     }
 
     /// Accepts a list of lines, or a single string from the environment that contains a TOML list or newline-separated lines.
-    pub(super) fn of(value: &TreeValue) -> Option<AclLines> {
+    pub(super) fn from_value(value: &TreeValue) -> Option<AclLines> {
         match value {
             TreeValue::Text(text) if text.trim_start().starts_with('[') => {
-                Self::of(&parse_variable("", text).ok()?.value)
+                Self::from_value(&parse_variable("", text).ok()?.value)
             }
             TreeValue::Text(text) => {
                 Some(AclLines(text.lines().map(str::to_owned).filter(|line| !line.trim().is_empty()).collect()))
@@ -108,7 +108,7 @@ pub enum UpstreamAuth {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct UserLimitsConfig {
     /// Requests with a higher priority are refused.
-    pub max_priority: Option<Level>,
+    pub max_priority: Option<PriorityLevel>,
     /// Longer leases are capped at this.
     pub max_ttl: Option<Duration>,
     /// Maximum hold time, including renewals.

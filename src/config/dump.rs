@@ -3,70 +3,80 @@
 use std::fmt::Write;
 
 use super::keys::{KEYS, RULE_KEYS, SCRIPT_KEYS};
-use super::{Config, Loaded, RuleConfig, ScriptConfig, USER_LIMIT_KEYS, UserLimitsConfig};
+use super::{Config, LoadedConfig, RuleConfig, ScriptConfig, USER_LIMIT_KEYS, UserLimitsConfig};
 
 /// The effective configuration, with the origin of each value in a comment. Passwords are masked.
-pub fn dump(loaded: &Loaded) -> String {
-    let said_by = |key: &str| loaded.origins.get(key).map(|origin| format!("  # {origin}")).unwrap_or_default();
-    write_all(&loaded.config, &|_| String::new(), &said_by)
+pub fn dump(loaded: &LoadedConfig) -> String {
+    let origin_comment = |key: &str| loaded.origins.get(key).map(|origin| format!("  # {origin}")).unwrap_or_default();
+    render_config(&loaded.config, &|_| String::new(), &origin_comment)
 }
 
 /// The defaults with their descriptions, as a template for a configuration file.
 pub fn dump_defaults() -> String {
-    write_all(&Config::default(), &|says| format!("# {says}\n"), &|_| String::new())
+    render_config(&Config::default(), &|description| format!("# {description}\n"), &|_| String::new())
 }
 
-fn write_all(config: &Config, above: &dyn Fn(&str) -> String, beside: &dyn Fn(&str) -> String) -> String {
+fn render_config(
+    config: &Config,
+    comment_above: &dyn Fn(&str) -> String,
+    trailing_comment: &dyn Fn(&str) -> String,
+) -> String {
     let mut out = String::new();
     let mut table = "";
     for key in KEYS {
-        let (its_table, name) = key.name.rsplit_once('.').unwrap_or(("", key.name));
-        if its_table != table {
+        let (key_table, name) = key.name.rsplit_once('.').unwrap_or(("", key.name));
+        if key_table != table {
             if table.is_empty() {
                 // The rules go between the top-level keys and the first table, because `lock_keys = []` after a header would belong to that
                 // table.
-                out.push_str(&rules(&config.lock_keys, beside("lock_keys")));
-                out.push_str(&scripts(&config.lock_scripts, &beside("lock_scripts")));
+                out.push_str(&rules(&config.lock_keys, trailing_comment("lock_keys")));
+                out.push_str(&scripts(&config.lock_scripts, &trailing_comment("lock_scripts")));
             }
             if table == "acl" {
-                out.push_str(&limits(config, &beside("acl.limits")));
+                out.push_str(&limits(config, &trailing_comment("acl.limits")));
             }
-            table = its_table;
+            table = key_table;
             let _ = write!(out, "\n[{table}]\n");
         }
-        let _ = writeln!(out, "{}{name} = {}{}", above(key.says), (key.show)(config), beside(key.name));
+        let _ = writeln!(
+            out,
+            "{}{name} = {}{}",
+            comment_above(key.description),
+            (key.show)(config),
+            trailing_comment(key.name)
+        );
     }
     out
 }
 
-fn limits(config: &Config, beside: &str) -> String {
+fn limits(config: &Config, trailing_comment: &str) -> String {
     let mut out = String::new();
     let unset = UserLimitsConfig::default();
     for (name, limits) in &config.acl.limits {
-        let _ = write!(out, "\n[acl.limits.{}]{beside}\n", toml::Value::String(name.clone()));
-        for key in USER_LIMIT_KEYS.iter().filter(|key| !(key.same)(limits, &unset)) {
+        let _ = write!(out, "\n[acl.limits.{}]{trailing_comment}\n", toml::Value::String(name.clone()));
+        for key in USER_LIMIT_KEYS.iter().filter(|key| !(key.is_equal)(limits, &unset)) {
             let _ = writeln!(out, "{} = {}", key.name, (key.show)(limits));
         }
     }
     out
 }
 
-fn rules(rules: &[RuleConfig], beside: String) -> String {
+fn rules(rules: &[RuleConfig], trailing_comment: String) -> String {
     let mut out = String::new();
     let unset = RuleConfig::matching("");
     for rule in rules {
-        let _ = write!(out, "\n[[lock_keys]]{beside}\n");
-        for key in RULE_KEYS.iter().filter(|key| !(key.same)(rule, &unset)) {
+        let _ = write!(out, "\n[[lock_keys]]{trailing_comment}\n");
+        for key in RULE_KEYS.iter().filter(|key| !(key.is_equal)(rule, &unset)) {
             let _ = writeln!(out, "{} = {}", key.name, (key.show)(rule));
         }
     }
-    if rules.is_empty() { format!("\nlock_keys = []{beside}\n") } else { out }
+    if rules.is_empty() { format!("\nlock_keys = []{trailing_comment}\n") } else { out }
 }
 
-fn scripts(scripts: &[ScriptConfig], beside: &str) -> String {
+fn scripts(scripts: &[ScriptConfig], trailing_comment: &str) -> String {
     let mut out = String::new();
     for script in scripts {
-        let _ = write!(out, "\n[[lock_scripts]]{beside}\n");
+        let _ = write!(out, "\n[[lock_scripts]]{trailing_comment}\n");
         for key in SCRIPT_KEYS {
             let _ = writeln!(out, "{} = {}", key.name, (key.show)(script));
         }

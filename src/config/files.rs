@@ -10,7 +10,7 @@ const CONFIG_MAX_MB: u64 = 4;
 const ACL_MAX_MB: u64 = 256;
 
 pub(super) fn read_toml(path: &Path) -> Result<String, TextFileError> {
-    text::to_utf8(path, text::with_line_feeds(text::read(path, CONFIG_MAX_MB)?))
+    text::to_utf8(path, text::convert_cr_line_endings(text::read(path, CONFIG_MAX_MB)?))
 }
 
 /// The password in a file, without the blank lines around it. Spaces on its own line are part of it.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::tree::TreeValue;
-use super::units::LONGEST;
+use super::units::MAX_DURATION;
 use super::{ByteSize, Config, RuleConfig, ScriptConfig};
 
 /// Describes one configuration key of the struct `C`.
@@ -11,7 +11,7 @@ pub struct Key<C: 'static> {
     /// The dotted name, such as "links.shared".
     pub name: &'static str,
     /// A one-sentence description.
-    pub says: &'static str,
+    pub description: &'static str,
     /// When a change takes effect.
     pub applies: Applies,
     /// Parses and stores a value. The error says what is wrong and how to fix it.
@@ -19,7 +19,7 @@ pub struct Key<C: 'static> {
     /// Formats the value as TOML, with secrets masked.
     pub(super) show: fn(&C) -> String,
     /// Whether two configurations have the same value for this key.
-    pub(super) same: fn(&C, &C) -> bool,
+    pub(super) is_equal: fn(&C, &C) -> bool,
     /// Copies the value from the second configuration to the first.
     pub(super) copy: fn(&mut C, &C),
 }
@@ -39,38 +39,38 @@ pub enum Applies {
 
 /// Defines a [`Key`], as in `key!("links.shared", links.shared, 0 => 64, "Description.")`. The optional range is inclusive.
 macro_rules! key {
-    ($name:literal, $($field:ident).+, $says:literal) => {
-        key!(@ AtStart $name, $($field).+, $says, |value| $crate::config::setting::Setting::read(value))
+    ($name:literal, $($field:ident).+, $description:literal) => {
+        key!(@ AtStart $name, $($field).+, $description, |value| $crate::config::setting::Setting::read(value))
     };
-    ($name:literal, $($field:ident).+, $least:expr => $most:expr, $says:literal) => {
-        key!(@ AtStart $name, $($field).+, $says, |value| $crate::config::setting::within(value, $least, $most))
+    ($name:literal, $($field:ident).+, $least:expr => $most:expr, $description:literal) => {
+        key!(@ AtStart $name, $($field).+, $description, |value| $crate::config::setting::read_in_range(value, $least, $most))
     };
-    (at run time $name:literal, $($field:ident).+, $says:literal) => {
-        key!(@ AtRunTime $name, $($field).+, $says, |value| $crate::config::setting::Setting::read(value))
+    (at run time $name:literal, $($field:ident).+, $description:literal) => {
+        key!(@ AtRunTime $name, $($field).+, $description, |value| $crate::config::setting::Setting::read(value))
     };
-    (at run time $name:literal, $($field:ident).+, $least:expr => $most:expr, $says:literal) => {
-        key!(@ AtRunTime $name, $($field).+, $says, |value| $crate::config::setting::within(value, $least, $most))
+    (at run time $name:literal, $($field:ident).+, $least:expr => $most:expr, $description:literal) => {
+        key!(@ AtRunTime $name, $($field).+, $description, |value| $crate::config::setting::read_in_range(value, $least, $most))
     };
-    (with reload $name:literal, $($field:ident).+, $says:literal) => {
-        key!(@ WithReload $name, $($field).+, $says, |value| $crate::config::setting::Setting::read(value))
+    (with reload $name:literal, $($field:ident).+, $description:literal) => {
+        key!(@ WithReload $name, $($field).+, $description, |value| $crate::config::setting::Setting::read(value))
     };
-    (later $name:literal, $($field:ident).+, $says:literal) => {
-        key!(@ Later $name, $($field).+, $says, |value| $crate::config::setting::Setting::read(value))
+    (later $name:literal, $($field:ident).+, $description:literal) => {
+        key!(@ Later $name, $($field).+, $description, |value| $crate::config::setting::Setting::read(value))
     };
-    (later $name:literal, $($field:ident).+, $least:expr => $most:expr, $says:literal) => {
-        key!(@ Later $name, $($field).+, $says, |value| $crate::config::setting::within(value, $least, $most))
+    (later $name:literal, $($field:ident).+, $least:expr => $most:expr, $description:literal) => {
+        key!(@ Later $name, $($field).+, $description, |value| $crate::config::setting::read_in_range(value, $least, $most))
     };
-    (@ $applies:ident $name:literal, $($field:ident).+, $says:literal, |$value:ident| $read:expr) => {
+    (@ $applies:ident $name:literal, $($field:ident).+, $description:literal, |$value:ident| $read:expr) => {
         $crate::config::keys::Key {
             name: $name,
-            says: $says,
+            description: $description,
             applies: $crate::config::keys::Applies::$applies,
             set: |config, $value| {
                 config.$($field).+ = $read?;
                 Ok(())
             },
             show: |config| $crate::config::setting::Setting::show(&config.$($field).+),
-            same: |a, b| a.$($field).+ == b.$($field).+,
+            is_equal: |a, b| a.$($field).+ == b.$($field).+,
             copy: |to, from| to.$($field).+ = from.$($field).+.clone(),
         }
     };
@@ -110,9 +110,9 @@ pub const KEYS: &[Key<Config>] = &[
         mode,
         "Queue locks (on), only observe SET NX (shadow), or do not queue (off)."
     ),
-    key!(at run time "default_ttl", default_ttl, MS => LONGEST, "Lease for calls without a TTL."),
-    key!(at run time "max_ttl", max_ttl, MS => LONGEST, "Longer leases are capped at this."),
-    key!(at run time "max_wait", max_wait, Duration::ZERO => LONGEST, "Longer waits are capped at this."),
+    key!(at run time "default_ttl", default_ttl, MS => MAX_DURATION, "Lease for calls without a TTL."),
+    key!(at run time "max_ttl", max_ttl, MS => MAX_DURATION, "Longer leases are capped at this."),
+    key!(at run time "max_wait", max_wait, Duration::ZERO => MAX_DURATION, "Longer waits are capped at this."),
     key!(at run time "max_queue", max_queue, 1 => 10_000_000, "Maximum waiters per key and node; further calls get QUEUEFULL."),
     key!(
         at run time "promote_after",

@@ -4,35 +4,41 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::keys::{Applies, KEYS, Key, RULE_KEYS, SCRIPT_KEYS};
-use super::load::{misfit, misfits, set_list};
+use super::load::{duration_conflict_message, duration_conflicts, set_list};
 use super::tree::TreeValue;
-use super::{Changes, Config, Mode, RuleConfig, ScriptConfig, USER_LIMIT_KEYS, UserLimitsConfig, changes, suggest};
+use super::{
+    Config, ConfigChanges, Mode, RuleConfig, ScriptConfig, USER_LIMIT_KEYS, UserLimitsConfig, changes, suggest,
+};
 
 /// A callback that applies a changed configuration.
-type Heed = Box<dyn Fn(&Config) + Send + Sync>;
+type ChangeListener = Box<dyn Fn(&Config) + Send + Sync>;
 
 /// The configuration of a running Lockgate, shared between threads.
 pub struct LiveConfig {
     config: Mutex<Config>,
-    heeds: Mutex<Vec<Heed>>,
+    change_listeners: Mutex<Vec<ChangeListener>>,
     /// Listeners that are called only on a reload.
-    reloads: Mutex<Vec<Heed>>,
+    reload_listeners: Mutex<Vec<ChangeListener>>,
 }
 
 impl LiveConfig {
     pub fn new(config: Config) -> Self {
-        LiveConfig { config: Mutex::new(config), heeds: Mutex::default(), reloads: Mutex::default() }
+        LiveConfig {
+            config: Mutex::new(config),
+            change_listeners: Mutex::default(),
+            reload_listeners: Mutex::default(),
+        }
     }
 
     /// Calls `listener` with the new configuration after every change, in order. It runs under the lock, so it must not call back into
     /// `self`.
-    pub fn on_change(&self, heed: impl Fn(&Config) + Send + Sync + 'static) {
-        self.heeds.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(heed));
+    pub fn on_change(&self, listener: impl Fn(&Config) + Send + Sync + 'static) {
+        self.change_listeners.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(listener));
     }
 
     /// Calls `listener` after every reload, even if no key changed, because files that the keys refer to may have changed.
-    pub fn on_reload(&self, heed: impl Fn(&Config) + Send + Sync + 'static) {
-        self.reloads.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(heed));
+    pub fn on_reload(&self, listener: impl Fn(&Config) + Send + Sync + 'static) {
+        self.reload_listeners.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(listener));
     }
 
     /// Calls `read` with the current configuration.
@@ -43,7 +49,7 @@ impl LiveConfig {
     /// Every key with its value in configuration syntax, with secrets masked.
     pub fn values(&self) -> Vec<(&'static str, String)> {
         let config = self.config();
-        let mut values: Vec<_> = KEYS.iter().map(|key| (key.name, bare((key.show)(&config)))).collect();
+        let mut values: Vec<_> = KEYS.iter().map(|key| (key.name, unquote((key.show)(&config)))).collect();
         values.push(("lock_keys", rules(&config.lock_keys)));
         values.push(("lock_scripts", scripts(&config.lock_scripts)));
         values.push(("acl.limits", limits(&config.acl.limits)));
@@ -53,42 +59,46 @@ impl LiveConfig {
     /// Atomically sets keys that can change at run time. The error is one sentence that includes the fix.
     pub fn set<N: AsRef<str>, V: AsRef<str>>(&self, pairs: &[(N, V)]) -> Result<(), String> {
         let mut config = self.config();
-        let mut wanted = config.clone();
+        let mut updated = config.clone();
         let mut seen: Vec<&str> = Vec::new();
         for (name, value) in pairs {
-            if let Some(list) = LISTS.into_iter().find(|list| *list == name.as_ref()) {
-                is_new(&mut seen, list)?;
-                set_list(&mut wanted, list, value.as_ref())?;
+            if let Some(list) = LIST_KEYS.into_iter().find(|list| *list == name.as_ref()) {
+                reject_duplicate(&mut seen, list)?;
+                set_list(&mut updated, list, value.as_ref())?;
                 continue;
             }
-            let key = settable(name.as_ref())?;
-            is_new(&mut seen, key.name)?;
-            (key.set)(&mut wanted, &TreeValue::Text(value.as_ref().to_owned()))
-                .map_err(|says| format!("{}: {says}", key.name))?;
+            let key = settable_key(name.as_ref())?;
+            reject_duplicate(&mut seen, key.name)?;
+            (key.set)(&mut updated, &TreeValue::Text(value.as_ref().to_owned()))
+                .map_err(|message| format!("{}: {message}", key.name))?;
         }
-        if wanted.passes_lock_commands && wanted.mode != Mode::Off {
+        if updated.forwards_lock_commands && updated.mode != Mode::Off {
             return Err("mode stays off, since DISABLE_ENHANCED_LOCKING is set; unset it and restart".to_owned());
         }
-        if let Some((small, large)) = misfits(&wanted).into_iter().next() {
-            return Err(misfit(small, large));
+        if let Some((small, large)) = duration_conflicts(&updated).into_iter().next() {
+            return Err(duration_conflict_message(small, large));
         }
-        *config = wanted;
-        self.tell(&config);
+        *config = updated;
+        self.notify_listeners(&config);
         Ok(())
     }
 
     /// Applies the keys of a reloaded configuration that can change at run time, and returns all keys that differ.
-    pub fn reload(&self, wanted: &Config) -> Changes {
+    pub fn reload(&self, updated: &Config) -> ConfigChanges {
         let mut config = self.config();
-        let changes = changes(&config, wanted);
+        let changes = changes(&config, updated);
         for key in KEYS.iter().filter(|key| matches!(key.applies, Applies::AtRunTime | Applies::WithReload)) {
-            (key.copy)(&mut config, wanted);
+            (key.copy)(&mut config, updated);
         }
-        config.lock_keys.clone_from(&wanted.lock_keys);
-        config.acl.limits.clone_from(&wanted.acl.limits);
-        config.lock_scripts.clone_from(&wanted.lock_scripts);
-        self.tell(&config);
-        self.reloads.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|heed| heed(&config));
+        config.lock_keys.clone_from(&updated.lock_keys);
+        config.acl.limits.clone_from(&updated.acl.limits);
+        config.lock_scripts.clone_from(&updated.lock_scripts);
+        self.notify_listeners(&config);
+        self.reload_listeners
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .for_each(|listener| listener(&config));
         changes
     }
 
@@ -96,15 +106,19 @@ impl LiveConfig {
         self.config.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, config: &Config) {
-        self.heeds.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|heed| heed(config));
+    fn notify_listeners(&self, config: &Config) {
+        self.change_listeners
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .for_each(|listener| listener(config));
     }
 }
 
 /// Keys whose value is an inline TOML array of tables, and is replaced as a whole.
-const LISTS: [&str; 2] = ["lock_keys", "lock_scripts"];
+const LIST_KEYS: [&str; 2] = ["lock_keys", "lock_scripts"];
 
-fn is_new<'a>(seen: &mut Vec<&'a str>, name: &'a str) -> Result<(), String> {
+fn reject_duplicate<'a>(seen: &mut Vec<&'a str>, name: &'a str) -> Result<(), String> {
     if seen.contains(&name) {
         return Err(format!("{name} is named twice; name it once"));
     }
@@ -113,34 +127,34 @@ fn is_new<'a>(seen: &mut Vec<&'a str>, name: &'a str) -> Result<(), String> {
 }
 
 /// Looks up a key that `LOCK.CONFIG SET` may change.
-fn settable(name: &str) -> Result<&'static Key<Config>, String> {
+fn settable_key(name: &str) -> Result<&'static Key<Config>, String> {
     let Some(key) = KEYS.iter().find(|key| key.name == name) else {
         if name == "acl.limits" {
-            return Err(at_start(name));
+            return Err(needs_restart_message(name));
         }
-        return Err(match suggest::nearest(name, KEYS.iter().map(|key| key.name).chain(LISTS)) {
-            Some(meant) => format!("unknown key '{name}'; did you mean {meant}?"),
+        return Err(match suggest::nearest(name, KEYS.iter().map(|key| key.name).chain(LIST_KEYS)) {
+            Some(suggestion) => format!("unknown key '{name}'; did you mean {suggestion}?"),
             None => format!("unknown key '{name}'; LOCK.CONFIG GET * lists all keys"),
         });
     };
     match key.applies {
         Applies::AtRunTime => Ok(key),
         Applies::WithReload => Err(format!("{name} cannot be set here; change the configuration file and send SIGHUP")),
-        Applies::AtStart => Err(at_start(name)),
+        Applies::AtStart => Err(needs_restart_message(name)),
         Applies::Later => Err(format!("{name} has no effect in this version")),
     }
 }
 
-fn at_start(name: &str) -> String {
+fn needs_restart_message(name: &str) -> String {
     format!("{name} cannot change while Lockgate runs; change the configuration file and restart")
 }
 
 /// Removes the TOML quotes from a string value. Other values are returned unchanged.
-fn bare(shown: String) -> String {
-    let table: Option<toml::Table> = format!("v = {shown}").parse().ok();
+fn unquote(formatted: String) -> String {
+    let table: Option<toml::Table> = format!("v = {formatted}").parse().ok();
     match table.as_ref().and_then(|table| table.get("v")) {
         Some(toml::Value::String(text)) => text.clone(),
-        _ => shown,
+        _ => formatted,
     }
 }
 
@@ -148,7 +162,7 @@ fn bare(shown: String) -> String {
 fn rules(rules: &[RuleConfig]) -> String {
     let unset = RuleConfig::matching("");
     let rule = |rule: &RuleConfig| {
-        let set = RULE_KEYS.iter().filter(|key| !(key.same)(rule, &unset));
+        let set = RULE_KEYS.iter().filter(|key| !(key.is_equal)(rule, &unset));
         let fields: Vec<String> = set.map(|key| format!("{} = {}", key.name, (key.show)(rule))).collect();
         format!("{{ {} }}", fields.join(", "))
     };
@@ -158,7 +172,7 @@ fn rules(rules: &[RuleConfig]) -> String {
 fn limits(limits: &BTreeMap<String, UserLimitsConfig>) -> String {
     let unset = UserLimitsConfig::default();
     let user = |(name, limits): (&String, &UserLimitsConfig)| {
-        let set = USER_LIMIT_KEYS.iter().filter(|key| !(key.same)(limits, &unset));
+        let set = USER_LIMIT_KEYS.iter().filter(|key| !(key.is_equal)(limits, &unset));
         let fields: Vec<String> = set.map(|key| format!("{} = {}", key.name, (key.show)(limits))).collect();
         format!("{} = {{ {} }}", toml::Value::String(name.clone()), fields.join(", "))
     };
@@ -185,14 +199,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_can_be_set_again() {
+    fn reported_values_can_be_set_again() {
         let live = LiveConfig::new(Config::default());
         for key in KEYS.iter().filter(|key| key.applies == Applies::AtRunTime) {
             live.set(&[(key.name, value(&live, key.name))]).unwrap();
         }
         assert_eq!(value(&live, "default_ttl"), "30s");
         assert_eq!(value(&live, "max_queue"), "1000");
-        for list in LISTS {
+        for list in LIST_KEYS {
             live.set(&[(list, value(&live, list))]).unwrap();
         }
         assert_eq!(*live.config(), Config::default());
@@ -200,21 +214,21 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_heeded_at_once_and_all_or_nothing() {
+    fn a_change_is_atomic_and_notifies_listeners() {
         let live = LiveConfig::new(Config::default());
-        let heeded: Arc<Mutex<Vec<Duration>>> = Arc::default();
-        let noted = heeded.clone();
-        live.on_change(move |config| noted.lock().unwrap().push(config.default_ttl));
+        let seen_ttls: Arc<Mutex<Vec<Duration>>> = Arc::default();
+        let recorder = seen_ttls.clone();
+        live.on_change(move |config| recorder.lock().unwrap().push(config.default_ttl));
         live.set(&[("default_ttl", "10s"), ("max_queue", "7")]).unwrap();
         assert!(live.set(&[("default_ttl", "20s"), ("max_queue", "0")]).is_err());
         assert_eq!((value(&live, "default_ttl"), value(&live, "max_queue")), ("10s".into(), "7".into()));
-        assert_eq!(*heeded.lock().unwrap(), [Duration::from_secs(10)]);
+        assert_eq!(*seen_ttls.lock().unwrap(), [Duration::from_secs(10)]);
     }
 
     #[test]
-    fn what_cannot_be_set_says_what_to_do() {
+    fn a_rejected_change_explains_the_fix() {
         let live = LiveConfig::new(Config::default());
-        for (name, wanted, says) in [
+        for (name, value, message) in [
             (
                 "listen",
                 "127.0.0.1:1",
@@ -229,7 +243,7 @@ mod tests {
             ("defualt_ttl", "1s", "unknown key 'defualt_ttl'; did you mean default_ttl?"),
             ("default_ttl", "3h", "default_ttl (3h) is longer than max_ttl (2h); lower default_ttl or raise max_ttl"),
         ] {
-            assert_eq!(live.set(&[(name, wanted)]).unwrap_err(), says);
+            assert_eq!(live.set(&[(name, value)]).unwrap_err(), message);
         }
         assert!(
             live.set(&[("max_wait", "soon")])

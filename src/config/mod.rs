@@ -4,7 +4,6 @@
 //! misspelt keys.
 
 mod acl;
-mod advice;
 mod dump;
 mod files;
 mod keys;
@@ -16,26 +15,27 @@ mod setting;
 mod suggest;
 pub mod tree;
 pub mod units;
+mod warnings;
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::commands::lock_scripts::ScriptSays;
-use crate::domain::{Level, Replicas};
+use crate::commands::lock_scripts::LockScriptReply;
+use crate::domain::{PriorityLevel, ReplicaRequirement};
 pub use crate::url::Secret;
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Upstream};
 
-pub use acl::{Acl, AclLines, USER_LIMIT_KEYS, UpstreamAuth, UserLimitsConfig};
+pub use acl::{AclConfig, AclLines, USER_LIMIT_KEYS, UpstreamAuth, UserLimitsConfig};
 pub use dump::{dump, dump_defaults};
 pub use files::{read_acl, read_acl_source};
 pub use keys::{Applies, KEYS, Key, RULE_KEYS};
 pub use live::LiveConfig;
-pub use load::{CONNECT_VARIABLE, CliFlags, Loaded, Sources, load, load_partial};
+pub use load::{CONNECT_VARIABLE, CliFlags, ConfigSources, LoadedConfig, load, load_partial};
 pub use networks::Networks;
-pub use reload::{Changes, changes};
-pub use tree::{Origin, Problem};
+pub use reload::{ConfigChanges, changes};
+pub use tree::{ConfigProblem, Origin};
 
 /// Unix permission bits, as for `chmod`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub struct Config {
     /// Whether locks are queued, only observed, or not queued.
     pub mode: Mode,
     /// Forward `LOCK.*` to the upstream like any other command. Set only by `DISABLE_ENHANCED_LOCKING`, and fixed until a restart.
-    pub passes_lock_commands: bool,
+    pub forwards_lock_commands: bool,
     /// The lease for calls without a TTL.
     pub default_ttl: Duration,
     /// Longer leases are capped at this.
@@ -79,11 +79,11 @@ pub struct Config {
     /// Priority aging: a waiter outranks one of the next higher level that arrived more than this much later.
     pub promote_after: Option<Duration>,
     /// How many replicas must have a grant before the client gets its reply.
-    pub wait_replicas: Replicas,
+    pub wait_replicas: ReplicaRequirement,
     /// If a `SET NX` cannot be queued, forward it as a plain command instead of returning an error.
     pub fallback: bool,
     /// What clients see once the upstream has been unavailable for [`LinksConfig::hold`], or if a command's outcome is unknown.
-    pub when_away: WhenAway,
+    pub when_away: UnavailablePolicy,
     /// How long a shutdown waits for running commands.
     pub drain_timeout: Duration,
     /// Gives unauthenticated clients the credentials of the upstream URL.
@@ -98,11 +98,11 @@ pub struct Config {
     pub health: HealthConfig,
     pub links: LinksConfig,
     pub nodes: NodesConfig,
-    pub deadlock: Deadlock,
+    pub deadlock: DeadlockSection,
     pub limits: LimitsConfig,
-    pub tls: Tls,
-    pub upstream_tls: UpstreamTls,
-    pub acl: Acl,
+    pub tls: ListenerTlsConfig,
+    pub upstream_tls: UpstreamTlsConfig,
+    pub acl: AclConfig,
     pub audit: AuditConfig,
     pub log: LogConfig,
 }
@@ -116,31 +116,31 @@ pub struct AuditConfig {
     pub max_size: ByteSize,
     /// The number of rotated files to keep.
     pub keep: usize,
-    pub on_failure: OnFailure,
+    pub on_failure: AuditFailurePolicy,
 }
 
 /// What happens to lock requests while the audit log cannot be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnFailure {
+pub enum AuditFailurePolicy {
     /// No locks are granted.
     Refuse,
     /// Locks are still granted, and the log later records how many entries were dropped.
     Drop,
 }
 
-impl OnFailure {
+impl AuditFailurePolicy {
     /// The value's name in the configuration.
     pub fn name(self) -> &'static str {
         match self {
-            OnFailure::Refuse => "refuse",
-            OnFailure::Drop => "drop",
+            AuditFailurePolicy::Refuse => "refuse",
+            AuditFailurePolicy::Drop => "drop",
         }
     }
 }
 
 /// `[tls]`: TLS for clients on `listen_tls`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Tls {
+pub struct ListenerTlsConfig {
     /// The server certificate, followed by its intermediates.
     pub cert: Option<PathBuf>,
     /// The private key of `cert`.
@@ -152,7 +152,7 @@ pub struct Tls {
     /// Certificate revocation lists of the client CAs.
     pub client_crl: Option<PathBuf>,
     pub client_auth: ClientAuth,
-    pub client_user: ClientUser,
+    pub client_user: ClientUserField,
 }
 
 /// Whether clients must present a certificate when `tls.client_ca` is set.
@@ -167,7 +167,7 @@ pub enum ClientAuth {
 
 /// The field of a client certificate that names the user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ClientUser {
+pub enum ClientUserField {
     /// Certificates do not identify a user.
     #[default]
     None,
@@ -179,7 +179,7 @@ pub enum ClientUser {
 
 /// `[upstream_tls]`: TLS to the upstream, if its URL asks for it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct UpstreamTls {
+pub struct UpstreamTlsConfig {
     /// CA certificates for verifying the upstream; `None` uses the system trust store.
     pub ca: Option<PathBuf>,
     /// The client certificate to present to the upstream.
@@ -192,7 +192,7 @@ pub struct UpstreamTls {
 
 /// What clients see while the upstream is unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WhenAway {
+pub enum UnavailablePolicy {
     /// The connection is closed, as if Redis itself were down.
     Close,
     /// Commands fail with `-UNAVAILABLE`.
@@ -207,7 +207,7 @@ pub struct RuleConfig {
     /// How long a `SET NX` on a held lock waits before it returns nil.
     pub wait: Option<Duration>,
     /// The default priority of calls on these keys.
-    pub priority: Option<Level>,
+    pub priority: Option<PriorityLevel>,
     /// Whether the rule is active, only observes, or is disabled.
     pub mode: Mode,
     /// The percentage of matching keys that the rule applies to, chosen by hash.
@@ -236,7 +236,7 @@ pub struct RuleConfig {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScriptConfig {
     /// The SHA1 of the script's text.
-    pub sha1: Digest,
+    pub sha1: ScriptSha1,
     /// How many arguments follow the key.
     pub arguments: usize,
     /// The `ARGV` index of the lock value, from 1.
@@ -244,26 +244,27 @@ pub struct ScriptConfig {
     /// The `ARGV` index of the lease in ms, from 1.
     pub ttl: usize,
     /// The script's reply if the lock was acquired.
-    pub granted: Saying,
+    pub granted: ScriptReplyConfig,
     /// The script's reply if the lock is already held.
-    pub refused: Saying,
+    pub refused: ScriptReplyConfig,
 }
 
 impl Default for ScriptConfig {
     /// The arguments and replies of npm's redlock.
     fn default() -> Self {
-        let (granted, refused) = (Saying(ScriptSays::Integer(1)), Saying(ScriptSays::Integer(0)));
-        ScriptConfig { sha1: Digest([0; 20]), arguments: 2, value: 1, ttl: 2, granted, refused }
+        let (granted, refused) =
+            (ScriptReplyConfig(LockScriptReply::Integer(1)), ScriptReplyConfig(LockScriptReply::Integer(0)));
+        ScriptConfig { sha1: ScriptSha1([0; 20]), arguments: 2, value: 1, ttl: 2, granted, refused }
     }
 }
 
 /// A SHA1, written as 40 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Digest(pub [u8; 20]);
+pub struct ScriptSha1(pub [u8; 20]);
 
 /// A configured script reply: `"OK"`, `"nil"` or a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Saying(pub ScriptSays);
+pub struct ScriptReplyConfig(pub LockScriptReply);
 
 /// `[events]`: the delivery of lock events.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -340,14 +341,14 @@ pub struct NodesConfig {
 
 /// `[deadlock]`: deadlock detection.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Deadlock {
-    pub mode: DeadlockConfig,
+pub struct DeadlockSection {
+    pub mode: DeadlockModeConfig,
     pub victim: VictimConfig,
 }
 
 /// How deadlocks are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeadlockConfig {
+pub enum DeadlockModeConfig {
     /// One call in each cycle is aborted.
     Detect,
     /// The call that would close a cycle is refused.
@@ -467,7 +468,7 @@ pub struct ByteSize(pub usize);
 
 impl fmt::Debug for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", units::show_size(self.0 as u64))
+        write!(f, "{}", units::format_size(self.0 as u64))
     }
 }
 
@@ -495,15 +496,15 @@ impl Default for Config {
             data_dir: None,
             workers: 0,
             mode: Mode::On,
-            passes_lock_commands: false,
+            forwards_lock_commands: false,
             default_ttl: Duration::from_secs(30),
             max_ttl: Duration::from_secs(2 * 3600),
             max_wait: Duration::from_secs(600),
             max_queue: 1000,
             promote_after: None,
-            wait_replicas: Replicas::NotAsked,
+            wait_replicas: ReplicaRequirement::NotRequired,
             fallback: true,
-            when_away: WhenAway::Close,
+            when_away: UnavailablePolicy::Close,
             drain_timeout: Duration::from_secs(5),
             trust_clients: false,
             client_timeout: Some(Duration::from_secs(15)),
@@ -520,12 +521,17 @@ impl Default for Config {
                 announce: None,
                 master_name: None,
             },
-            deadlock: Deadlock { mode: DeadlockConfig::Detect, victim: VictimConfig::LowestPriority },
+            deadlock: DeadlockSection { mode: DeadlockModeConfig::Detect, victim: VictimConfig::LowestPriority },
             limits: LimitsConfig::default(),
-            tls: Tls::default(),
-            upstream_tls: UpstreamTls::default(),
-            acl: Acl::default(),
-            audit: AuditConfig { file: None, max_size: ByteSize(100 << 20), keep: 10, on_failure: OnFailure::Refuse },
+            tls: ListenerTlsConfig::default(),
+            upstream_tls: UpstreamTlsConfig::default(),
+            acl: AclConfig::default(),
+            audit: AuditConfig {
+                file: None,
+                max_size: ByteSize(100 << 20),
+                keep: 10,
+                on_failure: AuditFailurePolicy::Refuse,
+            },
             log: LogConfig { level: LogLevel::Info, format: LogFormat::Text },
         }
     }

@@ -5,29 +5,29 @@ use super::keys::{Applies, KEYS};
 
 /// The keys in which two configurations differ.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct ConfigChanges {
     /// Changed keys that apply immediately.
-    pub at_run_time: Vec<&'static str>,
+    pub applied_now: Vec<&'static str>,
     /// Changed keys that need a restart.
-    pub after_restart: Vec<&'static str>,
+    pub need_restart: Vec<&'static str>,
 }
 
 /// Compares the running configuration with a reloaded one.
-pub fn changes(running: &Config, wanted: &Config) -> Changes {
-    let mut changes = Changes::default();
-    if running.lock_keys != wanted.lock_keys {
-        changes.at_run_time.push("lock_keys");
+pub fn changes(running: &Config, reloaded: &Config) -> ConfigChanges {
+    let mut changes = ConfigChanges::default();
+    if running.lock_keys != reloaded.lock_keys {
+        changes.applied_now.push("lock_keys");
     }
-    if running.acl.limits != wanted.acl.limits {
-        changes.at_run_time.push("acl.limits");
+    if running.acl.limits != reloaded.acl.limits {
+        changes.applied_now.push("acl.limits");
     }
-    if running.lock_scripts != wanted.lock_scripts {
-        changes.at_run_time.push("lock_scripts");
+    if running.lock_scripts != reloaded.lock_scripts {
+        changes.applied_now.push("lock_scripts");
     }
-    for key in KEYS.iter().filter(|key| !(key.same)(running, wanted)) {
+    for key in KEYS.iter().filter(|key| !(key.is_equal)(running, reloaded)) {
         match key.applies {
-            Applies::AtRunTime | Applies::WithReload => changes.at_run_time.push(key.name),
-            Applies::AtStart => changes.after_restart.push(key.name),
+            Applies::AtRunTime | Applies::WithReload => changes.applied_now.push(key.name),
+            Applies::AtStart => changes.need_restart.push(key.name),
             Applies::Later => {}
         }
     }

@@ -4,13 +4,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::tree::{TreeNode, TreeValue, parse_variable};
-use super::units::{UnitError, parse_size, read_duration, show_duration, show_size};
+use super::units::{UnitError, format_duration, format_size, parse_size, read_duration};
 use super::{
-    AclLines, ByteSize, ClientAuth, ClientUser, DeadlockConfig, Digest, FileMode, LogFormat, LogLevel, Mode, Networks,
-    OnFailure, Percent, Saying, Secret, UpstreamAuth, VictimConfig, WhenAway,
+    AclLines, AuditFailurePolicy, ByteSize, ClientAuth, ClientUserField, DeadlockModeConfig, FileMode, LogFormat,
+    LogLevel, Mode, Networks, Percent, ScriptReplyConfig, ScriptSha1, Secret, UnavailablePolicy, UpstreamAuth,
+    VictimConfig,
 };
-use crate::commands::lock_scripts::{ScriptSays, digest_of};
-use crate::domain::{Level, Replicas};
+use crate::commands::lock_scripts::{LockScriptReply, parse_sha1};
+use crate::domain::{PriorityLevel, ReplicaRequirement};
 use crate::text::{escape, escape_json};
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Upstream};
@@ -23,12 +24,12 @@ pub(super) trait Setting: Sized + PartialEq {
     fn show(&self) -> String;
 }
 
-fn not_a(value: &TreeValue, write: &str) -> String {
+fn invalid_value(value: &TreeValue, expected: &str) -> String {
     match value {
-        TreeValue::Text(text) if text.is_empty() => format!("is empty; use {write}"),
-        TreeValue::Text(text) => format!("invalid value '{text}'; use {write}"),
-        TreeValue::Integer(number) => format!("invalid value {number}; use {write}"),
-        other => format!("is {}; use {write}", other.kind()),
+        TreeValue::Text(text) if text.is_empty() => format!("is empty; use {expected}"),
+        TreeValue::Text(text) => format!("invalid value '{text}'; use {expected}"),
+        TreeValue::Integer(number) => format!("invalid value {number}; use {expected}"),
+        other => format!("is {}; use {expected}", other.kind()),
     }
 }
 
@@ -47,10 +48,10 @@ fn number_or_text(value: &TreeValue) -> Option<String> {
     }
 }
 
-fn invalid_quantity(value: &TreeValue, error: UnitError, write: &str) -> String {
+fn invalid_quantity(value: &TreeValue, error: UnitError, expected: &str) -> String {
     match error {
-        UnitError::Syntax => not_a(value, write),
-        cause => format!("invalid value '{}': {cause}; use {write}", number_or_text(value).unwrap_or_default()),
+        UnitError::Syntax => invalid_value(value, expected),
+        cause => format!("invalid value '{}': {cause}; use {expected}", number_or_text(value).unwrap_or_default()),
     }
 }
 
@@ -63,14 +64,14 @@ fn quoted(text: &str) -> String {
 }
 
 /// Implements [`Setting`] for an enum whose values are case-insensitive keywords.
-macro_rules! words {
+macro_rules! keyword_setting {
     ($kind:ty, $write:literal, $($word:literal => $variant:expr),+) => {
         impl Setting for $kind {
             fn read(value: &TreeValue) -> Result<Self, String> {
-                let TreeValue::Text(text) = value else { return Err(not_a(value, $write)) };
+                let TreeValue::Text(text) = value else { return Err(invalid_value(value, $write)) };
                 match text.trim().to_ascii_lowercase().as_str() {
                     $($word => Ok($variant),)+
-                    _ => Err(not_a(value, $write)),
+                    _ => Err(invalid_value(value, $write)),
                 }
             }
             fn show(&self) -> String {
@@ -81,38 +82,38 @@ macro_rules! words {
     };
 }
 
-words!(Mode, "\"on\", \"shadow\" or \"off\"", "on" => Mode::On, "shadow" => Mode::Shadow, "off" => Mode::Off);
-words!(DeadlockConfig, "\"detect\", \"prevent\" or \"off\"",
-    "detect" => DeadlockConfig::Detect, "prevent" => DeadlockConfig::Prevent, "off" => DeadlockConfig::Off);
-words!(VictimConfig, "\"lowest_priority\", \"youngest\", \"fewest_locks\" or \"requester\"",
+keyword_setting!(Mode, "\"on\", \"shadow\" or \"off\"", "on" => Mode::On, "shadow" => Mode::Shadow, "off" => Mode::Off);
+keyword_setting!(DeadlockModeConfig, "\"detect\", \"prevent\" or \"off\"",
+    "detect" => DeadlockModeConfig::Detect, "prevent" => DeadlockModeConfig::Prevent, "off" => DeadlockModeConfig::Off);
+keyword_setting!(VictimConfig, "\"lowest_priority\", \"youngest\", \"fewest_locks\" or \"requester\"",
     "lowest_priority" => VictimConfig::LowestPriority, "youngest" => VictimConfig::Youngest,
     "fewest_locks" => VictimConfig::FewestLocks, "requester" => VictimConfig::Requester);
-words!(WhenAway, "\"close\" or \"error\"", "close" => WhenAway::Close, "error" => WhenAway::Error);
-words!(ClientAuth, "\"required\" or \"optional\"",
+keyword_setting!(UnavailablePolicy, "\"close\" or \"error\"", "close" => UnavailablePolicy::Close, "error" => UnavailablePolicy::Error);
+keyword_setting!(ClientAuth, "\"required\" or \"optional\"",
     "required" => ClientAuth::Required, "optional" => ClientAuth::Optional);
-words!(ClientUser, "\"none\", \"cn\" or \"san\"",
-    "none" => ClientUser::None, "cn" => ClientUser::Cn, "san" => ClientUser::San);
-words!(UpstreamAuth, "\"service\" or \"passthrough\"",
+keyword_setting!(ClientUserField, "\"none\", \"cn\" or \"san\"",
+    "none" => ClientUserField::None, "cn" => ClientUserField::Cn, "san" => ClientUserField::San);
+keyword_setting!(UpstreamAuth, "\"service\" or \"passthrough\"",
     "service" => UpstreamAuth::Service, "passthrough" => UpstreamAuth::Passthrough);
-words!(OnFailure, "\"refuse\" or \"drop\"", "refuse" => OnFailure::Refuse, "drop" => OnFailure::Drop);
-words!(LogFormat, "\"text\" or \"json\"", "text" => LogFormat::Text, "json" => LogFormat::Json);
-words!(LogLevel, "\"error\", \"warn\", \"info\", \"debug\", \"trace\" or \"off\"",
+keyword_setting!(AuditFailurePolicy, "\"refuse\" or \"drop\"", "refuse" => AuditFailurePolicy::Refuse, "drop" => AuditFailurePolicy::Drop);
+keyword_setting!(LogFormat, "\"text\" or \"json\"", "text" => LogFormat::Text, "json" => LogFormat::Json);
+keyword_setting!(LogLevel, "\"error\", \"warn\", \"info\", \"debug\", \"trace\" or \"off\"",
     "off" => LogLevel::Off, "error" => LogLevel::Error, "warn" => LogLevel::Warn, "info" => LogLevel::Info,
     "debug" => LogLevel::Debug, "trace" => LogLevel::Trace);
 
-impl Setting for Option<Level> {
+impl Setting for Option<PriorityLevel> {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let word = match value {
+        let name = match value {
             TreeValue::Text(text) if text.is_empty() => return Ok(None),
             TreeValue::Text(text) => text.trim().to_owned(),
             TreeValue::Integer(number) => number.to_string(),
             _ => String::new(),
         };
-        let level = Level::parse(word.as_bytes());
-        level.map(Some).ok_or_else(|| not_a(value, "\"low\", \"normal\", \"high\" or \"critical\""))
+        let level = PriorityLevel::parse(name.as_bytes());
+        level.map(Some).ok_or_else(|| invalid_value(value, "\"low\", \"normal\", \"high\" or \"critical\""))
     }
     fn show(&self) -> String {
-        quoted(self.map_or("", Level::name))
+        quoted(self.map_or("", PriorityLevel::name))
     }
 }
 
@@ -128,32 +129,36 @@ impl Setting for Option<Address> {
     }
 }
 
-impl Setting for Digest {
+impl Setting for ScriptSha1 {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let TreeValue::Text(text) = value else { return Err(not_a(value, "the 40 hexadecimal digits of a SHA1")) };
-        digest_of(text.trim().as_bytes()).map(Digest).ok_or_else(|| not_a(value, "the 40 hexadecimal digits of a SHA1"))
+        let TreeValue::Text(text) = value else {
+            return Err(invalid_value(value, "the 40 hexadecimal digits of a SHA1"));
+        };
+        parse_sha1(text.trim().as_bytes())
+            .map(ScriptSha1)
+            .ok_or_else(|| invalid_value(value, "the 40 hexadecimal digits of a SHA1"))
     }
     fn show(&self) -> String {
         quoted(&self.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
     }
 }
 
-impl Setting for Saying {
+impl Setting for ScriptReplyConfig {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let says = match value {
-            TreeValue::Integer(number) => Some(ScriptSays::Integer(*number)),
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("ok") => Some(ScriptSays::Ok),
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("nil") => Some(ScriptSays::Nil),
-            TreeValue::Text(text) => text.parse().ok().map(ScriptSays::Integer),
+        let reply = match value {
+            TreeValue::Integer(number) => Some(LockScriptReply::Integer(*number)),
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("ok") => Some(LockScriptReply::Ok),
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("nil") => Some(LockScriptReply::Nil),
+            TreeValue::Text(text) => text.parse().ok().map(LockScriptReply::Integer),
             _ => None,
         };
-        says.map(Saying).ok_or_else(|| not_a(value, "\"OK\", \"nil\" or a number"))
+        reply.map(ScriptReplyConfig).ok_or_else(|| invalid_value(value, "\"OK\", \"nil\" or a number"))
     }
     fn show(&self) -> String {
         match self.0 {
-            ScriptSays::Ok => quoted("OK"),
-            ScriptSays::Nil => quoted("nil"),
-            ScriptSays::Integer(number) => number.to_string(),
+            LockScriptReply::Ok => quoted("OK"),
+            LockScriptReply::Nil => quoted("nil"),
+            LockScriptReply::Integer(number) => number.to_string(),
         }
     }
 }
@@ -177,7 +182,7 @@ impl Setting for bool {
             TreeValue::Bool(flag) => Ok(*flag),
             TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("true") => Ok(true),
             TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("false") => Ok(false),
-            _ => Err(not_a(value, "true or false")),
+            _ => Err(invalid_value(value, "true or false")),
         }
     }
     fn show(&self) -> String {
@@ -192,7 +197,7 @@ impl Setting for Percent {
             _ => None,
         };
         let percent = number.filter(|number| (1..=100).contains(number)).map(Percent);
-        percent.ok_or_else(|| not_a(value, "a percentage from \"1%\" to \"100%\""))
+        percent.ok_or_else(|| invalid_value(value, "a percentage from \"1%\" to \"100%\""))
     }
     fn show(&self) -> String {
         quoted(&format!("{}%", self.0))
@@ -206,9 +211,9 @@ impl Setting for Option<Webhook> {
             TreeValue::Text(text) if text.is_empty() => Ok(None),
             TreeValue::Text(text) => {
                 let read = Webhook::parse(text).map(Some);
-                read.map_err(|write| format!("invalid webhook URL; use {write}"))
+                read.map_err(|expected| format!("invalid webhook URL; use {expected}"))
             }
-            _ => Err(not_a(value, "a URL such as \"http://127.0.0.1:9000/alerts\"")),
+            _ => Err(invalid_value(value, "a URL such as \"http://127.0.0.1:9000/alerts\"")),
         }
     }
     fn show(&self) -> String {
@@ -224,7 +229,7 @@ impl Setting for usize {
             TreeValue::Text(text) => text.trim().parse().ok(),
             _ => None,
         };
-        number.ok_or_else(|| not_a(value, "a non-negative integer"))
+        number.ok_or_else(|| invalid_value(value, "a non-negative integer"))
     }
     fn show(&self) -> String {
         self.to_string()
@@ -233,43 +238,45 @@ impl Setting for usize {
 
 impl Setting for u32 {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        u32::try_from(usize::read(value)?).map_err(|_| not_a(value, "a smaller number"))
+        u32::try_from(usize::read(value)?).map_err(|_| invalid_value(value, "a smaller number"))
     }
     fn show(&self) -> String {
         self.to_string()
     }
 }
 
-impl Setting for Replicas {
+impl Setting for ReplicaRequirement {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("majority") => Ok(Replicas::Majority),
-            value => match u32::read(value).map_err(|_| not_a(value, "a number of replicas, or \"majority\""))? {
-                0 => Ok(Replicas::NotAsked),
-                count => Ok(Replicas::AtLeast(count)),
-            },
+            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("majority") => Ok(ReplicaRequirement::Majority),
+            value => {
+                match u32::read(value).map_err(|_| invalid_value(value, "a number of replicas, or \"majority\""))? {
+                    0 => Ok(ReplicaRequirement::NotRequired),
+                    count => Ok(ReplicaRequirement::AtLeast(count)),
+                }
+            }
         }
     }
     fn show(&self) -> String {
         match self {
-            Replicas::NotAsked => "0".to_owned(),
-            Replicas::AtLeast(count) => count.to_string(),
-            Replicas::Majority => quoted("majority"),
+            ReplicaRequirement::NotRequired => "0".to_owned(),
+            ReplicaRequirement::AtLeast(count) => count.to_string(),
+            ReplicaRequirement::Majority => quoted("majority"),
         }
     }
 }
 
 impl Setting for Duration {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let write = "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"";
-        let text = number_or_text(value).ok_or_else(|| not_a(value, write))?;
+        let expected = "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"";
+        let text = number_or_text(value).ok_or_else(|| invalid_value(value, expected))?;
         read_duration(&text).map_err(|error| match (error, text.trim()) {
             (UnitError::NoUnit, number) => format!("{number} has no unit; use \"{number}s\" or \"{number}ms\""),
-            _ => invalid_quantity(value, error, write),
+            _ => invalid_quantity(value, error, expected),
         })
     }
     fn show(&self) -> String {
-        quoted(&show_duration(*self))
+        quoted(&format_duration(*self))
     }
 }
 
@@ -285,13 +292,13 @@ impl Setting for Option<Duration> {
 
 impl Setting for ByteSize {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let write = "a size such as \"64kb\", \"256mb\" or \"1gb\"";
-        let text = number_or_text(value).ok_or_else(|| not_a(value, write))?;
+        let expected = "a size such as \"64kb\", \"256mb\" or \"1gb\"";
+        let text = number_or_text(value).ok_or_else(|| invalid_value(value, expected))?;
         let bytes = parse_size(&text).and_then(|bytes| usize::try_from(bytes).map_err(|_| UnitError::TooLarge));
-        bytes.map(ByteSize).map_err(|error| invalid_quantity(value, error, write))
+        bytes.map(ByteSize).map_err(|error| invalid_quantity(value, error, expected))
     }
     fn show(&self) -> String {
-        quoted(&show_size(self.0 as u64))
+        quoted(&format_size(self.0 as u64))
     }
 }
 
@@ -299,7 +306,7 @@ impl Setting for String {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
             TreeValue::Text(text) => Ok(text.clone()),
-            _ => Err(not_a(value, "a string in double quotes")),
+            _ => Err(invalid_value(value, "a string in double quotes")),
         }
     }
     fn show(&self) -> String {
@@ -319,14 +326,14 @@ impl Setting for Option<String> {
 
 impl Setting for Option<FileMode> {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let write = "permissions in octal such as \"0660\"";
+        let expected = "permissions in octal such as \"0660\"";
         match value {
             TreeValue::Text(text) if text.is_empty() => Ok(None),
             TreeValue::Text(text) => match u32::from_str_radix(text.trim(), 8) {
                 Ok(mode) if mode <= 0o777 && !text.contains('+') => Ok(Some(FileMode(mode))),
-                _ => Err(not_a(value, write)),
+                _ => Err(invalid_value(value, expected)),
             },
-            _ => Err(not_a(value, write)),
+            _ => Err(invalid_value(value, expected)),
         }
     }
     fn show(&self) -> String {
@@ -343,7 +350,7 @@ impl Setting for Option<PathBuf> {
                 Err("contains a zero byte, which is not allowed in a path".to_owned())
             }
             TreeValue::Text(text) => Ok(Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty())),
-            _ => Err(not_a(value, "a path in double quotes")),
+            _ => Err(invalid_value(value, "a path in double quotes")),
         }
     }
     fn show(&self) -> String {
@@ -353,13 +360,13 @@ impl Setting for Option<PathBuf> {
 
 impl Setting for Vec<String> {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let write = "a list of strings such as [\"a\", \"b\"]";
+        let expected = "a list of strings such as [\"a\", \"b\"]";
         match value {
             // An environment variable holds the list as TOML text.
             TreeValue::Text(text) if text.trim_start().starts_with('[') => match parse_variable("", text) {
                 Ok(TreeNode { value: value @ TreeValue::List(_), .. }) => Self::read(&value),
-                Ok(_) => Err(not_a(value, write)),
-                Err(problem) => Err(problem.says),
+                Ok(_) => Err(invalid_value(value, expected)),
+                Err(problem) => Err(problem.message),
             },
             TreeValue::Text(text) if is_pem(text) => Err(PEM_INSTEAD_OF_PATH.to_owned()),
             TreeValue::List(items) => items
@@ -367,10 +374,10 @@ impl Setting for Vec<String> {
                 .map(|item| match &item.value {
                     TreeValue::Text(text) if is_pem(text) => Err(PEM_INSTEAD_OF_PATH.to_owned()),
                     TreeValue::Text(text) => Ok(text.clone()),
-                    other => Err(format!("contains {}; use {write}", other.kind())),
+                    other => Err(format!("contains {}; use {expected}", other.kind())),
                 })
                 .collect(),
-            _ => Err(not_a(value, write)),
+            _ => Err(invalid_value(value, expected)),
         }
     }
     fn show(&self) -> String {
@@ -382,7 +389,7 @@ impl Setting for Vec<String> {
 /// The ACL syntax is validated later, once the whole configuration is loaded.
 impl Setting for AclLines {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        AclLines::of(value).ok_or_else(|| {
+        AclLines::from_value(value).ok_or_else(|| {
             "invalid value; use a list of lines such as [\"user app on >${APP_PASSWORD} ~app:* +@read\"]".to_owned()
         })
     }
@@ -396,20 +403,20 @@ impl Setting for Networks {
         Networks::parse(&Vec::<String>::read(value)?)
     }
     fn show(&self) -> String {
-        self.words().show()
+        self.to_strings().show()
     }
 }
 
 impl Setting for Address {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
-            TreeValue::Text(text) if text.is_empty() => Err(not_a(value, "host:port or unix:///path")),
+            TreeValue::Text(text) if text.is_empty() => Err(invalid_value(value, "host:port or unix:///path")),
             TreeValue::Text(text) => Address::parse(text).map_err(|error| match text.contains(['@', '=']) {
                 // The text is not quoted, because it may be a URL with a password.
                 true => error.to_string(),
                 false => format!("'{text}' {error}"),
             }),
-            _ => Err(not_a(value, "an address such as \"127.0.0.1:7379\"")),
+            _ => Err(invalid_value(value, "an address such as \"127.0.0.1:7379\"")),
         }
     }
     fn show(&self) -> String {
@@ -422,7 +429,7 @@ impl Setting for Upstream {
         match value {
             // The URL is not quoted, because it may contain a password.
             TreeValue::Text(url) => Upstream::parse(url).map_err(|error| format!("the URL {error}")),
-            _ => Err(not_a(value, "a URL such as \"redis://10.0.0.5:6379\", or \"embedded\"")),
+            _ => Err(invalid_value(value, "a URL such as \"redis://10.0.0.5:6379\", or \"embedded\"")),
         }
     }
     fn show(&self) -> String {
@@ -431,11 +438,11 @@ impl Setting for Upstream {
 }
 
 /// Parses a value and checks that it is within the inclusive range.
-pub(super) fn within<T: Setting + PartialOrd>(value: &TreeValue, least: T, most: T) -> Result<T, String> {
+pub(super) fn read_in_range<T: Setting + PartialOrd>(value: &TreeValue, min: T, max: T) -> Result<T, String> {
     let read = T::read(value)?;
-    if read < least || read > most {
-        let (read, least, most) = (read.show(), least.show(), most.show());
-        return Err(format!("{read} is out of range; use {least} to {most}"));
+    if read < min || read > max {
+        let (read, min, max) = (read.show(), min.show(), max.show());
+        return Err(format!("{read} is out of range; use {min} to {max}"));
     }
     Ok(read)
 }

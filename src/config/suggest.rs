@@ -6,10 +6,10 @@ pub(super) fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> O
     if word.len() > 64 {
         return None;
     }
-    let allowed = (word.chars().count() / 3).clamp(1, 3);
+    let max_distance = (word.chars().count() / 3).clamp(1, 3);
     known
         .map(|candidate| (distance(word, candidate), candidate))
-        .filter(|(distance, _)| *distance <= allowed)
+        .filter(|(distance, _)| *distance <= max_distance)
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
 }
@@ -23,8 +23,8 @@ fn distance(a: &str, b: &str) -> usize {
             table[i][j] = if i == 0 || j == 0 {
                 i + j
             } else {
-                let mistaken = table[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
-                let best = mistaken.min(table[i - 1][j] + 1).min(table[i][j - 1] + 1);
+                let substitution = table[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
+                let best = substitution.min(table[i - 1][j] + 1).min(table[i][j - 1] + 1);
                 let is_swap = i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1];
                 if is_swap { best.min(table[i - 2][j - 2] + 1) } else { best }
             };
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slips_are_found_and_strangers_are_not() {
+    fn typos_get_a_suggestion_and_unrelated_words_do_not() {
         let known = ["listen", "links.shared", "max_ttl", "max_wait"];
         assert_eq!(nearest("lisen", known.into_iter()), Some("listen"));
         assert_eq!(nearest("links_shared", known.into_iter()), Some("links.shared"));

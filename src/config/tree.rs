@@ -86,15 +86,15 @@ pub struct TreeEntry {
 
 /// A configuration error or warning, with its location and fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConfigProblem {
     pub origin: Origin,
     /// The dotted key name, such as "links.shared", if it is known.
     pub key: Option<String>,
     /// What is wrong and what to write instead.
-    pub says: String,
+    pub message: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.origin != Origin::Default {
             write!(f, "{}: ", self.origin)?;
@@ -102,18 +102,18 @@ impl fmt::Display for Problem {
         if let Some(key) = &self.key {
             write!(f, "{key}: ")?;
         }
-        write!(f, "{}", self.says)
+        write!(f, "{}", self.message)
     }
 }
 
 /// Turns byte offsets of a text into lines and columns.
-struct TextPlaces<'a> {
+struct SourceMap<'a> {
     path: Arc<Path>,
     text: &'a str,
 }
 
-impl TextPlaces<'_> {
-    fn at(&self, span: &Range<usize>) -> Origin {
+impl SourceMap<'_> {
+    fn origin_of(&self, span: &Range<usize>) -> Origin {
         let before = self.text.get(..span.start.min(self.text.len())).unwrap_or(self.text);
         let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
         Origin::File {
@@ -129,52 +129,52 @@ pub fn parse_file(
     path: &Path,
     text: &str,
     variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<Vec<TreeEntry>, Vec<Problem>> {
-    let places = TextPlaces { path: path.into(), text };
+) -> Result<Vec<TreeEntry>, Vec<ConfigProblem>> {
+    let source_map = SourceMap { path: path.into(), text };
     let (table, errors) = DeTable::parse_recoverable(text);
     if !errors.is_empty() {
         // Only the first error on each line is reported, because the others usually follow from it.
-        let mut problems: Vec<Problem> = Vec::new();
+        let mut problems: Vec<ConfigProblem> = Vec::new();
         for error in errors {
             let span = error.span().unwrap_or(0..0);
-            let origin = places.at(&span);
-            let is_echo = problems.iter().any(|seen| same_line(&seen.origin, &origin));
-            if !is_echo {
-                let says = explain_syntax(error.message(), line_around(text, span.start));
-                problems.push(Problem { origin, key: None, says });
+            let origin = source_map.origin_of(&span);
+            let is_follow_up = problems.iter().any(|seen| same_line(&seen.origin, &origin));
+            if !is_follow_up {
+                let message = explain_syntax_error(error.message(), line_around(text, span.start));
+                problems.push(ConfigProblem { origin, key: None, message });
             }
         }
         return Err(problems);
     }
     let mut problems = Vec::new();
-    let entries = table_entries(table.get_ref(), "", &places, variable, &mut problems);
+    let entries = table_entries(table.get_ref(), "", &source_map, variable, &mut problems);
     if problems.is_empty() { Ok(entries) } else { Err(problems) }
 }
 
 /// Reads a list or a table that an environment variable holds, as `[{ match = "orders:*" }]`.
-pub fn parse_variable(name: &str, text: &str) -> Result<TreeNode, Problem> {
+pub fn parse_variable(name: &str, text: &str) -> Result<TreeNode, ConfigProblem> {
     let origin = Origin::Environment(name.to_owned());
-    let wrong = |says: String| Problem { origin: origin.clone(), key: None, says };
+    let invalid = |message: String| ConfigProblem { origin: origin.clone(), key: None, message };
     let value = DeValue::parse(text).map_err(|error| {
-        wrong(format!("is not a TOML value ({}); write it as in the file, on one line", first_line(error.message())))
+        invalid(format!("is not a TOML value ({}); write it as in the file, on one line", first_line(error.message())))
     })?;
-    let places = TextPlaces { path: PathBuf::new().into(), text };
+    let source_map = SourceMap { path: PathBuf::new().into(), text };
     let mut problems = Vec::new();
-    let mut node = value_node(&value, "", &places, &|_| None, &mut problems);
+    let mut node = value_node(&value, "", &source_map, &|_| None, &mut problems);
     if let Some(problem) = problems.into_iter().next() {
-        return Err(wrong(problem.says));
+        return Err(invalid(problem.message));
     }
-    give_origin(&mut node, &origin);
+    set_origin_recursively(&mut node, &origin);
     Ok(node)
 }
 
-fn give_origin(node: &mut TreeNode, origin: &Origin) {
+fn set_origin_recursively(node: &mut TreeNode, origin: &Origin) {
     node.origin = origin.clone();
     match &mut node.value {
-        TreeValue::List(items) => items.iter_mut().for_each(|item| give_origin(item, origin)),
+        TreeValue::List(items) => items.iter_mut().for_each(|item| set_origin_recursively(item, origin)),
         TreeValue::Table(entries) => entries.iter_mut().for_each(|entry| {
             entry.origin = origin.clone();
-            give_origin(&mut entry.node, origin);
+            set_origin_recursively(&mut entry.node, origin);
         }),
         _ => {}
     }
@@ -183,16 +183,16 @@ fn give_origin(node: &mut TreeNode, origin: &Origin) {
 fn table_entries(
     table: &DeTable<'_>,
     prefix: &str,
-    places: &TextPlaces<'_>,
+    source_map: &SourceMap<'_>,
     variable: &dyn Fn(&str) -> Option<String>,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> Vec<TreeEntry> {
     let mut entries: Vec<(usize, TreeEntry)> = table
         .iter()
         .map(|(name, value)| {
-            let path = join(prefix, name.get_ref());
-            let node = value_node(value, &path, places, variable, problems);
-            let origin = places.at(&name.span());
+            let path = join_key(prefix, name.get_ref());
+            let node = value_node(value, &path, source_map, variable, problems);
+            let origin = source_map.origin_of(&name.span());
             (name.span().start, TreeEntry { name: name.get_ref().to_string(), origin, node })
         })
         .collect();
@@ -203,16 +203,16 @@ fn table_entries(
 fn value_node(
     value: &Spanned<DeValue<'_>>,
     path: &str,
-    places: &TextPlaces<'_>,
+    source_map: &SourceMap<'_>,
     variable: &dyn Fn(&str) -> Option<String>,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> TreeNode {
-    let origin = places.at(&value.span());
+    let origin = source_map.origin_of(&value.span());
     let value = match value.get_ref() {
-        DeValue::String(text) => match substitute(text, variable) {
+        DeValue::String(text) => match expand_variables(text, variable) {
             Ok(text) => TreeValue::Text(text),
-            Err(says) => {
-                problems.push(Problem { origin: origin.clone(), key: Some(path.to_owned()), says });
+            Err(message) => {
+                problems.push(ConfigProblem { origin: origin.clone(), key: Some(path.to_owned()), message });
                 TreeValue::Text(String::new())
             }
         },
@@ -224,20 +224,20 @@ fn value_node(
         DeValue::Boolean(flag) => TreeValue::Bool(*flag),
         DeValue::Datetime(_) => TreeValue::Other("a date"),
         DeValue::Array(items) => {
-            TreeValue::List(items.iter().map(|item| value_node(item, path, places, variable, problems)).collect())
+            TreeValue::List(items.iter().map(|item| value_node(item, path, source_map, variable, problems)).collect())
         }
-        DeValue::Table(table) => TreeValue::Table(table_entries(table, path, places, variable, problems)),
+        DeValue::Table(table) => TreeValue::Table(table_entries(table, path, source_map, variable, problems)),
     };
     TreeNode { value, origin }
 }
 
 /// Joins `links` and `shared` into `links.shared`.
-pub fn join(prefix: &str, name: &str) -> String {
+pub fn join_key(prefix: &str, name: &str) -> String {
     if prefix.is_empty() { name.to_owned() } else { format!("{prefix}.{name}") }
 }
 
 /// Expands `${NAME}` to the variable's value and `$$` to a dollar sign.
-fn substitute(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
+fn expand_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(dollar) = rest.find('$') {
@@ -286,7 +286,7 @@ fn first_line(message: &str) -> &str {
 }
 
 /// The parser's message plus the likely cause. The line itself is not quoted, because it may contain a password.
-fn explain_syntax(message: &str, line: &str) -> String {
+fn explain_syntax_error(message: &str, line: &str) -> String {
     let message = first_line(message);
     let value = line.split_once('=').map(|(_, value)| value.trim()).unwrap_or("");
     let hint = if message.contains("duplicate") {
@@ -315,16 +315,16 @@ fn explain_syntax(message: &str, line: &str) -> String {
 mod tests {
     use super::*;
 
-    fn with(text: &str) -> Result<String, String> {
-        substitute(text, &|name| (name == "PW").then(|| "s${X}".to_owned()))
+    fn expand(text: &str) -> Result<String, String> {
+        expand_variables(text, &|name| (name == "PW").then(|| "s${X}".to_owned()))
     }
 
     #[test]
-    fn variables_are_put_in_once() {
-        assert_eq!(with("a${PW}b"), Ok("as${X}b".to_owned()));
-        assert_eq!(with("$$5 and $ and a$"), Ok("$5 and $ and a$".to_owned()));
-        assert!(with("${NONE}").expect_err("unset").contains("NONE is not set"));
-        assert!(with("${PW").expect_err("open").contains("without its '}'"));
-        assert!(with("${}").expect_err("empty").contains("invalid variable name"));
+    fn variables_are_expanded_only_once() {
+        assert_eq!(expand("a${PW}b"), Ok("as${X}b".to_owned()));
+        assert_eq!(expand("$$5 and $ and a$"), Ok("$5 and $ and a$".to_owned()));
+        assert!(expand("${NONE}").expect_err("unset").contains("NONE is not set"));
+        assert!(expand("${PW").expect_err("open").contains("without its '}'"));
+        assert!(expand("${}").expect_err("empty").contains("invalid variable name"));
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The maximum duration of any setting. It is small enough that adding it to a clock cannot overflow.
-pub const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+pub const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 const TIME_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
@@ -57,7 +57,7 @@ pub fn read_duration(text: &str) -> Result<Duration, UnitError> {
         total = total.saturating_add(duration_term(number, unit)?);
         rest = after.trim_start();
     }
-    if total > LONGEST {
+    if total > MAX_DURATION {
         return Err(UnitError::TooLarge);
     }
     if total.subsec_nanos().is_multiple_of(1_000_000) { Ok(total) } else { Err(UnitError::FractionOfMillisecond) }
@@ -102,7 +102,7 @@ fn split_number(text: &str) -> (&str, &str) {
 }
 
 /// Formats a duration in the largest unit that is exact. [`parse_duration`] can parse the result.
-pub fn show_duration(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     if ms == 0 {
         return "0s".to_owned();
@@ -117,12 +117,12 @@ const SIZE_UNITS: [(&str, u64); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20)
 /// Reads "256mb", "64Mi", "64 MiB", "1.5G" or a plain number of bytes. All units are powers of 1024, in any case.
 pub fn parse_size(text: &str) -> Result<u64, UnitError> {
     /// More digits can overflow inside parse-size.
-    const DIGITS_MAX: usize = 19;
+    const MAX_DIGITS: usize = 19;
     let (number, unit) = split_number(without_sign(text)?);
     if !unit.chars().all(char::is_alphabetic) {
         return Err(UnitError::Syntax);
     }
-    if number.trim_start_matches('0').len() > DIGITS_MAX {
+    if number.trim_start_matches('0').len() > MAX_DIGITS {
         return Err(UnitError::TooLarge);
     }
     let unit = if unit.eq_ignore_ascii_case("bytes") { "" } else { unit };
@@ -136,7 +136,7 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
 }
 
 /// Formats a size in the largest unit that is exact. [`parse_size`] can parse the result.
-pub fn show_size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     if bytes == 0 {
         return "0b".to_owned();
     }
@@ -196,13 +196,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_reads_back_the_same() {
+    fn formatted_values_parse_back_unchanged() {
         for ms in [0, 1, 999, 1000, 1500, 60_000, 5_400_000, 7_200_000, 86_400_000] {
             let duration = Duration::from_millis(ms);
-            assert_eq!(parse_duration(&show_duration(duration)), Some(duration));
+            assert_eq!(parse_duration(&format_duration(duration)), Some(duration));
         }
         for bytes in [0, 1, 1023, 1024, 256 << 20, 3 << 30] {
-            assert_eq!(parse_size(&show_size(bytes)), Ok(bytes));
+            assert_eq!(parse_size(&format_size(bytes)), Ok(bytes));
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::domain::CallId;
-use crate::locks::{Answer, Event, Tried};
+use crate::locks::{AcquireResult, AttemptOutcome, Event};
 use crate::testing::injected_bug;
 
 /// The open deliveries of one key: at most one for each call in progress.
@@ -19,7 +19,7 @@ struct Delivery {
     call: CallId,
     value: Arc<[u8]>,
     /// The reply to the attempt that replaced `value`.
-    repeat: Option<Box<Event>>,
+    deferred_repeat: Option<Box<Event>>,
 }
 
 impl Deliveries {
@@ -28,27 +28,32 @@ impl Deliveries {
     }
 
     /// Opens a delivery if `answer` is a grant that would be undone for a disconnected client.
-    pub fn begin(&mut self, call: CallId, answer: &Answer) {
-        if let Answer::Granted { grant, is_new: true } = answer
+    pub fn begin(&mut self, call: CallId, answer: &AcquireResult) {
+        if let AcquireResult::Granted { grant, is_new: true } = answer
             && grant.fence.0 > 0
         {
-            self.0.push(Delivery { call, value: grant.value.clone(), repeat: None });
+            self.0.push(Delivery { call, value: grant.value.clone(), deferred_repeat: None });
         }
     }
 
     /// Returns `event`, or keeps it if it reports the repeat of a grant that is being delivered.
-    pub fn admit(&mut self, event: Event) -> Option<Event> {
-        let Event::Tried { outcome: Tried::Repeated { before, .. }, .. } = &event else { return Some(event) };
-        let Some(open) = self.0.iter_mut().find(|open| open.value == *before && open.repeat.is_none() && !injected_bug("skip-repeat-deferral")) else {
+    pub fn pass_or_defer(&mut self, event: Event) -> Option<Event> {
+        let Event::AttemptReply { outcome: AttemptOutcome::Repeated { previous_value: before, .. }, .. } = &event
+        else {
             return Some(event);
         };
-        open.repeat = Some(Box::new(event));
+        let Some(open) = self.0.iter_mut().find(|open| {
+            open.value == *before && open.deferred_repeat.is_none() && !injected_bug("skip-repeat-deferral")
+        }) else {
+            return Some(event);
+        };
+        open.deferred_repeat = Some(Box::new(event));
         None
     }
 
     /// Closes the delivery to `call`, if there is one, and returns the event that was held back for it.
     pub fn end(&mut self, call: CallId) -> Option<Event> {
         let index = self.0.iter().position(|open| open.call == call)?;
-        self.0.swap_remove(index).repeat.map(|event| *event)
+        self.0.swap_remove(index).deferred_repeat.map(|event| *event)
     }
 }

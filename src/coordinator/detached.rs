@@ -16,13 +16,13 @@ use crate::testing::injected_bug;
 /// Must be polled and dropped inside a `LocalSet`.
 pub struct Detached<T: 'static> {
     work: Option<Pin<Box<dyn Future<Output = T>>>>,
-    errands: Arc<Errands>,
+    background_tasks: Arc<BackgroundTasks>,
 }
 
 impl<T: 'static> Detached<T> {
     /// Wraps `work`, which starts on the first poll.
-    pub fn new(errands: &Arc<Errands>, work: impl Future<Output = T> + 'static) -> Self {
-        Detached { work: Some(Box::pin(work)), errands: errands.clone() }
+    pub fn new(background_tasks: &Arc<BackgroundTasks>, work: impl Future<Output = T> + 'static) -> Self {
+        Detached { work: Some(Box::pin(work)), background_tasks: background_tasks.clone() }
     }
 }
 
@@ -43,12 +43,12 @@ impl<T: 'static> Future for Detached<T> {
 impl<T: 'static> Drop for Detached<T> {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
-            let errand = self.errands.begin();
+            let task_guard = self.background_tasks.begin();
             if injected_bug("drop-script-in-flight") {
                 return;
             }
             tokio::task::spawn_local(async move {
-                let _errand = errand;
+                let _task_guard = task_guard;
                 work.await;
             });
         }
@@ -57,24 +57,24 @@ impl<T: 'static> Drop for Detached<T> {
 
 /// Counts the running tasks that no session awaits, so that shutdown can wait for them.
 #[derive(Debug, Default)]
-pub struct Errands {
-    under_way: AtomicUsize,
+pub struct BackgroundTasks {
+    in_flight: AtomicUsize,
     all_done: Notify,
 }
 
 /// Counts as one background task until dropped.
 #[derive(Debug)]
-pub struct Errand(Arc<Errands>);
+pub struct BackgroundTaskGuard(Arc<BackgroundTasks>);
 
-impl Errands {
-    pub fn begin(self: &Arc<Self>) -> Errand {
-        self.under_way.fetch_add(1, Ordering::SeqCst);
-        Errand(self.clone())
+impl BackgroundTasks {
+    pub fn begin(self: &Arc<Self>) -> BackgroundTaskGuard {
+        self.in_flight.fetch_add(1, Ordering::SeqCst);
+        BackgroundTaskGuard(self.clone())
     }
 
     #[cfg(test)]
     pub fn count(&self) -> usize {
-        self.under_way.load(Ordering::SeqCst)
+        self.in_flight.load(Ordering::SeqCst)
     }
 
     /// Resolves when no background task is running.
@@ -83,7 +83,7 @@ impl Errands {
             let done = self.all_done.notified();
             let mut done = std::pin::pin!(done);
             done.as_mut().enable();
-            if self.under_way.load(Ordering::SeqCst) == 0 {
+            if self.in_flight.load(Ordering::SeqCst) == 0 {
                 return;
             }
             done.await;
@@ -91,9 +91,9 @@ impl Errands {
     }
 }
 
-impl Drop for Errand {
+impl Drop for BackgroundTaskGuard {
     fn drop(&mut self) {
-        if self.0.under_way.fetch_sub(1, Ordering::SeqCst) == 1 {
+        if self.0.in_flight.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.0.all_done.notify_waiters();
         }
     }

@@ -2,30 +2,34 @@
 
 use std::time::Duration;
 
-use super::Coordinator;
-use super::post::post;
-use crate::events::{Notice, WebhookBatch, of_notice};
+use super::LockService;
+use super::webhook_client::post;
+use crate::events::{SystemEvent, WebhookBatch, system_event_json};
 use crate::health::webhook::Webhook;
-use crate::observe::seldom::Seldom;
+use crate::observe::rate_limit::LogRateLimiter;
 
 /// The pause after a request, during which the next batch builds up. It doubles after each failure.
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-impl Coordinator {
+impl LockService {
     /// Posts events until dropped.
     pub async fn post_events(&self, webhook: &Webhook) {
-        static FAILED: Seldom = Seldom::new();
+        static FAILED: LogRateLimiter = LogRateLimiter::new();
         let outbox = self.events.webhook_outbox();
         loop {
             let WebhookBatch { dropped, mut events } = outbox.take().await;
             if dropped > 0 {
-                events.push_front(of_notice(&Notice::Dropped { count: dropped }, self.node(), self.unix_ms()));
+                events.push_front(system_event_json(
+                    &SystemEvent::Dropped { count: dropped },
+                    self.node(),
+                    self.unix_ms(),
+                ));
             }
             let body = format!("[{}]", Vec::from(events).join(","));
             let mut pause = PAUSE;
             while let Err(why) = post(webhook, &body).await {
-                if let Some(times) = FAILED.happened() {
+                if let Some(times) = FAILED.record() {
                     tracing::warn!(%why, times, "could not deliver events to events.webhook; retrying");
                 }
                 pause = (pause * 2).min(PAUSE_MAX);

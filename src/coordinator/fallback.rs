@@ -3,31 +3,31 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::domain::LockKey;
-use crate::observe::seldom::Seldom;
+use crate::observe::rate_limit::LogRateLimiter;
 
 /// The `fallback` setting and the number of fallbacks.
 #[derive(Debug)]
 pub struct Fallback {
-    happened: Seldom,
+    log_limiter: LogRateLimiter,
     is_allowed: AtomicBool,
 }
 
 impl Fallback {
     pub fn new(is_allowed: bool) -> Self {
-        Fallback { happened: Seldom::new(), is_allowed: AtomicBool::new(is_allowed) }
+        Fallback { log_limiter: LogRateLimiter::new(), is_allowed: AtomicBool::new(is_allowed) }
     }
 
     pub fn is_allowed(&self) -> bool {
         self.is_allowed.load(Ordering::Relaxed)
     }
 
-    pub fn allow(&self, is_allowed: bool) {
+    pub fn set_allowed(&self, is_allowed: bool) {
         self.is_allowed.store(is_allowed, Ordering::Relaxed);
     }
 
     /// Counts a fallback for `key` and logs it, rate-limited.
-    pub fn note(&self, key: &LockKey) {
-        if let Some(calls) = self.happened.happened() {
+    pub fn record(&self, key: &LockKey) {
+        if let Some(calls) = self.log_limiter.record() {
             tracing::warn!(
                 %key,
                 db = key.db,
@@ -39,6 +39,6 @@ impl Fallback {
     }
 
     pub fn count(&self) -> u64 {
-        self.happened.count()
+        self.log_limiter.count()
     }
 }

@@ -4,39 +4,39 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use super::shards::{Fed, HandOver};
-use super::{Coordinator, seen};
+use super::shards::{Effects, HandOver};
+use super::{LockService, to_observation};
 use crate::domain::LockKey;
-use crate::locks::{Event, Handing};
-use crate::observe::fault::kept_up;
-use crate::observe::seldom::Seldom;
-use crate::store::{HandedOver, StoreError};
+use crate::locks::{Event, HandOverOutcome};
+use crate::observe::panic_guard::restart_on_panic;
+use crate::observe::rate_limit::LogRateLimiter;
+use crate::store::{HandOverScriptReply, StoreError};
 use crate::upstream::call::{CallError, Caller};
 
-impl Coordinator {
+impl LockService {
     /// Feeds an event to the queue of `key`, if there is one, and executes the effects.
-    pub(super) fn fed<C: Caller>(self: &Arc<Self>, key: &LockKey, event: Event, service: &C) {
-        if let Some(fed) = self.shards.feed(key, event, None, self.now()) {
-            self.carry_out(fed, key, service);
+    pub(super) fn apply_event<C: Caller>(self: &Arc<Self>, key: &LockKey, event: Event, service: &C) {
+        if let Some(effects) = self.shards.feed(key, event, None, self.now()) {
+            self.execute_effects(effects, key, service);
         }
     }
 
     /// Starts watching the key, and spawns the timer and hand-over tasks, as `effects` requires.
-    pub(super) fn carry_out<C: Caller>(self: &Arc<Self>, fed: Fed, key: &LockKey, service: &C) {
-        if fed.is_awaited {
-            self.want(key);
+    pub(super) fn execute_effects<C: Caller>(self: &Arc<Self>, effects: Effects, key: &LockKey, service: &C) {
+        if effects.has_first_waiter {
+            self.watch_key(key);
         }
-        if let Some(bell) = fed.start_timer {
+        if let Some(notify) = effects.start_timer {
             let (coordinator, key, service) = (self.clone(), key.clone(), service.clone());
-            tokio::task::spawn_local(kept_up("queue timer", async move || {
-                watch(&coordinator, &key, &bell, &service).await;
+            tokio::task::spawn_local(restart_on_panic("queue timer", async move || {
+                run_queue_timer(&coordinator, &key, &notify, &service).await;
             }));
         }
-        if let Some(hand_over) = fed.hand_over {
-            let errand = self.errands.begin();
-            let work = hand_on(self.clone(), key.clone(), hand_over, service.clone());
+        if let Some(hand_over) = effects.hand_over {
+            let task_guard = self.background_tasks.begin();
+            let work = run_hand_overs(self.clone(), key.clone(), hand_over, service.clone());
             tokio::task::spawn_local(async move {
-                let _errand = errand;
+                let _task_guard = task_guard;
                 work.await;
             });
         }
@@ -44,85 +44,90 @@ impl Coordinator {
 }
 
 /// Aborts a queue if the work whose result it awaits panics.
-pub(super) struct FaultWatch<'a> {
-    coordinator: &'a Coordinator,
+pub(super) struct PanicGuard<'a> {
+    coordinator: &'a LockService,
     key: &'a LockKey,
-    line: u64,
+    queue_id: u64,
 }
 
-impl<'a> FaultWatch<'a> {
+impl<'a> PanicGuard<'a> {
     /// Keep the guard until the queue has received the result.
-    pub(super) fn watch(coordinator: &'a Coordinator, key: &'a LockKey, line: u64) -> Self {
-        FaultWatch { coordinator, key, line }
+    pub(super) fn new(coordinator: &'a LockService, key: &'a LockKey, queue_id: u64) -> Self {
+        PanicGuard { coordinator, key, queue_id }
     }
 }
 
-impl Drop for FaultWatch<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.coordinator.shards.give_up_line(self.key, self.line);
+            self.coordinator.shards.abort_queue_by_id(self.key, self.queue_id);
         }
     }
 }
 
 /// Runs one queue's timer until the queue stops needing it.
-async fn watch<C: Caller>(coordinator: &Arc<Coordinator>, key: &LockKey, bell: &Arc<Notify>, service: &C) {
-    while let Some(at) = coordinator.shards.timer_at(key, bell) {
+async fn run_queue_timer<C: Caller>(coordinator: &Arc<LockService>, key: &LockKey, notify: &Arc<Notify>, service: &C) {
+    while let Some(at) = coordinator.shards.timer_at(key, notify) {
         #[cfg(test)]
-        crate::observe::fault::failpoint::pass("queue timer");
+        crate::observe::panic_guard::failpoint::hit("queue timer");
         match at {
             Some(at) => tokio::select! {
                 biased;
-                () = bell.notified() => continue,
-                () = coordinator.sleep_until(at) => coordinator.fed(key, Event::Tick, service),
+                () = notify.notified() => continue,
+                () = coordinator.sleep_until(at) => coordinator.apply_event(key, Event::Tick, service),
             },
-            None => bell.notified().await,
+            None => notify.notified().await,
         }
     }
 }
 
 /// Runs the hand-over `first` and any that follow from it.
-async fn hand_on<C: Caller>(coordinator: Arc<Coordinator>, key: LockKey, first: HandOver, service: C) {
+async fn run_hand_overs<C: Caller>(coordinator: Arc<LockService>, key: LockKey, first: HandOver, service: C) {
     let mut next = Some(first);
-    while let Some(HandOver { task, turn }) = next {
+    while let Some(HandOver { task, grant_step }) = next {
         let store = &coordinator.store;
-        let _fault = FaultWatch::watch(&coordinator, &key, turn.line);
-        let (sent, times, offers) = (turn.sent(), coordinator.times(&turn), turn.offers);
+        let _panic_guard = PanicGuard::new(&coordinator, &key, grant_step.queue_id);
+        let (sent, times, offers) =
+            (grant_step.sent_script(), coordinator.script_times(&grant_step), grant_step.offers);
         let is_rule_key = coordinator.settings.lock_keys.matches(&key.name);
         let since = coordinator.now();
         let handed = store.hand_over(&service, &key, &task, &offers, times, is_rule_key).await;
         match &handed {
-            Ok(HandedOver::To(handed, _)) => coordinator.handed_over(&key, handed, since),
-            Ok(HandedOver::Confirmed(..)) => coordinator.confirmed(&key, since),
+            Ok(HandOverScriptReply::HandedToWaiter(handed, _)) => coordinator.record_hand_over(&key, handed, since),
+            Ok(HandOverScriptReply::Confirmed(..)) => coordinator.record_claim_confirmed(&key, since),
             // The watch link, if available, also reports this holder.
-            Ok(HandedOver::Held(held, _)) => coordinator.saw_holder(&key, Some(&held.value)),
+            Ok(HandOverScriptReply::StillHeld(held, _)) => coordinator.on_holder_observed(&key, Some(&held.value)),
             _ => {}
         }
         let outcome = match handed {
-            Ok(HandedOver::To(handed, registered)) => Handing::To { handed, registered },
-            Ok(HandedOver::Confirmed(grant, registered)) => Handing::Confirmed { grant, registered },
-            Ok(HandedOver::Free(registered)) => Handing::Free { registered },
-            Ok(HandedOver::Over(registered)) => Handing::Over { registered },
-            Ok(HandedOver::Held(held, registered)) => Handing::Held { seen: seen(store, held), registered },
-            Err(StoreError::Call(CallError::Unavailable(_))) => Handing::NotReached,
-            Err(StoreError::Call(CallError::Lost(_))) => Handing::Lost,
+            Ok(HandOverScriptReply::HandedToWaiter(handed, registered)) => {
+                HandOverOutcome::HandedOver { recipient: handed, registered }
+            }
+            Ok(HandOverScriptReply::Confirmed(grant, registered)) => HandOverOutcome::Confirmed { grant, registered },
+            Ok(HandOverScriptReply::Free(registered)) => HandOverOutcome::Free { registered },
+            Ok(HandOverScriptReply::Expired(registered)) => HandOverOutcome::ExpiryPassed { registered },
+            Ok(HandOverScriptReply::StillHeld(held, registered)) => {
+                HandOverOutcome::Held { observed_lock: to_observation(store, held), registered }
+            }
+            Err(StoreError::Call(CallError::Unavailable(_))) => HandOverOutcome::NotSent,
+            Err(StoreError::Call(CallError::Lost(_))) => HandOverOutcome::ReplyLost,
             Err(error) => {
                 let is_final = matches!(&error, StoreError::NotALock(_)) || error.is_wrong_type();
-                static TOLD: Seldom = Seldom::new();
-                if coordinator.fit.is_good()
-                    && let Some(times) = TOLD.happened()
+                static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+                if coordinator.compatibility.is_compatible()
+                    && let Some(times) = LOG_LIMITER.record()
                 {
                     tracing::warn!(%key, %error, is_final, times, "the upstream refused to hand a lock over");
                 }
-                Handing::Failed { line: error.to_string().into(), is_final }
+                HandOverOutcome::Failed { error: error.to_string().into(), is_final }
             }
         };
-        let event = Event::HandedOver { sent, outcome };
-        let Some(mut fed) = coordinator.shards.feed(&key, event, None, coordinator.now()) else {
+        let event = Event::HandOverReply { sent, outcome };
+        let Some(mut effects) = coordinator.shards.feed(&key, event, None, coordinator.now()) else {
             // A panic has aborted the queue meanwhile.
             return;
         };
-        next = fed.hand_over.take();
-        coordinator.carry_out(fed, &key, &service);
+        next = effects.hand_over.take();
+        coordinator.execute_effects(effects, &key, &service);
     }
 }

@@ -1,30 +1,30 @@
 //! The description of one lock in `LOCK.INFO` and `LOCK.LIST`.
 
-use super::{Asker, Coordinator, LockReply, integer};
+use super::{LockReply, LockService, RequestContext, integer};
 use crate::domain::LockKey;
-use crate::store::Held;
-use crate::store::value::Fields;
+use crate::store::HeldLock;
+use crate::store::value::LockValue;
 use crate::upstream::call::Caller;
 
-impl Coordinator {
-    pub(super) async fn info<C: Caller>(&self, asker: &Asker<C>, key: LockKey) -> LockReply {
-        match self.look(asker, &key).await {
+impl LockService {
+    pub(super) async fn info<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey) -> LockReply {
+        match self.read_lock(ctx, &key).await {
             Ok(held) => {
-                let waiters = self.waiters(&key).await;
-                told(&key, held.as_ref(), waiters)
+                let waiters = self.count_waiters(&key).await;
+                lock_info_reply(&key, held.as_ref(), waiters)
             }
-            Err(error) => LockReply::Error(error.into_line()),
+            Err(error) => LockReply::Error(error.into_error_reply()),
         }
     }
 }
 
 /// Builds the reply map for one key, with nil for unknown fields. A claim does not count as held.
-pub(super) fn told(key: &LockKey, held: Option<&Held>, waiters: u64) -> LockReply {
+pub(super) fn lock_info_reply(key: &LockKey, held: Option<&HeldLock>, waiters: u64) -> LockReply {
     let held = held.filter(|held| !held.is_claim());
     let value = held.map(|held| &*held.value);
-    let fields = value.and_then(Fields::read);
+    let fields = value.and_then(LockValue::parse);
     let bulk = |bytes: &[u8]| LockReply::Bulk(bytes.to_vec());
-    let field = |read: fn(&Fields<'_>) -> LockReply| fields.as_ref().map_or(LockReply::Nil, read);
+    let field = |read: fn(&LockValue<'_>) -> LockReply| fields.as_ref().map_or(LockReply::Nil, read);
     let owner = fields.as_ref().map(|fields| fields.owner).or(value);
     LockReply::Map(vec![
         ("key", bulk(&key.name)),

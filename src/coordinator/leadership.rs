@@ -5,13 +5,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::peers::Question;
 use super::presence::{FORMAT, Load, Peer};
-use super::{Asker, Coordinator, LockReply, integer};
-use crate::domain::{Db, LockKey, Moment};
-use crate::observe::fault::{Fault, caught};
-use crate::observe::seldom::Seldom;
-use crate::protocol::unavailable::{self, Upshot};
+use super::rpc::RpcRequest;
+use super::{LockReply, LockService, RequestContext, integer};
+use crate::domain::{Db, LockKey, MonotonicTime};
+use crate::observe::panic_guard::{Panicked, catch_panic};
+use crate::observe::rate_limit::LogRateLimiter;
+use crate::protocol::unavailable::{self, CommandOutcome};
 use crate::store::StoreError;
 use crate::upstream::call::{CallError, Caller};
 use crate::upstream::router::Router;
@@ -19,63 +19,67 @@ use crate::upstream::router::Router;
 /// The pause after each cleanup scan step, which limits the load on a large database.
 const SCAN_PAUSE: Duration = Duration::from_millis(2);
 /// How often a forced election checks for a new leader.
-const ELECTION_LOOK: Duration = Duration::from_millis(20);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often `LOCK.CLEANUP` checks whether the watch link has subscribed, in milliseconds.
-const SUBSCRIPTION_LOOK_MS: u64 = 20;
+const SUBSCRIPTION_POLL_MS: u64 = 20;
 
-impl Coordinator {
+impl LockService {
     /// Competes for leadership and runs cleanups until dropped.
-    pub(super) async fn keep_leadership(self: Arc<Self>, router: Rc<Router>) {
+    pub(super) async fn run_housekeeping(self: Arc<Self>, router: Rc<Router>) {
         let nodes = &self.nodes;
         // A node that has resigned does not compete again until this time.
         let mut abstains_until = self.now();
         loop {
-            let next_beat = self.now().plus_ms(nodes.me.heartbeat_ms);
+            let next_heartbeat = self.now().plus_ms(nodes.me.heartbeat_ms);
             // The first cleanup is due as soon as peer discovery completes.
-            let dues = [nodes.knows_all_at(), Some(abstains_until)].into_iter().flatten().filter(|at| *at > self.now());
-            let wake_at = dues.fold(next_beat, Moment::min);
+            let deadlines = [nodes.discovery_complete_at(), Some(abstains_until)]
+                .into_iter()
+                .flatten()
+                .filter(|at| *at > self.now());
+            let wake_at = deadlines.fold(next_heartbeat, MonotonicTime::min);
             tokio::select! {
                 biased;
-                () = nodes.duty.notified() => {}
+                () = nodes.housekeeping_notify.notified() => {}
                 () = self.sleep_until(wake_at) => {}
             }
             #[cfg(test)]
-            crate::observe::fault::failpoint::pass("node housekeeping");
-            if nodes.take_election() {
-                self.lays_down_lead(&router).await;
+            crate::observe::panic_guard::failpoint::hit("node housekeeping");
+            if nodes.take_resignation_request() {
+                self.resign_leadership(&router).await;
                 abstains_until = self.now().plus_ms(nodes.me.timeout_ms);
-                nodes.speaks_up();
+                nodes.request_heartbeat();
             }
             if abstains_until <= self.now() {
-                self.lead_if_need_be(&router).await;
+                self.update_leadership(&router).await;
             }
-            let duty = nodes.duties(self.now());
-            let is_my_turn = duty.leads || !duty.has_peers;
-            let asked_for = nodes.take_clean_ups();
-            let must_clean = duty.must_clean && is_my_turn && nodes.knows_all(self.now());
-            if must_clean || !asked_for.is_empty() {
-                nodes.begins_to_clean();
+            let status = nodes.update_status(self.now());
+            let is_responsible = status.is_leader || !status.has_peers;
+            let cleanup_requests = nodes.take_cleanup_requests();
+            let must_clean = status.must_clean && is_responsible && nodes.knows_all_peers(self.now());
+            if must_clean || !cleanup_requests.is_empty() {
+                nodes.begin_cleanup();
                 // Runs as a separate task, so that the leader lease is still renewed.
                 let (coordinator, router) = (self.clone(), router.clone());
                 tokio::task::spawn_local(async move {
-                    let removed = caught(coordinator.clean_up(&router)).await.unwrap_or_else(|Fault| {
-                        Err(StoreError::Call(CallError::Lost("internal error during cleanup".to_owned())))
-                    });
+                    let removed =
+                        catch_panic(coordinator.remove_stale_registrations(&router)).await.unwrap_or_else(|Panicked| {
+                            Err(StoreError::Call(CallError::Lost("internal error during cleanup".to_owned())))
+                        });
                     match &removed {
                         Ok(0) => {}
                         Ok(removed) => tracing::info!(removed, "removed queue entries left by dead nodes"),
                         Err(error) => {
-                            static TOLD: Seldom = Seldom::new();
-                            if coordinator.fit.is_good()
-                                && let Some(times) = TOLD.happened()
+                            static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+                            if coordinator.compatibility.is_compatible()
+                                && let Some(times) = LOG_LIMITER.record()
                             {
                                 tracing::warn!(%error, times, "could not remove queue entries left by dead nodes");
                             }
-                            coordinator.nodes.must_clean_again();
+                            coordinator.nodes.reschedule_cleanup();
                         }
                     }
-                    for asker in asked_for {
-                        let _ = asker.send(removed.as_ref().copied().map_err(ToString::to_string));
+                    for requester in cleanup_requests {
+                        let _ = requester.send(removed.as_ref().copied().map_err(ToString::to_string));
                     }
                 });
             }
@@ -83,14 +87,15 @@ impl Coordinator {
     }
 
     /// Acquires, renews or releases the leader lock. A lone node leads without it.
-    async fn lead_if_need_be(&self, router: &Rc<Router>) {
+    async fn update_leadership(&self, router: &Rc<Router>) {
         let begun = self.now();
-        let duty = self.nodes.duties(begun);
-        let service = router.service(router.default_db());
-        let takes = duty.has_peers && (duty.leads || !duty.is_led) && self.nodes.can_talk(begun);
-        if takes {
+        let status = self.nodes.update_status(begun);
+        let service = router.service_caller(router.default_db());
+        let should_acquire =
+            status.has_peers && (status.is_leader || !status.peer_is_leader) && self.nodes.can_reach_peers(begun);
+        if should_acquire {
             let lease_ms = self.nodes.me.timeout_ms;
-            let until = match self.store.lead(&service, &self.leader_value(), lease_ms).await {
+            let until = match self.store.update_leader_lease(&service, &self.leader_value(), lease_ms).await {
                 // Counted from before the request, so that this node never leads beyond the upstream's lease.
                 Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
                 Err(error) => {
@@ -98,26 +103,26 @@ impl Coordinator {
                     return;
                 }
             };
-            if self.nodes.leads_until(until, self.now()) {
+            if self.nodes.set_leader_until(until, self.now()) {
                 match until {
                     Some(_) => tracing::info!("this node is now the leader"),
                     None => tracing::info!("this node is no longer the leader"),
                 }
-                self.nodes.speaks_up();
+                self.nodes.request_heartbeat();
             }
-        } else if duty.leads && !duty.has_peers {
-            self.lays_down_lead(router).await;
+        } else if status.is_leader && !status.has_peers {
+            self.resign_leadership(router).await;
         }
     }
 
     /// Asks the leader to resign. Returns the old and the current leader once they differ, or after two node timeouts.
-    pub async fn elects(&self) -> (Option<Arc<str>>, Option<Arc<str>>) {
+    pub async fn force_election(&self) -> (Option<Arc<str>>, Option<Arc<str>>) {
         let before = self.nodes.leader(self.now());
         if self.nodes.is_alone() {
             return (before.clone(), before);
         }
-        if !self.nodes.is_to_cede(self.now()) {
-            self.ask_others(&LockKey::new(0, b""), &Question::Cede, &[]).await;
+        if !self.nodes.request_resignation(self.now()) {
+            self.query_peers(&LockKey::new(0, b""), &RpcRequest::Resign, &[]).await;
         }
         let until = self.now().plus_ms(self.nodes.me.timeout_ms.saturating_mul(2));
         loop {
@@ -125,28 +130,28 @@ impl Coordinator {
             if (leader.is_some() && leader != before) || self.now() >= until {
                 return (before, leader);
             }
-            tokio::time::sleep(ELECTION_LOOK).await;
+            tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
         }
     }
 
     /// Releases the leader lock, so that the peers need not wait for it to expire.
-    pub(super) async fn lays_down_lead(&self, router: &Rc<Router>) {
-        if self.nodes.duties(self.now()).leads {
-            self.nodes.leads_until(None, self.now());
-            let service = router.service(router.default_db());
-            if let Err(error) = self.store.lead(&service, &self.leader_value(), 0).await {
+    pub(super) async fn resign_leadership(&self, router: &Rc<Router>) {
+        if self.nodes.update_status(self.now()).is_leader {
+            self.nodes.set_leader_until(None, self.now());
+            let service = router.service_caller(router.default_db());
+            if let Err(error) = self.store.update_leader_lease(&service, &self.leader_value(), 0).await {
                 tracing::debug!(%error, "could not step down as leader; the leader lease will expire");
             }
         }
     }
 
     fn leader_value(&self) -> String {
-        format!("{}:{}", self.nodes.me.id, self.nodes.me.instance)
+        format!("{}:{}", self.nodes.me.id, self.nodes.me.run_id)
     }
 
     /// Removes from all queues the registrations of dead nodes, and this node's own that have no waiter.
-    async fn clean_up(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
-        let service = |db: Db| router.service(db);
+    async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
+        let service = |db: Db| router.service_caller(db);
         let mut removed = 0;
         for db in self.store.databases(&service(router.default_db())).await? {
             let service = service(db);
@@ -166,36 +171,37 @@ impl Coordinator {
     }
 
     async fn clean_queue<C: Caller>(&self, service: &C, db: Db, queue: &[u8]) -> Result<u64, StoreError> {
-        let Some(name) = self.store.layout().queued_name(queue) else { return Ok(0) };
+        let Some(name) = self.store.layout().lock_name_of_queue(queue) else { return Ok(0) };
         let key = LockKey::new(db, name);
-        let mut left_over = self.store.registrations(service, queue).await?;
-        left_over.retain(|(node, _)| match **node == *self.nodes.me.id.as_bytes() {
-            true => self.shards.read(&key, |line| line.waiting()).unwrap_or(0) == 0,
-            false => !self.nodes.is_there(node),
+        let mut stale = self.store.registrations(service, queue).await?;
+        stale.retain(|(node, _)| match **node == *self.nodes.me.id.as_bytes() {
+            true => self.shards.read(&key, |line| line.waiter_count()).unwrap_or(0) == 0,
+            false => !self.nodes.is_alive(node),
         });
-        if left_over.is_empty() {
+        if stale.is_empty() {
             return Ok(0);
         }
-        self.store.clean(service, queue, &left_over).await
+        self.store.remove_registrations(service, queue, &stale).await
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.
-    pub async fn cleanup<C: Caller>(&self, asker: &Asker<C>) -> LockReply {
+    pub async fn cleanup<C: Caller>(&self, requester: &RequestContext<C>) -> LockReply {
         // The cleanup uses Lockgate's own links, so first check that the upstream's ACL lets the client scan queues.
-        if let Err(error) = self.store.scan_queues(&asker.caller, b"0").await {
-            return LockReply::Error(error.into_line());
+        if let Err(error) = self.store.scan_queues(&requester.caller, b"0").await {
+            return LockReply::Error(error.into_error_reply());
         }
         if !self.discover_peers().await {
-            return LockReply::Error(unavailable::because(
+            return LockReply::Error(unavailable::error_with_outcome(
                 "this node is not receiving node messages, so it cannot detect dead nodes; see its log",
-                Upshot::TryAgain,
+                CommandOutcome::TryAgain,
             ));
         }
-        match self.nodes.asks_to_clean().await {
+        match self.nodes.request_cleanup().await {
             Ok(Ok(removed)) => integer(removed),
-            Ok(Err(error)) => {
-                LockReply::Error(unavailable::because(format_args!("{error}; cleanup is incomplete"), Upshot::TryAgain))
-            }
+            Ok(Err(error)) => LockReply::Error(unavailable::error_with_outcome(
+                format_args!("{error}; cleanup is incomplete"),
+                CommandOutcome::TryAgain,
+            )),
             Err(_) => LockReply::Error(unavailable::SHUTTING_DOWN.into()),
         }
     }
@@ -206,17 +212,17 @@ impl Coordinator {
         let timeout_ms = self.nodes.me.timeout_ms;
         let deadline = self.now().plus_ms(timeout_ms.saturating_mul(2));
         loop {
-            let (known_at, now) = (self.nodes.knows_all_at(), self.now());
+            let (known_at, now) = (self.nodes.discovery_complete_at(), self.now());
             let earliest = known_at.unwrap_or(now.plus_ms(timeout_ms));
             if earliest <= now || earliest > deadline {
-                return self.nodes.knows_all(now);
+                return self.nodes.knows_all_peers(now);
             }
-            self.sleep_until(known_at.unwrap_or(now.plus_ms(SUBSCRIPTION_LOOK_MS))).await;
+            self.sleep_until(known_at.unwrap_or(now.plus_ms(SUBSCRIPTION_POLL_MS))).await;
         }
     }
 
     /// The ID and client address of each live node, with `true` for this one.
-    pub fn places(&self) -> Vec<(Arc<str>, Arc<str>, bool)> {
+    pub fn node_addresses(&self) -> Vec<(Arc<str>, Arc<str>, bool)> {
         let others = self.nodes.peers().into_iter().map(|(id, peer)| (id, peer.address, false));
         others.chain([(self.nodes.me.id.clone(), self.nodes.me.address.clone(), true)]).collect()
     }
@@ -227,16 +233,16 @@ impl Coordinator {
         let me = &self.nodes.me;
         let leader = self.nodes.leader(now);
         let mut entries: Vec<(Arc<str>, LockReply)> = Vec::new();
-        let mut tell = |id: &Arc<str>, facts: &NodeFacts<'_>| {
-            entries.push((id.clone(), entry(id, leader.as_ref() == Some(id), facts)));
+        let mut add_entry = |id: &Arc<str>, info: &NodeInfo<'_>| {
+            entries.push((id.clone(), entry(id, leader.as_ref() == Some(id), info)));
         };
         for (id, peer) in self.nodes.peers() {
-            let silent_ms = now.since_us(peer.heard) / 1000;
+            let silent_ms = now.since_us(peer.last_seen) / 1000;
             let Peer { address, version, format, started_at_ms, load, .. } = &peer;
             let (format, started_at_ms, load) = (*format, *started_at_ms, *load);
-            tell(&id, &NodeFacts { address, version, format, is_self: false, started_at_ms, silent_ms, load });
+            add_entry(&id, &NodeInfo { address, version, format, is_self: false, started_at_ms, silent_ms, load });
         }
-        let facts = NodeFacts {
+        let info = NodeInfo {
             address: &me.address,
             version: env!("CARGO_PKG_VERSION"),
             format: FORMAT,
@@ -245,13 +251,13 @@ impl Coordinator {
             silent_ms: 0,
             load: self.load(),
         };
-        tell(&me.id, &facts);
+        add_entry(&me.id, &info);
         entries.sort_by(|a, b| a.0.cmp(&b.0));
         LockReply::Array(entries.into_iter().map(|(_, entry)| entry).collect())
     }
 }
 
-struct NodeFacts<'a> {
+struct NodeInfo<'a> {
     address: &'a str,
     version: &'a str,
     format: u64,
@@ -261,19 +267,19 @@ struct NodeFacts<'a> {
     load: Load,
 }
 
-fn entry(id: &str, is_leader: bool, facts: &NodeFacts<'_>) -> LockReply {
+fn entry(id: &str, is_leader: bool, info: &NodeInfo<'_>) -> LockReply {
     let text = |text: &str| LockReply::Bulk(text.as_bytes().to_vec());
-    let flag = |is_so: bool| LockReply::Integer(i64::from(is_so));
+    let flag = |condition: bool| LockReply::Integer(i64::from(condition));
     LockReply::Map(vec![
         ("id", text(id)),
-        ("address", text(facts.address)),
-        ("version", text(facts.version)),
-        ("format", integer(facts.format)),
+        ("address", text(info.address)),
+        ("version", text(info.version)),
+        ("format", integer(info.format)),
         ("is_leader", flag(is_leader)),
-        ("is_self", flag(facts.is_self)),
-        ("started_at", integer(facts.started_at_ms)),
-        ("last_seen", integer(facts.silent_ms)),
-        ("waiters", integer(facts.load.waiters)),
-        ("locks", integer(facts.load.locks)),
+        ("is_self", flag(info.is_self)),
+        ("started_at", integer(info.started_at_ms)),
+        ("last_seen", integer(info.silent_ms)),
+        ("waiters", integer(info.load.waiters)),
+        ("locks", integer(info.load.locks)),
     ])
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::domain::Moment;
+use crate::domain::MonotonicTime;
 
 /// How long a node counts as lost. A replacement usually has another ID, so most never return.
 const REPORTED_FOR_MS: u64 = 30 * 60 * 1000;
@@ -12,10 +12,10 @@ const LOST_MAX: usize = 256;
 
 /// IDs and the times at which they were lost, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct LostNodes(VecDeque<(Arc<str>, Moment)>);
+pub(super) struct LostNodes(VecDeque<(Arc<str>, MonotonicTime)>);
 
 impl LostNodes {
-    pub(super) fn insert(&mut self, id: Arc<str>, now: Moment) {
+    pub(super) fn insert(&mut self, id: Arc<str>, now: MonotonicTime) {
         if self.0.len() == LOST_MAX {
             self.0.pop_front();
         }
@@ -27,7 +27,7 @@ impl LostNodes {
         self.0.retain(|(lost, _)| **lost != *id);
     }
 
-    pub(super) fn count(&self, now: Moment) -> usize {
+    pub(super) fn count(&self, now: MonotonicTime) -> usize {
         self.0.iter().filter(|(_, since)| now < since.plus_ms(REPORTED_FOR_MS)).count()
     }
 }

@@ -9,36 +9,36 @@ pub struct Pattern(PatternShape);
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PatternShape {
     /// `orders`: no wildcards.
-    Exactly(Box<[u8]>),
+    Literal(Box<[u8]>),
     /// `lock:*`, `*:lock` or `a*b`: exactly one star.
-    Around { front: Box<[u8]>, back: Box<[u8]> },
+    PrefixSuffix { prefix: Box<[u8]>, suffix: Box<[u8]> },
     /// Any other glob, with its literal prefix.
-    Glob { front: Box<[u8]>, glob: Box<[u8]> },
+    Glob { prefix: Box<[u8]>, glob: Box<[u8]> },
 }
 
 impl Pattern {
     pub fn new(glob: &[u8]) -> Self {
         let is_special = |byte: &u8| b"*?[\\".contains(byte);
         let Some(first) = glob.iter().position(is_special) else {
-            return Pattern(PatternShape::Exactly(glob.into()));
+            return Pattern(PatternShape::Literal(glob.into()));
         };
-        let (front, rest) = glob.split_at(first);
+        let (prefix, rest) = glob.split_at(first);
         Pattern(match rest.split_first() {
-            Some((b'*', back)) if !back.iter().any(is_special) => {
-                PatternShape::Around { front: front.into(), back: back.into() }
+            Some((b'*', suffix)) if !suffix.iter().any(is_special) => {
+                PatternShape::PrefixSuffix { prefix: prefix.into(), suffix: suffix.into() }
             }
-            _ => PatternShape::Glob { front: front.into(), glob: glob.into() },
+            _ => PatternShape::Glob { prefix: prefix.into(), glob: glob.into() },
         })
     }
 
     /// Whether the pattern matches the whole of `name`.
     pub fn matches(&self, name: &[u8]) -> bool {
         match &self.0 {
-            PatternShape::Exactly(literal) => name == &**literal,
-            PatternShape::Around { front, back } => {
-                name.len() >= front.len() + back.len() && name.starts_with(front) && name.ends_with(back)
+            PatternShape::Literal(literal) => name == &**literal,
+            PatternShape::PrefixSuffix { prefix, suffix } => {
+                name.len() >= prefix.len() + suffix.len() && name.starts_with(prefix) && name.ends_with(suffix)
             }
-            PatternShape::Glob { front, glob } => name.starts_with(front) && glob::matches(glob, name),
+            PatternShape::Glob { prefix, glob } => name.starts_with(prefix) && glob::matches(glob, name),
         }
     }
 }
@@ -50,7 +50,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_pattern_taken_apart_matches_what_its_glob_matches(
+        fn a_compiled_pattern_matches_like_its_glob(
             pattern in "[ab*?\\[\\]\\\\^-]{0,8}",
             name in "[ab*\\[\\]\\\\]{0,8}",
         ) {

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use super::rules::Rule;
-use super::set_nx::{SetNx, SetNxAnswer, Terms};
-use super::{Asker, Coordinator, UNAUDITED};
-use crate::commands::set_nx::PlainForm;
-use crate::domain::{Fence, LockKey, PlainLease};
-use crate::locks::{Form, Grant};
+use super::set_nx::{SetNx, SetNxAnswer, SetNxTerms};
+use super::{AUDIT_UNAVAILABLE, LockService, RequestContext};
+use crate::commands::set_nx::SetNxForm;
+use crate::domain::{Fence, LockKey, SetNxExpiry};
+use crate::locks::{Grant, ValueSpec};
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
-use crate::protocol::unavailable::{self, Upshot};
+use crate::protocol::unavailable::{self, CommandOutcome};
 use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
 
@@ -19,7 +19,7 @@ const MAY_SETNX: &[u8] =
     b"if redis.acl_check_cmd and not redis.acl_check_cmd('SETNX', KEYS[1], '') then return 0 end return 1";
 
 /// The error reply for a plain `SET NX` on a quorum, where it would lock only one master.
-const NOT_ON_ONE: &str = "NOPERM quorum locks need scripts, which this user may not run on every master; see \
+const QUORUM_NEEDS_SCRIPTS_ERROR: &str = "NOPERM quorum locks need scripts, which this user may not run on every master; see \
                           'Upstream permissions' in docs/operations.md";
 
 impl Rule {
@@ -28,22 +28,24 @@ impl Rule {
     ///
     /// `at_ms` is the latest Unix time of the grant. An absolute expiry is capped only if it is too long even then, so it can exceed
     /// `max_ttl` by less than the wait.
-    fn plain_lease(&self, asked: PlainLease, at_ms: u64) -> PlainLease {
+    fn plain_lease(&self, requested: SetNxExpiry, at_ms: u64) -> SetNxExpiry {
         let max_ms = [self.max_ttl_ms, self.max_hold_ms].into_iter().flatten().min();
-        let cut = |ms: u64| max_ms.map_or(ms, |max| ms.min(max)).max(1);
-        match (asked, max_ms) {
-            (PlainLease::Forever, _) => self.default_ttl_ms.map_or(asked, |ms| PlainLease::Ms(cut(ms))),
-            (PlainLease::Ms(ms), _) => PlainLease::Ms(cut(ms)),
-            (PlainLease::AtMs(until), Some(max)) if until > at_ms.saturating_add(max) => PlainLease::Ms(cut(max)),
-            (PlainLease::AtMs(_), _) => asked,
+        let cap = |ms: u64| max_ms.map_or(ms, |max| ms.min(max)).max(1);
+        match (requested, max_ms) {
+            (SetNxExpiry::Never, _) => self.default_ttl_ms.map_or(requested, |ms| SetNxExpiry::AfterMs(cap(ms))),
+            (SetNxExpiry::AfterMs(ms), _) => SetNxExpiry::AfterMs(cap(ms)),
+            (SetNxExpiry::AtUnixMs(until), Some(max)) if until > at_ms.saturating_add(max) => {
+                SetNxExpiry::AfterMs(cap(max))
+            }
+            (SetNxExpiry::AtUnixMs(_), _) => requested,
         }
     }
 }
 
-impl Coordinator {
+impl LockService {
     /// The wait, priority and queue settings for a `SET NX` under `rule`.
-    pub fn terms(&self, rule: &Rule) -> Terms {
-        Terms {
+    pub fn set_nx_terms(&self, rule: &Rule) -> SetNxTerms {
+        SetNxTerms {
             wait_ms: rule.wait_ms.min(self.settings.max_wait_ms.get()),
             level: rule.level.unwrap_or_default(),
             ticket_ms: rule.ticket_ms,
@@ -52,75 +54,87 @@ impl Coordinator {
     }
 
     /// The effective lease of a `SET NX` under `rule`.
-    pub fn plain_lease(&self, rule: &Rule, asked: PlainLease) -> PlainLease {
-        let latest_ms = (self.unix_us() / 1000).saturating_add(self.terms(rule).wait_ms);
-        let lease = rule.plain_lease(asked, latest_ms);
+    pub fn plain_lease(&self, rule: &Rule, requested: SetNxExpiry) -> SetNxExpiry {
+        let latest_ms = (self.unix_us() / 1000).saturating_add(self.set_nx_terms(rule).wait_ms);
+        let lease = rule.plain_lease(requested, latest_ms);
         // A restarted quorum master votes again after the guard time, so no lease may be longer.
-        match (self.settings.guard_ms(), lease) {
+        match (self.settings.restart_guard_ms(), lease) {
             (0, _) => lease,
-            (most, PlainLease::Forever) => PlainLease::Ms(most),
-            (most, PlainLease::Ms(ms)) => PlainLease::Ms(ms.min(most)),
-            (most, PlainLease::AtMs(until)) if until > latest_ms.saturating_add(most) => PlainLease::Ms(most),
-            (_, PlainLease::AtMs(_)) => lease,
+            (guard_ms, SetNxExpiry::Never) => SetNxExpiry::AfterMs(guard_ms),
+            (guard_ms, SetNxExpiry::AfterMs(ms)) => SetNxExpiry::AfterMs(ms.min(guard_ms)),
+            (guard_ms, SetNxExpiry::AtUnixMs(until)) if until > latest_ms.saturating_add(guard_ms) => {
+                SetNxExpiry::AfterMs(guard_ms)
+            }
+            (_, SetNxExpiry::AtUnixMs(_)) => lease,
         }
     }
 
     /// Caps the lease and priority at the user's limits.
-    pub(super) fn within_limits(&self, user: &[u8], mut ask: SetNx) -> SetNx {
+    pub(super) fn apply_user_limits(&self, user: &[u8], mut set_nx: SetNx) -> SetNx {
         let limits = self.settings.users.limits(user);
-        ask.lease = self.settings.users.cut_plain(user, ask.lease, self.unix_us() / 1000);
-        ask.terms.level = limits.level_max.map_or(ask.terms.level, |most| ask.terms.level.min(most));
-        ask
+        set_nx.lease = self.settings.users.cap_set_nx_lease(user, set_nx.lease, self.unix_us() / 1000);
+        set_nx.terms.level = limits.level_max.map_or(set_nx.terms.level, |max| set_nx.terms.level.min(max));
+        set_nx
     }
 
     /// Handles [`SetNxAnswer::Fallback`]: sends the plain command, or fails if `fallback = false`.
-    pub async fn pass_on<C: Caller>(self: &Arc<Self>, asker: &Asker<C>, ask: &SetNx, form: PlainForm) -> SetNxAnswer {
-        let key = LockKey::at(asker.db, ask.key.clone());
+    pub async fn fall_back_to_plain<C: Caller>(
+        self: &Arc<Self>,
+        ctx: &RequestContext<C>,
+        set_nx: &SetNx,
+        form: SetNxForm,
+    ) -> SetNxAnswer {
+        let key = LockKey::from_shared_name(ctx.db, set_nx.key.clone());
         if !self.fallback.is_allowed() {
-            return SetNxAnswer::Error(unavailable::line(format_args!(
+            return SetNxAnswer::Error(unavailable::error_line(format_args!(
                 "could not queue for '{key}', and fallback = false forbids the plain SET NX; try again, check \
                  Lockgate's log, or set fallback = true"
             )));
         }
-        self.fallback.note(&key);
-        let ask = &self.within_limits(&asker.user, ask.clone());
-        self.plain(asker, ask, form).await
+        self.fallback.record(&key);
+        let set_nx = &self.apply_user_limits(&ctx.user, set_nx.clone());
+        self.run_plain_set_nx(ctx, set_nx, form).await
     }
 
     /// Whether the client's user may run `SETNX` on the key, which is a separate permission from `SET`. Returns `true` if this cannot be
     /// checked, because the user may not run scripts or the upstream is Redis 6.2.
-    pub async fn may_setnx<C: Caller>(&self, asker: &Asker<C>, key: &[u8]) -> bool {
-        if asker.caller.masters().is_some() {
+    pub async fn may_setnx<C: Caller>(&self, ctx: &RequestContext<C>, key: &[u8]) -> bool {
+        if ctx.caller.masters().is_some() {
             return true;
         }
         let mut request = Vec::new();
         encode_command(&[&b"EVAL"[..], MAY_SETNX, b"1", key], &mut request);
-        !asker.caller.call(request).await.is_ok_and(|reply| reply == b":0\r\n")
+        !ctx.caller.call(request).await.is_ok_and(|reply| reply == b":0\r\n")
     }
 
     /// Sends the plain command for the client. Never returns [`SetNxAnswer::Fallback`].
-    pub async fn plain<C: Caller>(self: &Arc<Self>, asker: &Asker<C>, ask: &SetNx, form: PlainForm) -> SetNxAnswer {
-        if self.cannot_be_audited() {
-            return SetNxAnswer::Error(UNAUDITED.into());
+    pub async fn run_plain_set_nx<C: Caller>(
+        self: &Arc<Self>,
+        ctx: &RequestContext<C>,
+        set_nx: &SetNx,
+        form: SetNxForm,
+    ) -> SetNxAnswer {
+        if self.is_audit_blocked() {
+            return SetNxAnswer::Error(AUDIT_UNAVAILABLE.into());
         }
-        if asker.caller.masters().is_some() {
-            return SetNxAnswer::Error(NOT_ON_ONE.into());
+        if ctx.caller.masters().is_some() {
+            return SetNxAnswer::Error(QUORUM_NEEDS_SCRIPTS_ERROR.into());
         }
-        let answer = self.as_written(asker, ask, form).await;
-        if let (SetNxAnswer::Set, PlainForm::SetNx, PlainLease::Ms(ms)) = (&answer, form, ask.lease) {
+        let answer = self.send_plain_command(ctx, set_nx, form).await;
+        if let (SetNxAnswer::Set, SetNxForm::SetNx, SetNxExpiry::AfterMs(ms)) = (&answer, form, set_nx.lease) {
             if !injected_bug("skip-forwarded-setnx-lease") {
-                self.add_lease(asker, &ask.key, ms).await;
+                self.add_lease(ctx, &set_nx.key, ms).await;
             }
         }
         if answer != SetNxAnswer::Set {
             return answer;
         }
-        let key = LockKey::at(asker.db, ask.key.clone());
-        let grant = Grant { fence: Fence(0), value: ask.value.clone() };
-        let form = Form::Plain { value: ask.value.clone(), lease: ask.lease };
-        match self.confirmed_by_replicas(&key, (&grant, true), &form, &asker.service).await {
+        let key = LockKey::from_shared_name(ctx.db, set_nx.key.clone());
+        let grant = Grant { fence: Fence(0), value: set_nx.value.clone() };
+        let form = ValueSpec::SetNx { value: set_nx.value.clone(), lease: set_nx.lease };
+        match self.confirm_grant(&key, (&grant, true), &form, &ctx.service).await {
             Ok(()) => {
-                self.record_set_nx(asker, &key, &ask.value, ask.lease, self.now());
+                self.record_set_nx(ctx, &key, &set_nx.value, set_nx.lease, self.now());
                 answer
             }
             Err(line) => SetNxAnswer::Error(line),
@@ -129,13 +143,13 @@ impl Coordinator {
 
     /// Sets a rule's lease after `SETNX`, which has no expiry option, and before the reply. `NX` protects a key that another client has
     /// locked meanwhile. Uses Lockgate's identity if the client may not run `PEXPIRE`.
-    async fn add_lease<C: Caller>(&self, asker: &Asker<C>, key: &[u8], ms: u64) {
+    async fn add_lease<C: Caller>(&self, ctx: &RequestContext<C>, key: &[u8], ms: u64) {
         let ms = ms.to_string();
-        let words: [&[u8]; 4] = [b"PEXPIRE", key, ms.as_bytes(), b"NX"];
+        let command_args: [&[u8]; 4] = [b"PEXPIRE", key, ms.as_bytes(), b"NX"];
         // Redis 6.2 has no `PEXPIRE … NX`.
-        for (caller, count) in [(&asker.caller, 4), (&asker.service, 4), (&asker.service, 3)] {
+        for (caller, count) in [(&ctx.caller, 4), (&ctx.service, 4), (&ctx.service, 3)] {
             let mut request = Vec::new();
-            encode_command(&words[..count], &mut request);
+            encode_command(&command_args[..count], &mut request);
             if caller.call(request).await.is_ok_and(|reply| reply.starts_with(b":")) {
                 return;
             }
@@ -143,8 +157,13 @@ impl Coordinator {
         tracing::warn!(key = %key.escape_ascii(), ms, "could not set a lease on a forwarded SETNX: PEXPIRE was refused; the lock stays until it is released");
     }
 
-    async fn as_written<C: Caller>(&self, asker: &Asker<C>, ask: &SetNx, form: PlainForm) -> SetNxAnswer {
-        match asker.caller.call(plain_command(ask, form)).await {
+    async fn send_plain_command<C: Caller>(
+        &self,
+        ctx: &RequestContext<C>,
+        set_nx: &SetNx,
+        form: SetNxForm,
+    ) -> SetNxAnswer {
+        match ctx.caller.call(plain_command(set_nx, form)).await {
             Ok(reply) => match decode(&reply) {
                 Ok(Value::Simple(_) | Value::Integer(1)) => SetNxAnswer::Set,
                 Ok(Value::Null | Value::Integer(0)) => SetNxAnswer::NotSet,
@@ -152,28 +171,30 @@ impl Coordinator {
                 _ => SetNxAnswer::Error("ERR invalid SET NX reply from the upstream; is it a Redis?".into()),
             },
             Err(error @ CallError::Unavailable(_)) => {
-                SetNxAnswer::Unreached(unavailable::because(error, Upshot::NotSet))
+                SetNxAnswer::NotSent(unavailable::error_with_outcome(error, CommandOutcome::NotSet))
             }
-            Err(error @ CallError::Lost(_)) => SetNxAnswer::Unknown(unavailable::because(error, Upshot::PerhapsSet)),
+            Err(error @ CallError::Lost(_)) => {
+                SetNxAnswer::Unknown(unavailable::error_with_outcome(error, CommandOutcome::MaybeSet))
+            }
         }
     }
 }
 
 /// Encodes the command in the client's form, because a user that may run `SETNX` may lack permission for `SET`.
-fn plain_command(ask: &SetNx, form: PlainForm) -> Vec<u8> {
+fn plain_command(set_nx: &SetNx, form: SetNxForm) -> Vec<u8> {
     let mut out = Vec::new();
-    if form == PlainForm::SetNx {
-        encode_command(&[&b"SETNX"[..], &ask.key, &ask.value], &mut out);
+    if form == SetNxForm::SetNx {
+        encode_command(&[&b"SETNX"[..], &set_nx.key, &set_nx.value], &mut out);
         return out;
     }
-    let (unit, time) = match ask.lease {
-        PlainLease::Forever => ("", String::new()),
-        PlainLease::Ms(ms) => ("PX", ms.to_string()),
-        PlainLease::AtMs(at) => ("PXAT", at.to_string()),
+    let (unit, time) = match set_nx.lease {
+        SetNxExpiry::Never => ("", String::new()),
+        SetNxExpiry::AfterMs(ms) => ("PX", ms.to_string()),
+        SetNxExpiry::AtUnixMs(at) => ("PXAT", at.to_string()),
     };
-    let words: [&[u8]; 6] = [b"SET", &ask.key, &ask.value, b"NX", unit.as_bytes(), time.as_bytes()];
+    let command_args: [&[u8]; 6] = [b"SET", &set_nx.key, &set_nx.value, b"NX", unit.as_bytes(), time.as_bytes()];
     let count = if unit.is_empty() { 4 } else { 6 };
-    encode_command(&words[..count], &mut out);
+    encode_command(&command_args[..count], &mut out);
     out
 }
 
@@ -191,37 +212,41 @@ mod tests {
         Rules::of(&[rule]).all()[0].clone()
     }
 
-    fn words(form: PlainForm, lease: PlainLease) -> String {
-        let terms = Terms::default();
-        let ask = SetNx { key: (*b"k").into(), value: (*b"v").into(), lease, terms };
-        let command = plain_command(&ask, form);
+    fn command_args(form: SetNxForm, lease: SetNxExpiry) -> String {
+        let set_nx_terms = SetNxTerms::default();
+        let set_nx = SetNx { key: (*b"k").into(), value: (*b"v").into(), lease, terms: set_nx_terms };
+        let command = plain_command(&set_nx, form);
         args(&command).map(String::from_utf8_lossy).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn a_lease_stays_as_the_client_wrote_it_unless_the_rule_says_otherwise() {
         let silent = rule(|_| ());
-        for lease in [PlainLease::Forever, PlainLease::Ms(u64::from(u32::MAX)), PlainLease::AtMs(5)] {
+        for lease in [SetNxExpiry::Never, SetNxExpiry::AfterMs(u64::from(u32::MAX)), SetNxExpiry::AtUnixMs(5)] {
             assert_eq!(silent.plain_lease(lease, 1000), lease);
         }
         let strict = rule(|rule| {
             rule.default_ttl = Some(Duration::from_secs(90));
             rule.max_ttl = Some(Duration::from_secs(60));
         });
-        assert_eq!(strict.plain_lease(PlainLease::Forever, 1000), PlainLease::Ms(60_000));
-        assert_eq!(strict.plain_lease(PlainLease::Ms(60_001), 1000), PlainLease::Ms(60_000));
-        assert_eq!(strict.plain_lease(PlainLease::Ms(5), 1000), PlainLease::Ms(5));
-        assert_eq!(strict.plain_lease(PlainLease::AtMs(61_001), 1000), PlainLease::Ms(60_000));
-        assert_eq!(strict.plain_lease(PlainLease::AtMs(61_000), 1000), PlainLease::AtMs(61_000));
+        assert_eq!(strict.plain_lease(SetNxExpiry::Never, 1000), SetNxExpiry::AfterMs(60_000));
+        assert_eq!(strict.plain_lease(SetNxExpiry::AfterMs(60_001), 1000), SetNxExpiry::AfterMs(60_000));
+        assert_eq!(strict.plain_lease(SetNxExpiry::AfterMs(5), 1000), SetNxExpiry::AfterMs(5));
+        assert_eq!(strict.plain_lease(SetNxExpiry::AtUnixMs(61_001), 1000), SetNxExpiry::AfterMs(60_000));
+        assert_eq!(strict.plain_lease(SetNxExpiry::AtUnixMs(61_000), 1000), SetNxExpiry::AtUnixMs(61_000));
         let only_max = rule(|rule| rule.max_ttl = Some(Duration::from_secs(60)));
-        assert_eq!(only_max.plain_lease(PlainLease::Forever, 0), PlainLease::Forever, "a call without a lease is not capped");
+        assert_eq!(
+            only_max.plain_lease(SetNxExpiry::Never, 0),
+            SetNxExpiry::Never,
+            "a call without a lease is not capped"
+        );
     }
 
     #[test]
-    fn the_plain_command_says_what_the_client_said() {
-        assert_eq!(words(PlainForm::Set, PlainLease::Forever), "SET k v NX");
-        assert_eq!(words(PlainForm::Set, PlainLease::Ms(30)), "SET k v NX PX 30");
-        assert_eq!(words(PlainForm::Set, PlainLease::AtMs(9000)), "SET k v NX PXAT 9000");
-        assert_eq!(words(PlainForm::SetNx, PlainLease::Forever), "SETNX k v");
+    fn the_plain_command_matches_the_clients_command() {
+        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::Never), "SET k v NX");
+        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::AfterMs(30)), "SET k v NX PX 30");
+        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::AtUnixMs(9000)), "SET k v NX PXAT 9000");
+        assert_eq!(command_args(SetNxForm::SetNx, SetNxExpiry::Never), "SETNX k v");
     }
 }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use super::Coordinator;
-use super::peers::Question;
+use super::LockService;
 use super::queue::LISTED_MAX;
+use super::rpc::RpcRequest;
 use crate::domain::{FastMap, LockKey};
 
 /// Most bytes of keys in one RPC response.
-const TOLD_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// RPC arguments per queue: database, key, waiter count.
-const WORDS_PER_QUEUE: usize = 3;
+const ARGS_PER_QUEUE: usize = 3;
 
 /// The keys that have waiters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,47 +25,50 @@ pub struct Queues {
 
 /// Waiter counts by key: live for this node, and a snapshot for its peers.
 pub(super) struct WaitCounts<'a> {
-    coordinator: &'a Coordinator,
-    elsewhere: FastMap<LockKey, u64>,
+    coordinator: &'a LockService,
+    remote: FastMap<LockKey, u64>,
 }
 
 impl WaitCounts<'_> {
-    pub(super) fn of(&self, key: &LockKey) -> u64 {
-        self.coordinator.waiting_here(key).saturating_add(self.elsewhere.get(key).copied().unwrap_or(0))
+    pub(super) fn for_key(&self, key: &LockKey) -> u64 {
+        self.coordinator.local_waiter_count(key).saturating_add(self.remote.get(key).copied().unwrap_or(0))
     }
 }
 
-impl Coordinator {
+impl LockService {
     /// Up to `max` keys that have waiters on any node.
-    pub async fn queues(&self, most: usize) -> Queues {
-        let here = self.shards.queues(most).into_iter().map(|(key, waiting)| (key, waiting as u64)).collect();
-        let answers = self.ask_others(&LockKey::new(0, b""), &Question::Queues(most), &[]).await;
-        let told = answers.came.iter().map(|(_, words)| read(words));
-        let Queues { mut queues, depth, .. } = together(std::iter::once(here).chain(told));
-        queues.truncate(most);
-        Queues { queues, depth, silent: answers.silent }
+    pub async fn queues(&self, max: usize) -> Queues {
+        let local = self.shards.queues(max).into_iter().map(|(key, waiting)| (key, waiting as u64)).collect();
+        let responses = self.query_peers(&LockKey::new(0, b""), &RpcRequest::Queues(max), &[]).await;
+        let counts = responses.received.iter().map(|(_, args)| decode_queues(args));
+        let Queues { mut queues, depth, .. } = merge_counts(std::iter::once(local).chain(counts));
+        queues.truncate(max);
+        Queues { queues, depth, silent: responses.silent }
     }
 
     /// Fetches the waiter counts of all keys from the peers.
     pub(super) async fn wait_counts(&self) -> WaitCounts<'_> {
-        let elsewhere = match self.nodes.is_alone() {
+        let remote = match self.nodes.is_alone() {
             true => FastMap::default(),
             false => {
-                let answers = self.ask_others(&LockKey::new(0, b""), &Question::Queues(LISTED_MAX), &[]).await;
-                together(answers.came.iter().map(|(_, words)| read(words))).queues.into_iter().collect()
+                let responses = self.query_peers(&LockKey::new(0, b""), &RpcRequest::Queues(LISTED_MAX), &[]).await;
+                merge_counts(responses.received.iter().map(|(_, args)| decode_queues(args)))
+                    .queues
+                    .into_iter()
+                    .collect()
             }
         };
-        WaitCounts { coordinator: self, elsewhere }
+        WaitCounts { coordinator: self, remote }
     }
 
     /// Encodes the local queues as an RPC response.
-    pub(super) fn tell_queues(&self, most: usize) -> Vec<Vec<u8>> {
+    pub(super) fn encode_queues(&self, max: usize) -> Vec<Vec<u8>> {
         let mut bytes = 0;
         let fits = |(key, _): &(LockKey, usize)| {
             bytes += key.name.len();
-            bytes <= TOLD_BYTES_MAX
+            bytes <= RESPONSE_BYTES_MAX
         };
-        let queues = self.shards.queues(most).into_iter().take_while(fits);
+        let queues = self.shards.queues(max).into_iter().take_while(fits);
         queues
             .flat_map(|(LockKey { db, name, .. }, waiting)| {
                 [db.to_string().into_bytes(), name.to_vec(), waiting.to_string().into_bytes()]
@@ -74,19 +77,19 @@ impl Coordinator {
     }
 }
 
-fn read(words: &[Vec<u8>]) -> Vec<(LockKey, u64)> {
+fn decode_queues(args: &[Vec<u8>]) -> Vec<(LockKey, u64)> {
     let number = |text: &[u8]| std::str::from_utf8(text).ok()?.parse::<u64>().ok();
-    let queue = |words: &[Vec<u8>]| {
-        let [db, name, waiting] = words else { return None };
+    let queue = |args: &[Vec<u8>]| {
+        let [db, name, waiting] = args else { return None };
         Some((LockKey::new(u32::try_from(number(db)?).ok()?, name), number(waiting)?))
     };
-    words.chunks(WORDS_PER_QUEUE).filter_map(queue).collect()
+    args.chunks(ARGS_PER_QUEUE).filter_map(queue).collect()
 }
 
 /// Sums the waiter counts of several nodes by key.
-fn together(told: impl Iterator<Item = Vec<(LockKey, u64)>>) -> Queues {
+fn merge_counts(counts: impl Iterator<Item = Vec<(LockKey, u64)>>) -> Queues {
     let mut waiting: FastMap<LockKey, u64> = FastMap::default();
-    for (key, count) in told.flatten() {
+    for (key, count) in counts.flatten() {
         let sum = waiting.entry(key).or_default();
         *sum = sum.saturating_add(count);
     }
@@ -101,11 +104,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_several_nodes_tell_of_one_key_is_added() {
+    fn counts_of_several_nodes_are_summed_per_key() {
         let key = |name: &str| LockKey::new(0, name.as_bytes());
-        let words = ["0", "a", "2", "0", "b", "1", "nonsense"].map(|word| word.as_bytes().to_vec());
-        let told = together([vec![(key("b"), 4), (key("c"), 1)], read(&words)].into_iter());
-        assert_eq!(told.queues, [(key("b"), 5), (key("a"), 2), (key("c"), 1)]);
-        assert_eq!(told.depth, 8);
+        let args = ["0", "a", "2", "0", "b", "1", "nonsense"].map(|word| word.as_bytes().to_vec());
+        let counts = merge_counts([vec![(key("b"), 4), (key("c"), 1)], decode_queues(&args)].into_iter());
+        assert_eq!(counts.queues, [(key("b"), 5), (key("a"), 2), (key("c"), 1)]);
+        assert_eq!(counts.depth, 8);
     }
 }

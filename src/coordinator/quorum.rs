@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Coordinator, UNAUDITED};
+use super::{AUDIT_UNAVAILABLE, LockService};
 use crate::commands::lock_writes::LockKeyUse;
 use crate::domain::{Db, LockKey};
 use crate::health::VoteProblem;
@@ -10,7 +10,7 @@ use crate::store::StoreError;
 use crate::store::quorum::{CommandRoute, Eligibility, KeyChange, MasterCallers, PendingReplication};
 use crate::upstream::call::Caller;
 
-impl Coordinator {
+impl LockService {
     /// Where a command on the lock keys `keys` runs, or the error line for its client.
     pub async fn route<C: Caller>(
         &self,
@@ -18,9 +18,9 @@ impl Coordinator {
         keys: &[LockKey],
         usage: LockKeyUse,
     ) -> Result<CommandRoute, String> {
-        match self.store.route(masters, keys, usage).await.map_err(StoreError::into_line)? {
-            CommandRoute::Replicated(pending) if self.cannot_be_audited() && !pending.is_data_only() => {
-                Err(UNAUDITED.into())
+        match self.store.route(masters, keys, usage).await.map_err(StoreError::into_error_reply)? {
+            CommandRoute::Replicated(pending) if self.is_audit_blocked() && !pending.is_data_only() => {
+                Err(AUDIT_UNAVAILABLE.into())
             }
             route => Ok(route),
         }
@@ -34,13 +34,13 @@ impl Coordinator {
         command: &[u8],
         ignored: &[usize],
     ) -> Result<Vec<u8>, String> {
-        if self.cannot_be_audited() {
-            return Err(UNAUDITED.into());
+        if self.is_audit_blocked() {
+            return Err(AUDIT_UNAVAILABLE.into());
         }
-        let reply = self.store.everywhere(caller, keys, command, ignored).await;
+        let reply = self.store.broadcast(caller, keys, command, ignored).await;
         // Waiters need not wait for a change notification.
-        keys.iter().for_each(|key| self.hint(key));
-        reply.map_err(StoreError::into_line)
+        keys.iter().for_each(|key| self.recheck_key(key));
+        reply.map_err(StoreError::into_error_reply)
     }
 
     /// Copies the effect of a command that ran on the first master to the others.
@@ -52,13 +52,13 @@ impl Coordinator {
     ) -> Result<(), String> {
         let keys = pending.keys().to_vec();
         let outcome = self.store.replicate(masters, pending, changes).await;
-        keys.iter().for_each(|key| self.hint(key));
-        outcome.map_err(StoreError::into_line)
+        keys.iter().for_each(|key| self.recheck_key(key));
+        outcome.map_err(StoreError::into_error_reply)
     }
 
     /// See [`Store::observe`](crate::store::Store::observe).
     pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
-        self.store.observe(masters, keys).await;
+        self.store.record_key_history(masters, keys).await;
     }
 
     /// See [`Store::prepare_set_nx`](crate::store::Store::prepare_set_nx).
@@ -73,7 +73,7 @@ impl Coordinator {
 
     /// Checks the votes of `masters` whenever health is requested, until dropped. `addresses` are in the same order.
     pub async fn check_votes<C: Caller>(self: &Arc<Self>, masters: &[C], addresses: &[String], db: Db) {
-        let checks = self.probed.votes();
+        let checks = self.probed_masters.votes();
         loop {
             checks.requested().await;
             let started = self.now();
@@ -92,6 +92,6 @@ fn problem(vote: Eligibility) -> Option<VoteProblem> {
         Eligibility::Refusing(line) if line.starts_with("NOAUTH") => None,
         Eligibility::Refusing(line) => Some(VoteProblem::Refusing(line)),
         // The health probe of each master reports whether it answers.
-        Eligibility::Eligible | Eligibility::Silent => None,
+        Eligibility::Eligible | Eligibility::Unresponsive => None,
     }
 }

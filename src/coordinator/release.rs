@@ -2,63 +2,63 @@
 
 use std::sync::Arc;
 
-use super::batch::turn_at;
+use super::batch::grant_step_without_waiters;
 use super::detached::Detached;
-use super::hand_over::FaultWatch;
+use super::hand_over::PanicGuard;
 use super::holds::HoldEnd;
-use super::{Asker, Coordinator, LockReply, holder};
+use super::{LockReply, LockService, RequestContext, holder};
 use crate::domain::{Fence, LockKey, OwnerId};
-use crate::events::{By, What};
-use crate::locks::{Event, Released, Turn};
+use crate::events::{EventClient, LockEventKind};
+use crate::locks::{Event, GrantStep, ReleaseScriptOutcome};
 use crate::protocol::unavailable;
-use crate::store::value::Fields;
-use crate::store::{Freed, Outcome, StoreError};
+use crate::store::value::LockValue;
+use crate::store::{HoldOutcome, ReleaseScriptReply, StoreError};
 use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
 
 /// A release as it was sent.
-pub(super) struct HoldToEnd<'a> {
-    pub by: &'a By,
+pub(super) struct ReleaseRequest<'a> {
+    pub by: &'a EventClient,
     pub key: &'a LockKey,
     /// `None` for `LOCK.FORCE`.
     pub owner: Option<&'a OwnerId>,
     pub fence: Option<Fence>,
-    pub turn: &'a Turn,
+    pub grant_step: &'a GrantStep,
 }
 
 /// The outcome of a release and the value that `LOCK.FORCE` took, or a whole error line.
-type ReleaseResult = Result<(Outcome, Option<Arc<[u8]>>), String>;
+type ReleaseResult = Result<(HoldOutcome, Option<Arc<[u8]>>), String>;
 
-impl Coordinator {
+impl LockService {
     pub(super) async fn release<C: Caller>(
         self: &Arc<Self>,
-        asker: &Asker<C>,
+        ctx: &RequestContext<C>,
         key: LockKey,
         owner: OwnerId,
         fence: Option<Fence>,
     ) -> LockReply {
-        let ended = self.end_hold(asker, &key, Some(owner.clone()), fence).await;
-        self.release_reply(asker, &key, &owner, ended)
+        let ended = self.end_hold(ctx, &key, Some(owner.clone()), fence).await;
+        self.release_reply(ctx, &key, &owner, ended)
     }
 
     /// Stops renewing a released lock, and builds the reply.
     pub(super) fn release_reply<C>(
         &self,
-        asker: &Asker<C>,
+        ctx: &RequestContext<C>,
         key: &LockKey,
         owner: &OwnerId,
         ended: ReleaseResult,
     ) -> LockReply {
         match ended {
             Ok((outcome, _)) => {
-                if outcome == Outcome::Released {
-                    asker.keepalives.ends(self, key, owner);
-                    self.keepalives.lets_go(key, owner.as_bytes());
+                if outcome == HoldOutcome::Applied {
+                    ctx.keepalives.stop_renewing(self, key, owner);
+                    self.keepalives.mark_released(key, owner.as_bytes());
                 }
                 LockReply::Integer(match outcome {
-                    Outcome::Released => 1,
-                    Outcome::HeldByAnother => 0,
-                    Outcome::HeldByNobody => -1,
+                    HoldOutcome::Applied => 1,
+                    HoldOutcome::HeldByAnother => 0,
+                    HoldOutcome::NotHeld => -1,
                 })
             }
             Err(line) => LockReply::Error(line),
@@ -66,16 +66,16 @@ impl Coordinator {
     }
 
     /// `LOCK.FORCE`: ends any owner's hold and hands the lock to the next waiter.
-    pub(super) async fn force<C: Caller>(self: &Arc<Self>, asker: &Asker<C>, key: LockKey) -> LockReply {
-        match self.end_hold(asker, &key, None, None).await {
+    pub(super) async fn force<C: Caller>(self: &Arc<Self>, ctx: &RequestContext<C>, key: LockKey) -> LockReply {
+        match self.end_hold(ctx, &key, None, None).await {
             Ok((outcome, taken)) => {
                 if let Some(value) = taken {
-                    let fence = Fields::read(&value).map_or(0, |fields| fields.fence.0);
-                    let (owner, by, user) = (holder(&value).escape_ascii(), asker.session, asker.user.escape_ascii());
+                    let fence = LockValue::parse(&value).map_or(0, |fields| fields.fence.0);
+                    let (owner, by, user) = (holder(&value).escape_ascii(), ctx.session, ctx.user.escape_ascii());
                     tracing::warn!(%key, %owner, fence, by, %user, "a lock was taken from its holder (LOCK.FORCE)");
-                    self.tell_taken(&key, &value);
+                    self.broadcast_forced_release(&key, &value);
                 }
-                LockReply::Integer(i64::from(outcome == Outcome::Released))
+                LockReply::Integer(i64::from(outcome == HoldOutcome::Applied))
             }
             Err(line) => LockReply::Error(line),
         }
@@ -84,100 +84,110 @@ impl Coordinator {
     /// Ends the hold of `owner`. With `None`, ends any hold and returns its value.
     pub(super) async fn end_hold<C: Caller>(
         self: &Arc<Self>,
-        asker: &Asker<C>,
+        ctx: &RequestContext<C>,
         key: &LockKey,
         owner: Option<OwnerId>,
         fence: Option<Fence>,
     ) -> ReleaseResult {
-        let event = Event::Releases { owner: owner.clone() };
-        let turn = self.shards.feed(key, event, None, self.now()).and_then(|mut fed| {
-            let turn = fed.release_to.take();
-            self.carry_out(fed, key, &asker.service);
-            turn
+        let event = Event::Release { owner: owner.clone() };
+        let grant_step = self.shards.feed(key, event, None, self.now()).and_then(|mut effects| {
+            let grant_step = effects.release_step.take();
+            self.execute_effects(effects, key, &ctx.service);
+            grant_step
         });
-        let (coordinator, caller, service) = (self.clone(), asker.caller.clone(), asker.service.clone());
-        let (key, turn, by) = (key.clone(), turn.unwrap_or_else(|| turn_at(self.now(), 0)), asker.by());
+        let (coordinator, caller, service) = (self.clone(), ctx.caller.clone(), ctx.service.clone());
+        let (key, grant_step, by) = (
+            key.clone(),
+            grant_step.unwrap_or_else(|| grant_step_without_waiters(self.now(), 0)),
+            ctx.client_identity(),
+        );
         let work = async move {
-            let _fault = FaultWatch::watch(&coordinator, &key, turn.line);
+            let _panic_guard = PanicGuard::new(&coordinator, &key, grant_step.queue_id);
             let is_rule_key = coordinator.settings.lock_keys.matches(&key.name);
-            let (name, times) = (owner.as_ref().map(OwnerId::as_bytes), coordinator.times(&turn));
-            let freed = coordinator.store.release(&caller, &key, name, fence, &turn.offers, times, is_rule_key).await;
-            let hold = HoldToEnd { by: &by, key: &key, owner: owner.as_ref(), fence, turn: &turn };
-            coordinator.hold_has_ended(&hold, freed, &service)
+            let (name, times) = (owner.as_ref().map(OwnerId::as_bytes), coordinator.script_times(&grant_step));
+            let freed =
+                coordinator.store.release(&caller, &key, name, fence, &grant_step.offers, times, is_rule_key).await;
+            let hold = ReleaseRequest { by: &by, key: &key, owner: owner.as_ref(), fence, grant_step: &grant_step };
+            coordinator.on_release_result(&hold, freed, &service)
         };
-        Detached::new(&self.errands, work).await
+        Detached::new(&self.background_tasks, work).await
     }
 
     /// Handles the outcome of a release script.
-    pub(super) fn hold_has_ended<C: Caller>(
+    pub(super) fn on_release_result<C: Caller>(
         self: &Arc<Self>,
-        hold: &HoldToEnd<'_>,
-        freed: Result<Freed, StoreError>,
+        hold: &ReleaseRequest<'_>,
+        freed: Result<ReleaseScriptReply, StoreError>,
         service: &C,
     ) -> ReleaseResult {
-        let HoldToEnd { by, key, owner, fence, turn } = *hold;
-        if let Ok(Freed { handed: Some(handed), .. }) = &freed {
-            self.handed_over(key, handed, turn.at);
+        let ReleaseRequest { by, key, owner, fence, grant_step } = *hold;
+        if let Ok(ReleaseScriptReply { hand_over: Some(handed), .. }) = &freed {
+            self.record_hand_over(key, handed, grant_step.sent_at);
         }
         // Record the release before the next waiter is answered and records its own hold.
-        self.note_release(by, key, owner, fence, &freed);
+        self.record_release(by, key, owner, fence, &freed);
         let outcome = match &freed {
-            Ok(freed) if freed.outcome == Outcome::HeldByAnother => Released::Kept,
-            Ok(freed) => Released::Freed { handed: freed.handed.clone(), registered: freed.registered },
-            Err(StoreError::Call(CallError::Lost(_))) => Released::Lost,
-            Err(_) => Released::Kept,
+            Ok(freed) if freed.outcome == HoldOutcome::HeldByAnother => ReleaseScriptOutcome::Unchanged,
+            Ok(freed) => {
+                ReleaseScriptOutcome::Freed { recipient: freed.hand_over.clone(), registered: freed.registered }
+            }
+            Err(StoreError::Call(CallError::Lost(_))) => ReleaseScriptOutcome::ReplyLost,
+            Err(_) => ReleaseScriptOutcome::Unchanged,
         };
         // A release with a fence may refer to an older hold, so it ends the owner's calls only if it succeeded.
         let ends_calls = match &freed {
-            Ok(freed) => fence.is_none() || freed.outcome == Outcome::Released,
+            Ok(freed) => fence.is_none() || freed.outcome == HoldOutcome::Applied,
             Err(_) => false,
         };
         let ends_calls_of = owner.filter(|_| ends_calls).cloned();
-        if let (Some(owner), Ok(Freed { at_us: Some(at_us), .. })) = (&ends_calls_of, &freed) {
+        if let (Some(owner), Ok(ReleaseScriptReply { released_at_us: Some(at_us), .. })) = (&ends_calls_of, &freed) {
             if !injected_bug("skip-release-broadcast") {
-                self.tell_released(key, owner, *at_us);
+                self.broadcast_release(key, owner, *at_us);
             }
         }
-        self.fed(key, Event::Released { ends_calls_of, sent: turn.sent(), outcome }, service);
-        freed.map(|freed| (freed.outcome, freed.taken)).map_err(|error| match error {
+        self.apply_event(key, Event::ReleaseReply { ends_calls_of, sent: grant_step.sent_script(), outcome }, service);
+        freed.map(|freed| (freed.outcome, freed.forced_value)).map_err(|error| match error {
             // Never retried, because the same owner may have acquired the lock again in between.
-            StoreError::Call(CallError::Lost(why)) => unavailable::line(format_args!(
+            StoreError::Call(CallError::Lost(why)) => unavailable::error_line(format_args!(
                 "the link to the upstream was lost before the reply: {why}; the lock may or may not have been released, \
                  check LOCK.INFO"
             )),
-            error => error.into_line(),
+            error => error.into_error_reply(),
         })
     }
 
     /// Updates the hold registry, statistics and events after a release.
-    fn note_release(
+    fn record_release(
         &self,
-        by: &By,
+        by: &EventClient,
         key: &LockKey,
         owner: Option<&OwnerId>,
         fence: Option<Fence>,
-        freed: &Result<Freed, StoreError>,
+        freed: &Result<ReleaseScriptReply, StoreError>,
     ) {
-        let Ok(Freed { outcome, since_ms, taken, .. }) = freed else { return };
-        if *outcome != Outcome::HeldByAnother {
+        let Ok(ReleaseScriptReply { outcome, acquired_at_ms: since_ms, forced_value: taken, .. }) = freed else {
+            return;
+        };
+        if *outcome != HoldOutcome::HeldByAnother {
             self.holds.unindex(key, owner);
         }
         match outcome {
-            Outcome::Released => {
+            HoldOutcome::Applied => {
                 let by_force = owner.is_none();
                 let owner = owner.map(OwnerId::as_bytes).or(taken.as_deref().map(holder)).unwrap_or_default();
-                let held_us = self.hold_ends(key, HoldEnd::Upstream { since_ms: *since_ms });
-                let fence = fence.or(taken.as_deref().and_then(Fields::read).map(|fields| fields.fence));
-                let what = if by_force { What::Forced { held_us } } else { What::Released { held_us } };
-                self.happens_by(Some(by), what, key, owner, fence, self.now());
+                let held_us = self.record_hold_end(key, HoldEnd::Confirmed { since_ms: *since_ms });
+                let fence = fence.or(taken.as_deref().and_then(LockValue::parse).map(|fields| fields.fence));
+                let what =
+                    if by_force { LockEventKind::Forced { held_us } } else { LockEventKind::Released { held_us } };
+                self.emit_client_event(Some(by), what, key, owner, fence, self.now());
             }
-            Outcome::HeldByNobody => {
-                self.is_found_free(key);
+            HoldOutcome::NotHeld => {
+                self.on_found_free(key);
                 if let Some(owner) = owner {
-                    self.happens(What::FoundOver, key, owner.as_bytes(), None, self.now());
+                    self.emit_event(LockEventKind::ReleasedAfterExpiry, key, owner.as_bytes(), None, self.now());
                 }
             }
-            Outcome::HeldByAnother => {}
+            HoldOutcome::HeldByAnother => {}
         }
     }
 }

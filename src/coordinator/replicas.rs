@@ -4,110 +4,112 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::Coordinator;
-use super::peers::Question;
-use crate::domain::{FastMap, Fence, LockKey, Moment, PlainLease, Replicas};
-use crate::locks::{Event, Form, Grant};
+use super::LockService;
+use super::rpc::RpcRequest;
+use crate::domain::{FastMap, Fence, LockKey, MonotonicTime, ReplicaRequirement, SetNxExpiry};
+use crate::locks::{Event, Grant, ValueSpec};
 use crate::protocol::frame::{Value, decode};
 use crate::store::value::is_same_hold;
 use crate::testing::injected_bug;
 use crate::upstream::call::Caller;
 
 /// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
-const GIVE_BACK_FOR_MS: u64 = 60_000;
+const UNDO_TIMEOUT_MS: u64 = 60_000;
 
 /// Fences that no client has received yet, each with the number of calls awaiting its confirmation.
 #[derive(Debug, Default)]
-pub(super) struct Untold(Mutex<FastMap<LockKey, (Fence, usize)>>);
+pub(super) struct UnreportedFences(Mutex<FastMap<LockKey, (Fence, usize)>>);
 
-impl Untold {
+impl UnreportedFences {
     /// Registers a call that was granted `fence`. Returns whether no client has received that fence yet.
-    fn begins(&self, key: &LockKey, fence: Fence, is_new: bool) -> bool {
-        let mut untold = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match untold.get_mut(key) {
+    fn begin(&self, key: &LockKey, fence: Fence, is_new: bool) -> bool {
+        let mut unreported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match unreported.get_mut(key) {
             Some((known, calls)) if *known == fence => *calls += 1,
-            _ if is_new => drop(untold.insert(key.clone(), (fence, 1))),
+            _ if is_new => drop(unreported.insert(key.clone(), (fence, 1))),
             _ => return false,
         }
         true
     }
 
     /// Unregisters a call. Returns whether the fence is still unreported.
-    fn ends(&self, key: &LockKey, fence: Fence, is_told: bool) -> bool {
-        let mut untold = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some((known, calls)) = untold.get_mut(key).filter(|(known, _)| *known == fence) else { return false };
+    fn finish(&self, key: &LockKey, fence: Fence, is_reported: bool) -> bool {
+        let mut unreported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some((known, calls)) = unreported.get_mut(key).filter(|(known, _)| *known == fence) else { return false };
         let _ = known;
         *calls -= 1;
-        if is_told || *calls == 0 {
-            untold.remove(key);
+        if is_reported || *calls == 0 {
+            unreported.remove(key);
         }
-        !is_told
+        !is_reported
     }
 }
 
 /// A grant awaiting confirmation. Dropping it undoes the grant, unless a client has already received its fence.
-struct Pending<'a, C: Caller> {
-    coordinator: &'a Arc<Coordinator>,
+struct PendingGrant<'a, C: Caller> {
+    coordinator: &'a Arc<LockService>,
     key: &'a LockKey,
     grant: &'a Grant,
-    form: &'a Form,
+    form: &'a ValueSpec,
     service: &'a C,
-    since: Moment,
-    is_untold: bool,
+    since: MonotonicTime,
+    is_unreported: bool,
 }
 
-impl<C: Caller> Pending<'_, C> {
-    fn tells(mut self) {
-        if self.is_untold {
-            self.coordinator.untold.ends(self.key, self.grant.fence, true);
+impl<C: Caller> PendingGrant<'_, C> {
+    fn commit(mut self) {
+        if self.is_unreported {
+            self.coordinator.unreported_fences.finish(self.key, self.grant.fence, true);
         }
-        self.is_untold = false;
+        self.is_unreported = false;
     }
 }
 
-impl<C: Caller> Drop for Pending<'_, C> {
+impl<C: Caller> Drop for PendingGrant<'_, C> {
     fn drop(&mut self) {
-        if !self.is_untold {
+        if !self.is_unreported {
             return;
         }
         let (coordinator, key, grant) = (self.coordinator, self.key, self.grant);
-        if let Form::Plain { value, lease } = self.form {
-            coordinator.takes_back_plain(key, value.clone(), *lease, self.since, self.service);
-        } else if coordinator.untold.ends(key, grant.fence, false) && !injected_bug("keep-unreplicated-grant") {
-            let lease_ms = self.form.lease_ms().unwrap_or(GIVE_BACK_FOR_MS);
-            let event = Event::GivesBack { value: grant.value.clone(), lease_ms };
-            let fed = coordinator.shards.feed_always(key, event, coordinator.now());
-            coordinator.carry_out(fed, key, self.service);
+        if let ValueSpec::SetNx { value, lease } = self.form {
+            coordinator.undo_set_nx(key, value.clone(), *lease, self.since, self.service);
+        } else if coordinator.unreported_fences.finish(key, grant.fence, false)
+            && !injected_bug("keep-unreplicated-grant")
+        {
+            let lease_ms = self.form.lease_ms().unwrap_or(UNDO_TIMEOUT_MS);
+            let event = Event::UndoGrant { value: grant.value.clone(), lease_ms };
+            let effects = coordinator.shards.feed_or_create(key, event, coordinator.now());
+            coordinator.execute_effects(effects, key, self.service);
         }
     }
 }
 
-impl Coordinator {
+impl LockService {
     /// Waits until the peers know the fence offset and enough replicas have `grant`. On failure, returns an error reply and undoes the
     /// grant, unless its owner already held it.
-    pub(super) async fn confirmed_by_replicas<C: Caller>(
+    pub(super) async fn confirm_grant<C: Caller>(
         self: &Arc<Self>,
         key: &LockKey,
         (grant, is_new): (&Grant, bool),
-        form: &Form,
+        form: &ValueSpec,
         service: &C,
     ) -> Result<(), String> {
-        if !self.is_told_later() {
+        if !self.needs_grant_confirmation() {
             return Ok(());
         }
-        let is_plain = matches!(form, Form::Plain { .. });
-        let is_untold = is_plain || self.untold.begins(key, grant.fence, is_new);
-        let pending = Pending { coordinator: self, key, grant, form, service, since: self.now(), is_untold };
+        let is_plain = matches!(form, ValueSpec::SetNx { .. });
+        let is_unreported = is_plain || self.unreported_fences.begin(key, grant.fence, is_new);
+        let pending = PendingGrant { coordinator: self, key, grant, form, service, since: self.now(), is_unreported };
         if !injected_bug("skip-fence-offset-announcement") {
-            self.others_know_fences().await;
+            self.announce_fence_offset().await;
         }
-        match self.replicas_have(key, &grant.value, service).await {
+        match self.wait_for_replicas(key, &grant.value, service).await {
             Ok(()) => {
-                pending.tells();
+                pending.commit();
                 Ok(())
             }
             Err(why) => {
-                let end = if is_untold { "the grant was undone" } else { "the existing hold is unchanged" };
+                let end = if is_unreported { "the grant was undone" } else { "the existing hold is unchanged" };
                 Err(format!(
                     "NOREPLICAS '{key}' is not granted: {why}; {end}, check INFO replication and wait_replicas"
                 ))
@@ -116,43 +118,43 @@ impl Coordinator {
     }
 
     /// Whether a grant must wait for replicas or peers before it is reported.
-    pub(super) fn is_told_later(&self) -> bool {
-        self.settings.replicas != Replicas::NotAsked || self.runs_ahead_of_others()
+    pub(super) fn needs_grant_confirmation(&self) -> bool {
+        self.settings.replicas != ReplicaRequirement::NotRequired || self.has_unannounced_fence_offset()
     }
 
     /// Whether fences lead the upstream's clock by more than the peers know, as after a failover that this node noticed first.
-    fn runs_ahead_of_others(&self) -> bool {
-        self.store.ahead_us() > self.ahead_known_us.load(Ordering::Relaxed) && !self.nodes.is_alone()
+    fn has_unannounced_fence_offset(&self) -> bool {
+        self.store.ahead_us() > self.announced_fence_offset_us.load(Ordering::Relaxed) && !self.nodes.is_alone()
     }
 
     /// Sends a new fence offset to the peers before a client receives such a fence. Otherwise, losing the counter would let them issue
     /// lower fences. A silent peer learns it from the next heartbeat.
-    pub(super) async fn others_know_fences(&self) {
-        if self.runs_ahead_of_others() {
+    pub(super) async fn announce_fence_offset(&self) {
+        if self.has_unannounced_fence_offset() {
             let ahead_us = self.store.ahead_us();
-            let question = Question::Fences(ahead_us, self.store.fence_max());
-            self.ask_others(&LockKey::new(0, b""), &question, &[]).await;
-            self.ahead_known_us.fetch_max(ahead_us, Ordering::Relaxed);
+            let request = RpcRequest::Fences(ahead_us, self.store.max_fence());
+            self.query_peers(&LockKey::new(0, b""), &request, &[]).await;
+            self.announced_fence_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
         }
     }
 
     /// Waits until enough replicas have `value`. The error gives the reason for the failure.
-    pub(super) async fn replicas_have<C: Caller>(
+    pub(super) async fn wait_for_replicas<C: Caller>(
         &self,
         key: &LockKey,
         value: &[u8],
         service: &C,
     ) -> Result<(), String> {
-        if self.settings.replicas == Replicas::NotAsked {
+        if self.settings.replicas == ReplicaRequirement::NotRequired {
             return Ok(());
         }
-        let replicated = match service.replicated(&key.name, self.settings.replicas).await {
+        let replicated = match service.wait_for_replicas(&key.name, self.settings.replicas).await {
             Ok(Some(replicated)) => replicated,
             Ok(None) => return Ok(()),
             Err(error) => return Err(error.to_string()),
         };
-        if replicated.have_it < replicated.needed {
-            let (have_it, needed) = (replicated.have_it, replicated.needed);
+        if replicated.replicas_acked < replicated.replicas_needed {
+            let (have_it, needed) = (replicated.replicas_acked, replicated.replicas_needed);
             return Err(format!("{have_it} of {needed} replicas had it within a second"));
         }
         match decode(&replicated.value) {
@@ -165,33 +167,33 @@ impl Coordinator {
 
     /// Undoes a `SET NX` in the background. Its value does not identify the call, so the key is deleted only if its lease is also no longer
     /// than what remains of this call's. That excludes all later writes except those within the same round trip.
-    pub(super) fn takes_back_plain<C: Caller>(
+    pub(super) fn undo_set_nx<C: Caller>(
         self: &Arc<Self>,
         key: &LockKey,
         value: Arc<[u8]>,
-        lease: PlainLease,
-        since: Moment,
+        lease: SetNxExpiry,
+        since: MonotonicTime,
         service: &C,
     ) {
         let (coordinator, key, service) = (self.clone(), key.clone(), service.clone());
-        let errand = self.errands.begin();
+        let task_guard = self.background_tasks.begin();
         tokio::task::spawn_local(async move {
-            let _errand = errand;
-            let until = coordinator.now().plus_ms(GIVE_BACK_FOR_MS);
+            let _task_guard = task_guard;
+            let until = coordinator.now().plus_ms(UNDO_TIMEOUT_MS);
             let mut failures = 0;
             while coordinator.now() < until {
-                let passed_ms = coordinator.now().since_us(since) / 1000;
-                let left_max = match lease {
-                    PlainLease::Forever => None,
-                    PlainLease::Ms(ms) => Some(ms.saturating_sub(passed_ms)),
-                    PlainLease::AtMs(_) => Some(u64::MAX >> 12),
+                let elapsed_ms = coordinator.now().since_us(since) / 1000;
+                let remaining_max_ms = match lease {
+                    SetNxExpiry::Never => None,
+                    SetNxExpiry::AfterMs(ms) => Some(ms.saturating_sub(elapsed_ms)),
+                    SetNxExpiry::AtUnixMs(_) => Some(u64::MAX >> 12),
                 };
-                if coordinator.store.undo(&service, &key, &value, left_max).await.is_ok() {
-                    coordinator.hint(&key);
+                if coordinator.store.undo(&service, &key, &value, remaining_max_ms).await.is_ok() {
+                    coordinator.recheck_key(&key);
                     return;
                 }
                 failures += 1;
-                coordinator.pause(failures, Some(until)).await;
+                coordinator.back_off(failures, Some(until)).await;
             }
         });
     }
@@ -202,17 +204,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fence_is_untold_until_one_of_its_calls_is_told() {
-        let (untold, key) = (Untold::default(), LockKey::new(0, b"k"));
-        assert!(!untold.begins(&key, Fence(1), false), "the owner already has this fence");
-        assert!(untold.begins(&key, Fence(2), true));
-        assert!(untold.begins(&key, Fence(2), false), "a repeat of an unreported fence");
-        assert!(untold.ends(&key, Fence(2), false), "the first call fails and undoes the grant");
-        assert!(!untold.ends(&key, Fence(2), true), "the second call is answered");
-        assert!(untold.begins(&key, Fence(3), true));
-        assert!(untold.begins(&key, Fence(3), false));
-        untold.ends(&key, Fence(3), true);
-        assert!(!untold.ends(&key, Fence(3), false), "a reported grant is not undone");
-        assert!(untold.0.lock().unwrap().is_empty());
+    fn a_fence_is_unreported_until_one_of_its_calls_is_answered() {
+        let (unreported, key) = (UnreportedFences::default(), LockKey::new(0, b"k"));
+        assert!(!unreported.begin(&key, Fence(1), false), "the owner already has this fence");
+        assert!(unreported.begin(&key, Fence(2), true));
+        assert!(unreported.begin(&key, Fence(2), false), "a repeat of an unreported fence");
+        assert!(unreported.finish(&key, Fence(2), false), "the first call fails and undoes the grant");
+        assert!(!unreported.finish(&key, Fence(2), true), "the second call is answered");
+        assert!(unreported.begin(&key, Fence(3), true));
+        assert!(unreported.begin(&key, Fence(3), false));
+        unreported.finish(&key, Fence(3), true);
+        assert!(!unreported.finish(&key, Fence(3), false), "a reported grant is not undone");
+        assert!(unreported.0.lock().unwrap().is_empty());
     }
 }

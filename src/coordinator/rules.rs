@@ -14,14 +14,14 @@ use std::time::Duration;
 use super::pattern::Pattern;
 use crate::commands::lock_scripts::LockScripts;
 use crate::config::{self, Mode};
-use crate::domain::Level;
+use crate::domain::PriorityLevel;
 use crate::store::companion;
 use crate::testing::injected_bug;
 
 /// The rules in order; the first match applies. Clones share the counters.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
-    general: Mode,
+    global_mode: Mode,
     rules: Vec<Rule>,
     scripts: Arc<LockScripts>,
 }
@@ -37,12 +37,12 @@ pub struct Rule {
     /// The rule's own mode.
     mode: Mode,
     /// The less active of the rule's mode and the global mode.
-    plain_mode: Mode,
+    set_nx_mode: Mode,
     percent: u64,
     /// How long a refused `SET NX` queues.
     pub wait_ms: u64,
     /// The default priority.
-    pub level: Option<Level>,
+    pub level: Option<PriorityLevel>,
     /// How long a refused poller's position is reserved.
     pub ticket_ms: u64,
     /// A connection that holds a lock may wait for another.
@@ -64,19 +64,19 @@ pub struct Rule {
 
 /// The effect of a rule on a key that it matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RuleStanding {
-    Acts,
+pub enum RuleEffect {
+    Enforced,
     /// Calls are only counted.
     Shadow,
     /// The rule is off, or the key is outside its `percent`.
-    Rests,
+    Disabled,
 }
 
 /// A rule's counters since it was loaded.
 #[derive(Debug, Default)]
 pub struct RuleCounts {
     /// Intercepted `SET NX` calls.
-    pub taken: AtomicU64,
+    pub intercepted: AtomicU64,
 }
 
 impl Rules {
@@ -88,7 +88,7 @@ impl Rules {
     /// Compiles `rules` with the global mode `general`.
     pub fn in_mode(general: Mode, rules: &[config::RuleConfig]) -> Self {
         let rules = rules.iter().map(|rule| Rule::of(rule, general)).collect();
-        Rules { general, rules, scripts: Arc::default() }
+        Rules { global_mode: general, rules, scripts: Arc::default() }
     }
 
     /// Sets the scripts that are treated as a `SET NX`.
@@ -104,11 +104,11 @@ impl Rules {
 
     /// The global mode.
     pub fn general_mode(&self) -> Mode {
-        self.general
+        self.global_mode
     }
 
-    pub fn let_wait(&self) -> bool {
-        self.general != Mode::Off
+    pub fn allows_waiting(&self) -> bool {
+        self.global_mode != Mode::Off
     }
 
     /// The first rule that matches the key `name` and the upstream `user`. Reserved keys match none.
@@ -116,17 +116,17 @@ impl Rules {
         self.rules
             .iter()
             .find(|rule| rule.pattern.matches(name) && rule.is_for(user))
-            .filter(|_| !companion::is_own(name))
+            .filter(|_| !companion::is_reserved(name))
     }
 
     /// Like [`Rules::find`], but only if the rule is enforced for `LOCK.*` on that key.
-    pub fn acting(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
-        self.find(name, user).filter(|rule| rule.standing_in(rule.mode, name) == RuleStanding::Acts)
+    pub fn find_enforced(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
+        self.find(name, user).filter(|rule| rule.effect_in_mode(rule.mode, name) == RuleEffect::Enforced)
     }
 
     /// Whether any rule matches the key, regardless of its mode and users.
     pub fn matches(&self, name: &[u8]) -> bool {
-        self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_own(name)
+        self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_reserved(name)
     }
 
     pub fn all(&self) -> &[Rule] {
@@ -147,7 +147,7 @@ impl Rule {
             pattern: Pattern::new(rule.pattern.as_bytes()),
             users: rule.users.iter().map(|user| user.as_bytes().into()).collect(),
             mode: rule.mode,
-            plain_mode: rule.mode.max(general),
+            set_nx_mode: rule.mode.max(general),
             percent: rule.percent as u64,
             wait_ms: rule.wait.map_or(0, ms),
             level: rule.priority,
@@ -164,16 +164,16 @@ impl Rule {
     }
 
     /// The rule's effect on a `SET NX` or a known lock script for the matching key `name`.
-    pub fn standing(&self, name: &[u8]) -> RuleStanding {
-        self.standing_in(self.plain_mode, name)
+    pub fn effect(&self, name: &[u8]) -> RuleEffect {
+        self.effect_in_mode(self.set_nx_mode, name)
     }
 
-    fn standing_in(&self, mode: Mode, name: &[u8]) -> RuleStanding {
+    fn effect_in_mode(&self, mode: Mode, name: &[u8]) -> RuleEffect {
         match mode {
-            Mode::Off => RuleStanding::Rests,
-            _ if self.percent < 100 && share_of(name) >= self.percent => RuleStanding::Rests,
-            Mode::Shadow => RuleStanding::Shadow,
-            Mode::On => RuleStanding::Acts,
+            Mode::Off => RuleEffect::Disabled,
+            _ if self.percent < 100 && percent_bucket(name) >= self.percent => RuleEffect::Disabled,
+            Mode::Shadow => RuleEffect::Shadow,
+            Mode::On => RuleEffect::Enforced,
         }
     }
 
@@ -183,14 +183,14 @@ impl Rule {
 }
 
 impl RuleCounts {
-    pub(crate) fn note(counter: &AtomicU64) {
+    pub(crate) fn increment(counter: &AtomicU64) {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 /// Maps a key to 0..100, identically on all nodes and across restarts, so that `percent` selects the same keys everywhere. The FNV-1a hash
 /// is mixed, because its low bits are biased.
-fn share_of(name: &[u8]) -> u64 {
+fn percent_bucket(name: &[u8]) -> u64 {
     let hash = name
         .iter()
         .fold(0xCBF2_9CE4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01B3));
@@ -200,10 +200,10 @@ fn share_of(name: &[u8]) -> u64 {
 
 /// A shared handle to the active rules, which SIGHUP can replace.
 #[derive(Debug, Clone)]
-pub struct LockKeys(Arc<RulesInForce>);
+pub struct LockKeys(Arc<ActiveRules>);
 
 #[derive(Debug)]
-struct RulesInForce {
+struct ActiveRules {
     rules: RwLock<Rules>,
     version: AtomicU64,
     have_waits: AtomicBool,
@@ -224,7 +224,7 @@ impl LockKeys {
 
     pub fn of(rules: Rules) -> Self {
         let have_waits = AtomicBool::new(rules.have_waits());
-        LockKeys(Arc::new(RulesInForce { have_waits, rules: RwLock::new(rules), version: AtomicU64::new(0) }))
+        LockKeys(Arc::new(ActiveRules { have_waits, rules: RwLock::new(rules), version: AtomicU64::new(0) }))
     }
 
     /// Whether any rule matches the key.
@@ -293,14 +293,14 @@ mod tests {
         let rules = Rules::of(&both);
         assert_eq!(rules.find(b"lock:a", b"default").map(|rule| rule.wait_ms), Some(5000));
         assert_eq!(rules.find(b"lock:fast:a", b"default").map(|rule| &*rule.name), Some("lock:fast:*"));
-        assert!(rules.acting(b"lock:fast:a", b"default").is_none());
+        assert!(rules.find_enforced(b"lock:fast:a", b"default").is_none());
         assert!(rules.matches(b"lock:fast:a"), "it is a lock all the same");
         assert!(rules.find(b"data", b"default").is_none());
         assert!(rules.have_waits());
     }
 
     #[test]
-    fn a_rule_with_users_is_none_for_the_others() {
+    fn a_rule_with_users_applies_only_to_them() {
         let mut both = rules(&["lock:*", "*"]);
         both[0].users = vec!["ann".into(), "bob".into()];
         let rules = Rules::of(&both);
@@ -309,48 +309,48 @@ mod tests {
     }
 
     #[test]
-    fn lockgates_own_keys_are_nobodys_locks() {
+    fn reserved_keys_match_no_rule() {
         let rules = Rules::of(&rules(&["*"]));
         assert!(rules.find(b"lockgate:fence", b"default").is_none() && !rules.matches(b"lockgate:fence"));
         assert!(rules.find(b"lockgate", b"default").is_some());
     }
 
     #[test]
-    fn a_share_of_the_keys_is_the_same_share_everywhere() {
+    fn percent_selects_a_stable_share_of_keys() {
         let mut one = rules(&["*"]);
         for percent in [0, 1, 25, 50, 99, 100] {
             one[0].percent = percent;
             let rules = Rules::of(&one);
-            let acts = |name: &str| rules.acting(name.as_bytes(), b"").is_some();
-            let count = (0..10_000).filter(|i| acts(&format!("lock:{i}"))).count();
+            let is_enforced = |name: &str| rules.find_enforced(name.as_bytes(), b"").is_some();
+            let count = (0..10_000).filter(|i| is_enforced(&format!("lock:{i}"))).count();
             assert!(count.abs_diff(percent * 100) < 150, "{percent} % of 10,000 keys are {count}");
         }
         // Other nodes and later versions have to agree on these.
-        assert_eq!([b"lock:1", b"lock:2", b"lock:3"].map(|name| share_of(name)), [94, 5, 50]);
+        assert_eq!([b"lock:1", b"lock:2", b"lock:3"].map(|name| percent_bucket(name)), [94, 5, 50]);
     }
 
     #[test]
-    fn a_rule_in_the_shadow_only_counts() {
+    fn a_shadow_rule_only_counts() {
         let mut one = rules(&["*"]);
         one[0].mode = Mode::Shadow;
-        assert_eq!(Rules::of(&one).find(b"a", b"").map(|rule| rule.standing(b"a")), Some(RuleStanding::Shadow));
-        assert!(Rules::of(&one).acting(b"a", b"").is_none());
+        assert_eq!(Rules::of(&one).find(b"a", b"").map(|rule| rule.effect(b"a")), Some(RuleEffect::Shadow));
+        assert!(Rules::of(&one).find_enforced(b"a", b"").is_none());
     }
 
     #[test]
-    fn the_general_mode_leaves_no_rule_more_than_itself() {
+    fn the_global_mode_limits_every_rule() {
         let mut two = rules(&["a", "b"]);
         two[1].mode = Mode::Shadow;
-        let standing = |general, name: &[u8]| {
+        let effect = |general, name: &[u8]| {
             let rules = Rules::in_mode(general, &two);
-            let has_a_say = rules.acting(name, b"").is_some();
-            (rules.find(name, b"").map(|rule| rule.standing(name)), has_a_say, rules.let_wait())
+            let is_enforced = rules.find_enforced(name, b"").is_some();
+            (rules.find(name, b"").map(|rule| rule.effect(name)), is_enforced, rules.allows_waiting())
         };
-        assert_eq!(standing(Mode::On, b"a"), (Some(RuleStanding::Acts), true, true));
-        assert_eq!(standing(Mode::Shadow, b"a"), (Some(RuleStanding::Shadow), true, true));
-        assert_eq!(standing(Mode::Off, b"a"), (Some(RuleStanding::Rests), true, false));
-        assert_eq!(standing(Mode::On, b"b"), (Some(RuleStanding::Shadow), false, true));
-        assert_eq!(standing(Mode::Off, b"b"), (Some(RuleStanding::Rests), false, false));
+        assert_eq!(effect(Mode::On, b"a"), (Some(RuleEffect::Enforced), true, true));
+        assert_eq!(effect(Mode::Shadow, b"a"), (Some(RuleEffect::Shadow), true, true));
+        assert_eq!(effect(Mode::Off, b"a"), (Some(RuleEffect::Disabled), true, false));
+        assert_eq!(effect(Mode::On, b"b"), (Some(RuleEffect::Shadow), false, true));
+        assert_eq!(effect(Mode::Off, b"b"), (Some(RuleEffect::Disabled), false, false));
     }
 
     #[test]

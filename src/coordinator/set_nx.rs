@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::hurry::Hurry;
-use super::{Asker, Coordinator, UNAUDITED};
-use crate::domain::{Level, LockKey, PlainLease};
-use crate::locks::{Actor, Answer, AskedFor, Form};
-use crate::protocol::unavailable::{self, Upshot};
+use super::stop_waiting::StopWaiting;
+use super::{AUDIT_UNAVAILABLE, LockService, RequestContext};
+use crate::domain::{LockKey, PriorityLevel, SetNxExpiry};
+use crate::locks::{AcquireRequest, AcquireResult, Actor, ValueSpec};
+use crate::protocol::unavailable::{self, CommandOutcome};
 use crate::upstream::call::Caller;
-use crate::upstream::dial::is_full;
+use crate::upstream::connect::is_max_clients_error;
 
 /// A `SET … NX` or `SETNX` on a lock key in the client's database.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,17 +17,17 @@ pub struct SetNx {
     /// The value to write, which is also shown as the owner. May contain any bytes.
     pub value: Arc<[u8]>,
     /// The lease, counted from the grant.
-    pub lease: PlainLease,
-    pub terms: Terms,
+    pub lease: SetNxExpiry,
+    pub terms: SetNxTerms,
 }
 
 /// The matching rule's settings for one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Terms {
+pub struct SetNxTerms {
     /// How long the call may wait; 0 for no waiting.
     pub wait_ms: u64,
     /// The priority.
-    pub level: Level,
+    pub level: PriorityLevel,
     /// How long a refused call's position is reserved; 0 for not at all.
     pub ticket_ms: u64,
     /// Overrides the global limit on the key's waiters on this node.
@@ -43,72 +43,72 @@ pub enum SetNxAnswer {
     /// The error text, without the leading `-`.
     Error(String),
     /// The command never reached the upstream. Contains the error text.
-    Unreached(String),
+    NotSent(String),
     /// The upstream did not reply, so the key may have been set. Contains the error text.
     Unknown(String),
     /// The call cannot be queued; see [`LockService::fall_back_to_plain`].
-    PassOn,
+    Fallback,
 }
 
-impl Coordinator {
+impl LockService {
     /// Runs one `SET NX`; `stop_waiting` ends its wait early. If `is_connected` is false at the grant, the lock passes to the next waiter.
     ///
     /// Must be awaited inside a `LocalSet`. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
     pub async fn set_nx<C: Caller>(
         self: &Arc<Self>,
-        asker: &Asker<C>,
-        ask: SetNx,
-        hurry: Option<&Hurry>,
-        is_there: impl Fn() -> bool,
+        ctx: &RequestContext<C>,
+        set_nx: SetNx,
+        stop_waiting: Option<&StopWaiting>,
+        is_connected: impl Fn() -> bool,
     ) -> SetNxAnswer {
-        self.nodes.is_used();
-        if self.cannot_be_audited() {
-            return SetNxAnswer::Error(UNAUDITED.into());
+        self.nodes.mark_in_use();
+        if self.is_audit_blocked() {
+            return SetNxAnswer::Error(AUDIT_UNAVAILABLE.into());
         }
-        let ask = self.within_limits(&asker.user, ask);
-        let key = LockKey::at(asker.db, ask.key.clone());
-        let _counted = match Box::pin(self.asks_for(asker, std::slice::from_ref(&key))).await {
-            Ok(counted) => counted,
+        let set_nx = self.apply_user_limits(&ctx.user, set_nx);
+        let key = LockKey::from_shared_name(ctx.db, set_nx.key.clone());
+        let _limit_guard = match Box::pin(self.reserve_locks(ctx, std::slice::from_ref(&key))).await {
+            Ok(limit_guard) => limit_guard,
             Err(line) => return SetNxAnswer::Error(line),
         };
-        let asked = self.plain_asked_for(&key, &ask);
-        let own = Hurry::default();
-        let hurry = hurry.unwrap_or(&own);
-        let is_hurried = async {
-            if ask.terms.wait_ms > 0 {
-                self.fit.turns_bad().await;
+        let request = self.build_set_nx_request(&key, &set_nx);
+        let default_stop = StopWaiting::default();
+        let stop_waiting = stop_waiting.unwrap_or(&default_stop);
+        let stop_if_incompatible = async {
+            if set_nx.terms.wait_ms > 0 {
+                self.compatibility.wait_until_incompatible().await;
                 // An incompatible upstream would never report the key as free, so the call ends with the result of its attempt.
-                hurry.give();
+                stop_waiting.trigger();
             }
             std::future::pending::<()>().await;
         };
         let answer = tokio::select! {
             biased;
-            answer = self.wait_for(asker, &key, asked, Some(hurry), None, is_there) => answer,
-            () = is_hurried => unreachable!("this future never resolves"),
+            answer = self.wait_in_queue(ctx, &key, request, Some(stop_waiting), None, is_connected) => answer,
+            () = stop_if_incompatible => unreachable!("this future never resolves"),
         };
-        self.set_nx_answer(asker, &key, &ask, answer)
+        self.set_nx_answer(ctx, &key, &set_nx, answer)
     }
 
     /// Builds the queue's request for a `SET NX`.
-    pub(super) fn plain_asked_for(&self, key: &LockKey, ask: &SetNx) -> AskedFor {
-        let (value, lease, terms) = (&ask.value, ask.lease, ask.terms);
-        let call = self.next_call();
+    pub(super) fn build_set_nx_request(&self, key: &LockKey, set_nx: &SetNx) -> AcquireRequest {
+        let (value, lease, terms) = (&set_nx.value, set_nx.lease, set_nx.terms);
+        let call = self.next_call_id();
         // Do not wait beyond an absolute expiry time.
         let useful_ms = match lease {
-            PlainLease::AtMs(at_ms) => at_ms.saturating_sub(self.unix_us() / 1000),
+            SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(self.unix_us() / 1000),
             _ => u64::MAX,
         };
         let deadline = (terms.wait_ms > 0).then(|| self.now().plus_ms(terms.wait_ms.min(useful_ms)));
-        AskedFor {
+        AcquireRequest {
             call,
             actor: if terms.ticket_ms > 0 { Actor::Poller(value.clone()) } else { Actor::Call(call) },
-            form: Form::Plain { value: value.clone(), lease },
+            value_spec: ValueSpec::SetNx { value: value.clone(), lease },
             level: terms.level,
             may_wait: terms.wait_ms > 0,
             ticket_ms: terms.ticket_ms,
-            queue_max: terms.max_queue,
-            place: self.stood_before(key, value),
+            max_waiters_override: terms.max_queue,
+            position: self.take_inherited_position(key, value),
             deadline,
         }
     }
@@ -116,37 +116,43 @@ impl Coordinator {
     /// Records a grant and converts the queue's answer. `None` means that the client disconnected.
     pub(super) fn set_nx_answer<C: Caller>(
         &self,
-        asker: &Asker<C>,
+        ctx: &RequestContext<C>,
         key: &LockKey,
-        ask: &SetNx,
-        answer: Option<Answer>,
+        set_nx: &SetNx,
+        answer: Option<AcquireResult>,
     ) -> SetNxAnswer {
         let Some(answer) = answer else { return SetNxAnswer::NotSet };
         match answer {
-            Answer::Granted { .. } => {
-                self.record_set_nx(asker, key, &ask.value, ask.lease, self.now());
+            AcquireResult::Granted { .. } => {
+                self.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, self.now());
                 SetNxAnswer::Set
             }
             // Also at shutdown, because a refused client retries on another node.
-            Answer::NotGranted | Answer::ShuttingDown => SetNxAnswer::NotSet,
-            Answer::QueueFull { waiting } => SetNxAnswer::Error(format!(
+            AcquireResult::NotGranted | AcquireResult::ShuttingDown => SetNxAnswer::NotSet,
+            AcquireResult::QueueFull { waiting } => SetNxAnswer::Error(format!(
                 "QUEUEFULL '{key}' already has {waiting} waiters; raise max_queue or lower the load"
             )),
             // The plain command may still work if the client may not run the script or access the companion keys, or if the upstream has no
             // room for another link.
-            Answer::Failed(line) if is_about_rights(&line) || is_full(line.as_bytes()) => SetNxAnswer::PassOn,
+            AcquireResult::Failed(line) if is_permission_error(&line) || is_max_clients_error(line.as_bytes()) => {
+                SetNxAnswer::Fallback
+            }
             // The user has too many waiters. Reply with nil, so that the client polls again.
-            Answer::Failed(line) if line.starts_with("LIMIT ") => SetNxAnswer::NotSet,
-            Answer::Failed(line) => SetNxAnswer::Error(line.to_string()),
-            Answer::Unreached(why) => SetNxAnswer::Unreached(unavailable::because(why, Upshot::NotSet)),
-            Answer::Unavailable(why) => SetNxAnswer::Unknown(unavailable::because(why, Upshot::PerhapsSet)),
+            AcquireResult::Failed(line) if line.starts_with("LIMIT ") => SetNxAnswer::NotSet,
+            AcquireResult::Failed(line) => SetNxAnswer::Error(line.to_string()),
+            AcquireResult::NotSent(why) => {
+                SetNxAnswer::NotSent(unavailable::error_with_outcome(why, CommandOutcome::NotSet))
+            }
+            AcquireResult::Unavailable(why) => {
+                SetNxAnswer::Unknown(unavailable::error_with_outcome(why, CommandOutcome::MaybeSet))
+            }
         }
     }
 }
 
 /// Whether the error denies a script or a command in it, in the wording of any supported Redis or Valkey version. Includes servers with
 /// scripting disabled (`rename-command EVALSHA ""`).
-pub(super) fn is_about_rights(line: &str) -> bool {
+pub(super) fn is_permission_error(line: &str) -> bool {
     line.starts_with("NOPERM")
         || line.starts_with("ERR unknown command ")
         || line.contains("ACL failure in script")
@@ -158,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_within_a_script_is_told_from_other_errors() {
+    fn permission_errors_in_scripts_are_recognized() {
         for line in [
             "NOPERM this user has no permissions to run the 'evalsha' command",
             "ERR unknown command 'EVALSHA', with args beginning with: '8a79' '3' 'lock:c' ",
@@ -167,12 +173,12 @@ mod tests {
             "ERR ACL failure in script: User u has no permissions to run the 'exists' command script: 3b0c, on @user_script:1.",
             "ERR ACL failure in script: No permissions to access a key",
         ] {
-            assert!(is_about_rights(line), "{line}");
+            assert!(is_permission_error(line), "{line}");
         }
         for line in
             ["OOM command not allowed when used memory > 'maxmemory'.", "READONLY You can't write against a replica."]
         {
-            assert!(!is_about_rights(line), "{line}");
+            assert!(!is_permission_error(line), "{line}");
         }
     }
 }

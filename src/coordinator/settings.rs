@@ -3,17 +3,17 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::rules::{LockKeys, Rule};
-use super::seal::Seal;
+use super::signing::SigningKey;
 use super::user_limits::UserLimits;
-use crate::domain::{LockKey, Replicas, WallClock};
+use crate::domain::{LockKey, ReplicaRequirement, WallClock};
 use crate::health::{self, webhook::Webhook};
-use crate::locks::LineRules;
+use crate::locks::QueueSettings;
 use crate::locks::victim::VictimPolicy;
-use crate::store::Layout;
+use crate::store::KeyLayout;
 use crate::testing::injected_bug;
 
 /// An upstream queue outlives the longest wait by this many ms.
-const QUEUE_KEPT_MARGIN_MS: u64 = 60_000;
+const QUEUE_TTL_MARGIN_MS: u64 = 60_000;
 
 /// How deadlocks are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -44,25 +44,25 @@ pub enum Masters {
 #[derive(Debug, Clone)]
 pub struct LockSettings {
     /// The lease for calls without a TTL.
-    pub default_ttl_ms: Live,
+    pub default_ttl_ms: LiveSetting,
     /// The cap on leases.
-    pub max_ttl_ms: Live,
+    pub max_ttl_ms: LiveSetting,
     /// The cap on waits.
-    pub max_wait_ms: Live,
+    pub max_wait_ms: LiveSetting,
     /// Most waiters of one key on this node.
     pub max_queue: u64,
     /// Most bytes of keys, owners and meta held by all waiting calls on this node.
     pub waiting_bytes: u64,
     /// Longest owner, in bytes.
-    pub owner_max: Live,
+    pub owner_max: LiveSetting,
     /// Longest META, in bytes.
-    pub meta_max: Live,
+    pub meta_max: LiveSetting,
     /// A waiter outranks one of the next higher priority that arrived more than this much later. 0 keeps priorities strict.
     pub promote_after_ms: u64,
     /// How long a disconnected client's queue position is reserved.
-    pub place_kept_ms: u64,
+    pub position_reserved_ms: u64,
     /// How often a key with waiters is polled while change notifications are unavailable; 0 for never.
-    pub look_every_ms: u64,
+    pub poll_interval_ms: u64,
     /// The first retry delay, which doubles after each failure.
     pub retry_base_ms: u64,
     /// The longest retry delay. It bounds how late a waiter notices a new master. While the upstream is down, the breaker stops the
@@ -81,11 +81,11 @@ pub struct LockSettings {
     /// The client address that this node announces to its peers.
     pub address: String,
     /// Authenticates messages between nodes.
-    pub seal: Seal,
+    pub signing_key: SigningKey,
     /// Most unsent events. Beyond that the oldest are dropped.
     pub events_buffer: usize,
     /// How many replicas must have a grant before it is reported.
-    pub replicas: Replicas,
+    pub replicas: ReplicaRequirement,
     pub masters: Masters,
     /// The thresholds for the health score.
     pub health: health::HealthLimits,
@@ -99,23 +99,23 @@ pub struct LockSettings {
     /// This node's ID, which is stored in every lock value, so a short one saves upstream memory. Control characters are removed.
     pub node: String,
     /// The naming scheme of companion keys.
-    pub layout: Layout,
+    pub layout: KeyLayout,
     pub clock: WallClock,
 }
 
 impl Default for LockSettings {
     fn default() -> Self {
         LockSettings {
-            default_ttl_ms: Live::from(30_000),
-            max_ttl_ms: Live::from(2 * 60 * 60 * 1000),
-            max_wait_ms: Live::from(10 * 60 * 1000),
+            default_ttl_ms: LiveSetting::from(30_000),
+            max_ttl_ms: LiveSetting::from(2 * 60 * 60 * 1000),
+            max_wait_ms: LiveSetting::from(10 * 60 * 1000),
             max_queue: 1000,
             waiting_bytes: 64 << 20,
-            owner_max: Live::from(1 << 10),
-            meta_max: Live::from(4 << 10),
+            owner_max: LiveSetting::from(1 << 10),
+            meta_max: LiveSetting::from(4 << 10),
             promote_after_ms: 0,
-            place_kept_ms: 5000,
-            look_every_ms: 500,
+            position_reserved_ms: 5000,
+            poll_interval_ms: 500,
             retry_base_ms: 50,
             retry_max_ms: if injected_bug("slow-retry-after-failover") { 2000 } else { 400 },
             claim_ms: 1000,
@@ -124,17 +124,17 @@ impl Default for LockSettings {
             heartbeat_ms: 1000,
             node_timeout_ms: 3000,
             address: String::new(),
-            seal: Seal::default(),
+            signing_key: SigningKey::default(),
             events_buffer: 1000,
             health: health::HealthLimits::default(),
             webhook: None,
-            replicas: Replicas::NotAsked,
+            replicas: ReplicaRequirement::NotRequired,
             masters: Masters::One,
             fallback: true,
             deadlock_mode: DeadlockMode::Detect,
             victim: VictimPolicy::default(),
             node: "lockgate".into(),
-            layout: Layout::default(),
+            layout: KeyLayout::default(),
             clock: WallClock::default(),
         }
     }
@@ -142,9 +142,9 @@ impl Default for LockSettings {
 
 /// A setting that can change while calls read it. Clones are independent.
 #[derive(Debug)]
-pub struct Live(AtomicU64);
+pub struct LiveSetting(AtomicU64);
 
-impl Live {
+impl LiveSetting {
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -154,32 +154,33 @@ impl Live {
     }
 }
 
-impl From<u64> for Live {
+impl From<u64> for LiveSetting {
     fn from(value: u64) -> Self {
-        Live(AtomicU64::new(value))
+        LiveSetting(AtomicU64::new(value))
     }
 }
 
-impl Clone for Live {
+impl Clone for LiveSetting {
     fn clone(&self) -> Self {
-        Live::from(self.get())
+        LiveSetting::from(self.get())
     }
 }
 
 impl LockSettings {
     /// The effective lease for `ttl_ms` under the global settings.
     pub fn lease_ms(&self, ttl_ms: Option<u64>) -> u64 {
-        self.lease_ms_under(None, ttl_ms)
+        self.lease_ms_for_rule(None, ttl_ms)
     }
 
     /// The effective lease for `ttl_ms` under the key's rule and the user's limits.
-    pub fn lease_ms_at(&self, key: &LockKey, user: &[u8], ttl_ms: Option<u64>) -> u64 {
-        let lease_ms = self.lock_keys.read(|rules| self.lease_ms_under(rules.acting(&key.name, user), ttl_ms));
-        self.users.cut(user, lease_ms)
+    pub fn lease_ms_for_key(&self, key: &LockKey, user: &[u8], ttl_ms: Option<u64>) -> u64 {
+        let lease_ms =
+            self.lock_keys.read(|rules| self.lease_ms_for_rule(rules.find_enforced(&key.name, user), ttl_ms));
+        self.users.cap_lease_ms(user, lease_ms)
     }
 
     /// Like [`LockSettings::lease_ms`], but `rule` overrides the global settings.
-    pub fn lease_ms_under(&self, rule: Option<&Rule>, ttl_ms: Option<u64>) -> u64 {
+    pub fn lease_ms_for_rule(&self, rule: Option<&Rule>, ttl_ms: Option<u64>) -> u64 {
         let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or_else(|| self.default_ttl_ms.get());
         let max_ms = rule.and_then(|rule| rule.max_ttl_ms).unwrap_or_else(|| self.max_ttl_ms.get());
         let max_ms = rule.and_then(|rule| rule.max_hold_ms).map_or(max_ms, |hold_ms| hold_ms.min(max_ms));
@@ -188,17 +189,18 @@ impl LockSettings {
 
     /// The longest that `user` may hold `key`, including renewals.
     pub fn hold_max_ms(&self, key: &LockKey, user: &[u8]) -> Option<u64> {
-        let of_rule = self.lock_keys.read(|rules| rules.acting(&key.name, user).and_then(|rule| rule.max_hold_ms));
+        let of_rule =
+            self.lock_keys.read(|rules| rules.find_enforced(&key.name, user).and_then(|rule| rule.max_hold_ms));
         [of_rule, self.users.limits(user).hold_max_ms].into_iter().flatten().min()
     }
 
     /// The TTL of an upstream queue, which exceeds the longest possible wait.
-    pub(super) fn queue_kept_ms(&self) -> u64 {
-        self.max_wait_ms.get().saturating_add(QUEUE_KEPT_MARGIN_MS)
+    pub(super) fn queue_ttl_ms(&self) -> u64 {
+        self.max_wait_ms.get().saturating_add(QUEUE_TTL_MARGIN_MS)
     }
 
     /// How long a restarted quorum master abstains from voting: the longest lease that it may have forgotten.
-    pub(super) fn guard_ms(&self) -> u64 {
+    pub(super) fn restart_guard_ms(&self) -> u64 {
         match self.masters {
             Masters::Quorum { are_persistent: false } => self.max_ttl_ms.get(),
             Masters::Quorum { are_persistent: true } | Masters::One => 0,
@@ -206,16 +208,20 @@ impl LockSettings {
     }
 
     /// The settings that a wait queue needs.
-    pub(super) fn line_rules(&self) -> LineRules {
-        LineRules {
+    pub(super) fn queue_rules(&self) -> QueueSettings {
+        QueueSettings {
             promote_after_us: self.promote_after_ms.saturating_mul(1000),
-            waiting_max: if injected_bug("ignore-max-queue") { usize::MAX } else { usize::try_from(self.max_queue).unwrap_or(usize::MAX) },
-            place_kept_ms: self.place_kept_ms,
-            look_every_ms: self.look_every_ms,
+            max_waiters: if injected_bug("ignore-max-queue") {
+                usize::MAX
+            } else {
+                usize::try_from(self.max_queue).unwrap_or(usize::MAX)
+            },
+            position_reserved_ms: self.position_reserved_ms,
+            poll_interval_ms: self.poll_interval_ms,
             retry_base_ms: self.retry_base_ms,
             retry_max_ms: self.retry_max_ms,
             claim_ms: self.claim_ms.max(1),
-            queue_kept_ms: self.queue_kept_ms(),
+            queue_key_ttl_ms: self.queue_ttl_ms(),
         }
     }
 }

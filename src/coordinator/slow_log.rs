@@ -12,19 +12,19 @@ const NAME_MAX: usize = 1024;
 
 /// What a slow log entry measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Slow {
+pub enum SlowKind {
     /// A wait for a lock, granted or not.
     Wait,
     /// A hold that was released through this node.
     Hold,
 }
 
-impl Slow {
+impl SlowKind {
     /// The name in `LOCK.SLOWLOG` replies.
     pub fn name(self) -> &'static str {
         match self {
-            Slow::Wait => "wait",
-            Slow::Hold => "hold",
+            SlowKind::Wait => "wait",
+            SlowKind::Hold => "hold",
         }
     }
 }
@@ -36,69 +36,69 @@ pub struct SlowEntry {
     pub id: u64,
     /// The end of the wait or hold, as Unix time in ms.
     pub at_ms: u64,
-    pub kind: Slow,
-    pub ms: u64,
+    pub kind: SlowKind,
+    pub duration_ms: u64,
     pub key: Vec<u8>,
     pub owner: Vec<u8>,
 }
 
 /// The longest entries of one kind.
 #[derive(Debug, Default)]
-struct Longest {
+struct LongestEntries {
     /// Longest first.
     entries: Mutex<Vec<SlowEntry>>,
     /// Durations up to this are not logged. Lets the many short ones skip the mutex.
-    bar_ms: AtomicU64,
+    threshold_ms: AtomicU64,
 }
 
 /// The longest waits and holds.
 #[derive(Debug, Default)]
 pub struct SlowLog {
-    longest: [Longest; 2],
+    longest: [LongestEntries; 2],
     last_id: AtomicU64,
 }
 
 impl SlowLog {
     /// Adds an entry if its duration is among the longest.
-    pub fn note(&self, kind: Slow, ms: u64, key: &LockKey, owner: &[u8], at_ms: u64) {
+    pub fn record(&self, kind: SlowKind, ms: u64, key: &LockKey, owner: &[u8], at_ms: u64) {
         let longest = &self.longest[kind as usize];
-        if ms <= longest.bar_ms.load(Ordering::Relaxed) {
+        if ms <= longest.threshold_ms.load(Ordering::Relaxed) {
             return;
         }
-        let cut = |bytes: &[u8]| bytes[..bytes.len().min(NAME_MAX)].to_vec();
+        let truncate = |bytes: &[u8]| bytes[..bytes.len().min(NAME_MAX)].to_vec();
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let entry = SlowEntry { id, at_ms, kind, ms, key: cut(&key.name), owner: cut(owner) };
-        let mut entries = longest.open();
-        let place = entries.partition_point(|known| known.ms >= ms);
-        entries.insert(place, entry);
+        let entry = SlowEntry { id, at_ms, kind, duration_ms: ms, key: truncate(&key.name), owner: truncate(owner) };
+        let mut entries = longest.lock();
+        let position = entries.partition_point(|known| known.duration_ms >= ms);
+        entries.insert(position, entry);
         entries.truncate(ENTRIES_MAX);
         if entries.len() == ENTRIES_MAX {
-            longest.bar_ms.store(entries[ENTRIES_MAX - 1].ms, Ordering::Relaxed);
+            longest.threshold_ms.store(entries[ENTRIES_MAX - 1].duration_ms, Ordering::Relaxed);
         }
     }
 
     /// The entries of both kinds, longest first.
     pub fn entries(&self) -> Vec<SlowEntry> {
-        let mut entries: Vec<SlowEntry> = self.longest.iter().flat_map(|longest| longest.open().clone()).collect();
-        entries.sort_by_key(|entry| (std::cmp::Reverse(entry.ms), entry.id));
+        let mut entries: Vec<SlowEntry> = self.longest.iter().flat_map(|longest| longest.lock().clone()).collect();
+        entries.sort_by_key(|entry| (std::cmp::Reverse(entry.duration_ms), entry.id));
         entries
     }
 
     pub fn len(&self) -> usize {
-        self.longest.iter().map(|longest| longest.open().len()).sum()
+        self.longest.iter().map(|longest| longest.lock().len()).sum()
     }
 
     pub fn reset(&self) {
         for longest in &self.longest {
-            let mut entries = longest.open();
+            let mut entries = longest.lock();
             entries.clear();
-            longest.bar_ms.store(0, Ordering::Relaxed);
+            longest.threshold_ms.store(0, Ordering::Relaxed);
         }
     }
 }
 
-impl Longest {
-    fn open(&self) -> MutexGuard<'_, Vec<SlowEntry>> {
+impl LongestEntries {
+    fn lock(&self) -> MutexGuard<'_, Vec<SlowEntry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -112,18 +112,18 @@ mod tests {
         let log = SlowLog::default();
         let key = LockKey::new(0, b"k");
         for ms in (1..=200).chain([500, 3]) {
-            log.note(Slow::Wait, ms, &key, b"ann", 7);
+            log.record(SlowKind::Wait, ms, &key, b"ann", 7);
         }
-        log.note(Slow::Hold, 2, &key, b"bob", 7);
-        log.note(Slow::Hold, 0, &key, b"bob", 7);
+        log.record(SlowKind::Hold, 2, &key, b"bob", 7);
+        log.record(SlowKind::Hold, 0, &key, b"bob", 7);
         let entries = log.entries();
         assert_eq!((log.len(), entries.len()), (ENTRIES_MAX + 1, ENTRIES_MAX + 1));
-        assert_eq!((entries[0].ms, entries[1].ms), (500, 200));
-        assert_eq!(entries[ENTRIES_MAX - 1].ms, 200 - ENTRIES_MAX as u64 + 2);
-        assert_eq!(entries[ENTRIES_MAX].kind, Slow::Hold, "holds have their own list");
+        assert_eq!((entries[0].duration_ms, entries[1].duration_ms), (500, 200));
+        assert_eq!(entries[ENTRIES_MAX - 1].duration_ms, 200 - ENTRIES_MAX as u64 + 2);
+        assert_eq!(entries[ENTRIES_MAX].kind, SlowKind::Hold, "holds have their own list");
         log.reset();
         assert_eq!(log.len(), 0);
-        log.note(Slow::Wait, 1, &key, b"ann", 7);
+        log.record(SlowKind::Wait, 1, &key, b"ann", 7);
         assert_eq!(log.len(), 1);
     }
 }

@@ -4,66 +4,72 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::deeds::is_refusal_of_user;
-use super::slow_log::{Slow, SlowLog};
-use super::tally::{Buckets, Share, Span, Spread, Sum, Tally};
-use super::{Coordinator, LockReply, SetNxAnswer, Would, integer, told};
+use super::audit::is_user_denial;
+use super::counters::{Buckets, CounterTotals, Counters, GrantCounts, LatencySummary, Timing};
+use super::slow_log::{SlowKind, SlowLog};
+use super::{LockReply, LockService, SetNxAnswer, ShadowCounts, event_log, integer};
 use crate::commands::lock_args::SlowLogArgs;
 use crate::config::Mode;
-use crate::domain::{Fence, LockKey, Moment, PlainLease};
-use crate::events::{By, End, Happened, What};
-use crate::locks::Handed;
+use crate::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
+use crate::events::{CallEnd, EventClient, LockEvent, LockEventKind};
+use crate::locks::GrantRecipient;
 
 /// The counters and the slow log.
 #[derive(Debug, Default)]
 pub(super) struct Stats {
-    pub tally: Tally,
+    pub counters: Counters,
     pub slow_log: SlowLog,
     /// The start times of hand-overs to this node's claims, which are measured on confirmation.
-    claimed: Mutex<Claimed>,
+    pending_claims: Mutex<PendingClaims>,
 }
 
 impl Stats {
     /// Updates the counters and the slow log for one event.
-    fn take(&self, happened: &Happened<'_>) {
-        let Happened { what, key, owner, at_ms, by, .. } = happened;
+    fn record(&self, event: &LockEvent<'_>) {
+        let LockEvent { kind, key, owner, at_ms, client: by, .. } = event;
         let held = |us: u64| {
-            self.tally.took(Span::Hold, us);
-            self.slow_log.note(Slow::Hold, us / 1000, key, owner, *at_ms);
+            self.counters.record_duration(Timing::Hold, us);
+            self.slow_log.record(SlowKind::Hold, us / 1000, key, owner, *at_ms);
         };
-        match what {
-            What::Asked { rule } => self.tally.asked(*rule),
-            What::Ended { how, took_us, may_wait, rule } => {
-                self.tally.ended(*rule, by.map(|by| &*by.user), *how, *took_us);
+        match kind {
+            LockEventKind::Requested { rule } => self.counters.record_request(*rule),
+            LockEventKind::Ended { outcome, elapsed_us: took_us, may_wait, rule } => {
+                self.counters.record_outcome(*rule, by.map(|by| &*by.user), *outcome, *took_us);
                 if *may_wait {
-                    self.tally.took(Span::Wait, *took_us);
-                    self.slow_log.note(Slow::Wait, took_us / 1000, key, owner, *at_ms);
+                    self.counters.record_duration(Timing::Wait, *took_us);
+                    self.slow_log.record(SlowKind::Wait, took_us / 1000, key, owner, *at_ms);
                 }
             }
-            What::HandedOver { took_us } => self.tally.took(Span::HandOver, *took_us),
-            What::Released { held_us } | What::Forced { held_us } | What::Transferred { held_us, .. } => {
+            LockEventKind::HandedOver { elapsed_us: took_us } => {
+                self.counters.record_duration(Timing::HandOver, *took_us)
+            }
+            LockEventKind::Released { held_us }
+            | LockEventKind::Forced { held_us }
+            | LockEventKind::Transferred { held_us, .. } => {
                 if let Some(us) = held_us {
                     held(*us);
                 }
             }
-            What::FoundOver | What::Lost { reason: "expired" } => self.tally.expired(),
-            What::Queued { .. }
-            | What::Acquired { .. }
-            | What::Expired
-            | What::Lost { .. }
-            | What::Denied { .. }
-            | What::Deadlock { .. } => {}
+            LockEventKind::ReleasedAfterExpiry | LockEventKind::Lost { reason: "expired" } => {
+                self.counters.record_expiry()
+            }
+            LockEventKind::Queued { .. }
+            | LockEventKind::Acquired { .. }
+            | LockEventKind::Expired
+            | LockEventKind::Lost { .. }
+            | LockEventKind::Denied { .. }
+            | LockEventKind::Deadlock { .. } => {}
         }
     }
 }
 
 /// A snapshot of this node's metrics. Counters run from its start.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Figures {
+pub struct Metrics {
     /// Lock requests.
     pub requests: u64,
     /// Finished requests by outcome.
-    pub ends: [(&'static str, u64); 5],
+    pub outcomes: [(&'static str, u64); 5],
     /// Leases that were found expired.
     pub expired: u64,
     /// Holds that were released or transferred.
@@ -79,7 +85,7 @@ pub struct Figures {
     /// Locks granted by this node that are still held, as far as it knows.
     pub active_locks: u64,
     /// KEEPALIVE and EPHEMERAL locks.
-    pub bound_locks: u64,
+    pub renewed_locks: u64,
     /// Live nodes, including this one.
     pub nodes: u64,
     /// Nodes that recently went silent without shutting down.
@@ -87,13 +93,13 @@ pub struct Figures {
     /// The global mode.
     pub mode: Mode,
     /// The shadow mode estimates.
-    pub shadow: Would,
+    pub shadow: ShadowCounts,
     /// Events dropped because the buffer was full.
     pub events_dropped: u64,
     /// `LOCK.*` calls refused for lack of permissions.
     pub denied: u64,
     /// Locks are refused because the audit log cannot be written.
-    pub is_unaudited: bool,
+    pub is_audit_blocked: bool,
     /// The health score, from 0 to 100.
     pub health_score: u64,
     /// Time from a call's arrival to its grant.
@@ -107,256 +113,301 @@ pub struct Figures {
 }
 
 /// Most claims whose hand-over is timed at once. Further ones are not measured.
-const CLAIMED_MAX: usize = 1024;
+const PENDING_CLAIMS_MAX: usize = 1024;
 /// A claim older than this, in µs, is assumed never to be confirmed.
-const CLAIMED_MAX_US: u64 = 10_000_000;
+const CLAIM_AGE_MAX_US: u64 = 10_000_000;
 
 /// The start time of the hand-over for each unconfirmed claim of this node.
 #[derive(Debug, Default)]
-struct Claimed(HashMap<LockKey, Moment>);
+struct PendingClaims(HashMap<LockKey, MonotonicTime>);
 
-impl Claimed {
+impl PendingClaims {
     /// Records that the hand-over of `key` started at `since`.
-    fn note(&mut self, key: &LockKey, since: Moment, now: Moment) {
-        if self.0.len() >= CLAIMED_MAX {
+    fn insert(&mut self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
+        if self.0.len() >= PENDING_CLAIMS_MAX {
             // Claims that were declined or expired are never confirmed.
-            self.0.retain(|_, since| now.since_us(*since) < CLAIMED_MAX_US);
+            self.0.retain(|_, since| now.since_us(*since) < CLAIM_AGE_MAX_US);
         }
-        if self.0.len() < CLAIMED_MAX {
+        if self.0.len() < PENDING_CLAIMS_MAX {
             self.0.insert(key.clone(), since);
         }
     }
 
     /// Removes a confirmed claim and returns the start of its hand-over, if known.
-    fn take(&mut self, key: &LockKey, now: Moment) -> Option<Moment> {
-        self.0.remove(key).filter(|known| now.since_us(*known) < CLAIMED_MAX_US)
+    fn take(&mut self, key: &LockKey, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.0.remove(key).filter(|known| now.since_us(*known) < CLAIM_AGE_MAX_US)
     }
 }
 
 /// Tracks one lock request for statistics and events. Dropping it unfinished counts the request as cancelled.
-pub struct Asking<'a> {
-    coordinator: &'a Coordinator,
+pub struct RequestTracker<'a> {
+    coordinator: &'a LockService,
     keys: &'a [LockKey],
     owner: &'a [u8],
-    by: &'a By,
+    by: &'a EventClient,
     /// The pattern of the matching rule.
     rule: Option<Arc<str>>,
     wait_ms: u64,
-    since: Moment,
+    since: MonotonicTime,
     is_answered: bool,
     has_ended: bool,
 }
 
-impl Asking<'_> {
+impl RequestTracker<'_> {
     /// Records the reply to a `LOCK.*` request.
-    pub fn ends(self, reply: &LockReply, lease_ms: u64) {
+    pub fn finish(self, reply: &LockReply, lease_ms: u64) {
         let now = self.coordinator.now();
-        self.ends_at(reply, lease_ms, now);
+        self.finish_at(reply, lease_ms, now);
     }
 
-    pub(super) fn ends_at(mut self, reply: &LockReply, lease_ms: u64, now: Moment) {
+    pub(super) fn finish_at(mut self, reply: &LockReply, lease_ms: u64, now: MonotonicTime) {
         self.is_answered = true;
         match reply {
-            LockReply::Integer(fence) => self.is_granted(&[*fence], lease_ms, now),
+            LockReply::Integer(fence) => self.record_granted(&[*fence], lease_ms, now),
             LockReply::Array(fences) => {
                 let fences: Vec<i64> = fences.iter().filter_map(LockReply::as_integer).collect();
-                self.is_granted(&fences, lease_ms, now);
+                self.record_granted(&fences, lease_ms, now);
             }
-            LockReply::Nil => self.end_without(now),
-            LockReply::Error(line) => self.end_in_error(line, now),
-            _ => self.end(End::Failed, now),
+            LockReply::Nil => self.record_not_granted(now),
+            LockReply::Error(line) => self.record_error(line, now),
+            _ => self.record_outcome(CallEnd::Failed, now),
         }
     }
 
     /// Records the answer to a `SET NX`.
-    pub fn ends_plainly(mut self, answer: &SetNxAnswer, lease: PlainLease) {
+    pub fn finish_set_nx(mut self, answer: &SetNxAnswer, lease: SetNxExpiry) {
         let now = self.coordinator.now();
         self.is_answered = true;
         let users = &self.coordinator.settings.users;
-        let lease = users.cut_plain(&self.by.user, lease, self.coordinator.unix_us_at(now) / 1000);
+        let lease = users.cap_set_nx_lease(&self.by.user, lease, self.coordinator.unix_us_at(now) / 1000);
         match answer {
             SetNxAnswer::Set => {
                 let lease_ms = match lease {
-                    PlainLease::Ms(ms) => Some(ms),
-                    PlainLease::AtMs(at_ms) => Some(at_ms.saturating_sub(self.coordinator.unix_us_at(now) / 1000)),
+                    SetNxExpiry::AfterMs(ms) => Some(ms),
+                    SetNxExpiry::AtUnixMs(at_ms) => Some(at_ms.saturating_sub(self.coordinator.unix_us_at(now) / 1000)),
                     // The end of such a lock is rarely seen here, so tracking it would leak.
-                    PlainLease::Forever => None,
+                    SetNxExpiry::Never => None,
                 };
                 let waited_us = self.waited_us(now);
                 if let [key] = self.keys {
-                    let what = What::Acquired { waited_us, lease_ms };
-                    self.coordinator.happens_by(Some(self.by), what, key, self.owner, None, now);
+                    let kind = LockEventKind::Acquired { waited_us, lease_ms };
+                    self.coordinator.emit_client_event(Some(self.by), kind, key, self.owner, None, now);
                 }
-                self.end(End::Granted, now);
+                self.record_outcome(CallEnd::Granted, now);
             }
-            SetNxAnswer::NotSet | SetNxAnswer::PassOn => self.end_without(now),
-            SetNxAnswer::Error(line) | SetNxAnswer::Unreached(line) | SetNxAnswer::Unknown(line) => {
-                if let (true, [key]) = (is_refusal_of_user(line), self.keys) {
-                    self.coordinator.happens_by(Some(self.by), What::Denied { why: line }, key, b"", None, now);
+            SetNxAnswer::NotSet | SetNxAnswer::Fallback => self.record_not_granted(now),
+            SetNxAnswer::Error(line) | SetNxAnswer::NotSent(line) | SetNxAnswer::Unknown(line) => {
+                if let (true, [key]) = (is_user_denial(line), self.keys) {
+                    self.coordinator.emit_client_event(
+                        Some(self.by),
+                        LockEventKind::Denied { reason: line },
+                        key,
+                        b"",
+                        None,
+                        now,
+                    );
                 }
-                self.end_in_error(line, now)
+                self.record_error(line, now)
             }
         }
     }
 
-    fn end_without(&mut self, now: Moment) {
+    fn record_not_granted(&mut self, now: MonotonicTime) {
         let end = match self.wait_ms {
-            0 => End::Refused,
-            wait_ms if now.since_us(self.since) >= wait_ms.saturating_mul(1000) => End::TimedOut,
-            _ => End::Cancelled,
+            0 => CallEnd::Refused,
+            wait_ms if now.since_us(self.since) >= wait_ms.saturating_mul(1000) => CallEnd::TimedOut,
+            _ => CallEnd::Cancelled,
         };
-        self.end(end, now);
+        self.record_outcome(end, now);
     }
 
-    fn end_in_error(&mut self, line: &str, now: Moment) {
-        self.end(if line.starts_with("QUEUEFULL") { End::Refused } else { End::Failed }, now);
+    fn record_error(&mut self, line: &str, now: MonotonicTime) {
+        self.record_outcome(if line.starts_with("QUEUEFULL") { CallEnd::Refused } else { CallEnd::Failed }, now);
     }
 
-    fn is_granted(&mut self, fences: &[i64], lease_ms: u64, now: Moment) {
+    fn record_granted(&mut self, fences: &[i64], lease_ms: u64, now: MonotonicTime) {
         for (key, fence) in self.keys.iter().zip(fences) {
             let fence = Fence(u64::try_from(*fence).unwrap_or_default());
-            let what = What::Acquired { waited_us: self.waited_us(now), lease_ms: Some(lease_ms) };
-            self.coordinator.happens_by(Some(self.by), what, key, self.owner, Some(fence), now);
+            let kind = LockEventKind::Acquired { waited_us: self.waited_us(now), lease_ms: Some(lease_ms) };
+            self.coordinator.emit_client_event(Some(self.by), kind, key, self.owner, Some(fence), now);
         }
-        self.end(End::Granted, now);
+        self.record_outcome(CallEnd::Granted, now);
     }
 
-    fn waited_us(&self, now: Moment) -> Option<u64> {
+    fn waited_us(&self, now: MonotonicTime) -> Option<u64> {
         (self.wait_ms > 0).then(|| now.since_us(self.since))
     }
 
-    fn end(&mut self, how: End, now: Moment) {
+    fn record_outcome(&mut self, outcome: CallEnd, now: MonotonicTime) {
         self.has_ended = true;
         let Some(key) = self.keys.first() else { return };
         let (took_us, may_wait) = (now.since_us(self.since), self.wait_ms > 0);
-        let what = What::Ended { how, took_us, may_wait, rule: self.rule.as_deref() };
-        self.coordinator.happens_by(self.is_answered.then_some(self.by), what, key, self.owner, None, now);
+        let kind = LockEventKind::Ended { outcome, elapsed_us: took_us, may_wait, rule: self.rule.as_deref() };
+        self.coordinator.emit_client_event(self.is_answered.then_some(self.by), kind, key, self.owner, None, now);
     }
 }
 
-impl Drop for Asking<'_> {
+impl Drop for RequestTracker<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.end(End::Cancelled, self.coordinator.now());
+            self.record_outcome(CallEnd::Cancelled, self.coordinator.now());
         }
     }
 }
 
-impl Coordinator {
+impl LockService {
     /// Starts tracking a lock request. A request for several keys is counted under the first.
-    pub fn asks<'a>(&'a self, keys: &'a [LockKey], owner: &'a [u8], by: &'a By, wait_ms: u64) -> Asking<'a> {
-        self.asks_since(keys, owner, by, wait_ms, self.now())
-    }
-
-    /// Like [`Self::track_request`], for a call that arrived at `since`.
-    pub fn asks_since<'a>(
+    pub fn track_request<'a>(
         &'a self,
         keys: &'a [LockKey],
         owner: &'a [u8],
-        by: &'a By,
+        by: &'a EventClient,
         wait_ms: u64,
-        since: Moment,
-    ) -> Asking<'a> {
+    ) -> RequestTracker<'a> {
+        self.track_request_since(keys, owner, by, wait_ms, self.now())
+    }
+
+    /// Like [`Self::track_request`], for a call that arrived at `since`.
+    pub fn track_request_since<'a>(
+        &'a self,
+        keys: &'a [LockKey],
+        owner: &'a [u8],
+        by: &'a EventClient,
+        wait_ms: u64,
+        since: MonotonicTime,
+    ) -> RequestTracker<'a> {
         let rule = keys.first().and_then(|key| self.settings.lock_keys.rule_for(&key.name, &by.user));
         let wait_ms = wait_ms.min(self.settings.max_wait_ms.get());
         if let Some(key) = keys.first() {
             // The audit log names this client if its wait ends in a deadlock.
-            self.happens_by(
+            self.emit_client_event(
                 (wait_ms > 0).then_some(by),
-                What::Asked { rule: rule.as_deref() },
+                LockEventKind::Requested { rule: rule.as_deref() },
                 key,
                 owner,
                 None,
                 since,
             );
         }
-        Asking { coordinator: self, keys, owner, by, rule, wait_ms, since, is_answered: false, has_ended: false }
+        RequestTracker {
+            coordinator: self,
+            keys,
+            owner,
+            by,
+            rule,
+            wait_ms,
+            since,
+            is_answered: false,
+            has_ended: false,
+        }
     }
 
     /// Logs, counts and publishes a lock event.
-    pub(super) fn happens(&self, what: What<'_>, key: &LockKey, owner: &[u8], fence: Option<Fence>, now: Moment) {
-        self.happens_by(None, what, key, owner, fence, now);
-    }
-
-    /// Like [`Self::emit_event`], with the client that caused the event.
-    pub(super) fn happens_by(
+    pub(super) fn emit_event(
         &self,
-        by: Option<&By>,
-        what: What<'_>,
+        kind: LockEventKind<'_>,
         key: &LockKey,
         owner: &[u8],
         fence: Option<Fence>,
-        now: Moment,
+        now: MonotonicTime,
     ) {
-        told::log(by, &what, key, owner, fence);
+        self.emit_client_event(None, kind, key, owner, fence, now);
+    }
+
+    /// Like [`Self::emit_event`], with the client that caused the event.
+    pub(super) fn emit_client_event(
+        &self,
+        by: Option<&EventClient>,
+        kind: LockEventKind<'_>,
+        key: &LockKey,
+        owner: &[u8],
+        fence: Option<Fence>,
+        now: MonotonicTime,
+    ) {
+        event_log::log(by, &kind, key, owner, fence);
         let at_ms = self.unix_us_at(now) / 1000;
-        self.stats.take(&Happened { what, key, owner, fence, at_ms, by });
-        if !self.events.is_wanted() {
+        self.stats.record(&LockEvent { kind, key, owner, fence, at_ms, client: by });
+        if !self.events.has_consumers() {
             return;
         }
-        match what {
-            What::Acquired { lease_ms, .. } => {
+        match kind {
+            LockEventKind::Acquired { lease_ms, .. } => {
                 let before = match lease_ms {
-                    Some(lease_ms) => self.holds.by_expiry.begins(key, owner, fence, now.plus_ms(lease_ms)),
-                    None => self.holds.by_expiry.ends(key),
+                    Some(lease_ms) => self.holds.by_expiry.insert(key, owner, fence, now.plus_ms(lease_ms)),
+                    None => self.holds.by_expiry.remove(key),
                 };
                 // The previous hold was never released, so its lease expired.
-                if let Some(before) = before.filter(|before| before.until <= now && before.fence != fence) {
-                    self.tell(None, What::Expired, key, &before.owner, before.fence, now);
+                if let Some(before) = before.filter(|before| before.expires_at <= now && before.fence != fence) {
+                    self.publish_event(None, LockEventKind::Expired, key, &before.owner, before.fence, now);
                 }
             }
-            What::Released { .. }
-            | What::Forced { .. }
-            | What::Transferred { .. }
-            | What::Expired
-            | What::Lost { .. } => {
-                self.holds.by_expiry.ends(key);
+            LockEventKind::Released { .. }
+            | LockEventKind::Forced { .. }
+            | LockEventKind::Transferred { .. }
+            | LockEventKind::Expired
+            | LockEventKind::Lost { .. } => {
+                self.holds.by_expiry.remove(key);
             }
             _ => {}
         }
-        self.tell(by, what, key, owner, fence, now);
+        self.publish_event(by, kind, key, owner, fence, now);
     }
 
     /// Emits the event for a command on the lock `name` that the ACL denied.
-    pub fn was_denied(&self, by: &By, db: crate::domain::Db, name: &[u8], why: &str) {
-        self.happens_by(Some(by), What::Denied { why }, &LockKey::new(db, name), b"", None, self.now());
+    pub fn record_acl_denial(&self, by: &EventClient, db: crate::domain::Db, name: &[u8], why: &str) {
+        self.emit_client_event(
+            Some(by),
+            LockEventKind::Denied { reason: why },
+            &LockKey::new(db, name),
+            b"",
+            None,
+            self.now(),
+        );
     }
 
-    fn tell(&self, by: Option<&By>, what: What<'_>, key: &LockKey, owner: &[u8], fence: Option<Fence>, now: Moment) {
+    fn publish_event(
+        &self,
+        by: Option<&EventClient>,
+        kind: LockEventKind<'_>,
+        key: &LockKey,
+        owner: &[u8],
+        fence: Option<Fence>,
+        now: MonotonicTime,
+    ) {
         let at_ms = self.unix_us_at(now) / 1000;
-        self.events.happens(&Happened { what, key, owner, fence, at_ms, by });
+        self.events.emit_lock_event(&LockEvent { kind, key, owner, fence, at_ms, client: by });
     }
 
     /// Ends the recorded hold of a lock that was found free, and publishes its expiry if its lease is over.
-    pub(super) fn is_found_free(&self, key: &LockKey) {
-        self.holds.by_key.ended(key, self.now());
-        if let Some(lease) = self.holds.by_expiry.ends(key).filter(|lease| lease.until <= self.now()) {
-            self.tell(None, What::Expired, key, &lease.owner, lease.fence, self.now());
+    pub(super) fn on_found_free(&self, key: &LockKey) {
+        self.holds.by_key.record_end(key, self.now());
+        if let Some(lease) = self.holds.by_expiry.remove(key).filter(|lease| lease.expires_at <= self.now()) {
+            self.publish_event(None, LockEventKind::Expired, key, &lease.owner, lease.fence, self.now());
         }
     }
 
     /// Measures the hand-over of a lock that was released or found free at `since`.
-    pub(super) fn handed_over(&self, key: &LockKey, handed: &Handed, since: Moment) {
+    pub(super) fn record_hand_over(&self, key: &LockKey, handed: &GrantRecipient, since: MonotonicTime) {
         match handed {
-            Handed::To { .. } => {
+            GrantRecipient::LocalWaiter { .. } => {
                 let now = self.now();
-                self.happens(What::HandedOver { took_us: now.since_us(since) }, key, b"", None, now);
+                self.emit_event(LockEventKind::HandedOver { elapsed_us: now.since_us(since) }, key, b"", None, now);
             }
-            Handed::Claimed { call: Some(_), .. } => {
-                let mut claimed = self.stats.claimed.lock().unwrap_or_else(PoisonError::into_inner);
-                claimed.note(key, since, self.now());
+            GrantRecipient::Claimed { call: Some(_), .. } => {
+                let mut pending_claims = self.stats.pending_claims.lock().unwrap_or_else(PoisonError::into_inner);
+                pending_claims.insert(key, since, self.now());
             }
             // The claiming node measures this hand-over.
-            Handed::Claimed { call: None, .. } => {}
+            GrantRecipient::Claimed { call: None, .. } => {}
         }
     }
 
     /// Measures the hand-over to a confirmed claim. If another node wrote the claim, it counts from `since`, when this node first saw it.
-    pub(super) fn confirmed(&self, key: &LockKey, since: Moment) {
+    pub(super) fn record_claim_confirmed(&self, key: &LockKey, since: MonotonicTime) {
         let now = self.now();
-        let known = self.stats.claimed.lock().unwrap_or_else(PoisonError::into_inner).take(key, now);
+        let known = self.stats.pending_claims.lock().unwrap_or_else(PoisonError::into_inner).take(key, now);
         let since = known.unwrap_or(since);
-        self.happens(What::HandedOver { took_us: now.since_us(since) }, key, b"", None, now);
+        self.emit_event(LockEventKind::HandedOver { elapsed_us: now.since_us(since) }, key, b"", None, now);
     }
 
     /// `LOCK.SLOWLOG`
@@ -368,77 +419,77 @@ impl Coordinator {
                 log.reset();
                 LockReply::ok()
             }
-            SlowLogArgs::Get(most) => {
-                let most = most.map_or(usize::MAX, |most| usize::try_from(most).unwrap_or(usize::MAX));
-                let told = log.entries().into_iter().take(most).map(|entry| {
+            SlowLogArgs::Get(max) => {
+                let max = max.map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
+                let replies = log.entries().into_iter().take(max).map(|entry| {
                     LockReply::Map(vec![
                         ("id", integer(entry.id)),
                         ("when", integer(entry.at_ms)),
                         ("kind", LockReply::Bulk(entry.kind.name().into())),
-                        ("ms", integer(entry.ms)),
+                        ("ms", integer(entry.duration_ms)),
                         ("key", LockReply::Bulk(entry.key)),
                         ("owner", LockReply::Bulk(entry.owner)),
                     ])
                 });
-                LockReply::Array(told.collect())
+                LockReply::Array(replies.collect())
             }
         }
     }
 
-    pub fn figures(&self) -> Figures {
-        let Sum { counts, .. } = self.stats.tally.sum();
-        let ends = |end: End| counts.ends[end as usize];
-        let buckets = |span: Span| self.stats.tally.buckets(span);
-        Figures {
+    pub fn metrics(&self) -> Metrics {
+        let CounterTotals { counts, .. } = self.stats.counters.sum();
+        let ends = |end: CallEnd| counts.outcomes[end as usize];
+        let buckets = |span: Timing| self.stats.counters.buckets(span);
+        Metrics {
             requests: counts.requests,
-            ends: [
-                ("granted", ends(End::Granted)),
-                ("refused", ends(End::Refused)),
-                ("timeout", ends(End::TimedOut)),
-                ("cancelled", ends(End::Cancelled)),
-                ("failed", ends(End::Failed)),
+            outcomes: [
+                ("granted", ends(CallEnd::Granted)),
+                ("refused", ends(CallEnd::Refused)),
+                ("timeout", ends(CallEnd::TimedOut)),
+                ("cancelled", ends(CallEnd::Cancelled)),
+                ("failed", ends(CallEnd::Failed)),
             ],
             expired: counts.expired,
             released: self.holds.released.load(Ordering::Relaxed),
             fallbacks: self.fallback.count(),
-            deadlocks: self.deadlocks.count(),
+            deadlocks: self.deadlocks.broken_count(),
             queue_depth: self.shards.waiting(),
             longest_wait_ms: self.shards.longest_wait_ms(self.now()),
             active_locks: self.holds.by_key.count(self.now()) as u64,
-            bound_locks: self.keepalives.count() as u64,
+            renewed_locks: self.keepalives.count() as u64,
             nodes: self.nodes.names().len() as u64 + 1,
             nodes_lost: self.nodes.lost_count(self.now()) as u64,
             mode: self.mode(),
-            shadow: Would::sum(self.in_shadow().0.iter().map(|(_, would)| would)),
-            events_dropped: self.events.dropped(),
-            denied: self.denied.load(Ordering::Relaxed),
-            is_unaudited: self.cannot_be_audited(),
+            shadow: ShadowCounts::sum(self.shadow_stats().0.iter().map(|(_, shadow_counts)| shadow_counts)),
+            events_dropped: self.events.dropped_count(),
+            denied: self.denied_count.load(Ordering::Relaxed),
+            is_audit_blocked: self.is_audit_blocked(),
             health_score: u64::from(self.health_report().score),
-            acquisition: buckets(Span::Acquisition),
-            wait: buckets(Span::Wait),
-            hold: buckets(Span::Hold),
-            hand_over: buckets(Span::HandOver),
+            acquisition: buckets(Timing::Acquisition),
+            wait: buckets(Timing::Wait),
+            hold: buckets(Timing::Hold),
+            hand_over: buckets(Timing::HandOver),
         }
     }
 
     /// Why the upstream cannot support locks, if it cannot.
-    pub fn misfit(&self) -> Option<String> {
-        self.fit.misfit().map(|misfit| misfit.to_string())
+    pub fn incompatibility_reason(&self) -> Option<String> {
+        self.compatibility.incompatibility().map(|incompatibility_reason| incompatibility_reason.to_string())
     }
 
     /// `LOCK.STATS`
     pub(super) fn stats(&self) -> LockReply {
-        let Sum { counts, spans, mut rules, roles } = self.stats.tally.sum();
+        let CounterTotals { counts, spans, mut rules, roles } = self.stats.counters.sum();
         // Also list rules that no call has matched, since their pattern may be wrong.
         let all: Vec<Arc<str>> =
             self.settings.lock_keys.read(|rules| rules.all().iter().map(|rule| rule.name.clone()).collect());
         for name in all {
             if !rules.iter().any(|(known, _)| **known == *name.as_bytes()) {
-                rules.push((name.as_bytes().into(), Share::default()));
+                rules.push((name.as_bytes().into(), GrantCounts::default()));
             }
         }
-        let [wait, hold, hand_over, _] = spans.map(told_in_ms);
-        let ends = |end: End| integer(counts.ends[end as usize]);
+        let [wait, hold, hand_over, _] = spans.map(latency_reply);
+        let ends = |end: CallEnd| integer(counts.outcomes[end as usize]);
         LockReply::Map(vec![
             ("node", LockReply::Bulk(self.store.node().into())),
             ("mode", LockReply::Bulk(self.mode().name().into())),
@@ -447,54 +498,55 @@ impl Coordinator {
             ("memory", resident_bytes().map_or(LockReply::Nil, integer)),
             ("active_locks", integer(self.holds.by_key.count(self.now()) as u64)),
             ("total_requests", integer(counts.requests)),
-            ("successful_acquires", ends(End::Granted)),
-            ("refused", ends(End::Refused)),
-            ("timeouts", ends(End::TimedOut)),
-            ("cancelled", ends(End::Cancelled)),
-            ("failed", ends(End::Failed)),
+            ("successful_acquires", ends(CallEnd::Granted)),
+            ("refused", ends(CallEnd::Refused)),
+            ("timeouts", ends(CallEnd::TimedOut)),
+            ("cancelled", ends(CallEnd::Cancelled)),
+            ("failed", ends(CallEnd::Failed)),
             ("expired", integer(counts.expired)),
             ("holds", integer(self.holds.begun.load(Ordering::Relaxed))),
             ("released", integer(self.holds.released.load(Ordering::Relaxed))),
             ("fallbacks", integer(self.fallback.count())),
-            ("deadlocks", integer(self.deadlocks.count())),
+            ("deadlocks", integer(self.deadlocks.broken_count())),
             ("health_score", integer(u64::from(self.health_report().score))),
             ("queue_depth", integer(self.shards.waiting())),
             ("bound_locks", integer(self.keepalives.count() as u64)),
             ("wait_ms", wait),
             ("hold_ms", hold),
             ("hand_over_ms", hand_over),
-            ("rules", told_shares("match", &rules)),
-            ("roles", told_shares("role", &roles)),
-            ("shadow", self.tell_shadow()),
+            ("rules", grant_counts_reply("match", &rules)),
+            ("roles", grant_counts_reply("role", &roles)),
+            ("shadow", self.shadow_reply()),
         ])
     }
 
     /// The shadow mode estimates, in total and by rule.
-    fn tell_shadow(&self) -> LockReply {
-        let (would, waited) = self.in_shadow();
-        let rules = would.iter().map(|(rule, would)| {
+    fn shadow_reply(&self) -> LockReply {
+        let (shadow_counts, waited) = self.shadow_stats();
+        let rules = shadow_counts.iter().map(|(rule, shadow_counts)| {
             let name = ("match", LockReply::Bulk(rule.as_bytes().to_vec()));
-            LockReply::Map([vec![name], would.told()].concat())
+            LockReply::Map([vec![name], shadow_counts.reply_fields()].concat())
         });
         let rules = LockReply::Array(rules.collect());
-        let mut told = Would::sum(would.iter().map(|(_, would)| would)).told();
-        told.extend([("polled_ms", told_in_ms(waited)), ("rules", rules)]);
-        LockReply::Map(told)
+        let mut replies =
+            ShadowCounts::sum(shadow_counts.iter().map(|(_, shadow_counts)| shadow_counts)).reply_fields();
+        replies.extend([("polled_ms", latency_reply(waited)), ("rules", rules)]);
+        LockReply::Map(replies)
     }
 }
 
-fn told_shares(name: &'static str, shares: &[(Box<[u8]>, Share)]) -> LockReply {
-    let told = shares.iter().map(|(what, share)| {
+fn grant_counts_reply(name: &'static str, shares: &[(Box<[u8]>, GrantCounts)]) -> LockReply {
+    let replies = shares.iter().map(|(kind, share)| {
         LockReply::Map(vec![
-            (name, LockReply::Bulk(what.to_vec())),
+            (name, LockReply::Bulk(kind.to_vec())),
             ("requests", integer(share.requests)),
             ("granted", integer(share.granted)),
         ])
     });
-    LockReply::Array(told.collect())
+    LockReply::Array(replies.collect())
 }
 
-fn told_in_ms(spread: Spread) -> LockReply {
+fn latency_reply(spread: LatencySummary) -> LockReply {
     // Round to whole µs, the resolution of the measurement.
     let ms = |us: f64| LockReply::Double(us.round() / 1000.0);
     LockReply::Map(vec![
@@ -523,24 +575,28 @@ mod tests {
         LockKey::new(0, number.to_string().as_bytes())
     }
 
-    fn at(ms: u64) -> Moment {
-        Moment::default().plus_ms(ms)
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime::default().plus_ms(ms)
     }
 
     #[test]
     fn claims_that_are_never_confirmed_make_room_for_others_when_they_are_old() {
-        let mut claimed = Claimed::default();
-        (0..CLAIMED_MAX).for_each(|number| claimed.note(&key(number), at(number as u64), at(number as u64)));
-        assert_eq!(claimed.take(&key(0), at(9999)), Some(at(0)));
-        assert_eq!(claimed.take(&key(0), at(9999)), None, "it is confirmed once");
-        assert_eq!(claimed.take(&key(1), at(10_001)), None, "that was another claim");
-        claimed.note(&key(5000), at(9999), at(9999));
-        claimed.note(&key(5001), at(9999), at(9999));
-        assert_eq!(claimed.0.len(), CLAIMED_MAX);
-        claimed.note(&key(5002), at(9999), at(9999));
-        assert_eq!(claimed.take(&key(5002), at(9999)), None, "there is no room: none is old");
-        claimed.note(&key(5003), at(10_500), at(10_500));
-        assert_eq!(claimed.take(&key(5003), at(10_500)), Some(at(10_500)));
-        assert_eq!((claimed.take(&key(500), at(10_499)), claimed.0.contains_key(&key(501))), (None, true));
+        let mut pending_claims = PendingClaims::default();
+        (0..PENDING_CLAIMS_MAX)
+            .for_each(|number| pending_claims.insert(&key(number), at(number as u64), at(number as u64)));
+        assert_eq!(pending_claims.take(&key(0), at(9999)), Some(at(0)));
+        assert_eq!(pending_claims.take(&key(0), at(9999)), None, "it is confirmed once");
+        assert_eq!(pending_claims.take(&key(1), at(10_001)), None, "that was another claim");
+        pending_claims.insert(&key(5000), at(9999), at(9999));
+        pending_claims.insert(&key(5001), at(9999), at(9999));
+        assert_eq!(pending_claims.0.len(), PENDING_CLAIMS_MAX);
+        pending_claims.insert(&key(5002), at(9999), at(9999));
+        assert_eq!(pending_claims.take(&key(5002), at(9999)), None, "there is no room: none is old");
+        pending_claims.insert(&key(5003), at(10_500), at(10_500));
+        assert_eq!(pending_claims.take(&key(5003), at(10_500)), Some(at(10_500)));
+        assert_eq!(
+            (pending_claims.take(&key(500), at(10_499)), pending_claims.0.contains_key(&key(501))),
+            (None, true)
+        );
     }
 }

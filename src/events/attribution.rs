@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, PoisonError};
 
-use super::{By, Happened, What};
+use super::{EventClient, LockEvent, LockEventKind};
 
 /// Entries per generation. Locks that end unseen (by `DEL`, or on another node) age out after two generations.
-const GENERATION_MAX: usize = 32_768;
+const MAX_GENERATION_ENTRIES: usize = 32_768;
 
 /// A client and its address.
-type Attributed = (By, Option<String>);
+type AttributedClient = (EventClient, Option<String>);
 
 /// The clients behind recent grants and waits, by a hash of key and owner so that entries have a fixed size.
 #[derive(Default)]
@@ -22,26 +22,32 @@ pub(super) struct Attribution {
 
 #[derive(Default)]
 struct RecentClients {
-    newer: HashMap<u64, Attributed>,
-    older: HashMap<u64, Attributed>,
+    newer: HashMap<u64, AttributedClient>,
+    older: HashMap<u64, AttributedClient>,
 }
 
 impl Attribution {
     /// The client to name for `event`: the one that caused it, or else the one whose hold or wait it ends.
-    pub fn of(&self, happened: &Happened<'_>, address_of: impl Fn(u64) -> Option<String>) -> Option<Attributed> {
-        let client = || happened.by.map(|by| (by.clone(), address_of(by.session)));
-        let (table, begins) = match happened.what {
-            What::Asked { .. } => (&self.waiters, true),
-            What::Deadlock { .. } => (&self.waiters, false),
-            What::Acquired { .. } => (&self.holders, true),
-            What::Released { .. } | What::Forced { .. } | What::Transferred { .. } => (&self.holders, false),
-            What::Expired | What::Lost { .. } => (&self.holders, false),
-            What::Denied { .. } => return client(),
+    pub fn resolve_client(
+        &self,
+        event: &LockEvent<'_>,
+        address_of: impl Fn(u64) -> Option<String>,
+    ) -> Option<AttributedClient> {
+        let client = || event.client.map(|event_client| (event_client.clone(), address_of(event_client.session)));
+        let (table, is_start) = match event.kind {
+            LockEventKind::Requested { .. } => (&self.waiters, true),
+            LockEventKind::Deadlock { .. } => (&self.waiters, false),
+            LockEventKind::Acquired { .. } => (&self.holders, true),
+            LockEventKind::Released { .. } | LockEventKind::Forced { .. } | LockEventKind::Transferred { .. } => {
+                (&self.holders, false)
+            }
+            LockEventKind::Expired | LockEventKind::Lost { .. } => (&self.holders, false),
+            LockEventKind::Denied { .. } => return client(),
             _ => return None,
         };
-        let (id, client) = (self.hasher.hash_one((happened.key, happened.owner)), client());
+        let (id, client) = (self.hasher.hash_one((event.key, event.owner)), client());
         let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
-        match (begins, &client) {
+        match (is_start, &client) {
             (true, Some(client)) => table.insert(id, client.clone()),
             (true, None) => {}
             (false, Some(_)) => table.remove(id),
@@ -53,8 +59,8 @@ impl Attribution {
 }
 
 impl RecentClients {
-    fn insert(&mut self, id: u64, client: Attributed) {
-        if self.newer.len() >= GENERATION_MAX {
+    fn insert(&mut self, id: u64, client: AttributedClient) {
+        if self.newer.len() >= MAX_GENERATION_ENTRIES {
             self.older = std::mem::take(&mut self.newer);
         }
         self.newer.insert(id, client);

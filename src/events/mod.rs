@@ -2,23 +2,23 @@
 //! (statistics, slow log, event channels) read that one value.
 
 mod attribution;
-mod deed;
+mod audit_event;
 mod hub;
+mod json;
 mod outbox;
-mod text;
 
-pub use deed::Deed;
-pub use hub::{Ears, Events, Feed, OutgoingEvent};
+pub use audit_event::AuditEvent;
+pub use hub::{ChannelKind, EventHub, OutgoingEvent, SubscriptionGuard};
+pub use json::{bytes_to_json, system_event_json};
 pub use outbox::{WebhookBatch, WebhookOutbox};
-pub use text::{of_notice, shown};
 
 use std::sync::Arc;
 
-use crate::domain::{Fence, Level, LockKey};
+use crate::domain::{Fence, LockKey, PriorityLevel};
 
 /// How a call for a lock ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum CallEnd {
     /// The call got the lock.
     Granted,
     /// The call was refused immediately: the lock is held, or the queue is full.
@@ -33,11 +33,9 @@ pub enum End {
 
 /// The kind of a lock event, with the data specific to that kind.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum What<'a> {
+pub enum LockEventKind<'a> {
     /// A call did not get the lock immediately, and waits.
-    Queued {
-        level: Level,
-    },
+    Queued { level: PriorityLevel },
     /// A call got the lock, or its holder acquired it again.
     Acquired {
         /// How long the call waited, in µs; `None` if it was not allowed to wait.
@@ -46,15 +44,15 @@ pub enum What<'a> {
         lease_ms: Option<u64>,
     },
     /// A lock call has arrived. A call for several keys is reported under its first key.
-    Asked {
+    Requested {
         /// The matching rule, as written in the configuration.
         rule: Option<&'a str>,
     },
     /// A lock call has ended.
     Ended {
-        how: End,
+        outcome: CallEnd,
         /// The time since the call arrived, in µs.
-        took_us: u64,
+        elapsed_us: u64,
         /// Whether the call was allowed to wait.
         may_wait: bool,
         /// The matching rule, as written in the configuration.
@@ -63,10 +61,10 @@ pub enum What<'a> {
     /// A lock that was released or found free went to the next waiter.
     HandedOver {
         /// The time from the release or discovery to the hand-over, in µs.
-        took_us: u64,
+        elapsed_us: u64,
     },
     /// A client tried to release a lock whose lease had already expired.
-    FoundOver,
+    ReleasedAfterExpiry,
     /// The holder released the lock.
     Released {
         /// How long the lock was held, in µs, if known.
@@ -94,7 +92,7 @@ pub enum What<'a> {
     /// A call was denied because its user lacks the permission.
     Denied {
         /// The error reply sent to the client.
-        why: &'a str,
+        reason: &'a str,
     },
     /// A deadlock was broken by aborting this owner's call.
     Deadlock {
@@ -105,49 +103,45 @@ pub enum What<'a> {
     },
 }
 
-impl What<'_> {
+impl LockEventKind<'_> {
     /// The event's name in the audit log; `None` if it is not audited. Waits are not audited, because they change no lock.
-    fn audited_name(&self) -> Option<&'static str> {
+    fn audit_name(&self) -> Option<&'static str> {
         match self {
-            What::Denied { .. } => Some("denied"),
-            What::Queued { .. } | What::Ended { .. } => None,
-            what => what.name(),
+            LockEventKind::Denied { .. } => Some("denied"),
+            LockEventKind::Queued { .. } | LockEventKind::Ended { .. } => None,
+            kind => kind.name(),
         }
     }
 
     /// The event's published name; `None` if it is only counted in statistics.
     pub fn name(&self) -> Option<&'static str> {
         Some(match self {
-            What::Queued { .. } => "queued",
-            What::Acquired { .. } => "acquired",
-            What::Ended { how: End::TimedOut, .. } => "timeout",
-            What::Ended { how: End::Cancelled, may_wait: true, .. } => "cancelled",
-            What::Asked { .. }
-            | What::Ended { .. }
-            | What::HandedOver { .. }
-            | What::FoundOver
-            | What::Denied { .. } => return None,
-            What::Released { .. } => "released",
-            What::Forced { .. } => "forced",
-            What::Transferred { .. } => "transferred",
-            What::Expired => "expired",
-            What::Lost { .. } => "lost",
-            What::Deadlock { .. } => "deadlock",
+            LockEventKind::Queued { .. } => "queued",
+            LockEventKind::Acquired { .. } => "acquired",
+            LockEventKind::Ended { outcome: CallEnd::TimedOut, .. } => "timeout",
+            LockEventKind::Ended { outcome: CallEnd::Cancelled, may_wait: true, .. } => "cancelled",
+            LockEventKind::Requested { .. }
+            | LockEventKind::Ended { .. }
+            | LockEventKind::HandedOver { .. }
+            | LockEventKind::ReleasedAfterExpiry
+            | LockEventKind::Denied { .. } => return None,
+            LockEventKind::Released { .. } => "released",
+            LockEventKind::Forced { .. } => "forced",
+            LockEventKind::Transferred { .. } => "transferred",
+            LockEventKind::Expired => "expired",
+            LockEventKind::Lost { .. } => "lost",
+            LockEventKind::Deadlock { .. } => "deadlock",
         })
     }
 }
 
 /// An event that concerns a node, an upstream server or the event stream, not a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Notice<'a> {
+pub enum SystemEvent<'a> {
     /// Another node has joined.
-    NodeUp {
-        peer: &'a str,
-    },
+    NodeUp { peer: &'a str },
     /// Another node has left or died.
-    NodeDown {
-        peer: &'a str,
-    },
+    NodeDown { peer: &'a str },
     /// The circuit breaker of an upstream server has changed state.
     Breaker {
         /// The server's address.
@@ -155,17 +149,15 @@ pub enum Notice<'a> {
         /// `closed`, `open` or `half_open`.
         state: &'a str,
         /// The server's last failure.
-        why: &'a str,
+        reason: &'a str,
     },
     /// `count` events were dropped at this point, because they arrived faster than they could be published.
-    Dropped {
-        count: u64,
-    },
+    Dropped { count: u64 },
 }
 
 /// The client that caused an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct By {
+pub struct EventClient {
     /// The client's ID in Lockgate.
     pub session: u64,
     /// The client's user name.
@@ -174,8 +166,8 @@ pub struct By {
 
 /// An event on one lock.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Happened<'a> {
-    pub what: What<'a>,
+pub struct LockEvent<'a> {
+    pub kind: LockEventKind<'a>,
     pub key: &'a LockKey,
     /// The owner that held, holds or requested the lock; empty if unknown.
     pub owner: &'a [u8],
@@ -184,5 +176,5 @@ pub struct Happened<'a> {
     /// Unix time in ms.
     pub at_ms: u64,
     /// The client that caused the event, if there is one and it is known.
-    pub by: Option<&'a By>,
+    pub client: Option<&'a EventClient>,
 }

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 #[derive(Debug)]
 pub struct WebhookOutbox {
     pending: Mutex<WebhookBatch>,
-    events_max: usize,
+    max_events: usize,
     arrived: Notify,
 }
 
@@ -23,14 +23,14 @@ pub struct WebhookBatch {
 }
 
 impl WebhookOutbox {
-    pub(super) fn new(events_max: usize) -> Self {
-        WebhookOutbox { pending: Mutex::default(), events_max, arrived: Notify::new() }
+    pub(super) fn new(max_events: usize) -> Self {
+        WebhookOutbox { pending: Mutex::default(), max_events, arrived: Notify::new() }
     }
 
     /// Adds an event; returns whether another one was dropped to make room.
     pub(super) fn push(&self, event: String) -> bool {
         let mut pending = self.pending();
-        let is_full = pending.events.len() >= self.events_max;
+        let is_full = pending.events.len() >= self.max_events;
         if is_full {
             pending.events.pop_front();
             pending.dropped += 1;

@@ -9,25 +9,27 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::masters::{LockSharing, MasterList, ProbedMasters};
-use super::{Health, HealthLimits, newest_slow};
-use crate::domain::{Moment, Resp};
-use crate::observe::fault::kept_up;
+use super::masters::{LockDistribution, MasterList, ProbedMasters};
+use super::{Health, HealthLimits, newest_slow_log_id};
+use crate::domain::{MonotonicTime, Resp};
+use crate::observe::panic_guard::restart_on_panic;
 use crate::protocol::frame::{Value, decode};
-use crate::upstream::dial::{DialError, DialTerms, Greet, Identity, LinkKey, dial, is_busy};
+use crate::upstream::connect::{
+    ConnectError, ConnectOptions, HandshakeMode, Identity, LinkKey, is_busy, open_connection,
+};
+use crate::upstream::incompatibility::Incompatibility;
 use crate::upstream::links::LinkSettings;
-use crate::upstream::misfit::Misfit;
 use crate::upstream::servers::{Server, Servers};
 use crate::upstream::topology::Topology;
 use crate::upstream::url::{Address, Endpoint};
-use crate::upstream::watch::{Heard, WatchLink};
+use crate::upstream::watch::{WatchEvent, WatchLink};
 
 /// The longest time between two probes of a master; a shorter `health.check_interval` lowers it.
-const PROBE_EVERY_MAX: Duration = Duration::from_secs(3);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The shortest time between two probes, however often health is requested.
-const PROBE_EVERY_MIN: Duration = Duration::from_millis(100);
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest pause before a reconnect.
-const RECONNECT_MAX: Duration = Duration::from_secs(1);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// What the probes of all masters share.
 pub struct Prober {
@@ -38,7 +40,7 @@ pub struct Prober {
     /// The circuit breakers, which the probes feed.
     pub servers: Servers,
     /// The clock that reports use.
-    pub now: Box<dyn Fn() -> Moment>,
+    pub now: Box<dyn Fn() -> MonotonicTime>,
 }
 
 /// The record of each master and the task that fills it. Dropping the `JoinSet` stops the task.
@@ -54,21 +56,26 @@ impl Prober {
                 let map = maps.borrow_and_update().clone();
                 let at = |address: &Address| Endpoint { address: address.clone(), ..topology.endpoint().clone() };
                 let masters: Vec<Endpoint> = map.masters.iter().map(|master| at(&master.address)).collect();
-                let sharing = LockSharing::Cluster { serves_all_slots: map.is_whole() };
-                probed.set(self.follow(&mut running, sharing, &masters));
+                let distribution = LockDistribution::Cluster { serves_all_slots: map.is_complete() };
+                probed.set(self.sync_probes(&mut running, distribution, &masters));
                 if maps.changed().await.is_err() {
                     break;
                 }
             }
-        } else if !topology.others().is_empty() {
-            let masters = [std::slice::from_ref(topology.endpoint()), topology.others()].concat();
-            probed.set(self.follow(&mut running, LockSharing::Quorum, &masters));
+        } else if !topology.other_masters().is_empty() {
+            let masters = [std::slice::from_ref(topology.endpoint()), topology.other_masters()].concat();
+            probed.set(self.sync_probes(&mut running, LockDistribution::Quorum, &masters));
         }
         std::future::pending().await
     }
 
     /// Starts probes for new masters and stops those of former ones.
-    fn follow(self: &Rc<Self>, running: &mut RunningProbes, sharing: LockSharing, masters: &[Endpoint]) -> MasterList {
+    fn sync_probes(
+        self: &Rc<Self>,
+        running: &mut RunningProbes,
+        distribution: LockDistribution,
+        masters: &[Endpoint],
+    ) -> MasterList {
         running.retain(|address, _| masters.iter().any(|master| master.address == *address));
         for endpoint in masters {
             running.entry(endpoint.address.clone()).or_insert_with(|| {
@@ -76,19 +83,19 @@ impl Prober {
                 let probe = MasterProbe {
                     prober: self.clone(),
                     endpoint: endpoint.clone(),
-                    server: self.servers.at(&endpoint.address),
+                    server: self.servers.get_or_insert(&endpoint.address),
                     health: health.clone(),
-                    is_in_cluster: sharing != LockSharing::Quorum,
+                    is_in_cluster: distribution != LockDistribution::Quorum,
                 };
                 let mut task = JoinSet::new();
-                task.spawn_local(kept_up("probing a master", async move || probe.run().await));
+                task.spawn_local(restart_on_panic("probing a master", async move || probe.run().await));
                 (health, task)
             });
         }
         let mut masters: Vec<_> =
             running.iter().map(|(address, (health, _))| (address.to_string(), health.clone())).collect();
         masters.sort_by(|one, other| one.0.cmp(&other.0));
-        MasterList { sharing, masters }
+        MasterList { distribution, masters }
     }
 }
 
@@ -103,10 +110,10 @@ struct MasterProbe {
 impl MasterProbe {
     async fn run(&self) {
         loop {
-            let Err(why) = self.probe_until_lost().await;
+            let Err(reason) = self.probe_until_lost().await;
             self.health.set_unusable(None);
-            self.health.failed(&why, self.now());
-            sleep(self.interval().min(RECONNECT_MAX)).await;
+            self.health.record_failure(&reason, self.now());
+            sleep(self.interval().min(MAX_RECONNECT_DELAY)).await;
         }
     }
 
@@ -114,7 +121,7 @@ impl MasterProbe {
         let mut link = self.connect().await?;
         self.call(&mut link, &[b"CLIENT", b"SETNAME", b"lockgate-health"]).await?;
         if !self.is_in_cluster {
-            self.observe_run(&mut link).await?;
+            self.record_run_id(&mut link).await?;
         }
         let mut reads_cluster_state = self.is_in_cluster;
         loop {
@@ -127,21 +134,21 @@ impl MasterProbe {
                 problem = problem.or_else(|| cluster_problem(&state));
             }
             self.health.set_unusable(problem);
-            self.health.is_there();
+            self.health.mark_connected();
             self.read_details(&mut link).await?;
-            sleep(PROBE_EVERY_MIN).await;
+            sleep(MIN_PROBE_INTERVAL).await;
             tokio::select! {
                 biased;
-                () = sleep(self.interval().saturating_sub(PROBE_EVERY_MIN)) => {}
-                () = self.health.wanted() => {}
+                () = sleep(self.interval().saturating_sub(MIN_PROBE_INTERVAL)) => {}
+                () = self.health.details_requested() => {}
                 // Detects a closed connection at once.
-                heard = link.hear() => drop(heard?),
+                received = link.recv() => drop(received?),
             }
         }
     }
 
     /// Lets a quorum's restart guard count from now, even if no lock is requested for a long time.
-    async fn observe_run(&self, link: &mut WatchLink<()>) -> Result<(), String> {
+    async fn record_run_id(&self, link: &mut WatchLink<()>) -> Result<(), String> {
         let info = self.call(link, &[b"INFO", b"server"]).await?;
         if let Some(run_id) = info.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"run_id:")) {
             self.server.observe_run(run_id.trim_ascii());
@@ -152,44 +159,47 @@ impl MasterProbe {
     async fn connect(&self) -> Result<WatchLink<()>, String> {
         let LinkSettings { connector, connect_timeout, reply_timeout, keepalive, .. } = &self.prober.settings;
         let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V3 };
-        let answer = *connect_timeout + *reply_timeout;
-        let terms = DialTerms { connect: *connect_timeout, answer, masters_only: false };
-        match dial(&self.endpoint, &key, Greet::Barely, connector, terms, *keepalive).await {
-            Ok(dialled) => Ok(WatchLink::new(dialled)),
-            Err(DialError::Unreachable(why)) => {
-                self.server.fails(&why);
-                Err(why.to_string())
+        let handshake_timeout = *connect_timeout + *reply_timeout;
+        let terms =
+            ConnectOptions { connect_timeout: *connect_timeout, total_timeout: handshake_timeout, masters_only: false };
+        match open_connection(&self.endpoint, &key, HandshakeMode::Minimal, connector, terms, *keepalive).await {
+            Ok(connection) => Ok(WatchLink::new(connection)),
+            Err(ConnectError::Unreachable(reason)) => {
+                self.server.record_failure(&reason);
+                Err(reason.to_string())
             }
-            Err(DialError::Refused(line)) => Err(match Misfit::of_refusal(&self.endpoint, &line) {
-                Some(misfit) => misfit.to_string(),
-                None => DialError::Refused(line).to_string(),
-            }),
+            Err(ConnectError::Refused(line)) => {
+                Err(match Incompatibility::from_handshake_error(&self.endpoint, &line) {
+                    Some(incompatibility) => incompatibility.to_string(),
+                    None => ConnectError::Refused(line).to_string(),
+                })
+            }
         }
     }
 
     async fn round_trip(&self, link: &mut WatchLink<()>) -> Result<Vec<u8>, String> {
         let sent = self.now();
-        self.health.asks(sent);
+        self.health.record_probe_sent(sent);
         let reply = self.call(link, &[b"HELLO"]).await?;
         let now = self.now();
-        self.health.answered(sent, now);
-        self.server.answers();
-        self.server.took(Duration::from_micros(now.since_us(sent)));
+        self.health.record_probe_reply(sent, now);
+        self.server.record_success();
+        self.server.record_rtt(Duration::from_micros(now.since_us(sent)));
         Ok(reply)
     }
 
     async fn read_details(&self, link: &mut WatchLink<()>) -> Result<(), String> {
-        let Some(questions) = self.health.questions(self.now()) else { return Ok(()) };
-        if questions.slow {
+        let Some(queries) = self.health.take_due_queries(self.now()) else { return Ok(()) };
+        if queries.slow_log {
             let reply = self.call(link, &[b"SLOWLOG", b"GET", b"1"]).await?;
             if !is_busy(&reply) {
-                self.health.told_slow(newest_slow(decode(&reply).ok().as_ref()), self.now());
+                self.health.record_slow_log_id(newest_slow_log_id(decode(&reply).ok().as_ref()), self.now());
             }
         }
-        if questions.info {
+        if queries.info {
             let reply = self.call(link, &[b"INFO"]).await?;
             if !is_busy(&reply) {
-                self.health.told(decode(&reply).ok().as_ref().and_then(Value::as_str), self.now());
+                self.health.record_info(decode(&reply).ok().as_ref().and_then(Value::as_str), self.now());
             }
         }
         Ok(())
@@ -197,21 +207,21 @@ impl MasterProbe {
 
     async fn call(&self, link: &mut WatchLink<()>, command: &[&[u8]]) -> Result<Vec<u8>, String> {
         link.send(command, ());
-        let limit = match self.server.patience(self.prober.settings.reply_timeout) {
+        let limit = match self.server.adaptive_timeout(self.prober.settings.reply_timeout) {
             Duration::ZERO => self.prober.settings.connect_timeout,
-            patience => patience,
+            reply_timeout => reply_timeout,
         };
-        match timeout(limit, link.hear()).await.map_err(|_| format!("no reply within {limit:?}"))?? {
-            Heard::Reply((), Some(reply)) => Ok(reply),
+        match timeout(limit, link.recv()).await.map_err(|_| format!("no reply within {limit:?}"))?? {
+            WatchEvent::Reply((), Some(reply)) => Ok(reply),
             _ => Err("unexpected reply to a health probe".to_owned()),
         }
     }
 
     fn interval(&self) -> Duration {
-        Duration::from_millis(self.prober.limits.check_interval_ms).clamp(PROBE_EVERY_MIN, PROBE_EVERY_MAX)
+        Duration::from_millis(self.prober.limits.check_interval_ms).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
     }
 
-    fn now(&self) -> Moment {
+    fn now(&self) -> MonotonicTime {
         (self.prober.now)()
     }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::domain::Moment;
+use crate::domain::MonotonicTime;
 
 /// A check that started this recently is fresh, in ms.
 const FRESH_MS: u64 = 200;
 /// How long a health request waits for a fresh check.
-const WAIT_MAX: Duration = Duration::from_millis(800);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Why a reachable master's vote does not count.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub type VoteProblems = Vec<(String, VoteProblem)>;
 /// Shared between the task that runs the check and the tasks that report health.
 #[derive(Debug, Default)]
 pub struct VoteChecks {
-    latest: Mutex<Option<(Moment, VoteProblems)>>,
+    latest: Mutex<Option<(MonotonicTime, VoteProblems)>>,
     requests: Notify,
     results: Notify,
 }
@@ -44,22 +44,22 @@ impl VoteChecks {
     }
 
     /// Stores the result of the check that began at `started`.
-    pub fn publish(&self, problems: VoteProblems, started: Moment) {
+    pub fn publish(&self, problems: VoteProblems, started: MonotonicTime) {
         *self.latest() = Some((started, problems));
         self.results.notify_waiters();
     }
 
     /// Requests a check unless the latest is fresh, and waits briefly for it.
-    pub async fn refresh(&self, now: Moment) {
+    pub async fn refresh(&self, now: MonotonicTime) {
         let result = self.results.notified();
         if self.request_if_older(FRESH_MS, now) {
             // A late result serves the next request.
-            let _ = tokio::time::timeout(WAIT_MAX, result).await;
+            let _ = tokio::time::timeout(REFRESH_TIMEOUT, result).await;
         }
     }
 
     /// Requests a check if the latest is older than `age_ms`, and returns whether it did.
-    pub fn request_if_older(&self, age_ms: u64, now: Moment) -> bool {
+    pub fn request_if_older(&self, age_ms: u64, now: MonotonicTime) -> bool {
         let is_old = self.latest().as_ref().is_none_or(|(at, _)| now.since_us(*at) / 1000 >= age_ms);
         if is_old {
             self.requests.notify_one();
@@ -68,7 +68,7 @@ impl VoteChecks {
     }
 
     /// The latest problems, with the guards counted down to `now`.
-    pub fn problems(&self, now: Moment) -> VoteProblems {
+    pub fn problems(&self, now: MonotonicTime) -> VoteProblems {
         let Some((at, mut problems)) = self.latest().clone() else { return Vec::new() };
         problems.retain_mut(|(_, problem)| match problem {
             VoteProblem::Guarded { left_ms, .. } => {
@@ -80,7 +80,7 @@ impl VoteChecks {
         problems
     }
 
-    fn latest(&self) -> MutexGuard<'_, Option<(Moment, VoteProblems)>> {
+    fn latest(&self) -> MutexGuard<'_, Option<(MonotonicTime, VoteProblems)>> {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -2,17 +2,17 @@
 
 use serde_json::{Value, json};
 
-use super::{Alert, HealthReason, Report};
+use super::{Alert, HealthReason, HealthReport};
 pub use crate::url::webhook::Webhook;
 
 impl Webhook {
     /// The HTTP request that posts `body` to this webhook.
     pub fn request(&self, body: &str) -> Vec<u8> {
-        let Webhook { place, path, .. } = self;
+        let Webhook { authority, path, .. } = self;
         let authorization = self.authorization.as_ref().map(|value| format!("authorization: {}\r\n", value.0));
         let authorization = authorization.unwrap_or_default();
         let request = format!(
-            "POST {path} HTTP/1.1\r\nhost: {place}\r\ncontent-type: application/json\r\nuser-agent: lockgate/{}\r\n\
+            "POST {path} HTTP/1.1\r\nhost: {authority}\r\ncontent-type: application/json\r\nuser-agent: lockgate/{}\r\n\
              {authorization}content-length: {}\r\nconnection: close\r\n\r\n{body}",
             env!("CARGO_PKG_VERSION"),
             body.len(),
@@ -22,22 +22,22 @@ impl Webhook {
 }
 
 /// The JSON payload for an alert.
-pub fn told(alert: &Alert, node: &str, at_ms: u64) -> Value {
-    let Report { status, score, reasons, .. } = &alert.report;
-    let says = reasons.first().map_or("Health has recovered", |reason| &reason.says);
+pub fn alert_json(alert: &Alert, node: &str, at_ms: u64) -> Value {
+    let HealthReport { status, score, reasons, .. } = &alert.report;
+    let message = reasons.first().map_or("Health has recovered", |reason| &reason.message);
     json!({
         "alert": status.name(),
-        "before": alert.before.name(),
+        "before": alert.previous_status.name(),
         "node": node,
         "at_ms": at_ms,
         "health_score": score,
         "reasons": reasons.iter().map(reason).collect::<Vec<_>>(),
         // Chat services display this field as the message.
-        "text": format!("Lockgate {node}: {} ({score} of 100). {says}", status.name()),
+        "text": format!("Lockgate {node}: {} ({score} of 100). {message}", status.name()),
     })
 }
 
 /// A reason as JSON.
-pub fn reason(HealthReason { code, costs, says }: &HealthReason) -> Value {
-    json!({ "code": code, "costs": costs, "says": says })
+pub fn reason(HealthReason { code, penalty, message }: &HealthReason) -> Value {
+    json!({ "code": code, "costs": penalty, "says": message })
 }

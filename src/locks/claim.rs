@@ -3,76 +3,94 @@
 
 use std::sync::Arc;
 
-use super::event::{Action, Answer, Grant};
-use super::line::Line;
-use super::state::{InQueue, Stage, WaitState};
-use crate::domain::{CallId, Moment};
+use super::event::{AcquireResult, Action, Grant};
+use super::state::{QueuedState, Stage, WaitState};
+use super::wait_queue::WaitQueue;
+use crate::domain::{CallId, MonotonicTime};
 use crate::testing::injected_bug;
 
-impl Line {
+impl WaitQueue {
     /// Handles a claim for a call of this node that was found in the key.
-    pub(super) fn note_claim(&mut self, id: CallId, value: Arc<[u8]>, now: Moment) {
+    pub(super) fn record_claim(&mut self, id: CallId, value: Arc<[u8]>, now: MonotonicTime) {
         if self.jobs.claim_in_flight().is_some_and(|claim| claim.value == value) {
             return;
         }
         // The call is unknown if it has ended, or if this node has restarted under the same name.
-        let Some(call) = self.calls.get_mut(id) else { return self.jobs.give_back(value, self.rules.claim_ms, now) };
+        let Some(call) = self.calls.get_mut(id) else {
+            return self.jobs.schedule_undo(value, self.settings.claim_ms, now);
+        };
         match &mut call.stage {
-            Stage::Waiting(InQueue { state: WaitState::Ticket { reserved, .. }, .. }) => *reserved = Some(value),
-            Stage::Waiting(_) => self.jobs.confirm(id, value),
+            Stage::Waiting(QueuedState { state: WaitState::Ticket { reserved_claim: reserved, .. }, .. }) => {
+                *reserved = Some(value)
+            }
+            Stage::Waiting(_) => self.jobs.schedule_confirmation(id, value),
             // The call's attempt has registered it, and the refusal is still in flight.
-            Stage::Asking { .. } => self.key.outdate_refusals(),
-            Stage::Granted(_) | Stage::Gone { .. } => self.jobs.give_back(value, call.claim_ms(&self.rules), now),
+            Stage::Attempting { .. } => self.key.invalidate_refusals(),
+            Stage::Granted(_) | Stage::Ended { .. } => {
+                self.jobs.schedule_undo(value, call.claim_ms(&self.settings), now)
+            }
         }
     }
 
-    pub(super) fn claim_confirmed(&mut self, id: CallId, grant: Grant, now: Moment, out: &mut Vec<Action>) {
+    pub(super) fn on_claim_confirmed(
+        &mut self,
+        id: CallId,
+        grant: Grant,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
         let call = &self.calls[id];
-        if matches!(call.stage, Stage::Gone { .. }) && call.is_set_nx() {
+        if matches!(call.stage, Stage::Ended { .. }) && call.is_set_nx() {
             // Other clients may write the same value, so removing it could free their lock. The key stays until it expires, as it does on
             // Redis when a client dies after its SET NX.
             if injected_bug("undo-set-nx-by-value") {
-                return self.jobs.give_back(grant.value, 1000, now);
+                return self.jobs.schedule_undo(grant.value, 1000, now);
             }
-            self.key.granted(call.asked.form.lease_ms(), now);
+            self.key.record_grant(call.request.value_spec.lease_ms(), now);
         } else {
-            self.grant_to_waiter(id, grant, true, now, out);
+            self.grant_to_waiter(id, grant, true, now, actions);
         }
     }
 
     /// Runs after every confirmation, and answers a call that was only waiting for its outcome.
-    pub(super) fn confirmation_ended(&mut self, id: CallId, was_lost: bool, now: Moment, out: &mut Vec<Action>) {
+    pub(super) fn on_confirmation_ended(
+        &mut self,
+        id: CallId,
+        was_lost: bool,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
         let call = &mut self.calls[id];
         if was_lost {
             match (call.is_set_nx(), call.is_pending()) {
-                (true, true) => return self.lost.add_unconfirmed(id),
+                (true, true) => return self.lost_replies.add_unconfirmed(id),
                 // The value cannot be attributed to the call, so it is left to expire.
                 (true, false) => return,
-                (false, true) => call.unreported.lose_reply(),
-                (false, false) => return self.doubt(id, now),
+                (false, true) => call.unreported.mark_reply_lost(),
+                (false, false) => return self.mark_unverified(id, now),
             }
         }
         if injected_bug("drop-reply-after-confirmation") {
-            return self.end_wait_if_over(id, now, &mut Vec::new());
+            return self.end_wait_if_overdue(id, now, &mut Vec::new());
         }
-        self.end_wait_if_over(id, now, out);
+        self.end_wait_if_overdue(id, now, actions);
     }
 
     /// Resolves the `SET NX` calls whose confirmation reply was lost, given the key's current value.
-    pub(super) fn settle_unconfirmed(&mut self, value: Option<&[u8]>, now: Moment, out: &mut Vec<Action>) {
-        for id in self.lost.take_unconfirmed() {
-            if value == Some(self.calls[id].asked.form.shown_owner()) {
-                let why =
+    pub(super) fn resolve_unconfirmed(&mut self, value: Option<&[u8]>, now: MonotonicTime, actions: &mut Vec<Action>) {
+        for id in self.lost_replies.take_unconfirmed() {
+            if value == Some(self.calls[id].request.value_spec.display_owner()) {
+                let reason =
                     "the reply to its grant was lost, and others may have written the same value since; ask GET".into();
-                self.reject(id, Answer::Unavailable(why), now, out);
+                self.reject(id, AcquireResult::Unavailable(reason), now, actions);
             } else {
-                self.end_wait_if_over(id, now, out);
+                self.end_wait_if_overdue(id, now, actions);
             }
         }
     }
 
     /// Whether the call has a confirmation whose outcome is not known yet.
     pub(super) fn awaits_confirmation(&self, id: CallId) -> bool {
-        self.jobs.confirms(id) || self.lost.is_unconfirmed(id)
+        self.jobs.is_confirming(id) || self.lost_replies.is_unconfirmed(id)
     }
 }

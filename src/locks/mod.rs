@@ -1,32 +1,33 @@
 //! Wait queues and deadlock detection as pure logic. The caller supplies the clock and does all I/O.
 
-mod asking;
+mod attempt;
 mod claim;
-mod ending;
+mod end_call;
 pub mod event;
-mod hand_on;
-pub mod line;
-mod look;
-mod passing;
-mod places;
+mod fast_path;
+mod hand_over;
+pub mod merged_graph;
+mod positions;
+mod queries;
 pub mod rank;
-mod ranking;
+mod rank_tree;
 mod reports;
 mod slab;
 mod state;
-pub mod survey;
 pub mod victim;
 pub mod wait;
 pub mod wait_graph;
+pub mod wait_queue;
 
 pub use event::{
-    Action, Actor, Answer, AskedFor, Event, Form, Grant, Handed, Handing, Named, Offer, Registered, Released, Seen,
-    Sent, Standing, Task, Tried, Turn,
+    AcquireRequest, AcquireResult, Action, Actor, AttemptOutcome, Event, Grant, GrantRecipient, GrantStep,
+    HandOverOutcome, HandOverTask, LocalCallRef, ObservedLock, OfferedWaiter, RankInput, RegisteredCall,
+    ReleaseScriptOutcome, SentScript, ValueSpec,
 };
-pub use line::{Line, LineRules};
-pub use look::Waiter;
-pub use passing::Passing;
-pub use places::NAME_MIN;
+pub use fast_path::FastPathCall;
+pub use positions::MIN_UNIQUE_VALUE_BYTES;
+pub use queries::Waiter;
+pub use wait_queue::{QueueSettings, WaitQueue};
 
 #[cfg(test)]
 mod deadlock_tests;

@@ -1,11 +1,11 @@
 //! The order of waiters.
 
-use crate::domain::{CallId, Level};
+use crate::domain::{CallId, PriorityLevel};
 use crate::testing::injected_bug;
 
 /// A waiter's position in arrival order. It is preserved when the waiter retries, at any priority level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct QueuePosition {
     /// The upstream's clock when it refused the waiter's first attempt, Unix time in µs.
     pub arrival_us: u64,
     /// The waiter's first call, which breaks ties within a microsecond.
@@ -24,18 +24,22 @@ pub struct Rank {
 impl Rank {
     /// Levels are strict if `promote_after_us` is 0. Otherwise each level counts as arriving `promote_after_us` earlier, so a waiter beats
     /// one of the next higher level that arrived more than that much later.
-    pub fn new(level: Level, place: Place, promote_after_us: u64) -> Self {
-        let below_critical = Level::Critical.number() - level.number();
-        let ahead = i64::from(level.number()).saturating_mul(clamped(promote_after_us));
+    pub fn new(level: PriorityLevel, position: QueuePosition, promote_after_us: u64) -> Self {
+        let below_critical = PriorityLevel::Critical.number() - level.number();
+        let bonus_us = i64::from(level.number()).saturating_mul(saturating_i64(promote_after_us));
         let tier = if promote_after_us == 0 { below_critical } else { 0 };
-        let (tier, ahead) = if injected_bug("levels-not-strict") { (0, ahead.max(i64::from(level.number()))) } else { (tier, ahead) };
-        let ahead = if injected_bug("invert-priority-bonus") { -ahead } else { ahead };
-        let score = clamped(place.arrival_us).saturating_sub(ahead).max(0);
-        Rank { tier, score, below_critical, first_call: place.first_call }
+        let (tier, bonus_us) = if injected_bug("levels-not-strict") {
+            (0, bonus_us.max(i64::from(level.number())))
+        } else {
+            (tier, bonus_us)
+        };
+        let bonus_us = if injected_bug("invert-priority-bonus") { -bonus_us } else { bonus_us };
+        let score = saturating_i64(position.arrival_us).saturating_sub(bonus_us).max(0);
+        Rank { tier, score, below_critical, first_call: position.first_call }
     }
 
     /// Encodes the rank as 42 decimal digits that sort in rank order, also across nodes: tier, score, levels below critical, first call.
-    pub fn text(&self) -> String {
+    pub fn encode(&self) -> String {
         format!("{}{:020}{}{:020}", self.tier, self.score, self.below_critical, self.first_call.0)
     }
 
@@ -55,20 +59,20 @@ impl Rank {
 
 /// The parts of a rank that do not depend on the arrival time. The acquire script combines them with the upstream's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Parts {
+pub struct RankParts {
     pub tier: u8,
     /// The priority bonus that is subtracted from the arrival time, in µs.
-    pub ahead_us: u64,
+    pub bonus_us: u64,
     /// The number of levels below critical. In the encoded rank it precedes the [`CALL_DIGITS`] digits of the first call.
     pub below_critical: u8,
 }
 
 /// The rank parts for a call of this level.
-pub fn parts(level: Level, promote_after_us: u64) -> Parts {
-    let below_critical = Level::Critical.number() - level.number();
+pub fn rank_parts(level: PriorityLevel, promote_after_us: u64) -> RankParts {
+    let below_critical = PriorityLevel::Critical.number() - level.number();
     let tier = if promote_after_us == 0 { below_critical } else { 0 };
-    let ahead_us = i64::from(level.number()).saturating_mul(clamped(promote_after_us));
-    Parts { tier, ahead_us: ahead_us.unsigned_abs(), below_critical }
+    let bonus_us = i64::from(level.number()).saturating_mul(saturating_i64(promote_after_us));
+    RankParts { tier, bonus_us: bonus_us.unsigned_abs(), below_critical }
 }
 
 /// The number of digits of the first call in [`Rank::encode`].
@@ -77,7 +81,7 @@ pub const CALL_DIGITS: usize = 20;
 /// The length of the output of [`Rank::encode`].
 pub const RANK_DIGITS: usize = 42;
 
-fn clamped(us: u64) -> i64 {
+fn saturating_i64(us: u64) -> i64 {
     i64::try_from(us).unwrap_or(i64::MAX)
 }
 
@@ -85,38 +89,43 @@ fn clamped(us: u64) -> i64 {
 mod tests {
     use super::*;
 
-    fn rank(level: Level, arrival_us: u64, promote_after_us: u64) -> Rank {
-        Rank::new(level, Place { arrival_us, first_call: CallId(arrival_us) }, promote_after_us)
+    fn rank(level: PriorityLevel, arrival_us: u64, promote_after_us: u64) -> Rank {
+        Rank::new(level, QueuePosition { arrival_us, first_call: CallId(arrival_us) }, promote_after_us)
     }
 
     #[test]
     fn levels_are_strict_unless_waiting_promotes() {
-        assert!(rank(Level::High, 9_000_000_000, 0) < rank(Level::Normal, 1, 0));
-        assert!(rank(Level::Normal, 1, 0) < rank(Level::Normal, 2, 0));
+        assert!(rank(PriorityLevel::High, 9_000_000_000, 0) < rank(PriorityLevel::Normal, 1, 0));
+        assert!(rank(PriorityLevel::Normal, 1, 0) < rank(PriorityLevel::Normal, 2, 0));
     }
 
     #[test]
-    fn an_asker_ranks_by_the_same_parts_as_a_waiter() {
-        for (level, below_critical) in [(Level::Critical, 0), (Level::High, 1), (Level::Normal, 2), (Level::Low, 3)] {
-            assert_eq!(parts(level, 0), Parts { tier: below_critical, ahead_us: 0, below_critical });
-            let ahead_us = 50 * u64::from(level.number());
-            assert_eq!(parts(level, 50), Parts { tier: 0, ahead_us, below_critical });
+    fn a_new_call_ranks_by_the_same_parts_as_a_waiter() {
+        for (level, below_critical) in [
+            (PriorityLevel::Critical, 0),
+            (PriorityLevel::High, 1),
+            (PriorityLevel::Normal, 2),
+            (PriorityLevel::Low, 3),
+        ] {
+            assert_eq!(rank_parts(level, 0), RankParts { tier: below_critical, bonus_us: 0, below_critical });
+            let bonus_us = 50 * u64::from(level.number());
+            assert_eq!(rank_parts(level, 50), RankParts { tier: 0, bonus_us, below_critical });
         }
     }
 
     #[test]
-    fn the_text_of_a_rank_sorts_as_the_rank_does_and_reads_back() {
+    fn an_encoded_rank_preserves_order_and_round_trips() {
         let mut ranks = Vec::new();
-        for level in [Level::Low, Level::Normal, Level::High, Level::Critical] {
+        for level in [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::High, PriorityLevel::Critical] {
             for arrival_us in [0, 7, 1_763_740_000_000_123, 1_763_740_000_000_124] {
                 ranks.push(rank(level, arrival_us, 0));
                 ranks.push(rank(level, arrival_us, 60_000_000));
             }
         }
         for a in &ranks {
-            assert_eq!(Rank::parse(a.text().as_bytes()), Some(*a));
+            assert_eq!(Rank::parse(a.encode().as_bytes()), Some(*a));
             for b in &ranks {
-                assert_eq!(a.cmp(b), a.text().cmp(&b.text()), "{a:?} {b:?}");
+                assert_eq!(a.cmp(b), a.encode().cmp(&b.encode()), "{a:?} {b:?}");
             }
         }
         assert_eq!(Rank::parse(b"1"), None);
@@ -124,9 +133,12 @@ mod tests {
 
     #[test]
     fn with_promotion_a_waiter_beats_the_next_level_that_came_more_than_that_much_later() {
-        assert!(rank(Level::Low, 100, 50) < rank(Level::Normal, 151, 50));
-        assert!(rank(Level::Normal, 150, 50) < rank(Level::Low, 100, 50), "exactly as much later is not more");
-        assert!(rank(Level::High, 200, 50) < rank(Level::Low, 100, 50));
-        assert!(rank(Level::Low, 100, 50) < rank(Level::High, 201, 50));
+        assert!(rank(PriorityLevel::Low, 100, 50) < rank(PriorityLevel::Normal, 151, 50));
+        assert!(
+            rank(PriorityLevel::Normal, 150, 50) < rank(PriorityLevel::Low, 100, 50),
+            "exactly as much later is not more"
+        );
+        assert!(rank(PriorityLevel::High, 200, 50) < rank(PriorityLevel::Low, 100, 50));
+        assert!(rank(PriorityLevel::Low, 100, 50) < rank(PriorityLevel::High, 201, 50));
     }
 }

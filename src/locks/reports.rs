@@ -1,27 +1,35 @@
 //! Applies what scripts and the watch link report about the key: its holder, a hand-over, and this node's registration.
 
-use super::event::{Action, Actor, Answer, Grant, Handed, Registered, Released, Seen, Sent};
-use super::line::Line;
+use super::event::{
+    AcquireResult, Action, Actor, Grant, GrantRecipient, ObservedLock, RegisteredCall, ReleaseScriptOutcome, SentScript,
+};
 use super::state::Stage;
-use crate::domain::{CallId, Moment, OwnerId};
+use super::wait_queue::WaitQueue;
+use crate::domain::{CallId, MonotonicTime, OwnerId};
 use crate::testing::injected_bug;
 
-impl Line {
-    pub(super) fn on_release_reply(&mut self, sent: Sent, outcome: Released, now: Moment, out: &mut Vec<Action>) {
+impl WaitQueue {
+    pub(super) fn on_release_reply(
+        &mut self,
+        sent: SentScript,
+        outcome: ReleaseScriptOutcome,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
         match outcome {
-            Released::Freed { handed, registered } => {
+            ReleaseScriptOutcome::Freed { recipient, registered } => {
                 if let Some(registered) = registered {
-                    self.note_registered(registered, &sent);
+                    self.record_registration(registered, &sent);
                 }
-                match handed {
-                    Some(handed) => self.note_handed(handed, now, out),
-                    None => self.note_free(),
+                match recipient {
+                    Some(recipient) => self.record_hand_over(recipient, now, actions),
+                    None => self.record_key_free(),
                 }
             }
-            Released::Kept => {}
-            Released::Lost => {
-                self.note_free();
-                self.note_lost_reply(&sent, now);
+            ReleaseScriptOutcome::Unchanged => {}
+            ReleaseScriptOutcome::ReplyLost => {
+                self.record_key_free();
+                self.record_lost_reply(&sent, now);
             }
         }
         self.calls.unpin(sent.offered);
@@ -29,58 +37,63 @@ impl Line {
 
     pub(super) fn on_observed(
         &mut self,
-        seen: Option<Seen>,
-        registered: Registered,
-        now: Moment,
-        out: &mut Vec<Action>,
+        observed_lock: Option<ObservedLock>,
+        registered: RegisteredCall,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
     ) {
-        self.key.observed(seen.as_ref().map(|seen| seen.value.clone()));
-        self.registration.observed(registered, &self.calls);
-        match &seen {
+        self.key.record_observed_value(observed_lock.as_ref().map(|observed_lock| observed_lock.value.clone()));
+        self.registration.on_watch_report(registered, &self.calls);
+        match &observed_lock {
             None if injected_bug("ignore-observed-free-key") => {}
-            None => self.pacing.request_look(),
-            Some(seen) => self.note_holder(seen, now, out),
+            None => self.pacing.request_check(),
+            Some(observed_lock) => self.record_holder(observed_lock, now, actions),
         }
-        self.key.expires_in(seen.and_then(|seen| seen.left_ms), now);
+        self.key.set_expiry(observed_lock.and_then(|observed_lock| observed_lock.remaining_ms), now);
     }
 
-    pub(super) fn note_registered(&mut self, registered: Registered, sent: &Sent) {
-        self.registration.reported(registered, sent.epoch, self.best(), &self.calls);
+    pub(super) fn record_registration(&mut self, registered: RegisteredCall, sent: &SentScript) {
+        self.registration.on_script_report(registered, sent.epoch, self.best_waiter(), &self.calls);
     }
 
-    pub(super) fn note_free(&mut self) {
-        self.key.freed();
-        if !self.queue.is_empty() {
-            self.pacing.request_look();
+    pub(super) fn record_key_free(&mut self) {
+        self.key.record_free();
+        if !self.ranked_waiters.is_empty() {
+            self.pacing.request_check();
         }
     }
 
     /// Handles a lost script reply. The script may have granted the lock to any waiter that it was offered.
-    pub(super) fn note_lost_reply(&mut self, sent: &Sent, now: Moment) {
+    pub(super) fn record_lost_reply(&mut self, sent: &SentScript, now: MonotonicTime) {
         for offered in &sent.offered {
-            self.doubt(*offered, now);
+            self.mark_unverified(*offered, now);
         }
-        self.registration.reply_lost(!sent.offered.is_empty());
+        self.registration.on_reply_lost(!sent.offered.is_empty());
     }
 
     /// Keeps the call in the table until a check has shown whether it was granted.
-    pub(super) fn doubt(&mut self, id: CallId, now: Moment) {
+    pub(super) fn mark_unverified(&mut self, id: CallId, now: MonotonicTime) {
         if let Some(call) = self.calls.get_mut(id)
-            && self.lost.doubt(id, call.cleanup_ms(&self.rules), now)
+            && self.lost_replies.mark_unverified(id, call.undo_window_ms(&self.settings), now)
         {
             call.pin();
         }
     }
 
     /// Records that a script of this node gave the key to a waiter.
-    pub(super) fn note_handed(&mut self, handed: Handed, now: Moment, out: &mut Vec<Action>) {
-        match handed {
-            Handed::To { call, grant } => self.grant_to_waiter(call, grant, true, now, out),
-            Handed::Claimed { call, value } => {
-                let claim_ms = call.and_then(|id| self.calls.get(id)).map(|call| call.claim_ms(&self.rules));
-                self.key.granted(Some(claim_ms.unwrap_or(self.rules.claim_ms)), now);
+    pub(super) fn record_hand_over(
+        &mut self,
+        recipient: GrantRecipient,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
+        match recipient {
+            GrantRecipient::LocalWaiter { call, grant } => self.grant_to_waiter(call, grant, true, now, actions),
+            GrantRecipient::Claimed { call, value } => {
+                let claim_ms = call.and_then(|id| self.calls.get(id)).map(|call| call.claim_ms(&self.settings));
+                self.key.record_grant(Some(claim_ms.unwrap_or(self.settings.claim_ms)), now);
                 if let Some(call) = call {
-                    self.note_claim(call, value, now);
+                    self.record_claim(call, value, now);
                 }
             }
         }
@@ -92,66 +105,76 @@ impl Line {
         id: CallId,
         grant: Grant,
         is_new: bool,
-        now: Moment,
-        out: &mut Vec<Action>,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
     ) {
         let call = &self.calls[id];
-        let lease_ms = call.asked.form.lease_ms();
+        let lease_ms = call.request.value_spec.lease_ms();
         match call.stage {
             Stage::Waiting(_) => {
-                let actor = call.asked.actor.clone();
-                self.end(id, Stage::Granted(grant.fence), now);
+                let actor = call.request.actor.clone();
+                self.end_call(id, Stage::Granted(grant.fence), now);
                 for newer in self.calls.pending(&actor) {
-                    let is_trying = self.calls[newer].is_trying();
-                    if let Stage::Asking { owner_was_granted, .. } = &mut self.calls[newer].stage {
-                        *owner_was_granted = is_trying;
+                    let has_attempt_in_flight = self.calls[newer].has_attempt_in_flight();
+                    if let Stage::Attempting { owner_was_granted, .. } = &mut self.calls[newer].stage {
+                        *owner_was_granted = has_attempt_in_flight;
                     }
                 }
-                out.push(Action::Answer { call: id, answer: Answer::Granted { grant, is_new } });
+                actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
             }
-            Stage::Asking { .. } => unreachable!("a call is offered only after its own attempt has returned"),
+            Stage::Attempting { .. } => unreachable!("a call is offered only after its own attempt has returned"),
             // A second report of the same grant.
             Stage::Granted(fence) if fence == grant.fence => return,
             // The client has disconnected, or has already had the lock and released it.
-            Stage::Granted(_) | Stage::Gone { .. } if injected_bug("keep-undelivered-grant") => {}
-            Stage::Granted(_) | Stage::Gone { .. } => {
-                self.jobs.give_back(grant.value, call.cleanup_ms(&self.rules), now);
+            Stage::Granted(_) | Stage::Ended { .. } if injected_bug("keep-undelivered-grant") => {}
+            Stage::Granted(_) | Stage::Ended { .. } => {
+                self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
         }
-        self.key.granted(lease_ms, now);
+        self.key.record_grant(lease_ms, now);
     }
 
     /// Records that the key was found held. If the value names a pending call, the reply with its grant is lost or still in flight.
-    pub(super) fn note_holder(&mut self, seen: &Seen, now: Moment, out: &mut Vec<Action>) {
-        self.settle_unconfirmed(Some(&seen.value), now, out);
-        let Some(named) = seen.ours else { return self.repeat_hold_of(seen.by.as_ref(), out) };
+    pub(super) fn record_holder(
+        &mut self,
+        observed_lock: &ObservedLock,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
+        self.resolve_unconfirmed(Some(&observed_lock.value), now, actions);
+        let Some(named) = observed_lock.local_call else {
+            return self.repeat_hold_of(observed_lock.owner.as_ref(), actions);
+        };
         if named.is_claim && !injected_bug("grant-unconfirmed-claim") {
-            return self.note_claim(named.call, seen.value.clone(), now);
+            return self.record_claim(named.call, observed_lock.value.clone(), now);
         }
         // A call that the queue does not know may be a LOCK.TRANSFER.
-        let Some(call) = self.calls.get(named.call) else { return self.repeat_hold_of(seen.by.as_ref(), out) };
-        let grant = Grant { fence: named.fence, value: seen.value.clone() };
+        let Some(call) = self.calls.get(named.call) else {
+            return self.repeat_hold_of(observed_lock.owner.as_ref(), actions);
+        };
+        let grant = Grant { fence: named.fence, value: observed_lock.value.clone() };
         let is_new = !named.is_repeat;
         match call.stage {
             // Only the reply to the call's attempt shows whose grant it repeated.
-            Stage::Waiting(_) if named.is_repeat && call.is_trying() && !injected_bug("report-repeat-early") => {}
+            Stage::Waiting(_)
+                if named.is_repeat && call.has_attempt_in_flight() && !injected_bug("report-repeat-early") => {}
             Stage::Waiting(_) => {
-                self.grant_to_waiter(named.call, grant, is_new, now, out);
-                self.key.expires_in(seen.left_ms, now);
+                self.grant_to_waiter(named.call, grant, is_new, now, actions);
+                self.key.set_expiry(observed_lock.remaining_ms, now);
             }
-            Stage::Gone { .. } if is_new && !call.is_trying() => {
-                self.jobs.give_back(grant.value, call.cleanup_ms(&self.rules), now);
+            Stage::Ended { .. } if is_new && !call.has_attempt_in_flight() => {
+                self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
             // Either the call's own attempt decides, or the owner already knows of the hold.
-            Stage::Gone { .. } | Stage::Asking { .. } | Stage::Granted(_) => {}
+            Stage::Ended { .. } | Stage::Attempting { .. } | Stage::Granted(_) => {}
         }
     }
 
     /// Makes the owner's queued call repeat a hold that the owner was granted elsewhere. An owner is one actor on all nodes, so the call
     /// gets the same fence.
-    fn repeat_hold_of(&mut self, owner: Option<&OwnerId>, out: &mut Vec<Action>) {
+    fn repeat_hold_of(&mut self, owner: Option<&OwnerId>, actions: &mut Vec<Action>) {
         let Some(id) = owner.and_then(|owner| self.calls.queued(&Actor::Owner(owner.clone()))) else { return };
-        if self.calls[id].is_trying() || self.jobs.confirms(id) {
+        if self.calls[id].has_attempt_in_flight() || self.jobs.is_confirming(id) {
             return;
         }
         if let Some(in_queue) = self.calls[id].in_queue_mut().filter(|in_queue| !in_queue.must_repeat) {
@@ -159,7 +182,7 @@ impl Line {
                 return;
             }
             in_queue.must_repeat = true;
-            out.push(Action::GoOn(id));
+            actions.push(Action::ResumeAttempt(id));
         }
     }
 }

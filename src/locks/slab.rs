@@ -15,11 +15,11 @@ impl<T> Default for Slab<T> {
 
 impl<T> Slab<T> {
     /// Adds a value and returns its index.
-    pub fn add(&mut self, entry: T) -> usize {
+    pub fn insert(&mut self, entry: T) -> usize {
         match self.free.pop() {
-            Some(place) => {
-                self.entries[place] = Some(entry);
-                place
+            Some(index) => {
+                self.entries[index] = Some(entry);
+                index
             }
             None => {
                 self.entries.push(Some(entry));
@@ -29,9 +29,9 @@ impl<T> Slab<T> {
     }
 
     /// Removes a value. A large slab frees its memory when it becomes empty.
-    pub fn take(&mut self, place: usize) -> Option<T> {
-        let entry = self.entries.get_mut(place)?.take()?;
-        self.free.push(place);
+    pub fn remove(&mut self, index: usize) -> Option<T> {
+        let entry = self.entries.get_mut(index)?.take()?;
+        self.free.push(index);
         if self.free.len() == self.entries.len() {
             *self = Slab::default();
         }
@@ -39,17 +39,17 @@ impl<T> Slab<T> {
     }
 
     /// Panics if the index is vacant.
-    pub fn get(&self, place: usize) -> &T {
-        self.entries[place].as_ref().expect("an index is used only while its entry exists")
+    pub fn get(&self, index: usize) -> &T {
+        self.entries[index].as_ref().expect("an index is used only while its entry exists")
     }
 
     /// Panics if the index is vacant.
-    pub fn get_mut(&mut self, place: usize) -> &mut T {
-        self.entries[place].as_mut().expect("an index is used only while its entry exists")
+    pub fn get_mut(&mut self, index: usize) -> &mut T {
+        self.entries[index].as_mut().expect("an index is used only while its entry exists")
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (usize, &T)> {
-        self.entries.iter().enumerate().filter_map(|(place, entry)| Some((place, entry.as_ref()?)))
+        self.entries.iter().enumerate().filter_map(|(index, entry)| Some((index, entry.as_ref()?)))
     }
 }
 
@@ -58,15 +58,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_stay_and_are_given_out_anew() {
+    fn indexes_are_stable_and_reused() {
         let mut slab = Slab::default();
-        let (a, b) = (slab.add('a'), slab.add('b'));
-        assert_eq!((slab.take(a), slab.take(a)), (Some('a'), None));
-        assert_eq!((slab.add('c'), *slab.get(b)), (a, 'b'));
+        let (a, b) = (slab.insert('a'), slab.insert('b'));
+        assert_eq!((slab.remove(a), slab.remove(a)), (Some('a'), None));
+        assert_eq!((slab.insert('c'), *slab.get(b)), (a, 'b'));
         *slab.get_mut(b) = 'd';
         assert_eq!(slab.iter().map(|(_, entry)| *entry).collect::<String>(), "cd");
-        slab.take(a);
-        slab.take(b);
+        slab.remove(a);
+        slab.remove(b);
         assert!(slab.entries.is_empty() && slab.free.is_empty());
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::wait::WaitId;
-use crate::domain::Level;
+use crate::domain::PriorityLevel;
 use crate::testing::injected_bug;
 
 /// How the victim of a deadlock is chosen.
@@ -34,36 +34,36 @@ impl VictimPolicy {
 
 /// A waiter on a cycle that could be chosen as the victim.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
+pub struct VictimCandidate {
     pub id: WaitId,
     /// The call is a `SET NX`, for which an early nil is harmless.
-    pub is_plain: bool,
-    pub level: Level,
+    pub is_set_nx: bool,
+    pub level: PriorityLevel,
     /// When the wait started, Unix time in µs.
     pub since_us: u64,
     /// When the party acquired the lock that its predecessor in the cycle waits for, Unix time in ms; `None` if the value does not record
     /// it.
     pub holds_since_ms: Option<u64>,
     /// How many locks the party holds.
-    pub locks: u64,
+    pub lock_count: u64,
 }
 
 /// Returns the index of the victim in `cycle`. A waiting `SET NX` is always preferred. Ties under `policy` are broken by lowest level, then
 /// most recent wait, then ID.
-pub fn victim(cycle: &[Candidate], policy: VictimPolicy) -> Option<usize> {
-    let has_plain = cycle.iter().any(|party| party.is_plain);
-    let parties = cycle.iter().enumerate().filter(|(_, party)| party.is_plain == has_plain);
-    let rank = |party: &Candidate| {
+pub fn choose_victim(cycle: &[VictimCandidate], policy: VictimPolicy) -> Option<usize> {
+    let has_set_nx = cycle.iter().any(|party| party.is_set_nx);
+    let parties = cycle.iter().enumerate().filter(|(_, party)| party.is_set_nx == has_set_nx);
+    let rank = |party: &VictimCandidate| {
         let first = match policy {
             VictimPolicy::LowestPriority => u64::from(party.level.number()),
             VictimPolicy::Youngest => u64::MAX - party.holds_since_ms.unwrap_or(party.since_us / 1000),
-            VictimPolicy::FewestLocks => party.locks,
+            VictimPolicy::FewestLocks => party.lock_count,
             VictimPolicy::Requester => u64::MAX - party.since_us,
         };
         let id = (!injected_bug("victim-tie-ignores-id")).then(|| party.id.clone());
         (first, party.level, Reverse((party.since_us, id)))
     };
-    parties.min_by_key(|(_, party)| rank(party)).map(|(place, _)| place)
+    parties.min_by_key(|(_, party)| rank(party)).map(|(index, _)| index)
 }
 
 #[cfg(test)]
@@ -74,24 +74,24 @@ mod tests {
     const POLICIES: [VictimPolicy; 4] =
         [VictimPolicy::LowestPriority, VictimPolicy::Youngest, VictimPolicy::FewestLocks, VictimPolicy::Requester];
 
-    fn party(node: &str, call: u64) -> Candidate {
-        Candidate {
+    fn party(node: &str, call: u64) -> VictimCandidate {
+        VictimCandidate {
             id: WaitId { node: node.into(), call: CallId(call) },
-            is_plain: false,
-            level: Level::Normal,
+            is_set_nx: false,
+            level: PriorityLevel::Normal,
             since_us: call,
             holds_since_ms: Some(7),
-            locks: 1,
+            lock_count: 1,
         }
     }
 
     /// Returns the victim's node, and checks that it is the same for every rotation of the cycle.
-    fn chosen(cycle: &[Candidate], policy: VictimPolicy) -> String {
+    fn chosen_node(cycle: &[VictimCandidate], policy: VictimPolicy) -> String {
         let mut cycle = cycle.to_vec();
         let mut found = Vec::new();
         for _ in 0..cycle.len() {
-            let place = victim(&cycle, policy).expect("a cycle has a victim");
-            found.push(cycle[place].id.node.to_string());
+            let index = choose_victim(&cycle, policy).expect("a cycle has a victim");
+            found.push(cycle[index].id.node.to_string());
             cycle.rotate_left(1);
         }
         found.dedup();
@@ -100,44 +100,45 @@ mod tests {
     }
 
     #[test]
-    fn each_policy_has_its_own_measure() {
-        let a = Candidate { level: Level::Low, holds_since_ms: Some(1), locks: 9, ..party("a", 1) };
-        let b = Candidate { level: Level::High, holds_since_ms: Some(9), locks: 9, ..party("b", 2) };
-        let c = Candidate { level: Level::High, holds_since_ms: Some(2), locks: 1, ..party("c", 3) };
-        let d = Candidate { level: Level::High, holds_since_ms: Some(2), locks: 9, ..party("d", 4) };
+    fn each_policy_uses_its_own_criterion() {
+        let a = VictimCandidate { level: PriorityLevel::Low, holds_since_ms: Some(1), lock_count: 9, ..party("a", 1) };
+        let b = VictimCandidate { level: PriorityLevel::High, holds_since_ms: Some(9), lock_count: 9, ..party("b", 2) };
+        let c = VictimCandidate { level: PriorityLevel::High, holds_since_ms: Some(2), lock_count: 1, ..party("c", 3) };
+        let d = VictimCandidate { level: PriorityLevel::High, holds_since_ms: Some(2), lock_count: 9, ..party("d", 4) };
         let cycle = [a, b, c, d];
-        assert_eq!(POLICIES.map(|policy| chosen(&cycle, policy)), ["a", "b", "c", "d"]);
+        assert_eq!(POLICIES.map(|policy| chosen_node(&cycle, policy)), ["a", "b", "c", "d"]);
     }
 
     #[test]
-    fn moments_that_are_close_are_told_apart_and_a_hold_without_one_counts_from_its_owners_wait() {
+    fn close_times_are_distinguished_and_a_missing_hold_time_uses_the_wait_start() {
         const NOW_MS: u64 = 1_763_740_000_000;
-        let at = |name, since_us, holds_since_ms| Candidate { since_us, holds_since_ms, ..party(name, 1) };
-        let early = Candidate { level: Level::Low, ..at("early", NOW_MS * 1000, Some(NOW_MS)) };
+        let at = |name, since_us, holds_since_ms| VictimCandidate { since_us, holds_since_ms, ..party(name, 1) };
+        let early = VictimCandidate { level: PriorityLevel::Low, ..at("early", NOW_MS * 1000, Some(NOW_MS)) };
         let late = at("late", NOW_MS * 1000 + 1, Some(NOW_MS + 1));
         for policy in [VictimPolicy::Youngest, VictimPolicy::Requester] {
-            assert_eq!(chosen(&[early.clone(), late.clone()], policy), "late", "{policy:?}");
+            assert_eq!(chosen_node(&[early.clone(), late.clone()], policy), "late", "{policy:?}");
         }
-        let untold = at("untold", (NOW_MS + 9) * 1000, None);
-        assert_eq!(chosen(&[late, untold], VictimPolicy::Youngest), "untold");
+        let without_hold_time = at("untold", (NOW_MS + 9) * 1000, None);
+        assert_eq!(chosen_node(&[late, without_hold_time], VictimPolicy::Youngest), "untold");
     }
 
     #[test]
-    fn ties_end_with_the_latest_and_in_the_end_with_the_name() {
+    fn ties_are_broken_by_level_then_latest_wait_then_id() {
         for policy in POLICIES {
-            let low = Candidate { level: Level::Low, ..party("low", 5) };
-            assert_eq!(chosen(&[party("a", 5), low, party("b", 5)], policy), "low", "{policy:?}");
-            assert_eq!(chosen(&[party("a", 5), party("b", 6), party("c", 4)], policy), "b", "{policy:?}");
-            assert_eq!(chosen(&[party("b", 5), party("a", 5)], policy), "b", "{policy:?}");
+            let low = VictimCandidate { level: PriorityLevel::Low, ..party("low", 5) };
+            assert_eq!(chosen_node(&[party("a", 5), low, party("b", 5)], policy), "low", "{policy:?}");
+            assert_eq!(chosen_node(&[party("a", 5), party("b", 6), party("c", 4)], policy), "b", "{policy:?}");
+            assert_eq!(chosen_node(&[party("b", 5), party("a", 5)], policy), "b", "{policy:?}");
         }
     }
 
     #[test]
-    fn a_waiting_set_nx_goes_first_whatever_the_policy() {
+    fn a_waiting_set_nx_is_the_victim_under_every_policy() {
         for policy in POLICIES {
-            let plain = Candidate { is_plain: true, level: Level::Critical, locks: 9, ..party("plain", 1) };
-            assert_eq!(chosen(&[party("a", 5), plain, party("b", 6)], policy), "plain");
+            let plain =
+                VictimCandidate { is_set_nx: true, level: PriorityLevel::Critical, lock_count: 9, ..party("plain", 1) };
+            assert_eq!(chosen_node(&[party("a", 5), plain, party("b", 6)], policy), "plain");
         }
-        assert_eq!(victim(&[], VictimPolicy::Youngest), None);
+        assert_eq!(choose_victim(&[], VictimPolicy::Youngest), None);
     }
 }

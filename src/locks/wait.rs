@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::domain::{CallId, Fence, Level, LockKey, OwnerId};
+use crate::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel};
 
 /// Identifies one waiting call across all nodes. Ids are never reused.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -21,9 +21,9 @@ pub struct Wait {
     /// The waiting owner; `None` for a `SET NX`, which is its own actor.
     pub owner: Option<OwnerId>,
     /// The owner as shown in listings and error messages.
-    pub shown: Arc<[u8]>,
+    pub display_name: Arc<[u8]>,
     pub key: LockKey,
-    pub level: Level,
+    pub level: PriorityLevel,
     /// When the wait started, Unix time in µs by the upstream's clock.
     pub since_us: u64,
 }
@@ -39,42 +39,47 @@ pub enum HeldBy {
         since_ms: u64,
     },
     /// The client that wrote this value with `SET NX`.
-    Plain {
+    SetNx {
         /// The value, truncated to `DISPLAY_MAX_BYTES`.
-        shown: Arc<[u8]>,
+        display_name: Arc<[u8]>,
         /// A hash of the whole value.
-        print: u64,
+        fingerprint: u64,
     },
 }
 
 /// `SET NX` values are truncated to this many bytes for display.
-const SHOWN_MAX: usize = 256;
+const DISPLAY_MAX_BYTES: usize = 256;
 
 impl HeldBy {
     /// The holder for a value that is not in the `LOCK.*` format.
-    pub fn plain(value: &[u8]) -> Self {
-        HeldBy::Plain { shown: value[..value.len().min(SHOWN_MAX)].into(), print: print(value) }
+    pub fn from_set_nx_value(value: &[u8]) -> Self {
+        HeldBy::SetNx {
+            display_name: value[..value.len().min(DISPLAY_MAX_BYTES)].into(),
+            fingerprint: fingerprint(value),
+        }
     }
 
     /// A hash that distinguishes this hold from others on its key.
-    pub fn print(&self) -> u64 {
+    pub fn fingerprint(&self) -> u64 {
         match self {
-            HeldBy::Owner { owner, fence, .. } => print(owner.as_bytes()) ^ fence.0.wrapping_mul(0x9E37_79B9_7F4A_7C15),
-            HeldBy::Plain { print, .. } => *print,
+            HeldBy::Owner { owner, fence, .. } => {
+                fingerprint(owner.as_bytes()) ^ fence.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)
+            }
+            HeldBy::SetNx { fingerprint, .. } => *fingerprint,
         }
     }
 
     /// The holder as shown in listings and error messages.
-    pub fn shown(&self) -> &[u8] {
+    pub fn display_name(&self) -> &[u8] {
         match self {
             HeldBy::Owner { owner, .. } => owner.as_bytes(),
-            HeldBy::Plain { shown, .. } => shown,
+            HeldBy::SetNx { display_name, .. } => display_name,
         }
     }
 }
 
 /// The FNV-1a hash of `value`. It must be the same on all nodes and in all versions.
-pub fn print(value: &[u8]) -> u64 {
+pub fn fingerprint(value: &[u8]) -> u64 {
     value.iter().fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01B3))
 }
 
@@ -82,43 +87,43 @@ pub fn print(value: &[u8]) -> u64 {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Hold {
     pub key: LockKey,
-    pub by: HeldBy,
+    pub holder: HeldBy,
 }
 
 /// Why a hold cannot end before a wait does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Via {
+pub enum DependencyKind {
     /// The holder itself is waiting, on any connection or node.
-    Owner,
+    OwnerWaits,
     /// The connection that took the lock is blocked by the waiting call.
-    Took,
+    SetNxConnection,
     /// A `SET NX` blocks the connection on which the owner got the lock, so the owner cannot release the lock there.
-    Over,
+    GrantConnection,
     /// The holder's release is pipelined behind the waiting call.
-    Behind,
+    PipelinedRelease,
 }
 
 /// A wait and the holder of the awaited key, as known to the wait's node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
+pub struct WaitReport {
     pub wait: Wait,
     /// `None` if the key is free or its holder is unknown.
-    pub by: Option<HeldBy>,
+    pub holder: Option<HeldBy>,
 }
 
-impl Told {
+impl WaitReport {
     /// The hold that the call waits for, if the holder is known.
-    pub fn hold(&self) -> Option<Hold> {
-        Some(Hold { key: self.wait.key.clone(), by: self.by.clone()? })
+    pub fn awaited_hold(&self) -> Option<Hold> {
+        Some(Hold { key: self.wait.key.clone(), holder: self.holder.clone()? })
     }
 }
 
 /// A wait-for edge: `hold` cannot end before `to` does.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WaitLink {
+pub struct WaitEdge {
     /// The hold being waited for.
     pub hold: Hold,
-    pub via: Via,
+    pub dependency: DependencyKind,
     /// The wait that has to end first.
-    pub to: Told,
+    pub to: WaitReport,
 }

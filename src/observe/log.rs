@@ -21,9 +21,9 @@ use crate::config::{LogConfig, LogFormat, LogLevel};
 use crate::text::{escape, escape_json};
 
 /// Maximum number of queued log lines.
-const QUEUE_MAX: usize = 8192;
+const MAX_QUEUED_LINES: usize = 8192;
 /// How long shutdown waits for the queued lines to be written.
-const FLUSH_MAX: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to the running logger. Dropping it flushes the queued lines.
 pub struct LogHandle {
@@ -38,18 +38,18 @@ enum LogMessage {
 
 /// Starts logging. Call it once; a second call leaves the first logger in place.
 pub fn start(log: &LogConfig) -> LogHandle {
-    let (lines, queue) = mpsc::sync_channel(QUEUE_MAX);
-    let left_out = Arc::new(AtomicU64::new(0));
-    let counter = Arc::clone(&left_out);
+    let (lines, queue) = mpsc::sync_channel(MAX_QUEUED_LINES);
+    let dropped = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&dropped);
     let format = log.format;
     // If the thread fails to start, `try_send` fails and the lines are dropped.
     let _ = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
         for message in queue {
-            write_out(message, format, &counter);
+            write_message(message, format, &counter);
         }
     });
-    let writer = LineWriter { lines: lines.clone(), left_out };
-    let (filter, level) = reload::Layer::new(filter_of(log.level));
+    let writer = LineWriter { lines: lines.clone(), dropped };
+    let (filter, level) = reload::Layer::new(level_filter(log.level));
     let registry = tracing_subscriber::registry().with(filter);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
@@ -63,7 +63,7 @@ pub fn start(log: &LogConfig) -> LogHandle {
 impl LogHandle {
     /// Changes the log level at runtime.
     pub fn set_level(&self, level: LogLevel) {
-        let _ = self.level.reload(filter_of(level));
+        let _ = self.level.reload(level_filter(level));
     }
 }
 
@@ -71,7 +71,7 @@ impl Drop for LogHandle {
     fn drop(&mut self) {
         let (done, wait) = mpsc::sync_channel(1);
         if self.lines.try_send(LogMessage::Flush(done)).is_ok() {
-            let _ = wait.recv_timeout(FLUSH_MAX);
+            let _ = wait.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
@@ -87,7 +87,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
     }
 }
 
-fn write_out(message: LogMessage, format: LogFormat, left_out: &AtomicU64) {
+fn write_message(message: LogMessage, format: LogFormat, dropped: &AtomicU64) {
     // Write errors are ignored, because there is nowhere to report them.
     let mut stderr = io::stderr().lock();
     match message {
@@ -102,14 +102,14 @@ fn write_out(message: LogMessage, format: LogFormat, left_out: &AtomicU64) {
             let _ = done.send(());
         }
     }
-    let count = left_out.swap(0, Ordering::Relaxed);
+    let count = dropped.swap(0, Ordering::Relaxed);
     if count > 0 {
         let _ =
             writeln!(stderr, "lockgate: {count} log lines were dropped because standard error was not read in time");
     }
 }
 
-fn filter_of(level: LogLevel) -> LevelFilter {
+fn level_filter(level: LogLevel) -> LevelFilter {
     match level {
         LogLevel::Off => LevelFilter::OFF,
         LogLevel::Error => LevelFilter::ERROR,
@@ -123,7 +123,7 @@ fn filter_of(level: LogLevel) -> LevelFilter {
 #[derive(Clone)]
 struct LineWriter {
     lines: SyncSender<LogMessage>,
-    left_out: Arc<AtomicU64>,
+    dropped: Arc<AtomicU64>,
 }
 
 impl<'a> MakeWriter<'a> for LineWriter {
@@ -140,7 +140,7 @@ impl Write for &LineWriter {
         match self.lines.try_send(LogMessage::Line(line.to_vec())) {
             Ok(()) => {}
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
-                self.left_out.fetch_add(1, Ordering::Relaxed);
+                self.dropped.fetch_add(1, Ordering::Relaxed);
             }
         }
         Ok(line.len())

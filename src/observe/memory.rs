@@ -11,6 +11,6 @@ unsafe extern "C" {
 }
 
 /// Returns the memory that this thread has freed to the operating system. Walks all of the thread's pages.
-pub fn give_back() {
+pub fn release_freed_memory() {
     mi_collect(true);
 }

@@ -5,28 +5,28 @@ use super::number;
 /// Iterates without copying over the arguments of a complete multibulk command, starting with its name. On malformed or truncated input,
 /// iteration stops after the last complete argument.
 pub fn args(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let (left, rest) = match number::plain_line(frame) {
+    let (remaining, rest) = match number::parse_length_line(frame) {
         Some((count, len)) if frame[0] == b'*' => (count, &frame[len..]),
         _ => (0, &frame[..0]),
     };
-    Args { left, rest }
+    Args { remaining, rest }
 }
 
 /// Returns the name, first argument and encoded length of the multibulk command at the start of `input`. Returns `None` if the command is
 /// incomplete, has no argument or is not canonically encoded.
 #[inline]
-pub fn outline(input: &[u8]) -> Option<(&[u8], &[u8], usize)> {
-    let (left, line) = number::plain_line(input).filter(|_| input[0] == b'*')?;
-    let mut words = Args { left, rest: &input[line..] };
-    let (name, first) = (words.next()?, words.next()?);
-    while words.left > 0 {
-        words.next()?;
+pub fn peek_command(input: &[u8]) -> Option<(&[u8], &[u8], usize)> {
+    let (remaining, line) = number::parse_length_line(input).filter(|_| input[0] == b'*')?;
+    let mut iter = Args { remaining, rest: &input[line..] };
+    let (name, first) = (iter.next()?, iter.next()?);
+    while iter.remaining > 0 {
+        iter.next()?;
     }
-    Some((name, first, input.len() - words.rest.len()))
+    Some((name, first, input.len() - iter.rest.len()))
 }
 
 struct Args<'a> {
-    left: u64,
+    remaining: u64,
     rest: &'a [u8],
 }
 
@@ -35,15 +35,15 @@ impl<'a> Iterator for Args<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
-        if self.left == 0 || *self.rest.first()? != b'$' {
+        if self.remaining == 0 || *self.rest.first()? != b'$' {
             return None;
         }
-        let (len, line) = number::plain_line(self.rest)?;
+        let (len, line) = number::parse_length_line(self.rest)?;
         let end = line.checked_add(usize::try_from(len).ok()?)?;
         let arg = self.rest.get(line..end)?;
         // Like Redis, skip the two bytes after an argument without checking that they are CRLF.
         self.rest = self.rest.get(end + 2..)?;
-        self.left -= 1;
+        self.remaining -= 1;
         Some(arg)
     }
 }
@@ -52,17 +52,17 @@ impl<'a> Iterator for Args<'a> {
 pub fn encode_command<I: AsRef<[u8]>>(args: &[I], out: &mut Vec<u8>) {
     let size: usize = args.iter().map(|arg| arg.as_ref().len() + 16).sum();
     out.reserve(size + 16);
-    push_line(b'*', args.len(), out);
+    push_length_line(b'*', args.len(), out);
     for arg in args {
         let arg = arg.as_ref();
-        push_line(b'$', arg.len(), out);
+        push_length_line(b'$', arg.len(), out);
         out.extend_from_slice(arg);
         out.extend_from_slice(b"\r\n");
     }
 }
 
 /// Appends a type byte, a length and CRLF.
-pub(super) fn push_line(kind: u8, len: usize, out: &mut Vec<u8>) {
+pub(super) fn push_length_line(kind: u8, len: usize, out: &mut Vec<u8>) {
     out.push(kind);
     // The cast is safe: no slice is longer than `isize::MAX`.
     number::push(len as i64, out);
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_encoded_reads_back() {
+    fn encoded_commands_round_trip() {
         let mut frame = Vec::new();
         encode_command(&[&b"SET"[..], b"", b"a\r\n\0b"], &mut frame);
         assert_eq!(frame, b"*3\r\n$3\r\nSET\r\n$0\r\n\r\n$5\r\na\r\n\0b\r\n");
@@ -82,13 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn line_ends_are_as_little_looked_at_as_by_redis() {
+    fn line_endings_are_unchecked_as_in_redis() {
         assert_eq!(args(b"*1\rx$4\rxPINGyy").collect::<Vec<_>>(), [b"PING"]);
     }
 
     #[test]
-    fn it_ends_where_the_bytes_stop_to_make_sense() {
-        for (frame, whole) in [
+    fn iteration_stops_at_malformed_input() {
+        for (frame, complete_args) in [
             (&b""[..], 0),
             (b"PING\r\n", 0),
             (b"*-1\r\n", 0),
@@ -100,7 +100,7 @@ mod tests {
             (b"*1\r\n$999999999999999999\r\nx\r\n", 0),
             (b"*1\r\n$1\r\nx\r", 0),
         ] {
-            assert_eq!(args(frame).count(), whole, "{}", frame.escape_ascii());
+            assert_eq!(args(frame).count(), complete_args, "{}", frame.escape_ascii());
         }
     }
 }

@@ -9,16 +9,16 @@ use thiserror::Error;
 pub enum ProtocolError {
     /// More than 64 KB without a line feed.
     #[error("too big inline request")]
-    TooBigInline,
+    InlineTooLong,
     /// A quote is not closed, or the closing quote is not followed by whitespace.
     #[error("unbalanced quotes in request")]
     UnbalancedQuotes,
     /// More than 64 KB without the end of the `*` line.
     #[error("too big mbulk count string")]
-    TooBigCount,
+    CountLineTooLong,
     /// More than 64 KB without the end of a `$` line.
     #[error("too big bulk count string")]
-    TooBigLength,
+    LengthLineTooLong,
     /// The argument count is not an integer, or is too large.
     #[error("invalid multibulk length")]
     InvalidCount,
@@ -47,10 +47,10 @@ impl ProtocolError {
                 text.extend([got, b'\'']);
                 return text.into();
             }
-            ProtocolError::TooBigInline => "too big inline request",
+            ProtocolError::InlineTooLong => "too big inline request",
             ProtocolError::UnbalancedQuotes => "unbalanced quotes in request",
-            ProtocolError::TooBigCount => "too big mbulk count string",
-            ProtocolError::TooBigLength => "too big bulk count string",
+            ProtocolError::CountLineTooLong => "too big mbulk count string",
+            ProtocolError::LengthLineTooLong => "too big bulk count string",
             ProtocolError::InvalidCount => "invalid multibulk length",
             ProtocolError::UnauthenticatedCount => "unauthenticated multibulk length",
             ProtocolError::InvalidLength => "invalid bulk length",
@@ -86,9 +86,7 @@ pub enum ReplyError {
     TooMany,
     /// Only from decoding: the nesting exceeds that of any reply that Lockgate reads.
     #[error("a reply is nested deeper than {max} levels")]
-    TooDeep {
-        max: usize,
-    },
+    TooDeep { max: usize },
     /// Only from decoding: the input ends in the middle of a frame.
     #[error("a reply ends early")]
     Incomplete,

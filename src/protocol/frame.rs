@@ -3,7 +3,7 @@
 //! The decoder borrows from its input, preserves map order, accepts non-UTF-8 text and limits nesting to protect the stack. The
 //! `redis-protocol` crate guarantees none of these, so it is only used as the test oracle.
 
-use super::args::push_line;
+use super::args::push_length_line;
 use super::error::ReplyError;
 use super::number;
 use crate::domain::Resp;
@@ -31,7 +31,7 @@ pub fn integer(value: i64, out: &mut Vec<u8>) {
 /// Appends a bulk string.
 pub fn bulk(bytes: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     let bytes = bytes.as_ref();
-    push_line(b'$', bytes.len(), out);
+    push_length_line(b'$', bytes.len(), out);
     out.extend_from_slice(bytes);
     out.extend_from_slice(b"\r\n");
 }
@@ -64,22 +64,22 @@ pub fn null_array(resp: Resp, out: &mut Vec<u8>) {
 
 /// Appends an array header. The caller must append `len` elements.
 pub fn array(len: usize, out: &mut Vec<u8>) {
-    push_line(b'*', len, out);
+    push_length_line(b'*', len, out);
 }
 
 /// Appends a map header (a flat array in RESP2). The caller must append `pairs` keys and values.
 pub fn map(resp: Resp, pairs: usize, out: &mut Vec<u8>) {
     match resp {
-        Resp::V2 => push_line(b'*', pairs.saturating_mul(2), out),
-        Resp::V3 => push_line(b'%', pairs, out),
+        Resp::V2 => push_length_line(b'*', pairs.saturating_mul(2), out),
+        Resp::V3 => push_length_line(b'%', pairs, out),
     }
 }
 
 /// Appends a set header (an array in RESP2). The caller must append `len` elements.
 pub fn set(resp: Resp, len: usize, out: &mut Vec<u8>) {
     match resp {
-        Resp::V2 => push_line(b'*', len, out),
-        Resp::V3 => push_line(b'~', len, out),
+        Resp::V2 => push_length_line(b'*', len, out),
+        Resp::V3 => push_length_line(b'~', len, out),
     }
 }
 
@@ -87,8 +87,8 @@ pub fn set(resp: Resp, len: usize, out: &mut Vec<u8>) {
 /// RESP2 only subscribers may receive one.
 pub fn push(resp: Resp, len: usize, out: &mut Vec<u8>) {
     match resp {
-        Resp::V2 => push_line(b'*', len, out),
-        Resp::V3 => push_line(b'>', len, out),
+        Resp::V2 => push_length_line(b'*', len, out),
+        Resp::V3 => push_length_line(b'>', len, out),
     }
 }
 
@@ -269,7 +269,7 @@ impl<'a> Decoder<'a> {
 
     fn elements(&mut self, kind: u8, line: &[u8], depth: usize) -> Result<Vec<Value<'a>>, ReplyError> {
         let len = Self::length(kind, line)?;
-        let mut elements = Vec::with_capacity(self.room_for(len));
+        let mut elements = Vec::with_capacity(self.bounded_capacity(len));
         for _ in 0..len {
             elements.push(self.value(depth)?);
         }
@@ -278,7 +278,7 @@ impl<'a> Decoder<'a> {
 
     fn entries(&mut self, kind: u8, line: &[u8], depth: usize) -> Result<Vec<(Value<'a>, Value<'a>)>, ReplyError> {
         let len = Self::length(kind, line)?;
-        let mut entries = Vec::with_capacity(self.room_for(len));
+        let mut entries = Vec::with_capacity(self.bounded_capacity(len));
         for _ in 0..len {
             entries.push((self.value(depth)?, self.value(depth)?));
         }
@@ -287,7 +287,7 @@ impl<'a> Decoder<'a> {
 
     /// The capacity to reserve for `len` declared elements. The count is untrusted, so it is limited by the remaining input (an element has
     /// at least 3 bytes) and by a constant, which keeps false counts on many nesting levels cheap.
-    fn room_for(&self, len: usize) -> usize {
+    fn bounded_capacity(&self, len: usize) -> usize {
         len.min(self.rest.len() / 3).min(64)
     }
 }
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_whole_frame_is_refused() {
+    fn incomplete_or_malformed_frames_are_rejected() {
         for (reply, error) in [
             (&b""[..], ReplyError::Incomplete),
             (b"+OK\r", ReplyError::Incomplete),
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_ends_at_a_depth_that_no_stack_minds() {
+    fn nesting_depth_is_limited() {
         for kind in ["*1\r\n", "%1\r\n+a\r\n", "|1\r\n+a\r\n"] {
             let nested = |levels| [kind.repeat(levels).as_bytes(), b":1\r\n"].concat();
             assert!(!matches!(decode(&nested(DEPTH_MAX - 1)), Err(ReplyError::TooDeep { .. })));

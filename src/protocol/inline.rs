@@ -3,12 +3,12 @@
 use super::error::ProtocolError;
 
 /// Whether `byte` separates arguments. A closing quote must be followed by such a byte.
-pub(super) fn is_blank(byte: u8) -> bool {
+pub(super) fn is_whitespace(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | 0x0B | 0x0C | b'\r')
 }
 
 /// Whether `byte` ends an unquoted argument. As in Redis, vertical tab and form feed are skipped between arguments but do not end one.
-pub(super) fn ends_word(byte: u8) -> bool {
+pub(super) fn is_arg_terminator(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0)
 }
 
@@ -21,34 +21,35 @@ pub(super) fn ends_word(byte: u8) -> bool {
 /// [`ProtocolError::UnbalancedQuotes`].
 pub fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
     let line = &line[..memchr::memchr(0, line).unwrap_or(line.len())];
-    let mut words = Vec::new();
+    let mut args = Vec::new();
     let mut rest = line;
-    while let Some(start) = rest.iter().position(|&byte| !is_blank(byte)) {
-        let (word, len) = word(&rest[start..])?;
-        words.push(word);
+    while let Some(start) = rest.iter().position(|&byte| !is_whitespace(byte)) {
+        let (arg, len) = parse_arg(&rest[start..])?;
+        args.push(arg);
         rest = &rest[start + len..];
     }
-    Ok(words)
+    Ok(args)
 }
 
 /// Parses the argument at the start of `input`. Returns it with the number of bytes consumed.
-fn word(input: &[u8]) -> Result<(Vec<u8>, usize), ProtocolError> {
-    let plain = input.iter().position(|&byte| ends_word(byte) || matches!(byte, b'"' | b'\'')).unwrap_or(input.len());
-    let mut word = input[..plain].to_vec();
-    let quoted = match input.get(plain) {
-        Some(b'"') => double_quoted(&input[plain + 1..], &mut word)?,
-        Some(b'\'') => single_quoted(&input[plain + 1..], &mut word)?,
-        _ => return Ok((word, plain)),
+fn parse_arg(input: &[u8]) -> Result<(Vec<u8>, usize), ProtocolError> {
+    let unquoted_len =
+        input.iter().position(|&byte| is_arg_terminator(byte) || matches!(byte, b'"' | b'\'')).unwrap_or(input.len());
+    let mut arg = input[..unquoted_len].to_vec();
+    let quoted_len = match input.get(unquoted_len) {
+        Some(b'"') => read_double_quoted(&input[unquoted_len + 1..], &mut arg)?,
+        Some(b'\'') => read_single_quoted(&input[unquoted_len + 1..], &mut arg)?,
+        _ => return Ok((arg, unquoted_len)),
     };
-    let len = plain + 1 + quoted;
-    if input.get(len).is_some_and(|&byte| !is_blank(byte)) {
+    let len = unquoted_len + 1 + quoted_len;
+    if input.get(len).is_some_and(|&byte| !is_whitespace(byte)) {
         return Err(ProtocolError::UnbalancedQuotes);
     }
-    Ok((word, len))
+    Ok((arg, len))
 }
 
 /// Unescapes a double-quoted string into `arg`. Returns the number of bytes consumed, including the closing quote.
-fn double_quoted(input: &[u8], word: &mut Vec<u8>) -> Result<usize, ProtocolError> {
+fn read_double_quoted(input: &[u8], arg: &mut Vec<u8>) -> Result<usize, ProtocolError> {
     let mut at = 0;
     loop {
         let (byte, len) = match input[at..] {
@@ -60,13 +61,13 @@ fn double_quoted(input: &[u8], word: &mut Vec<u8>) -> Result<usize, ProtocolErro
             [byte, ..] => (byte, 1),
             [] => return Err(ProtocolError::UnbalancedQuotes),
         };
-        word.push(byte);
+        arg.push(byte);
         at += len;
     }
 }
 
 /// Like [`read_double_quoted`], for single quotes.
-fn single_quoted(input: &[u8], word: &mut Vec<u8>) -> Result<usize, ProtocolError> {
+fn read_single_quoted(input: &[u8], arg: &mut Vec<u8>) -> Result<usize, ProtocolError> {
     let mut at = 0;
     loop {
         let (byte, len) = match input[at..] {
@@ -75,7 +76,7 @@ fn single_quoted(input: &[u8], word: &mut Vec<u8>) -> Result<usize, ProtocolErro
             [byte, ..] => (byte, 1),
             [] => return Err(ProtocolError::UnbalancedQuotes),
         };
-        word.push(byte);
+        arg.push(byte);
         at += len;
     }
 }
@@ -103,36 +104,36 @@ fn hex_digit(byte: u8) -> u8 {
 mod tests {
     use super::*;
 
-    fn words(line: &str) -> Vec<Vec<u8>> {
+    fn split_args(line: &str) -> Vec<Vec<u8>> {
         split(line.as_bytes()).unwrap()
     }
 
     #[test]
-    fn blanks_separate_words_and_empty_lines_have_none() {
-        assert_eq!(words("SET  key\tvalue \r\n"), [&b"SET"[..], b"key", b"value"]);
-        assert!(words("").is_empty());
-        assert!(words(" \t\x0b\x0c\r\n").is_empty());
-        assert_eq!(words("\x0bPING"), [b"PING"]);
-        assert_eq!(words("a\x0bb"), [b"a\x0bb"], "a vertical tab ends no word");
-        assert_eq!(words("\"a\"\x0bb"), [b"a", b"b"], "but may follow a quote");
+    fn whitespace_separates_args_and_empty_lines_have_none() {
+        assert_eq!(split_args("SET  key\tvalue \r\n"), [&b"SET"[..], b"key", b"value"]);
+        assert!(split_args("").is_empty());
+        assert!(split_args(" \t\x0b\x0c\r\n").is_empty());
+        assert_eq!(split_args("\x0bPING"), [b"PING"]);
+        assert_eq!(split_args("a\x0bb"), [b"a\x0bb"], "a vertical tab ends no word");
+        assert_eq!(split_args("\"a\"\x0bb"), [b"a", b"b"], "but may follow a quote");
     }
 
     #[test]
-    fn double_quotes_know_escapes() {
-        assert_eq!(words(r#""\n\r\t\b\a\q\"\\" x"#), [&b"\n\r\t\x08\x07q\"\\"[..], b"x"]);
-        assert_eq!(words(r#""\x00\xfF\x1z""#), [b"\x00\xffx1z"]);
-        assert_eq!(words(r#"GET """#), [&b"GET"[..], b""]);
-        assert_eq!(words(r#"pre"fix""#), [b"prefix"], "a quote may begin within a word");
+    fn double_quotes_support_escapes() {
+        assert_eq!(split_args(r#""\n\r\t\b\a\q\"\\" x"#), [&b"\n\r\t\x08\x07q\"\\"[..], b"x"]);
+        assert_eq!(split_args(r#""\x00\xfF\x1z""#), [b"\x00\xffx1z"]);
+        assert_eq!(split_args(r#"GET """#), [&b"GET"[..], b""]);
+        assert_eq!(split_args(r#"pre"fix""#), [b"prefix"], "a quote may begin within a word");
     }
 
     #[test]
-    fn single_quotes_know_only_their_own_escape() {
-        assert_eq!(words(r"'it\'s' '\n' '\\x'"), [&b"it's"[..], br"\n", br"\\x"]);
-        assert_eq!(words(r"ab'c'"), [b"abc"]);
+    fn single_quotes_support_only_the_quote_escape() {
+        assert_eq!(split_args(r"'it\'s' '\n' '\\x'"), [&b"it's"[..], br"\n", br"\\x"]);
+        assert_eq!(split_args(r"ab'c'"), [b"abc"]);
     }
 
     #[test]
-    fn quotes_that_do_not_end_a_word_are_an_error() {
+    fn quotes_that_do_not_end_an_arg_are_an_error() {
         for line in [r#"""#, "'", r#"a "b"#, r#""a"b"#, "'a'b", r#""a\"#, r#""a\""#, r"'a\'", r#"'a'"b""#, "\"a\r\n"] {
             assert_eq!(split(line.as_bytes()), Err(ProtocolError::UnbalancedQuotes), "{line:?}");
         }

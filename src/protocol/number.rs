@@ -22,12 +22,12 @@ pub(super) fn parse(text: &[u8]) -> Option<i64> {
 }
 
 /// Most digits that the fast path accepts. Enough for any real length, and adding 2 for the CRLF cannot overflow.
-const PLAIN_DIGITS_MAX: usize = 18;
+const FAST_PATH_DIGITS_MAX: usize = 18;
 
 /// Fast path for a length line at the start of `input`: a type byte, digits, CR and one more byte. The first and last bytes are not
 /// checked. Returns the number and the line's length, or `None` if the line is incomplete or in any other form.
 #[inline]
-pub fn plain_line(input: &[u8]) -> Option<(u64, usize)> {
+pub fn parse_length_line(input: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0u64;
     let mut at = 1;
     loop {
@@ -35,14 +35,14 @@ pub fn plain_line(input: &[u8]) -> Option<(u64, usize)> {
         if digit > 9 {
             break;
         }
-        if at > PLAIN_DIGITS_MAX {
+        if at > FAST_PATH_DIGITS_MAX {
             return None;
         }
         value = value * 10 + u64::from(digit);
         at += 1;
     }
-    let is_plain = input[at] == b'\r' && at > 1 && input.len() > at + 1 && (input[1] != b'0' || at == 2);
-    is_plain.then_some((value, at + 2))
+    let is_canonical = input[at] == b'\r' && at > 1 && input.len() > at + 1 && (input[1] != b'0' || at == 2);
+    is_canonical.then_some((value, at + 2))
 }
 
 /// Appends `number` in decimal.
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_has_one_spelling() {
+    fn only_canonical_integers_parse() {
         for number in [0, 1, -1, 9, 10, 99, 100, 101, 512, -512, 1005, 10_000, 1 << 53, i64::MAX, i64::MIN] {
             let text = number.to_string();
             assert_eq!(parse(text.as_bytes()), Some(number));
@@ -92,19 +92,20 @@ mod tests {
             push_unsigned(number, digits, &mut pushed);
             assert_eq!(pushed, text.as_bytes());
         }
-        for wrong in ["", "-", "-0", "+1", "01", "-01", " 1", "1 ", "1a", "9223372036854775808", "-9223372036854775809"]
+        for invalid in
+            ["", "-", "-0", "+1", "01", "-01", " 1", "1 ", "1a", "9223372036854775808", "-9223372036854775809"]
         {
-            assert_eq!(parse(wrong.as_bytes()), None, "{wrong:?}");
+            assert_eq!(parse(invalid.as_bytes()), None, "{invalid:?}");
         }
     }
 
     #[test]
-    fn a_plain_line_is_read_in_one_go_and_anything_else_is_left_to_others() {
-        assert_eq!(plain_line(b"$0\r\nrest"), Some((0, 4)));
-        assert_eq!(plain_line(b"$536870912\r\n"), Some((536_870_912, 12)));
-        assert_eq!(plain_line(b"$999999999999999999\r\n"), Some((999_999_999_999_999_999, 21)));
+    fn the_fast_path_accepts_only_complete_canonical_lines() {
+        assert_eq!(parse_length_line(b"$0\r\nrest"), Some((0, 4)));
+        assert_eq!(parse_length_line(b"$536870912\r\n"), Some((536_870_912, 12)));
+        assert_eq!(parse_length_line(b"$999999999999999999\r\n"), Some((999_999_999_999_999_999, 21)));
         for other in ["", "$", "$1", "$1\r", "$\r\n", "$01\r\n", "$-1\r\n", "$1x\r\n", "$9999999999999999999\r\n"] {
-            assert_eq!(plain_line(other.as_bytes()), None, "{other:?}");
+            assert_eq!(parse_length_line(other.as_bytes()), None, "{other:?}");
         }
     }
 }

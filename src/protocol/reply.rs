@@ -10,27 +10,27 @@ use super::number;
 #[derive(Debug, Default)]
 pub struct ReplyScanner {
     /// Unfinished elements of the frame, including the current one; 0 between frames.
-    open: u64,
+    open_elements: u64,
     /// Payload bytes left in the current element, including the trailing CRLF; 0 outside a payload.
-    skip: u64,
+    payload_left: u64,
     /// Type byte of the current element; 0 until it has been read.
     kind: u8,
     /// The part of the current element's line that has been read.
     line: ReplyLine,
     /// Bytes of the current frame consumed by earlier calls.
-    seen: u64,
+    frame_bytes_seen: u64,
     /// Whether the current element is the top-level value rather than a nested one.
-    is_top: bool,
+    is_top_level: bool,
     /// Whether the next element is the first child of the top-level aggregate.
-    is_first: bool,
+    is_first_child: bool,
     /// Whether the current element's bytes are captured as the frame's [`TextPrefix`].
-    is_word: bool,
-    head: Head,
+    captures_prefix: bool,
+    head: PartialHead,
 }
 
 /// The progress made by one call to [`ReplyScanner::scan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scan {
+pub struct ScanProgress {
     /// Bytes consumed from the start of the input.
     pub consumed: usize,
     /// Top-level frames that ended in the consumed bytes.
@@ -44,7 +44,7 @@ pub struct FrameHead {
     pub kind: u8,
     /// The first bytes of a simple string, error or bulk string. For an aggregate, those of its first element if that is a simple or bulk
     /// string. Otherwise empty.
-    pub word: FirstWord,
+    pub prefix: TextPrefix,
     /// The value of the last integer in the frame, at any depth (the number of subscriptions in an acknowledgement).
     pub last_integer: Option<i64>,
     /// The frame is `$-1`, `*-1` or `_`.
@@ -53,12 +53,12 @@ pub struct FrameHead {
 
 /// The first bytes of a string in a reply, enough to identify a push type or an error code.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct FirstWord {
+pub struct TextPrefix {
     len: u8,
-    bytes: [u8; FirstWord::MAX],
+    bytes: [u8; TextPrefix::MAX],
 }
 
-impl FirstWord {
+impl TextPrefix {
     /// Longer strings are truncated to this many bytes.
     pub const MAX: usize = 16;
 
@@ -74,7 +74,7 @@ impl FirstWord {
     }
 }
 
-impl Deref for FirstWord {
+impl Deref for TextPrefix {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -82,7 +82,7 @@ impl Deref for FirstWord {
     }
 }
 
-impl std::fmt::Debug for FirstWord {
+impl std::fmt::Debug for TextPrefix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "\"{}\"", self.as_bytes().escape_ascii())
     }
@@ -90,9 +90,9 @@ impl std::fmt::Debug for FirstWord {
 
 /// A [`FrameHead`] under construction. `kind` is 0 until the type byte has been read.
 #[derive(Debug, Default)]
-struct Head {
+struct PartialHead {
     kind: u8,
-    word: FirstWord,
+    prefix: TextPrefix,
     last_integer: Option<i64>,
     is_nil: bool,
 }
@@ -107,12 +107,12 @@ impl ReplyScanner {
     ///
     /// # Errors
     /// The input is not valid RESP.
-    pub fn scan(&mut self, input: &[u8], frames_max: u32) -> Result<Scan, ReplyError> {
+    pub fn scan(&mut self, input: &[u8], frames_max: u32) -> Result<ScanProgress, ReplyError> {
         let (mut consumed, mut frames) = (0, 0);
         while frames < frames_max && consumed < input.len() {
             let rest = &input[consumed..];
             if self.is_at_boundary()
-                && let Some(len) = whole_scalar(rest)
+                && let Some(len) = complete_scalar_len(rest)
             {
                 consumed += len;
                 frames += 1;
@@ -122,7 +122,7 @@ impl ReplyScanner {
             consumed += used;
             frames += u32::from(has_ended);
         }
-        Ok(Scan { consumed, frames })
+        Ok(ScanProgress { consumed, frames })
     }
 
     /// Scans at most one frame. Returns the number of bytes consumed and whether the frame ended.
@@ -131,7 +131,7 @@ impl ReplyScanner {
     /// The input is not valid RESP.
     #[inline]
     pub fn scan_one(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
-        match (self.is_at_boundary() && !input.is_empty()).then(|| whole_scalar(input)).flatten() {
+        match (self.is_at_boundary() && !input.is_empty()).then(|| complete_scalar_len(input)).flatten() {
             Some(len) => Ok((len, true)),
             None => self.read_frame(input),
         }
@@ -144,67 +144,67 @@ impl ReplyScanner {
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self, input: &[u8]) -> Result<(usize, Option<FrameHead>), ReplyError> {
         let (used, has_ended) = self.read_frame(input)?;
-        let Head { kind, word, last_integer, is_nil } = self.head;
-        Ok((used, has_ended.then_some(FrameHead { kind, word, last_integer, is_nil })))
+        let PartialHead { kind, prefix, last_integer, is_nil } = self.head;
+        Ok((used, has_ended.then_some(FrameHead { kind, prefix, last_integer, is_nil })))
     }
 
     /// Whether the scanner is between frames.
     pub fn is_at_boundary(&self) -> bool {
-        self.open == 0
+        self.open_elements == 0
     }
 
     /// Bytes left in the current bulk payload, excluding the trailing CRLF; 0 if unknown.
     pub fn bulk_left(&self) -> u64 {
-        self.skip.saturating_sub(2)
+        self.payload_left.saturating_sub(2)
     }
 
     /// Bytes of the unfinished frame seen so far.
-    pub fn frame_seen(&self) -> u64 {
-        self.seen
+    pub fn frame_bytes_scanned(&self) -> u64 {
+        self.frame_bytes_seen
     }
 
     /// The type byte of the unfinished frame, once read. A leading RESP3 attribute is skipped.
     pub fn pending_kind(&self) -> Option<u8> {
-        (self.open > 0 && self.head.kind != 0).then_some(self.head.kind)
+        (self.open_elements > 0 && self.head.kind != 0).then_some(self.head.kind)
     }
 
     /// The text prefix of the unfinished frame, as far as it has been read.
-    pub fn pending_word(&self) -> FirstWord {
-        self.head.word
+    pub fn pending_prefix(&self) -> TextPrefix {
+        self.head.prefix
     }
 
     /// Reads to the end of the frame or of the input. Returns the number of bytes consumed and whether the frame ended.
     fn read_frame(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
-        if self.open == 0 {
+        if self.open_elements == 0 {
             if input.is_empty() {
                 return Ok((0, false));
             }
-            self.open = 1;
-            self.head = Head::default();
-            self.is_first = false;
+            self.open_elements = 1;
+            self.head = PartialHead::default();
+            self.is_first_child = false;
         }
         let mut at = 0;
         loop {
-            at += self.jump_elements(&input[at..]);
-            let has_ended = if self.skip > 0 {
+            at += self.skip_scalar_elements(&input[at..]);
+            let has_ended = if self.payload_left > 0 {
                 at += self.read_payload(&input[at..])?;
-                self.skip == 0
+                self.payload_left == 0
             } else {
                 let (used, has_ended) = self.read_line(&input[at..])?;
                 at += used;
                 // An element with a payload does not end at its length line.
-                has_ended && self.skip == 0
+                has_ended && self.payload_left == 0
             };
             if has_ended {
                 self.kind = 0;
-                self.open -= 1;
-                if self.open == 0 {
-                    self.seen = 0;
+                self.open_elements -= 1;
+                if self.open_elements == 0 {
+                    self.frame_bytes_seen = 0;
                     return Ok((at, true));
                 }
             }
             if at == input.len() {
-                self.seen = self.seen.saturating_add(at as u64);
+                self.frame_bytes_seen = self.frame_bytes_seen.saturating_add(at as u64);
                 return Ok((at, false));
             }
         }
@@ -212,17 +212,17 @@ impl ReplyScanner {
 
     /// Fast path: skips complete scalar elements, recording only the last integer, and returns the number of bytes consumed. Stops before
     /// the frame's last element, so that only `read_frame` ends a frame.
-    fn jump_elements(&mut self, input: &[u8]) -> usize {
+    fn skip_scalar_elements(&mut self, input: &[u8]) -> usize {
         let mut at = 0;
-        if self.kind != 0 || self.is_first {
+        if self.kind != 0 || self.is_first_child {
             return at;
         }
-        while self.open > 1
+        while self.open_elements > 1
             && let Some(&kind) = input.get(at)
         {
             let rest = &input[at..];
             if kind == b':' {
-                match number::plain_line(rest) {
+                match number::parse_length_line(rest) {
                     Some((number, len)) if rest[len - 1] == b'\n' => {
                         // The cast is safe: the number has at most 18 digits.
                         self.head.last_integer = Some(number as i64);
@@ -231,30 +231,30 @@ impl ReplyScanner {
                     _ => break,
                 }
             } else {
-                match whole_scalar(rest) {
+                match complete_scalar_len(rest) {
                     Some(len) => at += len,
                     None => break,
                 }
             }
-            self.open -= 1;
+            self.open_elements -= 1;
         }
         at
     }
 
     /// Skips payload bytes and validates the trailing CRLF. Returns the number of bytes consumed.
     fn read_payload(&mut self, input: &[u8]) -> Result<usize, ReplyError> {
-        let jump = self.bulk_left().min(input.len() as u64) as usize;
-        if self.is_word {
-            self.head.word.push(&input[..jump]);
+        let skipped = self.bulk_left().min(input.len() as u64) as usize;
+        if self.captures_prefix {
+            self.head.prefix.push(&input[..skipped]);
         }
-        self.skip -= jump as u64;
-        let mut used = jump;
-        while self.skip > 0 && used < input.len() {
-            let expected = if self.skip == 2 { b'\r' } else { b'\n' };
+        self.payload_left -= skipped as u64;
+        let mut used = skipped;
+        while self.payload_left > 0 && used < input.len() {
+            let expected = if self.payload_left == 2 { b'\r' } else { b'\n' };
             if input[used] != expected {
                 return Err(ReplyError::BadEnd(self.kind));
             }
-            self.skip -= 1;
+            self.payload_left -= 1;
             used += 1;
         }
         Ok(used)
@@ -264,23 +264,23 @@ impl ReplyScanner {
     fn read_line(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
         let Some(&first) = input.first() else { return Ok((0, false)) };
         if self.kind == 0 {
-            self.begin(first)?;
+            self.begin_element(first)?;
             if has_number(first)
-                && let Some((number, len)) = number::plain_line(input)
+                && let Some((number, len)) = number::parse_length_line(input)
                 && input[len - 1] == b'\n'
             {
                 // The cast is safe: the number has at most 18 digits.
-                self.counted(number as i64)?;
+                self.apply_number(number as i64)?;
                 return Ok((len, true));
             }
-            let (used, has_ended) = self.read_rest(&input[1..])?;
+            let (used, has_ended) = self.continue_line(&input[1..])?;
             return Ok((used + 1, has_ended));
         }
-        self.read_rest(input)
+        self.continue_line(input)
     }
 
     /// Starts a new element with the type byte `kind`.
-    fn begin(&mut self, kind: u8) -> Result<(), ReplyError> {
+    fn begin_element(&mut self, kind: u8) -> Result<(), ReplyError> {
         if !matches!(
             kind,
             b'+' | b'-' | b':' | b'$' | b'*' | b'_' | b',' | b'#' | b'!' | b'=' | b'(' | b'%' | b'~' | b'>' | b'|'
@@ -294,67 +294,68 @@ impl ReplyScanner {
         self.kind = kind;
         self.line = ReplyLine::default();
         // An attribute is not the top-level value: that value follows the attribute's elements.
-        self.is_top = self.head.kind == 0 && self.open == 1 && kind != b'|';
-        self.is_word = match kind {
-            b'+' | b'$' => self.is_top || self.is_first,
-            b'-' => self.is_top,
+        self.is_top_level = self.head.kind == 0 && self.open_elements == 1 && kind != b'|';
+        self.captures_prefix = match kind {
+            b'+' | b'$' => self.is_top_level || self.is_first_child,
+            b'-' => self.is_top_level,
             _ => false,
         };
-        self.is_first = self.is_top && matches!(kind, b'*' | b'%' | b'~' | b'>');
-        if self.is_top {
-            self.head = Head { kind, is_nil: kind == b'_', ..Head::default() };
+        self.is_first_child = self.is_top_level && matches!(kind, b'*' | b'%' | b'~' | b'>');
+        if self.is_top_level {
+            self.head = PartialHead { kind, is_nil: kind == b'_', ..PartialHead::default() };
         }
         Ok(())
     }
 
     /// Continues a line after its type byte. Returns the number of bytes consumed and whether the line ended.
-    fn read_rest(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
+    fn continue_line(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
         let (used, has_ended) = self.line.read(input, has_number(self.kind)).ok_or(ReplyError::BadEnd(self.kind))?;
-        if self.is_word && self.kind != b'$' {
-            self.push_word(&input[..used], has_ended);
+        if self.captures_prefix && self.kind != b'$' {
+            self.push_prefix(&input[..used], has_ended);
         }
         if has_ended && has_number(self.kind) {
-            if self.line.kept() == Some(b"?") {
+            if self.line.buffered() == Some(b"?") {
                 return Err(ReplyError::Streamed(self.kind));
             }
-            let number = self.line.kept().and_then(number::parse).ok_or(ReplyError::BadNumber(self.kind))?;
-            self.counted(number)?;
+            let number = self.line.buffered().and_then(number::parse).ok_or(ReplyError::BadNumber(self.kind))?;
+            self.apply_number(number)?;
         }
         Ok((used, has_ended))
     }
 
     /// Appends part of a line to the frame's text prefix, excluding the CRLF.
-    fn push_word(&mut self, piece: &[u8], has_ended: bool) {
-        self.head.word.push(piece);
+    fn push_prefix(&mut self, piece: &[u8], has_ended: bool) {
+        self.head.prefix.push(piece);
         if has_ended {
             // The CRLF may be split across reads, so it is trimmed only once the line's length is known.
-            let len = usize::from(self.head.word.len).min(self.line.len);
-            self.head.word.len = len as u8;
+            let len = usize::from(self.head.prefix.len).min(self.line.len);
+            self.head.prefix.len = len as u8;
         }
     }
 
     /// Applies the number in an element's line: an integer value, a payload length, or an aggregate's element count.
-    fn counted(&mut self, number: i64) -> Result<(), ReplyError> {
+    fn apply_number(&mut self, number: i64) -> Result<(), ReplyError> {
         if self.kind == b':' {
             self.head.last_integer = Some(number);
             return Ok(());
         }
         if number == -1 && matches!(self.kind, b'$' | b'*') {
-            self.head.is_nil |= self.is_top;
+            self.head.is_nil |= self.is_top_level;
             return Ok(());
         }
         let count = u64::try_from(number).map_err(|_| ReplyError::BadNumber(self.kind))?;
         let elements = match self.kind {
             b'$' | b'!' | b'=' => {
-                self.skip = count + 2;
+                self.payload_left = count + 2;
                 return Ok(());
             }
             b'%' => count.checked_mul(2),
             b'|' => count.checked_mul(2).and_then(|elements| elements.checked_add(1)),
             _ => Some(count),
         };
-        self.is_first &= count > 0;
-        self.open = elements.and_then(|elements| self.open.checked_add(elements)).ok_or(ReplyError::TooMany)?;
+        self.is_first_child &= count > 0;
+        self.open_elements =
+            elements.and_then(|elements| self.open_elements.checked_add(elements)).ok_or(ReplyError::TooMany)?;
         Ok(())
     }
 }
@@ -367,16 +368,16 @@ fn has_number(kind: u8) -> bool {
 /// Fast path: returns the length of the frame at the start of `input` if it is a complete scalar in canonical form. `None` means that the
 /// general scanner must decide. `input` must not be empty.
 #[inline]
-fn whole_scalar(input: &[u8]) -> Option<usize> {
+fn complete_scalar_len(input: &[u8]) -> Option<usize> {
     match input[0] {
         b'+' | b'-' | b'_' | b',' | b'#' | b'(' => {
             let end = memchr::memchr(b'\r', input)?;
             (*input.get(end + 1)? == b'\n').then_some(end + 2)
         }
-        b':' => number::plain_line(input).map(|(_, len)| len).filter(|len| input[len - 1] == b'\n'),
+        b':' => number::parse_length_line(input).map(|(_, len)| len).filter(|len| input[len - 1] == b'\n'),
         b'$' if input.starts_with(b"$-1\r\n") => Some(5),
         b'$' => {
-            let (payload, line) = number::plain_line(input)?;
+            let (payload, line) = number::parse_length_line(input)?;
             let end = line.checked_add(usize::try_from(payload).ok()?)?;
             (input[line - 1] == b'\n' && *input.get(end)? == b'\r' && *input.get(end + 1)? == b'\n').then_some(end + 2)
         }
@@ -385,14 +386,14 @@ fn whole_scalar(input: &[u8]) -> Option<usize> {
 }
 
 /// Room for a sign and 19 digits.
-const KEPT_MAX: usize = 20;
+const NUMBER_LINE_MAX_BYTES: usize = 20;
 
 /// Incremental reader for the part of an element's line after the type byte.
 #[derive(Debug, Default)]
 struct ReplyLine {
     /// Bytes read so far, excluding the CRLF.
     len: usize,
-    kept: [u8; KEPT_MAX],
+    buffered: [u8; NUMBER_LINE_MAX_BYTES],
     /// Whether the last byte was CR, so that an LF ends the line.
     has_cr: bool,
 }
@@ -411,12 +412,12 @@ impl ReplyLine {
                     return None;
                 }
                 self.has_cr = false;
-                self.keep(b"\r");
+                self.append_to_buffer(b"\r");
             }
             let rest = &input[at..];
             let end = memchr::memchr(b'\r', rest);
-            self.keep(&rest[..end.unwrap_or(rest.len())]);
-            if is_number && self.len > KEPT_MAX {
+            self.append_to_buffer(&rest[..end.unwrap_or(rest.len())]);
+            if is_number && self.len > NUMBER_LINE_MAX_BYTES {
                 return None;
             }
             self.has_cr = end.is_some();
@@ -425,17 +426,17 @@ impl ReplyLine {
         Some((at, false))
     }
 
-    fn keep(&mut self, bytes: &[u8]) {
-        if self.len < KEPT_MAX {
-            let len = bytes.len().min(KEPT_MAX - self.len);
-            self.kept[self.len..self.len + len].copy_from_slice(&bytes[..len]);
+    fn append_to_buffer(&mut self, bytes: &[u8]) {
+        if self.len < NUMBER_LINE_MAX_BYTES {
+            let len = bytes.len().min(NUMBER_LINE_MAX_BYTES - self.len);
+            self.buffered[self.len..self.len + len].copy_from_slice(&bytes[..len]);
         }
         self.len = self.len.saturating_add(bytes.len());
     }
 
     /// The line's content, or `None` if it is too long to be a number.
-    fn kept(&self) -> Option<&[u8]> {
-        self.kept.get(..self.len)
+    fn buffered(&self) -> Option<&[u8]> {
+        self.buffered.get(..self.len)
     }
 }
 
@@ -491,48 +492,48 @@ mod tests {
         ] {
             head(frame);
             let whole = ReplyScanner::new().scan(frame, 9);
-            assert_eq!(whole, Ok(Scan { consumed: frame.len(), frames: 1 }), "{}", frame.escape_ascii());
+            assert_eq!(whole, Ok(ScanProgress { consumed: frame.len(), frames: 1 }), "{}", frame.escape_ascii());
             for cut in 0..frame.len() {
                 let mut scanner = ReplyScanner::new();
-                assert_eq!(scanner.scan(&frame[..cut], 9), Ok(Scan { consumed: cut, frames: 0 }));
+                assert_eq!(scanner.scan(&frame[..cut], 9), Ok(ScanProgress { consumed: cut, frames: 0 }));
                 assert_eq!(scanner.is_at_boundary(), cut == 0);
-                assert_eq!(scanner.frame_seen(), cut as u64);
-                assert_eq!(scanner.scan(&frame[cut..], 9), Ok(Scan { consumed: frame.len() - cut, frames: 1 }));
-                assert_eq!((scanner.is_at_boundary(), scanner.frame_seen()), (true, 0));
+                assert_eq!(scanner.frame_bytes_scanned(), cut as u64);
+                assert_eq!(scanner.scan(&frame[cut..], 9), Ok(ScanProgress { consumed: frame.len() - cut, frames: 1 }));
+                assert_eq!((scanner.is_at_boundary(), scanner.frame_bytes_scanned()), (true, 0));
             }
         }
     }
 
     #[test]
-    fn scanning_stops_after_the_frames_asked_for() {
+    fn scanning_stops_at_the_frame_limit() {
         let input = b"+OK\r\n:1\r\n*1\r\n:2\r\n$1\r\na\r\n";
         let ends = [0, 5, 9, 17, 24];
         for (frames, end) in ends.into_iter().enumerate() {
-            let scan = Scan { consumed: end, frames: frames as u32 };
+            let scan = ScanProgress { consumed: end, frames: frames as u32 };
             assert_eq!(ReplyScanner::new().scan(input, frames as u32), Ok(scan));
         }
-        assert_eq!(ReplyScanner::new().scan(input, 9), Ok(Scan { consumed: 24, frames: 4 }));
+        assert_eq!(ReplyScanner::new().scan(input, 9), Ok(ScanProgress { consumed: 24, frames: 4 }));
     }
 
     #[test]
-    fn a_head_tells_what_the_frame_is() {
-        assert_eq!(head(b"+OK\r\n").word.as_bytes(), b"OK");
-        assert_eq!(head(b"-MOVED 3999 127.0.0.1:6381\r\n").word.as_bytes(), b"MOVED 3999 127.0");
-        assert_eq!(head(b"-ab\rc\r\n").word.as_bytes(), b"ab\rc");
-        assert_eq!(head(b"$3\r\nfoo\r\n").word.as_bytes(), b"foo");
+    fn the_head_summarizes_the_frame() {
+        assert_eq!(head(b"+OK\r\n").prefix.as_bytes(), b"OK");
+        assert_eq!(head(b"-MOVED 3999 127.0.0.1:6381\r\n").prefix.as_bytes(), b"MOVED 3999 127.0");
+        assert_eq!(head(b"-ab\rc\r\n").prefix.as_bytes(), b"ab\rc");
+        assert_eq!(head(b"$3\r\nfoo\r\n").prefix.as_bytes(), b"foo");
         assert_eq!(head(b":42\r\n").last_integer, Some(42));
         assert_eq!(head(b":-42\r\n").last_integer, Some(-42));
         let ack = head(b">3\r\n$9\r\nsubscribe\r\n$5\r\nfirst\r\n:2\r\n");
-        assert_eq!((ack.kind, ack.word.as_bytes(), ack.last_integer), (b'>', &b"subscribe"[..], Some(2)));
-        assert_eq!(head(b"*2\r\n+ok\r\n+no\r\n").word.as_bytes(), b"ok");
-        assert_eq!(head(b"*2\r\n:1\r\n+no\r\n").word.as_bytes(), b"", "only the first element counts");
-        assert_eq!(head(b"*2\r\n*1\r\n+no\r\n+no\r\n").word.as_bytes(), b"", "and only where it is a string");
-        assert_eq!(head(b"*2\r\n*0\r\n+no\r\n").word.as_bytes(), b"");
-        assert_eq!(head(b"*2\r\n$-1\r\n+no\r\n").word.as_bytes(), b"");
+        assert_eq!((ack.kind, ack.prefix.as_bytes(), ack.last_integer), (b'>', &b"subscribe"[..], Some(2)));
+        assert_eq!(head(b"*2\r\n+ok\r\n+no\r\n").prefix.as_bytes(), b"ok");
+        assert_eq!(head(b"*2\r\n:1\r\n+no\r\n").prefix.as_bytes(), b"", "only the first element counts");
+        assert_eq!(head(b"*2\r\n*1\r\n+no\r\n+no\r\n").prefix.as_bytes(), b"", "and only where it is a string");
+        assert_eq!(head(b"*2\r\n*0\r\n+no\r\n").prefix.as_bytes(), b"");
+        assert_eq!(head(b"*2\r\n$-1\r\n+no\r\n").prefix.as_bytes(), b"");
     }
 
     #[test]
-    fn nil_is_told_at_the_top_only() {
+    fn only_a_top_level_nil_is_reported() {
         for nil in [&b"$-1\r\n"[..], b"*-1\r\n", b"_\r\n", b"|1\r\n+a\r\n+b\r\n_\r\n"] {
             assert!(head(nil).is_nil, "{}", nil.escape_ascii());
         }
@@ -545,7 +546,7 @@ mod tests {
     fn an_attribute_is_part_of_the_frame_that_follows() {
         let input = b"|1\r\n+ttl\r\n:5\r\n$2\r\nok\r\n";
         let frame = head(input);
-        assert_eq!((frame.kind, frame.word.as_bytes(), frame.last_integer), (b'$', &b"ok"[..], None));
+        assert_eq!((frame.kind, frame.prefix.as_bytes(), frame.last_integer), (b'$', &b"ok"[..], None));
         let mut scanner = ReplyScanner::new();
         scanner.scan(&input[..14], 1).unwrap();
         assert_eq!(scanner.pending_kind(), None);
@@ -555,18 +556,18 @@ mod tests {
     }
 
     #[test]
-    fn the_payload_to_come_is_known() {
+    fn the_remaining_payload_length_is_reported() {
         let mut scanner = ReplyScanner::new();
         scanner.scan(b"$10\r\n123", 1).unwrap();
-        assert_eq!((scanner.bulk_left(), scanner.frame_seen(), scanner.pending_kind()), (7, 8, Some(b'$')));
+        assert_eq!((scanner.bulk_left(), scanner.frame_bytes_scanned(), scanner.pending_kind()), (7, 8, Some(b'$')));
         scanner.scan(b"4567890\r", 1).unwrap();
         assert_eq!((scanner.bulk_left(), scanner.is_at_boundary()), (0, false));
-        assert_eq!(scanner.scan(b"\n", 1), Ok(Scan { consumed: 1, frames: 1 }));
+        assert_eq!(scanner.scan(b"\n", 1), Ok(ScanProgress { consumed: 1, frames: 1 }));
         assert_eq!(scanner.pending_kind(), None);
     }
 
     #[test]
-    fn what_no_server_sends_is_refused() {
+    fn malformed_replies_are_rejected() {
         for (input, error) in [
             (&b"OK\r\n"[..], ReplyError::UnknownKind(b'O')),
             (b"\r\n", ReplyError::UnknownKind(b'\r')),
@@ -592,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_costs_nothing() {
+    fn deep_nesting_is_scanned_without_recursion() {
         let mut input = b"*1\r\n".repeat(100_000);
         input.extend(b":1\r\n");
         assert_eq!(head(&input).last_integer, Some(1));

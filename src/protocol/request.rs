@@ -8,7 +8,7 @@ use super::number;
 
 /// Maximum line length in bytes, excluding the line ending. Redis checks this only after each read, so it may accept a longer line that
 /// arrives at once. Here the limit does not depend on how the stream is split.
-const LINE_MAX: usize = 64 * 1024;
+const LINE_MAX_BYTES: usize = 64 * 1024;
 
 /// Hard limit on the number of arguments in a command.
 const ARGS_LIMIT: u64 = i32::MAX as u64;
@@ -40,7 +40,7 @@ pub struct RequestFrame {
     /// `false` for an inline command.
     pub is_multibulk: bool,
     /// Whether an argument or a length line does not end in CRLF. Redis accepts that; Valkey rejects it and closes the connection.
-    pub has_odd_end: bool,
+    pub has_non_crlf_ending: bool,
 }
 
 /// Finds command boundaries in a client's stream. It is incremental, so no byte is examined more than twice however the stream is split.
@@ -49,11 +49,11 @@ pub struct RequestFrame {
 pub struct RequestScanner {
     stage: ScanStage,
     /// The number of input bytes already scanned.
-    at: usize,
+    offset: usize,
     /// The current line, which may span several reads.
     line: PartialLine,
     /// Bytes left to skip in the current argument, including its trailing CRLF.
-    skip: usize,
+    payload_left: usize,
     /// The argument count declared by the `*` line.
     args: u32,
     /// The number of arguments that are not complete yet.
@@ -62,9 +62,9 @@ pub struct RequestScanner {
     /// is not known yet or has been forwarded.
     name: Option<Range<usize>>,
     /// Whether the inline command contains anything but whitespace.
-    has_words: bool,
+    has_inline_content: bool,
     /// Whether a line or an argument of this command did not end in CRLF.
-    has_odd_end: bool,
+    has_non_crlf_ending: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl RequestScanner {
             if input.is_empty() {
                 return Ok(None);
             }
-            if let Some(frame) = plain_command(input, limits) {
+            if let Some(frame) = scan_well_formed_command(input, limits) {
                 return Ok(Some(frame));
             }
         }
@@ -105,31 +105,31 @@ impl RequestScanner {
 
     /// The general path of `advance`, which also handles incomplete, inline, non-canonical and invalid commands.
     fn resume(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
-        debug_assert!(self.at <= input.len(), "scanned bytes are missing from the input");
-        let is_whole = match self.stage {
+        debug_assert!(self.offset <= input.len(), "scanned bytes are missing from the input");
+        let is_complete = match self.stage {
             ScanStage::Start => match input.first() {
                 None => false,
                 Some(b'*') => {
                     self.stage = ScanStage::Count;
-                    self.multibulk(input, limits)?
+                    self.scan_multibulk(input, limits)?
                 }
                 Some(_) => {
                     self.stage = ScanStage::Inline;
-                    self.inline(input)?
+                    self.scan_inline(input)?
                 }
             },
-            ScanStage::Inline => self.inline(input)?,
-            ScanStage::Count | ScanStage::Length | ScanStage::Argument => self.multibulk(input, limits)?,
+            ScanStage::Inline => self.scan_inline(input)?,
+            ScanStage::Count | ScanStage::Length | ScanStage::Argument => self.scan_multibulk(input, limits)?,
         };
-        Ok(is_whole.then(|| self.finish(input)))
+        Ok(is_complete.then(|| self.finish(input)))
     }
 
     /// Records that the first `n` scanned bytes of the unfinished command were forwarded and removed from the input, as happens when a
     /// large command is streamed. The `len` of the returned frame then excludes them.
-    pub fn passed_on(&mut self, n: usize) {
-        debug_assert!(n <= self.at, "unscanned bytes were forwarded");
-        let n = n.min(self.at);
-        self.at -= n;
+    pub fn mark_forwarded(&mut self, n: usize) {
+        debug_assert!(n <= self.offset, "unscanned bytes were forwarded");
+        let n = n.min(self.offset);
+        self.offset -= n;
         self.name = self.name.take().filter(|name| name.start >= n).map(|name| name.start - n..name.end - n);
     }
 
@@ -149,19 +149,19 @@ impl RequestScanner {
     }
 
     /// The minimum number of further bytes that the scanner needs to make progress (at least 1). Used to size reads.
-    pub fn wants(&self) -> usize {
+    pub fn bytes_needed(&self) -> usize {
         match self.stage {
             ScanStage::Start | ScanStage::Inline => 1,
             // The line still needs its CR and the byte after it.
-            ScanStage::Count | ScanStage::Length => 2 - usize::from(self.line.has_end),
-            ScanStage::Argument => self.skip.max(1),
+            ScanStage::Count | ScanStage::Length => 2 - usize::from(self.line.has_cr),
+            ScanStage::Argument => self.payload_left.max(1),
         }
     }
 
     /// Continues scanning a multibulk command. Returns whether the command is complete.
-    fn multibulk(&mut self, input: &[u8], limits: &RequestLimits) -> Result<bool, ProtocolError> {
+    fn scan_multibulk(&mut self, input: &[u8], limits: &RequestLimits) -> Result<bool, ProtocolError> {
         if self.stage == ScanStage::Count {
-            let Some(line) = self.read_line(input, b'*', ProtocolError::TooBigCount)? else { return Ok(false) };
+            let Some(line) = self.read_line(input, b'*', ProtocolError::CountLineTooLong)? else { return Ok(false) };
             self.args = checked_count(line.number, limits)?;
             self.args_left = self.args;
             if self.args == 0 {
@@ -171,22 +171,24 @@ impl RequestScanner {
         }
         loop {
             if self.stage == ScanStage::Length {
-                let Some(line) = self.read_line(input, b'$', ProtocolError::TooBigLength)? else { return Ok(false) };
+                let Some(line) = self.read_line(input, b'$', ProtocolError::LengthLineTooLong)? else {
+                    return Ok(false);
+                };
                 let len = checked_length(line, limits)?;
                 if self.args_left == self.args {
-                    self.name = Some(self.at..self.at.saturating_add(len));
+                    self.name = Some(self.offset..self.offset.saturating_add(len));
                 }
-                self.skip = len.saturating_add(2);
+                self.payload_left = len.saturating_add(2);
                 self.stage = ScanStage::Argument;
             }
-            let jump = self.skip.min(input.len().saturating_sub(self.at));
-            self.at += jump;
-            self.skip -= jump;
-            if self.skip > 0 {
+            let skipped = self.payload_left.min(input.len().saturating_sub(self.offset));
+            self.offset += skipped;
+            self.payload_left -= skipped;
+            if self.payload_left > 0 {
                 return Ok(false);
             }
-            let end = self.at.checked_sub(2).and_then(|start| input.get(start..self.at));
-            self.has_odd_end |= end.is_some_and(|end| end != b"\r\n");
+            let end = self.offset.checked_sub(2).and_then(|start| input.get(start..self.offset));
+            self.has_non_crlf_ending |= end.is_some_and(|end| end != b"\r\n");
             self.args_left -= 1;
             if self.args_left == 0 {
                 return Ok(true);
@@ -203,39 +205,39 @@ impl RequestScanner {
         kind: u8,
         too_big: ProtocolError,
     ) -> Result<Option<NumberLine>, ProtocolError> {
-        let rest = input.get(self.at..).unwrap_or_default();
-        let is_at_line_start = self.line.seen == 0 && !self.line.has_end;
+        let rest = input.get(self.offset..).unwrap_or_default();
+        let is_at_line_start = self.line.len == 0 && !self.line.has_cr;
         if is_at_line_start
             && rest.first() == Some(&kind)
-            && let Some((number, len)) = number::plain_line(rest)
+            && let Some((number, len)) = number::parse_length_line(rest)
         {
-            self.at += len;
-            self.has_odd_end |= rest[len - 1] != b'\n';
+            self.offset += len;
+            self.has_non_crlf_ending |= rest[len - 1] != b'\n';
             // The cast is safe: the number has at most 18 digits.
             return Ok(Some(NumberLine { first: kind, number: Some(number as i64) }));
         }
         let (used, has_ended) = self.line.read(rest, b'\r').ok_or(too_big)?;
-        self.at += used;
+        self.offset += used;
         if !has_ended {
             return Ok(None);
         }
-        self.has_odd_end |= rest.get(used.wrapping_sub(1)).is_some_and(|last| *last != b'\n');
+        self.has_non_crlf_ending |= rest.get(used.wrapping_sub(1)).is_some_and(|last| *last != b'\n');
         let line = self.line.number_line();
         self.line = PartialLine::default();
         Ok(Some(line))
     }
 
     /// Continues scanning an inline command. Returns whether the command is complete.
-    fn inline(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
-        let rest = input.get(self.at..).unwrap_or_default();
-        let (used, has_ended) = self.line.read(rest, b'\n').ok_or(ProtocolError::TooBigInline)?;
-        if !self.has_words
-            && let Some(start) = rest[..used].iter().position(|&byte| !inline::is_blank(byte))
+    fn scan_inline(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
+        let rest = input.get(self.offset..).unwrap_or_default();
+        let (used, has_ended) = self.line.read(rest, b'\n').ok_or(ProtocolError::InlineTooLong)?;
+        if !self.has_inline_content
+            && let Some(start) = rest[..used].iter().position(|&byte| !inline::is_whitespace(byte))
         {
-            self.has_words = true;
-            self.name = Some(self.at + start..self.at + start);
+            self.has_inline_content = true;
+            self.name = Some(self.offset + start..self.offset + start);
         }
-        self.at += used;
+        self.offset += used;
         Ok(has_ended)
     }
 
@@ -244,18 +246,18 @@ impl RequestScanner {
         let is_multibulk = self.stage != ScanStage::Inline;
         let name = match self.name.take() {
             Some(name) if is_multibulk => name,
-            Some(name) => inline_name(&input[..self.at], name.start),
+            Some(name) => inline_name(&input[..self.offset], name.start),
             None => 0..0,
         };
-        let args = if is_multibulk { self.args } else { u32::from(self.has_words) };
-        let has_odd_end = std::mem::take(&mut self.has_odd_end);
-        let frame = RequestFrame { len: self.at, name, args, is_multibulk, has_odd_end };
+        let args = if is_multibulk { self.args } else { u32::from(self.has_inline_content) };
+        let has_non_crlf_ending = std::mem::take(&mut self.has_non_crlf_ending);
+        let frame = RequestFrame { len: self.offset, name, args, is_multibulk, has_non_crlf_ending };
         if !is_multibulk {
             self.line = PartialLine::default();
-            self.has_words = false;
+            self.has_inline_content = false;
         }
         self.stage = ScanStage::Start;
-        self.at = 0;
+        self.offset = 0;
         self.args = 0;
         self.args_left = 0;
         frame
@@ -263,14 +265,14 @@ impl RequestScanner {
 }
 
 /// Stateless fast path for a complete, well-formed multibulk command within `limits`. Returns `None` for anything else.
-fn plain_command(input: &[u8], limits: &RequestLimits) -> Option<RequestFrame> {
-    let (args, mut rest) = plain_number(input, b'*')?;
+fn scan_well_formed_command(input: &[u8], limits: &RequestLimits) -> Option<RequestFrame> {
+    let (args, mut rest) = parse_number_line(input, b'*')?;
     if args == 0 || args > limits.args_max.min(ARGS_LIMIT) {
         return None;
     }
     let mut name = 0..0;
     for index in 0..args {
-        let (len, argument) = plain_number(rest, b'$')?;
+        let (len, argument) = parse_number_line(rest, b'$')?;
         let len = usize::try_from(len).ok().filter(|_| len <= limits.bulk_max)?;
         rest = argument.get(len..)?.strip_prefix(b"\r\n")?;
         if index == 0 {
@@ -283,20 +285,20 @@ fn plain_command(input: &[u8], limits: &RequestLimits) -> Option<RequestFrame> {
         name,
         args: args as u32,
         is_multibulk: true,
-        has_odd_end: false,
+        has_non_crlf_ending: false,
     })
 }
 
 /// Parses a number line that starts with `kind` and ends in CRLF. Returns the number and the remaining input.
 #[inline(always)]
-fn plain_number(input: &[u8], kind: u8) -> Option<(u64, &[u8])> {
+fn parse_number_line(input: &[u8], kind: u8) -> Option<(u64, &[u8])> {
     match input.strip_prefix(&[kind])? {
         [ones @ b'0'..=b'9', b'\r', b'\n', rest @ ..] => Some((u64::from(ones - b'0'), rest)),
         [tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', rest @ ..] => {
             Some((u64::from((tens - b'0') * 10 + (ones - b'0')), rest))
         }
         _ => {
-            let (number, len) = number::plain_line(input)?;
+            let (number, len) = number::parse_length_line(input)?;
             Some((number, input.get(len - 1..)?.strip_prefix(b"\n")?))
         }
     }
@@ -329,9 +331,9 @@ fn checked_length(line: NumberLine, limits: &RequestLimits) -> Result<usize, Pro
 
 /// The byte range of the name of an inline command, starting at `start`. Empty if the name contains quotes and would need unescaping.
 fn inline_name(command: &[u8], start: usize) -> Range<usize> {
-    let word = &command[start..];
-    let len = word.iter().position(|&byte| inline::ends_word(byte)).unwrap_or(word.len());
-    if memchr::memchr2(b'"', b'\'', &word[..len]).is_some() { 0..0 } else { start..start + len }
+    let rest = &command[start..];
+    let len = rest.iter().position(|&byte| inline::is_arg_terminator(byte)).unwrap_or(rest.len());
+    if memchr::memchr2(b'"', b'\'', &rest[..len]).is_some() { 0..0 } else { start..start + len }
 }
 
 /// A complete `*` or `$` line.
@@ -342,61 +344,61 @@ struct NumberLine {
 }
 
 /// Room for the type byte, a sign and 19 digits, with a margin. A longer line cannot be an integer.
-const KEPT_MAX: usize = 24;
+const NUMBER_LINE_MAX_BYTES: usize = 24;
 
 /// Incremental reader for a line. It copies the start of the line, so that the caller can discard the input.
 #[derive(Debug, Default)]
 struct PartialLine {
     /// Bytes of the line so far.
-    seen: usize,
-    kept: [u8; KEPT_MAX],
+    len: usize,
+    buffer: [u8; NUMBER_LINE_MAX_BYTES],
     /// Whether the CR has been read, so that the next byte ends the line.
-    has_end: bool,
+    has_cr: bool,
     /// Whether the line contains a NUL. Redis searches for the line ending with a C string function, so it finds none after a NUL.
-    has_zero: bool,
+    has_nul: bool,
 }
 
 impl PartialLine {
     /// Reads up to the terminator `end`. Returns the number of bytes consumed and whether the line is complete, or `None` if it is too
     /// long.
     fn read(&mut self, input: &[u8], end: u8) -> Option<(usize, bool)> {
-        if self.has_end {
+        if self.has_cr {
             return Some((input.len().min(1), !input.is_empty()));
         }
-        let window = &input[..input.len().min(LINE_MAX + 1 - self.seen)];
-        let stop = if self.has_zero { None } else { memchr::memchr2(end, 0, window) };
+        let window = &input[..input.len().min(LINE_MAX_BYTES + 1 - self.len)];
+        let stop = if self.has_nul { None } else { memchr::memchr2(end, 0, window) };
         match stop {
             Some(at) if window[at] == end => {
-                self.keep(&window[..at]);
+                self.append_to_buffer(&window[..at]);
                 if end == b'\n' {
                     return Some((at + 1, true));
                 }
-                self.has_end = true;
-                let is_whole = input.len() > at + 1;
-                Some((at + 1 + usize::from(is_whole), is_whole))
+                self.has_cr = true;
+                let is_complete = input.len() > at + 1;
+                Some((at + 1 + usize::from(is_complete), is_complete))
             }
             _ => {
-                self.has_zero |= stop.is_some();
-                self.keep(window);
-                (self.seen <= LINE_MAX).then_some((window.len(), false))
+                self.has_nul |= stop.is_some();
+                self.append_to_buffer(window);
+                (self.len <= LINE_MAX_BYTES).then_some((window.len(), false))
             }
         }
     }
 
-    fn keep(&mut self, bytes: &[u8]) {
-        if self.seen < KEPT_MAX {
-            let len = bytes.len().min(KEPT_MAX - self.seen);
-            self.kept[self.seen..self.seen + len].copy_from_slice(&bytes[..len]);
+    fn append_to_buffer(&mut self, bytes: &[u8]) {
+        if self.len < NUMBER_LINE_MAX_BYTES {
+            let len = bytes.len().min(NUMBER_LINE_MAX_BYTES - self.len);
+            self.buffer[self.len..self.len + len].copy_from_slice(&bytes[..len]);
         }
-        self.seen += bytes.len();
+        self.len += bytes.len();
     }
 
     fn number_line(&self) -> NumberLine {
-        match self.kept.get(..self.seen) {
+        match self.buffer.get(..self.len) {
             Some([first, number @ ..]) => NumberLine { first: *first, number: number::parse(number) },
             // The line is empty, so its CR is the byte found in place of `$`.
             Some([]) => NumberLine { first: b'\r', number: None },
-            None => NumberLine { first: self.kept[0], number: None },
+            None => NumberLine { first: self.buffer[0], number: None },
         }
     }
 }
@@ -407,18 +409,19 @@ mod tests {
 
     const LIMITS: RequestLimits =
         RequestLimits { args_max: i32::MAX as u64, bulk_max: BULK_MAX_DEFAULT, unauthenticated: false };
-    const STRANGER: RequestLimits = RequestLimits { args_max: 10, bulk_max: 16_384, unauthenticated: true };
+    const UNAUTHENTICATED_LIMITS: RequestLimits =
+        RequestLimits { args_max: 10, bulk_max: 16_384, unauthenticated: true };
 
     fn scan(input: &[u8]) -> Result<Option<RequestFrame>, ProtocolError> {
         RequestScanner::new().advance(input, &LIMITS)
     }
 
     fn multibulk(len: usize, name: Range<usize>, args: u32) -> RequestFrame {
-        RequestFrame { len, name, args, is_multibulk: true, has_odd_end: false }
+        RequestFrame { len, name, args, is_multibulk: true, has_non_crlf_ending: false }
     }
 
     fn inline(len: usize, name: Range<usize>, args: u32) -> RequestFrame {
-        RequestFrame { len, name, args, is_multibulk: false, has_odd_end: false }
+        RequestFrame { len, name, args, is_multibulk: false, has_non_crlf_ending: false }
     }
 
     #[test]
@@ -429,26 +432,28 @@ mod tests {
     }
 
     #[test]
-    fn what_redis_does_not_look_at_is_not_looked_at() {
+    fn line_endings_are_unchecked_as_in_redis() {
         for input in [&b"*1\rx$4\ryPINGzz"[..], b"*1\rx$4\r\nPING\r\n", b"*1\r\n$4\ryPING\r\n"] {
-            let odd = RequestFrame { has_odd_end: true, ..multibulk(14, 8..12, 1) };
+            let odd = RequestFrame { has_non_crlf_ending: true, ..multibulk(14, 8..12, 1) };
             assert_eq!(scan(input), Ok(Some(odd)));
         }
     }
 
     #[test]
-    fn another_end_than_cr_lf_is_told_of_because_some_servers_mind() {
-        let odd = RequestFrame { has_odd_end: true, ..multibulk(14, 8..12, 1) };
+    fn non_crlf_endings_are_reported() {
+        let odd = RequestFrame { has_non_crlf_ending: true, ..multibulk(14, 8..12, 1) };
         assert_eq!(scan(b"*1\r\n$4\r\nPINGzz"), Ok(Some(odd)));
         let mut scanner = RequestScanner::new();
         assert_eq!(scanner.advance(b"*1\r\n$4\r\nPINGz", &LIMITS), Ok(None));
-        assert!(scanner.advance(b"*1\r\n$4\r\nPINGzz", &LIMITS).unwrap().is_some_and(|frame| frame.has_odd_end));
+        assert!(
+            scanner.advance(b"*1\r\n$4\r\nPINGzz", &LIMITS).unwrap().is_some_and(|frame| frame.has_non_crlf_ending)
+        );
         let next = scanner.advance(b"*1\r\n$4\r\nPING\r\n", &LIMITS).unwrap();
-        assert!(next.is_some_and(|frame| !frame.has_odd_end));
+        assert!(next.is_some_and(|frame| !frame.has_non_crlf_ending));
     }
 
     #[test]
-    fn empty_commands_owe_no_reply() {
+    fn empty_commands_have_zero_args() {
         for (input, len) in [(&b"*0\r\n"[..], 4), (b"*-1\r\n", 5), (b"*-9223372036854775808\r\n", 23)] {
             assert_eq!(scan(input), Ok(Some(multibulk(len, 0..0, 0))));
         }
@@ -469,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_commands_are_refused_in_the_words_of_redis() {
+    fn malformed_commands_get_redis_error_messages() {
         for (input, message) in [
             (&b"*\r\n"[..], "invalid multibulk length"),
             (b"*01\r\n", "invalid multibulk length"),
@@ -497,16 +502,16 @@ mod tests {
     #[test]
     fn lines_without_end_are_refused_at_64_kb() {
         for (start, error) in [
-            ("PING ", ProtocolError::TooBigInline),
-            ("PING\0", ProtocolError::TooBigInline),
-            ("*", ProtocolError::TooBigCount),
-            ("*\0\r\n", ProtocolError::TooBigCount),
-            ("*1\r\n$", ProtocolError::TooBigLength),
-            ("*1\r\n", ProtocolError::TooBigLength),
+            ("PING ", ProtocolError::InlineTooLong),
+            ("PING\0", ProtocolError::InlineTooLong),
+            ("*", ProtocolError::CountLineTooLong),
+            ("*\0\r\n", ProtocolError::CountLineTooLong),
+            ("*1\r\n$", ProtocolError::LengthLineTooLong),
+            ("*1\r\n", ProtocolError::LengthLineTooLong),
         ] {
             let before = if start.starts_with("*1") { 4 } else { 0 };
             let mut input = start.as_bytes().to_vec();
-            input.resize(before + LINE_MAX, b'1');
+            input.resize(before + LINE_MAX_BYTES, b'1');
             assert_eq!(scan(&input), Ok(None), "{start:?}");
             input.push(b'1');
             assert_eq!(scan(&input), Err(error), "{start:?}");
@@ -514,8 +519,8 @@ mod tests {
     }
 
     #[test]
-    fn before_auth_less_is_allowed() {
-        let scan = |input: &[u8]| RequestScanner::new().advance(input, &STRANGER);
+    fn limits_are_lower_before_auth() {
+        let scan = |input: &[u8]| RequestScanner::new().advance(input, &UNAUTHENTICATED_LIMITS);
         assert_eq!(scan(b"*10\r\n"), Ok(None));
         assert_eq!(scan(b"*11\r\n"), Err(ProtocolError::UnauthenticatedCount));
         assert_eq!(scan(b"*2147483648\r\n"), Err(ProtocolError::InvalidCount));
@@ -525,19 +530,19 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_command_tells_what_is_known() {
+    fn an_incomplete_command_reports_its_name_and_arg_count() {
         let mut scanner = RequestScanner::new();
         assert!(scanner.is_at_start());
         let command = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$9\r\n";
         assert_eq!(scanner.advance(&command[..9], &LIMITS), Ok(None));
         assert!(!scanner.is_at_start());
-        assert_eq!((scanner.pending_args(), scanner.pending_name(), scanner.wants()), (3, None, 4));
+        assert_eq!((scanner.pending_args(), scanner.pending_name(), scanner.bytes_needed()), (3, None, 4));
         assert_eq!(scanner.advance(command, &LIMITS), Ok(None));
-        assert_eq!((scanner.pending_args(), scanner.pending_name(), scanner.wants()), (3, Some(8..11), 11));
+        assert_eq!((scanner.pending_args(), scanner.pending_name(), scanner.bytes_needed()), (3, Some(8..11), 11));
     }
 
     #[test]
-    fn a_cut_within_a_line_end_changes_nothing() {
+    fn a_split_line_ending_does_not_change_the_result() {
         let command = b"*1\r\n\rx5\r\n";
         for cut in 0..6 {
             let mut scanner = RequestScanner::new();
@@ -547,14 +552,14 @@ mod tests {
     }
 
     #[test]
-    fn big_commands_can_be_passed_on_in_pieces() {
+    fn large_commands_can_be_forwarded_in_chunks() {
         let command = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$9\r\n123456789\r\n";
         for piece in 1..command.len() {
             let mut scanner = RequestScanner::new();
             let mut rest = &command[..];
             while rest.len() > piece {
                 assert_eq!(scanner.advance(&rest[..piece], &LIMITS), Ok(None));
-                scanner.passed_on(piece);
+                scanner.mark_forwarded(piece);
                 rest = &rest[piece..];
             }
             assert_eq!(scanner.advance(rest, &LIMITS), Ok(Some(multibulk(rest.len(), 0..0, 3))));
@@ -563,15 +568,15 @@ mod tests {
     }
 
     #[test]
-    fn a_name_moves_with_the_front() {
+    fn the_name_range_shifts_when_bytes_are_forwarded() {
         let command = b"*1\r\n$4\r\nPING\r\n";
         let mut scanner = RequestScanner::new();
         assert_eq!(scanner.advance(&command[..8], &LIMITS), Ok(None));
-        scanner.passed_on(3);
+        scanner.mark_forwarded(3);
         assert_eq!(scanner.advance(&command[3..], &LIMITS), Ok(Some(multibulk(11, 5..9, 1))));
         let mut scanner = RequestScanner::new();
         assert_eq!(scanner.advance(b" PING a", &LIMITS), Ok(None));
-        scanner.passed_on(3);
+        scanner.mark_forwarded(3);
         assert_eq!(scanner.advance(b"NG a\r\n", &LIMITS), Ok(Some(inline(6, 0..0, 1))));
     }
 
@@ -584,10 +589,10 @@ mod tests {
             bulk_max,
             unauthenticated: false,
         });
-        assert!(plain_command(&command, &limits[0]).is_some());
+        assert!(scan_well_formed_command(&command, &limits[0]).is_some());
         let check = |input: &[u8]| {
             for limits in &limits {
-                if let Some(frame) = plain_command(input, limits) {
+                if let Some(frame) = scan_well_formed_command(input, limits) {
                     assert_eq!(
                         RequestScanner::new().resume(input, limits),
                         Ok(Some(frame)),
@@ -598,8 +603,8 @@ mod tests {
             }
         };
         (0..=command.len()).for_each(|len| check(&command[..len]));
-        let places = (0..command.len()).filter(|at| command[*at] != b'v');
-        let changes: Vec<(usize, u8)> = places.flat_map(|at| b"*$\r\n0129/:- \0".map(|byte| (at, byte))).collect();
+        let positions = (0..command.len()).filter(|at| command[*at] != b'v');
+        let changes: Vec<(usize, u8)> = positions.flat_map(|at| b"*$\r\n0129/:- \0".map(|byte| (at, byte))).collect();
         for (number, first) in changes.iter().enumerate() {
             for second in &changes[number..] {
                 let mut input = command.clone();

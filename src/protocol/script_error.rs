@@ -27,7 +27,7 @@ pub fn normalize(line: &str) -> Cow<'_, str> {
 
 /// Whether the first reply in `replies` is a `READONLY` error from a replica, from a script or a plain command.
 #[inline]
-pub fn is_read_only(replies: &[u8]) -> bool {
+pub fn is_read_only_error(replies: &[u8]) -> bool {
     let Some(error) = replies.strip_prefix(b"-") else { return false };
     let line = &error[..memchr::memchr(b'\r', error).unwrap_or(error.len())];
     strip_prefixes(&String::from_utf8_lossy(line)).starts_with("READONLY ")
@@ -86,7 +86,7 @@ mod tests {
         ] {
             for line in wrapped(plain) {
                 assert_eq!(normalize(&line), plain, "{line}");
-                assert_eq!(is_read_only(format!("-{line}\r\n:1\r\n").as_bytes()), plain == READ_ONLY, "{line}");
+                assert_eq!(is_read_only_error(format!("-{line}\r\n:1\r\n").as_bytes()), plain == READ_ONLY, "{line}");
             }
         }
     }
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn only_the_first_reply_counts_as_a_refusal() {
         for replies in [format!("-ERR no\r\n-{READ_ONLY}\r\n"), format!("+{READ_ONLY}\r\n"), String::new()] {
-            assert!(!is_read_only(replies.as_bytes()), "{replies}");
+            assert!(!is_read_only_error(replies.as_bytes()), "{replies}");
         }
     }
 }

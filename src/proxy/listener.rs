@@ -11,7 +11,7 @@ use futures_util::future::select_all;
 use socket2::{Domain, Protocol, Socket as RawSocket, Type};
 use tokio::net::{TcpListener, UnixListener};
 
-use crate::observe::seldom::Seldom;
+use crate::observe::rate_limit::LogRateLimiter;
 use crate::upstream::socket::Socket;
 use crate::upstream::url::Address;
 
@@ -27,10 +27,7 @@ pub enum ListenError {
     #[error("{0} is in use by another program; stop it, or choose another address with --listen")]
     InUse(String),
     #[error("cannot listen on {address}: {source}")]
-    Failed {
-        address: String,
-        source: io::Error,
-    },
+    Failed { address: String, source: io::Error },
 }
 
 /// A bound socket of one worker, not yet registered with a runtime.
@@ -42,14 +39,14 @@ pub enum Listener {
 
 /// A listening socket that is registered with its worker's runtime.
 #[derive(Debug)]
-pub enum Listening {
+pub enum AsyncListener {
     Tcp(TcpListener),
     Unix(UnixListener),
 }
 
 /// The bound sockets of one worker.
 #[derive(Debug)]
-pub struct Door {
+pub struct WorkerListeners {
     pub plain: Vec<Listener>,
     /// Empty if there is no TLS listener.
     pub tls: Vec<Listener>,
@@ -57,66 +54,67 @@ pub struct Door {
 
 /// The sockets of one worker, registered with its runtime.
 #[derive(Debug)]
-pub struct OpenDoor {
-    plain: Vec<Listening>,
-    tls: Vec<Listening>,
+pub struct Acceptor {
+    plain: Vec<AsyncListener>,
+    tls: Vec<AsyncListener>,
 }
 
 /// A newly accepted connection.
 #[derive(Debug)]
-pub enum Arrival {
+pub enum AcceptedSocket {
     Plain(Socket),
     /// The TLS handshake has not started yet.
     Tls(Socket),
 }
 
-impl Door {
+impl WorkerListeners {
     /// Registers the sockets with this thread's runtime.
-    pub fn open(self) -> io::Result<OpenDoor> {
-        let open = |doors: Vec<Listener>| doors.into_iter().map(Listener::listen).collect::<io::Result<_>>();
-        Ok(OpenDoor { plain: open(self.plain)?, tls: open(self.tls)? })
+    pub fn into_acceptor(self) -> io::Result<Acceptor> {
+        let open =
+            |listeners: Vec<Listener>| listeners.into_iter().map(Listener::into_async).collect::<io::Result<_>>();
+        Ok(Acceptor { plain: open(self.plain)?, tls: open(self.tls)? })
     }
 }
 
-impl OpenDoor {
-    pub async fn accept(&self) -> Arrival {
+impl Acceptor {
+    pub async fn accept(&self) -> AcceptedSocket {
         tokio::select! {
-            socket = accept_any(&self.plain) => Arrival::Plain(socket),
-            socket = accept_any(&self.tls) => Arrival::Tls(socket),
+            socket = accept_any(&self.plain) => AcceptedSocket::Plain(socket),
+            socket = accept_any(&self.tls) => AcceptedSocket::Tls(socket),
         }
     }
 }
 
 /// Accepts a connection on any of the sockets. Never resolves if there are none.
-async fn accept_any(doors: &[Listening]) -> Socket {
-    match doors {
+async fn accept_any(listeners: &[AsyncListener]) -> Socket {
+    match listeners {
         [] => pending().await,
-        [door] => door.accept().await,
-        doors => select_all(doors.iter().map(|door| Box::pin(door.accept()))).await.0,
+        [listener] => listener.accept().await,
+        listeners => select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await.0,
     }
 }
 
 /// Listening sockets inherited from systemd or from the Lockgate process that this one replaces.
 #[derive(Debug, Default)]
-pub struct Inherited(Vec<OpenSocket>);
+pub struct InheritedSockets(Vec<InheritedSocket>);
 
 #[derive(Debug)]
-struct OpenSocket {
+struct InheritedSocket {
     socket: RawSocket,
     /// Set if systemd owns the socket, which then outlives this process.
-    is_kept: bool,
+    is_systemd_owned: bool,
 }
 
-impl Inherited {
+impl InheritedSockets {
     /// Removes and returns the sockets bound to `address`.
-    fn take(&mut self, address: &Address) -> Vec<OpenSocket> {
+    fn take(&mut self, address: &Address) -> Vec<InheritedSocket> {
         let wanted = tcp_address(address);
-        let is_it = |open: &mut OpenSocket| match (address, open.socket.local_addr()) {
+        let is_match = |open: &mut InheritedSocket| match (address, open.socket.local_addr()) {
             (Address::Unix(path), Ok(bound)) => bound.as_pathname() == Some(path),
             (_, Ok(bound)) => wanted.is_some() && bound.as_socket() == wanted,
             (_, Err(_)) => false,
         };
-        self.0.extract_if(.., is_it).collect()
+        self.0.extract_if(.., is_match).collect()
     }
 
     /// Removes the sockets bound to `address` and returns the first.
@@ -125,24 +123,28 @@ impl Inherited {
     }
 
     /// Adds sockets from systemd, which outlive this process.
-    pub fn keep(&mut self, sockets: Vec<OwnedFd>) {
-        self.0.extend(sockets.into_iter().map(|socket| OpenSocket { socket: socket.into(), is_kept: true }));
+    pub fn add_systemd_sockets(&mut self, sockets: Vec<OwnedFd>) {
+        self.0.extend(
+            sockets.into_iter().map(|socket| InheritedSocket { socket: socket.into(), is_systemd_owned: true }),
+        );
     }
 
     /// The addresses of the sockets that have not been taken.
-    pub fn left(&self) -> Vec<String> {
-        let place = |open: &OpenSocket| {
+    pub fn remaining_addresses(&self) -> Vec<String> {
+        let format_address = |open: &InheritedSocket| {
             let bound = open.socket.local_addr().ok()?;
             let path = || bound.as_pathname().map(|path| format!("unix://{}", path.display()));
             bound.as_socket().map(|bound| bound.to_string()).or_else(path)
         };
-        self.0.iter().map(|socket| place(socket).unwrap_or_else(|| "an unknown address".to_owned())).collect()
+        self.0.iter().map(|socket| format_address(socket).unwrap_or_else(|| "an unknown address".to_owned())).collect()
     }
 }
 
-impl Extend<OwnedFd> for Inherited {
+impl Extend<OwnedFd> for InheritedSockets {
     fn extend<T: IntoIterator<Item = OwnedFd>>(&mut self, sockets: T) {
-        self.0.extend(sockets.into_iter().map(|socket| OpenSocket { socket: socket.into(), is_kept: false }));
+        self.0.extend(
+            sockets.into_iter().map(|socket| InheritedSocket { socket: socket.into(), is_systemd_owned: false }),
+        );
     }
 }
 
@@ -153,7 +155,7 @@ fn tcp_address(address: &Address) -> Option<SocketAddr> {
 }
 
 /// Whether a process is listening on `address`.
-pub fn is_taken(address: &Address) -> bool {
+pub fn is_address_in_use(address: &Address) -> bool {
     match address {
         Address::Unix(path) => std::os::unix::net::UnixStream::connect(path).is_ok(),
         _ => tcp_address(address)
@@ -163,13 +165,13 @@ pub fn is_taken(address: &Address) -> bool {
 }
 
 /// Formats `address` as [`BoundSockets::address`] does. A successor uses this to find the process that it replaces.
-pub fn place_of(address: &Address) -> String {
+pub fn canonical_address(address: &Address) -> String {
     tcp_address(address).map_or_else(|| address.to_string(), |address| address.to_string())
 }
 
 /// The sockets bound to one address.
 #[derive(Debug)]
-pub struct Bound {
+pub struct BoundSockets {
     /// The address in the form that clients use.
     pub address: String,
     /// One list per worker.
@@ -178,70 +180,71 @@ pub struct Bound {
     pub path: Option<PathBuf>,
 }
 
-impl Bound {
+impl BoundSockets {
     /// Duplicates the file descriptors of all sockets, for a successor process.
-    pub fn handles(&self) -> io::Result<Vec<OwnedFd>> {
+    pub fn duplicate_fds(&self) -> io::Result<Vec<OwnedFd>> {
         self.listeners.iter().flatten().map(|listener| listener.as_fd().try_clone_to_owned()).collect()
     }
 }
 
 /// Gives each worker at least one socket and assigns every socket, because the kernel routes connections to all of them.
-fn dealt(mut listeners: Vec<Listener>, workers: usize) -> io::Result<Vec<Vec<Listener>>> {
+fn distribute_listeners(mut listeners: Vec<Listener>, workers: usize) -> io::Result<Vec<Vec<Listener>>> {
     for number in listeners.len()..workers {
         let more = listeners[number % listeners.len()].try_clone()?;
         listeners.push(more);
     }
-    let mut dealt: Vec<Vec<Listener>> = (0..workers).map(|_| Vec::new()).collect();
+    let mut per_worker: Vec<Vec<Listener>> = (0..workers).map(|_| Vec::new()).collect();
     for (number, listener) in listeners.into_iter().enumerate() {
-        dealt[number % workers].push(listener);
+        per_worker[number % workers].push(listener);
     }
-    Ok(dealt)
+    Ok(per_worker)
 }
 
 /// Binds `address` for `workers` workers, or uses the inherited sockets for that address.
-pub fn bind(address: &Address, workers: usize, inherited: &mut Inherited) -> Result<Bound, ListenError> {
-    let failed = |source: io::Error| match source.kind() {
+pub fn bind(address: &Address, workers: usize, inherited: &mut InheritedSockets) -> Result<BoundSockets, ListenError> {
+    let to_listen_error = |source: io::Error| match source.kind() {
         io::ErrorKind::AddrInUse => ListenError::InUse(address.to_string()),
         _ => ListenError::Failed { address: address.to_string(), source },
     };
     let open = inherited.take(address);
     if !open.is_empty() {
         let unix = if let Address::Unix(path) = address { Some(path.clone()) } else { None };
-        let path = unix.clone().filter(|_| !open.iter().any(|open| open.is_kept));
-        let listener = |OpenSocket { socket, .. }| {
+        let path = unix.clone().filter(|_| !open.iter().any(|open| open.is_systemd_owned));
+        let listener = |InheritedSocket { socket, .. }| {
             socket.set_nonblocking(true)?;
             Ok(if unix.is_some() { Listener::Unix(socket.into()) } else { Listener::Tcp(socket.into()) })
         };
-        let listeners = open.into_iter().map(listener).collect::<io::Result<Vec<_>>>().map_err(failed)?;
-        let listeners = dealt(listeners, workers).map_err(failed)?;
-        return Ok(Bound { address: place_of(address), listeners, path });
+        let listeners = open.into_iter().map(listener).collect::<io::Result<Vec<_>>>().map_err(to_listen_error)?;
+        let listeners = distribute_listeners(listeners, workers).map_err(to_listen_error)?;
+        return Ok(BoundSockets { address: canonical_address(address), listeners, path });
     }
     let (host, port) = match address {
         Address::Unix(path) => {
-            let listeners = bind_unix(path).and_then(|one| dealt(vec![one], workers)).map_err(failed)?;
-            return Ok(Bound { address: address.to_string(), listeners, path: Some(path.clone()) });
+            let listeners =
+                bind_unix(path).and_then(|one| distribute_listeners(vec![one], workers)).map_err(to_listen_error)?;
+            return Ok(BoundSockets { address: address.to_string(), listeners, path: Some(path.clone()) });
         }
         Address::Tcp { host, port } => (host.as_str(), *port),
-        Address::Nowhere(_) => return Err(ListenError::UnknownHost(address.to_string())),
+        Address::Unresolved(_) => return Err(ListenError::UnknownHost(address.to_string())),
     };
     let wanted = (host, port).to_socket_addrs().ok().and_then(|mut all| all.next());
     let wanted = wanted.ok_or_else(|| ListenError::UnknownHost(address.to_string()))?;
     // `SO_REUSEPORT` would also share the port with another Lockgate run by the same user, so first check that the port is free.
-    drop(bind_tcp(wanted, false).map_err(failed)?);
-    let first = bind_tcp(wanted, true).map_err(failed)?;
-    let bound = first.local_addr().map_err(failed)?;
+    drop(bind_tcp(wanted, false).map_err(to_listen_error)?);
+    let first = bind_tcp(wanted, true).map_err(to_listen_error)?;
+    let bound = first.local_addr().map_err(to_listen_error)?;
     let mut listeners = vec![Listener::Tcp(first)];
     for _ in 1..workers {
-        listeners.push(Listener::Tcp(bind_tcp(bound, true).map_err(failed)?));
+        listeners.push(Listener::Tcp(bind_tcp(bound, true).map_err(to_listen_error)?));
     }
-    let listeners = dealt(listeners, workers).map_err(failed)?;
-    Ok(Bound { address: bound.to_string(), listeners, path: None })
+    let listeners = distribute_listeners(listeners, workers).map_err(to_listen_error)?;
+    Ok(BoundSockets { address: bound.to_string(), listeners, path: None })
 }
 
-fn bind_tcp(address: SocketAddr, is_shared: bool) -> io::Result<std::net::TcpListener> {
+fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     let socket = RawSocket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
-    if is_shared {
+    if reuse_port {
         socket.set_reuse_port(true)?;
     }
     socket.set_nonblocking(true)?;
@@ -272,10 +275,10 @@ impl Listener {
     }
 
     /// Registers the socket with this thread's runtime.
-    pub fn listen(self) -> io::Result<Listening> {
+    pub fn into_async(self) -> io::Result<AsyncListener> {
         match self {
-            Listener::Tcp(socket) => TcpListener::from_std(socket).map(Listening::Tcp),
-            Listener::Unix(socket) => UnixListener::from_std(socket).map(Listening::Unix),
+            Listener::Tcp(socket) => TcpListener::from_std(socket).map(AsyncListener::Tcp),
+            Listener::Unix(socket) => UnixListener::from_std(socket).map(AsyncListener::Unix),
         }
     }
 }
@@ -289,19 +292,19 @@ impl AsFd for Listener {
     }
 }
 
-impl Listening {
+impl AsyncListener {
     /// Accepts the next connection. Retries after errors, such as an aborted connection or a lack of file descriptors.
     pub async fn accept(&self) -> Socket {
         loop {
             let accepted = match self {
-                Listening::Tcp(listener) => listener.accept().await.map(|(stream, _)| Socket::Tcp(stream)),
-                Listening::Unix(listener) => listener.accept().await.map(|(stream, _)| Socket::Unix(stream)),
+                AsyncListener::Tcp(listener) => listener.accept().await.map(|(stream, _)| Socket::Tcp(stream)),
+                AsyncListener::Unix(listener) => listener.accept().await.map(|(stream, _)| Socket::Unix(stream)),
             };
             match accepted {
                 Ok(socket) => return socket,
                 Err(error) => {
-                    static TOLD: Seldom = Seldom::new();
-                    if let Some(times) = TOLD.happened() {
+                    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+                    if let Some(times) = LOG_LIMITER.record() {
                         tracing::warn!(
                             %error,
                             times,

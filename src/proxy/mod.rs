@@ -1,12 +1,12 @@
 //! The client-facing proxy: listeners, worker threads, and one session per connection.
 
+mod accept;
 mod accounts;
-mod arrival;
+mod auth_throttle;
 mod client_list;
 mod drain;
-mod knocks;
 mod listener;
-mod mirrored;
+mod mirror_users;
 mod registry;
 mod session;
 #[cfg(test)]
@@ -29,44 +29,44 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use self::accept::AcceptSettings;
 use self::accounts::Accounts;
-use self::arrival::DoorRules;
+use self::auth_throttle::AuthThrottle;
 use self::drain::Drain;
-use self::knocks::Knocks;
-use self::listener::{Bound, Door, ListenError, bind};
-pub use self::listener::{Inherited, is_taken, place_of};
+use self::listener::{BoundSockets, ListenError, WorkerListeners, bind};
+pub use self::listener::{InheritedSockets, canonical_address, is_address_in_use};
 pub use self::registry::AdminClient;
 use self::registry::Registry;
-use self::session::AllOutboxes;
-use self::warmup::Warmups;
-use self::worker::{AllWorkers, Stop};
-use crate::audit::{AuditError, Auditor};
-use crate::commands::lock_scripts::{LockScript, LockScripts, ScriptAnswers};
-use crate::config::{self, Config, LiveConfig, WhenAway};
-use crate::coordinator::seal::Seal;
-use crate::coordinator::{Coordinator, DeadlockMode, LockKeys, LockLimits, LockSettings, Masters, Rules, UserLimits};
+use self::session::OutboxBudget;
+use self::warmup::WarmupChannels;
+use self::worker::{SharedState, StopSignal};
+use crate::audit::{AuditError, AuditWriter};
+use crate::commands::lock_scripts::{LockScript, LockScriptReplies, LockScripts};
+use crate::config::{self, Config, LiveConfig, UnavailablePolicy};
+use crate::coordinator::signing::SigningKey;
+use crate::coordinator::{DeadlockMode, LockKeys, LockLimits, LockService, LockSettings, Masters, Rules, UserLimits};
 use crate::health;
 use crate::locks::victim::VictimPolicy;
-use crate::store::Layout;
-use crate::tls::{self, ClientTls, ServerTls, TlsError, TlsInUse};
+use crate::store::KeyLayout;
+use crate::tls::{self, ClientTls, ServerTls, TlsConfigs, TlsError};
 use crate::upstream::breaker::Thresholds;
-use crate::upstream::dial::Connector;
+use crate::upstream::connect::Connector;
 use crate::upstream::links::LinkSettings;
-use crate::upstream::router::{Common, Router};
+use crate::upstream::router::{Router, RouterContext};
 use crate::upstream::servers::Servers;
-use crate::upstream::topology::{Authority, Topology};
+use crate::upstream::topology::{MasterSource, Topology};
 use crate::upstream::url::Upstream;
 
 /// The limit on buffered replies of all clients, as a multiple of the limit per client.
-const OUTPUT_OF_ALL: usize = 4;
+const TOTAL_OUTPUT_FACTOR: usize = 4;
 /// How long startup waits for the Sentinels to report the master before announcing that Lockgate is listening.
-const FIRST_ANSWER_MAX: Duration = Duration::from_secs(1);
+const MASTER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The master name used in the Redis documentation and in most client configurations.
-const MASTER_NAME: &str = "mymaster";
+const DEFAULT_MASTER_NAME: &str = "mymaster";
 /// How often draining checks whether all clients have disconnected.
-const DRAIN_LOOK: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long draining waits for the workers to stop accepting. Only a hung worker takes that long.
-const DOORS_CLOSE_WITHIN: Duration = Duration::from_secs(1);
+const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Failure to start the proxy.
 #[derive(Debug, thiserror::Error)]
@@ -85,11 +85,11 @@ pub enum StartError {
 
 /// The admin server's view of the running proxy.
 #[derive(Clone)]
-pub struct Handle(Arc<AllWorkers>);
+pub struct ProxyHandle(Arc<SharedState>);
 
-impl Handle {
-    pub fn coordinator(&self) -> &Arc<Coordinator> {
-        &self.0.coordinator
+impl ProxyHandle {
+    pub fn lock_service(&self) -> &Arc<LockService> {
+        &self.0.lock_service
     }
 
     /// The database in the upstream's URL, which new clients start in.
@@ -98,37 +98,37 @@ impl Handle {
     }
 
     /// Assigns a client ID to an admin connection, so that the audit log can look up its address.
-    pub fn admin_client(&self, peer: String) -> AdminClient {
-        self.0.registry.admin_client(peer)
+    pub fn register_admin_client(&self, peer: String) -> AdminClient {
+        self.0.registry.register_admin_client(peer)
     }
 
-    pub fn clients(&self) -> usize {
+    pub fn client_count(&self) -> usize {
         self.0.registry.count()
     }
 
     /// The number of dedicated links in use.
-    pub fn own_links(&self) -> usize {
-        self.0.own_in_use.load(Ordering::Relaxed)
+    pub fn dedicated_links_in_use(&self) -> usize {
+        self.0.dedicated_in_use.load(Ordering::Relaxed)
     }
 
     /// How many dedicated links have been taken, by reason.
-    pub fn own_links_taken(&self) -> Vec<(&'static str, u64)> {
-        self.0.registry.own_links_taken().map(|(why, count)| (why.name(), count)).collect()
+    pub fn dedicated_link_counts(&self) -> Vec<(&'static str, u64)> {
+        self.0.registry.dedicated_link_counts().map(|(why, count)| (why.name(), count)).collect()
     }
 
     /// How many commands clients have sent, by path.
-    pub fn commands(&self) -> [(&'static str, u64); 3] {
-        self.0.registry.commands()
+    pub fn command_counts(&self) -> [(&'static str, u64); 3] {
+        self.0.registry.command_counts()
     }
 
     /// The number of wrong passwords since startup.
-    pub fn wrong_passwords(&self) -> u64 {
-        self.0.knocks.wrong()
+    pub fn auth_failure_count(&self) -> u64 {
+        self.0.auth_throttle.total_failures()
     }
 
     /// Makes all workers open their shared links. Returns the number of connection attempts started.
     pub async fn warm_up(&self) -> usize {
-        self.0.warmups.all().await
+        self.0.warmups.warm_up_all().await
     }
 
     pub fn is_draining(&self) -> bool {
@@ -137,35 +137,35 @@ impl Handle {
 
     /// Creates a router for the calling thread. Must be called inside a `LocalSet`.
     pub fn router(&self) -> Rc<Router> {
-        let common = Common {
-            settings: LinkSettings { shared: 1, ..self.0.links.clone() },
-            own_in_use: self.0.own_in_use.clone(),
+        let common = RouterContext {
+            settings: LinkSettings { shared: 1, ..self.0.link_settings.clone() },
+            dedicated_in_use: self.0.dedicated_in_use.clone(),
             servers: self.0.servers.clone(),
-            others: self.0.topology.others().to_vec(),
+            other_masters: self.0.topology.other_masters().to_vec(),
             cluster: self.0.topology.cluster().cloned(),
-            ..Common::of_one(self.0.topology.endpoint().clone(), self.0.links.clone())
+            ..RouterContext::for_single_server(self.0.topology.endpoint().clone(), self.0.link_settings.clone())
         };
         Router::new(common, self.0.topology.master())
     }
 }
 
 /// The running proxy.
-pub struct Running {
+pub struct RunningProxy {
     address: String,
-    shared: Arc<AllWorkers>,
-    stop: watch::Sender<Stop>,
+    shared: Arc<SharedState>,
+    stop: watch::Sender<StopSignal>,
     workers: Vec<JoinHandle<()>>,
-    path: Option<PathBuf>,
+    socket_path: Option<PathBuf>,
     /// Dropped last, so that events caused by the shutdown are still logged.
-    auditor: Option<Auditor>,
+    auditor: Option<AuditWriter>,
     /// Duplicates of the listening sockets' file descriptors.
-    handles: Vec<OwnedFd>,
+    listener_fds: Vec<OwnedFd>,
 }
 
 /// State inherited from systemd or from a predecessor process.
 #[derive(Debug, Default)]
-pub struct Before {
-    pub inherited: Inherited,
+pub struct Inheritance {
+    pub inherited: InheritedSockets,
     /// Another Lockgate is serving this address, and exits once this process is serving.
     pub has_predecessor: bool,
 }
@@ -174,49 +174,53 @@ pub struct Before {
 pub fn start(
     config: Arc<Config>,
     live: Arc<LiveConfig>,
-    authority: Authority,
-    before: &mut Before,
-) -> Result<Running, StartError> {
-    let count = match config.workers {
+    authority: MasterSource,
+    inheritance: &mut Inheritance,
+) -> Result<RunningProxy, StartError> {
+    let worker_count = match config.workers {
         0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         workers => workers,
     };
     let tls = config.listen_tls.as_ref().map(|_| ServerTls::load(&config.tls)).transpose()?;
-    let tls_in_use = TlsInUse { listener: tls.clone(), upstream: ClientTls::for_upstream(&config)? };
+    let tls_in_use = TlsConfigs { listener: tls.clone(), upstream: ClientTls::for_upstream(&config)? };
     let connector = Connector::with_tls(tls_in_use.upstream.clone());
-    let begins = |file| Auditor::start(&config.audit, file, before.has_predecessor);
-    let auditor = config.audit.file.as_deref().map(begins).transpose()?;
-    let bound = bind(&config.listen, count, &mut before.inherited)?;
+    let start_auditor = |file| AuditWriter::start(&config.audit, file, inheritance.has_predecessor);
+    let auditor = config.audit.file.as_deref().map(start_auditor).transpose()?;
+    let bound = bind(&config.listen, worker_count, &mut inheritance.inherited)?;
     if let (Some(path), Some(config::FileMode(mode))) = (&bound.path, config.listen_mode) {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
             .map_err(|source| ListenError::Failed { address: config.listen.to_string(), source })?;
     }
-    let encrypted =
-        config.listen_tls.as_ref().map(|address| bind(address, count, &mut before.inherited)).transpose()?;
-    let mut handles = bound.handles()?;
-    handles.extend(encrypted.as_ref().map(Bound::handles).transpose()?.into_iter().flatten());
-    let Bound { address, listeners, path } = bound;
-    if let (Some(tls), Some(bound)) = (&tls, &encrypted) {
+    let tls_sockets = config
+        .listen_tls
+        .as_ref()
+        .map(|address| bind(address, worker_count, &mut inheritance.inherited))
+        .transpose()?;
+    let mut listener_fds = bound.duplicate_fds()?;
+    listener_fds.extend(tls_sockets.as_ref().map(BoundSockets::duplicate_fds).transpose()?.into_iter().flatten());
+    let BoundSockets { address, listeners, path } = bound;
+    if let (Some(tls), Some(bound)) = (&tls, &tls_sockets) {
         tracing::info!("listening for TLS clients on {}", bound.address);
-        let heeding = tls.clone();
-        live.on_change(move |_| heeding.look_again());
-        tls::follow(tls)?;
+        let tls_to_reload = tls.clone();
+        live.on_change(move |_| tls_to_reload.reload_if_changed());
+        tls::spawn_reload_thread(tls)?;
     }
-    let mut encrypted = encrypted.map(|bound| bound.listeners).into_iter().flatten();
-    let doors = listeners.into_iter().map(|plain| Door { plain, tls: encrypted.next().unwrap_or_default() });
+    let mut tls_sockets = tls_sockets.map(|bound| bound.listeners).into_iter().flatten();
+    let worker_listeners =
+        listeners.into_iter().map(|plain| WorkerListeners { plain, tls: tls_sockets.next().unwrap_or_default() });
     let links = LinkSettings { connector, ..link_settings(&config) };
-    let shared = prepare(&config, live, authority, lock_settings(&config, &address), links, tls);
-    shared.coordinator.health().set_tls(tls_in_use);
+    let shared = build_shared_state(&config, live, authority, lock_settings(&config, &address), links, tls);
+    shared.lock_service.health().set_tls(tls_in_use);
     if let Some(auditor) = &auditor {
         let registry = shared.registry.clone();
         let audit = auditor.audit().clone();
-        shared.coordinator.events().are_audited(audit, move |id| registry.address_of(id));
+        shared.lock_service.events().enable_audit(audit, move |id| registry.address_of(id));
     }
-    let (stop, stopped) = watch::channel(Stop::No);
-    let workers = doors.enumerate().map(|(number, door)| {
-        let (shared, stopped, warmups) = (shared.clone(), stopped.clone(), shared.warmups.of_worker());
+    let (stop, stop_receiver) = watch::channel(StopSignal::No);
+    let workers = worker_listeners.enumerate().map(|(number, sockets)| {
+        let (shared, stop_receiver, warmups) = (shared.clone(), stop_receiver.clone(), shared.warmups.add_worker());
         std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
-            let run = AssertUnwindSafe(|| worker::run(shared, door, stopped, number == 0, warmups));
+            let run = AssertUnwindSafe(|| worker::run(shared, sockets, stop_receiver, number == 0, warmups));
             match catch_unwind(run) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::error!(%error, "a worker ended"),
@@ -231,170 +235,170 @@ pub fn start(
         })
     });
     let workers = workers.collect::<io::Result<_>>()?;
-    Ok(Running { address, shared, stop, workers, path, auditor, handles })
+    Ok(RunningProxy { address, shared, stop, workers, socket_path: path, auditor, listener_fds })
 }
 
 /// Builds the state that all workers share.
-fn prepare(
+fn build_shared_state(
     config: &Config,
     live: Arc<LiveConfig>,
-    authority: Authority,
+    authority: MasterSource,
     locks: LockSettings,
     links: LinkSettings,
     tls: Option<Arc<ServerTls>>,
-) -> Arc<AllWorkers> {
+) -> Arc<SharedState> {
     let clock = locks.clock.clone();
-    let coordinator = Coordinator::new(locks);
+    let lock_service = LockService::new(locks);
     let registry = Registry::new(config.limits.connections, config.limits.connections_per_address);
-    let accounts = Accounts::of(config, clock, &registry);
+    let accounts = Accounts::from_config(config, clock, &registry);
     if let Some(accounts) = accounts.clone() {
-        live.on_reload(move |config| accounts.reloads(&config.acl));
+        live.on_reload(move |config| accounts.reload(&config.acl));
     }
-    let own_in_use = Arc::new(AtomicUsize::new(0));
-    coordinator.health().knows_pool(own_in_use.clone(), config.links.own_max);
+    let dedicated_in_use = Arc::new(AtomicUsize::new(0));
+    lock_service.health().set_pool(dedicated_in_use.clone(), config.links.own_max);
     let health = &config.health;
-    let servers = Servers::new(Thresholds { failures: health.error_threshold, signs: health.recovery_threshold });
-    coordinator.health().knows_servers(servers.clone());
+    let servers = Servers::new(Thresholds { failures: health.error_threshold, successes: health.recovery_threshold });
+    lock_service.health().set_servers(servers.clone());
     // Weak, because the lock service holds `servers`.
-    let telling = Arc::downgrade(&coordinator);
+    let weak_service = Arc::downgrade(&lock_service);
     servers.on_change(move |change| {
-        if let Some(coordinator) = telling.upgrade() {
-            coordinator.breaker_changes(change);
+        if let Some(lock_service) = weak_service.upgrade() {
+            lock_service.on_breaker_change(change);
         }
     });
-    let closes_when_away = Arc::new(AtomicBool::new(config.when_away == WhenAway::Close));
-    follow_changes(config, &live, coordinator.clone(), registry.clone(), closes_when_away.clone());
-    let configured = Arc::downgrade(&live);
-    coordinator.is_configured_by(move |pairs| match configured.upgrade() {
+    let close_when_unavailable = Arc::new(AtomicBool::new(config.when_away == UnavailablePolicy::Close));
+    apply_config_changes(config, &live, lock_service.clone(), registry.clone(), close_when_unavailable.clone());
+    let weak_config = Arc::downgrade(&live);
+    lock_service.set_config_handler(move |pairs| match weak_config.upgrade() {
         Some(live) => live.set(pairs),
         None => Err("this node is shutting down".to_owned()),
     });
     if config.events.webhook.is_some() {
         // Create the outbox before any worker can grant a lock.
-        coordinator.events().webhook_outbox();
+        lock_service.events().webhook_outbox();
     }
-    let links = LinkSettings { name: name_of_links(coordinator.node()), ..links };
-    Arc::new(AllWorkers {
+    let links = LinkSettings { name: shared_link_name(lock_service.node()), ..links };
+    Arc::new(SharedState {
         topology: Topology::new(authority),
-        live,
-        links,
+        live_config: live,
+        link_settings: links,
         registry,
         accounts,
-        coordinator,
-        own_in_use,
+        lock_service,
+        dedicated_in_use,
         servers,
-        warmups: Warmups::default(),
+        warmups: WarmupChannels::default(),
         trust_clients: config.trust_clients,
-        announce: config.nodes.announce.clone(),
+        announce_address: config.nodes.announce.clone(),
         master_name: match (&config.nodes.master_name, &config.upstream) {
             (Some(name), _) => name.clone(),
             (None, Upstream::Sentinel(sentinels)) => sentinels.name.clone(),
-            (None, _) => MASTER_NAME.to_owned(),
+            (None, _) => DEFAULT_MASTER_NAME.to_owned(),
         },
-        closes_when_away,
-        output_max: config.limits.output_buffer.0,
-        outboxes: Arc::new(AllOutboxes::new(config.limits.output_buffer.0.saturating_mul(OUTPUT_OF_ALL))),
+        close_when_unavailable,
+        output_max_bytes: config.limits.output_buffer.0,
+        outboxes: Arc::new(OutboxBudget::new(config.limits.output_buffer.0.saturating_mul(TOTAL_OUTPUT_FACTOR))),
         client_timeout: config.client_timeout.unwrap_or_default(),
-        door: DoorRules {
+        accept_settings: AcceptSettings {
             tls,
             handshake_timeout: config.limits.handshake_timeout.unwrap_or_default(),
-            behind_proxies: config.limits.proxy_protocol.then(|| config.limits.proxy_trusted.clone()),
+            trusted_proxies: config.limits.proxy_protocol.then(|| config.limits.proxy_trusted.clone()),
         },
         idle_timeout: config.limits.idle_timeout.unwrap_or_default(),
         events_webhook: config.events.webhook.clone(),
-        knocks: Knocks::new(config.limits.auth_delay.unwrap_or_default()),
-        open_doors: AtomicUsize::new(0),
+        auth_throttle: AuthThrottle::new(config.limits.auth_delay.unwrap_or_default()),
+        accepting_workers: AtomicUsize::new(0),
         is_draining: AtomicBool::new(false),
         drain: OnceLock::new(),
-        announced: config.nodes.announce.clone(),
+        drain_announce_address: config.nodes.announce.clone(),
     })
 }
 
 /// Applies the reloadable settings whenever the configuration changes.
-fn follow_changes(
+fn apply_config_changes(
     config: &Config,
     live: &LiveConfig,
-    coordinator: Arc<Coordinator>,
+    lock_service: Arc<LockService>,
     registry: Arc<Registry>,
-    closes_when_away: Arc<AtomicBool>,
+    close_when_unavailable: Arc<AtomicBool>,
 ) {
-    let ruling_of = |config: &Config| (config.mode, config.lock_keys.clone(), config.lock_scripts.clone());
-    let ruling = Mutex::new(ruling_of(config));
+    let rule_settings_of = |config: &Config| (config.mode, config.lock_keys.clone(), config.lock_scripts.clone());
+    let rule_settings = Mutex::new(rule_settings_of(config));
     live.on_change(move |config| {
-        coordinator.change_limits(&lock_limits(config));
-        coordinator.user_limits().replace(&config.acl.limits);
-        let mut ruling = ruling.lock().unwrap_or_else(PoisonError::into_inner);
+        lock_service.set_limits(&lock_limits(config));
+        lock_service.user_limits().replace(&config.acl.limits);
+        let mut rule_settings = rule_settings.lock().unwrap_or_else(PoisonError::into_inner);
         // Replace the rules only if they changed, so that they keep their counters.
-        let now = ruling_of(config);
-        if *ruling != now {
-            coordinator.change_rules(rules(config));
-            *ruling = now;
+        let new_settings = rule_settings_of(config);
+        if *rule_settings != new_settings {
+            lock_service.set_rules(rules(config));
+            *rule_settings = new_settings;
         }
-        coordinator.falls_back(config.fallback);
-        coordinator.treats_deadlocks(deadlock_mode(config), victim_policy(config));
-        registry.takes_at_most(config.limits.connections);
-        closes_when_away.store(config.when_away == WhenAway::Close, Ordering::Relaxed);
+        lock_service.set_fallback_allowed(config.fallback);
+        lock_service.set_deadlock_policy(deadlock_mode(config), victim_policy(config));
+        registry.set_max_clients(config.limits.connections);
+        close_when_unavailable.store(config.when_away == UnavailablePolicy::Close, Ordering::Relaxed);
     });
 }
 
-impl Running {
+impl RunningProxy {
     /// The listening address in the form that clients use.
     pub fn address(&self) -> String {
         self.address.clone()
     }
 
-    pub fn handle(&self) -> Handle {
-        Handle(self.shared.clone())
+    pub fn handle(&self) -> ProxyHandle {
+        ProxyHandle(self.shared.clone())
     }
 
     /// Waits briefly until the master is known, and returns whether it is. Otherwise the first clients would get errors only because
     /// discovery had not finished.
-    pub fn knows_its_master(&self) -> bool {
-        self.shared.topology.is_known_within(FIRST_ANSWER_MAX)
+    pub fn wait_for_master(&self) -> bool {
+        self.shared.topology.wait_until_known(MASTER_DISCOVERY_TIMEOUT)
     }
 
     /// Takes the listening sockets' file descriptors, for a successor process. The kernel queues connections on a socket as long as any of
     /// its descriptors is open.
-    pub fn take_handles(&mut self) -> Vec<OwnedFd> {
-        std::mem::take(&mut self.handles)
+    pub fn take_listener_fds(&mut self) -> Vec<OwnedFd> {
+        std::mem::take(&mut self.listener_fds)
     }
 
     /// Shuts down gracefully: stops accepting, closes idle connections, lets running commands finish and answers waiting calls. Returns
     /// when all clients have disconnected, or after `limit`. `has_successor` is set if another process serves this address.
-    pub fn drain(self, limit: Duration, is_succeeded: bool) {
-        drop(self.handles);
-        let until = Instant::now() + limit;
-        self.shared.hand_on_places();
-        let others = self.shared.coordinator.other_nodes();
+    pub fn drain(self, limit: Duration, has_successor: bool) {
+        drop(self.listener_fds);
+        let deadline = Instant::now() + limit;
+        self.shared.hand_over_queue_positions();
+        let others = self.shared.lock_service.other_nodes();
         let others = others.iter().filter_map(|(_, address)| address.parse().ok()).collect();
-        let announced = self.shared.announced.clone();
-        let _ = self.shared.drain.set(Drain { is_succeeded, announced, others });
-        self.stop.send_replace(Stop::Drain);
+        let announced = self.shared.drain_announce_address.clone();
+        let _ = self.shared.drain.set(Drain { has_successor, announced_address: announced, other_nodes: others });
+        self.stop.send_replace(StopSignal::Drain);
         // Close the listeners before sending `MOVING`, so that a client that reconnects immediately does not reach this process again.
-        let closed_by = Instant::now() + DOORS_CLOSE_WITHIN;
-        while self.shared.open_doors.load(Ordering::Acquire) > 0 && Instant::now() < closed_by {
+        let close_deadline = Instant::now() + LISTENER_CLOSE_TIMEOUT;
+        while self.shared.accepting_workers.load(Ordering::Acquire) > 0 && Instant::now() < close_deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.shared.is_draining.store(true, Ordering::Release);
-        self.shared.coordinator.shut_down();
-        while self.shared.registry.count() > 0 && Instant::now() < until {
-            for card in self.shared.registry.all() {
-                card.wake();
+        self.shared.lock_service.shut_down();
+        while self.shared.registry.count() > 0 && Instant::now() < deadline {
+            for client_info in self.shared.registry.all() {
+                client_info.wake();
             }
-            std::thread::sleep(DRAIN_LOOK);
+            std::thread::sleep(DRAIN_POLL_INTERVAL);
         }
         let left = self.shared.registry.count();
         if left > 0 {
             tracing::warn!(left, "drain_timeout expired; closing the clients that are still busy");
         }
-        self.stop.send_replace(Stop::Now);
+        self.stop.send_replace(StopSignal::Now);
         for worker in self.workers {
             let _ = worker.join();
         }
-        for (why, count) in self.shared.registry.own_links_taken().filter(|(_, count)| *count > 0) {
+        for (why, count) in self.shared.registry.dedicated_link_counts().filter(|(_, count)| *count > 0) {
             tracing::debug!(why = why.name(), count, "dedicated links used");
         }
-        if let Some(path) = self.path.filter(|_| !is_succeeded) {
+        if let Some(path) = self.socket_path.filter(|_| !has_successor) {
             let _ = std::fs::remove_file(path);
         }
         drop(self.auditor);
@@ -402,15 +406,15 @@ impl Running {
 }
 
 fn rules(config: &Config) -> Rules {
-    let scripts = LockScripts::with(config.lock_scripts.iter().map(lock_script));
+    let scripts = LockScripts::with_extra(config.lock_scripts.iter().map(lock_script));
     Rules::in_mode(config.mode, &config.lock_keys).with_scripts(scripts)
 }
 
 fn deadlock_mode(config: &Config) -> DeadlockMode {
     match config.deadlock.mode {
-        config::DeadlockConfig::Detect => DeadlockMode::Detect,
-        config::DeadlockConfig::Prevent => DeadlockMode::Prevent,
-        config::DeadlockConfig::Off => DeadlockMode::Off,
+        config::DeadlockModeConfig::Detect => DeadlockMode::Detect,
+        config::DeadlockModeConfig::Prevent => DeadlockMode::Prevent,
+        config::DeadlockModeConfig::Off => DeadlockMode::Off,
     }
 }
 
@@ -427,11 +431,11 @@ fn lock_script(script: &config::ScriptConfig) -> LockScript {
     let config::ScriptConfig { sha1, arguments, value, ttl, granted, refused } = script;
     LockScript {
         sha1: sha1.0,
-        arguments: *arguments,
-        value: *value,
-        ttl: *ttl,
-        token_length: None,
-        answers: ScriptAnswers { granted: granted.0, refused: refused.0 },
+        arg_count: *arguments,
+        value_index: *value,
+        ttl_index: *ttl,
+        token_length_index: None,
+        replies: LockScriptReplies { granted: granted.0, refused: refused.0 },
     }
 }
 
@@ -440,17 +444,17 @@ fn link_settings(config: &Config) -> LinkSettings {
         // Lockgate's own requests need a shared link even in relay mode.
         shared: config.links.shared.max(1),
         is_relay: config.links.shared == 0,
-        own_max: config.links.own_max,
+        dedicated_max: config.links.own_max,
         connect_timeout: config.links.connect_timeout,
         reply_timeout: config.links.reply_timeout,
         idle_timeout: config.links.idle_timeout.unwrap_or_default(),
         keepalive: config.links.keepalive.unwrap_or_default(),
-        hold: config.links.hold,
+        hold_timeout: config.links.hold,
         retry_base: config.links.retry_base,
         retry_max: config.links.retry_max,
-        is_followed: matches!(config.upstream, Upstream::Sentinel(_)),
-        replicas_seen: Arc::default(),
-        passes_lock_commands: config.passes_lock_commands,
+        follows_master: matches!(config.upstream, Upstream::Sentinel(_)),
+        max_replicas_seen: Arc::default(),
+        passes_lock_commands: config.forwards_lock_commands,
         name: "lockgate".into(),
         connector: Connector::default(),
     }
@@ -505,10 +509,11 @@ fn lock_settings(config: &Config, address: &str) -> LockSettings {
         },
         webhook: config.health.webhook.clone(),
         address: config.nodes.announce.clone().unwrap_or_else(|| address.to_owned()),
-        seal: node_secret(config).map_or_else(Seal::default, |secret| Seal::of(secret.as_bytes())),
+        signing_key: node_secret(config)
+            .map_or_else(SigningKey::default, |secret| SigningKey::from_secret(secret.as_bytes())),
         layout: match &config.upstream {
-            Upstream::Cluster(_) => Layout::BySlot,
-            _ => Layout::Plain,
+            Upstream::Cluster(_) => KeyLayout::BySlot,
+            _ => KeyLayout::Plain,
         },
         node: config.nodes.id.clone().unwrap_or_else(random_node_id),
         ..LockSettings::default()
@@ -522,9 +527,9 @@ fn node_secret(config: &Config) -> Option<&str> {
 }
 
 /// The name of shared links in the upstream's `CLIENT LIST`. Client names must be ASCII without spaces.
-fn name_of_links(node: &str) -> Arc<str> {
-    let shown = node.chars().map(|letter| if letter.is_ascii_graphic() { letter } else { '_' });
-    "lockgate:".chars().chain(shown).collect::<String>().into()
+fn shared_link_name(node: &str) -> Arc<str> {
+    let sanitized = node.chars().map(|letter| if letter.is_ascii_graphic() { letter } else { '_' });
+    "lockgate:".chars().chain(sanitized).collect::<String>().into()
 }
 
 /// The host name plus a random suffix, so that nodes on one host have different IDs.

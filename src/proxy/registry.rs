@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use tokio::sync::Notify;
 
-use crate::commands::Why;
+use crate::commands::DedicatedReason;
 use crate::domain::{Db, Resp};
-use crate::upstream::dial::Credentials;
+use crate::upstream::connect::Credentials;
 
 /// A request to a session from another client or from the process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Wish {
+pub enum ControlRequest {
     None = 0,
     /// Close the connection.
     Kill,
@@ -28,23 +28,23 @@ pub enum Wish {
     UnblockError,
 }
 
-impl Wish {
-    fn from_number(number: u8) -> Wish {
+impl ControlRequest {
+    fn from_number(number: u8) -> ControlRequest {
         match number {
-            1 => Wish::Kill,
-            2 => Wish::UnblockTimeout,
-            3 => Wish::UnblockError,
-            _ => Wish::None,
+            1 => ControlRequest::Kill,
+            2 => ControlRequest::UnblockTimeout,
+            3 => ControlRequest::UnblockError,
+            _ => ControlRequest::None,
         }
     }
 }
 
 /// Records that the upstream accepted a client's credentials.
 #[derive(Clone, Copy, Debug)]
-pub struct AuthMark {
+pub struct AuthRecord {
     /// Identifies the credentials; see [`Registry::hash_credentials`].
-    pub mark: u64,
-    pub at: Instant,
+    pub credentials_hash: u64,
+    pub accepted_at: Instant,
 }
 
 /// Client attributes that rarely change.
@@ -61,13 +61,13 @@ pub struct Profile {
     /// The authenticated user; `default` before authentication.
     pub user: Vec<u8>,
     /// `None` if the client has not authenticated.
-    pub proof: Option<AuthMark>,
+    pub auth: Option<AuthRecord>,
     pub db: Db,
     pub resp: Resp,
 }
 
 /// The state of one client that other sessions and threads can access.
-pub struct Card {
+pub struct ClientInfo {
     /// Lockgate's client ID, never reused within a process.
     pub id: u64,
     /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
@@ -77,30 +77,30 @@ pub struct Card {
     /// The client's IP address; `None` on a unix socket.
     pub address: Option<IpAddr>,
     pub fd: i32,
-    pub since: Instant,
+    pub connected_at: Instant,
     pub is_unix: bool,
     profile: Mutex<Profile>,
     /// When the client last sent a command, in ms after `connected_at`.
-    last_ms: AtomicU64,
+    last_command_ms: AtomicU64,
     /// When the client was last seen in a long-running operation, in ms after `connected_at`.
-    busy_ms: AtomicU64,
+    last_busy_ms: AtomicU64,
     /// Set by the idle scan. The session makes the final decision to close the connection.
     is_idle: AtomicBool,
     last_command: [AtomicU64; 2],
     /// The number of commands sent, by [`CommandPath`].
-    commands: [AtomicU64; Path::NAMES.len()],
-    wish: AtomicU8,
+    command_counts: [AtomicU64; CommandPath::NAMES.len()],
+    signal: AtomicU8,
     waker: Mutex<Option<Waker>>,
     /// The upstream's client ID for the dedicated link; 0 if there is none.
     upstream_id: AtomicU64,
     /// The number of operations by other clients that are addressing the dedicated link by its upstream ID.
-    pins: AtomicU32,
+    pin_count: AtomicU32,
     /// Another client redirects its invalidations here, so the session must take a dedicated link and keep it.
-    keeps_link: AtomicBool,
+    needs_dedicated_link: AtomicBool,
     /// Notified when the session gets a dedicated link or fails to get one.
     link_changed: Notify,
     /// The client is waiting for a lock in Lockgate.
-    pub waits_for_lock: AtomicBool,
+    pub is_waiting_for_lock: AtomicBool,
     /// The client sent `QUIT` with replies turned off. No more input is read, and the client is expected to close the connection.
     pub is_quitting: AtomicBool,
     /// A blocking command is running on the dedicated link.
@@ -108,13 +108,13 @@ pub struct Card {
     /// The number of subscribed channels.
     pub subscriptions: AtomicU32,
     /// The number of subscribed patterns.
-    pub patterns: AtomicU32,
+    pub pattern_subscriptions: AtomicU32,
     /// The number of subscribed shard channels.
     pub shard_subscriptions: AtomicU32,
     /// The number of commands queued in `MULTI`; -1 outside a transaction.
-    pub multi: AtomicI32,
+    pub queued_commands: AtomicI32,
     /// The number of marker commands that Lockgate added to the transaction.
-    pub markers: AtomicU32,
+    pub queued_markers: AtomicU32,
     /// `WATCH` is active.
     pub is_watching: AtomicBool,
     /// `MONITOR` is active.
@@ -122,31 +122,31 @@ pub struct Card {
     /// `CLIENT TRACKING` is on.
     pub is_tracking: AtomicBool,
     /// A refused `HELLO` may have changed the user or name, and the upstream has not been queried yet.
-    pub is_doubted: AtomicBool,
+    pub is_unverified: AtomicBool,
     /// The ID of the client that receives this client's invalidations: 0 for itself, -1 if tracking is off.
-    pub redirect: AtomicI64,
+    pub tracking_redirect: AtomicI64,
 }
 
-impl Card {
+impl ClientInfo {
     pub fn profile(&self) -> MutexGuard<'_, Profile> {
         self.profile.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the name and time of the client's latest command.
-    pub fn touch(&self, name: &[u8]) {
+    pub fn record_command(&self, name: &[u8]) {
         let mut packed = [0u8; 16];
         let len = name.len().min(packed.len());
         packed[..len].copy_from_slice(&name[..len]);
         let packed = u128::from_le_bytes(packed);
         self.last_command[0].store(packed as u64, Ordering::Relaxed);
         self.last_command[1].store((packed >> 64) as u64, Ordering::Relaxed);
-        let ms = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.last_ms.store(ms, Ordering::Relaxed);
+        let ms = u64::try_from(self.connected_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.last_command_ms.store(ms, Ordering::Relaxed);
     }
 
     /// Adds to the command counter for `path`. Only the client's own session writes it, so no atomic add is needed.
-    pub fn counts(&self, path: Path, count: u64) {
-        let commands = &self.commands[path as usize];
+    pub fn count_commands(&self, path: CommandPath, count: u64) {
+        let commands = &self.command_counts[path as usize];
         commands.store(commands.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
     }
 
@@ -160,45 +160,45 @@ impl Card {
 
     /// Seconds since the client's last command.
     pub fn idle_s(&self) -> u64 {
-        let age = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        age.saturating_sub(self.last_ms.load(Ordering::Relaxed)) / 1000
+        let age = u64::try_from(self.connected_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        age.saturating_sub(self.last_command_ms.load(Ordering::Relaxed)) / 1000
     }
 
     /// Whether the client is blocked, subscribed or monitoring, which exempts it from the idle timeout.
-    fn may_be_silent(&self) -> bool {
-        let listens = [&self.subscriptions, &self.patterns, &self.shard_subscriptions];
-        self.waits_for_lock.load(Ordering::Relaxed)
+    fn is_exempt_from_idle_timeout(&self) -> bool {
+        let subscription_counts = [&self.subscriptions, &self.pattern_subscriptions, &self.shard_subscriptions];
+        self.is_waiting_for_lock.load(Ordering::Relaxed)
             || self.is_blocked.load(Ordering::Relaxed)
             || self.is_monitor.load(Ordering::Relaxed)
-            || listens.iter().any(|count| count.load(Ordering::Relaxed) > 0)
+            || subscription_counts.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
     /// Whether the client has neither sent a command nor been in a long-running operation for `limit`.
     pub fn is_idle(&self, limit: Duration) -> bool {
-        let age = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let last = self.last_ms.load(Ordering::Relaxed).max(self.busy_ms.load(Ordering::Relaxed));
+        let age = u64::try_from(self.connected_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let last = self.last_command_ms.load(Ordering::Relaxed).max(self.last_busy_ms.load(Ordering::Relaxed));
         self.is_idle.load(Ordering::Relaxed)
-            && !self.may_be_silent()
+            && !self.is_exempt_from_idle_timeout()
             && u128::from(age.saturating_sub(last)) >= limit.as_millis()
     }
 
     /// Restarts the idle timeout of a client that is active without sending commands.
-    pub fn is_busy(&self) {
-        let age = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.busy_ms.store(age, Ordering::Relaxed);
+    pub fn mark_busy(&self) {
+        let age = u64::try_from(self.connected_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.last_busy_ms.store(age, Ordering::Relaxed);
         self.is_idle.store(false, Ordering::Relaxed);
     }
 
     /// Sends a control request to the session and wakes it. Nothing overrides [`ControlRequest::Kill`].
-    pub fn wish(&self, wish: Wish) {
-        self.change_wish(wish);
+    pub fn signal(&self, request: ControlRequest) {
+        self.store_control_request(request);
         self.wake();
     }
 
-    fn change_wish(&self, wish: Wish) {
-        let is_final = |present| Wish::from_number(present) == Wish::Kill;
-        let change = |present| (!is_final(present)).then_some(wish as u8);
-        let _ = self.wish.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change);
+    fn store_control_request(&self, request: ControlRequest) {
+        let is_final = |present| ControlRequest::from_number(present) == ControlRequest::Kill;
+        let change = |present| (!is_final(present)).then_some(request as u8);
+        let _ = self.signal.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change);
     }
 
     /// Wakes the session's task so that it rechecks its state.
@@ -209,45 +209,45 @@ impl Card {
     }
 
     /// The pending control request. The session clears it with [`ClientInfo::clear_control_request`].
-    pub fn wished(&self) -> Wish {
-        Wish::from_number(self.wish.load(Ordering::Acquire))
+    pub fn pending_control_request(&self) -> ControlRequest {
+        ControlRequest::from_number(self.signal.load(Ordering::Acquire))
     }
 
     /// Clears an unblock request that was handled or came too late. A kill request stays.
-    pub fn fulfil(&self) {
-        self.change_wish(Wish::None);
+    pub fn clear_control_request(&self) {
+        self.store_control_request(ControlRequest::None);
     }
 
     /// Records the upstream client ID of the dedicated link that the session has taken.
-    pub fn takes_link(&self, upstream_id: u64) {
+    pub fn attach_link(&self, upstream_id: u64) {
         self.upstream_id.store(upstream_id, Ordering::SeqCst);
         self.link_changed.notify_waiters();
     }
 
     /// Records that the session could not get a dedicated link.
-    pub fn has_no_link(&self) {
-        self.keeps_link.store(false, Ordering::SeqCst);
+    pub fn mark_link_unavailable(&self) {
+        self.needs_dedicated_link.store(false, Ordering::SeqCst);
         self.link_changed.notify_waiters();
     }
 
     /// Makes the session keep a dedicated link until it ends, so that no other session reads the invalidations redirected to it.
-    pub fn keep_link(&self) {
-        self.keeps_link.store(true, Ordering::SeqCst);
+    pub fn require_dedicated_link(&self) {
+        self.needs_dedicated_link.store(true, Ordering::SeqCst);
         self.wake();
     }
 
     /// See [`ClientInfo::require_dedicated_link`].
-    pub fn keeps_link(&self) -> bool {
-        self.keeps_link.load(Ordering::SeqCst)
+    pub fn needs_dedicated_link(&self) -> bool {
+        self.needs_dedicated_link.load(Ordering::SeqCst)
     }
 
     /// Waits until the session has a dedicated link and returns its upstream client ID, or 0 if it cannot get one.
-    pub async fn link_comes(&self) -> u64 {
+    pub async fn wait_for_link(&self) -> u64 {
         loop {
             let mut changed = std::pin::pin!(self.link_changed.notified());
             changed.as_mut().enable();
             let upstream_id = self.upstream_id();
-            if upstream_id != 0 || !self.keeps_link() {
+            if upstream_id != 0 || !self.needs_dedicated_link() {
                 return upstream_id;
             }
             changed.await;
@@ -257,12 +257,12 @@ impl Card {
     /// Detaches the dedicated link and returns whether it can be reused. If `false`, the link must be closed: a command addressed to its
     /// upstream ID may be in flight and must not affect the next session.
     #[must_use]
-    pub fn parts_with_link(&self) -> bool {
+    pub fn detach_link(&self) -> bool {
         // Pinning and killing both set their flag before reading the ID, so at least one side sees the other's write.
         self.upstream_id.store(0, Ordering::SeqCst);
-        self.pins.load(Ordering::SeqCst) == 0
-            && !self.keeps_link()
-            && Wish::from_number(self.wish.load(Ordering::SeqCst)) != Wish::Kill
+        self.pin_count.load(Ordering::SeqCst) == 0
+            && !self.needs_dedicated_link()
+            && ControlRequest::from_number(self.signal.load(Ordering::SeqCst)) != ControlRequest::Kill
     }
 
     /// The upstream client ID of the dedicated link; 0 if there is none. To act on the link, use [`ClientInfo::pin`] instead.
@@ -271,9 +271,9 @@ impl Card {
     }
 
     /// Prevents another session from reusing the dedicated link while a command addresses it by its upstream ID.
-    pub fn pin(self: &Arc<Self>) -> Pin {
-        self.pins.fetch_add(1, Ordering::SeqCst);
-        Pin { upstream_id: self.upstream_id(), card: self.clone() }
+    pub fn pin(self: &Arc<Self>) -> LinkPin {
+        self.pin_count.fetch_add(1, Ordering::SeqCst);
+        LinkPin { upstream_id: self.upstream_id(), client_info: self.clone() }
     }
 
     pub fn set_waker(&self, waker: &Waker) {
@@ -283,30 +283,30 @@ impl Card {
 
 /// How a command is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Path {
+pub enum CommandPath {
     /// Forwarded on a shared link.
     Shared,
     /// Pipelined on the client's dedicated link.
-    Own,
+    Dedicated,
     /// Run alone, because Lockgate answers the command or inspects its reply.
     Single,
 }
 
-impl Path {
+impl CommandPath {
     /// The metric labels, in variant order.
     const NAMES: [&str; 3] = ["shared", "own", "single"];
 }
 
 /// A guard that prevents reuse of a dedicated link; see [`ClientInfo::pin`].
-pub struct Pin {
-    card: Arc<Card>,
+pub struct LinkPin {
+    client_info: Arc<ClientInfo>,
     /// The link's upstream client ID; 0 if there is no link.
     pub upstream_id: u64,
 }
 
-impl Drop for Pin {
+impl Drop for LinkPin {
     fn drop(&mut self) {
-        self.card.pins.fetch_sub(1, Ordering::SeqCst);
+        self.client_info.pin_count.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -315,18 +315,18 @@ pub type FieldNames = Arc<[Box<[u8]>]>;
 
 /// The state of `CLIENT PAUSE`, apart from [`Registry::paused_until_ms`].
 #[derive(Default)]
-struct Pauses {
+struct PauseState {
     /// The number of pauses requested through this process.
     count: u64,
     /// The value of `count` when the upstream was last probed for the end of the pause.
-    looked_at: u64,
+    probed_count: u64,
     /// When `CLIENT PAUSE ALL` ends, on the same scale as [`Registry::paused_until_ms`].
-    of_all_until_ms: u64,
+    all_paused_until_ms: u64,
 }
 
-impl Pauses {
+impl PauseState {
     fn end(&mut self, paused_until_ms: &AtomicU64) {
-        self.of_all_until_ms = 0;
+        self.all_paused_until_ms = 0;
         paused_until_ms.store(0, Ordering::Release);
     }
 }
@@ -344,133 +344,135 @@ pub struct ClientOrigin {
 
 /// The connection limit that caused a client to be rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TurnedAway {
+pub enum ConnectionLimitError {
     #[error("max number of clients reached")]
-    OfAll,
+    Total,
     #[error("max number of clients reached for your address")]
-    OfAddress,
+    PerAddress,
 }
 
 /// All clients of the process, and the connection limits.
 pub struct Registry {
-    clients: DashMap<u64, Arc<Card>>,
+    clients: DashMap<u64, Arc<ClientInfo>>,
     /// The addresses of connections to the admin server, by client id.
     admin_clients: DashMap<u64, String>,
     /// Connections that have not sent their PROXY header yet.
-    unannounced: AtomicUsize,
+    awaiting_proxy_header: AtomicUsize,
     next_id: AtomicU64,
     count: AtomicUsize,
-    most: AtomicUsize,
+    max_clients: AtomicUsize,
     /// Connections per IP address. Only tracked if there is a limit per address.
-    of_address: DashMap<IpAddr, usize>,
-    most_of_address: usize,
-    own_links: [AtomicU64; Why::ALL.len()],
+    count_per_address: DashMap<IpAddr, usize>,
+    max_per_address: usize,
+    dedicated_link_counters: [AtomicU64; DedicatedReason::ALL.len()],
     /// The command counts of clients that have disconnected.
-    commands_before: Mutex<[u64; Path::NAMES.len()]>,
-    since: Instant,
+    closed_command_counts: Mutex<[u64; CommandPath::NAMES.len()]>,
+    created_at: Instant,
     /// When `CLIENT PAUSE` stops blocking writes, in ms after `created_at`; 0 if there is no pause.
     paused_until_ms: AtomicU64,
-    pauses: Mutex<Pauses>,
+    pauses: Mutex<PauseState>,
     list_fields: Mutex<Option<FieldNames>>,
-    marks: RandomState,
+    credentials_hasher: RandomState,
 }
 
 impl Registry {
     /// Allows `max_clients` connections in total and `max_per_address` from one address. A `max_per_address` of 0 means no limit.
-    pub fn new(most: usize, most_of_address: usize) -> Arc<Registry> {
+    pub fn new(max_clients: usize, max_per_address: usize) -> Arc<Registry> {
         Arc::new(Registry {
             clients: DashMap::new(),
             admin_clients: DashMap::new(),
-            unannounced: AtomicUsize::new(0),
+            awaiting_proxy_header: AtomicUsize::new(0),
             next_id: AtomicU64::new(1),
             count: AtomicUsize::new(0),
-            most: AtomicUsize::new(most),
-            of_address: DashMap::new(),
-            most_of_address,
-            own_links: Default::default(),
-            commands_before: Mutex::default(),
-            since: Instant::now(),
+            max_clients: AtomicUsize::new(max_clients),
+            count_per_address: DashMap::new(),
+            max_per_address,
+            dedicated_link_counters: Default::default(),
+            closed_command_counts: Mutex::default(),
+            created_at: Instant::now(),
             paused_until_ms: AtomicU64::new(0),
             pauses: Mutex::default(),
             list_fields: Mutex::default(),
-            marks: RandomState::new(),
+            credentials_hasher: RandomState::new(),
         })
     }
 
     /// Changes the connection limit. Existing connections stay open.
-    pub fn takes_at_most(&self, most: usize) {
-        self.most.store(most, Ordering::Relaxed);
+    pub fn set_max_clients(&self, max_clients: usize) {
+        self.max_clients.store(max_clients, Ordering::Relaxed);
     }
 
     /// Registers a new client, unless a connection limit is reached.
-    pub fn admit(
+    pub fn register(
         self: &Arc<Self>,
         origin: ClientOrigin,
         fd: i32,
         is_unix: bool,
         profile: Profile,
-    ) -> Result<Member, TurnedAway> {
+    ) -> Result<ClientRegistration, ConnectionLimitError> {
         let ClientOrigin { peer, local, address } = origin;
-        if let Some(address) = address.filter(|_| self.most_of_address > 0) {
-            let mut count = self.of_address.entry(address).or_insert(0);
-            if *count >= self.most_of_address {
-                return Err(TurnedAway::OfAddress);
+        if let Some(address) = address.filter(|_| self.max_per_address > 0) {
+            let mut count = self.count_per_address.entry(address).or_insert(0);
+            if *count >= self.max_per_address {
+                return Err(ConnectionLimitError::PerAddress);
             }
             *count += 1;
         }
-        let most = self.most.load(Ordering::Relaxed).saturating_sub(self.unannounced.load(Ordering::Acquire));
-        let taken = self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < most).then_some(n + 1));
+        let max_clients =
+            self.max_clients.load(Ordering::Relaxed).saturating_sub(self.awaiting_proxy_header.load(Ordering::Acquire));
+        let taken =
+            self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < max_clients).then_some(n + 1));
         if taken.is_err() {
-            self.leaves(address);
-            return Err(TurnedAway::OfAll);
+            self.release_address_slot(address);
+            return Err(ConnectionLimitError::Total);
         }
-        let card = Arc::new(Card {
+        let client_info = Arc::new(ClientInfo {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
             peer,
             local,
             address,
             fd,
-            since: Instant::now(),
+            connected_at: Instant::now(),
             is_unix,
             profile: Mutex::new(profile),
-            last_ms: AtomicU64::new(0),
-            busy_ms: AtomicU64::new(0),
+            last_command_ms: AtomicU64::new(0),
+            last_busy_ms: AtomicU64::new(0),
             is_idle: AtomicBool::new(false),
             last_command: Default::default(),
-            commands: Default::default(),
-            wish: AtomicU8::new(0),
+            command_counts: Default::default(),
+            signal: AtomicU8::new(0),
             waker: Mutex::new(None),
             upstream_id: AtomicU64::new(0),
-            pins: AtomicU32::new(0),
-            keeps_link: AtomicBool::new(false),
+            pin_count: AtomicU32::new(0),
+            needs_dedicated_link: AtomicBool::new(false),
             link_changed: Notify::new(),
-            waits_for_lock: AtomicBool::new(false),
+            is_waiting_for_lock: AtomicBool::new(false),
             is_quitting: AtomicBool::new(false),
             is_blocked: AtomicBool::new(false),
             subscriptions: AtomicU32::new(0),
-            patterns: AtomicU32::new(0),
+            pattern_subscriptions: AtomicU32::new(0),
             shard_subscriptions: AtomicU32::new(0),
-            multi: AtomicI32::new(-1),
-            markers: AtomicU32::new(0),
+            queued_commands: AtomicI32::new(-1),
+            queued_markers: AtomicU32::new(0),
             is_watching: AtomicBool::new(false),
             is_monitor: AtomicBool::new(false),
             is_tracking: AtomicBool::new(false),
-            is_doubted: AtomicBool::new(false),
-            redirect: AtomicI64::new(-1),
+            is_unverified: AtomicBool::new(false),
+            tracking_redirect: AtomicI64::new(-1),
         });
-        self.clients.insert(card.id, card.clone());
-        Ok(Member { registry: self.clone(), card })
+        self.clients.insert(client_info.id, client_info.clone());
+        Ok(ClientRegistration { registry: self.clone(), client_info })
     }
 
     /// Counts a connection towards the limit while its PROXY header is awaited.
-    pub fn reserve(&self) -> Result<ReservedConnection<'_>, TurnedAway> {
-        let others = self.unannounced.fetch_add(1, Ordering::AcqRel) + self.count();
+    pub fn reserve(&self) -> Result<ReservedConnection<'_>, ConnectionLimitError> {
+        let others = self.awaiting_proxy_header.fetch_add(1, Ordering::AcqRel) + self.count();
         let reserved = ReservedConnection(self);
-        if others < self.most.load(Ordering::Relaxed) { Ok(reserved) } else { Err(TurnedAway::OfAll) }
+        if others < self.max_clients.load(Ordering::Relaxed) { Ok(reserved) } else { Err(ConnectionLimitError::Total) }
     }
 
     /// Registers a connection to the admin server, which has a limit of its own.
-    pub fn admin_client(self: &Arc<Self>, peer: String) -> AdminClient {
+    pub fn register_admin_client(self: &Arc<Self>, peer: String) -> AdminClient {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.admin_clients.insert(id, peer);
         AdminClient { registry: self.clone(), id }
@@ -478,63 +480,65 @@ impl Registry {
 
     /// The address of a Redis client or an admin client.
     pub fn address_of(&self, id: u64) -> Option<String> {
-        self.find(id).map(|card| card.peer.clone()).or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
+        self.find(id)
+            .map(|client_info| client_info.peer.clone())
+            .or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
     }
 
     /// Decrements the connection count of an address.
-    fn leaves(&self, address: Option<IpAddr>) {
-        if let Some(address) = address.filter(|_| self.most_of_address > 0) {
-            self.of_address.alter(&address, |_, count| count - 1);
-            self.of_address.remove_if(&address, |_, count| *count == 0);
+    fn release_address_slot(&self, address: Option<IpAddr>) {
+        if let Some(address) = address.filter(|_| self.max_per_address > 0) {
+            self.count_per_address.alter(&address, |_, count| count - 1);
+            self.count_per_address.remove_if(&address, |_, count| *count == 0);
         }
     }
 
     /// Wakes the sessions of clients that have been idle for `limit`.
-    pub fn look_for_idle(&self, limit: Duration) {
-        for card in self.all() {
-            if card.may_be_silent() {
-                card.is_busy();
+    pub fn wake_idle_clients(&self, limit: Duration) {
+        for client_info in self.all() {
+            if client_info.is_exempt_from_idle_timeout() {
+                client_info.mark_busy();
             } else {
-                card.is_idle.store(true, Ordering::Relaxed);
-                if card.is_idle(limit) {
-                    card.wake();
+                client_info.is_idle.store(true, Ordering::Relaxed);
+                if client_info.is_idle(limit) {
+                    client_info.wake();
                 }
             }
         }
     }
 
-    pub fn find(&self, id: u64) -> Option<Arc<Card>> {
-        self.clients.get(&id).map(|card| card.clone())
+    pub fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
+        self.clients.get(&id).map(|client_info| client_info.clone())
     }
 
     /// All clients, in the order in which they connected.
-    pub fn all(&self) -> Vec<Arc<Card>> {
-        let mut cards: Vec<_> = self.clients.iter().map(|entry| entry.value().clone()).collect();
-        cards.sort_by_key(|card| card.id);
-        cards
+    pub fn all(&self) -> Vec<Arc<ClientInfo>> {
+        let mut client_infos: Vec<_> = self.clients.iter().map(|entry| entry.value().clone()).collect();
+        client_infos.sort_by_key(|client_info| client_info.id);
+        client_infos
     }
 
     /// A keyed hash that identifies credentials without revealing them.
-    pub fn mark(&self, credentials: &Credentials) -> u64 {
-        self.marks.hash_one((credentials.name(), &credentials.password))
+    pub fn hash_credentials(&self, credentials: &Credentials) -> u64 {
+        self.credentials_hasher.hash_one((credentials.name(), &credentials.password))
     }
 
     /// Closes the connections that authenticated with these credentials before the upstream refused them at `refused_at`. Other connections
     /// of the same user stay, because they may use a newer password.
-    pub fn are_revoked(&self, credentials: &Credentials, asked: Instant) {
-        let (mark, user) = (self.mark(credentials), credentials.name().escape_ascii());
-        let is_theirs = |proof: AuthMark| proof.mark == mark && proof.at <= asked;
-        let theirs = self.all().into_iter().filter(|card| card.profile().proof.is_some_and(is_theirs));
-        let closed = theirs.inspect(|card| card.wish(Wish::Kill)).count();
+    pub fn disconnect_revoked(&self, credentials: &Credentials, refused_at: Instant) {
+        let (credentials_hash, user) = (self.hash_credentials(credentials), credentials.name().escape_ascii());
+        let is_match = |auth: AuthRecord| auth.credentials_hash == credentials_hash && auth.accepted_at <= refused_at;
+        let matching = self.all().into_iter().filter(|client_info| client_info.profile().auth.is_some_and(is_match));
+        let closed = matching.inspect(|client_info| client_info.signal(ControlRequest::Kill)).count();
         if closed > 0 {
             tracing::info!(%user, closed, "the upstream refuses this user's password; closing the connections that authenticated with it");
         }
     }
 
     /// The clients that have authenticated as one of `users`.
-    pub fn authenticated_as(&self, users: &[&[u8]]) -> Vec<Arc<Card>> {
-        let is_theirs = |profile: &Profile| profile.proof.is_some() && users.contains(&profile.user.as_slice());
-        self.all().into_iter().filter(|card| is_theirs(&card.profile())).collect()
+    pub fn authenticated_as(&self, users: &[&[u8]]) -> Vec<Arc<ClientInfo>> {
+        let is_match = |profile: &Profile| profile.auth.is_some() && users.contains(&profile.user.as_slice());
+        self.all().into_iter().filter(|client_info| is_match(&client_info.profile())).collect()
     }
 
     /// The number of connected clients.
@@ -543,12 +547,12 @@ impl Registry {
     }
 
     /// Records a client's `CLIENT PAUSE`. As in Redis, a pause never shortens an earlier one.
-    pub fn pause(&self, ms: u64, is_of_all: bool) {
+    pub fn pause(&self, ms: u64, pauses_all: bool) {
         let mut pauses = self.pauses();
         let until = self.now_ms().saturating_add(ms);
         pauses.count += 1;
-        if is_of_all {
-            pauses.of_all_until_ms = pauses.of_all_until_ms.max(until);
+        if pauses_all {
+            pauses.all_paused_until_ms = pauses.all_paused_until_ms.max(until);
         }
         self.paused_until_ms.fetch_max(until, Ordering::AcqRel);
     }
@@ -560,30 +564,30 @@ impl Registry {
 
     /// Whether a `CLIENT PAUSE ALL` is known to be in effect.
     pub fn is_all_paused(&self) -> bool {
-        self.now_ms() < self.pauses().of_all_until_ms
+        self.now_ms() < self.pauses().all_paused_until_ms
     }
 
     /// Decides whether the caller should probe for the end of the pause, by sending a command that a pause blocks. Returns the pause count
     /// to pass to [`Registry::finish_pause_probe`]. Returns `None` if the latest pause was already probed, or during `CLIENT PAUSE ALL`.
-    pub fn looks_at_pauses(&self) -> Option<u64> {
+    pub fn start_pause_probe(&self) -> Option<u64> {
         let mut pauses = self.pauses();
-        if pauses.looked_at == pauses.count || self.now_ms() < pauses.of_all_until_ms {
+        if pauses.probed_count == pauses.count || self.now_ms() < pauses.all_paused_until_ms {
             return None;
         }
-        pauses.looked_at = pauses.count;
+        pauses.probed_count = pauses.count;
         Some(pauses.count)
     }
 
     /// Ends the pause after a probe got through, unless another pause began since the probe was sent. `count` is the pause count at that
     /// time.
-    pub fn pauses_are_over(&self, count: u64) {
+    pub fn finish_pause_probe(&self, count: u64) {
         let mut pauses = self.pauses();
         if pauses.count == count {
             pauses.end(&self.paused_until_ms);
         }
     }
 
-    fn pauses(&self) -> MutexGuard<'_, Pauses> {
+    fn pauses(&self) -> MutexGuard<'_, PauseState> {
         self.pauses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -598,53 +602,64 @@ impl Registry {
         self.list_fields.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub fn saw_list_fields(&self, names: FieldNames) {
+    pub fn set_list_fields(&self, names: FieldNames) {
         *self.list_fields.lock().unwrap_or_else(PoisonError::into_inner) = Some(names);
     }
 
     /// Returns the ID of the client whose dedicated link has this upstream client ID.
     pub fn find_by_link(&self, upstream_id: u64) -> Option<u64> {
-        self.clients.iter().find(|card| card.upstream_id() == upstream_id).map(|card| card.id)
+        self.clients
+            .iter()
+            .find(|client_info| client_info.upstream_id() == upstream_id)
+            .map(|client_info| client_info.id)
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub fn took_own_link(&self, why: Why) {
-        self.own_links[why.index()].fetch_add(1, Ordering::Relaxed);
+    pub fn count_dedicated_link(&self, reason: DedicatedReason) {
+        self.dedicated_link_counters[reason.index()].fetch_add(1, Ordering::Relaxed);
     }
 
     /// The total number of commands since startup, by path.
-    pub fn commands(&self) -> [(&'static str, u64); Path::NAMES.len()] {
-        let before = self.commands_before.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn command_counts(&self) -> [(&'static str, u64); CommandPath::NAMES.len()] {
+        let before = self.closed_command_counts.lock().unwrap_or_else(PoisonError::into_inner);
         let mut sums = *before;
-        for card in &self.clients {
-            sums.iter_mut().zip(&card.commands).for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
+        for client_info in &self.clients {
+            sums.iter_mut()
+                .zip(&client_info.command_counts)
+                .for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
         }
-        std::array::from_fn(|path| (Path::NAMES[path], sums[path]))
+        std::array::from_fn(|path| (CommandPath::NAMES[path], sums[path]))
     }
 
     /// How many dedicated links have been taken since startup, by reason.
-    pub fn own_links_taken(&self) -> impl Iterator<Item = (Why, u64)> + '_ {
-        Why::ALL.iter().zip(&self.own_links).map(|(why, count)| (*why, count.load(Ordering::Relaxed)))
+    pub fn dedicated_link_counts(&self) -> impl Iterator<Item = (DedicatedReason, u64)> + '_ {
+        DedicatedReason::ALL
+            .iter()
+            .zip(&self.dedicated_link_counters)
+            .map(|(reason, count)| (*reason, count.load(Ordering::Relaxed)))
     }
 }
 
 /// A client's registration. Dropping it removes the client from the registry.
-pub struct Member {
+pub struct ClientRegistration {
     registry: Arc<Registry>,
-    pub card: Arc<Card>,
+    pub client_info: Arc<ClientInfo>,
 }
 
-impl Drop for Member {
+impl Drop for ClientRegistration {
     fn drop(&mut self) {
         // Hold the lock across both steps, so that readers count this client's commands exactly once.
-        let mut before = self.registry.commands_before.lock().unwrap_or_else(PoisonError::into_inner);
-        before.iter_mut().zip(&self.card.commands).for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
-        self.registry.clients.remove(&self.card.id);
+        let mut before = self.registry.closed_command_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        before
+            .iter_mut()
+            .zip(&self.client_info.command_counts)
+            .for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
+        self.registry.clients.remove(&self.client_info.id);
         drop(before);
-        self.registry.leaves(self.card.address);
+        self.registry.release_address_slot(self.client_info.address);
         self.registry.count.fetch_sub(1, Ordering::AcqRel);
     }
 }
@@ -654,7 +669,7 @@ pub struct ReservedConnection<'a>(&'a Registry);
 
 impl Drop for ReservedConnection<'_> {
     fn drop(&mut self) {
-        self.0.unannounced.fetch_sub(1, Ordering::AcqRel);
+        self.0.awaiting_proxy_header.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -674,15 +689,17 @@ impl Drop for AdminClient {
 mod tests {
     use super::*;
 
-    fn member() -> Member {
-        Registry::new(1, 0).admit(ClientOrigin::default(), 0, false, Profile::default()).expect("below the connection limit")
+    fn registration() -> ClientRegistration {
+        Registry::new(1, 0)
+            .register(ClientOrigin::default(), 0, false, Profile::default())
+            .expect("below the connection limit")
     }
 
     #[test]
-    fn a_name_that_no_command_has_breaks_no_line() {
-        let client = member();
-        client.card.touch(b"client|cr\r\nlf id");
-        assert_eq!(client.card.last_command(), b"client|cr??lf?id");
+    fn unprintable_command_name_is_sanitized() {
+        let client = registration();
+        client.client_info.record_command(b"client|cr\r\nlf id");
+        assert_eq!(client.client_info.last_command(), b"client|cr??lf?id");
     }
 
     #[test]
@@ -696,48 +713,48 @@ mod tests {
     }
 
     #[test]
-    fn what_got_through_before_another_pause_does_not_end_that() {
+    fn stale_probe_does_not_end_a_newer_pause() {
         let registry = Registry::new(0, 0);
         registry.pause(60_000, false);
-        let first = registry.looks_at_pauses().expect("no probe has started");
-        assert_eq!(registry.looks_at_pauses(), None, "a probe is already running");
+        let first = registry.start_pause_probe().expect("no probe has started");
+        assert_eq!(registry.start_pause_probe(), None, "a probe is already running");
         registry.pause(60_000, false);
-        registry.pauses_are_over(first);
+        registry.finish_pause_probe(first);
         assert!(registry.is_paused());
-        let second = registry.looks_at_pauses().expect("the second pause needs a probe");
-        registry.pauses_are_over(second);
+        let second = registry.start_pause_probe().expect("the second pause needs a probe");
+        registry.finish_pause_probe(second);
         assert!(!registry.is_paused());
         registry.pause(60_000, true);
-        assert_eq!(registry.looks_at_pauses(), None, "no probe during PAUSE ALL");
+        assert_eq!(registry.start_pause_probe(), None, "no probe during PAUSE ALL");
     }
 
     #[test]
-    fn a_link_that_somebody_acts_on_is_not_lent_on() {
-        let member = member();
-        let card = &member.card;
-        card.takes_link(7);
-        let pin = card.pin();
+    fn pinned_or_killed_link_is_not_reused() {
+        let registration = registration();
+        let client_info = &registration.client_info;
+        client_info.attach_link(7);
+        let pin = client_info.pin();
         assert_eq!(pin.upstream_id, 7);
-        assert!(!card.parts_with_link(), "while it is pinned");
+        assert!(!client_info.detach_link(), "while it is pinned");
         drop(pin);
-        card.takes_link(8);
-        assert!(card.parts_with_link());
-        assert_eq!(card.pin().upstream_id, 0);
-        card.takes_link(9);
-        card.wish(Wish::Kill);
-        assert!(!card.parts_with_link(), "a CLIENT KILL for its ID may be in flight");
+        client_info.attach_link(8);
+        assert!(client_info.detach_link());
+        assert_eq!(client_info.pin().upstream_id, 0);
+        client_info.attach_link(9);
+        client_info.signal(ControlRequest::Kill);
+        assert!(!client_info.detach_link(), "a CLIENT KILL for its ID may be in flight");
     }
 
     #[test]
-    fn who_is_to_be_closed_is_not_saved_by_being_unblocked() {
-        let member = member();
-        member.card.wish(Wish::UnblockError);
-        assert_eq!(member.card.wished(), Wish::UnblockError);
-        member.card.wish(Wish::Kill);
-        for later in [Wish::UnblockTimeout, Wish::UnblockError, Wish::None] {
-            member.card.wish(later);
-            member.card.fulfil();
-            assert_eq!(member.card.wished(), Wish::Kill, "{later:?}");
+    fn unblock_does_not_override_kill() {
+        let registration = registration();
+        registration.client_info.signal(ControlRequest::UnblockError);
+        assert_eq!(registration.client_info.pending_control_request(), ControlRequest::UnblockError);
+        registration.client_info.signal(ControlRequest::Kill);
+        for later in [ControlRequest::UnblockTimeout, ControlRequest::UnblockError, ControlRequest::None] {
+            registration.client_info.signal(later);
+            registration.client_info.clear_control_request();
+            assert_eq!(registration.client_info.pending_control_request(), ControlRequest::Kill, "{later:?}");
         }
     }
 }

@@ -9,31 +9,31 @@ pub type WarmupReply = oneshot::Sender<usize>;
 
 /// The channels that send warm-up requests to the workers.
 #[derive(Debug, Default)]
-pub struct Warmups(Mutex<Vec<mpsc::UnboundedSender<WarmupReply>>>);
+pub struct WarmupChannels(Mutex<Vec<mpsc::UnboundedSender<WarmupReply>>>);
 
-impl Warmups {
+impl WarmupChannels {
     /// Adds a worker and returns its receiver. Requests sent before the worker starts are queued.
-    pub fn of_worker(&self) -> mpsc::UnboundedReceiver<WarmupReply> {
-        let (tell, told) = mpsc::unbounded_channel();
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(tell);
-        told
+    pub fn add_worker(&self) -> mpsc::UnboundedReceiver<WarmupReply> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
+        receiver
     }
 
     /// Sends a request to every worker and returns the total number of connection attempts started.
-    pub async fn all(&self) -> usize {
+    pub async fn warm_up_all(&self) -> usize {
         let workers = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let asked: Vec<_> = workers
+        let pending: Vec<_> = workers
             .iter()
             .filter_map(|worker| {
-                let (answer, answered) = oneshot::channel();
-                worker.send(answer).ok().map(|()| answered)
+                let (reply_sender, reply_receiver) = oneshot::channel();
+                worker.send(reply_sender).ok().map(|()| reply_receiver)
             })
             .collect();
-        let mut dialled = 0;
-        for answered in asked {
+        let mut started = 0;
+        for reply_receiver in pending {
             // A worker that is shutting down does not reply.
-            dialled += answered.await.unwrap_or(0);
+            started += reply_receiver.await.unwrap_or(0);
         }
-        dialled
+        started
     }
 }

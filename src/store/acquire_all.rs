@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::reply::Reply;
-use super::value::{FENCE_MAX, Fields};
-use super::{Layout, Store, StoreError, flag, odd_reply, script};
-use crate::domain::{CallId, FIELD_SEPARATOR, Fence, Level, LockKey};
+use super::value::{LockValue, MAX_FENCE};
+use super::{KeyLayout, Store, StoreError, encode_flag, script, unexpected_reply};
+use crate::domain::{CallId, FIELD_SEPARATOR, Fence, LockKey, PriorityLevel};
 use crate::locks::Grant;
 use crate::upstream::call::Caller;
 use crate::upstream::cluster::slot::Slot;
 
 /// One attempt to acquire several locks.
 #[derive(Debug, Clone, Copy)]
-pub struct AllAsked<'a> {
+pub struct AcquireAllAttempt<'a> {
     pub owner: &'a [u8],
     /// The call ID to write into the lock values.
     pub call: CallId,
-    pub level: Level,
+    pub level: PriorityLevel,
     /// The lease of each lock.
     pub lease_ms: u64,
     /// Unix time in ms.
@@ -26,30 +26,30 @@ pub struct AllAsked<'a> {
 
 /// One lock of a successful [`AcquireAllAttempt`].
 #[derive(Debug, Clone)]
-pub struct Taken {
+pub struct AcquiredLock {
     pub grant: Grant,
     /// `true` if this call acquired the lock, `false` if the owner already held it.
     pub is_new: bool,
     /// The previous full value, if the owner already held the lock.
-    pub before: Option<Arc<[u8]>>,
+    pub previous_value: Option<Arc<[u8]>>,
 }
 
 /// The result of an [`AcquireAllAttempt`].
 #[derive(Debug, Clone)]
-pub enum AllAcquired {
+pub enum AcquireAllReply {
     /// All locks were granted. They are listed in key order.
-    Granted(Vec<Taken>),
+    Granted(Vec<AcquiredLock>),
     /// No lock was granted, because a key has another holder or a waiter.
-    InTheWay {
+    Blocked {
         /// The index of the first such key.
-        place: usize,
+        key_index: usize,
         /// The key is under a short provisional hold of another `LOCK.ACQUIREALL`.
-        is_bridge: bool,
+        is_provisional: bool,
     },
 }
 
 /// The meta field that marks a provisional hold: a short hold that `LOCK.ACQUIREALL` keeps until it attempts all of its keys.
-pub const BRIDGE: &[u8] = b"lockgate:bridge";
+pub const PROVISIONAL_META: &[u8] = b"lockgate:bridge";
 
 impl Store {
     /// Acquires all `keys` or none. The keys must share a slot. Retrying with the same call ID is safe.
@@ -57,107 +57,120 @@ impl Store {
         &self,
         caller: &C,
         keys: &[LockKey],
-        asked: &AllAsked<'_>,
+        request: &AcquireAllAttempt<'_>,
         is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<AllAcquired, StoreError> {
+    ) -> Result<AcquireAllReply, StoreError> {
         if let Some(masters) = caller.masters() {
-            return Box::pin(self.acquire_all_on_most(masters, keys, asked, is_rule_key)).await;
+            return Box::pin(self.acquire_all_on_quorum(masters, keys, request, is_rule_key)).await;
         }
-        self.take(caller, keys, asked, is_rule_key, b"").await
+        self.run_acquire_all(caller, keys, request, is_rule_key, b"").await
     }
 
     /// Takes provisional holds on all free keys or on none, and leaves keys that the owner holds unchanged. `acquire_all` makes the holds
     /// permanent.
-    pub async fn take_for_now<C: Caller>(
+    pub async fn acquire_provisionally<C: Caller>(
         &self,
         caller: &C,
         keys: &[LockKey],
-        asked: &AllAsked<'_>,
+        request: &AcquireAllAttempt<'_>,
         is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<AllAcquired, StoreError> {
-        self.take(caller, keys, asked, is_rule_key, BRIDGE).await
+    ) -> Result<AcquireAllReply, StoreError> {
+        self.run_acquire_all(caller, keys, request, is_rule_key, PROVISIONAL_META).await
     }
 
     /// Groups the indices of `keys` by cluster slot, in order of first appearance. Outside a cluster there is one group.
-    pub fn groups(&self, keys: &[LockKey]) -> Vec<Vec<usize>> {
-        if self.layout == Layout::Plain {
+    pub fn group_by_slot(&self, keys: &[LockKey]) -> Vec<Vec<usize>> {
+        if self.layout == KeyLayout::Plain {
             return vec![(0..keys.len()).collect()];
         }
         let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
-        for (place, key) in keys.iter().enumerate() {
-            let slot = Slot::of(&key.name);
-            match groups.iter_mut().find(|(known, _)| *known == slot) {
-                Some((_, places)) => places.push(place),
-                None => groups.push((slot, vec![place])),
+        for (key_index, key) in keys.iter().enumerate() {
+            let slot = Slot::for_key(&key.name);
+            match groups.iter_mut().find(|(group_slot, _)| *group_slot == slot) {
+                Some((_, indices)) => indices.push(key_index),
+                None => groups.push((slot, vec![key_index])),
             }
         }
-        groups.into_iter().map(|(_, places)| places).collect()
+        groups.into_iter().map(|(_, indices)| indices).collect()
     }
 
-    async fn take<C: Caller>(
+    async fn run_acquire_all<C: Caller>(
         &self,
         caller: &C,
         keys: &[LockKey],
-        asked: &AllAsked<'_>,
+        request: &AcquireAllAttempt<'_>,
         is_rule_key: impl Fn(&LockKey) -> bool,
         meta: &[u8],
-    ) -> Result<AllAcquired, StoreError> {
+    ) -> Result<AcquireAllReply, StoreError> {
         const SEPARATOR: char = FIELD_SEPARATOR as char;
-        let AllAsked { owner, call, level, lease_ms, now_ms } = *asked;
-        let Some(first) = keys.first() else { return Ok(AllAcquired::Granted(Vec::new())) };
-        let caller = &self.reach(caller, &first.name).await?;
+        let AcquireAllAttempt { owner, call, level, lease_ms, now_ms } = *request;
+        let Some(first) = keys.first() else { return Ok(AcquireAllReply::Granted(Vec::new())) };
+        let caller = &self.bind_to_master(caller, &first.name).await?;
         let (floor, ahead, lease) = (self.floor().to_string(), self.ahead_us().to_string(), lease_ms.to_string());
         let (level, node) = (level.number(), &self.node);
-        let tail = format!("{SEPARATOR}{level}{SEPARATOR}{now_ms}{SEPARATOR}{node}:{call}{SEPARATOR}");
-        let tail = [tail.as_bytes(), meta].concat();
-        let queues: Vec<Vec<u8>> = keys.iter().map(|key| self.layout.queue(key)).collect();
+        let suffix = format!("{SEPARATOR}{level}{SEPARATOR}{now_ms}{SEPARATOR}{node}:{call}{SEPARATOR}");
+        let suffix = [suffix.as_bytes(), meta].concat();
+        let queues: Vec<Vec<u8>> = keys.iter().map(|key| self.layout.queue_key(key)).collect();
         let mut names: Vec<&[u8]> = keys.iter().map(|key| &*key.name).collect();
         names.extend(queues.iter().map(Vec::as_slice));
-        let counter = self.layout.fence_counter(first);
+        let counter = self.layout.fence_counter_key(first);
         names.push(&counter);
-        let mut args = vec![floor.as_bytes(), owner, lease.as_bytes(), &tail, BRIDGE, ahead.as_bytes()];
-        args.extend(keys.iter().map(|key| flag(is_rule_key(key))));
+        let mut args = vec![floor.as_bytes(), owner, lease.as_bytes(), &suffix, PROVISIONAL_META, ahead.as_bytes()];
+        args.extend(keys.iter().map(|key| encode_flag(is_rule_key(key))));
         let Reply::Array(parts) = self.run(&script::ACQUIRE_ALL, caller, &names, &args).await? else {
-            return Err(odd_reply());
+            return Err(unexpected_reply());
         };
-        let place = |number: i64| {
-            let place = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
-            place.filter(|place| *place < keys.len()).ok_or_else(odd_reply)
+        let key_index = |number: i64| {
+            let key_index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
+            key_index.filter(|key_index| *key_index < keys.len()).ok_or_else(unexpected_reply)
         };
         match parts.as_slice() {
-            [Reply::Text(word), taken @ ..] if word == b"granted" && taken.len() == keys.len() => {
-                let taken = taken.iter().map(|taken| self.taken(taken, owner, &tail, call));
-                Ok(AllAcquired::Granted(taken.collect::<Result<_, _>>()?))
+            [Reply::Text(status), entry @ ..] if status == b"granted" && entry.len() == keys.len() => {
+                let entry = entry.iter().map(|entry| self.parse_acquired_lock(entry, owner, &suffix, call));
+                Ok(AcquireAllReply::Granted(entry.collect::<Result<_, _>>()?))
             }
-            [Reply::Text(word), Reply::Integer(number), Reply::Integer(is_bridge)] if word == b"in the way" => {
-                Ok(AllAcquired::InTheWay { place: place(*number)?, is_bridge: *is_bridge == 1 })
+            [Reply::Text(status), Reply::Integer(number), Reply::Integer(is_provisional)]
+                if status == b"in the way" =>
+            {
+                Ok(AcquireAllReply::Blocked { key_index: key_index(*number)?, is_provisional: *is_provisional == 1 })
             }
-            [Reply::Text(word), Reply::Integer(number)] if word == b"no lock" => {
-                Err(StoreError::NotALock(keys[place(*number)?].clone()))
+            [Reply::Text(status), Reply::Integer(number)] if status == b"no lock" => {
+                Err(StoreError::NotALock(keys[key_index(*number)?].clone()))
             }
-            _ => Err(odd_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
-    fn taken(&self, taken: &Reply, owner: &[u8], tail: &[u8], call: CallId) -> Result<Taken, StoreError> {
-        match taken {
+    fn parse_acquired_lock(
+        &self,
+        entry: &Reply,
+        owner: &[u8],
+        suffix: &[u8],
+        call: CallId,
+    ) -> Result<AcquiredLock, StoreError> {
+        match entry {
             Reply::Integer(fence) => {
-                let fence =
-                    u64::try_from(*fence).ok().filter(|fence| (1..=FENCE_MAX).contains(fence)).ok_or_else(odd_reply)?;
-                self.fence_max.fetch_max(fence, Ordering::Relaxed);
+                let fence = u64::try_from(*fence)
+                    .ok()
+                    .filter(|fence| (1..=MAX_FENCE).contains(fence))
+                    .ok_or_else(unexpected_reply)?;
+                self.max_fence.fetch_max(fence, Ordering::Relaxed);
                 let digits = fence.to_string();
-                let value: Arc<[u8]> = [owner, &[FIELD_SEPARATOR], digits.as_bytes(), tail].concat().into();
-                Ok(Taken { grant: Grant { fence: Fence(fence), value }, is_new: true, before: None })
+                let value: Arc<[u8]> = [owner, &[FIELD_SEPARATOR], digits.as_bytes(), suffix].concat().into();
+                Ok(AcquiredLock { grant: Grant { fence: Fence(fence), value }, is_new: true, previous_value: None })
             }
             Reply::Array(values) => {
-                let [Reply::Text(before), Reply::Text(now)] = values.as_slice() else { return Err(odd_reply()) };
-                let fence = Fields::read(now).ok_or_else(odd_reply)?.fence;
+                let [Reply::Text(before), Reply::Text(current)] = values.as_slice() else {
+                    return Err(unexpected_reply());
+                };
+                let fence = LockValue::parse(current).ok_or_else(unexpected_reply)?.fence;
                 // If the previous value names this call, an earlier attempt acquired the lock and its reply was lost.
-                let is_new = self.names_call(before).is_some_and(|named| named.call == call && !named.is_repeat);
-                let grant = Grant { fence, value: now.as_slice().into() };
-                Ok(Taken { grant, is_new, before: Some(before.as_slice().into()) })
+                let is_new =
+                    self.resolve_local_call(before).is_some_and(|named| named.call == call && !named.is_repeat);
+                let grant = Grant { fence, value: current.as_slice().into() };
+                Ok(AcquiredLock { grant, is_new, previous_value: Some(before.as_slice().into()) })
             }
-            _ => Err(odd_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 }

@@ -1,31 +1,31 @@
 //! Runs several non-waiting lock calls in one script (`lua/batch.lua`). Most of a lock's cost on the upstream is starting a script, reading
 //! the clock and writing the fence counter, and a batch does these once.
 
+use super::arg_buffer::ArgBuffer;
 use super::reply::Reply;
 use super::script::{self, Script};
-use super::words::Words;
-use super::{Ask, Store, StoreError, Times, odd_reply, release_terms, standing};
+use super::{AcquireAttempt, ScriptContext, Store, StoreError, unexpected_reply, write_rank_input, write_release_args};
 use crate::domain::{Fence, LockKey};
-use crate::locks::Form;
+use crate::locks::ValueSpec;
 use crate::upstream::call::Caller;
 
 /// Maximum number of calls in one batch. The script blocks the upstream for about 3 µs per call.
-pub const BATCH_MAX: usize = 64;
+pub const MAX_BATCH_CALLS: usize = 64;
 
 /// One call in a batch. This node must have no waiter for its key.
 #[derive(Debug, Clone, Copy)]
-pub struct BatchStep<'a> {
+pub struct BatchScriptCall<'a> {
     pub key: &'a LockKey,
     /// Whether the key matches a lock rule.
     pub is_rule_key: bool,
-    pub transition: Transition<'a>,
+    pub operation: BatchOperation<'a>,
 }
 
 /// The operation that a batched call performs.
 #[derive(Debug, Clone, Copy)]
-pub enum Transition<'a> {
+pub enum BatchOperation<'a> {
     /// `LOCK.ACQUIRE` or `SET NX` without waiting.
-    Acquire(&'a Ask),
+    Acquire(&'a AcquireAttempt),
     /// `LOCK.RELEASE` with the owner and an optional fence.
     Release(&'a [u8], Option<Fence>),
 }
@@ -36,7 +36,7 @@ pub struct ScriptReply(pub(super) Reply);
 
 impl Store {
     /// Checks whether the user of `caller` may run a batch on arbitrary keys. Returns `None` if the upstream could not answer.
-    pub async fn may_batch<C: Caller>(&self, caller: &C) -> Option<bool> {
+    pub async fn probe_batch_permission<C: Caller>(&self, caller: &C) -> Option<bool> {
         match self.run(&script::MAY_BATCH, caller, &[], &[]).await {
             Ok(reply) => Some(reply == Reply::Integer(1)),
             Err(StoreError::Refused(line)) if line.starts_with("NOPERM") || line.starts_with("ERR") => Some(false),
@@ -51,63 +51,65 @@ impl Store {
     pub async fn run_batch<C: Caller>(
         &self,
         caller: &C,
-        steps: &[BatchStep<'_>],
-        times: Times,
+        steps: &[BatchScriptCall<'_>],
+        context: ScriptContext,
     ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
         let Some(first) = steps.first() else { return Ok(Vec::new()) };
-        let caller = &self.reach(caller, &first.key.name).await?;
+        let caller = &self.bind_to_master(caller, &first.key.name).await?;
         if steps.len() == 1 {
-            let (script, words) = self.single(first, times);
-            return Ok(vec![self.run_on(script, caller, first.key, &words.list()).await.map(ScriptReply)]);
+            let (script, encoded) = self.encode_single_call(first, context);
+            return Ok(vec![self.run_on_lock(script, caller, first.key, &encoded.to_slices()).await.map(ScriptReply)]);
         }
-        let words = self.batch_words(first.key, steps, times);
-        let words = words.list();
-        let (keys, args) = words.split_at(2 * steps.len() + 1);
+        let encoded = self.encode_batch(first.key, steps, context);
+        let encoded = encoded.to_slices();
+        let (keys, args) = encoded.split_at(2 * steps.len() + 1);
         match self.run(&script::BATCH, caller, keys, args).await? {
             Reply::Array(replies) if replies.len() == steps.len() => {
-                Ok(replies.into_iter().map(|reply| self.unless_refused(reply).map(ScriptReply)).collect())
+                Ok(replies.into_iter().map(|reply| self.check_error_reply(reply).map(ScriptReply)).collect())
             }
-            _ => Err(odd_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
-    fn single(&self, step: &BatchStep<'_>, times: Times) -> (&'static Script, Words) {
-        match step.transition {
-            Transition::Acquire(ask) => self.asking(ask, &[], times, step.is_rule_key),
-            Transition::Release(owner, fence) => {
-                (&script::RELEASE, self.releasing(Some(owner), fence, &[], times, step.is_rule_key))
+    fn encode_single_call(&self, step: &BatchScriptCall<'_>, context: ScriptContext) -> (&'static Script, ArgBuffer) {
+        match step.operation {
+            BatchOperation::Acquire(attempt) => self.encode_acquire(attempt, &[], context, step.is_rule_key),
+            BatchOperation::Release(owner, fence) => {
+                (&script::RELEASE, self.encode_release(Some(owner), fence, &[], context, step.is_rule_key))
             }
         }
     }
 
     /// Encodes `KEYS` and then `ARGV` for `lua/batch.lua`.
-    fn batch_words(&self, first: &LockKey, steps: &[BatchStep<'_>], times: Times) -> Words {
-        let mut words = Words::for_calls(steps.len());
-        steps.iter().for_each(|step| words.word(&step.key.name));
-        steps.iter().for_each(|step| words.put(super::companion::QUEUE_PREFIX).word(&step.key.name));
-        words.word(&self.layout.fence_counter(first));
-        self.write_head(&mut words, times);
+    fn encode_batch(&self, first: &LockKey, steps: &[BatchScriptCall<'_>], context: ScriptContext) -> ArgBuffer {
+        let mut encoded = ArgBuffer::for_batch(steps.len());
+        steps.iter().for_each(|step| encoded.push_arg(&step.key.name));
+        steps.iter().for_each(|step| encoded.append(super::companion::QUEUE_PREFIX).push_arg(&step.key.name));
+        encoded.push_arg(&self.layout.fence_counter_key(first));
+        self.write_common_args(&mut encoded, context);
         for step in steps {
-            words.put(match step.transition {
-                Transition::Acquire(Ask { form: Form::Lock { .. }, .. }) => b"A",
-                Transition::Acquire(Ask { form: Form::Plain { .. }, .. }) => b"S",
-                Transition::Release(..) => b"R",
+            encoded.append(match step.operation {
+                BatchOperation::Acquire(AcquireAttempt { form: ValueSpec::Lock { .. }, .. }) => b"A",
+                BatchOperation::Acquire(AcquireAttempt { form: ValueSpec::SetNx { .. }, .. }) => b"S",
+                BatchOperation::Release(..) => b"R",
             });
         }
-        words.end();
+        encoded.end_arg();
         for step in steps {
-            if let Transition::Acquire(ask) = step.transition {
-                standing(&mut words, ask, step.is_rule_key);
+            if let BatchOperation::Acquire(attempt) = step.operation {
+                write_rank_input(&mut encoded, attempt, step.is_rule_key);
             }
-            words.put(b"\n");
+            encoded.append(b"\n");
         }
-        words.end();
+        encoded.end_arg();
         for step in steps {
-            match step.transition {
-                Transition::Acquire(ask) => self.write_form(&mut words, ask, times),
-                Transition::Release(owner, fence) => release_terms(&mut words, Some(owner), fence, step.is_rule_key),
+            match step.operation {
+                BatchOperation::Acquire(attempt) => self.write_value_and_lease(&mut encoded, attempt, context),
+                BatchOperation::Release(owner, fence) => {
+                    write_release_args(&mut encoded, Some(owner), fence, step.is_rule_key)
+                }
             }
         }
-        words
+        encoded
     }
 }

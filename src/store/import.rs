@@ -1,13 +1,13 @@
 //! Writes a lock that was exported from another upstream.
 
 use super::reply::Reply;
-use super::{Store, StoreError, odd_reply, script};
-use crate::domain::{FIELD_SEPARATOR, Fence, Level, LockKey};
+use super::{Store, StoreError, script, unexpected_reply};
+use crate::domain::{FIELD_SEPARATOR, Fence, LockKey, PriorityLevel};
 use crate::upstream::call::Caller;
 
 /// The lock to import.
 #[derive(Debug, Clone, Copy)]
-pub enum Import<'a> {
+pub enum ImportedLock<'a> {
     /// A `SET NX` lock.
     Plain {
         value: &'a [u8],
@@ -15,11 +15,11 @@ pub enum Import<'a> {
         lease_ms: Option<u64>,
     },
     /// A `LOCK.*` lock.
-    Long {
+    Fenced {
         owner: &'a [u8],
         /// The fence that the holder was given; `None` issues a new one.
         fence: Option<Fence>,
-        level: Level,
+        level: PriorityLevel,
         /// Start of the hold, in Unix ms.
         acquired_at_ms: u64,
         /// Client-supplied metadata.
@@ -31,11 +31,11 @@ pub enum Import<'a> {
 
 /// The result of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Imported {
+pub enum ImportOutcome {
     /// The lock was written with this fence (0 for a `SET NX` lock).
     Written(Fence),
     /// The key already exists and was left unchanged.
-    Taken,
+    KeyExists,
 }
 
 impl Store {
@@ -44,14 +44,14 @@ impl Store {
         &self,
         caller: &C,
         key: &LockKey,
-        import: &Import<'_>,
-    ) -> Result<Imported, StoreError> {
-        let caller = &self.reach(caller, &key.name).await?;
-        let (owner, lease, fence, rest) = match *import {
-            Import::Plain { value, lease_ms } => {
+        import: &ImportedLock<'_>,
+    ) -> Result<ImportOutcome, StoreError> {
+        let caller = &self.bind_to_master(caller, &key.name).await?;
+        let (owner, lease, fence, suffix) = match *import {
+            ImportedLock::Plain { value, lease_ms } => {
                 (value, lease_ms.map(|ms| ms.to_string()).unwrap_or_default(), "none".to_owned(), Vec::new())
             }
-            Import::Long { owner, fence, level, acquired_at_ms, meta, lease_ms } => {
+            ImportedLock::Fenced { owner, fence, level, acquired_at_ms, meta, lease_ms } => {
                 let separator = char::from(FIELD_SEPARATOR);
                 let (level, node) = (level.number(), self.node());
                 let head = format!("{separator}{level}{separator}{acquired_at_ms}{separator}{node}:0{separator}");
@@ -59,16 +59,18 @@ impl Store {
                 (owner, lease_ms.to_string(), fence, [head.as_bytes(), meta].concat())
             }
         };
-        let args =
-            [self.floor().to_string().as_bytes(), lease.as_bytes(), fence.as_bytes(), owner, &rest].map(<[u8]>::to_vec);
+        let args = [self.floor().to_string().as_bytes(), lease.as_bytes(), fence.as_bytes(), owner, &suffix]
+            .map(<[u8]>::to_vec);
         let args = args.each_ref().map(Vec::as_slice);
-        match self.run(&script::IMPORT, caller, &[&key.name, &self.layout.fence_counter(key)], &args).await? {
-            Reply::Integer(-1) => Ok(Imported::Taken),
+        match self.run(&script::IMPORT, caller, &[&key.name, &self.layout.fence_counter_key(key)], &args).await? {
+            Reply::Integer(-1) => Ok(ImportOutcome::KeyExists),
             Reply::Integer(-2) => Err(StoreError::Refused(
                 "ERR the fence is too far ahead of the upstream's clock; omit it to get a new one".into(),
             )),
-            Reply::Integer(fence) => Ok(Imported::Written(Fence(u64::try_from(fence).map_err(|_| odd_reply())?))),
-            _ => Err(odd_reply()),
+            Reply::Integer(fence) => {
+                Ok(ImportOutcome::Written(Fence(u64::try_from(fence).map_err(|_| unexpected_reply())?)))
+            }
+            _ => Err(unexpected_reply()),
         }
     }
 }

@@ -14,10 +14,10 @@ use crate::upstream::scripts::Permission;
 /// Prepended to every script that writes. On servers older than Redis 7 it ends the script before any effect.
 pub(super) const VERSION_CHECK: &str = "if not redis.acl_check_cmd then return {ok='REDIS6'} end ";
 /// The reply of a script that [`VERSION_CHECK`] has ended.
-pub(super) const OLD_SERVER: &[u8] = b"+REDIS6\r\n";
+pub(super) const OLD_SERVER_REPLY: &[u8] = b"+REDIS6\r\n";
 
 /// Errors that abort a transaction, although the script may succeed without one.
-const NEED_NO_TRANSACTION: [&[u8]; 5] = [b"-OOM ", b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN "];
+const RETRY_WITHOUT_TRANSACTION_ERRORS: [&[u8]; 5] = [b"-OOM ", b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN "];
 
 /// Why a transaction produced no result.
 enum TransactionError {
@@ -41,10 +41,10 @@ pub(super) async fn run<C: Caller>(
     only_grants: bool,
 ) -> Result<Vec<u8>, CallError> {
     let key = call.key();
-    let connection = || caller.on_link_for(key).and_then(|bound| Some((bound.link_for(key)?, bound)));
+    let connection = || caller.pin_to_link_for(key).and_then(|bound| Some((bound.link_for(key)?, bound)));
     let mut bound = connection().filter(|(link, _)| link.scripts().multi.get() == Permission::Allowed);
-    let is_known = bound.is_some();
-    if !is_known {
+    let is_multi_allowed = bound.is_some();
+    if !is_multi_allowed {
         // If MULTI turns out to be denied, the script pipelined behind it still runs, so check for write access first.
         if let Some(refusal) = check_before(caller, key).await? {
             return Ok(refusal);
@@ -54,7 +54,7 @@ pub(super) async fn run<C: Caller>(
     if let Some((link, bound)) = bound {
         let position = bound.position();
         let send = async |script| in_transaction(&bound, &link, key, script).await;
-        match source.run(call, Some(link.scripts()), position.as_deref(), is_known && only_grants, send).await {
+        match source.run(call, Some(link.scripts()), position.as_deref(), is_multi_allowed && only_grants, send).await {
             Ok(reply) => return Ok(reply),
             Err(TransactionError::Call(error)) => return Err(error),
             Err(TransactionError::Impossible(reply)) if position.is_some_and(|at| at.is_final()) => return Ok(reply),
@@ -76,7 +76,7 @@ async fn in_transaction<C: Caller>(
     script: Vec<u8>,
 ) -> Result<Vec<u8>, TransactionError> {
     // There is no await between these calls, so no other request can end up inside the transaction.
-    let requests = [command(&[b"MULTI"]), command(&[b"DEL", &companion::absent(key)]), script, command(&[b"EXEC"])];
+    let requests = [command(&[b"MULTI"]), command(&[b"DEL", &companion::absent_key(key)]), script, command(&[b"EXEC"])];
     let [multi, write, script, exec] = requests.map(|request| bound.call(request));
     let permission = &link.scripts().multi;
     let multi = multi.await?;
@@ -93,15 +93,18 @@ async fn in_transaction<C: Caller>(
         return Ok(results[first_len..].to_vec());
     }
     if !exec.starts_with(b"-EXECABORT ") {
-        link.give_up("the upstream did not end a transaction");
+        link.abort("the upstream did not end a transaction");
         return Err(CallError::Lost("the upstream accepts MULTI but not EXEC; enable both or neither".into()).into());
     }
-    let at_exec = exec.strip_prefix(b"-EXECABORT Transaction discarded because of: ").map(|why| [b"-", why].concat());
+    let at_exec =
+        exec.strip_prefix(b"-EXECABORT Transaction discarded because of: ").map(|reason| [b"-", reason].concat());
     if is_denied(&write) || at_exec.as_deref().is_some_and(is_denied) {
         permission.set(Permission::Denied);
     }
     let error = [write, script].into_iter().find(|reply| reply.starts_with(b"-")).or(at_exec).unwrap_or(exec);
-    if permission.get() == Permission::Denied || NEED_NO_TRANSACTION.iter().any(|code| error.starts_with(code)) {
+    if permission.get() == Permission::Denied
+        || RETRY_WITHOUT_TRANSACTION_ERRORS.iter().any(|code| error.starts_with(code))
+    {
         return Err(TransactionError::Impossible(error));
     }
     Ok(error)
@@ -109,8 +112,8 @@ async fn in_transaction<C: Caller>(
 
 /// Returns the error reply if the server of `key` refuses plain writes. Runs before the script is sent.
 async fn check_before<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
-    let checked = refusal_of_writes(caller, key).await;
-    checked.map_err(|(CallError::Unavailable(why) | CallError::Lost(why))| CallError::Unavailable(why))
+    let checked = probe_write_refusal(caller, key).await;
+    checked.map_err(|(CallError::Unavailable(reason) | CallError::Lost(reason))| CallError::Unavailable(reason))
 }
 
 /// Returns the script's `reply` if the server still accepts plain writes. Otherwise the call fails as if its reply had been lost: the
@@ -119,23 +122,23 @@ async fn check_after<C: Caller>(caller: &C, key: &[u8], reply: Vec<u8>) -> Resul
     if reply.starts_with(b"-") {
         return Ok(reply);
     }
-    match refusal_of_writes(caller, key).await {
+    match probe_write_refusal(caller, key).await {
         Ok(None) => Ok(reply),
         Ok(Some(error)) => {
             let error = String::from_utf8_lossy(error[1..].trim_ascii_end());
             Err(CallError::Lost(format!("the upstream stopped accepting writes ({error})")))
         }
-        Err(CallError::Unavailable(why) | CallError::Lost(why)) => Err(CallError::Lost(why)),
+        Err(CallError::Unavailable(reason) | CallError::Lost(reason)) => Err(CallError::Lost(reason)),
     }
 }
 
 /// Sends a no-op write, using the first command that the user may run, and returns the error if the server refuses writes. The server
 /// checks that before it parses the arguments. The first command names the lock key itself, so it reaches the lock's node even during a
 /// slot migration.
-async fn refusal_of_writes<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+async fn probe_write_refusal<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     const BAD_ARGUMENTS: [&[u8]; 2] = [b"-ERR value is not an integer", b"-ERR syntax error"];
     let writes: [&[&[u8]]; 3] =
-        [&[b"PEXPIRE", key, b""], &[b"DEL", &companion::absent(key)], &[b"SET", key, b"", b"NX", b"XX"]];
+        [&[b"PEXPIRE", key, b""], &[b"DEL", &companion::absent_key(key)], &[b"SET", key, b"", b"NX", b"XX"]];
     let mut reply = Vec::new();
     for write in writes {
         reply = caller.call(command(write)).await?;
@@ -151,9 +154,9 @@ fn is_denied(reply: &[u8]) -> bool {
     reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR unknown command ")
 }
 
-fn command(words: &[&[u8]]) -> Vec<u8> {
+fn command(args: &[&[u8]]) -> Vec<u8> {
     let mut request = Vec::new();
-    encode_command(words, &mut request);
+    encode_command(args, &mut request);
     request
 }
 

@@ -1,6 +1,6 @@
 //! Upstream operations that coordinate nodes: the leader lease, and cleanup of the registrations that dead nodes leave behind.
 
-use super::{Store, StoreError, companion, odd_reply, reply::Reply, script};
+use super::{Store, StoreError, companion, reply::Reply, script, unexpected_reply};
 use crate::domain::{CallId, Db, FIELD_SEPARATOR};
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
@@ -17,7 +17,7 @@ pub fn registered_call(registration: &[u8]) -> Option<CallId> {
 
 /// One page of a `SCAN` for queue keys.
 #[derive(Debug, Default)]
-pub struct Scanned {
+pub struct QueueScanPage {
     /// The cursor for the next page; `None` after the last page.
     pub cursor: Option<Vec<u8>>,
     pub queues: Vec<Vec<u8>>,
@@ -25,32 +25,38 @@ pub struct Scanned {
 
 impl Store {
     /// Acquires or renews the leader lease for `node`, or gives it up if `lease_ms` is 0. Returns whether `node` is the leader.
-    pub async fn lead<C: Caller>(&self, caller: &C, me: &str, lease_ms: u64) -> Result<bool, StoreError> {
+    pub async fn update_leader_lease<C: Caller>(
+        &self,
+        caller: &C,
+        node: &str,
+        lease_ms: u64,
+    ) -> Result<bool, StoreError> {
         let lease = lease_ms.to_string();
-        match self.run(&script::LEAD, caller, &[companion::LEADER], &[me.as_bytes(), lease.as_bytes()]).await? {
-            Reply::Integer(leads) => Ok(leads == 1),
-            _ => Err(odd_reply()),
+        match self.run(&script::LEAD, caller, &[companion::LEADER_KEY], &[node.as_bytes(), lease.as_bytes()]).await? {
+            Reply::Integer(is_leader) => Ok(is_leader == 1),
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// Lists the databases that are not empty.
     pub async fn databases<C: Caller>(&self, caller: &C) -> Result<Vec<Db>, StoreError> {
-        let raw = ask(caller, &[b"INFO", b"keyspace"]).await?;
-        let text = read(&raw)?.as_str().ok_or_else(odd_reply)?;
+        let raw = send_command(caller, &[b"INFO", b"keyspace"]).await?;
+        let text = decode_reply(&raw)?.as_str().ok_or_else(unexpected_reply)?;
         let names = text.lines().filter_map(|line| line.split(':').next()?.strip_prefix("db")?.parse().ok());
         Ok(names.collect())
     }
 
     /// Scans one page of queue keys in the caller's database.
-    pub async fn scan_queues<C: Caller>(&self, caller: &C, cursor: &[u8]) -> Result<Scanned, StoreError> {
+    pub async fn scan_queues<C: Caller>(&self, caller: &C, cursor: &[u8]) -> Result<QueueScanPage, StoreError> {
         let pattern = [companion::QUEUE_PREFIX, b"*"].concat();
-        let raw = ask(caller, &[b"SCAN", cursor, b"MATCH", &pattern, b"COUNT", SCAN_COUNT, b"TYPE", b"hash"]).await?;
-        let reply = read(&raw)?;
-        let Some([cursor, names]) = reply.as_array() else { return Err(odd_reply()) };
-        let cursor = cursor.as_bytes().ok_or_else(odd_reply)?;
-        let names = names.as_array().ok_or_else(odd_reply)?;
+        let raw = send_command(caller, &[b"SCAN", cursor, b"MATCH", &pattern, b"COUNT", SCAN_COUNT, b"TYPE", b"hash"])
+            .await?;
+        let reply = decode_reply(&raw)?;
+        let Some([cursor, names]) = reply.as_array() else { return Err(unexpected_reply()) };
+        let cursor = cursor.as_bytes().ok_or_else(unexpected_reply)?;
+        let names = names.as_array().ok_or_else(unexpected_reply)?;
         let queues = names.iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect();
-        Ok(Scanned { cursor: (cursor != b"0").then(|| cursor.to_vec()), queues })
+        Ok(QueueScanPage { cursor: (cursor != b"0").then(|| cursor.to_vec()), queues })
     }
 
     /// Reads a queue key as pairs of node name and registration.
@@ -59,56 +65,57 @@ impl Store {
         caller: &C,
         queue: &[u8],
     ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
-        let raw = ask(caller, &[b"HGETALL", queue]).await?;
-        let reply = read(&raw)?;
-        let pairs = reply.pairs().filter_map(|(node, said)| Some((node.as_bytes()?, said.as_bytes()?)));
-        Ok(pairs.map(|(node, said)| (node.to_vec(), said.to_vec())).collect())
+        let raw = send_command(caller, &[b"HGETALL", queue]).await?;
+        let reply = decode_reply(&raw)?;
+        let pairs = reply.pairs().filter_map(|(node, registration)| Some((node.as_bytes()?, registration.as_bytes()?)));
+        Ok(pairs.map(|(node, registration)| (node.to_vec(), registration.to_vec())).collect())
     }
 
     /// Removes the given registrations if they are unchanged, and returns how many were removed.
-    pub async fn clean<C: Caller>(
+    pub async fn remove_registrations<C: Caller>(
         &self,
         caller: &C,
         queue: &[u8],
         registrations: &[(Vec<u8>, Vec<u8>)],
     ) -> Result<u64, StoreError> {
-        let args: Vec<&[u8]> = registrations.iter().flat_map(|(node, said)| [&node[..], said]).collect();
+        let args: Vec<&[u8]> =
+            registrations.iter().flat_map(|(node, registration)| [&node[..], registration]).collect();
         match self.run(&script::CLEAN, caller, &[queue], &args).await? {
             Reply::Integer(removed) => Ok(u64::try_from(removed).unwrap_or(0)),
-            _ => Err(odd_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 }
 
-async fn ask<C: Caller>(caller: &C, command: &[&[u8]]) -> Result<Vec<u8>, StoreError> {
+async fn send_command<C: Caller>(caller: &C, command: &[&[u8]]) -> Result<Vec<u8>, StoreError> {
     let mut request = Vec::new();
     encode_command(command, &mut request);
     Ok(caller.call(request).await?)
 }
 
-fn read(raw: &[u8]) -> Result<Value<'_>, StoreError> {
+fn decode_reply(raw: &[u8]) -> Result<Value<'_>, StoreError> {
     match decode(raw) {
         Ok(Value::Error(line)) => Err(StoreError::Refused(String::from_utf8_lossy(line).into_owned())),
         Ok(reply) => Ok(reply),
-        Err(_) => Err(odd_reply()),
+        Err(_) => Err(unexpected_reply()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::{Level, OwnerId};
-    use crate::locks::rank::{Place, Rank};
-    use crate::locks::{Form, Offer};
+    use crate::domain::{OwnerId, PriorityLevel};
+    use crate::locks::rank::{QueuePosition, Rank};
+    use crate::locks::{OfferedWaiter, ValueSpec};
 
     #[test]
     fn a_registration_names_the_call_that_it_was_written_for() {
         let call = CallId(1_763_740_000_000_123);
-        let rank = Rank::new(Level::High, Place { arrival_us: 17, first_call: call }, 0);
+        let rank = Rank::new(PriorityLevel::High, QueuePosition { arrival_us: 17, first_call: call }, 0);
         let owner = OwnerId::new(b"ann").expect("a valid owner");
-        let form = Form::Lock { owner, lease_ms: 1000, meta: b"x"[..].into() };
-        let offer = Offer { call, rank, level: Level::High, form, claim_ms: 1000 };
-        let written = [super::super::offer_text(&offer)];
+        let form = ValueSpec::Lock { owner, lease_ms: 1000, meta: b"x"[..].into() };
+        let offer = OfferedWaiter { call, rank, level: PriorityLevel::High, value_spec: form, claim_ms: 1000 };
+        let written = [super::super::encode_registration(&offer)];
         assert_eq!(registered_call(&written[0]), Some(call));
         assert_eq!(registered_call(b"of another form"), None);
     }

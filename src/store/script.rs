@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use super::min_replicas::{self, OLD_SERVER, VERSION_CHECK};
+use super::min_replicas::{self, OLD_SERVER_REPLY, VERSION_CHECK};
 use crate::protocol::number;
 use crate::testing::injected_bug;
 use crate::upstream::call::{CallError, Caller};
@@ -34,7 +34,7 @@ pub(super) struct ScriptSource {
     #[cfg(test)]
     digest: String,
     /// `EVALSHA` and the digest, encoded as RESP.
-    by_digest: Vec<u8>,
+    evalsha_prefix: Vec<u8>,
 }
 
 /// `KEYS` and `ARGV` of one call.
@@ -66,13 +66,13 @@ const INCLUDES: [(&str, &str, &str); 9] = [
 
 /// Returns the compiled-in source of a file in `lua/`.
 #[cfg(not(test))]
-fn text_of(_name: &str, built_in: &str) -> String {
+fn load_source(_name: &str, built_in: &str) -> String {
     built_in.to_owned()
 }
 
 /// Reads the file from the folder in `LOCKGATE_LUA` if that is set, so that one build can test many mutated scripts.
 #[cfg(test)]
-fn text_of(name: &str, built_in: &str) -> String {
+fn load_source(name: &str, built_in: &str) -> String {
     let Some(folder) = std::env::var_os("LOCKGATE_LUA") else { return built_in.to_owned() };
     std::fs::read_to_string(std::path::Path::new(&folder).join(name)).expect("LOCKGATE_LUA has every script")
 }
@@ -80,10 +80,10 @@ fn text_of(name: &str, built_in: &str) -> String {
 impl Script {
     fn new(name: &str, built_in: &str, effect: ScriptEffect) -> Self {
         let include = |text: String, (line, name, built_in): &(&str, &str, &str)| match text.contains(line) {
-            true => text.replace(line, &text_of(name, built_in)),
+            true => text.replace(line, &load_source(name, built_in)),
             false => text,
         };
-        let text = minify(&INCLUDES.iter().fold(text_of(name, built_in), include));
+        let text = minify(&INCLUDES.iter().fold(load_source(name, built_in), include));
         let check = if effect == ScriptEffect::Reads { "" } else { VERSION_CHECK };
         Script { source: ScriptSource::new(format!("{check}{text}")), unchecked: ScriptSource::new(text), effect }
     }
@@ -101,7 +101,7 @@ impl Script {
         if !support.is_some_and(|support| support.is_redis_6.get()) {
             let send = async |request| caller.call(request).await;
             let reply = self.source.run(call, support, caller.position().as_deref(), true, send).await?;
-            if reply != OLD_SERVER {
+            if reply != OLD_SERVER_REPLY {
                 return Ok(reply);
             }
             support.inspect(|support| support.is_redis_6.set(true));
@@ -115,7 +115,7 @@ impl ScriptSource {
         let digest = sha1_smol::Sha1::from(&text).digest().to_string();
         ScriptSource {
             text,
-            by_digest: named(b"EVALSHA", &digest),
+            evalsha_prefix: encode_prefix(b"EVALSHA", &digest),
             #[cfg(test)]
             digest,
         }
@@ -131,7 +131,7 @@ impl ScriptSource {
         may_be_final: bool,
         send: impl AsyncFn(Vec<u8>) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
-        let in_full = || request(&named(b"EVAL", &self.text), keys, args);
+        let eval_request = || request(&encode_prefix(b"EVAL", &self.text), keys, args);
         if let Some((support, position)) = support.zip(position) {
             let is_final = may_be_final && position.is_followed() && support.eval.get() == Permission::Allowed;
             if is_final {
@@ -139,7 +139,7 @@ impl ScriptSource {
             }
             // The first call on a link tests whether its user may run `EVAL`.
             if is_final || support.eval.get() == Permission::Unknown {
-                let reply = send(in_full()).await?;
+                let reply = send(eval_request()).await?;
                 if !reply.starts_with(b"-") {
                     support.eval.set(Permission::Allowed);
                 }
@@ -151,17 +151,17 @@ impl ScriptSource {
                 }
             }
         }
-        let reply = send(request(&self.by_digest, keys, args)).await?;
+        let reply = send(request(&self.evalsha_prefix, keys, args)).await?;
         if !reply.starts_with(b"-NOSCRIPT") || injected_bug("no-retry-after-noscript") {
             return Ok(reply);
         }
-        send(in_full()).await
+        send(eval_request()).await
     }
 
     /// Whether the command argument `arg` is this script's digest or text.
     #[cfg(test)]
-    fn is_named_by(&self, word: &[u8]) -> bool {
-        word == self.digest.as_bytes() || word == self.text.as_bytes()
+    fn matches_arg(&self, arg: &[u8]) -> bool {
+        arg == self.digest.as_bytes() || arg == self.text.as_bytes()
     }
 }
 
@@ -172,29 +172,29 @@ fn minify(text: &str) -> String {
 }
 
 /// Encodes `command` and its script or digest as two RESP bulk strings.
-fn named(command: &[u8], script: &str) -> Vec<u8> {
+fn encode_prefix(command: &[u8], script: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(command.len() + script.len() + 32);
-    push_word(&mut out, command);
-    push_word(&mut out, script.as_bytes());
+    push_bulk_string(&mut out, command);
+    push_bulk_string(&mut out, script.as_bytes());
     out
 }
 
 /// Encodes a full request that starts with `prefix`, the result of [`encode_prefix`].
-fn request(named: &[u8], keys: &[&[u8]], args: &[&[u8]]) -> Vec<u8> {
-    let words = keys.iter().chain(args).map(|word| word.len() + 16).sum::<usize>();
-    let mut out = Vec::with_capacity(named.len() + words + 32);
+fn request(prefix: &[u8], keys: &[&[u8]], args: &[&[u8]]) -> Vec<u8> {
+    let args_len = keys.iter().chain(args).map(|arg| arg.len() + 16).sum::<usize>();
+    let mut out = Vec::with_capacity(prefix.len() + args_len + 32);
     push_length(&mut out, b'*', 3 + keys.len() + args.len());
-    out.extend_from_slice(named);
-    push_word(&mut out, itoa::Buffer::new().format(keys.len()).as_bytes());
-    keys.iter().for_each(|word| push_word(&mut out, word));
-    args.iter().for_each(|word| push_word(&mut out, word));
+    out.extend_from_slice(prefix);
+    push_bulk_string(&mut out, itoa::Buffer::new().format(keys.len()).as_bytes());
+    keys.iter().for_each(|arg| push_bulk_string(&mut out, arg));
+    args.iter().for_each(|arg| push_bulk_string(&mut out, arg));
     out
 }
 
 #[inline]
-fn push_word(out: &mut Vec<u8>, word: &[u8]) {
-    push_length(out, b'$', word.len());
-    out.extend_from_slice(word);
+fn push_bulk_string(out: &mut Vec<u8>, arg: &[u8]) {
+    push_length(out, b'$', arg.len());
+    out.extend_from_slice(arg);
     out.extend_from_slice(b"\r\n");
 }
 
@@ -242,34 +242,34 @@ script!("Records the other masters' run IDs on a new master.", FOUND, "found.lua
 
 /// Returns the owner (`None` for `LOCK.FORCE`) and fence of each release of `key` in a release or batch command.
 #[cfg(test)]
-pub fn releases_of<'a>(words: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
-    let runs = |script: &Script| words.get(1).is_some_and(|word| script.source.is_named_by(word));
-    let release = |at: usize| {
-        let terms: Vec<&str> = std::str::from_utf8(words[at + 1]).unwrap().split('\x1f').collect();
-        ((terms[2] != "1").then_some(words[at]), terms[0].parse().ok())
+pub fn releases_of<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
+    let runs_script = |script: &Script| argv.get(1).is_some_and(|arg| script.source.matches_arg(arg));
+    let release = |index: usize| {
+        let conditions: Vec<&str> = std::str::from_utf8(argv[index + 1]).unwrap().split('\x1f').collect();
+        ((conditions[2] != "1").then_some(argv[index]), conditions[0].parse().ok())
     };
-    if !runs(&BATCH) {
-        return runs(&RELEASE).then(|| release(8)).into_iter().collect();
+    if !runs_script(&BATCH) {
+        return runs_script(&RELEASE).then(|| release(8)).into_iter().collect();
     }
-    let args = 3 + std::str::from_utf8(words[2]).unwrap().parse::<usize>().unwrap();
-    let (mut at, mut releases) = (args + 4, Vec::new());
-    for (kind, lock) in words[args + 2].iter().zip(&words[3..]) {
-        releases.extend((*kind == b'R' && *lock == key).then(|| release(at)));
-        at += if *kind == b'A' { 3 } else { 2 };
+    let args_start = 3 + std::str::from_utf8(argv[2]).unwrap().parse::<usize>().unwrap();
+    let (mut index, mut releases) = (args_start + 4, Vec::new());
+    for (kind, lock) in argv[args_start + 2].iter().zip(&argv[3..]) {
+        releases.extend((*kind == b'R' && *lock == key).then(|| release(index)));
+        index += if *kind == b'A' { 3 } else { 2 };
     }
     releases
 }
 
 /// Whether the command runs the renew script.
 #[cfg(test)]
-pub fn is_renewal(words: &[&[u8]]) -> bool {
-    words.get(1).is_some_and(|script| RENEW.source.is_named_by(script))
+pub fn is_renewal(argv: &[&[u8]]) -> bool {
+    argv.get(1).is_some_and(|script| RENEW.source.matches_arg(script))
 }
 
 /// Whether the command runs the transfer script.
 #[cfg(test)]
-pub fn is_transfer(words: &[&[u8]]) -> bool {
-    words.get(1).is_some_and(|script| TRANSFER.source.is_named_by(script))
+pub fn is_transfer(argv: &[&[u8]]) -> bool {
+    argv.get(1).is_some_and(|script| TRANSFER.source.matches_arg(script))
 }
 
 #[cfg(test)]

@@ -3,15 +3,15 @@
 use std::sync::atomic::Ordering;
 
 use super::reply::Reply;
-use super::value::Fields;
-use super::{Store, StoreError, data_or_odd, fence_arg, flag, odd_reply, script};
+use super::value::LockValue;
+use super::{Store, StoreError, encode_flag, fence_arg, not_a_lock_or_unexpected, script, unexpected_reply};
 use crate::domain::{CallId, Fence, LockKey};
 use crate::locks::Grant;
 use crate::upstream::call::Caller;
 
 /// The arguments of a lock transfer.
 #[derive(Debug, Clone, Copy)]
-pub struct Transfer<'a> {
+pub struct TransferRequest<'a> {
     /// The current holder.
     pub from: &'a [u8],
     /// The fence that the hold must have; `None` accepts any.
@@ -28,13 +28,13 @@ pub struct Transfer<'a> {
 
 /// The result of a successful transfer.
 #[derive(Debug, Clone)]
-pub struct Moved {
+pub struct TransferredLock {
     /// The new holder's grant.
     pub grant: Grant,
     /// The remaining lease; `None` for no expiry.
     pub left_ms: Option<u64>,
     /// Start of the previous hold in Unix ms, if known.
-    pub since_ms: Option<u64>,
+    pub previous_acquired_at_ms: Option<u64>,
 }
 
 impl Store {
@@ -43,14 +43,14 @@ impl Store {
         &self,
         caller: &C,
         key: &LockKey,
-        transfer: &Transfer<'_>,
+        transfer: &TransferRequest<'_>,
         is_rule_key: bool,
-    ) -> Result<Option<Moved>, StoreError> {
+    ) -> Result<Option<TransferredLock>, StoreError> {
         if let Some(masters) = caller.masters() {
-            return Box::pin(self.transfer_on_most(masters, key, transfer, is_rule_key)).await;
+            return Box::pin(self.transfer_on_quorum(masters, key, transfer, is_rule_key)).await;
         }
-        let Transfer { from, fence, to, lease_ms, call, now_ms } = *transfer;
-        let caller = &self.reach(caller, &key.name).await?;
+        let TransferRequest { from, fence, to, lease_ms, call, now_ms } = *transfer;
+        let caller = &self.bind_to_master(caller, &key.name).await?;
         let (floor, ahead) = (self.floor().to_string(), self.ahead_us().to_string());
         let (fence, now) = (fence_arg(fence), now_ms.to_string());
         let call = format!("{}:{call}", self.node);
@@ -59,29 +59,31 @@ impl Store {
             floor.as_bytes(),
             from,
             fence.as_bytes(),
-            flag(is_rule_key),
+            encode_flag(is_rule_key),
             to,
             now.as_bytes(),
             call.as_bytes(),
             lease.as_bytes(),
             ahead.as_bytes(),
         ];
-        let reply = self.run(&script::TRANSFER, caller, &[&key.name, &self.layout.fence_counter(key)], &args).await?;
+        let reply =
+            self.run(&script::TRANSFER, caller, &[&key.name, &self.layout.fence_counter_key(key)], &args).await?;
         match reply {
             Reply::Integer(0) => Ok(None),
             Reply::Array(parts) => match parts.as_slice() {
-                [Reply::Text(word), Reply::Text(value), Reply::Integer(left), Reply::Integer(since)]
-                    if word == b"moved" =>
+                [Reply::Text(status), Reply::Text(value), Reply::Integer(pttl), Reply::Integer(acquired_at)]
+                    if status == b"moved" =>
                 {
-                    let fence = Fields::read(value).ok_or_else(odd_reply)?.fence;
-                    self.fence_max.fetch_max(fence.0, Ordering::Relaxed);
+                    let fence = LockValue::parse(value).ok_or_else(unexpected_reply)?.fence;
+                    self.max_fence.fetch_max(fence.0, Ordering::Relaxed);
                     let grant = Grant { fence, value: value.as_slice().into() };
-                    let since_ms = u64::try_from(*since).ok().filter(|since_ms| *since_ms > 0);
-                    Ok(Some(Moved { grant, left_ms: u64::try_from(*left).ok(), since_ms }))
+                    let previous_acquired_at_ms =
+                        u64::try_from(*acquired_at).ok().filter(|previous_acquired_at_ms| *previous_acquired_at_ms > 0);
+                    Ok(Some(TransferredLock { grant, left_ms: u64::try_from(*pttl).ok(), previous_acquired_at_ms }))
                 }
-                _ => Err(data_or_odd(key, &parts)),
+                _ => Err(not_a_lock_or_unexpected(key, &parts)),
             },
-            _ => Err(odd_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 }

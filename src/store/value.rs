@@ -1,18 +1,18 @@
 //! The format of a lock's value: `owner 0x1F fence 0x1F level 0x1F acquired_at 0x1F node:call 0x1F meta`. Any other value, such as one
 //! written by `SET NX`, is itself the owner.
 
-use crate::domain::{CallId, FIELD_SEPARATOR, Fence, Level};
+use crate::domain::{CallId, FIELD_SEPARATOR, Fence, PriorityLevel};
 
 /// The highest fence. Every fence fits exactly in a double, which some clients use for all numbers.
-pub const FENCE_MAX: u64 = (1 << 53) - 1;
+pub const MAX_FENCE: u64 = (1 << 53) - 1;
 
 /// The parsed value of a `LOCK.*` lock or a claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fields<'a> {
+pub struct LockValue<'a> {
     pub owner: &'a [u8],
     pub fence: Fence,
     /// The priority with which the lock was requested.
-    pub level: Level,
+    pub level: PriorityLevel,
     /// Start of the hold, in Unix ms.
     pub acquired_at_ms: u64,
     /// The node that granted the lock.
@@ -27,50 +27,54 @@ pub struct Fields<'a> {
     pub meta: &'a [u8],
 }
 
-impl<'a> Fields<'a> {
+impl<'a> LockValue<'a> {
     /// Parses `value`. Returns `None` if it has another format, in which case the whole value is the owner.
-    pub fn read(value: &'a [u8]) -> Option<Self> {
+    pub fn parse(value: &'a [u8]) -> Option<Self> {
         let mut parts = value.splitn(6, |byte| *byte == FIELD_SEPARATOR);
         let owner = parts.next()?;
-        let fence = decimal(parts.next()?).filter(|fence| *fence <= FENCE_MAX)?;
+        let fence = parse_decimal(parts.next()?).filter(|fence| *fence <= MAX_FENCE)?;
         let level = match parts.next()? {
-            [digit @ b'0'..=b'3'] => Level::parse(&[*digit])?,
+            [digit @ b'0'..=b'3'] => PriorityLevel::parse(&[*digit])?,
             _ => return None,
         };
-        let acquired_at_ms = decimal(parts.next()?)?;
+        let acquired_at_ms = parse_decimal(parts.next()?)?;
         let grantor = parts.next()?;
         let meta = parts.next()?;
         // A claim has the suffix `?`, and a repeat has `+`.
-        let (named, is_claim) = grantor.strip_suffix(b"?").map_or((grantor, false), |named| (named, true));
-        let (named, is_repeat) = named.strip_suffix(b"+").map_or((named, false), |named| (named, true));
-        let (node, call) = match memchr::memrchr(b':', named) {
-            Some(colon) => (&named[..colon], &named[colon + 1..]),
-            None => (named, &[][..]),
+        let (node_and_call, is_claim) =
+            grantor.strip_suffix(b"?").map_or((grantor, false), |node_and_call| (node_and_call, true));
+        let (node_and_call, is_repeat) =
+            node_and_call.strip_suffix(b"+").map_or((node_and_call, false), |node_and_call| (node_and_call, true));
+        let (node, call) = match memchr::memrchr(b':', node_and_call) {
+            Some(colon) => (&node_and_call[..colon], &node_and_call[colon + 1..]),
+            None => (node_and_call, &[][..]),
         };
-        Some(Fields { owner, fence: Fence(fence), level, acquired_at_ms, node, call, is_repeat, is_claim, meta })
+        Some(LockValue { owner, fence: Fence(fence), level, acquired_at_ms, node, call, is_repeat, is_claim, meta })
     }
 
     /// Returns the call ID if `node` granted this lock.
-    pub fn call_of(&self, node: &str) -> Option<CallId> {
+    pub fn call_id_on_node(&self, node: &str) -> Option<CallId> {
         if self.node == node.as_bytes() { CallId::parse(self.call) } else { None }
     }
 }
 
-fn decimal(text: &[u8]) -> Option<u64> {
+fn parse_decimal(text: &[u8]) -> Option<u64> {
     let is_plain = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
     if is_plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }
 
 /// Whether two values belong to the same hold. A repeat changes the call ID in the value, but keeps the owner and fence.
-pub fn is_same_hold(now: &[u8], granted: &[u8]) -> bool {
-    now == granted
-        || match (Fields::read(now), Fields::read(granted)) {
-            (Some(now), Some(granted)) => holder_and_fence(&now) == holder_and_fence(&granted) && !now.is_claim,
+pub fn is_same_hold(current: &[u8], granted: &[u8]) -> bool {
+    current == granted
+        || match (LockValue::parse(current), LockValue::parse(granted)) {
+            (Some(current), Some(granted)) => {
+                owner_and_fence(&current) == owner_and_fence(&granted) && !current.is_claim
+            }
             _ => false,
         }
 }
 
-fn holder_and_fence<'a>(fields: &Fields<'a>) -> (&'a [u8], Fence) {
+fn owner_and_fence<'a>(fields: &LockValue<'a>) -> (&'a [u8], Fence) {
     (fields.owner, fields.fence)
 }
 
@@ -79,16 +83,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_the_long_form_with_a_meta_of_any_bytes() {
-        let fields = Fields::read(b"ann\x1f17\x1f2\x1f1700000000000\x1fhost:a:1z\x1fbatch\x1f\x007").unwrap();
-        assert_eq!((fields.owner, fields.fence, fields.level), (&b"ann"[..], Fence(17), Level::High));
+    fn parses_a_lock_value_with_binary_meta() {
+        let fields = LockValue::parse(b"ann\x1f17\x1f2\x1f1700000000000\x1fhost:a:1z\x1fbatch\x1f\x007").unwrap();
+        assert_eq!((fields.owner, fields.fence, fields.level), (&b"ann"[..], Fence(17), PriorityLevel::High));
         assert_eq!((fields.node, fields.meta), (&b"host:a"[..], &b"batch\x1f\x007"[..]));
-        assert_eq!(fields.call_of("host:a"), CallId::parse(b"1z"));
-        assert_eq!(fields.call_of("host:b"), None);
+        assert_eq!(fields.call_id_on_node("host:a"), CallId::parse(b"1z"));
+        assert_eq!(fields.call_id_on_node("host:b"), None);
     }
 
     #[test]
-    fn any_other_value_is_an_owner_as_it_stands() {
+    fn other_formats_are_not_parsed() {
         for value in [
             "",
             "ann",
@@ -97,12 +101,12 @@ mod tests {
             "a\x1f1\x1f4\x1f1\x1fn:1\x1f",
             "a\x1f1\x1f\x1f1\x1fn:1\x1f",
         ] {
-            assert_eq!(Fields::read(value.as_bytes()), None, "{value:?}");
+            assert_eq!(LockValue::parse(value.as_bytes()), None, "{value:?}");
         }
     }
 
     #[test]
-    fn a_hold_is_the_same_under_the_name_of_a_later_call() {
+    fn a_repeat_is_the_same_hold() {
         let value =
             |owner: &str, fence: u64, call: &str| format!("{owner}\x1f{fence}\x1f1\x1f5\x1fn:{call}\x1f").into_bytes();
         let granted = value("ann", 7, "a");

@@ -89,7 +89,7 @@ pub fn strip_bom(mut line: &[u8]) -> &[u8] {
 }
 
 /// Converts bare CR line endings to LF. Text that already contains an LF is returned unchanged.
-pub fn with_line_feeds(mut text: Vec<u8>) -> Vec<u8> {
+pub fn convert_cr_line_endings(mut text: Vec<u8>) -> Vec<u8> {
     if !text.contains(&b'\n') {
         text.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
     }

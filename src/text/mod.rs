@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 
 pub use escape::{escape, escape_json, escape_lines};
-pub use file::{TextFileError, decode, read, read_utf8, strip_bom, to_utf8, with_line_feeds};
+pub use file::{TextFileError, convert_cr_line_endings, decode, read, read_utf8, strip_bom, to_utf8};
 
 /// Writes `message`, escaped, as one line to standard error. Unlike `eprintln!`, does not panic if that is closed.
 pub fn print_error(message: impl Display) {

@@ -4,27 +4,27 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Maximum length of a user name taken from a certificate, in bytes.
-const NAME_MAX: usize = 256;
+const MAX_USER_NAME_BYTES: usize = 256;
 
 /// The certificate field that holds the user name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CertificateUser {
+pub enum UserNameSource {
     /// No field: the certificate only permits the connection.
-    Nobody,
+    Disabled,
     /// The subject's common name (CN).
     CommonName,
     /// The first DNS name among the subject alternative names (SAN), or else the first e-mail address.
     AlternativeName,
 }
 
-impl CertificateUser {
+impl UserNameSource {
     /// The user name in a certificate that has already been verified. `None` if the name is missing, invalid, or ambiguous because there
     /// are several common names.
-    pub fn of(self, certificate: &[u8]) -> Option<String> {
+    pub fn user_name(self, certificate: &[u8]) -> Option<String> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
         let name = match self {
-            CertificateUser::Nobody => return None,
-            CertificateUser::CommonName => {
+            UserNameSource::Disabled => return None,
+            UserNameSource::CommonName => {
                 let mut names = certificate.subject().iter_common_name();
                 let name = names.next()?.as_str().ok()?.to_owned();
                 if names.next().is_some() {
@@ -32,9 +32,9 @@ impl CertificateUser {
                 }
                 name
             }
-            CertificateUser::AlternativeName => alternative_name(&certificate)?,
+            UserNameSource::AlternativeName => alternative_name(&certificate)?,
         };
-        is_user(&name).then_some(name)
+        is_valid_user_name(&name).then_some(name)
     }
 }
 
@@ -65,6 +65,8 @@ fn alternative_name(certificate: &X509Certificate<'_>) -> Option<String> {
 }
 
 /// Whether `name` is a valid ACL user name: not empty or too long, and without whitespace or NUL bytes.
-fn is_user(name: &str) -> bool {
-    !name.is_empty() && name.len() <= NAME_MAX && !name.bytes().any(|byte| byte == 0 || byte.is_ascii_whitespace())
+fn is_valid_user_name(name: &str) -> bool {
+    !name.is_empty()
+        && name.len() <= MAX_USER_NAME_BYTES
+        && !name.bytes().any(|byte| byte == 0 || byte.is_ascii_whitespace())
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use x509_parser::time::ASN1Time;
 
-use super::files::{authorities, certificates, certified_key, private_key, revocations};
+use super::files::{read_certificates, read_certified_key, read_private_key, read_revocation_lists, read_root_store};
 use super::{ClientTls, ServerTls, TlsError, TlsRole, ValidityPeriod, deciding_periods};
 use crate::config::Config;
 
@@ -22,27 +22,27 @@ pub fn check_files(config: &Config, now_s: i64) -> TlsFindings {
     let mut checker = TlsChecker::default();
     let Config { tls, upstream_tls, .. } = config;
     if config.listen_tls.is_some() {
-        checker.pair(TlsRole::Listener, ("tls.cert", tls.cert.as_deref()), ("tls.key", tls.key.as_deref()));
+        checker.check_key_pair(TlsRole::Listener, ("tls.cert", tls.cert.as_deref()), ("tls.key", tls.key.as_deref()));
         for path in &tls.more_certs {
-            let both = ("tls.more_certs", Some(Path::new(path)));
-            checker.pair(TlsRole::Listener, both, both);
+            let combined_file = ("tls.more_certs", Some(Path::new(path)));
+            checker.check_key_pair(TlsRole::Listener, combined_file, combined_file);
         }
-        checker.authorities("tls.client_ca", tls.client_ca.as_deref());
+        checker.check_ca_file("tls.client_ca", tls.client_ca.as_deref());
         if let Some(path) = tls.client_crl.as_deref().filter(|_| tls.client_ca.is_some())
-            && let Some(lists) = checker.note_error("tls.client_crl", revocations(path))
+            && let Some(lists) = checker.record_error("tls.client_crl", read_revocation_lists(path))
         {
-            checker.periods.extend(ValidityPeriod::all(TlsRole::RevocationList, "tls.client_crl", path, &lists));
+            checker.periods.extend(ValidityPeriod::parse_all(TlsRole::RevocationList, "tls.client_crl", path, &lists));
         }
         // A missing setting is reported with the configuration.
         if tls.cert.is_some() && tls.key.is_some() {
-            checker.note_error("listen_tls", ServerTls::load(tls));
+            checker.record_error("listen_tls", ServerTls::load(tls));
         }
     }
-    if config.upstream.speaks_tls() {
+    if config.upstream.uses_tls() {
         let (cert, key) = (upstream_tls.cert.as_deref(), upstream_tls.key.as_deref());
-        checker.pair(TlsRole::UpstreamClient, ("upstream_tls.cert", cert), ("upstream_tls.key", key));
-        checker.authorities("upstream_tls.ca", upstream_tls.ca.as_deref());
-        checker.note_error("upstream", ClientTls::load(upstream_tls));
+        checker.check_key_pair(TlsRole::UpstreamClient, ("upstream_tls.cert", cert), ("upstream_tls.key", key));
+        checker.check_ca_file("upstream_tls.ca", upstream_tls.ca.as_deref());
+        checker.record_error("upstream", ClientTls::load(upstream_tls));
     }
     let mut findings = checker.findings;
     for period in deciding_periods(&checker.periods, now_s).iter().filter(|period| !period.is_valid_at(now_s)) {
@@ -64,7 +64,7 @@ struct TlsChecker {
 
 impl TlsChecker {
     /// Records an error unless an earlier check found the same one.
-    fn note_error<T>(&mut self, setting: &'static str, result: Result<T, TlsError>) -> Option<T> {
+    fn record_error<T>(&mut self, setting: &'static str, result: Result<T, TlsError>) -> Option<T> {
         if let Err(error) = &result {
             let message = error.to_string();
             if !self.findings.problems.iter().any(|(_, known)| *known == message) {
@@ -74,21 +74,26 @@ impl TlsChecker {
         result.ok()
     }
 
-    fn pair(&mut self, role: TlsRole, (cert_setting, cert): FileSetting<'_>, (key_setting, key): FileSetting<'_>) {
-        let chain = cert.and_then(|path| Some((path, self.note_error(cert_setting, certificates(path))?)));
-        let key = key.filter(|path| self.note_error(key_setting, private_key(path)).is_some());
+    fn check_key_pair(
+        &mut self,
+        role: TlsRole,
+        (cert_setting, cert): FileSetting<'_>,
+        (key_setting, key): FileSetting<'_>,
+    ) {
+        let chain = cert.and_then(|path| Some((path, self.record_error(cert_setting, read_certificates(path))?)));
+        let key = key.filter(|path| self.record_error(key_setting, read_private_key(path)).is_some());
         let Some((cert, chain)) = chain else { return };
-        self.periods.extend(ValidityPeriod::all(role, cert_setting, cert, &chain));
+        self.periods.extend(ValidityPeriod::parse_all(role, cert_setting, cert, &chain));
         if let Some(key) = key {
-            self.note_error(key_setting, certified_key(cert, key));
+            self.record_error(key_setting, read_certified_key(cert, key));
         }
     }
 
-    fn authorities(&mut self, setting: &'static str, path: Option<&Path>) {
+    fn check_ca_file(&mut self, setting: &'static str, path: Option<&Path>) {
         if let Some(path) = path
-            && let Some(all) = self.note_error(setting, authorities(path).and_then(|_| certificates(path)))
+            && let Some(all) = self.record_error(setting, read_root_store(path).and_then(|_| read_certificates(path)))
         {
-            self.periods.extend(ValidityPeriod::all(TlsRole::Authority, setting, path, &all));
+            self.periods.extend(ValidityPeriod::parse_all(TlsRole::Authority, setting, path, &all));
         }
     }
 }

@@ -7,57 +7,57 @@ use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-use super::files::{Looks, authorities, certificates, certified_key, provider};
+use super::files::{FileStamps, crypto_provider, read_certificates, read_certified_key, read_root_store};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
-use crate::config::{Config, UpstreamTls};
+use crate::config::{Config, UpstreamTlsConfig};
 
 /// The TLS client configuration, shared by all upstream connections.
 pub struct ClientTls {
-    wanted: UpstreamTls,
+    settings: UpstreamTlsConfig,
     server_name: Option<ServerName<'static>>,
-    in_force: Mutex<ClientInForce>,
+    current: Mutex<LoadedClientConfig>,
 }
 
-struct ClientInForce {
+struct LoadedClientConfig {
     config: Arc<ClientConfig>,
     periods: Vec<ValidityPeriod>,
-    looks: Looks,
+    stamps: FileStamps,
 }
 
 impl std::fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ClientTls({:?})", self.wanted.ca)
+        write!(f, "ClientTls({:?})", self.settings.ca)
     }
 }
 
 impl ClientTls {
     /// Loads the files named in `settings`. Without `ca`, the system's CA certificates are used.
-    pub fn load(wanted: &UpstreamTls) -> Result<Arc<ClientTls>, TlsError> {
-        let server_name = wanted
+    pub fn load(settings: &UpstreamTlsConfig) -> Result<Arc<ClientTls>, TlsError> {
+        let server_name = settings
             .server_name
             .as_ref()
-            .map(|name| ServerName::try_from(name.clone()).map_err(|_| TlsError::ServerName(name.clone())));
-        let looks = Looks::of(&files(wanted));
-        let (config, periods) = read(wanted)?;
-        let in_force = Mutex::new(ClientInForce { config, periods, looks });
-        Ok(Arc::new(ClientTls { wanted: wanted.clone(), server_name: server_name.transpose()?, in_force }))
+            .map(|name| ServerName::try_from(name.clone()).map_err(|_| TlsError::InvalidServerName(name.clone())));
+        let stamps = FileStamps::stat(&files(settings));
+        let (config, periods) = build_config(settings)?;
+        let current = Mutex::new(LoadedClientConfig { config, periods, stamps });
+        Ok(Arc::new(ClientTls { settings: settings.clone(), server_name: server_name.transpose()?, current }))
     }
 
     /// Loads the TLS configuration for the upstream in `config`; `None` if that upstream does not use TLS.
     pub fn for_upstream(config: &Config) -> Result<Option<Arc<ClientTls>>, TlsError> {
-        config.upstream.speaks_tls().then(|| ClientTls::load(&config.upstream_tls)).transpose()
+        config.upstream.uses_tls().then(|| ClientTls::load(&config.upstream_tls)).transpose()
     }
 
     /// Starts a handshake with `host`. A configured `server_name` overrides `host`.
-    pub fn begin(&self, stream: tokio::net::TcpStream, host: &str) -> Result<Handshake, TlsError> {
-        Ok(Handshake::new(stream, self.session(host)?))
+    pub fn start_handshake(&self, stream: tokio::net::TcpStream, host: &str) -> Result<Handshake, TlsError> {
+        Ok(Handshake::new(stream, self.new_connection(host)?))
     }
 
     /// Creates the TLS state for a connection to `host` without a socket, for callers that use blocking I/O.
-    pub fn session(&self, host: &str) -> Result<ClientConnection, TlsError> {
+    pub fn new_connection(&self, host: &str) -> Result<ClientConnection, TlsError> {
         let name = match &self.server_name {
             Some(name) => name.clone(),
-            None => ServerName::try_from(host.to_owned()).map_err(|_| TlsError::ServerName(host.to_owned()))?,
+            None => ServerName::try_from(host.to_owned()).map_err(|_| TlsError::InvalidServerName(host.to_owned()))?,
         };
         Ok(ClientConnection::new(self.config(), name)?)
     }
@@ -65,18 +65,18 @@ impl ClientTls {
     pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
         // Reloads changed files, so that health recovers without waiting for a new link.
         self.config();
-        self.in_force.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
+        self.current.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
     }
 
     /// The current configuration, reloaded first if the files have changed. New links are rare, so checking the files each time is cheap.
     fn config(&self) -> Arc<ClientConfig> {
-        let looks = Looks::of(&files(&self.wanted));
-        let mut in_force = self.in_force.lock().unwrap_or_else(PoisonError::into_inner);
-        if in_force.looks != looks {
-            in_force.looks = looks;
-            match read(&self.wanted) {
+        let stamps = FileStamps::stat(&files(&self.settings));
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.stamps != stamps {
+            current.stamps = stamps;
+            match build_config(&self.settings) {
                 Ok((config, periods)) => {
-                    (in_force.config, in_force.periods) = (config, periods);
+                    (current.config, current.periods) = (config, periods);
                     tracing::info!("reloaded the upstream certificates; new links use them");
                 }
                 Err(error) => {
@@ -84,49 +84,59 @@ impl ClientTls {
                 }
             }
         }
-        in_force.config.clone()
+        current.config.clone()
     }
 }
 
-fn files(wanted: &UpstreamTls) -> Vec<&PathBuf> {
-    [&wanted.cert, &wanted.key, &wanted.ca].into_iter().flatten().collect()
+fn files(settings: &UpstreamTlsConfig) -> Vec<&PathBuf> {
+    [&settings.cert, &settings.key, &settings.ca].into_iter().flatten().collect()
 }
 
-fn read(wanted: &UpstreamTls) -> Result<(Arc<ClientConfig>, Vec<ValidityPeriod>), TlsError> {
+fn build_config(settings: &UpstreamTlsConfig) -> Result<(Arc<ClientConfig>, Vec<ValidityPeriod>), TlsError> {
     let mut periods = Vec::new();
-    let roots = match &wanted.ca {
+    let roots = match &settings.ca {
         Some(path) => {
-            periods.extend(ValidityPeriod::all(TlsRole::Authority, "upstream_tls.ca", path, &certificates(path)?));
-            authorities(path)?
+            periods.extend(ValidityPeriod::parse_all(
+                TlsRole::Authority,
+                "upstream_tls.ca",
+                path,
+                &read_certificates(path)?,
+            ));
+            read_root_store(path)?
         }
-        None => system_authorities()?,
+        None => system_root_store()?,
     };
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder = ClientConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots);
-    let config = match (&wanted.cert, &wanted.key) {
+    let config = match (&settings.cert, &settings.key) {
         (None, None) => builder.with_no_client_auth(),
         (Some(cert), Some(key)) => {
-            let certified = certified_key(cert, key)?;
-            periods.extend(ValidityPeriod::all(TlsRole::UpstreamClient, "upstream_tls.cert", cert, &certified.cert));
+            let certified = read_certified_key(cert, key)?;
+            periods.extend(ValidityPeriod::parse_all(
+                TlsRole::UpstreamClient,
+                "upstream_tls.cert",
+                cert,
+                &certified.cert,
+            ));
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
         }
         (Some(_), None) => {
-            return Err(TlsError::Half { given: "upstream_tls.cert", missing: "upstream_tls.key" });
+            return Err(TlsError::MissingSetting { given: "upstream_tls.cert", missing: "upstream_tls.key" });
         }
         (None, Some(_)) => {
-            return Err(TlsError::Half { given: "upstream_tls.key", missing: "upstream_tls.cert" });
+            return Err(TlsError::MissingSetting { given: "upstream_tls.key", missing: "upstream_tls.cert" });
         }
     };
     Ok((Arc::new(config), periods))
 }
 
-fn system_authorities() -> Result<Arc<RootCertStore>, TlsError> {
+fn system_root_store() -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     let loaded = rustls_native_certs::load_native_certs();
     roots.add_parsable_certificates(loaded.certs);
     if roots.is_empty() {
         let cause = loaded.errors.first().map(|error| format!(" ({error})"));
-        return Err(TlsError::NoAuthorities(cause.unwrap_or_default()));
+        return Err(TlsError::NoSystemCas(cause.unwrap_or_default()));
     }
     Ok(Arc::new(roots))
 }

@@ -4,18 +4,18 @@ mod certificate;
 mod check;
 mod client;
 mod files;
-mod names;
 mod pem;
 mod server;
+mod sni;
 mod stream;
 mod validity;
 
-pub use certificate::CertificateUser;
+pub use certificate::UserNameSource;
 pub use check::{TlsFindings, check_files};
 pub use client::ClientTls;
-pub use server::{ServerTls, follow};
-pub use stream::{Handshake, Secured};
-pub use validity::{TlsInUse, TlsRole, ValidityPeriod, deciding_periods};
+pub use server::{ServerTls, spawn_reload_thread};
+pub use stream::{Handshake, TlsSession};
+pub use validity::{TlsConfigs, TlsRole, ValidityPeriod, deciding_periods};
 
 use std::path::PathBuf;
 
@@ -29,7 +29,7 @@ pub enum TlsError {
     Unreadable(#[from] TextFileError),
     /// A file that contains no PEM item of the expected kind.
     #[error("{path} contains no {what} in PEM format: {why}", path = .path.display())]
-    Empty {
+    MissingPemItem {
         path: PathBuf,
         /// The kind of item that was expected.
         what: &'static str,
@@ -38,13 +38,10 @@ pub enum TlsError {
     },
     /// A file with invalid content.
     #[error("{path} is invalid: {why}", path = .path.display())]
-    Broken {
-        path: PathBuf,
-        why: String,
-    },
+    InvalidFile { path: PathBuf, why: String },
     /// A certificate and key that do not match or cannot be used.
     #[error("{cert} and {key} cannot be used together: {why}", cert = .cert.display(), key = .key.display())]
-    Pair {
+    InvalidKeyPair {
         /// The certificate's file.
         cert: PathBuf,
         /// The key's file.
@@ -54,19 +51,16 @@ pub enum TlsError {
     },
     /// Only one of two settings that require each other is set.
     #[error("{given} is set, but {missing} is not; set both or neither")]
-    Half {
-        given: &'static str,
-        missing: &'static str,
-    },
+    MissingSetting { given: &'static str, missing: &'static str },
     /// The system has no CA certificates.
     #[error(
         "this system has no CA certificates{0}; install the package ca-certificates, or name a CA file in SSL_CERT_FILE \
          (upstream_tls.ca for the upstream, --connect-ca for --connect)"
     )]
-    NoAuthorities(String),
+    NoSystemCas(String),
     /// The upstream's server name is not a valid host name or address.
     #[error("'{0}' is not a host name or address; correct upstream_tls.server_name")]
-    ServerName(String),
+    InvalidServerName(String),
     /// Any other rustls error.
     #[error(transparent)]
     Other(#[from] rustls::Error),

@@ -7,74 +7,76 @@ use std::time::Duration;
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{ServerConfig, ServerConnection};
 
-use super::certificate::CertificateUser;
-use super::files::{Looks, authorities, certificates, certified_key, provider, revocations};
-use super::names::{NamedCertificate, ShownCertificates};
+use super::certificate::UserNameSource;
+use super::files::{
+    FileStamps, crypto_provider, read_certificates, read_certified_key, read_revocation_lists, read_root_store,
+};
+use super::sni::{NamedCertificate, SniResolver};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
-use crate::config::{ClientAuth, ClientUser, Tls};
+use crate::config::{ClientAuth, ClientUserField, ListenerTlsConfig};
 
 /// How often the files are checked for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The TLS server configuration, shared by all workers.
 pub struct ServerTls {
-    wanted: Tls,
-    in_force: Mutex<ServerInForce>,
+    settings: ListenerTlsConfig,
+    current: Mutex<LoadedServerConfig>,
 }
 
-struct ServerInForce {
+struct LoadedServerConfig {
     config: Arc<ServerConfig>,
     periods: Vec<ValidityPeriod>,
     /// The file stamps at the last load, whether or not it succeeded.
-    looks: Looks,
+    stamps: FileStamps,
 }
 
 impl std::fmt::Debug for ServerTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ServerTls({:?})", self.wanted.cert)
+        write!(f, "ServerTls({:?})", self.settings.cert)
     }
 }
 
 impl ServerTls {
     /// Loads the files named in `settings`.
-    pub fn load(wanted: &Tls) -> Result<Arc<ServerTls>, TlsError> {
+    pub fn load(settings: &ListenerTlsConfig) -> Result<Arc<ServerTls>, TlsError> {
         // Stat before reading, so that a concurrent change triggers another reload.
-        let looks = Looks::of(&files(wanted));
-        let (config, periods) = read(wanted)?;
-        let in_force = Mutex::new(ServerInForce { config, periods, looks });
-        Ok(Arc::new(ServerTls { wanted: wanted.clone(), in_force }))
+        let stamps = FileStamps::stat(&files(settings));
+        let (config, periods) = build_config(settings)?;
+        let current = Mutex::new(LoadedServerConfig { config, periods, stamps });
+        Ok(Arc::new(ServerTls { settings: settings.clone(), current }))
     }
 
     /// Starts the handshake with a client.
-    pub fn begin(&self, stream: tokio::net::TcpStream) -> Result<Handshake, TlsError> {
-        let config = self.in_force.lock().unwrap_or_else(PoisonError::into_inner).config.clone();
+    pub fn start_handshake(&self, stream: tokio::net::TcpStream) -> Result<Handshake, TlsError> {
+        let config = self.current.lock().unwrap_or_else(PoisonError::into_inner).config.clone();
         Ok(Handshake::new(stream, ServerConnection::new(config)?))
     }
 
     pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
-        self.in_force.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
+        self.current.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
     }
 
     /// The field of a client certificate that holds the user name.
-    pub fn user_is(&self) -> CertificateUser {
-        match self.wanted.client_user {
-            ClientUser::None => CertificateUser::Nobody,
-            ClientUser::Cn => CertificateUser::CommonName,
-            ClientUser::San => CertificateUser::AlternativeName,
+    pub fn user_name_source(&self) -> UserNameSource {
+        match self.settings.client_user {
+            ClientUserField::None => UserNameSource::Disabled,
+            ClientUserField::Cn => UserNameSource::CommonName,
+            ClientUserField::San => UserNameSource::AlternativeName,
         }
     }
 
     /// Reloads the files if they have changed. An error is logged once, and the previous configuration stays in use.
-    pub fn look_again(&self) {
-        let looks = Looks::of(&files(&self.wanted));
-        let mut in_force = self.in_force.lock().unwrap_or_else(PoisonError::into_inner);
-        if in_force.looks == looks {
+    pub fn reload_if_changed(&self) {
+        let stamps = FileStamps::stat(&files(&self.settings));
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.stamps == stamps {
             return;
         }
-        in_force.looks = looks;
-        match read(&self.wanted) {
+        current.stamps = stamps;
+        match build_config(&self.settings) {
             Ok((config, periods)) => {
-                (in_force.config, in_force.periods) = (config, periods);
+                (current.config, current.periods) = (config, periods);
                 tracing::info!("reloaded the server certificates; new connections use them");
             }
             Err(error) => {
@@ -85,61 +87,75 @@ impl ServerTls {
 }
 
 /// Spawns a thread that reloads changed files until `tls` is dropped.
-pub fn follow(tls: &Arc<ServerTls>) -> std::io::Result<()> {
+pub fn spawn_reload_thread(tls: &Arc<ServerTls>) -> std::io::Result<()> {
     let tls = Arc::downgrade(tls);
     std::thread::Builder::new().name("certificates".to_owned()).spawn(move || {
         while let Some(tls) = tls.upgrade() {
-            tls.look_again();
+            tls.reload_if_changed();
             drop(tls);
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(RELOAD_CHECK_INTERVAL);
         }
     })?;
     Ok(())
 }
 
-fn files(wanted: &Tls) -> Vec<&Path> {
-    let single = [&wanted.cert, &wanted.key, &wanted.client_ca, &wanted.client_crl];
-    single.into_iter().flatten().map(PathBuf::as_path).chain(wanted.more_certs.iter().map(Path::new)).collect()
+fn files(settings: &ListenerTlsConfig) -> Vec<&Path> {
+    let single = [&settings.cert, &settings.key, &settings.client_ca, &settings.client_crl];
+    single.into_iter().flatten().map(PathBuf::as_path).chain(settings.more_certs.iter().map(Path::new)).collect()
 }
 
-fn read(wanted: &Tls) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsError> {
-    let (cert, key) = match (&wanted.cert, &wanted.key) {
+fn build_config(settings: &ListenerTlsConfig) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsError> {
+    let (cert, key) = match (&settings.cert, &settings.key) {
         (Some(cert), Some(key)) => (cert, key),
-        (Some(_), None) => return Err(TlsError::Half { given: "tls.cert", missing: "tls.key" }),
-        (None, _) => return Err(TlsError::Half { given: "listen_tls", missing: "tls.cert" }),
+        (Some(_), None) => return Err(TlsError::MissingSetting { given: "tls.cert", missing: "tls.key" }),
+        (None, _) => return Err(TlsError::MissingSetting { given: "listen_tls", missing: "tls.cert" }),
     };
     let mut periods = Vec::new();
-    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-    let builder = match &wanted.client_ca {
+    let builder = ServerConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions()?;
+    let builder = match &settings.client_ca {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let mut verifier = WebPkiClientVerifier::builder_with_provider(authorities(path)?, provider());
-            periods.extend(ValidityPeriod::all(TlsRole::Authority, "tls.client_ca", path, &certificates(path)?));
-            if wanted.client_auth == ClientAuth::Optional {
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(read_root_store(path)?, crypto_provider());
+            periods.extend(ValidityPeriod::parse_all(
+                TlsRole::Authority,
+                "tls.client_ca",
+                path,
+                &read_certificates(path)?,
+            ));
+            if settings.client_auth == ClientAuth::Optional {
                 verifier = verifier.allow_unauthenticated();
             }
-            if let Some(lists) = &wanted.client_crl {
-                let crls = revocations(lists)?;
-                periods.extend(ValidityPeriod::all(TlsRole::RevocationList, "tls.client_crl", lists, &crls));
+            if let Some(lists) = &settings.client_crl {
+                let crls = read_revocation_lists(lists)?;
+                periods.extend(ValidityPeriod::parse_all(TlsRole::RevocationList, "tls.client_crl", lists, &crls));
                 // Accept certificates whose CA has no revocation list in the file.
                 verifier = verifier.with_crls(crls).allow_unknown_revocation_status();
             }
             let verifier = verifier.build().map_err(|error| {
-                let lists = wanted.client_crl.as_ref().filter(|_| matches!(error, VerifierBuilderError::InvalidCrl(_)));
-                TlsError::Broken { path: lists.unwrap_or(path).clone(), why: error.to_string() }
+                let lists =
+                    settings.client_crl.as_ref().filter(|_| matches!(error, VerifierBuilderError::InvalidCrl(_)));
+                TlsError::InvalidFile { path: lists.unwrap_or(path).clone(), why: error.to_string() }
             })?;
             builder.with_client_cert_verifier(verifier)
         }
     };
-    let usual = certified_key(cert, key)?;
-    let more = wanted.more_certs.iter().map(Path::new);
-    let more = more.map(|both| certified_key(both, both)).collect::<Result<Vec<_>, _>>()?;
-    periods.extend(ValidityPeriod::all(TlsRole::Listener, "tls.cert", cert, &usual.cert));
-    for (path, shown) in wanted.more_certs.iter().zip(&more) {
-        periods.extend(ValidityPeriod::all(TlsRole::Listener, "tls.more_certs", Path::new(path), &shown.cert));
+    let default_cert = read_certified_key(cert, key)?;
+    let additional = settings.more_certs.iter().map(Path::new);
+    let additional = additional
+        .map(|combined_file| read_certified_key(combined_file, combined_file))
+        .collect::<Result<Vec<_>, _>>()?;
+    periods.extend(ValidityPeriod::parse_all(TlsRole::Listener, "tls.cert", cert, &default_cert.cert));
+    for (path, certified) in settings.more_certs.iter().zip(&additional) {
+        periods.extend(ValidityPeriod::parse_all(
+            TlsRole::Listener,
+            "tls.more_certs",
+            Path::new(path),
+            &certified.cert,
+        ));
     }
-    let more = more.into_iter().map(NamedCertificate::new).collect();
-    let mut config = builder.with_cert_resolver(Arc::new(ShownCertificates { usual: Arc::new(usual), more }));
+    let additional = additional.into_iter().map(NamedCertificate::new).collect();
+    let mut config =
+        builder.with_cert_resolver(Arc::new(SniResolver { default_cert: Arc::new(default_cert), additional }));
     // Use new ticket keys on each load, so that a session accepted under the previous CAs cannot be resumed.
     config.ticketer = rustls::crypto::ring::Ticketer::new()?;
     Ok((Arc::new(config), periods))

@@ -8,11 +8,11 @@ use rustls::Connection;
 use tokio::net::TcpStream;
 
 /// Maximum number of encrypted bytes per read.
-const CHUNK: usize = 32 << 10;
+const READ_CHUNK_BYTES: usize = 32 << 10;
 
 thread_local! {
     /// The read buffer for encrypted bytes, shared by all connections of the thread.
-    static ARRIVING: RefCell<Box<[u8]>> = RefCell::new(vec![0; CHUNK].into_boxed_slice());
+    static READ_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_CHUNK_BYTES].into_boxed_slice());
 }
 
 /// A connection whose handshake is in progress.
@@ -28,9 +28,9 @@ impl Handshake {
     }
 
     /// Performs the handshake. There is no timeout; the caller drops the future to give up.
-    pub async fn done(mut self) -> io::Result<(TcpStream, Secured)> {
+    pub async fn complete(mut self) -> io::Result<(TcpStream, TlsSession)> {
         while self.connection.is_handshaking() || self.connection.wants_write() {
-            if !flushed(&mut self.connection, &self.stream)? {
+            if !try_flush(&mut self.connection, &self.stream)? {
                 self.stream.writable().await?;
                 continue;
             }
@@ -38,7 +38,7 @@ impl Handshake {
                 break;
             }
             self.stream.readable().await?;
-            match self.connection.read_tls(&mut Raw(&self.stream)) {
+            match self.connection.read_tls(&mut NonBlockingSocket(&self.stream)) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
@@ -46,27 +46,30 @@ impl Handshake {
             }
             if let Err(error) = self.connection.process_new_packets() {
                 // Send the TLS alert to the peer if the socket has room.
-                let _ = flushed(&mut self.connection, &self.stream);
+                let _ = try_flush(&mut self.connection, &self.stream);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
         }
-        let secured =
-            Secured { connection: RefCell::new(self.connection), held: RefCell::default(), is_ahead: Cell::new(false) };
-        Ok((self.stream, secured))
+        let session = TlsSession {
+            connection: RefCell::new(self.connection),
+            pending_ciphertext: RefCell::default(),
+            skip_next_byte: Cell::new(false),
+        };
+        Ok((self.stream, session))
     }
 }
 
 /// The TLS state of an established connection. Every call must pass the same socket.
 #[derive(Debug)]
-pub struct Secured {
+pub struct TlsSession {
     connection: RefCell<Connection>,
     /// Encrypted bytes that were received but not processed, because earlier plaintext had not been read yet.
-    held: RefCell<Vec<u8>>,
+    pending_ciphertext: RefCell<Vec<u8>>,
     /// The first byte of the next write is already encrypted; see [`TlsSession::try_write`].
-    is_ahead: Cell<bool>,
+    skip_next_byte: Cell<bool>,
 }
 
-impl Secured {
+impl TlsSession {
     /// The peer's leaf certificate; `None` if it presented none.
     pub fn peer_certificate(&self) -> Option<rustls::pki_types::CertificateDer<'static>> {
         Some(self.connection.borrow().peer_certificates()?.first()?.clone().into_owned())
@@ -75,22 +78,22 @@ impl Secured {
     /// Reads plaintext into `buffer`. Returns the number of bytes, or 0 at the end of the stream.
     pub fn poll_read(&self, stream: &TcpStream, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
-            if let Some(n) = self.take_plain(buffer)? {
+            if let Some(n) = self.read_plaintext(buffer)? {
                 return Poll::Ready(Ok(n));
             }
-            let held = self.held.take();
-            if !held.is_empty() {
-                self.decrypt(stream, &held)?;
+            let pending_ciphertext = self.pending_ciphertext.take();
+            if !pending_ciphertext.is_empty() {
+                self.decrypt(stream, &pending_ciphertext)?;
                 continue;
             }
             ready!(stream.poll_read_ready(cx))?;
-            let arrived = ARRIVING.with_borrow_mut(|chunk| match stream.try_read(chunk) {
+            let is_open = READ_BUFFER.with_borrow_mut(|chunk| match stream.try_read(chunk) {
                 Ok(0) => Ok(false),
                 Ok(n) => self.decrypt(stream, &chunk[..n]).map(|()| true),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
                 Err(error) => Err(error),
             })?;
-            if !arrived {
+            if !is_open {
                 // Many clients close without `close_notify`. Treat that as a normal end: the RESP scanner detects a truncated frame.
                 return Poll::Ready(Ok(0));
             }
@@ -98,7 +101,7 @@ impl Secured {
     }
 
     /// Copies already decrypted bytes into `buffer`; `None` if there are none.
-    fn take_plain(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+    fn read_plaintext(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         let mut connection = self.connection.borrow_mut();
         let mut filled = 0;
         while filled < buffer.len() {
@@ -123,12 +126,12 @@ impl Secured {
                 Ok(_) => {}
                 // The plaintext buffer is full and must be read first.
                 Err(_) => {
-                    self.held.borrow_mut().extend_from_slice(bytes);
+                    self.pending_ciphertext.borrow_mut().extend_from_slice(bytes);
                     break;
                 }
             }
             if let Err(error) = connection.process_new_packets() {
-                let _ = flushed(&mut connection, stream);
+                let _ = try_flush(&mut connection, stream);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
         }
@@ -141,14 +144,14 @@ impl Secured {
     /// reported as unwritten, and is skipped when the caller passes it again.
     pub fn try_write(&self, stream: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
         let mut connection = self.connection.borrow_mut();
-        if !flushed(&mut connection, stream)? {
+        if !try_flush(&mut connection, stream)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let mut taken = usize::from(!bytes.is_empty() && self.is_ahead.take());
+        let mut taken = usize::from(!bytes.is_empty() && self.skip_next_byte.take());
         while taken < bytes.len() {
             taken += connection.writer().write(&bytes[taken..])?;
-            if !flushed(&mut connection, stream)? {
-                self.is_ahead.set(true);
+            if !try_flush(&mut connection, stream)? {
+                self.skip_next_byte.set(true);
                 return if taken > 1 { Ok(taken - 1) } else { Err(io::ErrorKind::WouldBlock.into()) };
             }
         }
@@ -156,19 +159,19 @@ impl Secured {
     }
 
     /// Sends `close_notify` if the socket has room.
-    pub fn say_goodbye(&self, stream: &TcpStream) {
+    pub fn send_close_notify(&self, stream: &TcpStream) {
         // The connection may still be borrowed if this runs during a panic.
         if let Ok(mut connection) = self.connection.try_borrow_mut() {
             connection.send_close_notify();
-            let _ = flushed(&mut connection, stream);
+            let _ = try_flush(&mut connection, stream);
         }
     }
 }
 
 /// Writes the pending encrypted bytes. Returns `false` if the socket would block before all are written.
-fn flushed(connection: &mut Connection, stream: &TcpStream) -> io::Result<bool> {
+fn try_flush(connection: &mut Connection, stream: &TcpStream) -> io::Result<bool> {
     while connection.wants_write() {
-        match connection.write_tls(&mut Raw(stream)) {
+        match connection.write_tls(&mut NonBlockingSocket(stream)) {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
             Err(error) => return Err(error),
@@ -178,15 +181,15 @@ fn flushed(connection: &mut Connection, stream: &TcpStream) -> io::Result<bool> 
 }
 
 /// Adapts the socket to non-blocking `Read` and `Write`.
-struct Raw<'a>(&'a TcpStream);
+struct NonBlockingSocket<'a>(&'a TcpStream);
 
-impl Read for Raw<'_> {
+impl Read for NonBlockingSocket<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.try_read(buffer)
     }
 }
 
-impl Write for Raw<'_> {
+impl Write for NonBlockingSocket<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }

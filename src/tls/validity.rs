@@ -9,14 +9,14 @@ use super::{ClientTls, ServerTls};
 
 /// The TLS configurations of a node.
 #[derive(Debug, Default)]
-pub struct TlsInUse {
+pub struct TlsConfigs {
     /// For clients.
     pub listener: Option<Arc<ServerTls>>,
     /// For the upstream.
     pub upstream: Option<Arc<ClientTls>>,
 }
 
-impl TlsInUse {
+impl TlsConfigs {
     /// The periods of everything that is loaded, file by file. The system's CAs are left out.
     pub fn periods(&self) -> Vec<ValidityPeriod> {
         let listener = self.listener.iter().flat_map(|tls| tls.periods());
@@ -54,7 +54,12 @@ pub struct ValidityPeriod {
 
 impl ValidityPeriod {
     /// The periods of the DER-encoded `items` of a file. A revocation list without a next update has none.
-    pub(super) fn all(role: TlsRole, setting: &'static str, path: &Path, items: &[impl AsRef<[u8]>]) -> Vec<Self> {
+    pub(super) fn parse_all(
+        role: TlsRole,
+        setting: &'static str,
+        path: &Path,
+        items: &[impl AsRef<[u8]>],
+    ) -> Vec<Self> {
         let parse = if role == TlsRole::RevocationList { parse_revocation_list } else { parse_certificate };
         let period = |(name, not_before, not_after)| ValidityPeriod {
             role,

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Failures this close together count once, because one server crash closes many links.
-const SAME_FAILURE: Duration = Duration::from_millis(20);
+const FAILURE_MERGE_WINDOW: Duration = Duration::from_millis(20);
 /// Successes this close together count once, because many links reconnect when a server recovers.
-const SAME_SIGN: Duration = Duration::from_millis(100);
+const SUCCESS_MERGE_WINDOW: Duration = Duration::from_millis(100);
 
 /// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -39,12 +39,12 @@ pub struct Thresholds {
     /// Consecutive failures that open the breaker.
     pub failures: u32,
     /// Consecutive successes that close the breaker.
-    pub signs: u32,
+    pub successes: u32,
 }
 
 impl Default for Thresholds {
     fn default() -> Self {
-        Thresholds { failures: 5, signs: 3 }
+        Thresholds { failures: 5, successes: 3 }
     }
 }
 
@@ -58,7 +58,7 @@ pub struct Breaker {
     counted_at: Option<Instant>,
     tried_at: Option<Instant>,
     /// Transitions from half-open to open since the breaker was last closed.
-    relapses: u32,
+    reopen_count: u32,
 }
 
 impl Breaker {
@@ -72,40 +72,40 @@ impl Breaker {
     }
 
     /// Records a failed connect, or a link that closed with pending replies. Returns the new state if it changed.
-    pub fn fails(&mut self, now: Instant) -> Option<BreakerState> {
+    pub fn record_failure(&mut self, now: Instant) -> Option<BreakerState> {
         match self.state {
             BreakerState::Open => None,
             BreakerState::Closed => {
-                if self.count > 0 && self.is_same(now, SAME_FAILURE) {
+                if self.count > 0 && self.was_counted_within(now, FAILURE_MERGE_WINDOW) {
                     return None;
                 }
-                self.counts(now);
-                (self.count >= self.thresholds.failures.max(1)).then(|| self.becomes(BreakerState::Open))
+                self.increment_count(now);
+                (self.count >= self.thresholds.failures.max(1)).then(|| self.set_state(BreakerState::Open))
             }
             BreakerState::HalfOpen => {
-                self.relapses = self.relapses.saturating_add(1);
-                Some(self.becomes(BreakerState::Open))
+                self.reopen_count = self.reopen_count.saturating_add(1);
+                Some(self.set_state(BreakerState::Open))
             }
         }
     }
 
     /// Records a response from the server. Returns the new state if it changed.
-    pub fn answers(&mut self, now: Instant) -> Option<BreakerState> {
+    pub fn record_success(&mut self, now: Instant) -> Option<BreakerState> {
         match self.state {
             BreakerState::Closed => {
                 self.count = 0;
                 None
             }
-            BreakerState::HalfOpen if self.is_same(now, SAME_SIGN) => None,
+            BreakerState::HalfOpen if self.was_counted_within(now, SUCCESS_MERGE_WINDOW) => None,
             BreakerState::Open | BreakerState::HalfOpen => {
                 let is_first = self.state == BreakerState::Open;
                 if is_first {
-                    self.becomes(BreakerState::HalfOpen);
+                    self.set_state(BreakerState::HalfOpen);
                 }
-                self.counts(now);
-                if self.count >= self.thresholds.signs.max(1) {
-                    self.relapses = 0;
-                    return Some(self.becomes(BreakerState::Closed));
+                self.increment_count(now);
+                if self.count >= self.thresholds.successes.max(1) {
+                    self.reopen_count = 0;
+                    return Some(self.set_state(BreakerState::Closed));
                 }
                 is_first.then_some(BreakerState::HalfOpen)
             }
@@ -113,29 +113,29 @@ impl Breaker {
     }
 
     /// Claims the next reconnect attempt. Succeeds at most once per half `pause`, so that only one of many callers connects.
-    pub fn may_try(&mut self, now: Instant, pause: Duration) -> bool {
-        let may = self.tried_at.is_none_or(|at| now.saturating_duration_since(at) >= pause / 2);
-        if may {
+    pub fn try_claim_probe(&mut self, now: Instant, pause: Duration) -> bool {
+        let is_allowed = self.tried_at.is_none_or(|at| now.saturating_duration_since(at) >= pause / 2);
+        if is_allowed {
             self.tried_at = Some(now);
         }
-        may
+        is_allowed
     }
 
     /// The first reconnect backoff: `base`, doubled for each time that the breaker reopened from half-open.
-    pub fn first_pause(&self, base: Duration, longest: Duration) -> Duration {
-        base.saturating_mul(1 << self.relapses.min(16)).min(longest)
+    pub fn initial_backoff(&self, base: Duration, max_backoff: Duration) -> Duration {
+        base.saturating_mul(1 << self.reopen_count.min(16)).min(max_backoff)
     }
 
-    fn is_same(&self, now: Instant, within: Duration) -> bool {
+    fn was_counted_within(&self, now: Instant, within: Duration) -> bool {
         self.counted_at.is_some_and(|at| now.saturating_duration_since(at) < within)
     }
 
-    fn counts(&mut self, now: Instant) {
+    fn increment_count(&mut self, now: Instant) {
         self.count += 1;
         self.counted_at = Some(now);
     }
 
-    fn becomes(&mut self, state: BreakerState) -> BreakerState {
+    fn set_state(&mut self, state: BreakerState) -> BreakerState {
         (self.state, self.count, self.counted_at) = (state, 0, None);
         state
     }
@@ -145,66 +145,69 @@ impl Breaker {
 mod tests {
     use super::*;
 
-    struct Course(Breaker, Instant);
+    struct Scenario(Breaker, Instant);
 
-    impl Course {
-        fn new(failures: u32, signs: u32) -> Course {
-            Course(Breaker::new(Thresholds { failures, signs }), Instant::now())
+    impl Scenario {
+        fn new(failures: u32, successes: u32) -> Scenario {
+            Scenario(Breaker::new(Thresholds { failures, successes }), Instant::now())
         }
 
         /// Feeds events one second apart and returns the state changes. `x` is a failure and `o` a success; `,` shortens the next gap to 1
         /// ms.
-        fn after(&mut self, seen: &str) -> Vec<&'static str> {
-            let mut became = Vec::new();
+        fn run(&mut self, events: &str) -> Vec<&'static str> {
+            let mut transitions = Vec::new();
             let mut step = Duration::from_secs(1);
-            for sign in seen.chars() {
-                if sign == ',' {
+            for event in events.chars() {
+                if event == ',' {
                     step = Duration::from_millis(1);
                     continue;
                 }
                 self.1 += std::mem::replace(&mut step, Duration::from_secs(1));
-                let changed = if sign == 'x' { self.0.fails(self.1) } else { self.0.answers(self.1) };
-                became.extend(changed.map(BreakerState::name));
+                let changed = if event == 'x' { self.0.record_failure(self.1) } else { self.0.record_success(self.1) };
+                transitions.extend(changed.map(BreakerState::name));
             }
-            became
+            transitions
         }
     }
 
     #[test]
-    fn it_opens_after_failures_in_a_row_and_closes_after_signs_of_life_in_a_row() {
-        let mut course = Course::new(3, 2);
-        assert_eq!(course.after("xxoxx"), Vec::<&str>::new(), "a success resets the count");
-        assert_eq!(course.after("x"), ["open"]);
-        assert_eq!(course.after("xxx"), Vec::<&str>::new());
-        assert_eq!(course.after("o"), ["half_open"]);
-        assert_eq!(course.after("x"), ["open"], "one failure is enough");
-        assert_eq!(course.after("oo"), ["half_open", "closed"]);
-        assert_eq!(Course::new(1, 1).after("xo"), ["open", "closed"]);
+    fn opens_after_consecutive_failures_and_closes_after_consecutive_successes() {
+        let mut scenario = Scenario::new(3, 2);
+        assert_eq!(scenario.run("xxoxx"), Vec::<&str>::new(), "a success resets the count");
+        assert_eq!(scenario.run("x"), ["open"]);
+        assert_eq!(scenario.run("xxx"), Vec::<&str>::new());
+        assert_eq!(scenario.run("o"), ["half_open"]);
+        assert_eq!(scenario.run("x"), ["open"], "one failure is enough");
+        assert_eq!(scenario.run("oo"), ["half_open", "closed"]);
+        assert_eq!(Scenario::new(1, 1).run("xo"), ["open", "closed"]);
     }
 
     #[test]
-    fn many_links_that_end_with_one_server_are_one_failure_and_many_that_are_dialled_one_sign() {
-        let mut course = Course::new(2, 2);
-        assert_eq!(course.after("x,x,x,x"), Vec::<&str>::new());
-        assert_eq!(course.after("x"), ["open"]);
-        assert_eq!(course.after("o,o,o,o"), ["half_open"]);
-        assert_eq!(course.after("o"), ["closed"]);
+    fn simultaneous_failures_or_successes_count_once() {
+        let mut scenario = Scenario::new(2, 2);
+        assert_eq!(scenario.run("x,x,x,x"), Vec::<&str>::new());
+        assert_eq!(scenario.run("x"), ["open"]);
+        assert_eq!(scenario.run("o,o,o,o"), ["half_open"]);
+        assert_eq!(scenario.run("o"), ["closed"]);
     }
 
     #[test]
-    fn one_of_many_tries_and_pauses_grow_with_each_relapse() {
-        let mut course = Course::new(1, 2);
-        let (base, longest) = (Duration::from_millis(50), Duration::from_secs(1));
-        let now = course.1;
-        assert!(course.0.may_try(now, longest) && !course.0.may_try(now + longest / 4, longest));
-        assert!(course.0.may_try(now + longest / 2, longest));
+    fn only_one_caller_probes_and_backoff_grows_with_each_reopening() {
+        let mut scenario = Scenario::new(1, 2);
+        let (base, max_backoff) = (Duration::from_millis(50), Duration::from_secs(1));
+        let now = scenario.1;
+        assert!(
+            scenario.0.try_claim_probe(now, max_backoff)
+                && !scenario.0.try_claim_probe(now + max_backoff / 4, max_backoff)
+        );
+        assert!(scenario.0.try_claim_probe(now + max_backoff / 2, max_backoff));
         let mut pauses = vec![];
         for _ in 0..7 {
-            course.after("xo");
-            pauses.push(course.0.first_pause(base, longest).as_millis());
+            scenario.run("xo");
+            pauses.push(scenario.0.initial_backoff(base, max_backoff).as_millis());
         }
         assert_eq!(pauses, [50, 100, 200, 400, 800, 1000, 1000]);
-        course.after("o");
-        assert_eq!(course.0.first_pause(base, longest), base, "the backoff resets once the breaker closes");
+        scenario.run("o");
+        assert_eq!(scenario.0.initial_backoff(base, max_backoff), base, "the backoff resets once the breaker closes");
     }
 }

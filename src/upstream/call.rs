@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::link::Link;
 use super::scripts::PipelinePosition;
-use crate::domain::Replicas;
+use crate::domain::ReplicaRequirement;
 
 /// Why a command got no reply.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -39,11 +39,11 @@ pub enum BindError {
 
 /// The result of waiting for replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Replicated {
+pub struct ReplicationStatus {
     /// The number of replicas that acknowledged all earlier writes.
-    pub have_it: u64,
+    pub replicas_acked: u64,
     /// The number of replicas that had to acknowledge them.
-    pub needed: u64,
+    pub replicas_needed: u64,
     /// The raw reply to a `GET` of the key, sent after `WAIT`.
     pub value: Vec<u8>,
 }
@@ -79,13 +79,13 @@ pub trait Caller: Clone + 'static {
 
     /// A caller that sends every command over that connection and follows no redirects, as a transaction needs. `None` if there is no
     /// connection, or if its commands could overtake earlier ones.
-    fn on_link_for(&self, _key: &[u8]) -> Option<Self> {
+    fn pin_to_link_for(&self, _key: &[u8]) -> Option<Self> {
         None
     }
 
     /// Returns a caller bound to the link that the next command would use. Once that link is lost or retired, calls fail with
     /// [`CallError::Unavailable`], because another link may lead to another master. Cluster commands still follow redirects.
-    fn on_one_link(&self) -> Self {
+    fn pin_to_link(&self) -> Self {
         self.clone()
     }
 
@@ -96,17 +96,17 @@ pub trait Caller: Clone + 'static {
 
     /// Resolves to the raw `INFO replication` of the master that the next command on `key` would reach, or to `None` if that master is
     /// already identified. An open link is not enough: another command may have opened it, to a different master.
-    fn reach(&self, _key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
+    fn identify_master(&self, _key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
         std::future::ready(Ok(None))
     }
 
     /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so the value comes from the same
     /// server run. Concurrent callers share one `WAIT`. `None` if this caller does not support it.
-    fn replicated(
+    fn wait_for_replicas(
         &self,
         _key: &[u8],
-        _replicas: Replicas,
-    ) -> impl Future<Output = Result<Option<Replicated>, CallError>> + 'static {
+        _replicas: ReplicaRequirement,
+    ) -> impl Future<Output = Result<Option<ReplicationStatus>, CallError>> + 'static {
         std::future::ready(Ok(None))
     }
 }

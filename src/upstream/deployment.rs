@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deployment_is_replaced_only_by_one_with_most_listed_addresses_and_more_members() {
+    fn replacement_needs_a_majority_of_listed_addresses_and_more_members() {
         for (listed, discovered, is_replaced) in [
             ("aab", "", false),
             ("--b", "", false),

@@ -8,27 +8,27 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::dial::{Credentials, Identity, LinkKey};
-use super::own::OwnLink;
+use super::connect::{Credentials, Identity, LinkKey};
+use super::dedicated::DedicatedLink;
 use crate::domain::Resp;
 use crate::protocol::args::encode_command;
 
 /// Maximum idle dedicated links per link key and worker.
-const IDLE_OF_A_KEY_MAX: usize = 4;
+const IDLE_PER_KEY_MAX: usize = 4;
 /// Maximum idle dedicated links per worker.
 const IDLE_MAX: usize = 16;
 
 /// Idle dedicated links, oldest first. They do not count towards `links.own_max`.
 #[derive(Default)]
 pub(super) struct IdleLinks {
-    links: VecDeque<(OwnLink, Instant)>,
+    links: VecDeque<(DedicatedLink, Instant)>,
 }
 
 impl IdleLinks {
     /// Stores a link that matches its key and has no pending replies. Evicts the oldest link if the pool is full.
-    pub(super) fn put(&mut self, link: OwnLink) {
-        let same = self.links.iter().filter(|(other, _)| other.key() == link.key()).count();
-        if same >= IDLE_OF_A_KEY_MAX {
+    pub(super) fn put(&mut self, link: DedicatedLink) {
+        let same_key_count = self.links.iter().filter(|(other, _)| other.key() == link.key()).count();
+        if same_key_count >= IDLE_PER_KEY_MAX {
             return;
         }
         if self.links.len() >= IDLE_MAX {
@@ -38,11 +38,11 @@ impl IdleLinks {
     }
 
     /// Takes the most recently used link for `key` that the upstream has not closed.
-    pub(super) fn take(&mut self, key: &LinkKey) -> Option<OwnLink> {
+    pub(super) fn take(&mut self, key: &LinkKey) -> Option<DedicatedLink> {
         loop {
             let at = self.links.iter().rposition(|(link, _)| link.key() == key)?;
             let (mut link, _) = self.links.remove(at)?;
-            if link.is_quiet() {
+            if link.check_reusable() {
                 return Some(link);
             }
         }
@@ -52,11 +52,11 @@ impl IdleLinks {
     pub(super) fn drop_closed(&mut self) -> Vec<LinkKey> {
         let mut closed = Vec::new();
         self.links.retain_mut(|(link, _)| {
-            let stands = link.is_quiet();
-            if !stands {
+            let is_open = link.check_reusable();
+            if !is_open {
                 closed.push(link.key().clone());
             }
-            stands
+            is_open
         });
         closed
     }
@@ -73,16 +73,16 @@ impl IdleLinks {
 }
 
 /// Resets a link without pending replies to the state of its key; `None` if any command fails. `credentials` belong to the key's identity.
-pub(super) async fn washed(mut link: OwnLink, credentials: Option<Credentials>) -> Option<OwnLink> {
+pub(super) async fn reset_link(mut link: DedicatedLink, credentials: Option<Credentials>) -> Option<DedicatedLink> {
     let mut reset = Vec::new();
     encode_command(&[b"RESET"], &mut reset);
     link.push(&reset);
     // Discard messages and invalidations that were in flight before RESET.
-    while link.frame().await.ok()? != b"+RESET\r\n" {}
+    while link.read_frame().await.ok()? != b"+RESET\r\n" {}
     let mut steps: Vec<Vec<u8>> = credentials.iter().map(Credentials::auth_command).collect();
-    let mut step = |words: &[&[u8]]| {
+    let mut step = |args: &[&[u8]]| {
         let mut command = Vec::new();
-        encode_command(words, &mut command);
+        encode_command(args, &mut command);
         steps.push(command);
     };
     if link.key().resp == Resp::V3 {
@@ -94,28 +94,28 @@ pub(super) async fn washed(mut link: OwnLink, credentials: Option<Credentials>) 
     }
     // Not pipelined: Redis 8.2 sends no reply to a wrong password that follows another command in the same write.
     for step in steps {
-        if matches!(link.ask(&step).await.ok()?.first(), None | Some(b'-' | b'!')) {
+        if matches!(link.request(&step).await.ok()?.first(), None | Some(b'-' | b'!')) {
             return None;
         }
     }
-    link.rests();
+    link.mark_idle();
     Some(link)
 }
 
 /// One of the process's `links.own_max` permits for a dedicated link. Released on drop.
 #[derive(Debug)]
-pub(super) struct OwnPermit(Arc<AtomicUsize>);
+pub(super) struct DedicatedPermit(Arc<AtomicUsize>);
 
-impl OwnPermit {
-    pub(super) fn take(in_use: &Arc<AtomicUsize>, most: usize) -> Option<OwnPermit> {
+impl DedicatedPermit {
+    pub(super) fn take(in_use: &Arc<AtomicUsize>, max: usize) -> Option<DedicatedPermit> {
         in_use
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < most).then_some(n + 1))
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
             .ok()
-            .map(|_| OwnPermit(in_use.clone()))
+            .map(|_| DedicatedPermit(in_use.clone()))
     }
 }
 
-impl Drop for OwnPermit {
+impl Drop for DedicatedPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

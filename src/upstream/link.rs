@@ -12,34 +12,34 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::cluster::stream::{LentStream, Stream};
+use super::budget::yield_to_others;
+use super::cluster::stream::{ClusterStream, PooledStream};
+use super::connect::{ConnectError, ConnectedLink};
 use super::deferred::{Batching, Deferred};
-use super::dial::{DialError, Dialled};
-use super::lost::Trail;
-use super::replaced::{DEMOTED, may_refuse_writes};
+use super::lost::KillHandle;
+use super::replaced::{DEMOTED_REASON, may_contain_readonly_error};
 use super::scripts::ScriptSupport;
 use super::socket::{Reader, Writer};
-use super::stuck::{Alarm, Silence};
-use super::turn::gives_way;
-use crate::observe::fault::{Fault, caught};
+use super::stuck::{StuckDetector, StuckMonitor};
+use crate::observe::panic_guard::{Panicked, catch_panic};
 use crate::protocol::reply::ReplyScanner;
-use crate::protocol::script_error::is_read_only;
+use crate::protocol::script_error::is_read_only_error;
 
 /// Unwritten request bytes at which sessions stop adding to a link.
-pub const BACKLOG_MAX: usize = 1 << 20;
+pub const BACKLOG_MAX_BYTES: usize = 1 << 20;
 /// A buffer that grew beyond this size is freed once it is empty.
-const BUFFER_KEPT: usize = 64 << 10;
+const RETAINED_BUFFER_BYTES: usize = 64 << 10;
 /// A link that carries a reply larger than this accepts no new requests.
-const BIG_REPLY: u64 = 1 << 20;
+const LARGE_REPLY_BYTES: u64 = 1 << 20;
 /// The reason reported for pending replies after a panic in the link's task.
-const FAULT: &str = "an internal error closed the link to the upstream";
+const PANIC_REASON: &str = "an internal error closed the link to the upstream";
 /// Maximum reads before the link yields, so that one busy link cannot starve the others.
-const READS_PER_TURN: usize = 4;
+const READS_PER_POLL: usize = 4;
 
 /// Receives the replies to requests sent on a link.
 pub trait Sink {
     /// Delivers the next reply bytes, in which `completed` replies end. Must not send on a link.
-    fn deliver(&self, bytes: &[u8], ended: u32);
+    fn deliver(&self, bytes: &[u8], completed: u32);
     /// The bytes that were just delivered end within a reply.
     fn note_partial_reply(&self) {}
     /// Called after a series of deliveries, so that the sink can write them out.
@@ -51,14 +51,14 @@ pub trait Sink {
     /// Registers `waker` to be woken when the sink has room.
     fn wake_when_room(&self, _waker: &Waker) {}
     /// Called when the link has been silent for a while or is retired. A sink that needs failure detection starts it here.
-    fn is_kept_waiting(&self) {}
+    fn on_reply_delayed(&self) {}
     /// Called when `replies` pending replies will never arrive. `is_partial` means that the first was partly delivered.
-    fn lost(&self, replies: u32, cut: bool, why: &Loss);
+    fn on_lost(&self, replies: u32, is_partial: bool, why: &ReplyLoss);
 }
 
 /// Why pending replies will not arrive.
 #[derive(Clone, Debug)]
-pub enum Loss {
+pub enum ReplyLoss {
     /// The requests were never sent, so a retry is safe.
     NotSent(Rc<str>),
     /// The requests were sent, and may or may not have run.
@@ -68,25 +68,25 @@ pub enum Loss {
 }
 
 /// Receives the RESP3 pushes of a link that serves a single connection.
-pub trait Hears {
+pub trait PushListener {
     /// Receives one complete push frame.
-    fn hear(&self, push: Vec<u8>);
+    fn on_push(&self, push: Vec<u8>);
     /// Called when the link has closed.
-    fn ended(&self);
+    fn on_closed(&self);
 }
 
-struct Owed {
+struct PendingReplies {
     sink: Rc<dyn Sink>,
     replies: u32,
 }
 
 /// How an established link ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LinkEnded {
+pub enum LinkExit {
     /// No replies were pending, or Lockgate closed the link itself.
-    Quietly,
+    Clean,
     /// The link broke with replies pending.
-    Owing,
+    WithPendingReplies,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -108,35 +108,35 @@ pub struct Link {
     /// The request that follows `out`, while it can still grow.
     deferred: Cell<Option<Box<dyn Deferred>>>,
     batching: Cell<Batching>,
-    owed: RefCell<VecDeque<Owed>>,
-    owed_replies: Cell<u64>,
+    pending: RefCell<VecDeque<PendingReplies>>,
+    pending_replies: Cell<u64>,
     waker: RefCell<Option<Waker>>,
     last_used: Cell<Instant>,
     /// The time of the last read, if that read ended in the middle of a reply.
     stalled_since: Cell<Option<Instant>>,
-    given_up: Cell<Option<&'static str>>,
+    abort_reason: Cell<Option<&'static str>>,
     /// When the upstream was last found to have paused this link's requests.
-    held: Cell<Option<Instant>>,
-    alarm: Rc<Alarm>,
-    silence: Silence,
+    held_upstream_at: Cell<Option<Instant>>,
+    stuck_monitor: Rc<StuckMonitor>,
+    stuck_detector: StuckDetector,
     is_stuck: Cell<bool>,
     /// The link was opened while the upstream was busy, so the IDs needed to kill it are unknown.
-    is_stopgap: Cell<bool>,
+    is_provisional: Cell<bool>,
     /// `INFO replication` has identified the master behind this link.
-    has_met_master: Cell<bool>,
+    is_master_identified: Cell<bool>,
     scripts: ScriptSupport,
     /// The number of successful socket reads.
-    heard: Cell<u64>,
-    trail: RefCell<Option<Rc<Trail>>>,
+    read_count: Cell<u64>,
+    kill_handle: RefCell<Option<Rc<KillHandle>>>,
     /// Notified when the connection attempt succeeds or fails.
-    settled: Notify,
+    connect_finished: Notify,
     refusal: RefCell<Option<Rc<[u8]>>>,
     /// Sessions that wait until the backlog is written.
     waiting_for_room: RefCell<Vec<Waker>>,
     /// Set if the link has no socket, and routes to the nodes of a cluster instead.
-    stream: Option<LentStream>,
-    hears: Option<Rc<dyn Hears>>,
-    is_left: Cell<bool>,
+    stream: Option<PooledStream>,
+    push_listener: Option<Rc<dyn PushListener>>,
+    is_detached: Cell<bool>,
     /// The link's `CLIENT ID` on the upstream.
     upstream_id: Cell<u64>,
     run_id: RefCell<Option<Rc<[u8]>>>,
@@ -144,21 +144,26 @@ pub struct Link {
 
 impl Link {
     /// Creates a link that is still connecting. Requests sent meanwhile are buffered.
-    pub fn connecting(alarm: &Rc<Alarm>) -> Rc<Link> {
-        Rc::new(Link::new(alarm, LinkStage::Connecting, None, None))
+    pub fn connecting(stuck_monitor: &Rc<StuckMonitor>) -> Rc<Link> {
+        Rc::new(Link::new(stuck_monitor, LinkStage::Connecting, None, None))
     }
 
     /// Like `connecting`, for a link that serves one connection and passes pushes to `push_listener`.
-    pub fn connecting_for_one(alarm: &Rc<Alarm>, hears: Rc<dyn Hears>) -> Rc<Link> {
-        Rc::new(Link::new(alarm, LinkStage::Connecting, None, Some(hears)))
+    pub fn connecting_exclusive(stuck_monitor: &Rc<StuckMonitor>, push_listener: Rc<dyn PushListener>) -> Rc<Link> {
+        Rc::new(Link::new(stuck_monitor, LinkStage::Connecting, None, Some(push_listener)))
     }
 
     /// Creates a link that routes to all nodes of a cluster through `stream`.
-    pub fn over(alarm: &Rc<Alarm>, stream: LentStream) -> Rc<Link> {
-        Rc::new(Link::new(alarm, LinkStage::Open, Some(stream), None))
+    pub fn for_cluster_stream(stuck_monitor: &Rc<StuckMonitor>, stream: PooledStream) -> Rc<Link> {
+        Rc::new(Link::new(stuck_monitor, LinkStage::Open, Some(stream), None))
     }
 
-    fn new(alarm: &Rc<Alarm>, stage: LinkStage, stream: Option<LentStream>, hears: Option<Rc<dyn Hears>>) -> Link {
+    fn new(
+        stuck_monitor: &Rc<StuckMonitor>,
+        stage: LinkStage,
+        stream: Option<PooledStream>,
+        push_listener: Option<Rc<dyn PushListener>>,
+    ) -> Link {
         Link {
             stage: Cell::new(stage),
             retired: Cell::new(false),
@@ -167,40 +172,40 @@ impl Link {
             out: RefCell::default(),
             deferred: Cell::new(None),
             batching: Cell::new(Batching::Unknown),
-            owed: RefCell::default(),
-            owed_replies: Cell::new(0),
+            pending: RefCell::default(),
+            pending_replies: Cell::new(0),
             waker: RefCell::new(None),
             last_used: Cell::new(Instant::now()),
             stalled_since: Cell::new(None),
-            given_up: Cell::new(None),
-            held: Cell::new(None),
-            heard: Cell::new(0),
-            has_met_master: Cell::new(false),
+            abort_reason: Cell::new(None),
+            held_upstream_at: Cell::new(None),
+            read_count: Cell::new(0),
+            is_master_identified: Cell::new(false),
             scripts: ScriptSupport::default(),
-            alarm: alarm.clone(),
-            silence: Silence::default(),
+            stuck_monitor: stuck_monitor.clone(),
+            stuck_detector: StuckDetector::default(),
             is_stuck: Cell::new(false),
-            is_stopgap: Cell::new(false),
-            trail: RefCell::new(None),
-            settled: Notify::new(),
+            is_provisional: Cell::new(false),
+            kill_handle: RefCell::new(None),
+            connect_finished: Notify::new(),
             refusal: RefCell::new(None),
             waiting_for_room: RefCell::default(),
             stream,
-            hears,
-            is_left: Cell::new(false),
+            push_listener,
+            is_detached: Cell::new(false),
             upstream_id: Cell::new(0),
             run_id: RefCell::new(None),
         }
     }
 
     /// The cluster stream behind this link, if it has one.
-    pub fn stream(&self) -> Option<&Rc<Stream>> {
+    pub fn stream(&self) -> Option<&Rc<ClusterStream>> {
         self.stream.as_deref()
     }
 
     /// The receiver of pushes, unless the link is detached.
-    pub fn hears(&self) -> Option<&Rc<dyn Hears>> {
-        self.hears.as_ref().filter(|_| !self.is_left.get())
+    pub fn push_listener(&self) -> Option<&Rc<dyn PushListener>> {
+        self.push_listener.as_ref().filter(|_| !self.is_detached.get())
     }
 
     /// The link's `CLIENT ID` on the upstream; 0 if unknown.
@@ -224,10 +229,10 @@ impl Link {
     }
 
     /// Resolves once the connection attempt has succeeded or failed.
-    pub async fn is_settled(&self) {
-        let settled = self.settled.notified();
+    pub async fn wait_for_connect(&self) {
+        let connect_finished = self.connect_finished.notified();
         if self.stage.get() == LinkStage::Connecting {
-            settled.await;
+            connect_finished.await;
         }
     }
 
@@ -248,8 +253,8 @@ impl Link {
     }
 
     /// The number of replies that have not arrived yet.
-    pub fn owed_replies(&self) -> u64 {
-        self.stream.as_ref().map_or(self.owed_replies.get(), |stream| stream.owed() as u64)
+    pub fn pending_replies(&self) -> u64 {
+        self.stream.as_ref().map_or(self.pending_replies.get(), |stream| stream.pending_replies() as u64)
     }
 
     /// When a request was last written to the socket.
@@ -259,33 +264,33 @@ impl Link {
 
     /// Aborts the link if a reply has stalled midway for `limit`. A reply that has not started has no limit, because its command may be
     /// slow.
-    pub fn give_up_if_stalled(&self, limit: Duration) {
+    pub fn abort_if_stalled(&self, limit: Duration) {
         if self.stalled_since.get().is_some_and(|since| since.elapsed() > limit) {
-            self.give_up("the upstream stopped in the middle of a reply");
+            self.abort("the upstream stopped in the middle of a reply");
         }
     }
 
     /// Closes the link immediately. Its pending replies are lost.
-    pub fn give_up(&self, why: &'static str) {
-        self.given_up.set(Some(why));
+    pub fn abort(&self, why: &'static str) {
+        self.abort_reason.set(Some(why));
         self.wake();
     }
 
     /// The link that carries the next command on `key`: this one, or a link to a cluster node.
-    pub fn towards(self: &Rc<Self>, key: &[u8]) -> Option<Rc<Link>> {
+    pub fn link_for_key(self: &Rc<Self>, key: &[u8]) -> Option<Rc<Link>> {
         match &self.stream {
-            Some(stream) => stream.towards(key).map(|(_, link)| link),
+            Some(stream) => stream.route_key(key).map(|(_, link)| link),
             None => Some(self.clone()),
         }
     }
 
     /// Whether `INFO replication` has identified the master behind this link.
-    pub fn has_met_master(&self) -> bool {
-        self.has_met_master.get()
+    pub fn is_master_identified(&self) -> bool {
+        self.is_master_identified.get()
     }
 
-    pub fn meets_master(&self) {
-        self.has_met_master.set(true);
+    pub fn mark_master_identified(&self) {
+        self.is_master_identified.set(true);
     }
 
     /// What is known about running lock scripts on this link.
@@ -294,13 +299,13 @@ impl Link {
     }
 
     /// The number of socket reads. If it is unchanged, nothing has arrived.
-    pub fn heard(&self) -> u64 {
-        self.heard.get()
+    pub fn read_count(&self) -> u64 {
+        self.read_count.get()
     }
 
     /// Whether the link is connected and has read nothing since `read_count`.
-    pub fn is_silent_since(&self, heard: u64) -> bool {
-        self.stage.get() == LinkStage::Open && self.heard.get() == heard
+    pub fn is_silent_since(&self, read_count: u64) -> bool {
+        self.stage.get() == LinkStage::Open && self.read_count.get() == read_count
     }
 
     /// Whether replies are pending and none has arrived for a while. New requests prefer another link.
@@ -309,45 +314,45 @@ impl Link {
     }
 
     /// Runs one periodic check of whether the link is stuck. Returns `true` if replies are pending.
-    pub fn look_for_silence(&self) -> bool {
-        let owes = self.owed_replies.get() > 0;
+    pub fn update_stuck_state(&self) -> bool {
+        let has_pending = self.pending_replies.get() > 0;
         let is_open = self.stage.get() == LinkStage::Open;
-        self.is_stuck.set(self.silence.looked_at(owes && is_open, self.heard.get()));
+        self.is_stuck.set(self.stuck_detector.record_check(has_pending && is_open, self.read_count.get()));
         if self.is_stuck.get() {
-            self.keeps_waiting();
+            self.notify_reply_delayed();
         }
-        owes
+        has_pending
     }
 
-    fn keeps_waiting(&self) {
-        self.owed.borrow().iter().for_each(|owed| owed.sink.is_kept_waiting());
+    fn notify_reply_delayed(&self) {
+        self.pending.borrow().iter().for_each(|pending| pending.sink.on_reply_delayed());
     }
 
     /// Retires a link that was opened while the upstream was busy, so that its replacement can learn the client ID and run ID.
-    pub fn retire_if_stopgap(&self) {
-        if self.is_stopgap.take() {
+    pub fn retire_if_provisional(&self) {
+        if self.is_provisional.take() {
             self.retire();
         }
     }
 
     /// Records that the upstream has paused this link's requests (`CLIENT PAUSE`), so the link is not lost.
-    pub fn is_held_upstream(&self) {
-        self.held.set(Some(Instant::now()));
+    pub fn mark_held_upstream(&self) {
+        self.held_upstream_at.set(Some(Instant::now()));
     }
 
     /// Whether `mark_held_upstream` was called at or after `moment`.
     pub fn was_held_upstream_since(&self, moment: Instant) -> bool {
-        self.held.get().is_some_and(|said| said >= moment)
+        self.held_upstream_at.get().is_some_and(|held_at| held_at >= moment)
     }
 
     /// Reports an overdue reply to a request sent at `read_count`. If nothing has arrived since, the link is retired, because its requests
     /// may be lost or run late. A link that was only slow still delivers all replies.
-    pub fn doubt(self: &Rc<Self>, heard: u64) {
-        if self.is_silent_since(heard)
-            && let Some(trail) = self.trail.borrow().as_ref()
+    pub fn mark_suspect(self: &Rc<Self>, read_count: u64) {
+        if self.is_silent_since(read_count)
+            && let Some(kill_handle) = self.kill_handle.borrow().as_ref()
         {
             self.retire();
-            trail.is_doubted(self, heard);
+            kill_handle.mark_suspect(self, read_count);
         }
     }
 
@@ -362,22 +367,22 @@ impl Link {
         let was_empty = out.is_empty();
         out.extend_from_slice(requests);
         drop(out);
-        let mut owed = self.owed.borrow_mut();
-        match owed.back_mut() {
+        let mut pending = self.pending.borrow_mut();
+        match pending.back_mut() {
             Some(last) if Rc::ptr_eq(&last.sink, sink) && last.replies < u32::MAX / 2 => last.replies += replies,
-            _ => owed.push_back(Owed { sink: sink.clone(), replies }),
+            _ => pending.push_back(PendingReplies { sink: sink.clone(), replies }),
         }
-        if self.owed_replies.get() == 0 {
-            self.alarm.something_is_owed();
+        if self.pending_replies.get() == 0 {
+            self.stuck_monitor.on_reply_pending();
         }
-        self.owed_replies.set(self.owed_replies.get() + u64::from(replies));
+        self.pending_replies.set(self.pending_replies.get() + u64::from(replies));
         if was_empty {
             self.wake();
         }
     }
 
     /// Sends one of Lockgate's own commands. In a cluster, it fails immediately instead of waiting for an unavailable node.
-    pub fn send_hurried(&self, request: &[u8], sink: &Rc<dyn Sink>) {
+    pub fn send_fail_fast(&self, request: &[u8], sink: &Rc<dyn Sink>) {
         match &self.stream {
             Some(stream) => stream.send(request, sink, true),
             None => self.send(request, sink, 1),
@@ -429,9 +434,9 @@ impl Link {
     }
 
     /// Closes the link because its only user has disconnected. The push listener is not notified.
-    pub fn leaves_its_owner(&self) {
-        self.is_left.set(true);
-        self.give_up("its connection has ended");
+    pub fn detach_and_abort(&self) {
+        self.is_detached.set(true);
+        self.abort("its connection has ended");
     }
 
     /// Stops accepting requests. Pending replies are still delivered, and then the link closes.
@@ -439,7 +444,7 @@ impl Link {
         self.send_deferred();
         self.retired.set(true);
         // Stuck-link detection skips retired links, so sinks must start their own failure detection.
-        self.keeps_waiting();
+        self.notify_reply_delayed();
         self.wake();
     }
 
@@ -453,70 +458,74 @@ impl Link {
     /// read buffer.
     pub async fn drive(
         self: Rc<Self>,
-        dialled: impl Future<Output = Result<Dialled, DialError>>,
+        connected: impl Future<Output = Result<ConnectedLink, ConnectError>>,
         scratch: Rc<RefCell<Box<[u8]>>>,
-    ) -> Result<LinkEnded, DialError> {
-        let dialled = match caught(dialled).await.unwrap_or_else(|Fault| Err(DialError::Unreachable(FAULT.into()))) {
-            Ok(dialled) => dialled,
+    ) -> Result<LinkExit, ConnectError> {
+        let connected = match catch_panic(connected)
+            .await
+            .unwrap_or_else(|Panicked| Err(ConnectError::Unreachable(PANIC_REASON.into())))
+        {
+            Ok(connected) => connected,
             Err(error) => {
-                let loss = error.loss();
-                if let Loss::Refused(line) = &loss {
+                let loss = error.to_loss();
+                if let ReplyLoss::Refused(line) = &loss {
                     self.refusal.replace(Some(line.clone()));
                 }
                 self.close(&loss);
-                self.settled.notify_waiters();
+                self.connect_finished.notify_waiters();
                 return Err(error);
             }
         };
         self.stage.set(LinkStage::Open);
-        self.settled.notify_waiters();
-        self.needs_auth.set(dialled.needs_auth);
-        self.is_stopgap.set(dialled.is_busy);
-        self.upstream_id.set(dialled.upstream_id);
-        self.run_id.replace(dialled.run_id);
-        self.trail.replace(dialled.trail);
-        let mut wire = Wire { is_master_only: dialled.is_master_only, ..Wire::new(dialled.reader, dialled.writer) };
-        let ended = caught(std::future::poll_fn(|cx| self.poll(cx, &mut wire, &scratch))).await;
-        if let Some(trail) = self.trail.borrow().as_ref().filter(|_| self.owed_replies.get() > 0) {
-            trail.is_lost();
+        self.connect_finished.notify_waiters();
+        self.needs_auth.set(connected.needs_auth);
+        self.is_provisional.set(connected.is_busy);
+        self.upstream_id.set(connected.upstream_id);
+        self.run_id.replace(connected.run_id);
+        self.kill_handle.replace(connected.kill_handle);
+        let mut io =
+            LinkIo { is_master_only: connected.is_master_only, ..LinkIo::new(connected.reader, connected.writer) };
+        let ended = catch_panic(std::future::poll_fn(|cx| self.poll(cx, &mut io, &scratch))).await;
+        if let Some(kill_handle) = self.kill_handle.borrow().as_ref().filter(|_| self.pending_replies.get() > 0) {
+            kill_handle.mark_lost();
         }
-        let is_owing = self.owed_replies.get() > 0 && !self.retired.get() && self.given_up.get().is_none();
+        let had_pending = self.pending_replies.get() > 0 && !self.retired.get() && self.abort_reason.get().is_none();
         match ended {
-            Ok(why) => self.close_cut(&Loss::Unknown(why), !wire.scanner.is_at_boundary()),
-            Err(Fault) => {
+            Ok(why) => self.close_with_partial_reply(&ReplyLoss::Unknown(why), !io.scanner.is_at_boundary()),
+            Err(Panicked) => {
                 tracing::error!(
                     "internal error closed a shared upstream link; other links are unaffected; please report this \
                      with the panic above"
                 );
                 // After a panic, it is unknown how much of the first reply was delivered.
-                self.close_cut(&Loss::Unknown(FAULT.into()), true);
-                return Ok(LinkEnded::Quietly);
+                self.close_with_partial_reply(&ReplyLoss::Unknown(PANIC_REASON.into()), true);
+                return Ok(LinkExit::Clean);
             }
         }
-        Ok(if is_owing { LinkEnded::Owing } else { LinkEnded::Quietly })
+        Ok(if had_pending { LinkExit::WithPendingReplies } else { LinkExit::Clean })
     }
 
-    fn poll(&self, cx: &mut Context<'_>, wire: &mut Wire, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
+    fn poll(&self, cx: &mut Context<'_>, io: &mut LinkIo, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
         // Remove the waker while sending the deferred request: it is written below and needs no further poll.
         let waker = self.waker.take().filter(|waker| waker.will_wake(cx.waker()));
         self.send_deferred();
         self.waker.replace(waker.or_else(|| Some(cx.waker().clone())));
-        if let Some(why) = self.given_up.get() {
+        if let Some(why) = self.abort_reason.get() {
             return Poll::Ready(why.into());
         }
-        if let Err(error) = self.write(cx, wire) {
+        if let Err(error) = self.write(cx, io) {
             return Poll::Ready(format!("could not write to the upstream: {error}").into());
         }
-        if self.retired.get() && self.owed.borrow().is_empty() {
+        if self.retired.get() && self.pending.borrow().is_empty() {
             return Poll::Ready("retired".into());
         }
-        for _ in 0..READS_PER_TURN {
-            if self.must_pause(cx, wire) {
+        for _ in 0..READS_PER_POLL {
+            if self.apply_backpressure(cx, io) {
                 self.stalled_since.set(None);
                 return Poll::Pending;
             }
             let mut buffer = scratch.borrow_mut();
-            let n = match wire.reader.poll_read(cx, &mut buffer) {
+            let n = match io.reader.poll_read(cx, &mut buffer) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(0)) => return Poll::Ready("the upstream closed the link".into()),
                 Poll::Ready(Ok(n)) => n,
@@ -524,53 +533,53 @@ impl Link {
                     return Poll::Ready(format!("the link to the upstream broke: {error}").into());
                 }
             };
-            self.heard.set(self.heard.get() + 1);
+            self.read_count.set(self.read_count.get() + 1);
             self.is_stuck.set(false);
-            let outcome = self.distribute(wire, &buffer[..n]);
+            let outcome = self.distribute_replies(io, &buffer[..n]);
             drop(buffer);
-            self.stalled_since.set((!wire.scanner.is_at_boundary()).then(Instant::now));
-            for sink in wire.touched.drain(..) {
+            self.stalled_since.set((!io.scanner.is_at_boundary()).then(Instant::now));
+            for sink in io.sinks_to_flush.drain(..) {
                 sink.flush();
             }
             if let Err(why) = outcome {
                 return Poll::Ready(why);
             }
-            if self.retired.get() && self.owed.borrow().is_empty() {
+            if self.retired.get() && self.pending.borrow().is_empty() {
                 return Poll::Ready("retired".into());
             }
         }
-        gives_way(cx);
+        yield_to_others(cx);
         Poll::Pending
     }
 
     /// Writes as much of the backlog as the socket accepts.
-    fn write(&self, cx: &mut Context<'_>, wire: &mut Wire) -> std::io::Result<()> {
+    fn write(&self, cx: &mut Context<'_>, io: &mut LinkIo) -> std::io::Result<()> {
         let mut out = self.out.borrow_mut();
-        while wire.written < out.len() {
-            match wire.writer.try_write(&out[wire.written..]) {
-                Ok(n) => wire.written += n,
+        while io.written < out.len() {
+            match io.writer.try_write(&out[io.written..]) {
+                Ok(n) => io.written += n,
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                    if wire.writer.poll_writable(cx)?.is_pending() {
+                    if io.writer.poll_writable(cx)?.is_pending() {
                         break;
                     }
                 }
                 Err(error) => return Err(error),
             }
         }
-        if wire.written == out.len() {
+        if io.written == out.len() {
             if !out.is_empty() {
                 self.last_used.set(Instant::now());
             }
-            wire.written = 0;
+            io.written = 0;
             out.clear();
-            if out.capacity() > BUFFER_KEPT {
+            if out.capacity() > RETAINED_BUFFER_BYTES {
                 *out = Vec::new();
             }
-        } else if wire.written >= BUFFER_KEPT {
-            out.drain(..wire.written);
-            wire.written = 0;
+        } else if io.written >= RETAINED_BUFFER_BYTES {
+            out.drain(..io.written);
+            io.written = 0;
         }
-        let has_room = out.len() - wire.written < BACKLOG_MAX / 2;
+        let has_room = out.len() - io.written < BACKLOG_MAX_BYTES / 2;
         drop(out);
         if has_room && !self.waiting_for_room.borrow().is_empty() {
             for waker in self.waiting_for_room.take() {
@@ -582,20 +591,20 @@ impl Link {
 
     /// Retires a link that carries a large reply. Returns `true` if reading should pause, because the reply's sink is full and no other
     /// sink waits behind it.
-    fn must_pause(&self, cx: &mut Context<'_>, wire: &Wire) -> bool {
-        if wire.scanner.is_at_boundary() {
+    fn apply_backpressure(&self, cx: &mut Context<'_>, io: &LinkIo) -> bool {
+        if io.scanner.is_at_boundary() {
             return false;
         }
-        let owed = self.owed.borrow();
-        let Some(front) = owed.front() else { return false };
-        let is_big = wire.scanner.frame_seen() > BIG_REPLY || wire.scanner.bulk_left() > BIG_REPLY;
+        let pending = self.pending.borrow();
+        let Some(front) = pending.front() else { return false };
+        let is_big = io.scanner.frame_bytes_scanned() > LARGE_REPLY_BYTES || io.scanner.bulk_left() > LARGE_REPLY_BYTES;
         if !is_big {
             return false;
         }
         if !self.retired.replace(true) {
-            self.keeps_waiting();
+            self.notify_reply_delayed();
         }
-        if front.sink.has_room() || owed.iter().any(|o| !Rc::ptr_eq(&o.sink, &front.sink)) {
+        if front.sink.has_room() || pending.iter().any(|o| !Rc::ptr_eq(&o.sink, &front.sink)) {
             return false;
         }
         front.sink.wake_when_room(cx.waker());
@@ -607,82 +616,82 @@ impl Link {
         self.was_read_only.take()
     }
 
-    fn distribute(&self, wire: &mut Wire, mut bytes: &[u8]) -> Result<(), Rc<str>> {
-        let mut owed = self.owed.borrow_mut();
-        let may_be_demoted = wire.is_master_only && may_refuse_writes(bytes);
+    fn distribute_replies(&self, io: &mut LinkIo, mut bytes: &[u8]) -> Result<(), Rc<str>> {
+        let mut pending = self.pending.borrow_mut();
+        let may_be_demoted = io.is_master_only && may_contain_readonly_error(bytes);
         while !bytes.is_empty() {
-            if wire.scanner.is_at_boundary() && bytes[0] == b'>' {
-                wire.is_in_push = true;
+            if io.scanner.is_at_boundary() && bytes[0] == b'>' {
+                io.is_in_push = true;
             }
-            if wire.is_in_push {
-                let (n, head) = wire.scanner.next(bytes).map_err(|error| Rc::from(error.to_string()))?;
-                wire.is_in_push = head.is_none();
+            if io.is_in_push {
+                let (n, head) = io.scanner.next(bytes).map_err(|error| Rc::from(error.to_string()))?;
+                io.is_in_push = head.is_none();
                 // Clients neither subscribe nor track keys on a shared link, so a push without a listener is dropped.
-                if let Some(hears) = &self.hears {
-                    wire.push.extend_from_slice(&bytes[..n]);
+                if let Some(push_listener) = &self.push_listener {
+                    io.push.extend_from_slice(&bytes[..n]);
                     if head.is_some() {
-                        hears.hear(std::mem::take(&mut wire.push));
+                        push_listener.on_push(std::mem::take(&mut io.push));
                     }
                 }
                 bytes = &bytes[n..];
                 continue;
             }
-            let Some(front) = owed.front_mut() else {
+            let Some(front) = pending.front_mut() else {
                 return Err("the upstream sent an unexpected reply".into());
             };
             // With a listener, scan one reply at a time, because a push may arrive between two replies.
-            let is_refused = may_be_demoted && wire.scanner.is_at_boundary() && is_read_only(bytes);
-            let most = if self.hears.is_some() || may_be_demoted { 1 } else { front.replies };
-            let scan = wire
+            let is_refused = may_be_demoted && io.scanner.is_at_boundary() && is_read_only_error(bytes);
+            let max_replies = if self.push_listener.is_some() || may_be_demoted { 1 } else { front.replies };
+            let scan = io
                 .scanner
-                .scan(bytes, most)
+                .scan(bytes, max_replies)
                 .map_err(|error| Rc::from(format!("invalid reply from the upstream: {error}")))?;
             let (reply, rest) = bytes.split_at(scan.consumed);
             #[cfg(test)]
-            crate::observe::fault::failpoint::pass("a shared link");
-            if is_read_only(reply) {
+            crate::observe::panic_guard::failpoint::hit("a shared link");
+            if is_read_only_error(reply) {
                 self.was_read_only.set(true);
             }
             if is_refused && scan.frames == 1 {
                 // The next link asks the server for its role, and requests are held until there is a master.
-                front.sink.lost(1, false, &Loss::NotSent(DEMOTED.into()));
+                front.sink.on_lost(1, false, &ReplyLoss::NotSent(DEMOTED_REASON.into()));
                 self.retired.set(true);
             } else {
                 front.sink.deliver(reply, scan.frames);
-                if !wire.scanner.is_at_boundary() {
+                if !io.scanner.is_at_boundary() {
                     front.sink.note_partial_reply();
                 }
             }
             front.replies -= scan.frames;
-            self.owed_replies.set(self.owed_replies.get() - u64::from(scan.frames));
+            self.pending_replies.set(self.pending_replies.get() - u64::from(scan.frames));
             bytes = rest;
             if front.replies == 0 {
-                wire.touched.extend(owed.pop_front().map(|o| o.sink));
+                io.sinks_to_flush.extend(pending.pop_front().map(|o| o.sink));
             } else {
-                wire.touched.push(front.sink.clone());
+                io.sinks_to_flush.push(front.sink.clone());
             }
         }
         if may_be_demoted {
-            owed.iter().for_each(|owed| owed.sink.is_kept_waiting());
+            pending.iter().for_each(|pending| pending.sink.on_reply_delayed());
         }
         Ok(())
     }
 
-    fn close(&self, why: &Loss) {
-        self.close_cut(why, false);
+    fn close(&self, why: &ReplyLoss) {
+        self.close_with_partial_reply(why, false);
     }
 
-    fn close_cut(&self, why: &Loss, mut cut: bool) {
+    fn close_with_partial_reply(&self, why: &ReplyLoss, mut is_partial: bool) {
         self.stage.set(LinkStage::Closed);
         self.out.take();
-        self.owed_replies.set(0);
-        for owed in self.owed.take() {
+        self.pending_replies.set(0);
+        for pending in self.pending.take() {
             // Notify every sink, even if an earlier one panics.
             let _ = catch_unwind(AssertUnwindSafe(|| {
-                owed.sink.lost(owed.replies, cut, why);
-                owed.sink.flush();
+                pending.sink.on_lost(pending.replies, is_partial, why);
+                pending.sink.flush();
             }));
-            cut = false;
+            is_partial = false;
         }
         for waker in self.waiting_for_room.take() {
             waker.wake();
@@ -690,28 +699,28 @@ impl Link {
     }
 }
 
-struct Wire {
+struct LinkIo {
     reader: Reader,
     writer: Writer,
     scanner: ReplyScanner,
     /// The number of bytes of the link's `out` buffer that are already written.
     written: usize,
-    touched: Vec<Rc<dyn Sink>>,
+    sinks_to_flush: Vec<Rc<dyn Sink>>,
     /// A push frame is being read. It is dropped unless the link has a listener.
     is_in_push: bool,
     push: Vec<u8>,
-    /// See [`Dialled::is_master_only`].
+    /// See [`ConnectedLink::is_master_only`].
     is_master_only: bool,
 }
 
-impl Wire {
-    fn new(reader: Reader, writer: Writer) -> Wire {
-        Wire {
+impl LinkIo {
+    fn new(reader: Reader, writer: Writer) -> LinkIo {
+        LinkIo {
             reader,
             writer,
             scanner: ReplyScanner::new(),
             written: 0,
-            touched: Vec::new(),
+            sinks_to_flush: Vec::new(),
             is_in_push: false,
             push: Vec::new(),
             is_master_only: false,

@@ -10,8 +10,8 @@ use nix::libc;
 use nix::sys::socket::getsockopt;
 use tokio::time::Instant;
 
-use super::socket::{TcpWriter, Unanswered, Writer};
-use crate::observe::fault::kept_up;
+use super::socket::{TcpWriter, UnackedData, Writer};
+use crate::observe::panic_guard::restart_on_panic;
 
 /// The `TCP_INFO` socket option.
 #[derive(Clone, Copy, Debug)]
@@ -31,28 +31,28 @@ mod option {
 }
 
 /// Minimum unanswered retransmissions or probes before a peer counts as dead.
-const REPEATS_MIN: u32 = 2;
+const RETRANSMITS_MIN: u32 = 2;
 /// Tolerance when comparing two kernel timestamps.
 const TICK_MS: u32 = 10;
-const LOOKS: u32 = 4;
-const LOOK_EVERY_MIN: Duration = Duration::from_millis(50);
+const CHECKS_PER_TIMEOUT: u32 = 4;
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Monitors the TCP connections of one thread for dead peers.
 #[derive(Debug)]
-pub struct Peers {
+pub struct PeerMonitor {
     writers: RefCell<Vec<Weak<TcpWriter>>>,
-    silence_max: Duration,
+    silence_timeout: Duration,
 }
 
-impl Peers {
+impl PeerMonitor {
     /// Closes connections whose peer acknowledges nothing for `silence_timeout` while data is in flight; zero disables this. Must run
     /// within a `LocalSet`.
-    pub fn new(silence_max: Duration) -> Rc<Peers> {
-        let peers = Rc::new(Peers { writers: RefCell::default(), silence_max });
-        if !silence_max.is_zero() {
-            let (weak, pause) = (Rc::downgrade(&peers), (silence_max / LOOKS).max(LOOK_EVERY_MIN));
-            tokio::task::spawn_local(kept_up("detecting dead peers", async move || {
-                look_after(weak.clone(), pause).await;
+    pub fn new(silence_timeout: Duration) -> Rc<PeerMonitor> {
+        let peers = Rc::new(PeerMonitor { writers: RefCell::default(), silence_timeout });
+        if !silence_timeout.is_zero() {
+            let (weak, pause) = (Rc::downgrade(&peers), (silence_timeout / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN));
+            tokio::task::spawn_local(restart_on_panic("detecting dead peers", async move || {
+                monitor_peers(weak.clone(), pause).await;
             }));
         }
         peers
@@ -82,13 +82,13 @@ impl Peers {
         }
     }
 
-    fn look(&self, now: Instant) {
+    fn close_dead_peers(&self, now: Instant) {
         // Subtract one check interval, so that a dead peer is detected at the timeout and not up to an interval later.
-        let limit = self.silence_max - self.silence_max / LOOKS;
+        let limit = self.silence_timeout - self.silence_timeout / CHECKS_PER_TIMEOUT;
         let mut writers = self.writers.borrow_mut();
         writers.retain(|writer| {
             let Some(writer) = writer.upgrade() else { return false };
-            if has_vanished(&writer, now, limit) {
+            if check_peer_dead(&writer, now, limit) {
                 tracing::info!(?limit, "a peer has stopped acknowledging data; closing its connection");
                 writer.shut_down();
                 return false;
@@ -101,37 +101,39 @@ impl Peers {
     }
 }
 
-async fn look_after(peers: Weak<Peers>, pause: Duration) {
+async fn monitor_peers(peers: Weak<PeerMonitor>, pause: Duration) {
     loop {
         tokio::time::sleep(pause).await;
         let Some(peers) = peers.upgrade() else { return };
-        peers.look(Instant::now());
+        peers.close_dead_peers(Instant::now());
     }
 }
 
 /// Updates the writer's acknowledgement state. Returns `true` if data has been in flight for `limit` without any acknowledgement.
-fn has_vanished(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
-    if writer.is_settled() {
+fn check_peer_dead(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
+    if writer.is_fully_acked() {
         return false;
     }
     let Ok(info) = getsockopt(writer, TcpInfo) else { return false };
-    if is_settled(&info) {
-        writer.settles();
+    if is_fully_acked(&info) {
+        writer.mark_fully_acked();
         return false;
     }
     let is_unanswered = is_unanswered(&info);
-    let heard = Duration::from_millis(info.tcpi_last_ack_recv.into());
-    match writer.unanswered() {
-        Some(Unanswered { since, repeats }) if is_unanswered && heard >= now.saturating_duration_since(since) => {
+    let since_last_ack = Duration::from_millis(info.tcpi_last_ack_recv.into());
+    match writer.unacked() {
+        Some(UnackedData { since, retransmit_counts: repeats })
+            if is_unanswered && since_last_ack >= now.saturating_duration_since(since) =>
+        {
             // One missing answer proves nothing: the peer's kernel rate-limits its zero-window replies.
-            let [sent, tried] = repeated(&info);
-            let asked_again = sent.saturating_sub(repeats[0]).max(tried.saturating_sub(repeats[1]));
-            let asked_again = asked_again.max(info.tcpi_probes.into());
-            now >= since + limit && asked_again >= REPEATS_MIN
+            let [sent, tried] = retransmit_counts(&info);
+            let retries = sent.saturating_sub(repeats[0]).max(tried.saturating_sub(repeats[1]));
+            let retries = retries.max(info.tcpi_probes.into());
+            now >= since + limit && retries >= RETRANSMITS_MIN
         }
         _ => {
-            let unanswered = Unanswered { since: now, repeats: repeated(&info) };
-            writer.set_unanswered(is_unanswered.then_some(unanswered));
+            let unanswered = UnackedData { since: now, retransmit_counts: retransmit_counts(&info) };
+            writer.set_unacked(is_unanswered.then_some(unanswered));
             false
         }
     }
@@ -145,10 +147,10 @@ fn is_unanswered(info: &libc::tcp_info) -> bool {
 }
 
 /// The counts of retransmitted segments and of retransmission timeouts. With the cable unplugged, only the second grows.
-fn repeated(info: &libc::tcp_info) -> [u32; 2] {
+fn retransmit_counts(info: &libc::tcp_info) -> [u32; 2] {
     [info.tcpi_total_retrans, info.tcpi_retransmits.into()]
 }
 
-fn is_settled(info: &libc::tcp_info) -> bool {
+fn is_fully_acked(info: &libc::tcp_info) -> bool {
     info.tcpi_unacked == 0 && info.tcpi_probes == 0 && info.tcpi_notsent_bytes == 0
 }

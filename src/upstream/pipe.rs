@@ -7,92 +7,95 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 /// Bytes that one direction buffers before its writer has to wait.
-const ROOM: usize = 1 << 20;
+const CAPACITY_BYTES: usize = 1 << 20;
 
 /// The buffer and wakers of one direction.
 #[derive(Debug, Default)]
-struct PipeLane {
+struct ChannelState {
     bytes: VecDeque<u8>,
     is_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    closing: Option<Waker>,
+    close_waker: Option<Waker>,
 }
 
 /// One direction of a pipe, shared by its reader and writer.
 #[derive(Debug, Clone, Default)]
-pub struct Flow(Arc<Mutex<PipeLane>>);
+pub struct PipeChannel(Arc<Mutex<ChannelState>>);
 
 /// One end of a connection.
 #[derive(Debug, Clone)]
 pub struct PipeEnd {
-    pub incoming: Flow,
-    pub outgoing: Flow,
+    pub incoming: PipeChannel,
+    pub outgoing: PipeChannel,
 }
 
 /// Creates a pipe and returns its two ends.
 pub fn pipe() -> (PipeEnd, PipeEnd) {
-    let (there, back) = (Flow::default(), Flow::default());
-    (PipeEnd { incoming: back.clone(), outgoing: there.clone() }, PipeEnd { incoming: there, outgoing: back })
+    let (forward, backward) = (PipeChannel::default(), PipeChannel::default());
+    (
+        PipeEnd { incoming: backward.clone(), outgoing: forward.clone() },
+        PipeEnd { incoming: forward, outgoing: backward },
+    )
 }
 
-impl Flow {
-    fn lock(&self) -> MutexGuard<'_, PipeLane> {
+impl PipeChannel {
+    fn lock(&self) -> MutexGuard<'_, ChannelState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        let mut lane = self.lock();
-        if lane.bytes.is_empty() {
-            if lane.is_closed {
+        let mut state = self.lock();
+        if state.bytes.is_empty() {
+            if state.is_closed {
                 return Poll::Ready(Ok(0));
             }
-            lane.reader = Some(cx.waker().clone());
+            state.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let n = buffer.len().min(lane.bytes.len());
-        let (front, back) = lane.bytes.as_slices();
+        let n = buffer.len().min(state.bytes.len());
+        let (front, back) = state.bytes.as_slices();
         let first = n.min(front.len());
         buffer[..first].copy_from_slice(&front[..first]);
         buffer[first..n].copy_from_slice(&back[..n - first]);
-        lane.bytes.drain(..n);
-        wake(&mut lane.writer);
+        state.bytes.drain(..n);
+        wake(&mut state.writer);
         Poll::Ready(Ok(n))
     }
 
     /// Writes as many bytes as fit; `WouldBlock` if none do.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
-        let mut lane = self.lock();
-        if lane.is_closed {
+        let mut state = self.lock();
+        if state.is_closed {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let n = bytes.len().min(ROOM.saturating_sub(lane.bytes.len()));
+        let n = bytes.len().min(CAPACITY_BYTES.saturating_sub(state.bytes.len()));
         if n == 0 && !bytes.is_empty() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        lane.bytes.extend(&bytes[..n]);
-        wake(&mut lane.reader);
+        state.bytes.extend(&bytes[..n]);
+        wake(&mut state.reader);
         Ok(n)
     }
 
     /// Ready once the channel has room or is closed.
     pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut lane = self.lock();
-        if lane.is_closed || lane.bytes.len() < ROOM {
+        let mut state = self.lock();
+        if state.is_closed || state.bytes.len() < CAPACITY_BYTES {
             return Poll::Ready(Ok(()));
         }
-        lane.writer = Some(cx.waker().clone());
+        state.writer = Some(cx.waker().clone());
         Poll::Pending
     }
 
     /// Rejects further writes. Buffered bytes can still be read.
     pub fn close(&self) {
-        let mut lane = self.lock();
-        lane.is_closed = true;
-        wake(&mut lane.reader);
-        wake(&mut lane.writer);
-        wake(&mut lane.closing);
+        let mut state = self.lock();
+        state.is_closed = true;
+        wake(&mut state.reader);
+        wake(&mut state.writer);
+        wake(&mut state.close_waker);
     }
 
     pub fn is_closed(&self) -> bool {
@@ -102,26 +105,26 @@ impl Flow {
     /// Resolves when the channel is closed.
     pub async fn closed(&self) {
         std::future::poll_fn(|cx| {
-            let mut lane = self.lock();
-            if lane.is_closed {
+            let mut state = self.lock();
+            if state.is_closed {
                 return Poll::Ready(());
             }
-            lane.closing = Some(cx.waker().clone());
+            state.close_waker = Some(cx.waker().clone());
             Poll::Pending
         })
         .await;
     }
 
     /// Waits for data and returns all buffered bytes; `None` at the end of the stream.
-    pub async fn take(&self) -> Option<Vec<u8>> {
+    pub async fn read_available(&self) -> Option<Vec<u8>> {
         std::future::poll_fn(|cx| {
-            let mut lane = self.lock();
-            if lane.bytes.is_empty() && !lane.is_closed {
-                lane.reader = Some(cx.waker().clone());
+            let mut state = self.lock();
+            if state.bytes.is_empty() && !state.is_closed {
+                state.reader = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            wake(&mut lane.writer);
-            let bytes: Vec<u8> = lane.bytes.drain(..).collect();
+            wake(&mut state.writer);
+            let bytes: Vec<u8> = state.bytes.drain(..).collect();
             Poll::Ready((!bytes.is_empty()).then_some(bytes))
         })
         .await

@@ -4,20 +4,20 @@ use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::cluster::stream::{Patience, SpareStreams};
-use super::dial::LinkKey;
-use super::link::{BACKLOG_MAX, Link};
+use super::cluster::stream::{RetryPolicy, SpareStreams};
+use super::connect::LinkKey;
+use super::hold::LinkPick;
+use super::link::{BACKLOG_MAX_BYTES, Link};
 use super::links::{Links, Unavailable};
-use super::reach::Pick;
 
 /// Pending replies at which another link is preferred or opened.
 const BUSY_REPLIES: u64 = 1024;
 /// Unwritten request bytes at which another link is preferred or opened.
-const BUSY_BACKLOG: usize = 16 << 10;
+const BUSY_BACKLOG_BYTES: usize = 16 << 10;
 /// Links beyond `links.shared` that a pool may open while all its links are stuck.
-const SPARE: usize = 2;
+const EXTRA_LINKS_MAX: usize = 2;
 
-const _: () = assert!(BUSY_BACKLOG < BACKLOG_MAX);
+const _: () = assert!(BUSY_BACKLOG_BYTES < BACKLOG_MAX_BYTES);
 
 /// A class of traffic with its own links. A slow reply delays everything behind it, so requests that can be slow for different reasons use
 /// different lanes.
@@ -51,11 +51,11 @@ pub struct Pool {
 
 impl Pool {
     /// Creates an empty pool in [`Lane::Data`].
-    pub(super) fn of(key: LinkKey) -> Rc<Pool> {
-        Pool::in_one(key, Lane::Data)
+    pub(super) fn new(key: LinkKey) -> Rc<Pool> {
+        Pool::with_lane(key, Lane::Data)
     }
 
-    fn in_one(key: LinkKey, lane: Lane) -> Rc<Pool> {
+    fn with_lane(key: LinkKey, lane: Lane) -> Rc<Pool> {
         Rc::new(Pool {
             key,
             lane,
@@ -71,7 +71,7 @@ impl Pool {
         &self.key
     }
 
-    pub fn in_lane(&self) -> Lane {
+    pub fn current_lane(&self) -> Lane {
         self.lane
     }
 
@@ -82,16 +82,16 @@ impl Pool {
 
     /// The pool with the same key in `lane`. `self` must be in [`Lane::Data`].
     pub fn lane(self: &Rc<Self>, lane: Lane) -> Rc<Pool> {
-        let beside = match lane {
+        let cell = match lane {
             Lane::Data => return self.clone(),
             Lane::Scripts => &self.scripts,
             Lane::Locks => &self.locks,
             Lane::Replicas => &self.replicas,
         };
-        beside.get_or_init(|| Pool::in_one(self.key.clone(), lane)).clone()
+        cell.get_or_init(|| Pool::with_lane(self.key.clone(), lane)).clone()
     }
 
-    fn beside(&self) -> impl Iterator<Item = &Rc<Pool>> {
+    fn other_lanes(&self) -> impl Iterator<Item = &Rc<Pool>> {
         self.scripts.get().into_iter().chain(self.locks.get()).chain(self.replicas.get())
     }
 
@@ -99,37 +99,37 @@ impl Pool {
     pub(super) fn close_idle(self: &Rc<Self>, limit: Duration) -> bool {
         self.streams.clear();
         self.links.borrow_mut().retain(|link| {
-            let is_idle = link.owed_replies() == 0 && link.last_used().elapsed() > limit;
+            let is_idle = link.pending_replies() == 0 && link.last_used().elapsed() > limit;
             if is_idle {
                 link.retire();
             }
             link.is_usable()
         });
-        let is_beside_needed = self.beside().filter(|pool| pool.close_idle(limit)).count() > 0;
+        let is_other_lane_needed = self.other_lanes().filter(|pool| pool.close_idle(limit)).count() > 0;
         // Keep a pool that a session still references, or the session would use a pool that is missing from the table.
-        is_beside_needed || Rc::strong_count(self) > 1 || !self.links.borrow().is_empty()
+        is_other_lane_needed || Rc::strong_count(self) > 1 || !self.links.borrow().is_empty()
     }
 
     /// The first accepted link that is not busy, with `true`; otherwise the least busy one, with `false`.
-    fn calmest(&self, takes: impl Fn(&Link) -> bool) -> Option<(Rc<Link>, bool)> {
+    fn least_busy(&self, accepts: impl Fn(&Link) -> bool) -> Option<(Rc<Link>, bool)> {
         let mut links = self.links.borrow_mut();
         links.retain(|link| link.is_usable());
-        let mut calmest: Option<&Rc<Link>> = None;
-        for link in links.iter().filter(|link| takes(link)) {
-            if link.owed_replies() < BUSY_REPLIES && link.backlog() < BUSY_BACKLOG && !link.is_stuck() {
+        let mut least_busy: Option<&Rc<Link>> = None;
+        for link in links.iter().filter(|link| accepts(link)) {
+            if link.pending_replies() < BUSY_REPLIES && link.backlog() < BUSY_BACKLOG_BYTES && !link.is_stuck() {
                 return Some((link.clone(), true));
             }
-            let burden = |link: &Link| (link.is_stuck(), link.backlog(), link.owed_replies());
-            if calmest.is_none_or(|calmest| burden(link) < burden(calmest)) {
-                calmest = Some(link);
+            let load = |link: &Link| (link.is_stuck(), link.backlog(), link.pending_replies());
+            if least_busy.is_none_or(|least_busy| load(link) < load(least_busy)) {
+                least_busy = Some(link);
             }
         }
-        calmest.map(|link| (link.clone(), false))
+        least_busy.map(|link| (link.clone(), false))
     }
 
     fn has_room(&self, shared: usize) -> bool {
         let links = self.links.borrow();
-        let spare = if links.iter().all(|link| link.is_stuck()) { SPARE } else { 0 };
+        let spare = if links.iter().all(|link| link.is_stuck()) { EXTRA_LINKS_MAX } else { 0 };
         links.len() < shared + spare
     }
 
@@ -149,15 +149,17 @@ impl Links {
     /// Returns a usable link of the pool, which may still be connecting. Opens another if all are busy and the limit allows.
     pub fn pick(self: &Rc<Self>, pool: &Rc<Pool>) -> Result<Rc<Link>, Unavailable> {
         if let Some(cluster) = self.cluster() {
-            return Ok(Link::over(&self.alarm, cluster.stream(pool, Patience::None)));
+            return Ok(Link::for_cluster_stream(&self.stuck_monitor, cluster.stream(pool, RetryPolicy::FailFast)));
         }
-        let calmest = match pool.calmest(Link::is_usable) {
+        let least_busy = match pool.least_busy(Link::is_usable) {
             Some((link, true)) => return Ok(link),
-            calmest => calmest.map(|(link, _)| link),
+            least_busy => least_busy.map(|(link, _)| link),
         };
-        let away = self.away();
-        match (calmest, away) {
-            (Some(calmest), away) if away.is_some() || !pool.has_room(self.settings.shared) => Ok(calmest),
+        let unavailable = self.unavailable_reason();
+        match (least_busy, unavailable) {
+            (Some(least_busy), unavailable) if unavailable.is_some() || !pool.has_room(self.settings.shared) => {
+                Ok(least_busy)
+            }
             (_, None) => Ok(self.add_link(pool)),
             (_, Some(why)) => Err(Unavailable(why)),
         }
@@ -165,26 +167,29 @@ impl Links {
 
     /// Like [`Links::pick`], but reports a connecting link separately. The caller can wait for it, and loses no request if connecting
     /// fails.
-    pub fn pick_open(self: &Rc<Self>, pool: &Rc<Pool>) -> Pick {
+    pub fn pick_open(self: &Rc<Self>, pool: &Rc<Pool>) -> LinkPick {
         if let Some(cluster) = self.cluster() {
-            return Pick::Open(Link::over(&self.alarm, cluster.stream(pool, Patience::Holds)));
+            return LinkPick::Open(Link::for_cluster_stream(
+                &self.stuck_monitor,
+                cluster.stream(pool, RetryPolicy::Hold),
+            ));
         }
-        let calmest = match pool.calmest(Link::is_open) {
-            Some((link, true)) => return Pick::Open(link),
-            calmest => calmest.map(|(link, _)| link),
+        let least_busy = match pool.least_busy(Link::is_open) {
+            Some((link, true)) => return LinkPick::Open(link),
+            least_busy => least_busy.map(|(link, _)| link),
         };
-        let away = self.away();
-        let dialling = pool.links.borrow().iter().find(|link| !link.is_open()).cloned();
-        match (calmest, dialling, away) {
-            (Some(calmest), dialling, away) => {
-                if dialling.is_none() && away.is_none() && pool.has_room(self.settings.shared) {
+        let unavailable = self.unavailable_reason();
+        let connecting = pool.links.borrow().iter().find(|link| !link.is_open()).cloned();
+        match (least_busy, connecting, unavailable) {
+            (Some(least_busy), connecting, unavailable) => {
+                if connecting.is_none() && unavailable.is_none() && pool.has_room(self.settings.shared) {
                     self.add_link(pool);
                 }
-                Pick::Open(calmest)
+                LinkPick::Open(least_busy)
             }
-            (None, Some(dialling), _) => Pick::Dialling(dialling),
-            (None, None, Some(why)) => Pick::Away(Unavailable(why)),
-            (None, None, None) => Pick::Dialling(self.add_link(pool)),
+            (None, Some(connecting), _) => LinkPick::Connecting(connecting),
+            (None, None, Some(why)) => LinkPick::Unavailable(Unavailable(why)),
+            (None, None, None) => LinkPick::Connecting(self.add_link(pool)),
         }
     }
 
@@ -195,8 +200,8 @@ impl Links {
     }
 
     /// Opens an extra link for new requests if all links of `pool` are stuck.
-    pub(super) fn go_around(self: &Rc<Self>, pool: &Rc<Pool>) {
-        if pool.is_stuck() && pool.has_room(self.settings.shared) && self.away().is_none() {
+    pub(super) fn bypass_stuck_links(self: &Rc<Self>, pool: &Rc<Pool>) {
+        if pool.is_stuck() && pool.has_room(self.settings.shared) && self.unavailable_reason().is_none() {
             self.add_link(pool);
         }
     }
@@ -204,10 +209,10 @@ impl Links {
     /// All pools, in all lanes.
     pub(super) fn all_pools(&self) -> Vec<Rc<Pool>> {
         let pools = self.pools.borrow();
-        pools.values().flat_map(|pool| std::iter::once(pool).chain(pool.beside())).cloned().collect()
+        pools.values().flat_map(|pool| std::iter::once(pool).chain(pool.other_lanes())).cloned().collect()
     }
 
-    pub(super) fn each_link(&self, mut act: impl FnMut(&Link)) {
+    pub(super) fn for_each_link(&self, mut act: impl FnMut(&Link)) {
         for pool in self.all_pools() {
             pool.links.borrow().iter().for_each(|link| act(link));
         }

@@ -15,13 +15,13 @@ use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio::time::Instant;
 
 use super::pipe;
-use crate::tls::Secured;
+use crate::tls::TlsSession;
 
 /// A connected socket.
 #[derive(Debug)]
 pub enum Socket {
     Tcp(TcpStream),
-    Tls(TcpStream, Box<Secured>),
+    Tls(TcpStream, Box<TlsSession>),
     Unix(UnixStream),
     /// An in-memory pipe.
     Pipe(pipe::PipeEnd),
@@ -31,10 +31,10 @@ pub enum Socket {
 #[derive(Debug)]
 pub enum Reader {
     Tcp(tcp::OwnedReadHalf),
-    Tls(tcp::OwnedReadHalf, Rc<Secured>),
+    Tls(tcp::OwnedReadHalf, Rc<TlsSession>),
     Unix(unix::OwnedReadHalf),
     /// An in-memory pipe.
-    Pipe(pipe::Flow),
+    Pipe(pipe::PipeChannel),
 }
 
 /// The write half of a socket. Dropping it closes that direction.
@@ -53,42 +53,42 @@ pub enum Writer {
 pub struct TcpWriter {
     half: tcp::OwnedWriteHalf,
     /// The peer had acknowledged all data at the last check, and nothing has been written since.
-    is_settled: Cell<bool>,
-    unanswered: Cell<Option<Unanswered>>,
+    is_fully_acked: Cell<bool>,
+    unacked: Cell<Option<UnackedData>>,
 }
 
 /// Sent data to which the peer has not responded.
 #[derive(Clone, Copy, Debug)]
-pub struct Unanswered {
+pub struct UnackedData {
     /// When the missing response was first observed.
     pub since: Instant,
     /// The kernel's counts of retransmitted segments and of retransmission timeouts at that time.
-    pub repeats: [u32; 2],
+    pub retransmit_counts: [u32; 2],
 }
 
 impl TcpWriter {
-    fn of(half: tcp::OwnedWriteHalf) -> Rc<TcpWriter> {
-        Rc::new(TcpWriter { half, is_settled: Cell::new(true), unanswered: Cell::new(None) })
+    fn new(half: tcp::OwnedWriteHalf) -> Rc<TcpWriter> {
+        Rc::new(TcpWriter { half, is_fully_acked: Cell::new(true), unacked: Cell::new(None) })
     }
 
     /// Whether nothing has been written since the peer acknowledged all data.
-    pub fn is_settled(&self) -> bool {
-        self.is_settled.get()
+    pub fn is_fully_acked(&self) -> bool {
+        self.is_fully_acked.get()
     }
 
     /// Records that the peer has acknowledged all data.
-    pub fn settles(&self) {
-        self.is_settled.set(true);
-        self.unanswered.set(None);
+    pub fn mark_fully_acked(&self) {
+        self.is_fully_acked.set(true);
+        self.unacked.set(None);
     }
 
     /// The record of sent data to which the peer has not responded, if there is any.
-    pub fn unanswered(&self) -> Option<Unanswered> {
-        self.unanswered.get()
+    pub fn unacked(&self) -> Option<UnackedData> {
+        self.unacked.get()
     }
 
-    pub fn set_unanswered(&self, unanswered: Option<Unanswered>) {
-        self.unanswered.set(unanswered);
+    pub fn set_unacked(&self, unacked: Option<UnackedData>) {
+        self.unacked.set(unacked);
     }
 
     /// Closes both directions, also while the other half is still in use.
@@ -108,19 +108,19 @@ impl AsFd for TcpWriter {
 #[derive(Debug)]
 pub struct TlsWriter {
     tcp: Rc<TcpWriter>,
-    secured: Rc<Secured>,
+    secured: Rc<TlsSession>,
 }
 
 impl TlsWriter {
     fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
-        self.tcp.is_settled.set(false);
+        self.tcp.is_fully_acked.set(false);
         self.secured.try_write(self.tcp.half.as_ref(), bytes)
     }
 }
 
 impl Drop for TlsWriter {
     fn drop(&mut self) {
-        self.secured.say_goodbye(self.tcp.half.as_ref());
+        self.secured.send_close_notify(self.tcp.half.as_ref());
     }
 }
 
@@ -135,18 +135,18 @@ impl Drop for PipeWriter {
 }
 
 /// Enables TCP keepalive, so that the kernel closes the connection after about `silence_timeout` without a response.
-pub fn keep_alive(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
-    let third = (silence_max / 3).max(Duration::from_secs(1));
+pub fn keep_alive(stream: &TcpStream, silence_timeout: Duration) -> io::Result<()> {
+    let third = (silence_timeout / 3).max(Duration::from_secs(1));
     let probes = socket2::TcpKeepalive::new().with_time(third).with_interval(third).with_retries(2);
     socket2::SockRef::from(stream).set_tcp_keepalive(&probes)
 }
 
 impl Socket {
     /// Sets `TCP_NODELAY`, and enables keepalive unless `silence_timeout` is zero.
-    pub fn tune(&self, silence_max: Duration) -> io::Result<()> {
+    pub fn set_tcp_options(&self, silence_timeout: Duration) -> io::Result<()> {
         let (Socket::Tcp(stream) | Socket::Tls(stream, _)) = self else { return Ok(()) };
         stream.set_nodelay(true)?;
-        if silence_max.is_zero() { Ok(()) } else { keep_alive(stream, silence_max) }
+        if silence_timeout.is_zero() { Ok(()) } else { keep_alive(stream, silence_timeout) }
     }
 
     /// The peer and local addresses as `CLIENT LIST` shows them: `ip:port`, or the path of a Unix socket.
@@ -210,11 +210,11 @@ impl Socket {
         match self {
             Socket::Tcp(stream) => {
                 let (r, w) = stream.into_split();
-                (Reader::Tcp(r), Writer::Tcp(TcpWriter::of(w)))
+                (Reader::Tcp(r), Writer::Tcp(TcpWriter::new(w)))
             }
             Socket::Tls(stream, secured) => {
                 let ((r, w), secured) = (stream.into_split(), Rc::from(secured));
-                let writer = TlsWriter { tcp: TcpWriter::of(w), secured: Rc::clone(&secured) };
+                let writer = TlsWriter { tcp: TcpWriter::new(w), secured: Rc::clone(&secured) };
                 (Reader::Tls(r, secured), Writer::Tls(writer))
             }
             Socket::Unix(stream) => {
@@ -257,7 +257,7 @@ impl Writer {
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Writer::Tcp(writer) => {
-                writer.is_settled.set(false);
+                writer.is_fully_acked.set(false);
                 writer.half.try_write(bytes)
             }
             Writer::Tls(writer) => writer.try_write(bytes),
@@ -274,9 +274,9 @@ impl Writer {
             Writer::Unix(half) => half.as_ref().as_fd(),
             Writer::Pipe(writer) => return writer.0.incoming.is_closed(),
         };
-        let mut asked = [PollFd::from_borrowed_fd(fd, PollFlags::RDHUP)];
-        let ends = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
-        poll(&mut asked, Some(&Timespec::default())).is_ok() && asked[0].revents().intersects(ends)
+        let mut poll_fds = [PollFd::from_borrowed_fd(fd, PollFlags::RDHUP)];
+        let close_flags = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
+        poll(&mut poll_fds, Some(&Timespec::default())).is_ok() && poll_fds[0].revents().intersects(close_flags)
     }
 
     /// The underlying TCP writer, if any, for [`super::peers::PeerMonitor`].
@@ -293,7 +293,7 @@ impl Writer {
         match self {
             Writer::Tcp(writer) => writer.shut_down(),
             Writer::Tls(writer) => {
-                writer.secured.say_goodbye(writer.tcp.half.as_ref());
+                writer.secured.send_close_notify(writer.tcp.half.as_ref());
                 writer.tcp.shut_down();
             }
             Writer::Unix(half) => {

@@ -10,59 +10,59 @@ use tokio::sync::Notify;
 use super::links::Links;
 
 /// How often links with pending replies are checked. A link is stuck after two silent intervals.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Wakes the detection task when a link starts to wait for a reply.
 #[derive(Default)]
-pub struct Alarm {
+pub struct StuckMonitor {
     is_watching: Cell<bool>,
-    bell: Notify,
+    wakeup: Notify,
 }
 
-impl Alarm {
+impl StuckMonitor {
     /// Called when a link goes from zero pending replies to some.
-    pub fn something_is_owed(&self) {
+    pub fn on_reply_pending(&self) {
         if !self.is_watching.get() {
-            self.bell.notify_one();
+            self.wakeup.notify_one();
         }
     }
 }
 
 /// Counts the consecutive checks in which one link was silent.
 #[derive(Default)]
-pub struct Silence {
+pub struct StuckDetector {
     /// The link's read count at the previous check.
-    heard: Cell<u64>,
-    looks: Cell<u32>,
+    read_count: Cell<u64>,
+    silent_checks: Cell<u32>,
 }
 
-impl Silence {
+impl StuckDetector {
     /// Records one check, and returns whether the link counts as stuck.
-    pub fn looked_at(&self, owes: bool, heard: u64) -> bool {
-        let goes_on = owes && self.heard.replace(heard) == heard;
-        self.looks.set(if goes_on { self.looks.get().saturating_add(1) } else { 0 });
-        self.looks.get() >= 2
+    pub fn record_check(&self, has_pending: bool, read_count: u64) -> bool {
+        let is_still_silent = has_pending && self.read_count.replace(read_count) == read_count;
+        self.silent_checks.set(if is_still_silent { self.silent_checks.get().saturating_add(1) } else { 0 });
+        self.silent_checks.get() >= 2
     }
 }
 
 /// Checks a worker's links periodically while any has pending replies.
-pub async fn watch_silence(links: Weak<Links>, alarm: Rc<Alarm>) {
+pub async fn detect_stuck_links(links: Weak<Links>, monitor: Rc<StuckMonitor>) {
     loop {
-        alarm.is_watching.set(true);
-        let mut is_quiet = false;
-        while !is_quiet {
-            tokio::time::sleep(LOOK_EVERY).await;
+        monitor.is_watching.set(true);
+        let mut is_idle = false;
+        while !is_idle {
+            tokio::time::sleep(CHECK_INTERVAL).await;
             #[cfg(test)]
-            crate::observe::fault::failpoint::pass("detecting stuck links");
+            crate::observe::panic_guard::failpoint::hit("detecting stuck links");
             let Some(links) = links.upgrade() else { return };
-            is_quiet = true;
+            is_idle = true;
             for pool in links.all_pools() {
-                pool.links.borrow().iter().for_each(|link| is_quiet &= !link.look_for_silence());
-                links.go_around(&pool);
+                pool.links.borrow().iter().for_each(|link| is_idle &= !link.update_stuck_state());
+                links.bypass_stuck_links(&pool);
             }
         }
-        alarm.is_watching.set(false);
-        alarm.bell.notified().await;
+        monitor.is_watching.set(false);
+        monitor.wakeup.notified().await;
     }
 }
 
@@ -71,12 +71,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_stuck_when_it_owes_and_two_looks_found_nothing_new() {
-        let silence = Silence::default();
-        assert!(!silence.looked_at(true, 5), "data has arrived since the last check");
-        assert!(!silence.looked_at(true, 5) && silence.looked_at(true, 5));
-        assert!(!silence.looked_at(true, 6), "it was only slow");
-        assert!(!silence.looked_at(true, 6) && silence.looked_at(true, 6));
-        assert!(!silence.looked_at(false, 6), "a link without pending replies may be silent");
+    fn link_with_pending_replies_is_stuck_after_two_silent_checks() {
+        let detector = StuckDetector::default();
+        assert!(!detector.record_check(true, 5), "data has arrived since the last check");
+        assert!(!detector.record_check(true, 5) && detector.record_check(true, 5));
+        assert!(!detector.record_check(true, 6), "it was only slow");
+        assert!(!detector.record_check(true, 6) && detector.record_check(true, 6));
+        assert!(!detector.record_check(false, 6), "a link without pending replies may be silent");
     }
 }

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 
-use super::cluster::Seeds;
-use super::cluster::follow::follow;
+use super::cluster::ClusterSeeds;
+use super::cluster::follow::follow_slot_map;
 use super::cluster::state::ClusterState;
 use super::links::LinkSettings;
 use super::sentinel;
 use super::url::{Address, Endpoint, Sentinels};
-use crate::url::Members;
+use crate::url::QuorumMembers;
 
 /// How often `wait_until_known` checks for the first result.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The current master, if it is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,67 +26,67 @@ pub enum Master {
 
 impl Master {
     /// The master's endpoint, with the credentials and database of `template`.
-    pub fn endpoint(&self, like: &Endpoint) -> Endpoint {
+    pub fn endpoint(&self, template: &Endpoint) -> Endpoint {
         let address = match self {
             Master::At(address) => address.clone(),
-            Master::Unknown(why) => Address::Nowhere(why.clone()),
+            Master::Unknown(why) => Address::Unresolved(why.clone()),
         };
-        Endpoint { address, ..like.clone() }
+        Endpoint { address, ..template.clone() }
     }
 }
 
 /// How the master is determined.
 #[derive(Clone, Debug)]
-pub enum Authority {
+pub enum MasterSource {
     /// A fixed server.
-    One(Endpoint),
+    Single(Endpoint),
     /// The master that these Sentinels report.
     Sentinels(Sentinels),
     /// The first server handles data, and a majority of all servers decides about locks.
-    Quorum(Members),
+    Quorum(QuorumMembers),
     /// A cluster, in which each node is the master of its slots.
-    Cluster(Seeds),
+    Cluster(ClusterSeeds),
 }
 
 /// The process-wide view of the current master.
 pub struct Topology {
-    authority: Authority,
-    tell: watch::Sender<Master>,
+    source: MasterSource,
+    master_tx: watch::Sender<Master>,
     master: watch::Receiver<Master>,
-    doubt: Arc<Notify>,
+    refresh_requested: Arc<Notify>,
     /// The slot map, if the upstream is a cluster. Higher layers see a cluster as one server that is always the master.
     cluster: Option<Arc<ClusterState>>,
 }
 
 impl Topology {
     /// Creates the topology without contacting any server.
-    pub fn new(authority: Authority) -> Topology {
-        let first = match &authority {
-            Authority::One(endpoint) => Master::At(endpoint.address.clone()),
-            Authority::Sentinels(sentinels) => sentinels.nobody_yet(),
-            Authority::Quorum(members) => Master::At(members.first().address.clone()),
-            Authority::Cluster(seeds) => Master::At(seeds.like.address.clone()),
+    pub fn new(source: MasterSource) -> Topology {
+        let first = match &source {
+            MasterSource::Single(endpoint) => Master::At(endpoint.address.clone()),
+            MasterSource::Sentinels(sentinels) => sentinels.unknown_master(),
+            MasterSource::Quorum(members) => Master::At(members.first().address.clone()),
+            MasterSource::Cluster(seeds) => Master::At(seeds.template.address.clone()),
         };
-        let cluster = matches!(authority, Authority::Cluster(_)).then(Arc::default);
-        let (tell, master) = watch::channel(first);
-        Topology { authority, tell, master, doubt: Arc::default(), cluster }
+        let cluster = matches!(source, MasterSource::Cluster(_)).then(Arc::default);
+        let (master_tx, master) = watch::channel(first);
+        Topology { source, master_tx, master, refresh_requested: Arc::default(), cluster }
     }
 
     /// Credentials and database of the upstream's URL.
     pub fn endpoint(&self) -> &Endpoint {
-        match &self.authority {
-            Authority::One(endpoint) => endpoint,
-            Authority::Sentinels(sentinels) => &sentinels.master,
-            Authority::Cluster(seeds) => &seeds.like,
-            Authority::Quorum(members) => members.first(),
+        match &self.source {
+            MasterSource::Single(endpoint) => endpoint,
+            MasterSource::Sentinels(sentinels) => &sentinels.master,
+            MasterSource::Cluster(seeds) => &seeds.template,
+            MasterSource::Quorum(members) => members.first(),
         }
     }
 
     /// The other masters of a quorum; empty for other topologies.
-    pub fn others(&self) -> &[Endpoint] {
-        match &self.authority {
-            Authority::Quorum(members) => &members.endpoints[1..],
-            Authority::One(_) | Authority::Sentinels(_) | Authority::Cluster(_) => &[],
+    pub fn other_masters(&self) -> &[Endpoint] {
+        match &self.source {
+            MasterSource::Quorum(members) => &members.endpoints[1..],
+            MasterSource::Single(_) | MasterSource::Sentinels(_) | MasterSource::Cluster(_) => &[],
         }
     }
 
@@ -101,36 +101,37 @@ impl Topology {
     }
 
     /// Blocks the thread for up to `limit` until a master is known, and returns whether one is.
-    pub fn is_known_within(&self, limit: Duration) -> bool {
+    pub fn wait_until_known(&self, limit: Duration) -> bool {
         let until = Instant::now() + limit;
         let is_known = || match &self.cluster {
-            Some(cluster) => cluster.map().borrow().is_whole(),
+            Some(cluster) => cluster.map().borrow().is_complete(),
             None => matches!(*self.master.borrow(), Master::At(_)),
         };
         while !is_known() && Instant::now() < until {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         is_known()
     }
 
     /// Triggers an immediate query of the Sentinels or cluster nodes, because the master may have changed.
-    pub fn is_in_doubt(&self) {
+    pub fn request_refresh(&self) {
         match &self.cluster {
-            Some(cluster) => cluster.is_in_doubt(),
-            None => self.doubt.notify_one(),
+            Some(cluster) => cluster.mark_map_suspect(),
+            None => self.refresh_requested.notify_one(),
         }
     }
 
     /// Tracks the master until the future is dropped. Runs on one worker, within its `LocalSet`.
-    pub async fn keep_up(&self, settings: LinkSettings) {
-        match &self.authority {
-            Authority::One(_) | Authority::Quorum(_) => std::future::pending().await,
-            Authority::Sentinels(sentinels) => {
-                sentinel::follow(sentinels.clone(), settings, self.tell.clone(), self.doubt.clone()).await;
+    pub async fn follow_master(&self, settings: LinkSettings) {
+        match &self.source {
+            MasterSource::Single(_) | MasterSource::Quorum(_) => std::future::pending().await,
+            MasterSource::Sentinels(sentinels) => {
+                sentinel::follow(sentinels.clone(), settings, self.master_tx.clone(), self.refresh_requested.clone())
+                    .await;
             }
-            Authority::Cluster(seeds) => {
+            MasterSource::Cluster(seeds) => {
                 if let Some(cluster) = &self.cluster {
-                    follow(seeds, &settings, cluster).await;
+                    follow_slot_map(seeds, &settings, cluster).await;
                 }
             }
         }

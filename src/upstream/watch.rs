@@ -8,32 +8,29 @@ use std::task::{Context, Poll, ready};
 
 use tokio::time::Instant;
 
-use super::dial::Dialled;
-use super::lost::Trail;
-use super::outgoing::Outgoing;
+use super::connect::ConnectedLink;
+use super::lost::KillHandle;
 use super::socket::{Reader, Writer};
+use super::write_buffer::WriteBuffer;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{Value, decode};
 use crate::protocol::reply::{FrameHead, ReplyScanner};
 
 /// Size limit of a buffered frame. A longer reply is reported without its content.
-const FRAME_MAX: usize = 64 << 20;
-const READ_BUFFER: usize = 16 << 10;
+const FRAME_MAX_BYTES: usize = 64 << 20;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 
 /// A reply or push received on a watch link.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Heard<T> {
+pub enum WatchEvent<T> {
     /// The raw reply to the command with this tag; `None` if it was too long to buffer.
     Reply(T, Option<Vec<u8>>),
     /// Keys with these names have changed, in any database. The upstream sends one invalidation per read of a key.
-    Changed(Vec<Vec<u8>>),
+    KeysChanged(Vec<Vec<u8>>),
     /// Any key may have changed.
-    AllChanged,
+    AllKeysChanged,
     /// A pub/sub message.
-    Message {
-        channel: Vec<u8>,
-        payload: Vec<u8>,
-    },
+    Message { channel: Vec<u8>, payload: Vec<u8> },
 }
 
 struct ExpectedReply<T> {
@@ -47,7 +44,7 @@ struct ExpectedReply<T> {
 pub struct WatchLink<T> {
     reader: Reader,
     writer: Writer,
-    out: Outgoing,
+    out: WriteBuffer,
     input: Box<[u8]>,
     /// The range of `input` that has been read but not scanned.
     unread: Range<usize>,
@@ -56,31 +53,31 @@ pub struct WatchLink<T> {
     frame: Vec<u8>,
     is_too_long: bool,
     expected: VecDeque<ExpectedReply<T>>,
-    trail: Option<Rc<Trail>>,
+    kill_handle: Option<Rc<KillHandle>>,
 }
 
 impl<T> Drop for WatchLink<T> {
     fn drop(&mut self) {
-        if let Some(trail) = self.trail.take().filter(|_| !self.expected.is_empty()) {
-            trail.is_lost();
+        if let Some(kill_handle) = self.kill_handle.take().filter(|_| !self.expected.is_empty()) {
+            kill_handle.mark_lost();
         }
     }
 }
 
 impl<T> WatchLink<T> {
     /// Wraps a new RESP3 connection.
-    pub fn new(dialled: Dialled) -> Self {
+    pub fn new(connected: ConnectedLink) -> Self {
         WatchLink {
-            reader: dialled.reader,
-            writer: dialled.writer,
-            out: Outgoing::default(),
-            input: vec![0; READ_BUFFER].into_boxed_slice(),
+            reader: connected.reader,
+            writer: connected.writer,
+            out: WriteBuffer::default(),
+            input: vec![0; READ_BUFFER_BYTES].into_boxed_slice(),
             unread: 0..0,
             scanner: ReplyScanner::new(),
             frame: Vec::new(),
             is_too_long: false,
             expected: VecDeque::new(),
-            trail: dialled.trail,
+            kill_handle: connected.kill_handle,
         }
     }
 
@@ -101,22 +98,22 @@ impl<T> WatchLink<T> {
     }
 
     /// When the oldest unanswered command was queued; `None` if all are answered.
-    pub fn due_since(&self) -> Option<Instant> {
+    pub fn oldest_pending_since(&self) -> Option<Instant> {
         self.expected.front().map(|expected| expected.sent)
     }
 
     /// Waits for the next event. Cancel-safe. The error says why the link was lost.
-    pub async fn hear(&mut self) -> Result<Heard<T>, String> {
-        std::future::poll_fn(|cx| self.poll_hear(cx)).await
+    pub async fn recv(&mut self) -> Result<WatchEvent<T>, String> {
+        std::future::poll_fn(|cx| self.poll_recv(cx)).await
     }
 
-    fn poll_hear(&mut self, cx: &mut Context<'_>) -> Poll<Result<Heard<T>, String>> {
+    fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchEvent<T>, String>> {
         if let Err(error) = self.out.poll_flush(&self.writer, cx) {
             return Poll::Ready(Err(format!("could not write to the upstream: {error}")));
         }
         loop {
-            if let Some(heard) = self.heard_already()? {
-                return Poll::Ready(Ok(heard));
+            if let Some(event) = self.next_buffered()? {
+                return Poll::Ready(Ok(event));
             }
             match ready!(self.reader.poll_read(cx, &mut self.input)) {
                 Ok(0) => return Poll::Ready(Err("the upstream closed the link".into())),
@@ -127,12 +124,12 @@ impl<T> WatchLink<T> {
     }
 
     /// Returns the next event that is already buffered, without reading from the socket.
-    pub fn heard_already(&mut self) -> Result<Option<Heard<T>>, String> {
+    pub fn next_buffered(&mut self) -> Result<Option<WatchEvent<T>>, String> {
         while !self.unread.is_empty() {
             let bytes = &self.input[self.unread.clone()];
             let (used, head) =
                 self.scanner.next(bytes).map_err(|error| format!("invalid data from the upstream: {error}"))?;
-            self.is_too_long |= self.frame.len() + used > FRAME_MAX;
+            self.is_too_long |= self.frame.len() + used > FRAME_MAX_BYTES;
             if self.is_too_long {
                 self.frame = Vec::new();
             } else {
@@ -140,42 +137,42 @@ impl<T> WatchLink<T> {
             }
             self.unread.start += used;
             if let Some(head) = head
-                && let Some(heard) = self.understand(head)?
+                && let Some(event) = self.parse_frame(head)?
             {
-                return Ok(Some(heard));
+                return Ok(Some(event));
             }
         }
         Ok(None)
     }
 
-    fn understand(&mut self, head: FrameHead) -> Result<Option<Heard<T>>, String> {
+    fn parse_frame(&mut self, head: FrameHead) -> Result<Option<WatchEvent<T>>, String> {
         let is_too_long = std::mem::take(&mut self.is_too_long);
         let frame = std::mem::take(&mut self.frame);
         if head.kind == b'>' {
             if is_too_long {
-                return Err(format!("the upstream sent a frame longer than {FRAME_MAX} bytes"));
+                return Err(format!("the upstream sent a frame longer than {FRAME_MAX_BYTES} bytes"));
             }
-            return self.understand_push(frame);
+            return self.parse_push(frame);
         }
         match self.expected.pop_front() {
-            Some(expected) => Ok(Some(Heard::Reply(expected.tag, (!is_too_long).then_some(frame)))),
+            Some(expected) => Ok(Some(WatchEvent::Reply(expected.tag, (!is_too_long).then_some(frame)))),
             None => Err("the upstream sent an unexpected reply".into()),
         }
     }
 
-    fn understand_push(&mut self, frame: Vec<u8>) -> Result<Option<Heard<T>>, String> {
+    fn parse_push(&mut self, frame: Vec<u8>) -> Result<Option<WatchEvent<T>>, String> {
         let push = decode(&frame).map_err(|error| format!("invalid frame from the upstream: {error}"))?;
         let parts = push.as_array().unwrap_or_default();
-        let word = parts.first().and_then(Value::as_bytes).unwrap_or_default();
-        Ok(match (word, &parts[1.min(parts.len())..]) {
-            (b"invalidate", [Value::Null]) => Some(Heard::AllChanged),
+        let kind = parts.first().and_then(Value::as_bytes).unwrap_or_default();
+        Ok(match (kind, &parts[1.min(parts.len())..]) {
+            (b"invalidate", [Value::Null]) => Some(WatchEvent::AllKeysChanged),
             (b"invalidate", [names]) => {
                 let names = names.as_array().unwrap_or_default();
-                Some(Heard::Changed(names.iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect()))
+                Some(WatchEvent::KeysChanged(names.iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect()))
             }
             (b"message", [channel, payload]) => match (channel.as_bytes(), payload.as_bytes()) {
                 (Some(channel), Some(payload)) => {
-                    Some(Heard::Message { channel: channel.to_vec(), payload: payload.to_vec() })
+                    Some(WatchEvent::Message { channel: channel.to_vec(), payload: payload.to_vec() })
                 }
                 _ => None,
             },
@@ -185,7 +182,7 @@ impl<T> WatchLink<T> {
                 };
                 expected.acks -= 1;
                 match expected.acks {
-                    0 => self.expected.pop_front().map(|expected| Heard::Reply(expected.tag, Some(frame))),
+                    0 => self.expected.pop_front().map(|expected| WatchEvent::Reply(expected.tag, Some(frame))),
                     _ => None,
                 }
             }
@@ -208,29 +205,29 @@ mod tests {
     fn link() -> (WatchLink<&'static str>, UnixStream) {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let (reader, writer) = Socket::Unix(ours).split();
-        (WatchLink::new(Dialled::unasked(reader, writer)), theirs)
+        (WatchLink::new(ConnectedLink::without_server_info(reader, writer)), theirs)
     }
 
     #[tokio::test]
-    async fn replies_come_to_what_was_sent_and_pushes_between_them() {
+    async fn replies_match_their_requests_with_pushes_in_between() {
         let (mut link, mut upstream) = link();
         link.send(&[b"GET", b"k"], "get");
         link.subscribe(&[b"a", b"b"], "subscribe");
         link.send(&[b"PING"], "ping");
-        let said = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n$1\r\nv\r\n>3\r\n+subscribe\r\n+a\r\n:1\r\n\
+        let frames = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n$1\r\nv\r\n>3\r\n+subscribe\r\n+a\r\n:1\r\n\
                      >3\r\n$7\r\nmessage\r\n$1\r\na\r\n$2\r\nhi\r\n>3\r\n+subscribe\r\n+b\r\n:2\r\n+PONG\r\n\
                      >2\r\n$10\r\ninvalidate\r\n_\r\n>1\r\n+later\r\n+what\r\n";
-        for byte in said {
+        for byte in frames {
             upstream.write_all(&[*byte]).await.unwrap();
         }
-        assert_eq!(link.hear().await, Ok(Heard::Changed(vec![b"k".to_vec()])));
-        assert_eq!(link.hear().await, Ok(Heard::Reply("get", Some(b"$1\r\nv\r\n".to_vec()))));
-        assert_eq!(link.hear().await, Ok(Heard::Message { channel: b"a".to_vec(), payload: b"hi".to_vec() }));
-        assert!(matches!(link.hear().await, Ok(Heard::Reply("subscribe", Some(_)))));
-        assert_eq!(link.hear().await, Ok(Heard::Reply("ping", Some(b"+PONG\r\n".to_vec()))));
-        assert_eq!(link.due_since(), None);
-        assert_eq!(link.hear().await, Ok(Heard::AllChanged));
-        assert!(link.hear().await.is_err(), "an unexpected reply closes the link");
+        assert_eq!(link.recv().await, Ok(WatchEvent::KeysChanged(vec![b"k".to_vec()])));
+        assert_eq!(link.recv().await, Ok(WatchEvent::Reply("get", Some(b"$1\r\nv\r\n".to_vec()))));
+        assert_eq!(link.recv().await, Ok(WatchEvent::Message { channel: b"a".to_vec(), payload: b"hi".to_vec() }));
+        assert!(matches!(link.recv().await, Ok(WatchEvent::Reply("subscribe", Some(_)))));
+        assert_eq!(link.recv().await, Ok(WatchEvent::Reply("ping", Some(b"+PONG\r\n".to_vec()))));
+        assert_eq!(link.oldest_pending_since(), None);
+        assert_eq!(link.recv().await, Ok(WatchEvent::AllKeysChanged));
+        assert!(link.recv().await.is_err(), "an unexpected reply closes the link");
         let mut sent = vec![0; 1024];
         let n = upstream.read(&mut sent).await.unwrap();
         assert!(sent[..n].starts_with(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*3\r\n$9\r\nSUBSCRIBE\r\n"));
@@ -242,11 +239,11 @@ mod tests {
         link.subscribe(&[b"a", b"b"], "subscribe");
         link.send(&[b"PING"], "ping");
         upstream.write_all(b"-NOPERM no\r\n+PONG\r\n").await.unwrap();
-        assert_eq!(link.hear().await, Ok(Heard::Reply("subscribe", Some(b"-NOPERM no\r\n".to_vec()))));
-        assert_eq!(link.hear().await, Ok(Heard::Reply("ping", Some(b"+PONG\r\n".to_vec()))));
-        let silence = tokio::time::timeout(Duration::from_millis(5), link.hear()).await;
+        assert_eq!(link.recv().await, Ok(WatchEvent::Reply("subscribe", Some(b"-NOPERM no\r\n".to_vec()))));
+        assert_eq!(link.recv().await, Ok(WatchEvent::Reply("ping", Some(b"+PONG\r\n".to_vec()))));
+        let silence = tokio::time::timeout(Duration::from_millis(5), link.recv()).await;
         assert!(silence.is_err(), "receiving can be cancelled and resumed");
         drop(upstream);
-        assert!(link.hear().await.is_err());
+        assert!(link.recv().await.is_err());
     }
 }

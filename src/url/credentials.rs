@@ -11,9 +11,9 @@ pub(super) struct UrlPassword {
 }
 
 impl UrlPassword {
-    pub(super) fn decode(written: &str) -> UrlPassword {
-        let text = decode(written);
-        UrlPassword { was_decoded: text != written, text }
+    pub(super) fn decode(raw: &str) -> UrlPassword {
+        let text = decode(raw);
+        UrlPassword { was_decoded: text != raw, text }
     }
 }
 
@@ -29,16 +29,16 @@ pub(super) fn decode(text: &str) -> String {
 
 /// The ways to divide `rest`, the text after `://`, into credentials and location. The standard one comes first: credentials end at the
 /// last `@` before any `/` or `?`. The others end them at a later `@`, for a password that contains these characters.
-pub(super) fn splits(rest: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
+pub(super) fn candidate_splits(rest: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     let authority_end = rest.find(['/', '?']).unwrap_or(rest.len());
     let split_at = |at: usize| (Some(&rest[..at]), &rest[at + 1..]);
     let standard = rest[..authority_end].rfind('@').map_or((None, rest), split_at);
     let later = rest.match_indices('@').map(|(at, _)| at).filter(move |at| *at > authority_end);
-    std::iter::once(standard).chain(later.filter(|at| is_plausible(&rest[..*at])).map(split_at))
+    std::iter::once(standard).chain(later.filter(|at| looks_like_credentials(&rest[..*at])).map(split_at))
 }
 
 /// Whether `credentials` is `user:password`, rather than the beginning of `host:6379?name=a@b`.
-pub(super) fn is_plausible(credentials: &str) -> bool {
+pub(super) fn looks_like_credentials(credentials: &str) -> bool {
     let Some((user, password)) = credentials.split_once(':') else { return false };
     let after_port = password.trim_start_matches(|c: char| c.is_ascii_digit() || c == '/');
     let has_port = password.starts_with(|c: char| c.is_ascii_digit());
@@ -51,11 +51,11 @@ pub(super) fn rejection_hint(password: &str, was_decoded: bool) -> Option<&'stat
     if was_decoded {
         return Some("the password in the URL was percent-decoded; if % is part of the password, write it as %25");
     }
-    secret_oddity(password)
+    secret_warning(password)
 }
 
 /// Warns about content that is valid in a secret but was probably added by an editor or a shell. The warning never quotes the secret.
-pub fn secret_oddity(secret: &str) -> Option<&'static str> {
+pub fn secret_warning(secret: &str) -> Option<&'static str> {
     if secret.trim().contains(['\n', '\r']) {
         Some("the secret has several lines, and all of them count, including comments; keep only the secret")
     } else if secret.trim() != secret {

@@ -47,13 +47,13 @@ pub enum UrlError {
     NoSentinel,
     /// `redis-sentinel://` without a master name.
     #[error("has no master name; use redis-sentinel://host:port,host:port/master-name")]
-    NoName,
+    NoMasterName,
     /// `redis-quorum://` and no host, or an empty one between commas.
     #[error("has an empty master address; use redis-quorum://host:port,host:port,host:port")]
     NoMember,
     /// A quorum lists the same master twice.
     #[error("lists {0} twice; the masters of a quorum must be independent")]
-    MemberTwice(String),
+    DuplicateMember(String),
     /// Neither three nor five masters.
     #[error("lists {0} masters; a quorum needs 3 (tolerates one failure) or 5 (tolerates two)")]
     MemberCount(usize),
@@ -82,7 +82,7 @@ pub enum UrlError {
     },
     /// An option that is valid only with another scheme.
     #[error("has the option {name}, which needs {url}; change the scheme, or remove the option")]
-    OptionNeeds {
+    OptionNeedsScheme {
         name: &'static str,
         /// The form of URL that supports the option.
         url: &'static str,
@@ -99,7 +99,7 @@ pub enum UrlError {
         "disables certificate verification with {0}, which Lockgate does not support; remove it, and set \
          upstream_tls.ca (or --connect-ca) to the server's CA certificate"
     )]
-    Unverified(&'static str),
+    VerificationDisabled(&'static str),
     /// Scheme, credentials and options contradict one another.
     #[error("has two different {0}; keep one of them")]
     Conflict(&'static str),
@@ -113,11 +113,11 @@ pub enum UrlError {
 
 impl UrlError {
     /// Removes quoted URL text from the error, for a URL in which any part may belong to the password.
-    pub(super) fn without_quotation(self) -> UrlError {
+    pub(super) fn redacted(self) -> UrlError {
         let error = match self {
             UrlError::Database(_) => UrlError::Database(None),
             UrlError::UnknownOption(_) => UrlError::UnknownOption(None),
-            UrlError::MemberTwice(_) => UrlError::MemberTwice("a master".to_owned()),
+            UrlError::DuplicateMember(_) => UrlError::DuplicateMember("a master".to_owned()),
             error => error,
         };
         UrlError::Ambiguous(Box::new(error))

@@ -6,23 +6,23 @@ use super::{Endpoint, UrlError};
 
 /// Three or five independent masters. A client holds a lock if it holds it on a majority of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Members {
+pub struct QuorumMembers {
     /// In URL order. All use the same credentials and database.
     pub endpoints: Vec<Endpoint>,
     /// The masters lose no writes even in a crash, so a restarted master can vote immediately.
     pub are_persistent: bool,
 }
 
-impl Members {
+impl QuorumMembers {
     /// Checks that `endpoints` are three or five different masters.
-    pub(super) fn new(endpoints: Vec<Endpoint>, are_persistent: bool) -> Result<Members, UrlError> {
+    pub(super) fn new(endpoints: Vec<Endpoint>, are_persistent: bool) -> Result<QuorumMembers, UrlError> {
         for (at, endpoint) in endpoints.iter().enumerate() {
             if endpoints[..at].iter().any(|other| other.address == endpoint.address) {
-                return Err(UrlError::MemberTwice(endpoint.address.to_string()));
+                return Err(UrlError::DuplicateMember(endpoint.address.to_string()));
             }
         }
         match endpoints.len() {
-            3 | 5 => Ok(Members { endpoints, are_persistent }),
+            3 | 5 => Ok(QuorumMembers { endpoints, are_persistent }),
             count => Err(UrlError::MemberCount(count)),
         }
     }
@@ -33,14 +33,14 @@ impl Members {
     }
 }
 
-impl fmt::Display for Members {
+impl fmt::Display for QuorumMembers {
     /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let first = self.first();
         f.write_str(if first.is_tls { "rediss-quorum://" } else { "redis-quorum://" })?;
-        first.show_credentials(f)?;
-        for (number, endpoint) in self.endpoints.iter().enumerate() {
-            write!(f, "{}{}", if number > 0 { "," } else { "" }, endpoint.address)?;
+        first.fmt_credentials(f)?;
+        for (index, endpoint) in self.endpoints.iter().enumerate() {
+            write!(f, "{}{}", if index > 0 { "," } else { "" }, endpoint.address)?;
         }
         if first.db != 0 {
             write!(f, "/{}", first.db)?;
@@ -55,16 +55,16 @@ mod tests {
 
     #[test]
     fn a_quorum_url_names_three_or_five_masters() {
-        let shown = |url: &str| match Upstream::parse(url) {
+        let display = |url: &str| match Upstream::parse(url) {
             Ok(upstream @ Upstream::Quorum(_)) => upstream.to_string(),
             other => panic!("{url}: {other:?}"),
         };
-        assert_eq!(shown("redis-quorum://a,b:1,[::1]"), "redis-quorum://a:6379,b:1,[::1]:6379");
+        assert_eq!(display("redis-quorum://a,b:1,[::1]"), "redis-quorum://a:6379,b:1,[::1]:6379");
         assert_eq!(
-            shown("valkeys-quorum://u:s3cret@a,b,c,d,e/2?persistent=1"),
+            display("valkeys-quorum://u:s3cret@a,b,c,d,e/2?persistent=1"),
             "rediss-quorum://u:***@a:6379,b:6379,c:6379,d:6379,e:6379/2?persistent=1"
         );
-        for (url, says) in [
+        for (url, expected) in [
             ("redis-quorum://a,b", "lists 2 masters"),
             ("redis-quorum://a,b,c,d", "lists 4 masters"),
             ("redis-quorum://a,,c", "empty master address"),
@@ -73,7 +73,7 @@ mod tests {
             ("redis-quorum://a,b,c/x", "database number"),
         ] {
             let error = Upstream::parse(url).expect_err(url).to_string();
-            assert!(error.contains(says), "{url}: {error}");
+            assert!(error.contains(expected), "{url}: {error}");
         }
     }
 }

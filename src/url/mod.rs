@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-pub use self::credentials::secret_oddity;
+pub use self::credentials::secret_warning;
 pub use self::error::UrlError;
-pub use self::members::Members;
-pub use self::seeds::Seeds;
+pub use self::members::QuorumMembers;
+pub use self::seeds::ClusterSeeds;
 
 /// Maximum length of a unix socket path in bytes: `sun_path` holds 108, including the terminating NUL.
 pub const SOCKET_PATH_MAX: usize = 107;
@@ -39,7 +39,7 @@ pub enum Address {
     },
     Unix(PathBuf),
     /// The address is not known yet, for the given reason. No connection is attempted.
-    Nowhere(Arc<str>),
+    Unresolved(Arc<str>),
 }
 
 impl Address {
@@ -51,7 +51,7 @@ impl Address {
         }
         let text = strip_prefix_ignoring_case(text, "tcp://").unwrap_or(text);
         if text.contains(['/', '@', '=']) {
-            return Err(AddressError::Shape);
+            return Err(AddressError::InvalidFormat);
         }
         match split_port(text)? {
             (host, Some(port)) if !host.is_empty() => Ok(Address::Tcp { host, port }),
@@ -70,7 +70,7 @@ impl fmt::Display for Address {
             Address::Tcp { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
             Address::Tcp { host, port } => write!(f, "{host}:{port}"),
             Address::Unix(path) => write!(f, "unix://{}", path.display()),
-            Address::Nowhere(_) => write!(f, "an unknown address"),
+            Address::Unresolved(_) => write!(f, "an unknown address"),
         }
     }
 }
@@ -80,9 +80,7 @@ impl fmt::Display for Address {
 pub enum AddressError {
     /// A bare port, or `:port`.
     #[error("has no host; use \"127.0.0.1:{port}\" for this machine only, or \"0.0.0.0:{port}\" for all interfaces")]
-    NoHost {
-        port: u16,
-    },
+    NoHost { port: u16 },
     /// A bare host.
     #[error("has no port; use host:port, for example \"127.0.0.1:7379\"")]
     NoPort,
@@ -97,7 +95,7 @@ pub enum AddressError {
     NeedsBrackets,
     /// A URL with another scheme, or a bare path.
     #[error("is not an address; use host:port, for example \"127.0.0.1:7379\", or unix:///path/to.sock")]
-    Shape,
+    InvalidFormat,
     /// `unix://` without an absolute path.
     #[error("needs an absolute path after unix://, for example unix:///run/lockgate.sock")]
     SocketPath,
@@ -119,9 +117,9 @@ pub enum Upstream {
     /// A master discovered through Sentinels.
     Sentinel(Sentinels),
     /// Independent masters that grant locks by majority.
-    Quorum(Members),
+    Quorum(QuorumMembers),
     /// A Redis Cluster, presented to clients as one server.
-    Cluster(Seeds),
+    Cluster(ClusterSeeds),
 }
 
 impl Upstream {
@@ -142,18 +140,18 @@ impl Upstream {
             Upstream::Standalone(endpoint) => endpoint.password.as_deref(),
             Upstream::Sentinel(sentinels) => sentinels.master.password.as_deref(),
             Upstream::Quorum(members) => members.first().password.as_deref(),
-            Upstream::Cluster(seeds) => seeds.like.password.as_deref(),
+            Upstream::Cluster(seeds) => seeds.template.password.as_deref(),
         }
     }
 
     /// Whether any connection to this upstream uses TLS.
-    pub fn speaks_tls(&self) -> bool {
+    pub fn uses_tls(&self) -> bool {
         match self {
             Upstream::Embedded => false,
             Upstream::Standalone(endpoint) => endpoint.is_tls,
             Upstream::Sentinel(sentinels) => sentinels.is_tls || sentinels.master.is_tls,
             Upstream::Quorum(members) => members.first().is_tls,
-            Upstream::Cluster(seeds) => seeds.like.is_tls,
+            Upstream::Cluster(seeds) => seeds.template.is_tls,
         }
     }
 }
@@ -212,9 +210,9 @@ impl fmt::Display for Sentinels {
     /// Formats the URL with the passwords masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.master.is_tls { "rediss-sentinel://" } else { "redis-sentinel://" })?;
-        self.master.show_credentials(f)?;
-        for (number, address) in self.addresses.iter().enumerate() {
-            write!(f, "{}{address}", if number > 0 { "," } else { "" })?;
+        self.master.fmt_credentials(f)?;
+        for (index, address) in self.addresses.iter().enumerate() {
+            write!(f, "{}{address}", if index > 0 { "," } else { "" })?;
         }
         write!(f, "/{}", self.name)?;
         if self.master.db != 0 {
@@ -263,7 +261,7 @@ impl Endpoint {
         }
     }
 
-    fn show_credentials(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_credentials(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.user, &self.password) {
             (None, None) => Ok(()),
             (user, None) => write!(f, "{}@", user.as_deref().unwrap_or_default()),
@@ -275,17 +273,17 @@ impl Endpoint {
 impl fmt::Display for Endpoint {
     /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, place) = match &self.address {
+        let (scheme, location) = match &self.address {
             Address::Tcp { .. } if self.is_tls => ("rediss", self.address.to_string()),
-            Address::Tcp { .. } | Address::Nowhere(_) => ("redis", self.address.to_string()),
+            Address::Tcp { .. } | Address::Unresolved(_) => ("redis", self.address.to_string()),
             Address::Unix(path) => ("unix", path.display().to_string()),
         };
         write!(f, "{scheme}://")?;
-        self.show_credentials(f)?;
-        write!(f, "{place}")?;
+        self.fmt_credentials(f)?;
+        write!(f, "{location}")?;
         match (&self.address, self.db) {
             (_, 0) => Ok(()),
-            (Address::Tcp { .. } | Address::Nowhere(_), db) => write!(f, "/{db}"),
+            (Address::Tcp { .. } | Address::Unresolved(_), db) => write!(f, "/{db}"),
             (Address::Unix(_), db) => write!(f, "?db={db}"),
         }
     }
@@ -307,8 +305,8 @@ fn strip_prefix_ignoring_case<'a>(text: &'a str, prefix: &str) -> Option<&'a str
 }
 
 /// Splits `host[:port]`, and removes the brackets of an IPv6 address.
-fn split_port(place: &str) -> Result<(String, Option<u16>), AddressError> {
-    let (host, port) = if let Some(rest) = place.strip_prefix('[') {
+fn split_port(location: &str) -> Result<(String, Option<u16>), AddressError> {
+    let (host, port) = if let Some(rest) = location.strip_prefix('[') {
         let (host, after) = rest.split_once(']').ok_or(AddressError::Brackets)?;
         match after.strip_prefix(':') {
             Some(port) => (host, Some(port)),
@@ -316,10 +314,10 @@ fn split_port(place: &str) -> Result<(String, Option<u16>), AddressError> {
             None => return Err(AddressError::Brackets),
         }
     } else {
-        match place.rsplit_once(':') {
+        match location.rsplit_once(':') {
             Some((host, _)) if host.contains(':') => return Err(AddressError::NeedsBrackets),
             Some((host, port)) => (host, Some(port)),
-            None => (place, None),
+            None => (location, None),
         }
     };
     let port = match port {
@@ -366,16 +364,16 @@ mod tests {
         assert_eq!(full.password.as_deref(), Some("p@ss:/%"));
         assert_eq!(full.db, 3);
 
-        let six = standalone("redis://:secret@[::1]:6380/");
-        assert_eq!(six.address, Address::Tcp { host: "::1".into(), port: 6380 });
-        assert_eq!((six.user, six.password.as_deref()), (None, Some("secret")));
+        let ipv6 = standalone("redis://:secret@[::1]:6380/");
+        assert_eq!(ipv6.address, Address::Tcp { host: "::1".into(), port: 6380 });
+        assert_eq!((ipv6.user, ipv6.password.as_deref()), (None, Some("secret")));
         assert_eq!(standalone("redis://a:b@c@host").password.as_deref(), Some("b@c"));
         assert_eq!(standalone("redis://host?db=4").db, 4);
         assert_eq!(standalone("valkey://host:1").address, Address::Tcp { host: "host".into(), port: 1 });
     }
 
     #[test]
-    fn a_sentinel_url_gives_who_is_asked_and_for_whom() {
+    fn a_sentinel_url_gives_the_sentinels_and_the_master_name() {
         let Ok(Upstream::Sentinel(plain)) = Upstream::parse("redis-sentinel://s1,s2:1,[::1]/my%2Fmaster") else {
             panic!("a good URL")
         };
@@ -386,7 +384,7 @@ mod tests {
         let Ok(full) = Upstream::parse(url) else { panic!("a good URL") };
         assert_eq!(full.to_string(), "redis-sentinel://app:***@s1:26379/main/4?sentinel_user=w&sentinel_password=***");
         assert!(!format!("{full:?}").contains("s3cret"));
-        for (url, says) in [
+        for (url, expected) in [
             ("redis-sentinel://s1", "no master name"),
             ("redis-sentinel://s1,/m", "empty Sentinel address"),
             ("redis-sentinel:///m", "empty Sentinel address"),
@@ -395,12 +393,12 @@ mod tests {
             ("redis-sentinel://s1:x/m", "port that is not a number"),
         ] {
             let error = Upstream::parse(url).expect_err(url).to_string();
-            assert!(error.contains(says), "{url}: {error}");
+            assert!(error.contains(expected), "{url}: {error}");
         }
     }
 
     #[test]
-    fn a_scheme_with_two_s_asks_for_tls() {
+    fn rediss_schemes_enable_tls() {
         for url in ["rediss://h:1", "valkeys://h:1"] {
             assert!(standalone(url).is_tls);
             assert_eq!(standalone(url).to_string(), "rediss://h:1");
@@ -427,8 +425,8 @@ mod tests {
     }
 
     #[test]
-    fn wrong_urls_say_what_to_write_and_never_repeat_a_secret() {
-        for (url, says) in [
+    fn invalid_urls_explain_the_fix_and_never_quote_a_secret() {
+        for (url, expected) in [
             ("6379", "redis://host:port"),
             ("http://h", "unknown scheme 'http://'"),
             ("redis://", "has no host"),
@@ -442,7 +440,7 @@ mod tests {
             ("s3cret@h://x", "not an upstream URL"),
         ] {
             let error = Upstream::parse(url).expect_err(url).to_string();
-            assert!(error.contains(says), "{url}: {error}");
+            assert!(error.contains(expected), "{url}: {error}");
             assert!(!error.contains("s3cret"), "{error}");
         }
         let long = format!("unix:///{}", "x".repeat(120));
@@ -461,7 +459,7 @@ mod tests {
         assert_eq!(Address::parse("localhost:0"), Ok(Address::Tcp { host: "localhost".into(), port: 0 }));
         assert_eq!(Address::parse("[::1]:7379").map(|a| a.to_string()), Ok("[::1]:7379".to_owned()));
         assert_eq!(Address::parse("unix:///run/x.sock"), Ok(Address::Unix("/run/x.sock".into())));
-        for (text, says) in [
+        for (text, expected) in [
             ("7379", "127.0.0.1:7379"),
             (":7379", "127.0.0.1:7379"),
             ("localhost", "host:port"),
@@ -470,7 +468,7 @@ mod tests {
             ("::1:7379", "brackets"),
         ] {
             let error = Address::parse(text).expect_err(text).to_string();
-            assert!(error.contains(says), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

@@ -55,9 +55,11 @@ const OPTIONS: &[(OptionKind, &str)] = &[
 ];
 
 fn lookup(name: &str) -> Option<(OptionKind, &'static str)> {
-    let letters = |name: &str| name.trim().replace(['_', '-'], "").to_ascii_lowercase();
-    let wanted = letters(name);
-    OPTIONS.iter().find_map(|(kind, names)| Some((*kind, names.split(' ').find(|known| letters(known) == wanted)?)))
+    let normalize = |name: &str| name.trim().replace(['_', '-'], "").to_ascii_lowercase();
+    let normalized = normalize(name);
+    OPTIONS
+        .iter()
+        .find_map(|(kind, names)| Some((*kind, names.split(' ').find(|known| normalize(known) == normalized)?)))
 }
 
 fn kind_of(pair: &str) -> Option<OptionKind> {
@@ -119,7 +121,7 @@ pub(super) struct UrlOptions {
     pub sentinel_tls: Option<bool>,
     pub is_persistent: bool,
     /// An option that asks for certificate verification, and so presumes TLS.
-    pub presumes_tls: Option<&'static str>,
+    pub tls_only_option: Option<&'static str>,
     pub ignored: Vec<&'static str>,
 }
 
@@ -138,15 +140,15 @@ impl UrlOptions {
     fn parse(pairs: &[String], upstream: UpstreamKind, password: fn(&str) -> UrlPassword) -> Result<Self, UrlError> {
         let mut options = UrlOptions::default();
         for (at, pair) in pairs.iter().enumerate() {
-            let (written, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let Some((kind, name)) = lookup(written).filter(|_| pair.contains('=')) else {
-                let is_word = written.len() <= 40 && written.bytes().all(|b| b.is_ascii_alphabetic() || b == b'_');
+            let (raw_name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let Some((kind, name)) = lookup(raw_name).filter(|_| pair.contains('=')) else {
+                let is_word = raw_name.len() <= 40 && raw_name.bytes().all(|b| b.is_ascii_alphabetic() || b == b'_');
                 return Err(match pairs[..at].iter().any(|pair| is_password(pair)) {
                     true => UrlError::OptionAfterPassword,
-                    false => UrlError::UnknownOption((is_word && pair.contains('=')).then(|| written.to_owned())),
+                    false => UrlError::UnknownOption((is_word && pair.contains('=')).then(|| raw_name.to_owned())),
                 });
             };
-            let flag = || boolean(value).ok_or(UrlError::OptionValue { name, wanted: "true or false" });
+            let flag = || parse_bool(value).ok_or(UrlError::OptionValue { name, wanted: "true or false" });
             let is_sentinel = upstream == UpstreamKind::Sentinel;
             match kind {
                 OptionKind::Db => {
@@ -165,16 +167,16 @@ impl UrlOptions {
                 | OptionKind::SentinelUser
                 | OptionKind::SentinelPassword
                 | OptionKind::SentinelTls => {
-                    return Err(UrlError::OptionNeeds {
+                    return Err(UrlError::OptionNeedsScheme {
                         name,
                         url: "redis-sentinel://host:port,host:port/master-name",
                     });
                 }
                 OptionKind::Persistent if upstream == UpstreamKind::Quorum => options.is_persistent = flag()?,
-                OptionKind::Persistent => return Err(UrlError::OptionNeeds { name, url: "redis-quorum://" }),
-                OptionKind::Verify if asks_for_verification(value) => options.presumes_tls = Some(name),
-                OptionKind::SkipVerify if boolean(value) == Some(false) => {}
-                OptionKind::Verify | OptionKind::SkipVerify => return Err(UrlError::Unverified(name)),
+                OptionKind::Persistent => return Err(UrlError::OptionNeedsScheme { name, url: "redis-quorum://" }),
+                OptionKind::Verify if asks_for_verification(value) => options.tls_only_option = Some(name),
+                OptionKind::SkipVerify if parse_bool(value) == Some(false) => {}
+                OptionKind::Verify | OptionKind::SkipVerify => return Err(UrlError::VerificationDisabled(name)),
                 OptionKind::Setting(setting) => return Err(UrlError::OptionIsSetting { name, setting }),
                 // "timeout=5?ssl=true" and "timeout=5;ssl=true" must not hide their second option.
                 OptionKind::Ignored if value.contains('=') => {
@@ -187,7 +189,7 @@ impl UrlOptions {
     }
 }
 
-fn boolean(value: &str) -> Option<bool> {
+fn parse_bool(value: &str) -> Option<bool> {
     match value.trim().to_ascii_lowercase().as_str() {
         "true" | "1" | "yes" | "on" => Some(true),
         "false" | "0" | "no" | "off" => Some(false),
@@ -197,5 +199,5 @@ fn boolean(value: &str) -> Option<bool> {
 
 fn asks_for_verification(value: &str) -> bool {
     let value = value.trim().to_ascii_lowercase();
-    boolean(&value) == Some(true) || matches!(value.as_str(), "required" | "cert_required" | "full")
+    parse_bool(&value) == Some(true) || matches!(value.as_str(), "required" | "cert_required" | "full")
 }

@@ -4,8 +4,8 @@ use super::credentials::{self, UrlPassword, decode};
 use super::options::{self, UrlOptions, is_option};
 use super::scheme::{Scheme, UpstreamKind};
 use super::{
-    Address, AddressError, DEFAULT_PORT, DEFAULT_SENTINEL_PORT, Endpoint, Members, Secret, Seeds, Sentinels, Upstream,
-    UrlError, socket_path, split_port, without_quotes,
+    Address, AddressError, ClusterSeeds, DEFAULT_PORT, DEFAULT_SENTINEL_PORT, Endpoint, QuorumMembers, Secret,
+    Sentinels, Upstream, UrlError, socket_path, split_port, without_quotes,
 };
 
 /// The port of a .NET connection string that has `ssl=True` and no port.
@@ -35,8 +35,8 @@ pub(super) fn parse(text: &str) -> Result<ParsedUrl, UrlError> {
     if is_keyword || trimmed.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(UrlError::NoScheme);
     }
-    let keeps_end = options::ends_with_password(text) && trimmed == text.trim();
-    let (scheme, rest) = Scheme::split(if keeps_end { text.trim_start() } else { trimmed })?;
+    let keep_trailing_whitespace = options::ends_with_password(text) && trimmed == text.trim();
+    let (scheme, rest) = Scheme::split(if keep_trailing_whitespace { text.trim_start() } else { trimmed })?;
     if let Some((hosts, options)) = split_connection_string(scheme, rest) {
         let options = UrlOptions::from_connection_string(options, scheme.kind)?;
         let default_port = match options.tls {
@@ -46,11 +46,11 @@ pub(super) fn parse(text: &str) -> Result<ParsedUrl, UrlError> {
         return UrlParts { scheme, credentials: None, hosts, path: "", default_port, options }.build();
     }
     let mut error = UrlError::NoScheme;
-    for (credentials, location) in credentials::splits(rest) {
-        if !scheme.is_explicit && credentials.is_some_and(|text| !credentials::is_plausible(text)) {
+    for (credentials, location) in credentials::candidate_splits(rest) {
+        if !scheme.is_explicit && credentials.is_some_and(|text| !credentials::looks_like_credentials(text)) {
             return Err(UrlError::NoScheme);
         }
-        match UrlParts::of(scheme, credentials, location).and_then(UrlParts::build) {
+        match UrlParts::from_split(scheme, credentials, location).and_then(UrlParts::build) {
             Ok(parsed) => return Ok(parsed),
             Err(latest) => error = latest,
         }
@@ -61,7 +61,7 @@ pub(super) fn parse(text: &str) -> Result<ParsedUrl, UrlError> {
     }
     // With an '@' after a '/' or '?', any piece of the URL may be part of the password.
     let is_ambiguous = rest.rfind('@').is_some_and(|at| rest[..at].contains(['/', '?']));
-    Err(if is_ambiguous { error.without_quotation() } else { error })
+    Err(if is_ambiguous { error.redacted() } else { error })
 }
 
 fn default_port(scheme: Scheme) -> u16 {
@@ -76,17 +76,17 @@ fn split_connection_string(scheme: Scheme, text: &str) -> Option<(&str, &str)> {
         true => !scheme.is_explicit && options.split(',').any(is_option),
         false => !options.split('=').next()?.contains(['/', '?']),
     };
-    (has_options && are_hosts(hosts)).then_some((hosts, options))
+    (has_options && is_host_list(hosts)).then_some((hosts, options))
 }
 
 fn has_address_and_options(location: &str) -> bool {
     let Some((address, query)) = location.split_once('?') else { return false };
     let hosts = address.split('/').next().unwrap_or_default();
     let before_at = query.split('@').next().unwrap_or_default();
-    (address.starts_with('/') || are_hosts(hosts)) && !address.contains('@') && before_at.split('&').any(is_option)
+    (address.starts_with('/') || is_host_list(hosts)) && !address.contains('@') && before_at.split('&').any(is_option)
 }
 
-fn are_hosts(hosts: &str) -> bool {
+fn is_host_list(hosts: &str) -> bool {
     addresses(hosts, DEFAULT_PORT, &UrlError::NoHost).is_ok()
 }
 
@@ -108,7 +108,7 @@ fn addresses(hosts: &str, default_port: u16, if_empty: &UrlError) -> Result<Vec<
     hosts.split(',').map(str::trim).map(address).collect()
 }
 
-fn database(text: &str) -> Result<Option<u32>, UrlError> {
+fn parse_database(text: &str) -> Result<Option<u32>, UrlError> {
     let is_quotable = text.len() <= 10 && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
     match text.trim_end_matches('/') {
         "" => Ok(None),
@@ -117,18 +117,18 @@ fn database(text: &str) -> Result<Option<u32>, UrlError> {
 }
 
 /// Merges a value that two parts of the URL can give. Fails if both give it and they differ.
-fn either<T: PartialEq>(first: Option<T>, second: Option<T>, what: &'static str) -> Result<Option<T>, UrlError> {
+fn merge_option<T: PartialEq>(first: Option<T>, second: Option<T>, label: &'static str) -> Result<Option<T>, UrlError> {
     match (first, second) {
-        (Some(first), Some(second)) if first != second => Err(UrlError::Conflict(what)),
+        (Some(first), Some(second)) if first != second => Err(UrlError::Conflict(label)),
         (first, second) => Ok(first.or(second)),
     }
 }
 
 impl<'a> UrlParts<'a> {
-    fn of(scheme: Scheme, credentials: Option<&'a str>, location: &'a str) -> Result<Self, UrlError> {
+    fn from_split(scheme: Scheme, credentials: Option<&'a str>, location: &'a str) -> Result<Self, UrlError> {
         let (address, query) = location.split_once('?').unwrap_or((location, ""));
         if scheme.is_tls && address.ends_with("#insecure") {
-            return Err(UrlError::Unverified("#insecure"));
+            return Err(UrlError::VerificationDisabled("#insecure"));
         }
         let path_starts: &[char] = if scheme.kind == UpstreamKind::Sentinel { &['/', '#'] } else { &['/'] };
         let (hosts, path) = address.split_at(address.find(path_starts).unwrap_or(address.len()));
@@ -138,7 +138,7 @@ impl<'a> UrlParts<'a> {
 
     fn build(self) -> Result<ParsedUrl, UrlError> {
         let list = |if_empty| addresses(self.hosts, self.default_port, &if_empty);
-        let path_db = || database(self.path.strip_prefix('/').unwrap_or_default());
+        let path_db = || parse_database(self.path.strip_prefix('/').unwrap_or_default());
         let upstream = match self.scheme.kind {
             UpstreamKind::Standalone => match &list(UrlError::NoHost)?[..] {
                 [address] => Upstream::Standalone(self.endpoint(address.clone(), path_db()?)?),
@@ -153,15 +153,15 @@ impl<'a> UrlParts<'a> {
             UpstreamKind::Cluster => {
                 let addresses = list(UrlError::NoNode)?;
                 let first = addresses.first().cloned().ok_or(UrlError::NoNode)?;
-                Upstream::Cluster(Seeds { like: self.endpoint(first, path_db()?)?, addresses })
+                Upstream::Cluster(ClusterSeeds { template: self.endpoint(first, path_db()?)?, addresses })
             }
             UpstreamKind::Quorum => {
                 let endpoints = list(UrlError::NoMember)?.into_iter().map(|address| self.endpoint(address, path_db()?));
-                Upstream::Quorum(Members::new(endpoints.collect::<Result<_, _>>()?, self.options.is_persistent)?)
+                Upstream::Quorum(QuorumMembers::new(endpoints.collect::<Result<_, _>>()?, self.options.is_persistent)?)
             }
         };
-        match self.options.presumes_tls {
-            Some(name) if !upstream.speaks_tls() => Err(UrlError::OptionNeeds { name, url: "rediss://" }),
+        match self.options.tls_only_option {
+            Some(name) if !upstream.uses_tls() => Err(UrlError::OptionNeedsScheme { name, url: "rediss://" }),
             _ => Ok((upstream, self.options.ignored)),
         }
     }
@@ -172,9 +172,9 @@ impl<'a> UrlParts<'a> {
             Some((user, password)) => (user, Some(UrlPassword::decode(password))),
             None => (credentials, None),
         };
-        let user = either((!user.is_empty()).then(|| decode(user)), self.options.user.clone(), "users")?;
-        let password = either(password, self.options.password.clone(), "passwords")?;
-        let is_tls = either(self.scheme.is_tls.then_some(true), self.options.tls, "TLS settings")?;
+        let user = merge_option((!user.is_empty()).then(|| decode(user)), self.options.user.clone(), "users")?;
+        let password = merge_option(password, self.options.password.clone(), "passwords")?;
+        let is_tls = merge_option(self.scheme.is_tls.then_some(true), self.options.tls, "TLS settings")?;
         Ok(Endpoint {
             address,
             user: user.filter(|user| !user.is_empty()),
@@ -190,14 +190,14 @@ impl<'a> UrlParts<'a> {
         let (name, db) = match (&self.options.master_name, path.split_once('#')) {
             (Some(name), _) => (name.clone(), path),
             // Lettuce writes /db#name.
-            (None, Some((db, name))) if database(db).is_ok() && !name.contains(['@', '/']) => (decode(name), db),
-            (None, _) if self.path.starts_with('#') => return Err(UrlError::NoName),
+            (None, Some((db, name))) if parse_database(db).is_ok() && !name.contains(['@', '/']) => (decode(name), db),
+            (None, _) if self.path.starts_with('#') => return Err(UrlError::NoMasterName),
             (None, _) => path.split_once('/').map_or_else(|| (decode(path), ""), |(name, db)| (decode(name), db)),
         };
         if name.is_empty() {
-            return Err(UrlError::NoName);
+            return Err(UrlError::NoMasterName);
         }
-        let master = self.endpoint(Address::Nowhere("no Sentinel was asked yet".into()), database(db)?)?;
+        let master = self.endpoint(Address::Unresolved("no Sentinel was asked yet".into()), parse_database(db)?)?;
         let password = self.options.sentinel_password.as_ref();
         Ok(Sentinels {
             addresses,

@@ -6,22 +6,22 @@ use super::{Address, Endpoint};
 
 /// The nodes that are queried first for the cluster's topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seeds {
+pub struct ClusterSeeds {
     /// The nodes listed in the URL, at least one.
     pub addresses: Vec<Address>,
     /// The credentials, database and TLS flag for every node. Its address is that of the first seed.
-    pub like: Endpoint,
+    pub template: Endpoint,
 }
 
-impl fmt::Display for Seeds {
+impl fmt::Display for ClusterSeeds {
     /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.like.is_tls { "rediss-cluster://" } else { "redis-cluster://" })?;
-        self.like.show_credentials(f)?;
-        for (number, address) in self.addresses.iter().enumerate() {
-            write!(f, "{}{address}", if number > 0 { "," } else { "" })?;
+        f.write_str(if self.template.is_tls { "rediss-cluster://" } else { "redis-cluster://" })?;
+        self.template.fmt_credentials(f)?;
+        for (index, address) in self.addresses.iter().enumerate() {
+            write!(f, "{}{address}", if index > 0 { "," } else { "" })?;
         }
-        if self.like.db == 0 { Ok(()) } else { write!(f, "/{}", self.like.db) }
+        if self.template.db == 0 { Ok(()) } else { write!(f, "/{}", self.template.db) }
     }
 }
 
@@ -44,14 +44,14 @@ mod tests {
                 other => panic!("{url}: {other:?}"),
             }
         }
-        for (url, says) in [
+        for (url, expected) in [
             ("redis-cluster://", "empty node address"),
             ("redis-cluster://a,,b", "empty node address"),
             ("redis-cluster://a:x", "port that is not a number"),
             ("redis-cluster://a?persistent=1", "needs redis-quorum://"),
         ] {
             let error = Upstream::parse(url).expect_err(url).to_string();
-            assert!(error.contains(says), "{url}: {error}");
+            assert!(error.contains(expected), "{url}: {error}");
         }
     }
 }

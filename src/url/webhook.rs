@@ -7,7 +7,7 @@ use super::credentials::{self, UrlPassword, decode};
 use super::{Secret, strip_prefix_ignoring_case, without_quotes};
 
 /// The expected URL format, for error messages.
-const FORM: &str = "http:// or https://host[:port]/path, optionally with user:password@ before the host";
+const EXPECTED_FORMAT: &str = "http:// or https://host[:port]/path, optionally with user:password@ before the host";
 /// Characters that are percent-encoded in a path, in addition to all non-ASCII ones.
 const PATH_ESCAPES: &AsciiSet = &CONTROLS.add(b' ');
 
@@ -21,7 +21,7 @@ pub struct Webhook {
     pub host: String,
     pub port: u16,
     /// `host[:port]` as written in the URL.
-    pub place: String,
+    pub authority: String,
     /// The path and query, starting with a slash.
     pub path: String,
     /// The value of the `Authorization` header, if the URL has credentials.
@@ -33,7 +33,7 @@ pub struct Webhook {
 impl std::fmt::Debug for Webhook {
     /// Omits the credentials and the path, which often contains a token.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Webhook({})", self.place)
+        write!(f, "Webhook({})", self.authority)
     }
 }
 
@@ -42,11 +42,11 @@ impl Webhook {
     pub fn parse(url: &str) -> Result<Webhook, &'static str> {
         let url = without_quotes(url.trim());
         let https = strip_prefix_ignoring_case(url, "https://");
-        let rest = https.or_else(|| strip_prefix_ignoring_case(url, "http://")).ok_or(FORM)?;
-        let mut readings = credentials::splits(rest).filter_map(|(credentials, location)| {
-            Some((credentials, Webhook::at(url, https.is_some(), location).ok()?))
+        let rest = https.or_else(|| strip_prefix_ignoring_case(url, "http://")).ok_or(EXPECTED_FORMAT)?;
+        let mut candidates = credentials::candidate_splits(rest).filter_map(|(credentials, location)| {
+            Some((credentials, Webhook::from_location(url, https.is_some(), location).ok()?))
         });
-        match (readings.next().ok_or(FORM)?, readings.next()) {
+        match (candidates.next().ok_or(EXPECTED_FORMAT)?, candidates.next()) {
             ((None, webhook), _) => Ok(webhook),
             ((Some(credentials), webhook), None) => Ok(webhook.with_credentials(credentials)),
             // A second '@' may end the password or be part of the path. A wrong guess would post to another host.
@@ -63,17 +63,17 @@ impl Webhook {
     }
 
     /// Reads `host[:port][/path]`.
-    fn at(url: &str, is_tls: bool, location: &str) -> Result<Webhook, &'static str> {
-        let (place, path) = location.split_at(location.find(['/', '?']).unwrap_or(location.len()));
+    fn from_location(url: &str, is_tls: bool, location: &str) -> Result<Webhook, &'static str> {
+        let (authority, path) = location.split_at(location.find(['/', '?']).unwrap_or(location.len()));
         let slash = if path.starts_with('/') { "" } else { "/" };
         let path = format!("{slash}{}", utf8_percent_encode(path, PATH_ESCAPES));
         let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
-        let (host, port) = match place.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
-            Some((host, port)) => (host, port.parse().map_err(|_| FORM)?),
-            None => (place, if is_tls { 443 } else { 80 }),
+        let (host, port) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().map_err(|_| EXPECTED_FORMAT)?),
+            None => (authority, if is_tls { 443 } else { 80 }),
         };
-        if host.is_empty() || place.contains('@') || !is_plain(place) || location.contains(char::is_control) {
-            return Err(FORM);
+        if host.is_empty() || authority.contains('@') || !is_plain(authority) || location.contains(char::is_control) {
+            return Err(EXPECTED_FORMAT);
         }
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(Webhook {
@@ -81,7 +81,7 @@ impl Webhook {
             is_tls,
             host,
             port,
-            place: place.to_owned(),
+            authority: authority.to_owned(),
             path,
             authorization: None,
             rejection_hint: None,
@@ -94,9 +94,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_read_and_what_would_break_a_request_is_refused() {
+    fn valid_urls_parse_and_unsafe_ones_are_rejected() {
         let webhook = Webhook::parse("http://alerts.example:8080/hook?x=1").expect("an address");
-        assert_eq!((webhook.place.as_str(), webhook.path.as_str()), ("alerts.example:8080", "/hook?x=1"));
+        assert_eq!((webhook.authority.as_str(), webhook.path.as_str()), ("alerts.example:8080", "/hook?x=1"));
         for (url, is_tls, host, port, path) in [
             ("http://alerts.example", false, "alerts.example", 80, "/"),
             ("https://alerts.example?x=a:b", true, "alerts.example", 443, "/?x=a:b"),
@@ -108,10 +108,10 @@ mod tests {
             let webhook = Webhook::parse(url).expect("an address");
             assert_eq!((webhook.is_tls, &*webhook.host, webhook.port, &*webhook.path), (is_tls, host, port, path));
         }
-        for wrong in
+        for invalid in
             ["", "ftp://x/", "http://", "https:///x", "http://u:p@ss/word@x/", "http://x:y/", "http://x/\r\nhost: y"]
         {
-            assert!(Webhook::parse(wrong).is_err(), "{wrong:?}");
+            assert!(Webhook::parse(invalid).is_err(), "{invalid:?}");
         }
     }
 }

@@ -3,15 +3,15 @@
 
 use super::server::RedisServer;
 use super::wait::PATIENCE;
-use lockgate::access::Judge;
+use lockgate::access::Authorizer;
 use lockgate::commands::lock_args::LockCommand;
-use lockgate::coordinator::seal::Seal;
-use lockgate::coordinator::{Asker, Coordinator, Keepalives, LockReply, LockSettings};
+use lockgate::coordinator::signing::SigningKey;
+use lockgate::coordinator::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
 use lockgate::domain::LockKey;
 use lockgate::upstream::caller::LinkCaller;
-use lockgate::upstream::dial::Connector;
+use lockgate::upstream::connect::Connector;
 use lockgate::upstream::links::LinkSettings;
-use lockgate::upstream::router::{Common, Router};
+use lockgate::upstream::router::{Router, RouterContext};
 use lockgate::upstream::url::Upstream;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 type Work = Pin<Box<dyn Future<Output = ()>>>;
-type Job = Box<dyn FnOnce(Arc<Coordinator>, Rc<Router>) -> Work + Send>;
+type Job = Box<dyn FnOnce(Arc<LockService>, Rc<Router>) -> Work + Send>;
 
 pub struct Node {
     jobs: Option<UnboundedSender<Job>>,
@@ -55,7 +55,7 @@ impl Call {
 
 /// Settings of a node of that name, which never looks at a key by itself.
 pub fn never_looking(name: &str) -> LockSettings {
-    LockSettings { node: name.into(), look_every_ms: 0, ..LockSettings::default() }
+    LockSettings { node: name.into(), poll_interval_ms: 0, ..LockSettings::default() }
 }
 
 impl Node {
@@ -65,16 +65,19 @@ impl Node {
 
     pub fn at(url: &str, settings: LockSettings) -> Self {
         let Ok(Upstream::Standalone(endpoint)) = Upstream::parse(url) else { panic!("no upstream: {url}") };
-        let seal = endpoint.password.as_ref().map_or_else(Seal::default, |password| Seal::of(password.as_bytes()));
-        let settings = LockSettings { seal, ..settings };
+        let seal = endpoint
+            .password
+            .as_ref()
+            .map_or_else(SigningKey::default, |password| SigningKey::from_secret(password.as_bytes()));
+        let settings = LockSettings { signing_key: seal, ..settings };
         let (jobs, mut todo) = unbounded_channel::<Job>();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let tasks = tokio::task::LocalSet::new();
             tasks.block_on(&runtime, async move {
-                let router = Router::to_one(Common::of_one(endpoint, link_settings()));
-                let coordinator = Coordinator::new(settings);
-                tokio::task::spawn_local(coordinator.clone().keep_watch(router.clone()));
+                let router = Router::for_single_server(RouterContext::for_single_server(endpoint, link_settings()));
+                let coordinator = LockService::new(settings);
+                tokio::task::spawn_local(coordinator.clone().run_watch(router.clone()));
                 while let Some(job) = todo.recv().await {
                     tokio::task::spawn_local(job(coordinator.clone(), router.clone()));
                 }
@@ -110,7 +113,7 @@ impl Node {
     /// How often its watch link has looked at a key, ever.
     #[track_caller]
     pub fn looks(&self) -> i64 {
-        match self.job(async move |coordinator, _| LockReply::Integer(coordinator.looks() as i64)).reply() {
+        match self.job(async move |coordinator, _| LockReply::Integer(coordinator.key_read_count() as i64)).reply() {
             LockReply::Integer(looks) => looks,
             other => panic!("a number was expected, not {other:?}"),
         }
@@ -130,9 +133,9 @@ impl Node {
 
     #[track_caller]
     pub fn promote(&self, key: &str, owner: &str, level: &str) -> LockReply {
-        use lockgate::domain::{Level, OwnerId};
+        use lockgate::domain::{OwnerId, PriorityLevel};
         let key = LockKey::new(0, key.as_bytes());
-        let (owner, level) = (OwnerId::new(owner.as_bytes()).unwrap(), Level::parse(level.as_bytes()).unwrap());
+        let (owner, level) = (OwnerId::new(owner.as_bytes()).unwrap(), PriorityLevel::parse(level.as_bytes()).unwrap());
         self.job(async move |coordinator, router| coordinator.promote(&asker(&router, 0), key, owner, level).await)
             .reply()
     }
@@ -158,7 +161,7 @@ impl Node {
         self.stop();
     }
 
-    fn job<F>(&self, work: impl FnOnce(Arc<Coordinator>, Rc<Router>) -> F + Send + 'static) -> Call
+    fn job<F>(&self, work: impl FnOnce(Arc<LockService>, Rc<Router>) -> F + Send + 'static) -> Call
     where
         F: Future<Output = LockReply> + 'static,
     {
@@ -210,30 +213,30 @@ fn items(reply: LockReply) -> Vec<LockReply> {
     }
 }
 
-fn asker(router: &Rc<Router>, db: u32) -> Asker<LinkCaller> {
-    let caller = router.service(db);
-    Asker {
+fn asker(router: &Rc<Router>, db: u32) -> RequestContext<LinkCaller> {
+    let caller = router.service_caller(db);
+    RequestContext {
         db,
         session: 1,
         user: b"default".to_vec().into(),
         caller: caller.clone(),
         service: caller,
         keepalives: Keepalives::default(),
-        judge: Judge::Upstream,
+        authorizer: Authorizer::Upstream,
     }
 }
 
 fn link_settings() -> LinkSettings {
     LinkSettings {
         shared: 2,
-        own_max: 10,
+        dedicated_max: 10,
         connect_timeout: Duration::from_secs(5),
         reply_timeout: Duration::from_secs(3),
         idle_timeout: Duration::ZERO,
         keepalive: Duration::ZERO,
-        hold: Duration::ZERO,
+        hold_timeout: Duration::ZERO,
         retry_base: Duration::from_millis(20),
         retry_max: Duration::from_millis(200),
-        ..LinkSettings::for_questions(Duration::from_secs(5))
+        ..LinkSettings::for_one_off_requests(Duration::from_secs(5))
     }
 }

@@ -3,14 +3,14 @@
 use super::reply::Reply;
 use super::server::RedisServer;
 use super::wire::{Wire, command};
-use lockgate::coordinator::seal::{Addressee, Letter, Seal};
+use lockgate::coordinator::signing::{Envelope, Recipient, SigningKey};
 use std::time::Duration;
 
 const HEARING: u64 = 1;
 
 pub struct Speaker {
     name: String,
-    seal: Seal,
+    seal: SigningKey,
     /// What it says of its form: `format` and `reads`.
     form: String,
     ears: Wire,
@@ -25,7 +25,7 @@ impl Speaker {
         ears.ask_line(&format!("SUBSCRIBE lockgate:node:{name}"));
         ears.frames(1);
         let form = form.to_string();
-        Speaker { name: name.into(), seal: Seal::default(), form, ears, mouth: server.wire(), number: 0 }
+        Speaker { name: name.into(), seal: SigningKey::default(), form, ears, mouth: server.wire(), number: 0 }
     }
 
     /// Says to all that it is there, and answers those who introduce themselves to it.
@@ -36,18 +36,19 @@ impl Speaker {
                 [_, _, Reply::Bulk(message)] => message.clone(),
                 other => panic!("a message was expected, not {other:?}"),
             };
-            if let Ok(letter) = self.seal.clone().open(&message) {
-                self.says(Some(Addressee { id: letter.from, hearing: letter.hearing }), "meet");
+            if let Ok(letter) = self.seal.clone().verify(&message) {
+                self.says(Some(Recipient { id: letter.from, subscription_id: letter.subscription_id }), "meet");
             }
         }
     }
 
-    fn says(&mut self, to: Option<Addressee<'_>>, word: &str) {
+    fn says(&mut self, to: Option<Recipient<'_>>, word: &str) {
         let channel = to.map_or("lockgate:nodes".into(), |to| format!("lockgate:node:{}", to.id));
         let body = command(&[word, "format", &self.form, "reads", &self.form, "version", "9.0.0", "knows", "1"]);
         self.number += 1;
-        let letter = Letter { from: &self.name, instance: 1, hearing: HEARING, number: self.number, to, body: &body };
-        let message = self.seal.close(&letter);
+        let letter =
+            Envelope { from: &self.name, run_id: 1, subscription_id: HEARING, sequence: self.number, to, body: &body };
+        let message = self.seal.sign(&letter);
         assert!(self.mouth.call(&[&b"PUBLISH"[..], channel.as_bytes(), &message]).starts_with(b":"));
     }
 }

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use crate::common::reply::frame_len;
 use crate::common::{PATIENCE, RedisServer, ServerKind};
-use lockgate::access::Judge;
+use lockgate::access::Authorizer;
 use lockgate::commands::lock_args::LockCommand;
-use lockgate::coordinator::{Asker, Coordinator, Keepalives, LockReply, LockSettings};
+use lockgate::coordinator::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
 use lockgate::domain::Resp;
 use lockgate::upstream::call::{CallError, Caller};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -129,7 +129,7 @@ async fn exchange(stream: &mut tokio::net::UnixStream, request: &[u8]) -> Option
 /// A node with its links, on one worker.
 #[derive(Clone)]
 struct Node {
-    engine: Arc<Coordinator>,
+    engine: Arc<LockService>,
     caller: Link,
     service: Link,
     sessions: Rc<Cell<u64>>,
@@ -144,7 +144,7 @@ struct Client {
 }
 
 fn settings() -> LockSettings {
-    LockSettings { node: "n1".into(), look_every_ms: 0, ..LockSettings::default() }
+    LockSettings { node: "n1".into(), poll_interval_ms: 0, ..LockSettings::default() }
 }
 
 impl Node {
@@ -153,10 +153,10 @@ impl Node {
     }
 
     fn with(server: &RedisServer, settings: LockSettings) -> Self {
-        Node::of(Coordinator::new(settings), server)
+        Node::of(LockService::new(settings), server)
     }
 
-    fn of(engine: Arc<Coordinator>, server: &RedisServer) -> Self {
+    fn of(engine: Arc<LockService>, server: &RedisServer) -> Self {
         Node { engine, caller: Link::new(server, 0), service: Link::new(server, 0), sessions: Rc::default() }
     }
 
@@ -217,9 +217,10 @@ impl Client {
         };
         let keepalives = self.keepalives.borrow().clone().expect("the connection is open");
         let (caller, service) = (self.node.caller.clone(), self.node.service.clone());
-        let (user, judge) = ((*b"default").into(), Judge::Upstream);
-        let asker = Asker { db: 0, session: self.session, user, caller, service, keepalives, judge };
-        let reply = tokio::time::timeout(PATIENCE, self.node.engine.run_while(&asker, command, is_there)).await;
+        let (user, judge) = ((*b"default").into(), Authorizer::Upstream);
+        let asker =
+            RequestContext { db: 0, session: self.session, user, caller, service, keepalives, authorizer: judge };
+        let reply = tokio::time::timeout(PATIENCE, self.node.engine.run_if_connected(&asker, command, is_there)).await;
         reply.unwrap_or_else(|_| panic!("no answer: {words:?}"))
     }
 
@@ -260,9 +261,9 @@ fn story_on(mut server: RedisServer, tell: impl AsyncFnOnce(&mut RedisServer) ->
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let node = tell(&mut server).await;
-        tokio::time::timeout(PATIENCE, node.engine.settled()).await.expect("everything comes to an end");
+        tokio::time::timeout(PATIENCE, node.engine.wait_until_idle()).await.expect("everything comes to an end");
         node.engine.shut_down();
-        until("no line is left", async || node.engine.lines() == 0).await;
+        until("no line is left", async || node.engine.queue_count() == 0).await;
     });
 }
 
@@ -324,7 +325,11 @@ fn an_uncontended_acquire_is_one_round_trip() {
         node.run("LOCK.RELEASE warm ann").await;
         let before = node.caller.calls.get();
         node.fence("LOCK.ACQUIRE k ann").await;
-        assert_eq!((node.caller.calls.get() - before, node.engine.lines()), (1, 0), "and a held lock has no line");
+        assert_eq!(
+            (node.caller.calls.get() - before, node.engine.queue_count()),
+            (1, 0),
+            "and a held lock has no line"
+        );
         node.run("LOCK.RELEASE k ann").await;
         assert_eq!((node.caller.calls.get() - before, node.service.calls.get()), (2, 0));
         node
@@ -592,7 +597,7 @@ fn an_extended_lock_is_waited_for_longer_and_a_shortened_one_less() {
 #[test]
 fn a_key_deleted_around_us_is_found_by_a_hint_or_by_looking() {
     story(async |server| {
-        let node = Node::with(server, LockSettings { look_every_ms: 50, ..settings() });
+        let node = Node::with(server, LockSettings { poll_interval_ms: 50, ..settings() });
         node.fence("LOCK.ACQUIRE k holder").await;
         let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
         server.side_wire().run("DEL k");
@@ -600,7 +605,7 @@ fn a_key_deleted_around_us_is_found_by_a_hint_or_by_looking() {
         let quiet = Node::new(server);
         let bob = quiet.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
         server.side_wire().run("DEL k");
-        quiet.engine.hint(&lockgate::domain::LockKey::new(0, b"k"));
+        quiet.engine.recheck_key(&lockgate::domain::LockKey::new(0, b"k"));
         fence(bob.await.unwrap());
         node
     });
@@ -609,7 +614,7 @@ fn a_key_deleted_around_us_is_found_by_a_hint_or_by_looking() {
 #[test]
 fn a_waited_for_key_that_becomes_data_sends_its_waiters_home() {
     story(async |server| {
-        let node = Node::with(server, LockSettings { look_every_ms: 20, ..settings() });
+        let node = Node::with(server, LockSettings { poll_interval_ms: 20, ..settings() });
         node.fence("LOCK.ACQUIRE k holder").await;
         let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
         server.side_wire().run("SET k data");
@@ -666,7 +671,7 @@ fn whose_client_has_gone_by_the_time_of_the_answer_gives_back_what_is_new_and_no
             assert_eq!(node.client().run_while(&words, || false).await, LockReply::Nil);
         }
         until("the new one is free", async || node.run("LOCK.POSITION new ann").await == LockReply::Nil).await;
-        node.engine.settled().await;
+        node.engine.wait_until_idle().await;
         assert_eq!(node.run("LOCK.POSITION held ann").await, ZERO, "his other connection was told of it");
         assert_eq!(node.run("LOCK.RELEASE held ann").await, ONE);
         node
@@ -711,7 +716,7 @@ fn a_grant_that_is_repeated_before_its_session_runs_stays_only_if_a_client_gets_
                 replies.retain(|reply| *reply != LockReply::Nil);
                 assert_eq!(replies.len(), usize::from(found == Found::Client) + usize::from(is_newer_there));
                 assert!(replies.iter().all(|reply| fence(reply.clone()) == fence(replies[0].clone())));
-                node.engine.settled().await;
+                node.engine.wait_until_idle().await;
                 let is_held = node.run("LOCK.RELEASE k bob").await == ONE;
                 assert_eq!(is_held, !replies.is_empty(), "{found:?}, the newer client is there: {is_newer_there}");
             }
@@ -785,22 +790,22 @@ fn a_grant_whose_client_is_gone_when_it_comes_goes_on_unless_another_call_was_to
             let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let command = LockCommand::parse(&words).expect("a command");
             let (caller, service) = (node.caller.clone(), node.service.clone());
-            let asker = Asker {
+            let asker = RequestContext {
                 db: 0,
                 session: 1,
                 user: (*b"default").into(),
                 caller,
                 service,
                 keepalives: Keepalives::default(),
-                judge: Judge::Upstream,
+                authorizer: Authorizer::Upstream,
             };
-            node.engine.run_while(&asker, command, || is_there).await
+            node.engine.run_if_connected(&asker, command, || is_there).await
         };
         assert_eq!(is_there("LOCK.ACQUIRE k ann TTL 60000", false).await, LockReply::Nil);
         until("the key is free", async || get(server, "k") == b"$-1\r\n").await;
         let first = fence(client.run("LOCK.ACQUIRE k ann TTL 60000").await);
         assert_eq!(is_there("LOCK.ACQUIRE k ann TTL 60000", false).await, LockReply::Nil);
-        node.engine.settled().await;
+        node.engine.wait_until_idle().await;
         assert_eq!(
             fence(client.run("LOCK.ACQUIRE k ann").await),
             first,
@@ -908,8 +913,8 @@ fn a_lost_repeat_does_not_end_the_hold() {
         node.caller.becomes(Weather::LosesReplies);
         assert!(error(node.run("LOCK.ACQUIRE k ann TTL 60000").await).starts_with("UNAVAILABLE the link"));
         node.caller.becomes(Weather::Fine);
-        node.engine.settled().await;
-        until("the line has looked", async || node.engine.lines() == 0).await;
+        node.engine.wait_until_idle().await;
+        until("the line has looked", async || node.engine.queue_count() == 0).await;
         assert_eq!(node.fence("LOCK.ACQUIRE k ann").await, first);
         node
     });
@@ -935,7 +940,7 @@ fn a_release_whose_reply_was_lost_is_never_sent_again() {
 #[test]
 fn waiters_survive_a_server_that_comes_back_empty() {
     story(async |server| {
-        let node = Node::with(server, LockSettings { look_every_ms: 50, ..settings() });
+        let node = Node::with(server, LockSettings { poll_interval_ms: 50, ..settings() });
         let first = node.fence("LOCK.ACQUIRE k holder").await;
         let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
         server.restart();
@@ -947,7 +952,7 @@ fn waiters_survive_a_server_that_comes_back_empty() {
 #[test]
 fn a_script_error_reaches_the_client_as_it_is_and_a_waiter_outlives_it() {
     story(async |server| {
-        let node = Node::with(server, LockSettings { look_every_ms: 20, ..settings() });
+        let node = Node::with(server, LockSettings { poll_interval_ms: 20, ..settings() });
         let mut side = server.side_wire();
         side.run("CONFIG SET maxmemory 1");
         let refused = error(node.run("LOCK.ACQUIRE k ann").await);
@@ -1045,7 +1050,7 @@ fn the_end_of_an_older_connection_touches_nothing_any_more() {
         let first = fence(older.run("LOCK.ACQUIRE k ann TTL 60000 EPHEMERAL").await);
         assert_eq!(fence(newer.run("LOCK.ACQUIRE k ann TTL 60000").await), first);
         older.closes();
-        node.engine.settled().await;
+        node.engine.wait_until_idle().await;
         assert_eq!(owner_of(server, "k"), "ann");
         node
     });
@@ -1074,7 +1079,7 @@ fn a_renewal_never_brings_a_released_lock_back_nor_touches_the_next() {
 fn eight_workers_on_two_threads_lose_no_update() {
     let server = RedisServer::start();
     server.side_wire().run("SET counter 0");
-    let engine = Coordinator::new(settings());
+    let engine = LockService::new(settings());
     std::thread::scope(|threads| {
         for thread in 0..2 {
             let (engine, server) = (engine.clone(), &server);
@@ -1090,7 +1095,7 @@ fn eight_workers_on_two_threads_lose_no_update() {
                         worker.await.unwrap();
                     }
                     // What this thread began for the other's calls it has to end.
-                    engine.settled().await;
+                    engine.wait_until_idle().await;
                 });
             });
         }

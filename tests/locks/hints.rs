@@ -310,7 +310,7 @@ fn waiting_costs_no_polling() {
 fn where_tracking_is_refused_locks_are_looked_at_instead() {
     let server = RedisServer::start();
     server.wire().run("ACL SETUSER service on >secret ~* &* +@all -client|tracking");
-    let settings = LockSettings { look_every_ms: 50, ..never_looking("near") };
+    let settings = LockSettings { poll_interval_ms: 50, ..never_looking("near") };
     let node = Node::at(&format!("redis://service:secret@{}", server.addr()), settings);
     server.wire().run("SET k stranger PX 60000");
     let bob = node.ask("LOCK.ACQUIRE k bob WAIT 60000");

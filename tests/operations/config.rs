@@ -8,20 +8,21 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use lockgate::config::{
-    self, ByteSize, CliFlags, Config, FileMode, KEYS, Loaded, LogFormat, LogLevel, Mode, RULE_KEYS, Sources, WhenAway,
+    self, ByteSize, CliFlags, Config, ConfigSources, FileMode, KEYS, LoadedConfig, LogFormat, LogLevel, Mode,
+    RULE_KEYS, UnavailablePolicy,
 };
-use lockgate::domain::{Level, Replicas};
+use lockgate::domain::{PriorityLevel, ReplicaRequirement};
 use lockgate::upstream::url::{Address, Upstream};
 
 /// A file, variables and flags.
 struct Said {
     folder: tempfile::TempDir,
-    sources: Sources,
+    sources: ConfigSources,
 }
 
 impl Said {
     fn nothing() -> Self {
-        Said { folder: tempfile::tempdir().expect("a temporary folder"), sources: Sources::default() }
+        Said { folder: tempfile::tempdir().expect("a temporary folder"), sources: ConfigSources::default() }
     }
 
     fn in_file(mut self, text: &str) -> Self {
@@ -46,7 +47,7 @@ impl Said {
     }
 
     #[track_caller]
-    fn loads(&self) -> Loaded {
+    fn loads(&self) -> LoadedConfig {
         match config::load(&self.sources) {
             Ok(loaded) => loaded,
             Err(problems) => panic!("refused: {}", problems.iter().map(|p| format!("\n  {p}")).collect::<String>()),
@@ -165,7 +166,7 @@ fn every_key_of_a_whole_file_is_read() {
     assert_eq!(config.lock_keys.len(), 2);
     assert_eq!(config.lock_keys[0].pattern, "orders:*");
     assert_eq!(config.lock_keys[0].wait, Some(Duration::from_secs(5)));
-    assert_eq!(config.lock_keys[0].priority, Some(Level::High));
+    assert_eq!(config.lock_keys[0].priority, Some(PriorityLevel::High));
     assert_eq!(config.lock_keys[0].users, ["forgeflow"]);
     let rule = &config.lock_keys[0];
     assert_eq!((rule.percent, rule.mode, rule.max_queue), (50, Mode::Shadow, 9));
@@ -173,9 +174,9 @@ fn every_key_of_a_whole_file_is_read() {
     assert!(!rule.yields && config.lock_keys[1].yields);
     let lease = |seconds| Some(Duration::from_secs(seconds));
     assert_eq!((rule.max_ttl, rule.default_ttl), (lease(60), lease(30)));
-    assert_eq!(config.wait_replicas, Replicas::Majority);
+    assert_eq!(config.wait_replicas, ReplicaRequirement::Majority);
     assert!(!config.fallback);
-    assert_eq!((config.when_away, config.links.hold), (WhenAway::Error, Duration::ZERO));
+    assert_eq!((config.when_away, config.links.hold), (UnavailablePolicy::Error, Duration::ZERO));
     assert_eq!((config.links.shared, config.links.own_max, config.links.idle_timeout), (3, 77, None));
     assert_eq!(config.nodes.id.as_deref(), Some("north"));
     assert_eq!(config.limits.connections, 42);
@@ -325,13 +326,13 @@ fn an_error_of_the_environment_names_the_variable_and_of_a_flag_the_flag() {
 #[test]
 fn strangers_with_our_prefix_are_noted_and_those_of_kubernetes_left_alone() {
     let said = Said::nothing().in_variable("LOCKGATE_HOUSE_COLOUR", "red");
-    assert!(said.loads().notes.iter().any(|note| note.contains("LOCKGATE_HOUSE_COLOUR")));
+    assert!(said.loads().warnings.iter().any(|note| note.contains("LOCKGATE_HOUSE_COLOUR")));
     let said = Said::nothing()
         .in_variable("LOCKGATE_SERVICE_HOST", "10.0.0.1")
         .in_variable("LOCKGATE_SERVICE_PORT_REDIS", "7379")
         .in_variable("LOCKGATE_PORT", "tcp://10.0.0.1:7379")
         .in_variable("LOCKGATE_PORT_7379_TCP_ADDR", "10.0.0.1");
-    assert_eq!(said.loads().notes, [""; 0]);
+    assert_eq!(said.loads().warnings, [""; 0]);
 }
 
 #[test]
@@ -360,7 +361,7 @@ fn users_that_are_not_understood_are_refused_and_their_passwords_not_repeated() 
     assert!(dumped.contains("[acl.limits.\"a.b\"]") && dumped.contains("max_hold = \"1h\""), "{dumped}");
     assert!(!format!("{:?}", config.config).contains("hushhush"));
     let open = file("[acl]\nusers = ['user app on >hushhush +@all']").loads();
-    assert!(open.notes.iter().any(|note| note.contains("add a line `user default off`")), "{:?}", open.notes);
+    assert!(open.warnings.iter().any(|note| note.contains("add a line `user default off`")), "{:?}", open.warnings);
     let said = Said::nothing().in_variable("LOCKGATE_ACL__USERS", "user default off\nuser app on >hushhush +@all");
     assert_eq!(said.loads().config.acl.users.0.len(), 2);
 }
@@ -434,7 +435,7 @@ fn lists_and_permissions_come_from_the_environment_as_well() {
         .in_variable("LOCKGATE_LIMITS__PROXY_TRUSTED", r#"["10.0.0.0/8", "unix"]"#)
         .in_variable("LOCKGATE_LISTEN_MODE", "0660");
     let config = said.loads().config;
-    assert!(config.limits.proxy_trusted.have_unix);
+    assert!(config.limits.proxy_trusted.includes_unix);
     assert_eq!(config.listen_mode, Some(FileMode(0o660)));
     Said::nothing().in_variable("LOCKGATE_LISTEN_MODE", "rw").is_refused("permissions in octal");
 }
@@ -456,20 +457,20 @@ fn a_reload_tells_what_changes_at_once_from_what_needs_a_restart() {
     let before = Config::default();
     let after = file("workers = 9\nupstream = 'redis://h'\n[log]\nlevel = 'debug'").loads().config;
     let changes = config::changes(&before, &after);
-    assert_eq!(changes.at_run_time, ["log.level"]);
-    assert_eq!(changes.after_restart, ["upstream", "workers"]);
-    assert_eq!(config::changes(&after, &after), config::Changes::default());
+    assert_eq!(changes.applied_now, ["log.level"]);
+    assert_eq!(changes.need_restart, ["upstream", "workers"]);
+    assert_eq!(config::changes(&after, &after), config::ConfigChanges::default());
     let ruled = file("[[lock_keys]]\nmatch = 'orders:*'").loads().config;
-    assert_eq!(config::changes(&before, &ruled).at_run_time, ["lock_keys"]);
+    assert_eq!(config::changes(&before, &ruled).applied_now, ["lock_keys"]);
     // A password is masked wherever it is shown, and still seen to change.
     let one = file("upstream = 'redis://:a@h'").loads().config;
     let two = file("upstream = 'redis://:b@h'").loads().config;
-    assert_eq!(config::changes(&one, &two).after_restart, ["upstream"]);
+    assert_eq!(config::changes(&one, &two).need_restart, ["upstream"]);
 }
 
 #[test]
 fn an_open_door_is_noted() {
-    let notes = |text: &str| file(text).loads().notes.join("\n");
+    let notes = |text: &str| file(text).loads().warnings.join("\n");
     assert!(notes("listen = '0.0.0.0:7379'").contains("any client that can reach this port has full access"));
     assert!(notes("listen = '[::]:1'\nupstream = 'redis://h'\ntrust_clients = true").contains("trust_clients is true"));
     assert!(notes("listen = '0.0.0.0:7379'\nupstream = 'redis://h'").contains("without TLS"));
@@ -552,7 +553,7 @@ fn exit_codes_tell_a_wrong_configuration_from_a_wrong_command_line() {
 fn one_variable_makes_it_a_plain_proxy() {
     let off = |value: &str| {
         let config = file("mode = 'on'").in_variable("DISABLE_ENHANCED_LOCKING", value).loads().config;
-        (config.mode, config.passes_lock_commands)
+        (config.mode, config.forwards_lock_commands)
     };
     for value in ["true", "TRUE", "1", "yes", "on"] {
         assert_eq!(off(value), (Mode::Off, true), "{value}");
@@ -568,7 +569,7 @@ fn one_variable_makes_it_a_plain_proxy() {
 #[test]
 fn what_can_hardly_be_meant_is_noted_with_its_line() {
     let notes = |text: &str| {
-        let notes = file(text).loads().notes;
+        let notes = file(text).loads().warnings;
         notes
             .iter()
             .map(|note| note.split_once("lockgate.toml:").map_or(note.as_str(), |(_, note)| note).to_owned())

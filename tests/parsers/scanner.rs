@@ -7,7 +7,7 @@ use lockgate::protocol::args::{args, encode_command};
 use lockgate::protocol::error::{ProtocolError, ReplyError};
 use lockgate::protocol::frame::{self, Value};
 use lockgate::protocol::inline;
-use lockgate::protocol::reply::{FrameHead, ReplyScanner, Scan};
+use lockgate::protocol::reply::{FrameHead, ReplyScanner, ScanProgress};
 use lockgate::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -219,7 +219,7 @@ fn replies_in(input: &[u8], pieces: impl IntoIterator<Item = usize>) -> (Vec<(us
                 frames.push((from, head));
                 begun = from;
             }
-            assert_eq!(scanner.frame_seen(), (from - begun) as u64);
+            assert_eq!(scanner.frame_bytes_scanned(), (from - begun) as u64);
             assert_eq!(scanner.is_at_boundary(), from == begun);
             assert!(head.is_some() || from == end, "a frame that has not ended takes all there is");
         }
@@ -250,7 +250,7 @@ fn requests_in(
             }
         }
         assert_eq!(scanner.is_at_start(), from == end);
-        assert!(scanner.wants() > 0);
+        assert!(scanner.bytes_needed() > 0);
     }
     (frames, None)
 }
@@ -272,7 +272,7 @@ fn request_ends_passing_on(
                     ends.push((from, frame.args));
                 }
                 Ok(None) => {
-                    scanner.passed_on(end - from);
+                    scanner.mark_forwarded(end - from);
                     from = end;
                 }
                 Err(error) => return (ends, Some(error)),
@@ -331,7 +331,7 @@ fn check_replies(replies: &[Reply], oracle: fn(&[u8]) -> Verdict) -> Result<(), 
         prop_assert!(scanner.is_at_boundary());
     }
     for (count, end) in ends.iter().enumerate() {
-        let scan = Scan { consumed: *end, frames: count as u32 + 1 };
+        let scan = ScanProgress { consumed: *end, frames: count as u32 + 1 };
         prop_assert_eq!(ReplyScanner::new().scan(&stream, scan.frames), Ok(scan));
     }
     Ok(())
@@ -481,11 +481,11 @@ fn assert_decoded(reply: &[u8], head: &FrameHead, story: &str) {
             if let Some(text) =
                 value.as_bytes().or(value.as_error()).filter(|_| matches!(head.kind, b'+' | b'-' | b'$'))
             {
-                assert_eq!(head.word.as_bytes(), &text[..text.len().min(16)], "{story}: {}", reply.escape_ascii());
+                assert_eq!(head.prefix.as_bytes(), &text[..text.len().min(16)], "{story}: {}", reply.escape_ascii());
             } else if let Some(text) =
                 first.and_then(Value::as_bytes).filter(|_| !reply.contains(&b'|') && !reply.contains(&b'='))
             {
-                assert_eq!(head.word.as_bytes(), &text[..text.len().min(16)], "{story}: {}", reply.escape_ascii());
+                assert_eq!(head.prefix.as_bytes(), &text[..text.len().min(16)], "{story}: {}", reply.escape_ascii());
             }
             if let Value::Integer(integer) = value {
                 assert_eq!(head.last_integer, Some(integer), "{story}: {}", reply.escape_ascii());

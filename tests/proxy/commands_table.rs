@@ -1,7 +1,7 @@
 //! The command table and the merged `COMMAND` replies against what real servers say of themselves.
 
 use crate::common::{RedisServer, Reply, ServerKind, Wire};
-use lockgate::commands::{CommandTable, Keys, LOCK_COMMANDS, Plan, Treatment, Why, plan};
+use lockgate::commands::{CommandTable, DedicatedReason, Handling, IntrospectionPlan, KeyLayout, LOCK_COMMANDS, plan};
 use lockgate::domain::Resp;
 
 /// The server's connection after `HELLO` with that version.
@@ -15,8 +15,8 @@ fn speaking(server: &RedisServer, resp: Resp) -> Wire {
 fn through_lockgate(wire: &mut Wire, line: &str, resp: Resp) -> Reply {
     let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     match plan(&words, resp) {
-        Plan::Forward => wire.run(line),
-        Plan::Ask { request, merge } => {
+        IntrospectionPlan::Forward => wire.run(line),
+        IntrospectionPlan::Rewrite { request, merge } => {
             wire.send(&request);
             Reply::parse(&merge.apply(wire.frame()))
         }
@@ -78,7 +78,9 @@ fn every_command_of_every_server_has_a_treatment_that_somebody_decided_on() {
             .iter()
             .map(|entry| entry.items()[0].text().to_lowercase())
             .filter(|name| {
-                builtin.find(name.as_bytes()).is_none_or(|entry| entry.treatment == Treatment::Own(Why::Unknown))
+                builtin
+                    .find(name.as_bytes())
+                    .is_none_or(|entry| entry.handling == Handling::Dedicated(DedicatedReason::Unknown))
             })
             // The vector sets of Redis 8 are a module, and come with flags that say enough.
             .filter(|name| !name.starts_with('v'))
@@ -91,7 +93,7 @@ fn every_command_of_every_server_has_a_treatment_that_somebody_decided_on() {
 fn what_was_learned_agrees_with_the_server_in_arity_keys_and_access() {
     each_server_and_protocol(|wire, _| {
         let reply = wire.call(&["COMMAND"]);
-        let table = CommandTable::learn(&reply).expect("a real server's reply");
+        let table = CommandTable::from_command_reply(&reply).expect("a real server's reply");
         for told in Reply::parse(&reply).items() {
             let told = told.items();
             let name = told[0].text();
@@ -104,7 +106,7 @@ fn what_was_learned_agrees_with_the_server_in_arity_keys_and_access() {
             assert_eq!(entry.is_readonly(), is_reader, "{name}");
             let keys = [entry.first_key, entry.last_key, entry.step].map(i64::from);
             assert_eq!(keys, [told[3].int(), told[4].int(), told[5].int()], "{name}");
-            assert_ne!(entry.treatment, Treatment::Own(Why::Unknown), "{name}");
+            assert_ne!(entry.handling, Handling::Dedicated(DedicatedReason::Unknown), "{name}");
         }
     });
 }
@@ -126,13 +128,13 @@ fn what_is_known_before_the_upstream_answers_agrees_with_redis_7() {
 fn what_may_wait_never_shares_a_link() {
     each_server(|server| {
         let reply = server.wire().call(&["COMMAND"]);
-        let table = CommandTable::learn(&reply).expect("a real server's reply");
+        let table = CommandTable::from_command_reply(&reply).expect("a real server's reply");
         for told in Reply::parse(&reply).items() {
             let told = told.items();
             let flags: Vec<String> = told[2].items().iter().map(Reply::text).collect();
             if flags.iter().any(|flag| flag == "blocking") {
                 let name = told[0].text();
-                assert_ne!(table.find(name.as_bytes()).map(|entry| entry.treatment), Some(Treatment::Share), "{name}");
+                assert_ne!(table.find(name.as_bytes()).map(|entry| entry.handling), Some(Handling::Shared), "{name}");
             }
         }
     });
@@ -157,14 +159,14 @@ fn lock_commands_stand_among_the_servers_own_in_the_same_shape() {
         for (lock, spec) in all.items()[theirs.items().len()..].iter().zip(LOCK_COMMANDS) {
             // One of the server's own whose keys stand in the same way.
             let alike = match spec.keys {
-                Keys::None => "echo",
-                Keys::First(_) => "get",
-                Keys::Counted(_) => "zunion",
-                Keys::FirstAndInner(_) => "sort_ro",
+                KeyLayout::None => "echo",
+                KeyLayout::First(_) => "get",
+                KeyLayout::Counted(_) => "zunion",
+                KeyLayout::FirstAndInner(_) => "sort_ro",
             };
             let alike = wire.run(&format!("COMMAND INFO {alike}")).items()[0].clone();
             let mut expected = skeleton(&alike);
-            if matches!(spec.keys, Keys::FirstAndInner(_)) {
+            if matches!(spec.keys, KeyLayout::FirstAndInner(_)) {
                 // Servers differ in how much they say of keys that they cannot tell.
                 expected = skeleton(lock);
                 assert_eq!(lock.items().len(), alike.items().len());
@@ -259,6 +261,6 @@ fn what_the_upstream_forbids_stays_forbidden() {
         let reply = through_lockgate(&mut wire, line, Resp::V2);
         assert!(reply.is_error("NOAUTH"), "{line}: {reply:?}");
     }
-    let refused = CommandTable::learn(&wire.call(&["COMMAND"]));
+    let refused = CommandTable::from_command_reply(&wire.call(&["COMMAND"]));
     assert!(refused.is_err_and(|error| error.to_string().contains("NOAUTH")));
 }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use crate::common::{RedisServer, Reply, ServerKind, Wire};
 use draw::Draw;
 use lockgate::access::{
-    AclAnswer, AclAsker, Catalog, CommandId, Context, Denied, Dialect, Found, Log, Product, Request, Touch, Users, acl,
-    auth, judge,
+    AclCaller, AclCommandResult, AclLog, Catalog, CommandId, CommandLookup, Context, Denial, Dialect, KeyPermission,
+    Product, Request, Users, authorize, execute_acl, execute_auth,
 };
 use lockgate::domain::Resp;
 
@@ -33,11 +33,11 @@ fn number(name: &str, otherwise: u64) -> u64 {
 
 fn dialect(kind: ServerKind) -> Dialect {
     match kind {
-        ServerKind::Redis70 => Dialect::of(Product::Redis, 7, 0),
-        ServerKind::Redis82 => Dialect::of(Product::Redis, 8, 2),
-        ServerKind::Redis88 => Dialect::of(Product::Redis, 8, 8),
-        ServerKind::Redis62 => Dialect::of(Product::Redis, 6, 2),
-        ServerKind::Valkey91 => Dialect::of(Product::Valkey, 9, 1),
+        ServerKind::Redis70 => Dialect::for_version(Product::Redis, 7, 0),
+        ServerKind::Redis82 => Dialect::for_version(Product::Redis, 8, 2),
+        ServerKind::Redis88 => Dialect::for_version(Product::Redis, 8, 8),
+        ServerKind::Redis62 => Dialect::for_version(Product::Redis, 6, 2),
+        ServerKind::Valkey91 => Dialect::for_version(Product::Valkey, 9, 1),
     }
 }
 
@@ -47,7 +47,7 @@ fn with_each_server(rounds: u64, extra: &[&str], mut play: impl FnMut(&mut Pair)
     for kind in ServerKind::ALL.into_iter().filter(|kind| only.as_deref().is_none_or(|name| name == kind.name())) {
         let server = RedisServer::start_with(kind, extra);
         let mut wire = server.wire();
-        let catalog = Catalog::learn_bare(&wire.call(&["COMMAND"])).expect("a real server's reply");
+        let catalog = Catalog::upstream_only(&wire.call(&["COMMAND"])).expect("a real server's reply");
         let users = Users::new(Arc::new(catalog), dialect(kind));
         let mut pair = Pair { kind, server, wire, users, draw: Draw::new(0) };
         let first = number("ACL_SEED", 1);
@@ -156,9 +156,9 @@ impl Pair {
         self.draw.rules(&catalog, self.users.dialect(), count)
     }
 
-    fn judge(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Result<(), Denied> {
+    fn judge(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Result<(), Denial> {
         let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
-        judge(user, catalog, Request { command, args, db, databases: DATABASES })
+        authorize(user, catalog, Request { command, args, db, database_count: DATABASES })
     }
 
     /// What `ACL DRYRUN` would answer.
@@ -166,7 +166,7 @@ impl Pair {
         let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
         match self.judge(name, command, args, db) {
             Ok(()) => Reply::Simple("OK".into()),
-            Err(denied) => Reply::Bulk(denied.dry_run(user, catalog, self.users.dialect(), args)),
+            Err(denied) => Reply::Bulk(denied.dry_run_message(user, catalog, self.users.dialect(), args)),
         }
     }
 
@@ -177,21 +177,21 @@ impl Pair {
         wire.call(&["SELECT", &db.to_string()]);
         assert_eq!(Reply::parse(&wire.call(&[&b"AUTH"[..], name, b"any"])), Reply::Simple("OK".into()));
         let (catalog, dialect) = (Arc::clone(self.users.catalog()), self.users.dialect());
-        let mut log = Log::new(Log::ENTRIES_MAX);
+        let mut log = AclLog::new(AclLog::ENTRIES_MAX);
         for (_, command) in catalog.iter() {
             let args = self.draw.arguments(command);
             let args = bytes(&args);
-            let Found::Command(id) = catalog.find(&args) else { continue };
+            let CommandLookup::Command(id) = catalog.find(&args) else { continue };
             // Some are refused before rights are looked at.
             let is_protected = ["debug", "module"].contains(&command.name.split('|').next().expect("a name"));
-            if is_protected || !catalog.command(id).takes(args.len()) {
+            if is_protected || !catalog.command(id).accepts_arg_count(args.len()) {
                 continue;
             }
             let Err(denied) = self.judge(name, id, &args, db) else { continue };
             let user = self.users.get(name).expect("it was made");
-            let ours = Reply::Error(text(&denied.noperm(user, &catalog, dialect)));
+            let ours = Reply::Error(text(&denied.noperm_error(user, &catalog, dialect)));
             assert_eq!(ours, Reply::parse(&wire.call(&args)), "{}", command.name);
-            log.add(0, denied.reason(), Context::TopLevel, denied.object(&catalog, &args), name, b"");
+            log.add(0, denied.log_reason(), Context::TopLevel, denied.log_object(&catalog, &args), name, b"");
             self.draw.cases += 1;
         }
         let theirs = Reply::parse(&self.wire.call(&["ACL", "LOG", "1000"]));
@@ -225,12 +225,16 @@ impl Pair {
             let theirs = self.wire.reply();
             let args = bytes(&args);
             // A word behind a command may happen to be one of its subcommands.
-            let Found::Command(id) = catalog.find(&args) else {
+            let CommandLookup::Command(id) = catalog.find(&args) else {
                 assert!(matches!(theirs, Reply::Error(_)), "{theirs:?}");
                 continue;
             };
             if matches!(theirs, Reply::Error(_)) {
-                assert!(!catalog.command(id).takes(args.len()), "{theirs:?} for {}", catalog.command(id).name);
+                assert!(
+                    !catalog.command(id).accepts_arg_count(args.len()),
+                    "{theirs:?} for {}",
+                    catalog.command(id).name
+                );
                 continue;
             }
             let ours = self.judged(name, id, &args, db);
@@ -268,17 +272,17 @@ fn acl_and_auth_are_answered_as_by_the_server() {
         for resp in [Resp::V2, Resp::V3] {
             pair.set(b"u", &["reset", "on", "nopass", "~a", "+get"].map(|rule| rule.as_bytes().to_vec()));
             pair.wire.call(&["HELLO", if resp == Resp::V3 { "3" } else { "2" }]);
-            let mut log = Log::new(Log::ENTRIES_MAX);
+            let mut log = AclLog::new(AclLog::ENTRIES_MAX);
             for line in LINES.split('|') {
                 let line = line.trim();
                 let args: Vec<&[u8]> =
                     std::iter::once("ACL").chain(line.split_whitespace()).map(str::as_bytes).collect();
                 let theirs = pair.wire.call(&args);
                 let me = Arc::clone(pair.users.get(b"default").expect("always there"));
-                let asker = AclAsker { user: &me, db: 0, databases: DATABASES, resp };
-                let ours = match acl(&args, asker, &mut pair.users, &mut log, 0, |bytes| bytes.fill(1)) {
-                    AclAnswer::Says(frame) | AclAnswer::Deleted(frame, _) => frame,
-                    AclAnswer::Set(_) => b"+OK\r\n".to_vec(),
+                let asker = AclCaller { user: &me, db: 0, database_count: DATABASES, resp };
+                let ours = match execute_acl(&args, asker, &mut pair.users, &mut log, 0, |bytes| bytes.fill(1)) {
+                    AclCommandResult::Reply(frame) | AclCommandResult::UsersDeleted(frame, _) => frame,
+                    AclCommandResult::UserChanged(_) => b"+OK\r\n".to_vec(),
                     other => panic!("{other:?}"),
                 };
                 if line == "CAT" {
@@ -298,8 +302,9 @@ fn acl_and_auth_are_answered_as_by_the_server() {
                     names
                 };
                 let me = Arc::clone(pair.users.get(b"default").expect("always there"));
-                let asker = AclAsker { user: &me, db: 0, databases: DATABASES, resp };
-                let AclAnswer::Says(ours) = acl(&args, asker, &mut pair.users, &mut log, 0, |_| ()) else {
+                let asker = AclCaller { user: &me, db: 0, database_count: DATABASES, resp };
+                let AclCommandResult::Reply(ours) = execute_acl(&args, asker, &mut pair.users, &mut log, 0, |_| ())
+                else {
                     panic!("a list")
                 };
                 assert_eq!(sorted(Reply::parse(&ours)), sorted(Reply::parse(&pair.wire.call(&args))));
@@ -309,7 +314,7 @@ fn acl_and_auth_are_answered_as_by_the_server() {
         pair.set(b"w", &["on", ">p", ">q"].map(|rule| rule.as_bytes().to_vec()));
         for line in ["AUTH", "AUTH p", "AUTH v p", "AUTH w p x", "AUTH nobody p", "AUTH w x", "AUTH w q", "AUTH u x"] {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            let ours = match auth(&args, &pair.users) {
+            let ours = match execute_auth(&args, &pair.users) {
                 Ok(_) => Reply::Simple("OK".into()),
                 Err(error) => Reply::Error(error.to_string()),
             };
@@ -325,7 +330,7 @@ fn keys_are_those_that_the_server_finds() {
         for (_, command) in catalog.iter() {
             let args = pair.draw.arguments(command);
             let args = bytes(&args);
-            let Found::Command(id) = catalog.find(&args) else { continue };
+            let CommandLookup::Command(id) = catalog.find(&args) else { continue };
             let words = [&[&b"COMMAND"[..], b"GETKEYSANDFLAGS"], args.as_slice()].concat();
             let theirs = match Reply::parse(&pair.wire.call(&words)) {
                 Reply::Array(keys) => keys.iter().map(|key| told(&key.items()[0], key.items()[1].items())).collect(),
@@ -333,13 +338,13 @@ fn keys_are_those_that_the_server_finds() {
                 Reply::Error(_) => Vec::new(),
                 other => panic!("{other:?}"),
             };
-            if catalog.command(id).takes(args.len()) {
+            if catalog.command(id).accepts_arg_count(args.len()) {
                 let ours: Vec<_> = catalog
                     .command(id)
                     .keys(&args)
                     .as_slice()
                     .iter()
-                    .map(|key| (text(args[key.at]), key.touch))
+                    .map(|key| (text(args[key.arg_index]), key.permission))
                     .collect();
                 let line: Vec<String> = args.iter().map(|arg| text(arg)).collect();
                 assert_eq!(ours, theirs, "{line:?}");
@@ -350,10 +355,10 @@ fn keys_are_those_that_the_server_finds() {
 }
 
 /// A key with its flags.
-fn told(key: &Reply, flags: &[Reply]) -> (String, Touch) {
-    let touch = flags.iter().fold(Touch::NONE, |touch, flag| match flag.text().as_str() {
-        "access" => touch.and(Touch::READ),
-        "insert" | "update" | "delete" => touch.and(Touch::WRITE),
+fn told(key: &Reply, flags: &[Reply]) -> (String, KeyPermission) {
+    let touch = flags.iter().fold(KeyPermission::NONE, |touch, flag| match flag.text().as_str() {
+        "access" => touch.union(KeyPermission::READ),
+        "insert" | "update" | "delete" => touch.union(KeyPermission::WRITE),
         _ => touch,
     });
     (key.text(), touch)
@@ -364,11 +369,11 @@ fn what_is_learned_is_the_same_in_both_protocols() {
     with_each_server(1, &[], |pair| {
         let mut wire = pair.server.wire();
         wire.call(&["HELLO", "3"]);
-        let newer = Catalog::learn_bare(&wire.call(&["COMMAND"])).expect("a real server's reply");
+        let newer = Catalog::upstream_only(&wire.call(&["COMMAND"])).expect("a real server's reply");
         let older = pair.users.catalog();
         assert_eq!(newer.len(), older.len());
         for (_, command) in older.iter() {
-            let id = newer.named(command.name.as_bytes()).expect("the same commands");
+            let id = newer.find_by_name(command.name.as_bytes()).expect("the same commands");
             assert_eq!(newer.command(id).categories, command.categories, "{}", command.name);
             for _ in 0..5 {
                 let args = pair.draw.arguments(command);
@@ -408,14 +413,14 @@ fn what_is_taken_away_before_exec_is_refused_in_the_servers_words() {
             wire.call(&["AUTH", "u", "any"]);
             wire.run("MULTI");
             assert_eq!(wire.run(line), Reply::Simple("QUEUED".into()));
-            if taken == "resetdbs" && !pair.users.dialect().has_databases {
+            if taken == "resetdbs" && !pair.users.dialect().supports_db_rules {
                 continue;
             }
             pair.set(b"u", &[taken.as_bytes().to_vec()]);
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            let Found::Command(id) = pair.users.catalog().find(&args) else { panic!("every server has it") };
+            let CommandLookup::Command(id) = pair.users.catalog().find(&args) else { panic!("every server has it") };
             let denied = pair.judge(b"u", id, &args, 0).expect_err("it was taken away");
-            assert_eq!(wire.run("EXEC"), Reply::Array(vec![Reply::Error(denied.at_exec())]), "{taken}");
+            assert_eq!(wire.run("EXEC"), Reply::Array(vec![Reply::Error(denied.exec_error())]), "{taken}");
         }
     });
 }
@@ -471,7 +476,7 @@ fn a_file_is_loaded_or_refused_as_by_the_server() {
 fn the_four_roles_are_what_they_say_before_every_server() {
     let file = include_bytes!("../../configs/users.acl");
     with_each_server(1, &[], |pair| {
-        let catalog = Catalog::learn_bare(&pair.wire.call(&["COMMAND"])).expect("a real server's reply");
+        let catalog = Catalog::upstream_only(&pair.wire.call(&["COMMAND"])).expect("a real server's reply");
         let users =
             Users::load(file, "users.acl", Arc::new(catalog), pair.users.dialect()).map_err(|error| text(&error));
         pair.users = users.expect("they are right");
@@ -497,7 +502,7 @@ fn an_empty_key_is_matched_by_no_star() {
             pair.set(b"u", &["reset", "on", "+@all", rule].map(|rule| rule.as_bytes().to_vec()));
             let args: [&[u8]; 2] = [b"GET", b""];
             let theirs = Reply::parse(&pair.wire.call(&[&b"ACL"[..], b"DRYRUN", b"u", args[0], args[1]]));
-            let Found::Command(id) = pair.users.catalog().find(&args) else { panic!("every server has it") };
+            let CommandLookup::Command(id) = pair.users.catalog().find(&args) else { panic!("every server has it") };
             assert_eq!(pair.judged(b"u", id, &args, 0), theirs, "{rule}");
         }
     });
@@ -508,7 +513,7 @@ fn what_is_known_before_an_upstream_has_told_is_what_servers_have() {
     with_each_server(1, &[], |pair| {
         let builtin = Catalog::builtin();
         for (_, command) in pair.users.catalog().iter() {
-            let id = builtin.named(command.name.as_bytes());
+            let id = builtin.find_by_name(command.name.as_bytes());
             let id = id.unwrap_or_else(|| panic!("{} of {} is missing", command.name, pair.kind.name()));
             // What the servers agree in is that of each; where they differ it is that of Redis 8.2.
             if pair.kind == ServerKind::Redis82 {

@@ -1,8 +1,8 @@
 //! `lockgate check`: reports whether the upstream's settings are safe for locks, what to change, and why.
 
 mod facts;
+mod findings;
 mod quorum;
-mod verdict;
 
 use std::process::ExitCode;
 use std::sync::{Arc, mpsc};
@@ -10,216 +10,235 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::client::ServerPlace;
-use super::upstream::{Direct, master_of, nodes_of, slots_of, tls_of};
-use super::{FAILURE, print, refuse};
-use crate::config::{self, Config, Sources};
+use super::client::ServerTarget;
+use super::upstream::{DirectConnection, cluster_masters, fetch_slot_map, load_upstream_tls, resolve_master};
+use super::{EXIT_FAILURE, print, report_config_problems};
+use crate::config::{self, Config, ConfigSources};
 use crate::coordinator::Rules;
 use crate::protocol::frame::{Value, decode};
 use crate::text::{escape, escape_json};
 use crate::tls::ClientTls;
-use crate::upstream::cluster::Seeds;
+use crate::upstream::cluster::ClusterSeeds;
 use crate::upstream::cluster::map::SlotMap;
 use crate::upstream::url::{Sentinels, Upstream};
-use verdict::{Finding, Weight, findings};
+use findings::{Finding, Severity, evaluate};
 
 /// Timeout for connecting to a server or a Sentinel.
-const CONNECT_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The deadline for the whole check; servers that have not finished by then are reported as timed out.
-const CHECK_MAX: Duration = Duration::from_secs(4);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Checks the upstream and prints the findings as text or as a JSON array. Exits with 1 if there is a blocker.
-pub(super) fn check(sources: &Sources, as_json: bool) -> ExitCode {
+pub(super) fn check(sources: &ConfigSources, as_json: bool) -> ExitCode {
     let config = match config::load(sources) {
         Ok(loaded) => loaded.config,
-        Err(problems) => return refuse(&problems),
+        Err(problems) => return report_config_problems(&problems),
     };
-    let by_server = all_found(&config, Instant::now() + CHECK_MAX);
+    let by_server = check_all_servers(&config, Instant::now() + CHECK_TIMEOUT);
     let report = if as_json {
-        let told = by_server.iter().flat_map(|(server, all)| {
-            all.iter().map(move |Finding { weight, about, says, advice }| {
-                let level = weight.name().to_lowercase();
-                json!({"level": level, "about": about, "says": says, "advice": advice, "server": server})
+        let entries = by_server.iter().flat_map(|(server, all)| {
+            all.iter().map(move |Finding { severity, topic, message, advice }| {
+                let level = severity.name().to_lowercase();
+                json!({"level": level, "about": topic, "says": message, "advice": advice, "server": server})
             })
         });
-        escape_json(&format!("{}\n", serde_json::Value::Array(told.collect())))
+        escape_json(&format!("{}\n", serde_json::Value::Array(entries.collect())))
     } else {
-        let of_server = |(server, all): &OfServer| {
-            let head = server.as_ref().map(|server| format!("\n{server}\n")).unwrap_or_default();
-            head + &all.iter().map(|finding| line(finding).to_string()).collect::<String>()
+        let format_server = |(server, all): &ServerFindings| {
+            let heading = server.as_ref().map(|server| format!("\n{server}\n")).unwrap_or_default();
+            heading + &all.iter().map(|finding| format_finding(finding).to_string()).collect::<String>()
         };
-        format!("upstream: {}\n{}", config.upstream, by_server.iter().map(of_server).collect::<String>())
+        format!("upstream: {}\n{}", config.upstream, by_server.iter().map(format_server).collect::<String>())
     };
-    let is_told = print(&report);
-    let is_blocked = by_server.iter().flat_map(|(_, all)| all).any(|finding| finding.weight == Weight::Blocker);
-    if is_blocked { ExitCode::from(FAILURE) } else { is_told }
+    let print_status = print(&report);
+    let has_blocker = by_server.iter().flat_map(|(_, all)| all).any(|finding| finding.severity == Severity::Blocker);
+    if has_blocker { ExitCode::from(EXIT_FAILURE) } else { print_status }
 }
 
 /// The findings for one server, with its address if there are several servers.
-type OfServer = (Option<String>, Vec<Finding>);
+type ServerFindings = (Option<String>, Vec<Finding>);
 
 /// Checks every server that stores locks.
-fn all_found(config: &Config, until: Instant) -> Vec<OfServer> {
+fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> {
     let rules = &Rules::of(&config.lock_keys);
-    let tls = tls_of(config).ok().flatten();
+    let tls = load_upstream_tls(config).ok().flatten();
     match &config.upstream {
         Upstream::Quorum(members) => {
-            let places =
-                members.endpoints.iter().map(|endpoint| ServerPlace { endpoint: endpoint.clone(), tls: tls.clone() });
-            let places: Vec<ServerPlace> = places.collect();
-            let start = |place: ServerPlace| in_background(until, move || quorum::read_vote(&place).ok());
-            let votes: Vec<_> = places.iter().cloned().map(start).collect();
-            let mut all = of_each(places.clone(), rules, until);
-            minority_may_be_away(&mut all);
-            let votes = places.iter().zip(votes).map(|(place, vote)| (place.to_string(), vote().ok().flatten()));
+            let servers =
+                members.endpoints.iter().map(|endpoint| ServerTarget { endpoint: endpoint.clone(), tls: tls.clone() });
+            let servers: Vec<ServerTarget> = servers.collect();
+            let start =
+                |server: ServerTarget| spawn_with_deadline(deadline, move || quorum::read_voter_state(&server).ok());
+            let votes: Vec<_> = servers.iter().cloned().map(start).collect();
+            let mut all = check_in_parallel(servers.clone(), rules, deadline);
+            downgrade_unreachable_minority(&mut all);
+            let votes = servers.iter().zip(votes).map(|(server, vote)| (server.to_string(), vote().ok().flatten()));
             let guard = if members.are_persistent { Duration::ZERO } else { config.max_ttl };
             all.insert(0, (None, vec![quorum::majority_finding(&votes.collect::<Vec<_>>(), guard)]));
             all
         }
-        Upstream::Cluster(seeds) => match slots_from_any(seeds, &tls, until) {
+        Upstream::Cluster(seeds) => match fetch_slots_from_any_seed(seeds, &tls, deadline) {
             Ok(slots) => {
-                let mut all = of_each(nodes_of(seeds, &slots, &tls), rules, until);
+                let mut all = check_in_parallel(cluster_masters(seeds, &slots, &tls), rules, deadline);
                 // The role finding flags cluster nodes, which are expected here.
-                all.iter_mut().for_each(|(_, found)| found.retain(|finding| finding.about != "role"));
-                all.insert(0, (None, vec![slots_served(&slots)]));
+                all.iter_mut()
+                    .for_each(|(_, server_findings)| server_findings.retain(|finding| finding.topic != "role"));
+                all.insert(0, (None, vec![slot_coverage_finding(&slots)]));
                 all
             }
-            Err(why) => vec![(None, vec![away(&why)])],
+            Err(reason) => vec![(None, vec![unreachable_finding(&reason)])],
         },
         Upstream::Sentinel(sentinels) => {
-            let master = of_master(config, rules, until);
-            let mut all = vec![sentinels_found(sentinels, &tls, until)];
+            let master = spawn_master_check(config, rules, deadline);
+            let mut all = vec![check_sentinels(sentinels, &tls, deadline)];
             all.extend(master());
             vec![(None, all)]
         }
-        _ => vec![(None, of_master(config, rules, until)())],
+        _ => vec![(None, spawn_master_check(config, rules, deadline)())],
     }
 }
 
 /// Reports whether every cluster slot has a master.
-fn slots_served(slots: &SlotMap) -> Finding {
-    let says = format!("{} masters", slots.masters.len());
-    match slots.is_whole() {
-        true => Finding { weight: Weight::Fine, about: "cluster", says: format!("{says} serve all slots"), advice: "" },
+fn slot_coverage_finding(slots: &SlotMap) -> Finding {
+    let message = format!("{} masters", slots.masters.len());
+    match slots.is_complete() {
+        true => Finding {
+            severity: Severity::Ok,
+            topic: "cluster",
+            message: format!("{message} serve all slots"),
+            advice: "",
+        },
         false => Finding {
-            weight: Weight::Blocker,
-            about: "cluster",
-            says: format!("{says}, but some slots have no master"),
+            severity: Severity::Blocker,
+            topic: "cluster",
+            message: format!("{message}, but some slots have no master"),
             advice: "start the missing master, or run redis-cli --cluster fix: keys in these slots cannot be locked",
         },
     }
 }
 
 /// Connects to one server and evaluates its settings.
-fn judged(place: Result<ServerPlace, String>, rules: &Rules) -> Vec<Finding> {
-    let asked = place.and_then(|place| {
-        let told = |error: std::io::Error| format!("{place}: {error}");
-        let direct = Direct::connect(&place, CONNECT_MAX).map_err(told)?;
-        facts::gather(&direct, rules).map_err(told)
+fn check_server(server: Result<ServerTarget, String>, rules: &Rules) -> Vec<Finding> {
+    let result = server.and_then(|server| {
+        let describe_error = |error: std::io::Error| format!("{server}: {error}");
+        let direct = DirectConnection::connect(&server, CONNECT_TIMEOUT).map_err(describe_error)?;
+        facts::gather(&direct, rules).map_err(describe_error)
     });
-    match asked {
-        Ok(facts) => findings(&facts),
-        Err(why) => vec![away(&why)],
+    match result {
+        Ok(facts) => evaluate(&facts),
+        Err(reason) => vec![unreachable_finding(&reason)],
     }
 }
 
-fn away(why: &str) -> Finding {
+fn unreachable_finding(reason: &str) -> Finding {
     Finding {
-        weight: Weight::Blocker,
-        about: "upstream",
-        says: format!("check failed: {why}"),
+        severity: Severity::Blocker,
+        topic: "upstream",
+        message: format!("check failed: {reason}"),
         advice: "make sure it is running and that 'upstream' has the right address and password",
     }
 }
 
 /// Starts `work` on a thread; the returned function waits for its result until the deadline. A stuck thread ends with the process.
-fn in_background<T: Send + 'static>(
-    until: Instant,
+fn spawn_with_deadline<T: Send + 'static>(
+    deadline: Instant,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl FnOnce() -> Result<T, String> {
     let (send, result) = mpsc::channel();
     std::thread::spawn(move || drop(send.send(work())));
-    move || result.recv_timeout(until.saturating_duration_since(Instant::now())).map_err(|_| "timed out".to_owned())
+    move || result.recv_timeout(deadline.saturating_duration_since(Instant::now())).map_err(|_| "timed out".to_owned())
 }
 
 /// Starts to check the only master.
-fn of_master(config: &Config, rules: &Rules, until: Instant) -> impl FnOnce() -> Vec<Finding> {
+fn spawn_master_check(config: &Config, rules: &Rules, deadline: Instant) -> impl FnOnce() -> Vec<Finding> {
     let (config, rules) = (config.clone(), rules.clone());
-    let result = in_background(until, move || judged(master_of(&config), &rules));
-    || result().unwrap_or_else(|why| vec![away(&why)])
+    let result = spawn_with_deadline(deadline, move || check_server(resolve_master(&config), &rules));
+    || result().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])
 }
 
 /// Checks several servers in parallel.
-fn of_each(places: Vec<ServerPlace>, rules: &Rules, until: Instant) -> Vec<OfServer> {
-    let start = |place: ServerPlace| {
+fn check_in_parallel(servers: Vec<ServerTarget>, rules: &Rules, deadline: Instant) -> Vec<ServerFindings> {
+    let start = |server: ServerTarget| {
         let rules = rules.clone();
-        (place.to_string(), in_background(until, move || judged(Ok(place), &rules)))
+        (server.to_string(), spawn_with_deadline(deadline, move || check_server(Ok(server), &rules)))
     };
-    let started: Vec<_> = places.into_iter().map(start).collect();
+    let started: Vec<_> = servers.into_iter().map(start).collect();
     started
         .into_iter()
-        .map(|(server, result)| (Some(server), result().unwrap_or_else(|why| vec![away(&why)])))
+        .map(|(address, result)| (Some(address), result().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])))
         .collect()
 }
 
 /// Asks all seed nodes for the slot map in parallel.
-fn slots_from_any(seeds: &Seeds, tls: &Option<Arc<ClientTls>>, until: Instant) -> Result<SlotMap, String> {
+fn fetch_slots_from_any_seed(
+    seeds: &ClusterSeeds,
+    tls: &Option<Arc<ClientTls>>,
+    deadline: Instant,
+) -> Result<SlotMap, String> {
     let started = seeds.addresses.iter().map(|address| {
-        let (seed, tls) = (Seeds { addresses: vec![address.clone()], ..seeds.clone() }, tls.clone());
-        in_background(until, move || slots_of(&seed, &tls, CONNECT_MAX))
+        let (seed, tls) = (ClusterSeeds { addresses: vec![address.clone()], ..seeds.clone() }, tls.clone());
+        spawn_with_deadline(deadline, move || fetch_slot_map(&seed, &tls, CONNECT_TIMEOUT))
     });
     let mut errors = Vec::new();
     for result in started.collect::<Vec<_>>() {
         match result() {
             Ok(Ok(slots)) => return Ok(slots),
-            Ok(Err(why)) | Err(why) => errors.push(why),
+            Ok(Err(reason)) | Err(reason) => errors.push(reason),
         }
     }
     Err(errors.join("; "))
 }
 
 /// Unreachable quorum masters are only a warning while a majority is reachable.
-fn minority_may_be_away(all: &mut [OfServer]) {
-    let is_away = |(_, found): &OfServer| found.iter().any(|finding| finding.about == "upstream");
-    let away = all.iter().filter(|server| is_away(server)).count();
-    if away * 2 < all.len() {
-        for finding in all.iter_mut().flat_map(|(_, found)| found).filter(|finding| finding.about == "upstream") {
-            finding.weight = Weight::Warning;
+fn downgrade_unreachable_minority(all: &mut [ServerFindings]) {
+    let is_unreachable =
+        |(_, server_findings): &ServerFindings| server_findings.iter().any(|finding| finding.topic == "upstream");
+    let unreachable_count = all.iter().filter(|server| is_unreachable(server)).count();
+    if unreachable_count * 2 < all.len() {
+        for finding in all
+            .iter_mut()
+            .flat_map(|(_, server_findings)| server_findings)
+            .filter(|finding| finding.topic == "upstream")
+        {
+            finding.severity = Severity::Warning;
         }
     }
 }
 
-fn line(finding: &Finding) -> String {
-    let Finding { weight, about, says, advice } = finding;
+fn format_finding(finding: &Finding) -> String {
+    let Finding { severity, topic, message, advice } = finding;
     let advice = if advice.is_empty() { String::new() } else { format!("\n          {advice}") };
-    format!("{:<8}  {about}: {}{advice}\n", weight.name(), escape(says))
+    format!("{:<8}  {topic}: {}{advice}\n", severity.name(), escape(message))
 }
 
 /// Reports how many Sentinels reply and know the master.
-fn sentinels_found(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>, until: Instant) -> Finding {
-    let knows = |address| {
+fn check_sentinels(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>, deadline: Instant) -> Finding {
+    let query_sentinel = |address| {
         let endpoint = sentinels.endpoint(address);
-        let (place, name) = (ServerPlace { endpoint, tls: tls.clone() }, sentinels.name.clone());
-        in_background(until, move || {
-            let mut client = place.connect(CONNECT_MAX).ok()?;
+        let (server, name) = (ServerTarget { endpoint, tls: tls.clone() }, sentinels.name.clone());
+        spawn_with_deadline(deadline, move || {
+            let mut client = server.connect(CONNECT_TIMEOUT).ok()?;
             client.send(&[b"SENTINEL", b"MASTER", name.as_bytes()]).ok()?;
-            let reply = client.reply(Instant::now() + CONNECT_MAX).ok()?;
+            let reply = client.read_reply(Instant::now() + CONNECT_TIMEOUT).ok()?;
             matches!(decode(&reply), Ok(Value::Map(_) | Value::Array(_))).then_some(())
         })
     };
     let count = sentinels.addresses.len();
-    let asked: Vec<_> = sentinels.addresses.iter().cloned().map(knows).collect();
-    let answering = asked.into_iter().filter_map(|result| result().ok().flatten()).count();
-    let says = format!("{answering} of {count} know the master '{}'", sentinels.name);
-    let (weight, advice) = match (answering, count) {
-        (0, _) => {
-            (Weight::Blocker, "make sure they are running and that 'upstream' has the right addresses and master name")
+    let queries: Vec<_> = sentinels.addresses.iter().cloned().map(query_sentinel).collect();
+    let reply_count = queries.into_iter().filter_map(|result| result().ok().flatten()).count();
+    let message = format!("{reply_count} of {count} know the master '{}'", sentinels.name);
+    let (severity, advice) = match (reply_count, count) {
+        (0, _) => (
+            Severity::Blocker,
+            "make sure they are running and that 'upstream' has the right addresses and master name",
+        ),
+        (reply_count, count) if reply_count < count => {
+            (Severity::Warning, "start the others: a failover needs a majority of them")
         }
-        (answering, count) if answering < count => {
-            (Weight::Warning, "start the others: a failover needs a majority of them")
+        (_, ..3) => {
+            (Severity::Note, "use at least three, on different machines: fewer cannot outvote one that is wrong")
         }
-        (_, ..3) => (Weight::Note, "use at least three, on different machines: fewer cannot outvote one that is wrong"),
-        _ => (Weight::Fine, ""),
+        _ => (Severity::Ok, ""),
     };
-    Finding { weight, about: "sentinels", says, advice }
+    Finding { severity, topic: "sentinels", message, advice }
 }

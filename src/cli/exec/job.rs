@@ -10,11 +10,11 @@ use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp, getpid, getppid, setsid};
 
-use super::line::LockTarget;
+use super::lock::LockTarget;
 use super::signals::{ReceivedSignal, shell_status};
 use super::wrapper::Handoff;
-use super::{escaped, failure, family, report};
-use crate::cli::USAGE;
+use super::{escaped, print_diagnostic, process_tree, report_failure};
+use crate::cli::EXIT_USAGE;
 
 /// The hidden subcommand that unblocks signals and then execs the user's command. Children inherit this process's blocked signals, and only
 /// the child itself can unblock them.
@@ -39,15 +39,15 @@ impl SupervisedJob {
     /// Spawns the trampoline, and moves this process to a new session. The command runs only after [`SupervisedJob::start`], when a signal
     /// to the wrapper's process group can no longer stop or kill the supervisor.
     pub fn spawn(target: &LockTarget, fence: i64) -> io::Result<SupervisedJob> {
-        family::adopts()?;
+        process_tree::become_subreaper()?;
         let group = getpgrp();
         let child = Command::new("/proc/self/exe")
             .args([TRAMPOLINE, "--"])
-            .args(&target.exec.command)
+            .args(&target.options.command)
             .env_remove(Handoff::VARIABLE)
             .env(SUPERVISOR_VARIABLE, getpid().to_string())
             .env("LOCKGATE_FENCE", fence.to_string())
-            .env("LOCKGATE_KEY", &target.exec.key)
+            .env("LOCKGATE_KEY", &target.options.key)
             .env("LOCKGATE_OWNER", &target.owner)
             .spawn()?;
         setsid()?;
@@ -66,7 +66,7 @@ impl SupervisedJob {
 
     /// Reaps exited processes, and returns whether any process is left.
     pub fn reap(&mut self) -> bool {
-        let reaped = family::reap(self.command);
+        let reaped = process_tree::reap(self.command);
         self.status = self.status.or(reaped.status.map(shell_status));
         reaped.has_children
     }
@@ -92,8 +92,8 @@ impl SupervisedJob {
     /// Sends SIGTERM to every process, and continues those that are stopped. Later calls reach only new orphans: the first scan may have
     /// missed a fork, but the children that a process starts in order to clean up are left alone.
     pub fn terminate(&mut self) {
-        let (is_first, me) = (self.terminated.is_empty(), getpid());
-        for process in family::relatives(&[]).filter(|process| is_first || process.parent == me) {
+        let (is_first, own_pid) = (self.terminated.is_empty(), getpid());
+        for process in process_tree::scan_descendants(&[]).filter(|process| is_first || process.parent == own_pid) {
             if self.terminated.insert(process.pid) {
                 let _ = kill(process.pid, Signal::SIGTERM);
                 let _ = kill(process.pid, Signal::SIGCONT);
@@ -106,7 +106,7 @@ impl SupervisedJob {
         // The scan takes a while on a busy host, so known processes come first.
         let command = self.status.is_none().then_some(self.command);
         command.into_iter().for_each(send_sigkill);
-        family::relatives(&[]).map(|process| process.pid).for_each(send_sigkill);
+        process_tree::scan_descendants(&[]).map(|process| process.pid).for_each(send_sigkill);
     }
 }
 
@@ -115,7 +115,7 @@ impl Drop for SupervisedJob {
     fn drop(&mut self) {
         while self.reap() {
             self.kill();
-            std::thread::sleep(family::LOOK_EVERY);
+            std::thread::sleep(process_tree::SCAN_INTERVAL);
         }
     }
 }
@@ -125,18 +125,18 @@ fn send_sigkill(pid: Pid) {
 }
 
 /// The trampoline process: waits for the start signal, unblocks all signals and execs the command.
-pub(in crate::cli) fn become_command(command: &[OsString]) -> ExitCode {
-    let Some((program, arguments)) = command.split_first() else { return ExitCode::from(USAGE) };
+pub(in crate::cli) fn run_trampoline(command: &[OsString]) -> ExitCode {
+    let Some((program, arguments)) = command.split_first() else { return ExitCode::from(EXIT_USAGE) };
     // The last resort if the wrapper and the supervisor are both killed.
     let _ = prctl::set_pdeathsig(Some(Signal::SIGKILL));
     if std::env::var(SUPERVISOR_VARIABLE) != Ok(getppid().to_string()) {
-        return failure("the supervisor is gone; the command was not started");
+        return report_failure("the supervisor is gone; the command was not started");
     }
     if let Err(error) = SigSet::from(START_SIGNAL).wait().and_then(|_| SigSet::all().thread_unblock()) {
-        return failure(&format!("cannot unblock signals: {error}"));
+        return report_failure(&format!("cannot unblock signals: {error}"));
     }
     let error = Command::new(program).args(arguments).env_remove(SUPERVISOR_VARIABLE).exec();
-    report(&format!("cannot run {}: {error}", escaped(&program.to_string_lossy())));
+    print_diagnostic(&format!("cannot run {}: {error}", escaped(&program.to_string_lossy())));
     // The exit codes that a shell uses for "not found" and "cannot execute".
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
 }

@@ -9,7 +9,7 @@ const SHORT_LEASE_MARGIN: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConfirmedLease {
     /// The full lease duration. A server-side limit may have made it shorter than `--ttl`.
-    pub length: Duration,
+    pub duration: Duration,
     /// The earliest time at which the lease can end: the remaining TTL, counted from when the request was sent.
     pub ends_at: Instant,
 }
@@ -22,11 +22,11 @@ impl ConfirmedLease {
 
     /// When the job gets SIGTERM. The grace period takes at most a fifth of the lease, so that most of it is left for outages.
     pub fn terminate_at(&self, grace: Duration) -> Instant {
-        self.before_end(self.margin() + grace.min(self.length / 5))
+        self.before_end(self.margin() + grace.min(self.duration / 5))
     }
 
     fn margin(&self) -> Duration {
-        (self.length / 10).max(SHORT_LEASE_MARGIN.min(self.length / 6))
+        (self.duration / 10).max(SHORT_LEASE_MARGIN.min(self.duration / 6))
     }
 
     fn before_end(&self, time: Duration) -> Instant {
@@ -85,18 +85,18 @@ impl StopSchedule {
     }
 
     /// Starts the grace period, unless it has started.
-    pub fn stop(&mut self, now: Instant) {
+    pub fn begin_stopping(&mut self, now: Instant) {
         self.stopping_since.get_or_insert(now);
     }
 
-    pub fn lose(&mut self, loss: LockLoss, now: Instant) {
+    pub fn record_loss(&mut self, loss: LockLoss, now: Instant) {
         // A lock that is found missing after its lease has ended was not revoked.
         self.check_lease(now);
         if matches!(loss, LockLoss::Expired(_)) {
             self.lease.ends_at = self.lease.ends_at.min(now);
         }
         self.loss.get_or_insert(loss);
-        self.stop(now);
+        self.begin_stopping(now);
     }
 
     /// Returns the action that is due, and the time at which to poll again.
@@ -105,8 +105,8 @@ impl StopSchedule {
         let Some(since) = self.stopping_since else {
             return (JobAction::Run, Some(self.lease.terminate_at(self.grace)));
         };
-        let by_lease = (!matches!(self.loss, Some(LockLoss::Revoked(_)))).then(|| self.lease.kill_at());
-        match since.checked_add(self.grace).into_iter().chain(by_lease).min() {
+        let lease_deadline = (!matches!(self.loss, Some(LockLoss::Revoked(_)))).then(|| self.lease.kill_at());
+        match since.checked_add(self.grace).into_iter().chain(lease_deadline).min() {
             Some(kill_at) if kill_at <= now => (JobAction::Kill, None),
             kill_at => (JobAction::Terminate, kill_at),
         }
@@ -116,7 +116,7 @@ impl StopSchedule {
         if self.loss.is_none() && self.lease.terminate_at(self.grace) <= now {
             let reason = "its lease is about to end: Lockgate or its upstream does not answer, or max_hold is reached";
             self.loss = Some(LockLoss::Unrenewed(reason.to_owned()));
-            self.stop(now);
+            self.begin_stopping(now);
         }
     }
 }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     fn lease_until(ends_at: Instant) -> ConfirmedLease {
-        ConfirmedLease { length: Duration::from_secs(30), ends_at }
+        ConfirmedLease { duration: Duration::from_secs(30), ends_at }
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
         ];
         for (loss, lost_s, kill_s) in losses {
             let (mut schedule, at) = schedule(60);
-            schedule.lose(loss.clone(), at(lost_s));
+            schedule.record_loss(loss.clone(), at(lost_s));
             assert_eq!(schedule.poll(at(lost_s)).1, kill_s.map(at), "{loss:?}");
         }
     }
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn stopping_under_a_held_lock_is_no_loss() {
         let (mut schedule, at) = schedule(10);
-        schedule.stop(at(1));
+        schedule.begin_stopping(at(1));
         assert_eq!(schedule.poll(at(2)), (JobAction::Terminate, Some(at(11))));
         assert_eq!((schedule.poll(at(11)).0, schedule.loss()), (JobAction::Kill, None));
     }

@@ -7,14 +7,14 @@ use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use super::lease::{ConfirmedLease, LockLoss};
-use super::line::{self, ANSWER_MAX, ExecLock, LockTarget, MoveError, NoLock, READ_TIMEOUT};
+use super::lock::{self, AcquireError, ExecLock, LockTarget, READ_TIMEOUT, REPLY_TIMEOUT, ReconnectError};
 use super::supervisor::SupervisorEvent;
 use crate::protocol::frame::{Value, decode};
 
 /// Maximum interval between checks that the lock is still held. It bounds how long a command runs without the lock.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const HOLD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The shortest pause between two requests.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
+const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(5);
 /// The node renews at half of the lease. Extending this often leaves nearly a whole lease for any outage.
 const EXTENSIONS_PER_LEASE: u32 = 10;
 
@@ -22,11 +22,11 @@ const EXTENSIONS_PER_LEASE: u32 = 10;
 pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_running: &PipeReader) {
     let send = |event| drop(events.send(event));
     let release =
-        |client, fence| send(SupervisorEvent::Released(target.release(client, fence, Instant::now() + ANSWER_MAX)));
-    let lock = match line::acquire(target, job_running) {
+        |client, fence| send(SupervisorEvent::Released(target.release(client, fence, Instant::now() + REPLY_TIMEOUT)));
+    let lock = match lock::acquire(target, job_running) {
         Ok(lock) => lock,
-        Err(NoLock::Cancelled) => return release(None, None),
-        Err(why) => return send(SupervisorEvent::NotAcquired(why)),
+        Err(AcquireError::Cancelled) => return release(None, None),
+        Err(reason) => return send(SupervisorEvent::NotAcquired(reason)),
     };
     send(SupervisorEvent::Acquired { fence: lock.fence });
     let mut monitor = LeaseMonitor::new(target, lock);
@@ -34,7 +34,7 @@ pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_run
         Ok(()) => {
             let fence = monitor.lock.fence;
             // Outstanding replies are read first, or one of them would be taken for the reply to the release.
-            release(monitor.skip_replies().ok().map(|()| monitor.lock.client), Some(fence));
+            release(monitor.drain_replies().ok().map(|()| monitor.lock.client), Some(fence));
         }
         Err(loss) => {
             send(SupervisorEvent::Lost(loss));
@@ -61,7 +61,7 @@ struct LeaseMonitor<'a> {
     /// The requests without a reply, and when they were sent.
     pending: VecDeque<(LeaseRequest, Instant)>,
     /// The longest lease that was confirmed, up to `--ttl`.
-    length: Option<Duration>,
+    lease_duration: Option<Duration>,
     next_request_at: Instant,
     next_extension_at: Instant,
 }
@@ -70,7 +70,7 @@ impl<'a> LeaseMonitor<'a> {
     fn new(target: &'a LockTarget, lock: ExecLock) -> Self {
         let now = Instant::now();
         let pending = VecDeque::new();
-        LeaseMonitor { target, lock, pending, length: None, next_request_at: now, next_extension_at: now }
+        LeaseMonitor { target, lock, pending, lease_duration: None, next_request_at: now, next_extension_at: now }
     }
 
     /// Returns when the job has ended or the lock is lost.
@@ -82,7 +82,7 @@ impl<'a> LeaseMonitor<'a> {
             {
                 self.reconnect(error.to_string(), None)?;
             }
-            match self.lock.client.frame(Instant::now() + READ_TIMEOUT) {
+            match self.lock.client.read_frame(Instant::now() + READ_TIMEOUT) {
                 Ok(frame) => self.handle_frame(&frame)?.into_iter().for_each(&confirm),
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => self.reconnect(error.to_string(), None)?,
                 Err(_) if self.wait_for_input(job_running) => {}
@@ -93,13 +93,13 @@ impl<'a> LeaseMonitor<'a> {
 
     /// Waits until there is input or a request is due. Returns `false` once the job has ended.
     fn wait_for_input(&self, job_running: &PipeReader) -> bool {
-        line::wait_for_input(&self.lock.client, job_running, self.pending.is_empty().then_some(self.next_request_at))
+        lock::wait_for_input(&self.lock.client, job_running, self.pending.is_empty().then_some(self.next_request_at))
     }
 
     fn send_requests(&mut self) -> io::Result<()> {
-        let LockTarget { exec, owner, .. } = self.target;
+        let LockTarget { options: exec, owner, .. } = self.target;
         let (key, owner, now) = (exec.key.as_bytes(), owner.as_bytes(), Instant::now());
-        self.next_request_at = now + self.extension_interval().min(LOOK_EVERY);
+        self.next_request_at = now + self.extension_interval().min(HOLD_CHECK_INTERVAL);
         if now < self.next_extension_at {
             self.pending.push_back((LeaseRequest::Position, now));
             return self.lock.client.send(&[b"LOCK.POSITION", key, owner]);
@@ -111,7 +111,7 @@ impl<'a> LeaseMonitor<'a> {
     }
 
     fn extension_interval(&self) -> Duration {
-        (self.length.unwrap_or(self.target.exec.ttl) / EXTENSIONS_PER_LEASE).max(PAUSE_MIN)
+        (self.lease_duration.unwrap_or(self.target.options.ttl) / EXTENSIONS_PER_LEASE).max(MIN_REQUEST_INTERVAL)
     }
 
     /// Returns the lease if the frame confirms it.
@@ -121,12 +121,12 @@ impl<'a> LeaseMonitor<'a> {
             return self.handle_push(parts).map(|()| None);
         }
         let Some((request, sent_at)) = self.pending.pop_front() else { return Ok(None) };
-        let ttl = self.target.exec.ttl;
-        let left = match (request, &reply) {
+        let ttl = self.target.options.ttl;
+        let remaining = match (request, &reply) {
             (LeaseRequest::Position, Value::Null | Value::Integer(1..)) => return Err(revoked()),
             // The user may not read the lease. The node is alive, renews at half of it, and pushes `lock.lost` if it cannot.
             (LeaseRequest::Info, Value::Error(line)) if line.starts_with(b"NOPERM") => {
-                self.length = Some(ttl);
+                self.lease_duration = Some(ttl);
                 ttl / 2
             }
             // The previous lease still applies, and the request is repeated later.
@@ -136,17 +136,17 @@ impl<'a> LeaseMonitor<'a> {
                     return Err(revoked());
                 }
                 // A lock without expiry has a `ttl` of -1.
-                let left_ms = info.get("ttl").and_then(Value::as_integer).unwrap_or(0);
-                u64::try_from(left_ms).map_or(ttl, Duration::from_millis).min(ttl)
+                let remaining_ms = info.get("ttl").and_then(Value::as_integer).unwrap_or(0);
+                u64::try_from(remaining_ms).map_or(ttl, Duration::from_millis).min(ttl)
             }
         };
-        let length = self.length.unwrap_or_default().max(left);
-        self.length = Some(length);
+        let lease_duration = self.lease_duration.unwrap_or_default().max(remaining);
+        self.lease_duration = Some(lease_duration);
         // If reads work and writes do not, the next request tries again.
-        let was_extended = left >= length - length / EXTENSIONS_PER_LEASE;
+        let was_extended = remaining >= lease_duration - lease_duration / EXTENSIONS_PER_LEASE;
         self.next_extension_at = if was_extended { sent_at + self.extension_interval() } else { sent_at };
         self.next_request_at = self.next_request_at.min(sent_at + self.extension_interval());
-        Ok(Some(ConfirmedLease { length, ends_at: sent_at + left }))
+        Ok(Some(ConfirmedLease { duration: lease_duration, ends_at: sent_at + remaining }))
     }
 
     fn handle_push(&mut self, parts: &[Value<'_>]) -> Result<(), LockLoss> {
@@ -161,18 +161,18 @@ impl<'a> LeaseMonitor<'a> {
         }
     }
 
-    fn reconnect(&mut self, why: String, to: Option<&str>) -> Result<(), LockLoss> {
-        self.lock.moves(self.target, to).map_err(|error| match error {
-            MoveError::NotHeld => revoked(),
-            MoveError::Unreachable => LockLoss::Unrenewed(why),
+    fn reconnect(&mut self, cause: String, replacement: Option<&str>) -> Result<(), LockLoss> {
+        self.lock.reconnect(self.target, replacement).map_err(|error| match error {
+            ReconnectError::NotHeld => revoked(),
+            ReconnectError::Unreachable => LockLoss::Unrenewed(cause),
         })?;
         self.pending.clear();
         Ok(())
     }
 
-    fn skip_replies(&mut self) -> io::Result<()> {
-        let until = Instant::now() + LOOK_EVERY;
-        self.pending.drain(..).try_for_each(|_| self.lock.client.reply(until).map(drop))
+    fn drain_replies(&mut self) -> io::Result<()> {
+        let deadline = Instant::now() + HOLD_CHECK_INTERVAL;
+        self.pending.drain(..).try_for_each(|_| self.lock.client.read_reply(deadline).map(drop))
     }
 }
 

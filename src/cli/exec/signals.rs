@@ -8,10 +8,10 @@ use nix::sys::signal::{SigSet, Signal, raise};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::process::WaitStatus;
 
-use crate::cli::FAILURE;
+use crate::cli::EXIT_FAILURE;
 
 /// The signals that are forwarded to the command.
-pub(super) const FORWARDED: [Signal; 6] =
+pub(super) const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2];
 
 /// A signal that this process has received.
@@ -42,7 +42,7 @@ pub(super) struct SignalReader(SignalFd);
 impl SignalReader {
     /// Blocks the signals. Threads and processes that are started afterwards inherit that.
     pub fn new() -> io::Result<Self> {
-        let signals = SigSet::from_iter(FORWARDED.into_iter().chain([Signal::SIGCHLD]));
+        let signals = SigSet::from_iter(FORWARDED_SIGNALS.into_iter().chain([Signal::SIGCHLD]));
         signals.thread_block()?;
         Ok(SignalReader(SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?))
     }
@@ -79,7 +79,7 @@ pub(super) fn stop_ignoring_sigchld() -> io::Result<()> {
 }
 
 /// Terminates this process by `signal`, without a core dump. Returns only where the signal has no effect, as for process 1.
-pub(super) fn die_of(signal: Signal) -> ExitCode {
+pub(super) fn exit_by_signal(signal: Signal) -> ExitCode {
     let _ = prctl::set_dumpable(false);
     let _ = raise(signal);
     let _ = SigSet::from(signal).thread_unblock();
@@ -89,5 +89,5 @@ pub(super) fn die_of(signal: Signal) -> ExitCode {
 /// An exit status as a shell reports it.
 pub(super) fn shell_status(status: WaitStatus) -> u8 {
     let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
-    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(FAILURE)
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_FAILURE)
 }

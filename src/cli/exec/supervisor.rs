@@ -14,16 +14,16 @@ use nix::sys::signal::{SigSet, Signal};
 
 use super::job::{START_SIGNAL, SupervisedJob};
 use super::lease::{ConfirmedLease, JobAction, LockLoss, StopSchedule};
-use super::line::{ANSWER_MAX, LockTarget, NoLock, ReleaseOutcome};
+use super::lock::{AcquireError, LockTarget, REPLY_TIMEOUT, ReleaseOutcome};
 use super::signals::{self, ReceivedSignal, SignalReader};
 use super::wrapper::{Handoff, SUPERVISOR_NAME};
-use super::{Exec, escaped, failure, family, monitor, report};
-use crate::cli::FAILURE;
-use crate::cli::client::ServerPlace;
-use crate::config::units::show_duration;
+use super::{ExecOptions, escaped, monitor, print_diagnostic, process_tree, report_failure};
+use crate::cli::EXIT_FAILURE;
+use crate::cli::client::ServerTarget;
+use crate::config::units::format_duration;
 
 /// Exit code for a wait that timed out: `EX_TEMPFAIL` from `sysexits.h`.
-const NOT_IN_TIME: u8 = 75;
+const EXIT_WAIT_TIMED_OUT: u8 = 75;
 /// How long a release may delay the exit after a loss or an interrupted wait.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,7 +32,7 @@ pub(super) enum SupervisorEvent {
     Signal(ReceivedSignal),
     ChildExited,
     WrapperDied,
-    NotAcquired(NoLock),
+    NotAcquired(AcquireError),
     Acquired { fence: i64 },
     Confirmed(ConfirmedLease),
     Lost(LockLoss),
@@ -49,19 +49,19 @@ struct JobSupervisor {
     reporter: Option<JoinHandle<()>>,
 }
 
-pub(super) fn run(exec: Exec, place: ServerPlace, handoff: &Handoff) -> io::Result<ExitCode> {
+pub(super) fn run(exec: ExecOptions, server: ServerTarget, handoff: &Handoff) -> io::Result<ExitCode> {
     let _ = prctl::set_name(SUPERVISOR_NAME);
     let reader = SignalReader::new()?;
     SigSet::from(START_SIGNAL).thread_block()?;
     // Reopened, because the job must not inherit it.
     let wrapper = File::open(format!("/proc/self/fd/{}", handoff.pipe))?;
     nix::unistd::close(handoff.pipe)?;
-    let target = Arc::new(LockTarget { exec, place, owner: handoff.owner.clone() });
+    let target = Arc::new(LockTarget { options: exec, server, owner: handoff.owner.clone() });
     let ((sender, events), (job_ended, job_running)) = (mpsc::channel(), io::pipe()?);
     let mut supervisor = JobSupervisor { target, events, sender, job_running: Some(job_running), reporter: None };
-    supervisor.spawn(move |_, events| relay_own_signals(&reader, events))?;
-    supervisor.spawn(move |_, events| relay_wrapper_signals(wrapper, events))?;
-    supervisor.spawn(move |target, events| monitor::run(target, events, &job_ended))?;
+    supervisor.spawn_thread(move |_, events| relay_own_signals(&reader, events))?;
+    supervisor.spawn_thread(move |_, events| relay_wrapper_signals(wrapper, events))?;
+    supervisor.spawn_thread(move |target, events| monitor::run(target, events, &job_ended))?;
     match supervisor.await_lock() {
         Ok((fence, lease)) => supervisor.run_job(fence, lease),
         Err(code) => Ok(code),
@@ -86,7 +86,10 @@ fn relay_wrapper_signals(pipe: File, events: &Sender<SupervisorEvent>) {
 }
 
 impl JobSupervisor {
-    fn spawn(&self, work: impl FnOnce(&LockTarget, &Sender<SupervisorEvent>) + Send + 'static) -> io::Result<()> {
+    fn spawn_thread(
+        &self,
+        work: impl FnOnce(&LockTarget, &Sender<SupervisorEvent>) + Send + 'static,
+    ) -> io::Result<()> {
         let (target, sender) = (self.target.clone(), self.sender.clone());
         thread::Builder::new().spawn(move || work(&target, &sender)).map(drop)
     }
@@ -99,15 +102,15 @@ impl JobSupervisor {
         }
     }
 
-    fn key(&self) -> String {
-        escaped(&self.target.exec.key)
+    fn escaped_key(&self) -> String {
+        escaped(&self.target.options.key)
     }
 
     /// Waits for the lock and for a confirmed lease that is long enough to start the job.
     fn await_lock(&mut self) -> Result<(i64, ConfirmedLease), ExitCode> {
-        let Exec { wait, ttl, grace, .. } = self.target.exec;
+        let ExecOptions { wait, ttl, grace, .. } = self.target.options;
         let (mut fence, mut deadline) = (0, None);
-        let why = loop {
+        let reason = loop {
             match self.next_event(deadline) {
                 Some(SupervisorEvent::Acquired { fence: granted }) => {
                     (fence, deadline) = (granted, Instant::now().checked_add(ttl));
@@ -115,22 +118,24 @@ impl JobSupervisor {
                 Some(SupervisorEvent::Confirmed(lease)) if Instant::now() < lease.terminate_at(grace) => {
                     return Ok((fence, lease));
                 }
-                Some(SupervisorEvent::NotAcquired(NoLock::InTime)) => {
+                Some(SupervisorEvent::NotAcquired(AcquireError::TimedOut)) => {
                     let within =
-                        if wait.is_zero() { String::new() } else { format!(" within {}", show_duration(wait)) };
-                    report(&format!("'{}' was not free{within}", self.key()));
-                    return Err(ExitCode::from(NOT_IN_TIME));
+                        if wait.is_zero() { String::new() } else { format!(" within {}", format_duration(wait)) };
+                    print_diagnostic(&format!("'{}' was not free{within}", self.escaped_key()));
+                    return Err(ExitCode::from(EXIT_WAIT_TIMED_OUT));
                 }
-                Some(SupervisorEvent::NotAcquired(NoLock::Refused(why) | NoLock::Cut(why))) => {
-                    return Err(failure(&escaped(&why)));
+                Some(SupervisorEvent::NotAcquired(
+                    AcquireError::Refused(reason) | AcquireError::Disconnected(reason),
+                )) => {
+                    return Err(report_failure(&escaped(&reason)));
                 }
                 Some(SupervisorEvent::Signal(ReceivedSignal { signal, .. })) if !signals::is_ignored(signal) => {
                     self.release(CLEANUP_TIMEOUT);
-                    return Err(signals::die_of(signal));
+                    return Err(signals::exit_by_signal(signal));
                 }
                 Some(SupervisorEvent::WrapperDied) => {
                     self.release(CLEANUP_TIMEOUT);
-                    return Err(ExitCode::from(FAILURE));
+                    return Err(ExitCode::from(EXIT_FAILURE));
                 }
                 Some(SupervisorEvent::Lost(loss)) => break escaped(loss.reason()),
                 None => break "its lease could not be confirmed in time; check Lockgate, or raise --ttl".to_owned(),
@@ -138,7 +143,10 @@ impl JobSupervisor {
             }
         };
         self.release(CLEANUP_TIMEOUT);
-        Err(failure(&format!("the lock '{}' is lost ({why}); the command was not started", self.key())))
+        Err(report_failure(&format!(
+            "the lock '{}' is lost ({reason}); the command was not started",
+            self.escaped_key()
+        )))
     }
 
     /// Releases the lock, or ends the wait for it.
@@ -156,16 +164,19 @@ impl JobSupervisor {
     }
 
     fn run_job(&mut self, fence: i64, lease: ConfirmedLease) -> io::Result<ExitCode> {
-        let mut schedule = StopSchedule::new(lease, self.target.exec.grace);
+        let mut schedule = StopSchedule::new(lease, self.target.options.grace);
         let status = SupervisedJob::spawn(&self.target, fence).map(|job| self.supervise(job, &mut schedule));
         let mut is_lost = schedule.loss().is_some();
-        match self.release(if is_lost { CLEANUP_TIMEOUT } else { ANSWER_MAX }) {
+        match self.release(if is_lost { CLEANUP_TIMEOUT } else { REPLY_TIMEOUT }) {
             ReleaseOutcome::NotHeld if !is_lost => {
-                report(&format!("the lock '{}' was lost before the command ended", self.key()));
+                print_diagnostic(&format!("the lock '{}' was lost before the command ended", self.escaped_key()));
                 is_lost = true;
             }
             ReleaseOutcome::Failed if !is_lost => {
-                report(&format!("could not release '{}'; it stays locked until its lease ends", self.key()));
+                print_diagnostic(&format!(
+                    "could not release '{}'; it stays locked until its lease ends",
+                    self.escaped_key()
+                ));
             }
             _ => {}
         }
@@ -173,7 +184,7 @@ impl JobSupervisor {
             let _ = reporter.join();
         }
         // Losing the lock is a failure even if the command succeeded.
-        status.map(|status| ExitCode::from(if is_lost && status == 0 { FAILURE } else { status }))
+        status.map(|status| ExitCode::from(if is_lost && status == 0 { EXIT_FAILURE } else { status }))
     }
 
     /// Returns the command's status when the job's last process is gone.
@@ -185,7 +196,7 @@ impl JobSupervisor {
         while job.reap() {
             let now = Instant::now();
             if job.status().is_some() {
-                schedule.stop(now);
+                schedule.begin_stopping(now);
             }
             let (action, mut wake_at) = schedule.poll(now);
             if let Some(loss) = schedule.loss() {
@@ -198,16 +209,16 @@ impl JobSupervisor {
                     } else {
                         job.terminate()
                     }
-                    (last_action, next_scan_at) = (action, Instant::now() + family::LOOK_EVERY);
+                    (last_action, next_scan_at) = (action, Instant::now() + process_tree::SCAN_INTERVAL);
                 }
                 wake_at = Some(wake_at.map_or(next_scan_at, |at| at.min(next_scan_at)));
             }
             for event in self.next_event(wake_at).into_iter().chain(self.events.try_iter()) {
                 match event {
                     SupervisorEvent::Signal(received) => job.forward(received),
-                    SupervisorEvent::WrapperDied => schedule.stop(Instant::now()),
+                    SupervisorEvent::WrapperDied => schedule.begin_stopping(Instant::now()),
                     SupervisorEvent::Confirmed(lease) => schedule.confirm(lease),
-                    SupervisorEvent::Lost(loss) => schedule.lose(loss, Instant::now()),
+                    SupervisorEvent::Lost(loss) => schedule.record_loss(loss, Instant::now()),
                     _ => {}
                 }
             }
@@ -215,14 +226,14 @@ impl JobSupervisor {
         if let Some(loss) = schedule.loss() {
             self.report_loss(loss);
         }
-        job.status().unwrap_or(FAILURE)
+        job.status().unwrap_or(EXIT_FAILURE)
     }
 
     fn report_loss(&mut self, loss: &LockLoss) {
         if self.reporter.is_none() {
             let message =
-                format!("the lock '{}' is lost ({}); stopping the command", self.key(), escaped(loss.reason()));
-            self.reporter = thread::Builder::new().spawn(move || report(&message)).ok();
+                format!("the lock '{}' is lost ({}); stopping the command", self.escaped_key(), escaped(loss.reason()));
+            self.reporter = thread::Builder::new().spawn(move || print_diagnostic(&message)).ok();
         }
     }
 }

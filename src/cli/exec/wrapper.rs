@@ -11,11 +11,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpid, getsid};
 use rustix::process::WaitStatus;
 
-use super::family::{self, Relative};
-use super::line::{self, LockTarget};
-use super::signals::{self, FORWARDED, SignalReader};
-use super::{Exec, escaped, failure};
-use crate::cli::client::ServerPlace;
+use super::lock::{self, LockTarget};
+use super::process_tree::{self, ProcessEntry};
+use super::signals::{self, FORWARDED_SIGNALS, SignalReader};
+use super::{ExecOptions, escaped, report_failure};
+use crate::cli::client::ServerTarget;
 
 /// The supervisor's name in `ps`. It does not contain "lockgate", so killing `exec` by name leaves it to clean up.
 pub(super) const SUPERVISOR_NAME: &std::ffi::CStr = c"lock-supervisor";
@@ -41,30 +41,30 @@ impl Handoff {
     }
 }
 
-pub(super) fn run(exec: &Exec, place: impl FnOnce() -> Result<ServerPlace, ExitCode>) -> io::Result<ExitCode> {
+pub(super) fn run(exec: &ExecOptions, server: impl FnOnce() -> Result<ServerTarget, ExitCode>) -> io::Result<ExitCode> {
     signals::stop_ignoring_sigchld()?;
-    let (reader, owner) = (SignalReader::new()?, line::owner());
+    let (reader, owner) = (SignalReader::new()?, lock::owner());
     // A shell that replaced itself with this process may have left it children, such as the `tee` of a redirection.
-    let inherited = family::children();
-    family::adopts()?;
+    let inherited = process_tree::children();
+    process_tree::become_subreaper()?;
     let (supervisor, mut pipe) = spawn_supervisor(&owner)?;
     let (status, was_interrupted) = forward_signals(&reader, supervisor, &mut pipe);
     let signal = status.terminating_signal().and_then(|signal| Signal::try_from(signal).ok());
-    if let Some(signal) = signal.filter(|signal| FORWARDED.contains(signal)) {
-        return Ok(signals::die_of(signal));
+    if let Some(signal) = signal.filter(|signal| FORWARDED_SIGNALS.contains(signal)) {
+        return Ok(signals::exit_by_signal(signal));
     }
     if status.signaled() {
         kill_orphans(supervisor, &inherited);
-        if let Ok(place) = place() {
-            let target = LockTarget { exec: exec.clone(), place, owner };
+        if let Ok(server) = server() {
+            let target = LockTarget { options: exec.clone(), server, owner };
             target.release(None, None, Instant::now() + RELEASE_TIMEOUT);
         }
-        return Ok(failure(&format!("the supervisor of '{}' died; the command was killed", escaped(&exec.key))));
+        return Ok(report_failure(&format!("the supervisor of '{}' died; the command was killed", escaped(&exec.key))));
     }
     let code = signals::shell_status(status);
     // A shell continues its script or loop after Ctrl-C unless its child dies of SIGINT.
     if was_interrupted && code == 128 + Signal::SIGINT as u8 {
-        return Ok(signals::die_of(Signal::SIGINT));
+        return Ok(signals::exit_by_signal(Signal::SIGINT));
     }
     Ok(ExitCode::from(code))
 }
@@ -87,7 +87,7 @@ fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter
     loop {
         let mut received = reader.receive();
         if received.signal == Signal::SIGCHLD {
-            if let Some(status) = family::reap(supervisor).status {
+            if let Some(status) = process_tree::reap(supervisor).status {
                 return (status, was_interrupted);
             }
             continue;
@@ -102,14 +102,14 @@ fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter
 
 /// Kills what a dead supervisor has left behind. Nothing renews the lock any more, so there is no grace period.
 fn kill_orphans(supervisor: Pid, inherited: &[Pid]) {
-    while family::reap(supervisor).has_children {
-        let orphans: Vec<Relative> = family::relatives(inherited).collect();
+    while process_tree::reap(supervisor).has_children {
+        let orphans: Vec<ProcessEntry> = process_tree::scan_descendants(inherited).collect();
         if orphans.is_empty() && !inherited.is_empty() {
             return;
         }
         for orphan in orphans {
             let _ = kill(orphan.pid, Signal::SIGKILL);
         }
-        std::thread::sleep(family::LOOK_EVERY);
+        std::thread::sleep(process_tree::SCAN_INTERVAL);
     }
 }

@@ -3,13 +3,13 @@
 use base64::Engine;
 use serde_json::{Map, Value, json};
 
-use crate::domain::{Fence, Level};
-use crate::events::shown;
-use crate::store::value::Fields;
+use crate::domain::{Fence, PriorityLevel};
+use crate::events::bytes_to_json;
+use crate::store::value::LockValue;
 
 /// A lock that was read from the upstream or is to be imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct LockRecord {
     pub key: Vec<u8>,
     pub owner: Vec<u8>,
     /// The remaining lease; `None` for a lock without expiry.
@@ -21,32 +21,32 @@ pub(super) struct Record {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum LockKind {
     /// Acquired with `SET NX`. The value is the owner.
-    Plain,
+    SetNx,
     /// Acquired with `LOCK.*`. If `fence` is `None`, the import assigns a new one.
-    Long { fence: Option<Fence>, level: Level, acquired_at_ms: Option<u64>, meta: Vec<u8> },
+    Fenced { fence: Option<Fence>, level: PriorityLevel, acquired_at_ms: Option<u64>, meta: Vec<u8> },
 }
 
-impl Record {
+impl LockRecord {
     /// Parses a lock key's value. Returns `None` for a claim, which is not a granted lock yet.
-    pub(super) fn of_value(key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Option<Record> {
-        let Some(fields) = Fields::read(value) else {
-            return Some(Record { key: key.into(), owner: value.into(), ttl_ms, kind: LockKind::Plain });
+    pub(super) fn from_value(key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Option<LockRecord> {
+        let Some(fields) = LockValue::parse(value) else {
+            return Some(LockRecord { key: key.into(), owner: value.into(), ttl_ms, kind: LockKind::SetNx });
         };
-        let Fields { owner, fence, level, acquired_at_ms, meta, is_claim, .. } = fields;
+        let LockValue { owner, fence, level, acquired_at_ms, meta, is_claim, .. } = fields;
         let kind =
-            LockKind::Long { fence: Some(fence), level, acquired_at_ms: Some(acquired_at_ms), meta: meta.into() };
-        (!is_claim).then(|| Record { key: key.into(), owner: owner.into(), ttl_ms, kind })
+            LockKind::Fenced { fence: Some(fence), level, acquired_at_ms: Some(acquired_at_ms), meta: meta.into() };
+        (!is_claim).then(|| LockRecord { key: key.into(), owner: owner.into(), ttl_ms, kind })
     }
 
     pub(super) fn to_json(&self) -> Value {
         let mut object = Map::new();
-        object.insert("key".into(), shown(&self.key));
-        object.insert("owner".into(), shown(&self.owner));
+        object.insert("key".into(), bytes_to_json(&self.key));
+        object.insert("owner".into(), bytes_to_json(&self.owner));
         object.insert("ttl_ms".into(), json!(self.ttl_ms));
         let (fence, level, at, meta) = match &self.kind {
-            LockKind::Plain => (Value::Null, Value::Null, Value::Null, Value::Null),
-            LockKind::Long { fence, level, acquired_at_ms, meta } => {
-                (json!(fence.map(|fence| fence.0)), json!(level.name()), json!(acquired_at_ms), shown(meta))
+            LockKind::SetNx => (Value::Null, Value::Null, Value::Null, Value::Null),
+            LockKind::Fenced { fence, level, acquired_at_ms, meta } => {
+                (json!(fence.map(|fence| fence.0)), json!(level.name()), json!(acquired_at_ms), bytes_to_json(meta))
             }
         };
         object.insert("fence".into(), fence);
@@ -57,7 +57,7 @@ impl Record {
     }
 
     /// Parses one line. Without `fence` the lock gets a new one; with `"fence": null` it is a `SET NX` lock.
-    pub(super) fn of_json(line: &str) -> Result<Record, String> {
+    pub(super) fn from_json(line: &str) -> Result<LockRecord, String> {
         let object = match serde_json::from_str(line) {
             Ok(Value::Object(object)) => object,
             Ok(_) => return Err("is not a JSON object; `jq -c '.[]'` turns an array into one object per line".into()),
@@ -65,42 +65,48 @@ impl Record {
                 return Err(format!("is not valid JSON ({error}); write one object per line, as `jq -c` does"));
             }
         };
-        const KNOWN: [&str; 7] = ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at"];
-        if let Some(unknown) = object.keys().find(|name| !KNOWN.contains(&name.as_str())) {
-            return Err(format!("has an unknown field '{unknown}'; the fields are {}", KNOWN.join(", ")));
+        const KNOWN_FIELDS: [&str; 7] = ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at"];
+        if let Some(unknown) = object.keys().find(|name| !KNOWN_FIELDS.contains(&name.as_str())) {
+            return Err(format!("has an unknown field '{unknown}'; the fields are {}", KNOWN_FIELDS.join(", ")));
         }
-        let key = bytes(&object, "key")?.ok_or("has no key")?;
-        let is_plain = object.get("fence").is_some_and(Value::is_null);
+        let key = bytes_field(&object, "key")?.ok_or("has no key")?;
+        let is_set_nx = object.get("fence").is_some_and(Value::is_null);
         // The value of a SET NX may be empty.
-        let owner = bytes(&object, "owner")?.filter(|owner| is_plain || !owner.is_empty()).ok_or("has no owner")?;
-        let ttl_ms = number(&object, "ttl_ms")?;
+        let owner =
+            bytes_field(&object, "owner")?.filter(|owner| is_set_nx || !owner.is_empty()).ok_or("has no owner")?;
+        let ttl_ms = number_field(&object, "ttl_ms")?;
         if ttl_ms == Some(0) {
             return Err("has a ttl_ms of 0; leave such locks out".into());
         }
-        let kind = if is_plain {
-            LockKind::Plain
+        let kind = if is_set_nx {
+            LockKind::SetNx
         } else {
             let level = match object.get("priority") {
-                None | Some(Value::Null) => Level::default(),
-                Some(Value::String(name)) => Level::parse(name.trim().as_bytes())
+                None | Some(Value::Null) => PriorityLevel::default(),
+                Some(Value::String(name)) => PriorityLevel::parse(name.trim().as_bytes())
                     .ok_or_else(|| format!("has an unknown priority '{name}'; use low, normal, high or critical"))?,
                 Some(_) => return Err("has a priority that is not a string".into()),
             };
             if ttl_ms.is_none() {
                 return Err("has no ttl_ms, which is optional only for SET NX locks (\"fence\": null)".into());
             }
-            let fence = number(&object, "fence")?;
-            if fence.is_some_and(|fence| !(1..=crate::store::value::FENCE_MAX).contains(&fence)) {
+            let fence = number_field(&object, "fence")?;
+            if fence.is_some_and(|fence| !(1..=crate::store::value::MAX_FENCE).contains(&fence)) {
                 return Err("has a fence that is not between 1 and 2^53 - 1".into());
             }
-            let meta = bytes(&object, "meta")?.unwrap_or_default();
-            LockKind::Long { fence: fence.map(Fence), level, acquired_at_ms: number(&object, "acquired_at")?, meta }
+            let meta = bytes_field(&object, "meta")?.unwrap_or_default();
+            LockKind::Fenced {
+                fence: fence.map(Fence),
+                level,
+                acquired_at_ms: number_field(&object, "acquired_at")?,
+                meta,
+            }
         };
-        Ok(Record { key, owner, ttl_ms, kind })
+        Ok(LockRecord { key, owner, ttl_ms, kind })
     }
 }
 
-fn bytes(object: &Map<String, Value>, name: &str) -> Result<Option<Vec<u8>>, String> {
+fn bytes_field(object: &Map<String, Value>, name: &str) -> Result<Option<Vec<u8>>, String> {
     match object.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone().into_bytes())),
@@ -115,7 +121,7 @@ fn bytes(object: &Map<String, Value>, name: &str) -> Result<Option<Vec<u8>>, Str
     }
 }
 
-fn number(object: &Map<String, Value>, name: &str) -> Result<Option<u64>, String> {
+fn number_field(object: &Map<String, Value>, name: &str) -> Result<Option<u64>, String> {
     match object.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(value) => {
@@ -137,25 +143,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again() {
-        let long =
-            LockKind::Long { fence: Some(Fence(7)), level: Level::High, acquired_at_ms: Some(5), meta: b"\xff".into() };
-        for kind in [LockKind::Plain, long] {
-            let record = Record { key: b"k\xff".into(), owner: "Ä\n".into(), ttl_ms: Some(1500), kind };
-            assert_eq!(Record::of_json(&record.to_json().to_string()), Ok(record));
+    fn a_record_round_trips_through_json() {
+        let fenced = LockKind::Fenced {
+            fence: Some(Fence(7)),
+            level: PriorityLevel::High,
+            acquired_at_ms: Some(5),
+            meta: b"\xff".into(),
+        };
+        for kind in [LockKind::SetNx, fenced] {
+            let record = LockRecord { key: b"k\xff".into(), owner: "Ä\n".into(), ttl_ms: Some(1500), kind };
+            assert_eq!(LockRecord::from_json(&record.to_json().to_string()), Ok(record));
         }
     }
 
     #[test]
-    fn a_table_of_locks_needs_no_fences() {
-        let read = Record::of_json(r#"{"key": "k", "owner": "w1", "ttl_ms": 60000}"#);
-        let kind = LockKind::Long { fence: None, level: Level::Normal, acquired_at_ms: None, meta: Vec::new() };
-        assert_eq!(read, Ok(Record { key: b"k".into(), owner: b"w1".into(), ttl_ms: Some(60_000), kind }));
+    fn the_fence_is_optional_on_import() {
+        let read = LockRecord::from_json(r#"{"key": "k", "owner": "w1", "ttl_ms": 60000}"#);
+        let kind =
+            LockKind::Fenced { fence: None, level: PriorityLevel::Normal, acquired_at_ms: None, meta: Vec::new() };
+        assert_eq!(read, Ok(LockRecord { key: b"k".into(), owner: b"w1".into(), ttl_ms: Some(60_000), kind }));
     }
 
     #[test]
-    fn a_wrong_line_says_what_is_wrong() {
-        for (line, why) in [
+    fn an_invalid_line_reports_the_problem() {
+        for (line, reason) in [
             ("[]", "is not a JSON object; `jq -c '.[]'` turns an array into one object per line"),
             (r#"{"owner": "a"}"#, "has no key"),
             (r#"{"key": "a", "owner": ""}"#, "has no owner"),
@@ -173,7 +184,7 @@ mod tests {
                 "has no ttl_ms, which is optional only for SET NX locks (\"fence\": null)",
             ),
         ] {
-            assert_eq!(Record::of_json(line), Err(why.to_owned()), "{line}");
+            assert_eq!(LockRecord::from_json(line), Err(reason.to_owned()), "{line}");
         }
     }
 }

@@ -10,28 +10,28 @@ use std::time::{Duration, Instant};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 use serde_json::json;
 
-use super::client::{Client, ServerPlace};
-use super::table::table;
-use super::{FAILURE, print};
+use super::client::{BlockingClient, ServerTarget};
+use super::table::format_table;
+use super::{EXIT_FAILURE, print};
 use crate::domain::WallClock;
-use crate::events::shown;
+use crate::events::bytes_to_json;
 use crate::text::{escape_json, print_error};
-use snapshot::{LockRow, Snapshot, look};
-use view::{LOCK_HEAD, Press, TopView, lock_cells};
+use snapshot::{LockRow, Snapshot, fetch_snapshot};
+use view::{KeyPress, LOCK_HEADERS, TopView, lock_cells};
 
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the live view until the user quits, or prints one snapshot for JSON output or without a terminal.
-pub(super) fn top(place: &ServerPlace, every: Duration, as_json: bool) -> ExitCode {
-    let done = match !as_json && io::stdout().is_terminal() && io::stdin().is_terminal() {
-        true => live(place, every).map(|()| ExitCode::SUCCESS),
-        false => once(place, as_json),
+pub(super) fn top(server: &ServerTarget, interval: Duration, as_json: bool) -> ExitCode {
+    let result = match !as_json && io::stdout().is_terminal() && io::stdin().is_terminal() {
+        true => run_live_view(server, interval).map(|()| ExitCode::SUCCESS),
+        false => print_once(server, as_json),
     };
-    match done {
+    match result {
         Ok(code) => code,
         Err(error) => {
-            print_error(format_args!("{place}: {}", place.explain(error)));
-            ExitCode::from(FAILURE)
+            print_error(format_args!("{server}: {}", server.diagnose_error(error)));
+            ExitCode::from(EXIT_FAILURE)
         }
     }
 }
@@ -40,40 +40,40 @@ fn now_ms() -> u64 {
     WallClock::default().unix_us() / 1000
 }
 
-fn once(place: &ServerPlace, as_json: bool) -> io::Result<ExitCode> {
-    let mut view = TopView::new(place.to_string());
-    view.snapshot = look(&mut place.connect(CONNECT_MAX)?, None, now_ms())?;
+fn print_once(server: &ServerTarget, as_json: bool) -> io::Result<ExitCode> {
+    let mut view = TopView::new(server.to_string());
+    view.snapshot = fetch_snapshot(&mut server.connect(CONNECT_TIMEOUT)?, None, now_ms())?;
     if let Some(error) = view.snapshot.list_error.take() {
         return Err(io::Error::other(error));
     }
-    if view.snapshot.is_cut {
+    if view.snapshot.is_truncated {
         print_error("the list is truncated; 'lockgate locks list' prints all locks");
     }
     if as_json {
-        let locks = view.locks().into_iter().map(|lock| {
+        let locks = view.visible_locks().into_iter().map(|lock| {
             let LockRow { key, owner, fence, priority, waiters, ttl_ms, held_ms, meta } = lock;
             json!({
-                "key": shown(key), "owner": shown(owner), "fence": fence, "priority": priority, "waiters": waiters,
-                "ttl_ms": ttl_ms, "held_ms": held_ms, "meta": shown(meta),
+                "key": bytes_to_json(key), "owner": bytes_to_json(owner), "fence": fence, "priority": priority, "waiters": waiters,
+                "ttl_ms": ttl_ms, "held_ms": held_ms, "meta": bytes_to_json(meta),
             })
         });
         return Ok(print(&escape_json(&format!("{}\n", serde_json::Value::Array(locks.collect())))));
     }
-    let rows: Vec<Vec<String>> = view.locks().into_iter().map(|lock| lock_cells(lock).to_vec()).collect();
-    Ok(print(&table(&LOCK_HEAD, &[2, 6], &rows)))
+    let rows: Vec<Vec<String>> = view.visible_locks().into_iter().map(|lock| lock_cells(lock).to_vec()).collect();
+    Ok(print(&format_table(&LOCK_HEADERS, &[2, 6], &rows)))
 }
 
-fn live(place: &ServerPlace, every: Duration) -> io::Result<()> {
+fn run_live_view(server: &ServerTarget, interval: Duration) -> io::Result<()> {
     // Connects before switching to the alternate screen, so that a connection error stays visible.
-    let mut client = Some(place.connect(CONNECT_MAX)?);
-    let mut view = TopView::new(place.to_string());
+    let mut client = Some(server.connect(CONNECT_TIMEOUT)?);
+    let mut view = TopView::new(server.to_string());
     let mut terminal = ratatui::init();
-    let mut shown = || -> io::Result<()> {
+    let mut event_loop = || -> io::Result<()> {
         let mut next = Instant::now();
         loop {
             if next <= Instant::now() {
-                refresh(place, &mut client, &mut view);
-                next = Instant::now() + every;
+                refresh(server, &mut client, &mut view);
+                next = Instant::now() + interval;
             }
             terminal.draw(|frame| view.draw(frame))?;
             if !event::poll(next.saturating_duration_since(Instant::now()))? {
@@ -83,18 +83,18 @@ fn live(place: &ServerPlace, every: Duration) -> io::Result<()> {
             if key.kind == KeyEventKind::Release {
                 continue;
             }
-            let press = match key.code {
+            let key_press = match key.code {
                 KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Ok(()),
-                KeyCode::Char(letter) => Press::Letter(letter),
-                KeyCode::Enter => Press::Enter,
-                KeyCode::Esc => Press::Escape,
-                KeyCode::Backspace => Press::Backspace,
-                KeyCode::Up => Press::Up,
-                KeyCode::Down => Press::Down,
+                KeyCode::Char(letter) => KeyPress::Char(letter),
+                KeyCode::Enter => KeyPress::Enter,
+                KeyCode::Esc => KeyPress::Escape,
+                KeyCode::Backspace => KeyPress::Backspace,
+                KeyCode::Up => KeyPress::Up,
+                KeyCode::Down => KeyPress::Down,
                 _ => continue,
             };
             let before = view.selected();
-            if view.pressed(press) {
+            if view.handle_key(key_press) {
                 return Ok(());
             }
             if view.selected() != before {
@@ -102,29 +102,29 @@ fn live(place: &ServerPlace, every: Duration) -> io::Result<()> {
             }
         }
     };
-    let done = shown();
+    let result = event_loop();
     ratatui::restore();
-    done
+    result
 }
 
 /// Fetches a new snapshot. After an error the connection is dropped, and the next refresh reconnects.
-fn refresh(place: &ServerPlace, client: &mut Option<Client>, view: &mut TopView) {
-    let looked = client.take().map_or_else(|| place.connect(CONNECT_MAX), Ok).and_then(|mut open| {
-        let snapshot = look(&mut open, view.selected().as_deref(), now_ms())?;
+fn refresh(server: &ServerTarget, client: &mut Option<BlockingClient>, view: &mut TopView) {
+    let result = client.take().map_or_else(|| server.connect(CONNECT_TIMEOUT), Ok).and_then(|mut open| {
+        let snapshot = fetch_snapshot(&mut open, view.selected().as_deref(), now_ms())?;
         *client = Some(open);
         Ok(snapshot)
     });
-    match looked {
+    match result {
         Ok(snapshot) => {
             let Snapshot { granted, uptime_s, .. } = view.snapshot;
             let seconds = snapshot.uptime_s.saturating_sub(uptime_s);
-            let is_same = uptime_s > 0 && snapshot.granted >= granted;
-            if is_same && seconds > 0 {
-                view.rate = Some((snapshot.granted - granted) as f64 / seconds as f64);
+            let is_same_process = uptime_s > 0 && snapshot.granted >= granted;
+            if is_same_process && seconds > 0 {
+                view.grants_per_second = Some((snapshot.granted - granted) as f64 / seconds as f64);
             }
             view.snapshot = snapshot;
-            view.trouble = None;
+            view.refresh_error = None;
         }
-        Err(error) => view.trouble = Some(error.to_string()),
+        Err(error) => view.refresh_error = Some(error.to_string()),
     }
 }

@@ -6,43 +6,43 @@ use ratatui::style::{Modifier, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Cell, Paragraph, Row, Table, TableState};
 
-use super::snapshot::{LockRow, Snapshot, WaitRow};
-use crate::cli::table::{text, time};
+use super::snapshot::{LockRow, Snapshot, WaitEdge};
+use crate::cli::table::{escape_truncated, format_duration_ms};
 use crate::text::escape;
 
 /// The sort order of the lock table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum SortOrder {
     Waiters,
     Held,
     Expires,
     Key,
 }
 
-impl Order {
+impl SortOrder {
     fn next(self) -> Self {
         match self {
-            Order::Waiters => Order::Held,
-            Order::Held => Order::Expires,
-            Order::Expires => Order::Key,
-            Order::Key => Order::Waiters,
+            SortOrder::Waiters => SortOrder::Held,
+            SortOrder::Held => SortOrder::Expires,
+            SortOrder::Expires => SortOrder::Key,
+            SortOrder::Key => SortOrder::Waiters,
         }
     }
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Order::Waiters => "waiters",
-            Order::Held => "held",
-            Order::Expires => "expires",
-            Order::Key => "key",
+            SortOrder::Waiters => "waiters",
+            SortOrder::Held => "held",
+            SortOrder::Expires => "expires",
+            SortOrder::Key => "key",
         }
     }
 }
 
 /// A key that was pressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Press {
-    Letter(char),
+pub(super) enum KeyPress {
+    Char(char),
     Enter,
     Escape,
     Backspace,
@@ -55,68 +55,72 @@ pub(super) enum Press {
 pub(super) struct TopView {
     pub snapshot: Snapshot,
     /// Grants per second since the previous refresh.
-    pub rate: Option<f64>,
-    pub order: Order,
+    pub grants_per_second: Option<f64>,
+    pub order: SortOrder,
     pub filter: String,
-    is_typing: bool,
+    is_editing_filter: bool,
     /// Show the wait-for graph instead of the lock table.
     pub shows_graph: bool,
     selected: usize,
     /// The error of the last refresh, if it failed.
-    pub trouble: Option<String>,
-    place: String,
+    pub refresh_error: Option<String>,
+    address: String,
 }
 
 impl TopView {
-    pub(super) fn new(place: String) -> Self {
+    pub(super) fn new(address: String) -> Self {
         TopView {
             snapshot: Snapshot::default(),
-            rate: None,
-            order: Order::Waiters,
+            grants_per_second: None,
+            order: SortOrder::Waiters,
             filter: String::new(),
-            is_typing: false,
+            is_editing_filter: false,
             shows_graph: false,
             selected: 0,
-            trouble: None,
-            place,
+            refresh_error: None,
+            address,
         }
     }
 
     /// Handles a key press. Returns `true` to quit.
-    pub(super) fn pressed(&mut self, press: Press) -> bool {
-        match (self.is_typing, press) {
-            (true, Press::Letter(letter)) => self.filter.push(letter),
-            (true, Press::Backspace) => drop(self.filter.pop()),
-            (true, Press::Enter) => self.is_typing = false,
-            (_, Press::Escape) => {
+    pub(super) fn handle_key(&mut self, press: KeyPress) -> bool {
+        match (self.is_editing_filter, press) {
+            (true, KeyPress::Char(letter)) => self.filter.push(letter),
+            (true, KeyPress::Backspace) => drop(self.filter.pop()),
+            (true, KeyPress::Enter) => self.is_editing_filter = false,
+            (_, KeyPress::Escape) => {
                 self.filter.clear();
-                self.is_typing = false;
+                self.is_editing_filter = false;
             }
-            (false, Press::Letter('q')) => return true,
-            (false, Press::Letter('/')) => self.is_typing = true,
-            (false, Press::Letter('s')) => self.order = self.order.next(),
-            (false, Press::Letter('b')) => self.shows_graph = !self.shows_graph,
-            (false, Press::Down | Press::Letter('j')) => self.selected += 1,
-            (_, Press::Up) | (false, Press::Letter('k')) => self.selected = self.selected.saturating_sub(1),
-            (true, Press::Down) => self.selected += 1,
+            (false, KeyPress::Char('q')) => return true,
+            (false, KeyPress::Char('/')) => self.is_editing_filter = true,
+            (false, KeyPress::Char('s')) => self.order = self.order.next(),
+            (false, KeyPress::Char('b')) => self.shows_graph = !self.shows_graph,
+            (false, KeyPress::Down | KeyPress::Char('j')) => self.selected += 1,
+            (_, KeyPress::Up) | (false, KeyPress::Char('k')) => self.selected = self.selected.saturating_sub(1),
+            (true, KeyPress::Down) => self.selected += 1,
             (false, _) => {}
         }
-        self.selected = self.selected.min(self.locks().len().saturating_sub(1));
+        self.selected = self.selected.min(self.visible_locks().len().saturating_sub(1));
         false
     }
 
     /// The locks that match the filter, sorted.
-    pub(super) fn locks(&self) -> Vec<&LockRow> {
-        let wanted = self.filter.to_lowercase();
-        let has = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_lowercase().contains(&wanted);
-        let mut locks: Vec<&LockRow> =
-            self.snapshot.locks.iter().filter(|lock| has(&lock.key) || has(&lock.owner) || has(&lock.meta)).collect();
+    pub(super) fn visible_locks(&self) -> Vec<&LockRow> {
+        let needle = self.filter.to_lowercase();
+        let matches_filter = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_lowercase().contains(&needle);
+        let mut locks: Vec<&LockRow> = self
+            .snapshot
+            .locks
+            .iter()
+            .filter(|lock| matches_filter(&lock.key) || matches_filter(&lock.owner) || matches_filter(&lock.meta))
+            .collect();
         locks.sort_by(|one, other| {
             let by_order = match self.order {
-                Order::Waiters => other.waiters.cmp(&one.waiters),
-                Order::Held => other.held_ms.cmp(&one.held_ms),
-                Order::Expires => one.ttl_ms.unwrap_or(u64::MAX).cmp(&other.ttl_ms.unwrap_or(u64::MAX)),
-                Order::Key => std::cmp::Ordering::Equal,
+                SortOrder::Waiters => other.waiters.cmp(&one.waiters),
+                SortOrder::Held => other.held_ms.cmp(&one.held_ms),
+                SortOrder::Expires => one.ttl_ms.unwrap_or(u64::MAX).cmp(&other.ttl_ms.unwrap_or(u64::MAX)),
+                SortOrder::Key => std::cmp::Ordering::Equal,
             };
             by_order.then_with(|| one.key.cmp(&other.key))
         });
@@ -125,48 +129,48 @@ impl TopView {
 
     /// The key whose queue is shown.
     pub(super) fn selected(&self) -> Option<Vec<u8>> {
-        self.locks().get(self.selected).map(|lock| lock.key.clone())
+        self.visible_locks().get(self.selected).map(|lock| lock.key.clone())
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
-        let [head, body, queue, foot] = Layout::vertical([
+        let [head, body, queue, footer] = Layout::vertical([
             Constraint::Length(3),
             Constraint::Min(5),
             Constraint::Length(if self.shows_graph { 0 } else { 9 }),
             Constraint::Length(1),
         ])
         .areas(frame.area());
-        frame.render_widget(Paragraph::new(self.head()), head);
+        frame.render_widget(Paragraph::new(self.header_lines()), head);
         if self.shows_graph {
             self.draw_graph(frame, body);
         } else {
             self.draw_locks(frame, body);
             self.draw_queue(frame, queue);
         }
-        let keys = match (self.is_typing, self.filter.is_empty()) {
+        let keys = match (self.is_editing_filter, self.filter.is_empty()) {
             (true, _) => format!("filter: {}_   Enter keeps it, Esc clears it", self.filter),
             (false, true) => "q quit   / filter   s sort   b who blocks whom   ↑↓ select".to_owned(),
             (false, false) => format!("filter: {}   Esc clears it   s sort   b who blocks whom   q quit", self.filter),
         };
-        frame.render_widget(Paragraph::new(keys).style(Style::new().add_modifier(Modifier::DIM)), foot);
+        frame.render_widget(Paragraph::new(keys).style(Style::new().add_modifier(Modifier::DIM)), footer);
     }
 
-    fn head(&self) -> Vec<Line<'static>> {
+    fn header_lines(&self) -> Vec<Line<'static>> {
         let Snapshot { version, uptime_s, granted, timeouts, deadlocks, waiting, hand_over_p50, hand_over_p99, .. } =
             &self.snapshot;
-        let first = match &self.trouble {
-            Some(why) => format!("{}: {why}", self.place),
-            None => format!("Lockgate {version} at {}, up {}", self.place, time(uptime_s * 1000)),
+        let first = match &self.refresh_error {
+            Some(reason) => format!("{}: {reason}", self.address),
+            None => format!("Lockgate {version} at {}, up {}", self.address, format_duration_ms(uptime_s * 1000)),
         };
-        let rate = self.rate.map_or(String::new(), |rate| format!(" ({rate:.0}/s)"));
+        let rate = self.grants_per_second.map_or(String::new(), |rate| format!(" ({rate:.0}/s)"));
         let second = format!(
             "locks {}{}   waiting {waiting}   granted {granted}{rate}   timed out {timeouts}   deadlocks {deadlocks}   hand-over {hand_over_p50} ms, p99 {hand_over_p99} ms",
             self.snapshot.locks.len(),
-            if self.snapshot.is_cut { "+" } else { "" },
+            if self.snapshot.is_truncated { "+" } else { "" },
         );
-        let health = match self.snapshot.health.as_ref().or(self.snapshot.list_error.as_ref()) {
+        let health = match self.snapshot.health_problem.as_ref().or(self.snapshot.list_error.as_ref()) {
             Some(problem) => Line::from(escape(problem)).style(Style::new().add_modifier(Modifier::REVERSED)),
-            None if self.trouble.is_some() => Line::default(),
+            None if self.refresh_error.is_some() => Line::default(),
             None => Line::from("the upstream is healthy"),
         };
         vec![
@@ -177,7 +181,7 @@ impl TopView {
     }
 
     fn draw_locks(&self, frame: &mut Frame<'_>, area: Rect) {
-        let rows = self.locks().into_iter().map(|lock| {
+        let rows = self.visible_locks().into_iter().map(|lock| {
             let row = Row::new(lock_cells(lock).map(Cell::from));
             if lock.ttl_ms.is_none() { row.style(Style::new().add_modifier(Modifier::ITALIC)) } else { row }
         });
@@ -191,21 +195,21 @@ impl TopView {
             Constraint::Length(17),
         ];
         let table = Table::new(rows, widths)
-            .header(Row::new(LOCK_HEAD).style(Style::new().add_modifier(Modifier::BOLD)))
+            .header(Row::new(LOCK_HEADERS).style(Style::new().add_modifier(Modifier::BOLD)))
             .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED))
             .block(Block::bordered().title(format!("locks, by {}", self.order.name())));
         frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(Some(self.selected)));
     }
 
     fn draw_queue(&self, frame: &mut Frame<'_>, area: Rect) {
-        let rows = self.snapshot.queue.iter().enumerate().map(|(place, waiter)| {
+        let rows = self.snapshot.queue.iter().enumerate().map(|(index, waiter)| {
             Row::new([
-                (place + 1).to_string(),
-                text(&waiter.owner, 60),
+                (index + 1).to_string(),
+                escape_truncated(&waiter.owner, 60),
                 waiter.priority.clone(),
-                time(waiter.waited_ms),
-                time(waiter.left_ms),
-                text(&waiter.node, 40),
+                format_duration_ms(waiter.waited_ms),
+                format_duration_ms(waiter.remaining_ms),
+                escape_truncated(&waiter.node, 40),
             ])
         });
         let widths = [
@@ -216,42 +220,42 @@ impl TopView {
             Constraint::Length(9),
             Constraint::Fill(1),
         ];
-        let of = self.selected().map_or(String::new(), |key| format!(" for {}", text(&key, 60)));
+        let title_suffix = self.selected().map_or(String::new(), |key| format!(" for {}", escape_truncated(&key, 60)));
         let head = Row::new(["", "WAITER", "PRIORITY", "WAITED", "TIMEOUT", "NODE"]);
         let table = Table::new(rows, widths)
             .header(head.style(Style::new().add_modifier(Modifier::BOLD)))
-            .block(Block::bordered().title(format!("queue{of}")));
+            .block(Block::bordered().title(format!("queue{title_suffix}")));
         frame.render_widget(table, area);
     }
 
     fn draw_graph(&self, frame: &mut Frame<'_>, area: Rect) {
         let lines: Vec<Line<'static>> = match self.snapshot.edges.is_empty() {
             true => vec![Line::from("no waiters")],
-            false => chains(&self.snapshot.edges).into_iter().map(Line::from).collect(),
+            false => wait_tree_lines(&self.snapshot.edges).into_iter().map(Line::from).collect(),
         };
         frame.render_widget(Paragraph::new(lines).block(Block::bordered().title("who blocks whom")), area);
     }
 }
 
 /// The column headers of the lock table.
-pub(super) const LOCK_HEAD: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
+pub(super) const LOCK_HEADERS: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
 
 /// The cells of one row of the lock table.
 pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
     let fence = if lock.fence == 0 { String::new() } else { lock.fence.to_string() };
     [
-        text(&lock.key, 80),
-        text(&lock.owner, 60),
+        escape_truncated(&lock.key, 80),
+        escape_truncated(&lock.owner, 60),
         lock.waiters.to_string(),
-        lock.held_ms.map_or(String::new(), time),
-        lock.ttl_ms.map_or("never".to_owned(), time),
+        lock.held_ms.map_or(String::new(), format_duration_ms),
+        lock.ttl_ms.map_or("never".to_owned(), format_duration_ms),
         lock.priority.clone(),
         fence,
     ]
 }
 
 /// Renders the wait-for graph as trees. Each root is a holder that is not waiting, with its waiters below it. Cycles come last.
-pub(super) fn chains(edges: &[WaitRow]) -> Vec<String> {
+pub(super) fn wait_tree_lines(edges: &[WaitEdge]) -> Vec<String> {
     let waits = |name: &[u8]| edges.iter().any(|edge| edge.waiter == name);
     let mut roots: Vec<&[u8]> = edges.iter().map(|edge| &edge.holder[..]).filter(|name| !waits(name)).collect();
     roots.sort_unstable();
@@ -259,28 +263,39 @@ pub(super) fn chains(edges: &[WaitRow]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut shown: Vec<&[u8]> = Vec::new();
     for root in roots {
-        lines.push(format!("{} holds", text(root, 60)));
-        below(edges, root, 1, &mut shown, &mut lines);
+        lines.push(format!("{} holds", escape_truncated(root, 60)));
+        push_waiters(edges, root, 1, &mut shown, &mut lines);
     }
     // The remaining waiters are in a cycle or wait for one.
     for edge in edges {
         if !shown.contains(&&edge.waiter[..]) {
-            lines.push(format!("{} (in a cycle)", text(&edge.holder, 60)));
-            below(edges, &edge.holder, 1, &mut shown, &mut lines);
+            lines.push(format!("{} (in a cycle)", escape_truncated(&edge.holder, 60)));
+            push_waiters(edges, &edge.holder, 1, &mut shown, &mut lines);
         }
     }
     lines
 }
 
-fn below<'a>(edges: &'a [WaitRow], name: &[u8], depth: usize, shown: &mut Vec<&'a [u8]>, lines: &mut Vec<String>) {
+fn push_waiters<'a>(
+    edges: &'a [WaitEdge],
+    name: &[u8],
+    depth: usize,
+    shown: &mut Vec<&'a [u8]>,
+    lines: &mut Vec<String>,
+) {
     for edge in edges.iter().filter(|edge| edge.holder == name) {
-        let WaitRow { waiter, resource, waited_ms, .. } = edge;
-        let step = "  ".repeat(depth);
-        lines.push(format!("{step}└ {}: {} has waited {}", text(resource, 60), text(waiter, 60), time(*waited_ms)));
+        let WaitEdge { waiter, resource, waited_ms, .. } = edge;
+        let indent = "  ".repeat(depth);
+        lines.push(format!(
+            "{indent}└ {}: {} has waited {}",
+            escape_truncated(resource, 60),
+            escape_truncated(waiter, 60),
+            format_duration_ms(*waited_ms)
+        ));
         // Each waiter's subtree is shown only once, even if several paths lead to it.
         if !shown.contains(&&waiter[..]) {
             shown.push(waiter);
-            below(edges, waiter, depth + 1, shown, lines);
+            push_waiters(edges, waiter, depth + 1, shown, lines);
         }
     }
 }
@@ -322,12 +337,12 @@ mod tests {
         view
     }
 
-    fn edge(waiter: &str, resource: &str, holder: &str) -> WaitRow {
-        WaitRow { waiter: waiter.into(), resource: resource.into(), holder: holder.into(), waited_ms: 2000 }
+    fn edge(waiter: &str, resource: &str, holder: &str) -> WaitEdge {
+        WaitEdge { waiter: waiter.into(), resource: resource.into(), holder: holder.into(), waited_ms: 2000 }
     }
 
     fn keys(view: &TopView) -> Vec<String> {
-        view.locks().iter().map(|lock| text(&lock.key, 60)).collect()
+        view.visible_locks().iter().map(|lock| escape_truncated(&lock.key, 60)).collect()
     }
 
     fn screen(view: &TopView) -> String {
@@ -339,54 +354,54 @@ mod tests {
     }
 
     #[test]
-    fn the_order_goes_round() {
+    fn the_sort_key_cycles_through_the_orders() {
         let mut view = view();
         assert_eq!(keys(&view), ["deploy", "orders:2", "orders:1"]);
-        view.pressed(Press::Letter('s'));
+        view.handle_key(KeyPress::Char('s'));
         assert_eq!(keys(&view), ["orders:1", "deploy", "orders:2"], "held longest first");
         for _ in 0..2 {
-            view.pressed(Press::Letter('s'));
+            view.handle_key(KeyPress::Char('s'));
         }
         assert_eq!(keys(&view), ["deploy", "orders:1", "orders:2"]);
     }
 
     #[test]
-    fn a_filter_looks_at_keys_and_owners() {
+    fn the_filter_matches_keys_and_owners() {
         let mut view = view();
         for letter in "/ORD".chars() {
-            view.pressed(Press::Letter(letter));
+            view.handle_key(KeyPress::Char(letter));
         }
         assert_eq!(keys(&view), ["orders:2", "orders:1"]);
-        view.pressed(Press::Enter);
-        assert!(!view.pressed(Press::Down) && view.selected() == Some(b"orders:1".to_vec()));
-        view.pressed(Press::Down);
+        view.handle_key(KeyPress::Enter);
+        assert!(!view.handle_key(KeyPress::Down) && view.selected() == Some(b"orders:1".to_vec()));
+        view.handle_key(KeyPress::Down);
         assert_eq!(view.selected(), Some(b"orders:1".to_vec()), "there is nothing below");
-        view.pressed(Press::Escape);
+        view.handle_key(KeyPress::Escape);
         assert_eq!(keys(&view).len(), 3);
-        assert!(view.pressed(Press::Letter('q')));
+        assert!(view.handle_key(KeyPress::Char('q')));
     }
 
     #[test]
-    fn the_screen_shows_locks_and_the_queue_of_the_one_that_is_chosen() {
-        let told = screen(&view());
+    fn the_screen_shows_the_locks_and_the_selected_queue() {
+        let rendered = screen(&view());
         for part in ["locks, by waiters", "KEY", "deploy", "bob", "queue for deploy", "dan", "1.5s", "q quit"] {
-            assert!(told.contains(part), "{part} in\n{told}");
+            assert!(rendered.contains(part), "{part} in\n{rendered}");
         }
     }
 
     #[test]
-    fn one_key_shows_who_blocks_whom() {
+    fn the_b_key_shows_the_wait_for_graph() {
         let mut view = view();
-        view.pressed(Press::Letter('b'));
-        let told = screen(&view);
+        view.handle_key(KeyPress::Char('b'));
+        let rendered = screen(&view);
         for part in
             ["who blocks whom", "bob holds", "  └ deploy: dan has waited 2.0s", "    └ orders:2: eve has waited 2.0s"]
         {
-            assert!(told.contains(part), "{part} in\n{told}");
+            assert!(rendered.contains(part), "{part} in\n{rendered}");
         }
-        let circle = [edge("a", "x", "b"), edge("b", "y", "a")];
+        let cycle = [edge("a", "x", "b"), edge("b", "y", "a")];
         assert_eq!(
-            chains(&circle),
+            wait_tree_lines(&cycle),
             [
                 "b (in a cycle)",
                 "  └ x: a has waited 2.0s",

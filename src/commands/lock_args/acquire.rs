@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use super::words::{fence, level, lower_case, once, owner, syntax_error, ttl, wait};
-use crate::domain::{Fence, Level, OwnerId};
+use super::values::{
+    parse_fence, parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error, to_lowercase_in,
+};
+use crate::domain::{Fence, OwnerId, PriorityLevel};
 
 /// Whether a lock is tied to the connection that acquired it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Bond {
+pub enum ConnectionBinding {
     /// The lock expires at the end of its lease.
     #[default]
     None,
@@ -27,10 +29,10 @@ pub struct AcquireArgs {
     /// The maximum wait; 0 means do not wait.
     pub wait_ms: u64,
     /// The priority level, if the client specified one.
-    pub level: Option<Level>,
+    pub level: Option<PriorityLevel>,
     /// Free-form metadata, visible to every client that can read the key.
     pub meta: Arc<[u8]>,
-    pub bond: Bond,
+    pub binding: ConnectionBinding,
 }
 
 impl AcquireArgs {
@@ -39,22 +41,24 @@ impl AcquireArgs {
     pub(super) fn parse(
         key: &[u8],
         owner_text: &[u8],
-        named_level: Option<Level>,
+        positional_level: Option<PriorityLevel>,
         options: &[&[u8]],
     ) -> Result<Self, String> {
-        let owner = owner(owner_text)?;
-        let (mut ttl_ms, mut wait_ms, mut level_option, mut meta, mut bond) = (None, None, None, None, None);
-        let mut words = options.iter();
-        while let Some(word) = words.next() {
-            let mut value = || words.next().copied().ok_or_else(|| syntax_error(word));
-            match lower_case(word, &mut [0; 9]) {
-                b"ttl" => once(&mut ttl_ms, word, ttl(value()?))?,
-                b"wait" => once(&mut wait_ms, word, wait(value()?))?,
-                b"priority" if named_level.is_none() => once(&mut level_option, word, level(value()?))?,
-                b"meta" => once(&mut meta, word, Ok(value()?))?,
-                b"keepalive" => once(&mut bond, word, Ok(Bond::KeepAlive))?,
-                b"ephemeral" => once(&mut bond, word, Ok(Bond::Ephemeral))?,
-                _ => return Err(syntax_error(word)),
+        let owner = parse_owner(owner_text)?;
+        let (mut ttl_ms, mut wait_ms, mut level_option, mut meta, mut binding) = (None, None, None, None, None);
+        let mut remaining = options.iter();
+        while let Some(option) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
+            match to_lowercase_in(option, &mut [0; 9]) {
+                b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"wait" => set_once(&mut wait_ms, option, parse_wait(value()?))?,
+                b"priority" if positional_level.is_none() => {
+                    set_once(&mut level_option, option, parse_level(value()?))?
+                }
+                b"meta" => set_once(&mut meta, option, Ok(value()?))?,
+                b"keepalive" => set_once(&mut binding, option, Ok(ConnectionBinding::KeepAlive))?,
+                b"ephemeral" => set_once(&mut binding, option, Ok(ConnectionBinding::Ephemeral))?,
+                _ => return Err(syntax_error(option)),
             }
         }
         Ok(AcquireArgs {
@@ -62,9 +66,9 @@ impl AcquireArgs {
             owner,
             ttl_ms,
             wait_ms: wait_ms.unwrap_or(0),
-            level: named_level.or(level_option),
+            level: positional_level.or(level_option),
             meta: meta.map(Arc::from).unwrap_or_default(),
-            bond: bond.unwrap_or_default(),
+            binding: binding.unwrap_or_default(),
         })
     }
 }
@@ -87,19 +91,19 @@ impl TransferArgs {
     /// Parses `key from to [TTL ms] [FENCE n]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let (mut ttl_ms, mut fence_option) = (None, None);
-        let mut words = args[3..].iter();
-        while let Some(word) = words.next() {
-            let mut value = || words.next().copied().ok_or_else(|| syntax_error(word));
-            match lower_case(word, &mut [0; 9]) {
-                b"ttl" => once(&mut ttl_ms, word, ttl(value()?))?,
-                b"fence" => once(&mut fence_option, word, fence(value()?))?,
-                _ => return Err(syntax_error(word)),
+        let mut remaining = args[3..].iter();
+        while let Some(option) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
+            match to_lowercase_in(option, &mut [0; 9]) {
+                b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"fence" => set_once(&mut fence_option, option, parse_fence(value()?))?,
+                _ => return Err(syntax_error(option)),
             }
         }
         Ok(TransferArgs {
             key: args[0].into(),
-            from: owner(args[1])?,
-            to: owner(args[2])?,
+            from: parse_owner(args[1])?,
+            to: parse_owner(args[2])?,
             ttl_ms,
             fence: fence_option,
         })

@@ -23,20 +23,23 @@
 //! ```
 
 mod acquire;
-mod looks;
-mod many;
-mod words;
+mod multi_key;
+mod operator;
+mod values;
 
 use std::slice;
 use std::sync::Arc;
 
-pub use acquire::{AcquireArgs, Bond, TransferArgs};
-pub use looks::{ConfigArgs, ListArgs, SlowLogArgs};
-pub use many::{AcquireAllArgs, KEYS_MAX};
+pub use acquire::{AcquireArgs, ConnectionBinding, TransferArgs};
+pub use multi_key::{AcquireAllArgs, KEYS_MAX};
+pub use operator::{ConfigArgs, ListArgs, SlowLogArgs};
 
 use super::lock_spec::lock_command;
-use crate::domain::{Fence, Level, OwnerId};
-use words::{count, fence, level, owner, single_option, ttl, unknown_command, wrong_number};
+use crate::domain::{Fence, OwnerId, PriorityLevel};
+use values::{
+    parse_count, parse_fence, parse_level, parse_owner, parse_single_option, parse_ttl, unknown_command_error,
+    wrong_arity_error,
+};
 
 /// A parsed `LOCK.*` command, classified by the component that executes it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -53,12 +56,12 @@ pub enum LockRequest {
 impl LockRequest {
     /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
     pub fn parse(args: &[&[u8]]) -> Result<LockRequest, String> {
-        let (name, rest) = name_and_rest(args)?;
+        let (name, rest) = split_command_name(args)?;
         match name {
             "lock.guard" => GuardArgs::parse(rest).map(LockRequest::Guard),
             "lock.config" => ConfigArgs::parse(rest).map(LockRequest::Config),
             "lock.help" => Ok(LockRequest::Help),
-            _ => LockCommand::of(name, args).map(LockRequest::Engine),
+            _ => LockCommand::parse_named(name, args).map(LockRequest::Engine),
         }
     }
 
@@ -86,7 +89,7 @@ pub struct GuardArgs {
 impl GuardArgs {
     fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let command = args[2..].iter().map(|arg| arg.to_vec()).collect();
-        Ok(GuardArgs { key: args[0].into(), fence: fence(args[1])?, command })
+        Ok(GuardArgs { key: args[0].into(), fence: parse_fence(args[1])?, command })
     }
 }
 
@@ -126,7 +129,7 @@ pub enum LockCommand {
         key: Arc<[u8]>,
         owner: OwnerId,
         /// The waiter's new priority level.
-        level: Level,
+        level: PriorityLevel,
     },
     Queue {
         key: Arc<[u8]>,
@@ -158,54 +161,56 @@ pub enum LockCommand {
 impl LockCommand {
     /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
     pub fn parse(args: &[&[u8]]) -> Result<LockCommand, String> {
-        let (name, _) = name_and_rest(args)?;
-        LockCommand::of(name, args)
+        let (name, _) = split_command_name(args)?;
+        LockCommand::parse_named(name, args)
     }
 
     /// Parses `args` for the command `name`. The caller must have checked the arity.
-    fn of(name: &'static str, args: &[&[u8]]) -> Result<LockCommand, String> {
-        let args_of = &args[1..];
-        let key = || Arc::<[u8]>::from(args_of[0]);
+    fn parse_named(name: &'static str, args: &[&[u8]]) -> Result<LockCommand, String> {
+        let params = &args[1..];
+        let key = || Arc::<[u8]>::from(params[0]);
         Ok(match name {
-            "lock.acquire" => LockCommand::Acquire(AcquireArgs::parse(args_of[0], args_of[1], None, &args_of[2..])?),
+            "lock.acquire" => LockCommand::Acquire(AcquireArgs::parse(params[0], params[1], None, &params[2..])?),
             "lock.priority" => {
-                let named_level = level(args_of[2])?;
-                LockCommand::Acquire(AcquireArgs::parse(args_of[0], args_of[1], Some(named_level), &args_of[3..])?)
+                let positional_level = parse_level(params[2])?;
+                LockCommand::Acquire(AcquireArgs::parse(params[0], params[1], Some(positional_level), &params[3..])?)
             }
             "lock.release" => {
-                let fence = single_option("fence", &args_of[2..])?.map(fence).transpose()?;
-                LockCommand::Release { key: key(), owner: owner(args_of[1])?, fence }
+                let fence = parse_single_option("fence", &params[2..])?.map(parse_fence).transpose()?;
+                LockCommand::Release { key: key(), owner: parse_owner(params[1])?, fence }
             }
             "lock.extend" | "lock.refresh" => {
-                let fence = single_option("fence", &args_of[3..])?.map(fence).transpose()?;
-                LockCommand::Extend { key: key(), owner: owner(args_of[1])?, ttl_ms: ttl(args_of[2])?, fence }
+                let fence = parse_single_option("fence", &params[3..])?.map(parse_fence).transpose()?;
+                LockCommand::Extend { key: key(), owner: parse_owner(params[1])?, ttl_ms: parse_ttl(params[2])?, fence }
             }
-            "lock.transfer" => LockCommand::Transfer(TransferArgs::parse(args_of)?),
+            "lock.transfer" => LockCommand::Transfer(TransferArgs::parse(params)?),
             "lock.info" => LockCommand::Info { key: key() },
-            "lock.position" => LockCommand::Position { key: key(), owner: owner(args_of[1])? },
-            "lock.cancel" => LockCommand::Cancel { key: key(), owner: owner(args_of[1])? },
-            "lock.promote" => LockCommand::Promote { key: key(), owner: owner(args_of[1])?, level: level(args_of[2])? },
+            "lock.position" => LockCommand::Position { key: key(), owner: parse_owner(params[1])? },
+            "lock.cancel" => LockCommand::Cancel { key: key(), owner: parse_owner(params[1])? },
+            "lock.promote" => {
+                LockCommand::Promote { key: key(), owner: parse_owner(params[1])?, level: parse_level(params[2])? }
+            }
             "lock.queue" => {
-                let count = single_option("count", &args_of[1..])?.map(count).transpose()?;
+                let count = parse_single_option("count", &params[1..])?.map(parse_count).transpose()?;
                 LockCommand::Queue { key: key(), count }
             }
-            "lock.list" => LockCommand::List(ListArgs::parse(args_of)?),
+            "lock.list" => LockCommand::List(ListArgs::parse(params)?),
             "lock.force" => LockCommand::Force { key: key() },
-            "lock.acquireall" => LockCommand::AcquireAll(AcquireAllArgs::parse(args_of)?),
+            "lock.acquireall" => LockCommand::AcquireAll(AcquireAllArgs::parse(params)?),
             "lock.releaseall" => {
-                let (keys, owner) = many::release_all(args_of)?;
+                let (keys, owner) = multi_key::parse_release_all(params)?;
                 LockCommand::ReleaseAll { keys, owner }
             }
-            "lock.slowlog" => LockCommand::SlowLog(SlowLogArgs::parse(args_of)?),
+            "lock.slowlog" => LockCommand::SlowLog(SlowLogArgs::parse(params)?),
             "lock.stats" => LockCommand::Stats,
             "lock.nodes" => LockCommand::Nodes,
             "lock.health" => LockCommand::Health,
             "lock.cleanup" => LockCommand::Cleanup,
             "lock.graph" => LockCommand::Graph,
             "lock.deadlocks" => {
-                LockCommand::Deadlocks { count: single_option("count", args_of)?.map(count).transpose()? }
+                LockCommand::Deadlocks { count: parse_single_option("count", params)?.map(parse_count).transpose()? }
             }
-            _ => return Err(unknown_command(args)),
+            _ => return Err(unknown_command_error(args)),
         })
     }
 
@@ -219,7 +224,7 @@ impl LockCommand {
     }
 
     /// The priority level specified in the command, if any.
-    pub fn level(&self) -> Option<Level> {
+    pub fn level(&self) -> Option<PriorityLevel> {
         match self {
             LockCommand::Acquire(args) => args.level,
             LockCommand::AcquireAll(args) => args.level,
@@ -229,7 +234,7 @@ impl LockCommand {
     }
 
     /// Whether the command can grant, extend, transfer or revoke a hold. An owner's own release does not count.
-    pub fn gives_or_takes(&self) -> bool {
+    pub fn changes_hold(&self) -> bool {
         matches!(
             self,
             LockCommand::Acquire(_)
@@ -241,7 +246,7 @@ impl LockCommand {
     }
 
     /// Whether the command changes state that other clients depend on, without changing who holds a lock.
-    pub fn is_about_others(&self) -> bool {
+    pub fn affects_other_clients(&self) -> bool {
         matches!(
             self,
             LockCommand::Promote { .. }
@@ -252,8 +257,8 @@ impl LockCommand {
     }
 
     /// Whether Lockgate continues the command later on its own upstream links, because the call waits or its lease is renewed.
-    pub fn needs_service(&self) -> bool {
-        self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.bond != Bond::None)
+    pub fn needs_background_link(&self) -> bool {
+        self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.binding != ConnectionBinding::None)
     }
 
     /// The lock keys of the command. Empty for commands that are not about specific keys.
@@ -285,7 +290,7 @@ impl LockCommand {
 
 /// Size limits for the arguments of `LOCK.*` commands, from the `[limits]` configuration section.
 #[derive(Clone, Copy, Debug)]
-pub struct NameLimits {
+pub struct LockArgLimits {
     /// Maximum owner length, in bytes.
     pub owner: u64,
     /// Maximum `META` length, in bytes.
@@ -295,10 +300,10 @@ pub struct NameLimits {
 impl LockCommand {
     /// Returns the error text if an owner or `META` exceeds `limits`. Both are copied into the lock's value, the waiter's registration and
     /// every script that may grant to the waiter.
-    pub fn too_long(&self, limits: &NameLimits) -> Option<String> {
-        let long = |what: &str, len: usize, limit: u64, key: &str| {
+    pub fn length_error(&self, limits: &LockArgLimits) -> Option<String> {
+        let check = |label: &str, len: usize, limit: u64, setting: &str| {
             (len as u64 > limit).then(|| {
-                format!("ERR {what} has {len} bytes, and at most {limit} are allowed; shorten it, or raise {key}")
+                format!("ERR {label} has {len} bytes, and at most {limit} are allowed; shorten it, or raise {setting}")
             })
         };
         let meta = match self {
@@ -307,8 +312,8 @@ impl LockCommand {
         };
         let owners = self.owners().into_iter().flatten();
         let owner = owners.map(|owner| owner.as_bytes().len()).max().unwrap_or(0);
-        long("the owner", owner, limits.owner, "limits.owner")
-            .or_else(|| long("META", meta, limits.meta, "limits.meta"))
+        check("the owner", owner, limits.owner, "limits.owner")
+            .or_else(|| check("META", meta, limits.meta, "limits.meta"))
     }
 
     fn owners(&self) -> [Option<&OwnerId>; 2] {
@@ -338,22 +343,22 @@ impl LockCommand {
 }
 
 /// Looks up the command and checks its arity. Returns the canonical lowercase name and the remaining arguments.
-fn name_and_rest<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(&'static str, &'b [&'a [u8]]), String> {
-    let spec = args.first().and_then(|name| lock_command(name)).ok_or_else(|| unknown_command(args))?;
-    if !spec.takes(args.len()) {
-        return Err(wrong_number(spec.name.as_bytes()));
+fn split_command_name<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(&'static str, &'b [&'a [u8]]), String> {
+    let spec = args.first().and_then(|name| lock_command(name)).ok_or_else(|| unknown_command_error(args))?;
+    if !spec.accepts_arg_count(args.len()) {
+        return Err(wrong_arity_error(spec.name.as_bytes()));
     }
     Ok((spec.name, &args[1..]))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::words::NUMBER_MAX;
+    use super::values::NUMBER_MAX;
     use super::*;
 
     fn parse(line: &str) -> Result<LockCommand, String> {
-        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        LockCommand::parse(&words)
+        let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        LockCommand::parse(&args)
     }
 
     fn acquire_args(line: &str) -> AcquireArgs {
@@ -367,20 +372,20 @@ mod tests {
     fn options_come_in_any_order_and_any_case() {
         let all = acquire_args("lock.Acquire k ann meta m wait 0 Priority HIGH ttl 9007199254740991 ephemeral");
         assert_eq!(
-            (all.ttl_ms, all.wait_ms, all.level, all.bond),
-            (Some(NUMBER_MAX), 0, Some(Level::High), Bond::Ephemeral)
+            (all.ttl_ms, all.wait_ms, all.level, all.binding),
+            (Some(NUMBER_MAX), 0, Some(PriorityLevel::High), ConnectionBinding::Ephemeral)
         );
         assert_eq!(&*all.meta, b"m");
-        assert_eq!(acquire_args("LOCK.PRIORITY k ann 3 WAIT 5").level, Some(Level::Critical));
+        assert_eq!(acquire_args("LOCK.PRIORITY k ann 3 WAIT 5").level, Some(PriorityLevel::Critical));
         assert_eq!(acquire_args("LOCK.ACQUIRE k ann").level, None);
-        assert_eq!(acquire_args("LOCK.ACQUIRE k ann").bond, Bond::None);
+        assert_eq!(acquire_args("LOCK.ACQUIRE k ann").binding, ConnectionBinding::None);
         assert!(parse("LOCK.ACQUIRE k ann WAIT 5").unwrap().may_wait());
         assert!(!parse("LOCK.ACQUIRE k ann WAIT 0").unwrap().may_wait());
     }
 
     #[test]
     fn a_repeated_or_unknown_option_is_a_syntax_error_that_names_it() {
-        for (line, word) in [
+        for (line, option) in [
             ("LOCK.ACQUIRE k ann TTL 5 ttl 5", "ttl"),
             ("LOCK.ACQUIRE k ann KEEPALIVE EPHEMERAL", "EPHEMERAL"),
             ("LOCK.ACQUIRE k ann KEEPALIVE KEEPALIVE", "KEEPALIVE"),
@@ -392,7 +397,7 @@ mod tests {
             ("LOCK.EXTEND k ann 5 TTL 5", "TTL"),
             ("LOCK.RELEASEALL 1 k ann TTL", "TTL"),
         ] {
-            assert_eq!(parse(line), Err(format!("ERR syntax error at '{word}'")), "{line}");
+            assert_eq!(parse(line), Err(format!("ERR syntax error at '{option}'")), "{line}");
         }
     }
 
@@ -418,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_owners_are_binary_but_for_the_separator() {
+    fn keys_and_owners_are_binary_safe_except_for_the_separator() {
         let command = LockCommand::parse(&[b"LOCK.POSITION", b"\x00{\xff", b"\r\n"]).unwrap();
         assert_eq!(&*command.keys()[0], b"\x00{\xff");
         assert_eq!(
@@ -428,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn arity_and_unknown_commands_are_worded_as_redis_words_them() {
+    fn arity_and_unknown_command_errors_match_redis() {
         for (line, name) in [
             ("LOCK.Acquire k", "lock.acquire"),
             ("LOCK.INFO", "lock.info"),
@@ -447,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_commands_read_their_words() {
+    fn the_other_commands_parse_their_args() {
         let command = |line: &str| parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
         let LockCommand::Transfer(transfer) = command("lock.transfer k ann bob fence 7 ttl 5") else {
             panic!("a transfer")
@@ -460,7 +465,7 @@ mod tests {
         let LockCommand::AcquireAll(all) = command("LOCK.ACQUIREALL 2 a b ann wait 5 priority 2") else {
             panic!("all")
         };
-        assert_eq!((all.keys.len(), all.wait_ms, all.level), (2, 5, Some(Level::High)));
+        assert_eq!((all.keys.len(), all.wait_ms, all.level), (2, 5, Some(PriorityLevel::High)));
         assert!(command("LOCK.ACQUIREALL 1 a ann WAIT 5").may_wait());
         assert!(!command("LOCK.ACQUIREALL 1 a ann").may_wait());
         assert_eq!(command("LOCK.RELEASEALL 2 a b ann").keys().len(), 2);
@@ -468,14 +473,14 @@ mod tests {
         assert_eq!(command("LOCK.SLOWLOG GET"), LockCommand::SlowLog(SlowLogArgs::Get(Some(10))));
         assert_eq!(command("lock.slowlog get -1"), LockCommand::SlowLog(SlowLogArgs::Get(None)));
         assert!(command("LOCK.STATS").keys().is_empty());
-        for wrong in [
+        for invalid in [
             "LOCK.TRANSFER k a b WAIT 5",
             "LOCK.QUEUE k COUNT",
             "LOCK.LIST 0 MATCH",
             "LOCK.ACQUIREALL 1 a ann META x",
             "LOCK.RELEASEALL 1 a ann b",
         ] {
-            assert!(parse(wrong).is_err_and(|line| line.starts_with("ERR syntax error at")), "{wrong}");
+            assert!(parse(invalid).is_err_and(|line| line.starts_with("ERR syntax error at")), "{invalid}");
         }
     }
 
@@ -503,13 +508,13 @@ mod tests {
 
     #[test]
     fn long_names_are_refused_with_the_setting_to_raise() {
-        let limits = NameLimits { owner: 3, meta: 4 };
-        let says = |line: &str| parse(line).unwrap().too_long(&limits);
+        let limits = LockArgLimits { owner: 3, meta: 4 };
+        let length_error = |line: &str| parse(line).unwrap().length_error(&limits);
         for line in ["LOCK.ACQUIRE k ann META four", "LOCK.TRANSFER k ann bob", "LOCK.INFO longkey", "LOCK.STATS"] {
-            assert_eq!(says(line), None, "{line}");
+            assert_eq!(length_error(line), None, "{line}");
         }
         assert_eq!(
-            says("LOCK.ACQUIRE k ann META fives"),
+            length_error("LOCK.ACQUIRE k ann META fives"),
             Some("ERR META has 5 bytes, and at most 4 are allowed; shorten it, or raise limits.meta".into())
         );
         for line in [
@@ -525,12 +530,12 @@ mod tests {
             "LOCK.ACQUIREALL 1 k anna",
             "LOCK.RELEASEALL 1 k anna",
         ] {
-            assert!(says(line).is_some_and(|error| error.contains("limits.owner")), "{line}");
+            assert!(length_error(line).is_some_and(|error| error.contains("limits.owner")), "{line}");
         }
     }
 
     #[test]
-    fn what_the_engine_does_not_answer_is_told_apart() {
+    fn guard_config_and_help_are_not_engine_commands() {
         let request = |line: &str| LockRequest::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
         let Ok(LockRequest::Guard(guard)) = request("LOCK.GUARD k 7 SET a b") else { panic!("a guard") };
         assert_eq!((guard.fence, guard.command.len()), (Fence(7), 3));

@@ -9,25 +9,25 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::super::Coordinator;
-use super::super::many::join_all;
-use super::super::peers::Question;
-use super::super::shards::Fed;
-use super::found::nothing;
-use super::words::{KnownWaits, read_keys, that_fit};
+use super::super::LockService;
+use super::super::acquire_all::join_all;
+use super::super::rpc::RpcRequest;
+use super::super::shards::Effects;
+use super::codec::{BlockingWaits, count_fitting_request, read_keys};
+use super::report::no_key;
 use super::{Suspect, held_by};
 use crate::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
 use crate::locks::Event;
-use crate::locks::survey::{Cycle, Survey};
+use crate::locks::merged_graph::{Cycle, MergedWaitGraph};
 use crate::locks::victim::VictimPolicy;
-use crate::locks::wait::{HeldBy, Hold, Told, Wait, WaitLink};
+use crate::locks::wait::{HeldBy, Hold, Wait, WaitEdge, WaitReport};
 use crate::testing::injected_bug;
 use crate::upstream::router::Router;
 
 /// The interval between periodic searches from new waits, in ms. They find cycles whose parts are on different nodes.
-const ROUND_MS: u64 = 200;
+const SEARCH_INTERVAL_MS: u64 = 200;
 /// Every nth periodic search starts from all waits.
-const ALL_EVERY: u64 = 25;
+const FULL_SEARCH_EVERY: u64 = 25;
 /// The pause between the two passes, in ms, which lets an imminent release complete.
 const CONFIRM_AFTER_MS: u64 = 40;
 /// Most RPC rounds per pass. A cycle that crosses nodes more often is not found.
@@ -35,17 +35,17 @@ const ROUNDS_MAX: usize = 64;
 /// Most cycles per pass. The rest are left to the next search.
 const CYCLES_MAX: usize = 64;
 /// Most keys read concurrently.
-const LOOKS_AT_ONCE: usize = 64;
+const READ_BATCH_SIZE: usize = 64;
 
 /// The result of one search pass.
 #[derive(Default)]
-struct Pass {
+struct SearchPass {
     cycles: Vec<Cycle>,
     /// A node did not respond or a key could not be read, so there may be more cycles.
     is_partial: bool,
 }
 
-impl Coordinator {
+impl LockService {
     /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker.
     pub(in super::super) async fn search_for_deadlocks(self: Arc<Self>, router: Rc<Router>) {
         if self.deadlocks.is_off() {
@@ -56,14 +56,14 @@ impl Coordinator {
             let is_empty = self.deadlocks.graph().is_empty();
             tokio::select! {
                 biased;
-                () = self.deadlocks.bell.notified() => {}
+                () = self.deadlocks.notify.notified() => {}
                 () = self.sleep_until(next_round), if !is_empty => {}
             }
             let mut starts = std::mem::take(&mut *self.deadlocks.suspects());
             if self.now() >= next_round {
-                next_round = self.now().plus_ms(ROUND_MS);
+                next_round = self.now().plus_ms(SEARCH_INTERVAL_MS);
                 rounds += 1;
-                starts.extend(self.deadlocks.graph().news(rounds.is_multiple_of(ALL_EVERY)));
+                starts.extend(self.deadlocks.graph().take_changed_waits(rounds.is_multiple_of(FULL_SEARCH_EVERY)));
             }
             if !starts.is_empty() {
                 let starts: Vec<CallId> = starts.into_iter().collect();
@@ -73,55 +73,60 @@ impl Coordinator {
     }
 
     async fn search(self: &Arc<Self>, router: &Rc<Router>, starts: &[CallId]) {
-        let first = self.pass(router, starts).await;
+        let first = self.run_search_pass(router, starts).await;
         if first.is_partial {
-            self.search_again(starts);
+            self.reschedule_search(starts);
         }
         if first.cycles.is_empty() {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(CONFIRM_AFTER_MS)).await;
-        let mine = |cycle: &Cycle| -> Vec<CallId> {
+        let local_calls = |cycle: &Cycle| -> Vec<CallId> {
             let waits = cycle.steps().iter().map(|step| &step.wait.id);
             waits.filter(|id| id.node == self.nodes.me.id).map(|id| id.call).collect()
         };
-        let starts: FastSet<CallId> = first.cycles.iter().flat_map(mine).collect();
+        let starts: FastSet<CallId> = first.cycles.iter().flat_map(local_calls).collect();
         let starts: Vec<CallId> = starts.into_iter().collect();
-        let second = self.pass(router, &starts).await;
-        let mut hit: FastSet<CallId> = FastSet::default();
-        for cycle in first.cycles.iter().filter(|cycle| second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation")) {
+        let second = self.run_search_pass(router, &starts).await;
+        let mut aborted: FastSet<CallId> = FastSet::default();
+        for cycle in first
+            .cycles
+            .iter()
+            .filter(|cycle| second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation"))
+        {
             // One victim may break several cycles.
-            if !mine(cycle).iter().any(|call| hit.contains(call)) {
-                hit.extend(self.break_up(router, cycle).await);
+            if !local_calls(cycle).iter().any(|call| aborted.contains(call)) {
+                aborted.extend(self.abort_victim(router, cycle).await);
             }
         }
-        self.search_again(&starts);
+        self.reschedule_search(&starts);
     }
 
     /// Includes these waits in the next periodic search.
-    fn search_again(&self, starts: &[CallId]) {
+    fn reschedule_search(&self, starts: &[CallId]) {
         let mut graph = self.deadlocks.graph();
-        starts.iter().for_each(|call| graph.is_news(*call));
+        starts.iter().for_each(|call| graph.mark_changed(*call));
     }
 
     /// Finds the cycles through the local waits `starts`, from freshly queried state.
-    async fn pass(self: &Arc<Self>, router: &Rc<Router>, starts: &[CallId]) -> Pass {
+    async fn run_search_pass(self: &Arc<Self>, router: &Rc<Router>, starts: &[CallId]) -> SearchPass {
         let is_alone = self.nodes.is_alone();
-        let starts: Vec<Told> = {
+        let starts: Vec<WaitReport> = {
             let mut graph = self.deadlocks.graph();
-            let mut may_be = |call: &CallId| !is_alone || (graph.is_awaited(*call) && graph.cycle(*call).is_some());
-            let starts: Vec<CallId> = starts.iter().copied().filter(|call| may_be(call)).collect();
-            starts.into_iter().filter_map(|call| graph.told(call)).collect::<Vec<Told>>()
+            let mut may_be_in_cycle =
+                |call: &CallId| !is_alone || (graph.is_awaited(*call) && graph.find_cycle(*call).is_some());
+            let starts: Vec<CallId> = starts.iter().copied().filter(|call| may_be_in_cycle(call)).collect();
+            starts.into_iter().filter_map(|call| graph.wait_report(call)).collect::<Vec<WaitReport>>()
         };
-        let starts: Vec<Told> = starts.into_iter().filter_map(|told| self.as_it_is_now(told)).collect();
+        let starts: Vec<WaitReport> = starts.into_iter().filter_map(|report| self.refresh_wait(report)).collect();
         if starts.is_empty() {
-            return Pass::default();
+            return SearchPass::default();
         }
-        let (survey, mut is_partial) = self.survey(&starts).await;
+        let (survey, mut is_partial) = self.collect_wait_graph(&starts).await;
         let mut cycles: Vec<Cycle> = Vec::new();
-        let met = survey.waits();
-        for start in starts.iter().filter(|start| met.contains(&start.wait.id)) {
-            if let Some(cycle) = survey.cycle(start).filter(|cycle| !cycles.contains(cycle)) {
+        let visited = survey.waits();
+        for start in starts.iter().filter(|start| visited.contains(&start.wait.id)) {
+            if let Some(cycle) = survey.find_cycle(start).filter(|cycle| !cycles.contains(cycle)) {
                 cycles.push(cycle);
             }
             if cycles.len() == CYCLES_MAX {
@@ -130,42 +135,49 @@ impl Coordinator {
             }
         }
         if !cycles.is_empty() {
-            let read = self.read_keys_of(router, &cycles).await;
-            let stands = |cycle: &Cycle| cycle.steps().iter().all(|step| read.get(&step.wait.key) == Some(&step.by));
-            is_partial |= thinned_out(&mut cycles, |cycle| stands(cycle) && self.are_waiting(cycle));
+            let read = self.read_cycle_holders(router, &cycles).await;
+            let is_still_held =
+                |cycle: &Cycle| cycle.steps().iter().all(|step| read.get(&step.wait.key) == Some(&step.holder));
+            is_partial |= retain_reporting_removal(&mut cycles, |cycle| {
+                is_still_held(cycle) && self.are_local_calls_waiting(cycle)
+            });
         }
-        Pass { cycles, is_partial }
+        SearchPass { cycles, is_partial }
     }
 
     /// Collects everything that `starts` depend on, directly or indirectly. The flag is `true` if a node did not respond.
-    async fn survey(&self, starts: &[Told]) -> (Survey, bool) {
-        let mut survey = Survey::default();
-        let (mut asked, mut silent) = (FastSet::default(), Vec::new());
-        let mut todo: FastSet<Hold> = starts.iter().filter_map(Told::hold).collect();
+    async fn collect_wait_graph(&self, starts: &[WaitReport]) -> (MergedWaitGraph, bool) {
+        let mut survey = MergedWaitGraph::default();
+        let (mut queried, mut silent) = (FastSet::default(), Vec::new());
+        let mut todo: FastSet<Hold> = starts.iter().filter_map(WaitReport::awaited_hold).collect();
         for _ in 0..ROUNDS_MAX {
             let holds: Vec<Hold> = todo.drain().collect();
-            let KnownWaits { links, claims } = self.known_of(&holds);
-            survey.add(links);
-            claims.into_iter().for_each(|(hold, connection)| survey.claim(hold, self.nodes.me.id.clone(), connection));
+            let BlockingWaits { links, claims } = self.waits_blocking(&holds);
+            survey.add_edges(links);
+            claims.into_iter().for_each(|(hold, connection)| {
+                survey.record_taking_connection(hold, self.nodes.me.id.clone(), connection)
+            });
             let mut rest = &holds[..];
             while !rest.is_empty() && !self.nodes.is_alone() && !injected_bug("deadlock-search-ignores-peers") {
                 // A hold whose names exceed the request size limit is skipped.
-                let fit = that_fit(rest).max(1);
-                let (some, others) = rest.split_at(fit);
+                let fit = count_fitting_request(rest).max(1);
+                let (chunk, others) = rest.split_at(fit);
                 rest = others;
-                if that_fit(some) == 0 {
+                if count_fitting_request(chunk) == 0 {
                     continue;
                 }
-                let answers = self.ask_others(&nothing(), &Question::Holds(some.to_vec()), &silent).await;
-                silent.extend(answers.silent);
-                for (node, words) in answers.came {
-                    let KnownWaits { links, claims } = KnownWaits::read(&words);
-                    survey.add(links);
-                    claims.into_iter().for_each(|(hold, connection)| survey.claim(hold, node.clone(), connection));
+                let responses = self.query_peers(&no_key(), &RpcRequest::BlockingWaits(chunk.to_vec()), &silent).await;
+                silent.extend(responses.silent);
+                for (node, args) in responses.received {
+                    let BlockingWaits { links, claims } = BlockingWaits::decode(&args);
+                    survey.add_edges(links);
+                    claims
+                        .into_iter()
+                        .for_each(|(hold, connection)| survey.record_taking_connection(hold, node.clone(), connection));
                 }
             }
-            asked.extend(holds);
-            todo.extend(survey.holds().difference(&asked).cloned());
+            queried.extend(holds);
+            todo.extend(survey.holds().difference(&queried).cloned());
             if todo.is_empty() {
                 break;
             }
@@ -174,54 +186,59 @@ impl Coordinator {
     }
 
     /// The local waits that block the release of `holds`, and the local connections that took them.
-    pub(in super::super) fn known_of(&self, holds: &[Hold]) -> KnownWaits {
-        let links = self.deadlocks.graph().behind(holds, |hold| self.holds.by_key.connection(&hold.key, &hold.by));
-        let links = links.into_iter().filter(|link| !self.is_being_let_go(&link.hold));
-        let links = links.filter_map(|link| Some(WaitLink { to: self.as_it_is_now(link.to)?, ..link }));
-        let claims =
-            holds.iter().filter_map(|hold| Some((hold.clone(), self.holds.by_key.connection(&hold.key, &hold.by)?)));
-        KnownWaits { links: links.collect(), claims: claims.collect() }
+    pub(in super::super) fn waits_blocking(&self, holds: &[Hold]) -> BlockingWaits {
+        let links = self
+            .deadlocks
+            .graph()
+            .hold_dependencies(holds, |hold| self.holds.by_key.connection(&hold.key, &hold.holder));
+        let links = links.into_iter().filter(|link| !self.is_being_undone(&link.hold));
+        let links = links.filter_map(|link| Some(WaitEdge { to: self.refresh_wait(link.to)?, ..link }));
+        let claims = holds
+            .iter()
+            .filter_map(|hold| Some((hold.clone(), self.holds.by_key.connection(&hold.key, &hold.holder)?)));
+        BlockingWaits { links: links.collect(), claims: claims.collect() }
     }
 
     /// Updates the wait's priority. Returns `None` if its call has been answered, since the graph keeps a wait until the client gets the
     /// reply.
-    fn as_it_is_now(&self, mut told: Told) -> Option<Told> {
-        let wait = &mut told.wait;
-        let (level, _) = self.shards.read(&wait.key, |line| line.waits_at(wait.id.call, self.now())).flatten()?;
+    fn refresh_wait(&self, mut report: WaitReport) -> Option<WaitReport> {
+        let wait = &mut report.wait;
+        let (level, _) =
+            self.shards.read(&wait.key, |line| line.level_and_wait_ms(wait.id.call, self.now())).flatten()?;
         wait.level = level;
-        Some(told)
+        Some(report)
     }
 
     /// Whether this node is about to undo the hold.
-    fn is_being_let_go(&self, hold: &Hold) -> bool {
-        let is_it = |value: &[u8]| held_by(value).as_ref() == Some(&hold.by);
-        self.shards.read(&hold.key, |line| line.gives_back(is_it)).unwrap_or(false)
+    fn is_being_undone(&self, hold: &Hold) -> bool {
+        let predicate = |value: &[u8]| held_by(value).as_ref() == Some(&hold.holder);
+        self.shards.read(&hold.key, |line| line.is_undoing_matching(predicate)).unwrap_or(false)
     }
 
     fn is_waiting(&self, wait: &Wait) -> bool {
         self.shards.read(&wait.key, |line| line.is_waiting(wait.id.call)).unwrap_or(false)
     }
 
-    fn are_waiting(&self, cycle: &Cycle) -> bool {
-        let mut mine = cycle.steps().iter().filter(|step| step.wait.id.node == self.nodes.me.id);
-        mine.all(|step| self.is_waiting(&step.wait))
+    fn are_local_calls_waiting(&self, cycle: &Cycle) -> bool {
+        let mut local_calls = cycle.steps().iter().filter(|step| step.wait.id.node == self.nodes.me.id);
+        local_calls.all(|step| self.is_waiting(&step.wait))
     }
 
     /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
-    async fn read_keys_of(self: &Arc<Self>, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
+    async fn read_cycle_holders(self: &Arc<Self>, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
         let keys: FastSet<&LockKey> =
             cycles.iter().flat_map(|cycle| cycle.steps()).map(|step| &step.wait.key).collect();
         let keys: Vec<&LockKey> = keys.into_iter().collect();
         let mut read = FastMap::default();
-        for some in keys.chunks(LOOKS_AT_ONCE) {
-            let looks = some.iter().map(|key| async move {
-                let service = router.service(key.db);
-                self.store.look_for_certain(&service, key).await
+        for chunk in keys.chunks(READ_BATCH_SIZE) {
+            let reads = chunk.iter().map(|key| async move {
+                let service = router.service_caller(key.db);
+                self.store.read_confirmed_holder(&service, key).await
             });
-            for (key, held) in some.iter().zip(join_all(looks).await) {
+            for (key, held) in chunk.iter().zip(join_all(reads).await) {
                 let Ok(held) = held else { continue };
                 let value = held.as_ref().map(|held| &*held.value);
-                self.saw_holder(key, value);
+                self.on_holder_observed(key, value);
                 if let Some(by) = value.and_then(held_by) {
                     read.insert((*key).clone(), by);
                 }
@@ -231,7 +248,7 @@ impl Coordinator {
     }
 
     /// Aborts the victim if it is local, and returns its call. Otherwise asks the victim's node to verify the cycle.
-    async fn break_up(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
+    async fn abort_victim(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
         let locks = match self.deadlocks.policy() {
             VictimPolicy::FewestLocks => self.count_locks(router, cycle).await?,
             _ => FastMap::default(),
@@ -240,18 +257,18 @@ impl Coordinator {
         let victim = cycle.victim(self.deadlocks.policy(), count)?;
         let call = victim.id.call;
         if victim.id.node != self.nodes.me.id {
-            let question = Question::Suspect(Suspect(call));
-            self.nodes.talk.ask(vec![victim.id.node.clone()], &nothing(), &question).await;
+            let request = RpcRequest::Suspect(Suspect(call));
+            self.nodes.rpc.call(vec![victim.id.node.clone()], &no_key(), &request).await;
             return None;
         }
-        let line = cycle.line(&victim.id);
-        let event = Event::Aborts { call, line: format!("DEADLOCK {line}").into() };
-        let fed: Fed = self.shards.feed(&victim.key, event, None, self.now())?;
-        let has_ended = fed.answers > 0;
+        let line = cycle.describe(&victim.id);
+        let event = Event::Abort { call, error: format!("DEADLOCK {line}").into() };
+        let effects: Effects = self.shards.feed(&victim.key, event, None, self.now())?;
+        let has_ended = effects.answered_count > 0;
         if has_ended {
-            self.note_deadlock(cycle, victim, &line);
+            self.record_deadlock(cycle, victim, &line);
         }
-        self.carry_out(fed, &victim.key, &router.service(victim.key.db));
+        self.execute_effects(effects, &victim.key, &router.service_caller(victim.key.db));
         has_ended.then_some(call)
     }
 
@@ -260,29 +277,31 @@ impl Coordinator {
     async fn count_locks(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
         let mut locks = FastMap::default();
         for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
-            let mut keys: FastSet<LockKey> = self.keys_of(owner).into_iter().collect();
-            let answers = self.ask_others(&nothing(), &Question::Locks(owner.clone()), &[]).await;
-            let may_answer = self.others(&[]).0;
-            if answers.silent.iter().any(|node| may_answer.contains(node)) && !injected_bug("count-locks-without-silent-node") {
+            let mut keys: FastSet<LockKey> = self.keys_held_by(owner).into_iter().collect();
+            let responses = self.query_peers(&no_key(), &RpcRequest::LocksOfOwner(owner.clone()), &[]).await;
+            let reachable = self.partition_peers(&[]).0;
+            if responses.silent.iter().any(|node| reachable.contains(node))
+                && !injected_bug("count-locks-without-silent-node")
+            {
                 return None;
             }
-            keys.extend(answers.came.iter().flat_map(|(_, words)| read_keys(words)));
+            keys.extend(responses.received.iter().flat_map(|(_, args)| read_keys(args)));
             // The owner also holds the keys that others in the cycle wait for.
             keys.extend(
                 cycle
                     .steps()
                     .iter()
-                    .filter(|step| step.by.shown() == owner.as_bytes())
+                    .filter(|step| step.holder.display_name() == owner.as_bytes())
                     .map(|step| step.wait.key.clone()),
             );
             let keys: Vec<LockKey> = keys.into_iter().collect();
             let mut held = 0;
-            for some in keys.chunks(LOOKS_AT_ONCE) {
-                let looks = some.iter().map(|key| async move {
-                    let service = router.service(key.db);
-                    self.store.look(&service, key, true).await
+            for chunk in keys.chunks(READ_BATCH_SIZE) {
+                let reads = chunk.iter().map(|key| async move {
+                    let service = router.service_caller(key.db);
+                    self.store.read_holder(&service, key, true).await
                 });
-                for (key, value) in some.iter().zip(join_all(looks).await) {
+                for (key, value) in chunk.iter().zip(join_all(reads).await) {
                     let Ok(value) = value else { continue };
                     match value.as_ref().and_then(|held| held_by(&held.value)) {
                         Some(HeldBy::Owner { owner: holder, .. }) if holder == *owner => held += 1,
@@ -297,9 +316,9 @@ impl Coordinator {
 }
 
 /// Retains the items that satisfy `condition`, and returns whether any was removed.
-fn thinned_out<T>(all: &mut Vec<T>, is_so: impl Fn(&T) -> bool) -> bool {
+fn retain_reporting_removal<T>(all: &mut Vec<T>, condition: impl Fn(&T) -> bool) -> bool {
     let before = all.len();
-    all.retain(is_so);
+    all.retain(condition);
     all.len() < before
 }
 
@@ -308,10 +327,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_did_not_stand_any_more_or_could_not_be_read_is_looked_for_again() {
+    fn retain_reports_whether_it_removed_anything() {
         let mut all = vec![1, 2, 3];
-        assert!(!thinned_out(&mut all, |one| *one > 0));
-        assert!(thinned_out(&mut all, |one| *one != 2));
+        assert!(!retain_reporting_removal(&mut all, |one| *one > 0));
+        assert!(retain_reporting_removal(&mut all, |one| *one != 2));
         assert_eq!(all, [1, 3]);
     }
 }

@@ -4,7 +4,7 @@ use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::domain::{FastMap, LockKey, Moment};
+use crate::domain::{FastMap, LockKey, MonotonicTime};
 use crate::locks::wait::{HeldBy, Hold};
 
 /// An index of this size accepts no more evictable entries.
@@ -15,24 +15,24 @@ const SWEEP_EVERY_MS: u64 = 1000;
 #[derive(Debug)]
 struct IndexedHold {
     by: HeldBy,
-    evict_after: Option<Moment>,
+    evict_after: Option<MonotonicTime>,
 }
 
 #[derive(Debug)]
 struct HolderGroups<N> {
     by_name: FastMap<N, FastMap<LockKey, IndexedHold>>,
     len: usize,
-    next_sweep: Moment,
+    next_sweep: MonotonicTime,
 }
 
 impl<N> Default for HolderGroups<N> {
     fn default() -> Self {
-        HolderGroups { by_name: FastMap::default(), len: 0, next_sweep: Moment::default() }
+        HolderGroups { by_name: FastMap::default(), len: 0, next_sweep: MonotonicTime::default() }
     }
 }
 
 impl<N> HolderGroups<N> {
-    fn make_room(&mut self, now: Moment) -> bool {
+    fn make_room(&mut self, now: MonotonicTime) -> bool {
         if self.len >= ENTRIES_MAX && now >= self.next_sweep {
             self.next_sweep = now.plus_ms(SWEEP_EVERY_MS);
             self.prune(|holds| holds.retain(|_, hold| hold.evict_after.is_none_or(|at| at > now)));
@@ -65,7 +65,7 @@ impl<N> Default for HolderIndex<N> {
 
 impl<N: Clone + Eq + Hash> HolderIndex<N> {
     /// Adds a hold. Without `evict_after` it is always accepted and stays until removed, so the caller must bound such entries.
-    pub fn insert(&self, name: &N, key: &LockKey, by: HeldBy, evict_after: Option<Moment>, now: Moment) {
+    pub fn insert(&self, name: &N, key: &LockKey, by: HeldBy, evict_after: Option<MonotonicTime>, now: MonotonicTime) {
         let mut groups = self.lock();
         if evict_after.is_some() && !groups.make_room(now) {
             return;
@@ -77,10 +77,10 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
     }
 
     /// Removes the hold of `name` on `key` if `should_remove` returns `true`.
-    pub fn remove_if(&self, name: &N, key: &LockKey, is_over: impl FnOnce(&HeldBy) -> bool) {
+    pub fn remove_if(&self, name: &N, key: &LockKey, should_remove: impl FnOnce(&HeldBy) -> bool) {
         let Some(mut groups) = self.lock_if_used() else { return };
         let Some(holds) = groups.by_name.get_mut(name) else { return };
-        if holds.get(key).is_some_and(|hold| is_over(&hold.by)) {
+        if holds.get(key).is_some_and(|hold| should_remove(&hold.by)) {
             holds.remove(key);
             if holds.is_empty() {
                 groups.by_name.remove(name);
@@ -97,10 +97,10 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
     }
 
     /// Up to `max` holds of `name`.
-    pub fn list(&self, name: &N, most: usize) -> Vec<Hold> {
+    pub fn list(&self, name: &N, max: usize) -> Vec<Hold> {
         let groups = self.lock();
-        let holds = groups.by_name.get(name).into_iter().flatten().take(most);
-        holds.map(|(key, hold)| Hold { key: key.clone(), by: hold.by.clone() }).collect()
+        let holds = groups.by_name.get(name).into_iter().flatten().take(max);
+        holds.map(|(key, hold)| Hold { key: key.clone(), holder: hold.by.clone() }).collect()
     }
 
     /// Calls `read` with the number of holds of `name` and a membership test, both from the same instant.
@@ -133,7 +133,7 @@ mod tests {
     fn holds_are_listed_by_name_until_removed() {
         let (index, key) = (HolderIndex::default(), |name: &str| LockKey::new(0, name.as_bytes()));
         for (name, lock) in [("ann", "a"), ("ann", "b"), ("ann", "b"), ("bob", "b")] {
-            index.insert(&name, &key(lock), HeldBy::plain(b"v"), None, Moment::default());
+            index.insert(&name, &key(lock), HeldBy::from_set_nx_value(b"v"), None, MonotonicTime::default());
         }
         index.remove_if(&"ann", &key("a"), |_| false);
         assert_eq!(index.list(&"ann", 9).len(), 2);
@@ -147,9 +147,15 @@ mod tests {
 
     #[test]
     fn the_index_is_bounded_and_has_room_again_when_leases_end() {
-        let (index, start) = (HolderIndex::default(), Moment::default());
+        let (index, start) = (HolderIndex::default(), MonotonicTime::default());
         let insert = |number: usize, evict_after, now| {
-            index.insert(&"ann", &LockKey::new(0, &number.to_le_bytes()), HeldBy::plain(b"v"), evict_after, now);
+            index.insert(
+                &"ann",
+                &LockKey::new(0, &number.to_le_bytes()),
+                HeldBy::from_set_nx_value(b"v"),
+                evict_after,
+                now,
+            );
         };
         (0..ENTRIES_MAX + 10).for_each(|number| insert(number, Some(start.plus_ms(1)), start));
         assert_eq!(index.lock().len, ENTRIES_MAX);

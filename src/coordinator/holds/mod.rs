@@ -1,6 +1,6 @@
 //! The registry of locks that this node has granted. Statistics, deadlock detection, user limits and expiry events all read it.
 //!
-//! A grant is recorded once, by [`Coordinator::record_grant`] or [`Coordinator::record_set_nx`]. By default that takes one mutex,
+//! A grant is recorded once, by [`LockService::record_grant`] or [`LockService::record_set_nx`]. By default that takes one mutex,
 //! reuses the key's hash and allocates only when the table grows. The indexes are filled only while a feature needs them.
 //!
 //! The registry is a hint. Locks also end by expiry, by `DEL` or through another node, so read the key before acting on an entry.
@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::deadlock::held_by;
-use super::{Asker, Coordinator};
-use crate::domain::{Fence, LockKey, Moment, OwnerId, PlainLease};
+use super::{LockService, RequestContext};
+use crate::domain::{Fence, LockKey, MonotonicTime, OwnerId, SetNxExpiry};
 use crate::locks::wait::HeldBy;
 use crate::testing::injected_bug;
 use expiry::Leases;
 pub(super) use index::HolderIndex;
 pub(super) use table::HoldId;
-use table::{HoldTable, Noted};
+use table::{HoldTable, RecordedHold};
 
 /// The locks granted through this node.
 #[derive(Debug, Default)]
@@ -43,9 +43,9 @@ pub(super) struct Holds {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum HoldEnd {
     /// The hold may have ended earlier.
-    AsNoted,
+    Unconfirmed,
     /// The upstream confirms that it was held until now.
-    Upstream {
+    Confirmed {
         /// When it began, Unix time in ms, if the value says.
         since_ms: Option<u64>,
     },
@@ -61,20 +61,20 @@ impl Holds {
     }
 }
 
-impl Coordinator {
+impl LockService {
     /// Records a `LOCK.*` grant, new or repeated. Call it before dropping the guard from `reserve_locks`.
     pub(super) fn record_grant<C>(
         &self,
-        asker: &Asker<C>,
+        ctx: &RequestContext<C>,
         key: &LockKey,
         (owner, fence): (&OwnerId, Fence),
         lease_ms: u64,
-        now: Moment,
+        now: MonotonicTime,
     ) {
         // Only a waiting SET NX can block the owner's release on this connection.
-        let connection = self.settings.lock_keys.have_waits().then_some(asker.session);
+        let connection = self.settings.lock_keys.have_waits().then_some(ctx.session);
         self.record_hold(key, HoldId::fenced(fence), connection, Some(lease_ms), now);
-        self.index_hold(&asker.user, key, (owner, fence), Some(lease_ms), now);
+        self.index_hold(&ctx.user, key, (owner, fence), Some(lease_ms), now);
     }
 
     /// Records the hold that a transfer begins. It counts against the limit of `user`, who made the transfer.
@@ -87,32 +87,39 @@ impl Coordinator {
     /// Records a successful `SET NX`. Call it before dropping the guard from `reserve_locks`.
     pub(super) fn record_set_nx<C>(
         &self,
-        asker: &Asker<C>,
+        ctx: &RequestContext<C>,
         key: &LockKey,
         value: &[u8],
-        lease: PlainLease,
-        now: Moment,
+        lease: SetNxExpiry,
+        now: MonotonicTime,
     ) {
         let lease_ms = match lease {
-            PlainLease::Ms(ms) => Some(ms),
-            PlainLease::AtMs(at_ms) => Some(at_ms.saturating_sub(self.unix_us_at(now) / 1000)),
-            PlainLease::Forever => None,
+            SetNxExpiry::AfterMs(ms) => Some(ms),
+            SetNxExpiry::AtUnixMs(at_ms) => Some(at_ms.saturating_sub(self.unix_us_at(now) / 1000)),
+            SetNxExpiry::Never => None,
         };
-        self.record_hold(key, HoldId::plain(value), Some(asker.session), lease_ms, now);
-        if self.settings.users.limits(&asker.user).locks_max.is_some()
+        self.record_hold(key, HoldId::plain(value), Some(ctx.session), lease_ms, now);
+        if self.settings.users.limits(&ctx.user).locks_max.is_some()
             && let Some(by) = held_by(value)
         {
-            self.holds.by_user.insert(&asker.user, key, by, None, now);
+            self.holds.by_user.insert(&ctx.user, key, by, None, now);
         }
     }
 
-    fn record_hold(&self, key: &LockKey, id: HoldId, connection: Option<u64>, lease_ms: Option<u64>, now: Moment) {
+    fn record_hold(
+        &self,
+        key: &LockKey,
+        id: HoldId,
+        connection: Option<u64>,
+        lease_ms: Option<u64>,
+        now: MonotonicTime,
+    ) {
         let connection = connection.filter(|_| !self.deadlocks.is_off());
-        if self.holds.by_key.granted(key, id, connection, lease_ms, now) {
+        if self.holds.by_key.record_grant(key, id, connection, lease_ms, now) {
             self.holds.begun.fetch_add(1, Ordering::Relaxed);
         }
         if let Some(connection) = connection {
-            self.deadlocks.taken_over(key, id, connection);
+            self.deadlocks.record_hold_connection(key, id, connection);
         }
     }
 
@@ -122,7 +129,7 @@ impl Coordinator {
         key: &LockKey,
         (owner, fence): (&OwnerId, Fence),
         lease_ms: Option<u64>,
-        now: Moment,
+        now: MonotonicTime,
     ) {
         let by = || HeldBy::Owner { owner: owner.clone(), fence, since_ms: self.unix_us_at(now) / 1000 };
         if let Some(lease_ms) = lease_ms.filter(|_| self.deadlocks.counts_locks()) {
@@ -135,13 +142,13 @@ impl Coordinator {
 
     /// Records a release and returns how long the lock was held in µs, if known. A hold that began elsewhere is counted as begun
     /// now, so that releases never outnumber holds.
-    pub(super) fn hold_ends(&self, key: &LockKey, ended: HoldEnd) -> Option<u64> {
+    pub(super) fn record_hold_end(&self, key: &LockKey, ended: HoldEnd) -> Option<u64> {
         let (now, holds) = (self.now(), &self.holds);
-        let us = match (holds.by_key.ended(key, now), ended) {
-            (Noted::Held { us }, _) => Some(us),
-            (_, HoldEnd::AsNoted) => return None,
-            (noted, HoldEnd::Upstream { since_ms }) => {
-                if noted == Noted::Nothing && !injected_bug("uncounted-foreign-hold") {
+        let us = match (holds.by_key.record_end(key, now), ended) {
+            (RecordedHold::Held { us }, _) => Some(us),
+            (_, HoldEnd::Unconfirmed) => return None,
+            (recorded, HoldEnd::Confirmed { since_ms }) => {
+                if recorded == RecordedHold::Unknown && !injected_bug("uncounted-foreign-hold") {
                     holds.begun.fetch_add(1, Ordering::Relaxed);
                 }
                 let at_ms = self.unix_us_at(now) / 1000;

@@ -3,7 +3,7 @@
 //! A lease starts no earlier than its request was sent, so every deadline is counted from then. Renewals only lengthen a lease. An
 //! extension or a repeat can also shorten it, even if its reply never arrives, and requests on different links can run in any order.
 
-use crate::domain::Moment;
+use crate::domain::MonotonicTime;
 
 /// The holder is notified this fraction of the lease before its end, to allow for clock drift and for delivering the push.
 const MARGIN_DIVISOR: u64 = 10;
@@ -11,9 +11,9 @@ const MARGIN_DIVISOR: u64 = 10;
 const REPLY_ALLOWANCE_US: u64 = 200_000;
 
 /// The deadline of a lease that was requested at `sent_at`.
-pub(super) fn deadline_of(sent_at: Moment, lease_ms: u64) -> Moment {
+pub(super) fn deadline_of(sent_at: MonotonicTime, lease_ms: u64) -> MonotonicTime {
     let lease_us = lease_ms.saturating_mul(1000);
-    Moment(sent_at.0.saturating_add(lease_us - lease_us / MARGIN_DIVISOR))
+    MonotonicTime(sent_at.0.saturating_add(lease_us - lease_us / MARGIN_DIVISOR))
 }
 
 /// How a request that sets a lease has ended.
@@ -27,10 +27,10 @@ pub(in crate::coordinator) enum LeaseOutcome {
 #[derive(Debug)]
 struct LeaseInFlight {
     id: u64,
-    sent_at: Moment,
-    proves: Moment,
+    sent_at: MonotonicTime,
+    deadline_on_success: MonotonicTime,
     /// For a request that can shorten the lease: the earliest time at which it can have taken effect, and the time from then to the deadline.
-    shortens: Option<(Moment, u64)>,
+    shortens: Option<(MonotonicTime, u64)>,
 }
 
 /// Boxed in [`HoldDeadline`], because few locks have any at a time.
@@ -40,20 +40,20 @@ struct LeasesInFlight(Vec<LeaseInFlight>);
 /// The deadline of one owner's lock.
 #[derive(Debug, Default)]
 pub(super) struct HoldDeadline {
-    confirmed: Moment,
+    confirmed: MonotonicTime,
     in_flight: Option<Box<LeasesInFlight>>,
 }
 
 impl HoldDeadline {
     /// The time at which the lock must be reported as lost.
-    pub fn get(&self) -> Moment {
+    pub fn get(&self) -> MonotonicTime {
         let shortened = self.in_flight.iter().flat_map(|all| &all.0).filter_map(|request| request.shortens);
-        let shortened = shortened.map(|(from, span_us)| Moment(from.0 + span_us.max(REPLY_ALLOWANCE_US)));
-        shortened.fold(self.confirmed, Moment::min)
+        let shortened = shortened.map(|(from, span_us)| MonotonicTime(from.0 + span_us.max(REPLY_ALLOWANCE_US)));
+        shortened.fold(self.confirmed, MonotonicTime::min)
     }
 
     /// Sets the deadline after a grant has replaced the lease.
-    pub fn reset(&mut self, deadline: Moment) {
+    pub fn reset(&mut self, deadline: MonotonicTime) {
         self.shorten(deadline);
         self.confirmed = deadline;
     }
@@ -64,9 +64,9 @@ impl HoldDeadline {
     }
 
     /// Registers a request that is about to be sent.
-    pub fn begin(&mut self, id: u64, sent_at: Moment, proves: Moment, can_shorten: bool) {
-        let shortens = can_shorten.then(|| (sent_at, proves.since_us(sent_at)));
-        self.in_flight.get_or_insert_default().0.push(LeaseInFlight { id, sent_at, proves, shortens });
+    pub fn begin(&mut self, id: u64, sent_at: MonotonicTime, deadline_on_success: MonotonicTime, can_shorten: bool) {
+        let shortens = can_shorten.then(|| (sent_at, deadline_on_success.since_us(sent_at)));
+        self.in_flight.get_or_insert_default().0.push(LeaseInFlight { id, sent_at, deadline_on_success, shortens });
     }
 
     pub fn end(&mut self, id: u64, outcome: LeaseOutcome) {
@@ -76,23 +76,24 @@ impl HoldDeadline {
             self.in_flight = None;
         }
         if let Some((from, span_us)) = request.shortens.filter(|_| outcome != LeaseOutcome::NotApplied) {
-            self.shorten(Moment(from.0 + span_us));
+            self.shorten(MonotonicTime(from.0 + span_us));
         }
         if outcome != LeaseOutcome::Applied {
             return;
         }
-        self.confirmed = self.confirmed.max(request.proves);
+        self.confirmed = self.confirmed.max(request.deadline_on_success);
         // Each other request has either been overridden by this one, or runs after it.
         for (from, span_us) in self.requests().filter_map(|other| other.shortens.as_mut()) {
-            *from = (*from).max(request.sent_at.min(Moment(request.proves.0.saturating_sub(*span_us))));
+            *from =
+                (*from).max(request.sent_at.min(MonotonicTime(request.deadline_on_success.0.saturating_sub(*span_us))));
         }
     }
 
     /// The requests in flight may have run before the one that shortened the lease, so they prove no more than it does.
-    fn shorten(&mut self, deadline: Moment) {
+    fn shorten(&mut self, deadline: MonotonicTime) {
         self.confirmed = self.confirmed.min(deadline);
         for request in self.requests() {
-            request.proves = request.proves.min(deadline);
+            request.deadline_on_success = request.deadline_on_success.min(deadline);
         }
     }
 
@@ -106,8 +107,8 @@ mod tests {
     use super::LeaseOutcome::{Applied, NotApplied, Unknown};
     use super::*;
 
-    fn at(ms: u64) -> Moment {
-        Moment::default().plus_ms(ms)
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime::default().plus_ms(ms)
     }
 
     /// Granted at time 0 for 10 s.

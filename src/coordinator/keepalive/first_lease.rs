@@ -4,11 +4,11 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use super::super::Coordinator;
+use super::super::LockService;
 use super::deadline::deadline_of;
-use super::renewal::{LAST_MARGIN_MS, retry_pause_ms};
-use crate::commands::lock_args::Bond;
-use crate::domain::{LockKey, Moment};
+use super::renewal::{FINAL_LEASE_MARGIN_MS, retry_pause_ms};
+use crate::commands::lock_args::ConnectionBinding;
+use crate::domain::{LockKey, MonotonicTime};
 use crate::store::StoreError;
 use crate::store::value::is_same_hold;
 use crate::upstream::call::Caller;
@@ -21,21 +21,21 @@ pub(in crate::coordinator) struct FirstLease {
     pub lease_ms: u64,
     is_renewed: bool,
     /// The lease starts no earlier than this.
-    start: Cell<Moment>,
+    start: Cell<MonotonicTime>,
 }
 
 impl FirstLease {
     /// For a call that begins at `start`.
-    pub fn new(lease_ms: u64, bond: Bond, start: Moment) -> Self {
-        FirstLease { lease_ms, is_renewed: bond != Bond::None, start: Cell::new(start) }
+    pub fn new(lease_ms: u64, bond: ConnectionBinding, start: MonotonicTime) -> Self {
+        FirstLease { lease_ms, is_renewed: bond != ConnectionBinding::None, start: Cell::new(start) }
     }
 
-    pub fn start(&self) -> Moment {
+    pub fn start(&self) -> MonotonicTime {
         self.start.get()
     }
 
     /// Whether the lock is to be renewed and more than a quarter of its lease may have elapsed.
-    pub fn needs_renewal(&self, coordinator: &Coordinator) -> bool {
+    pub fn needs_renewal(&self, coordinator: &LockService) -> bool {
         self.is_renewed && coordinator.now() > self.start().plus_ms(self.lease_ms / 4)
     }
 
@@ -43,10 +43,10 @@ impl FirstLease {
     /// be over. A grant that is gone is not an error here: it is answered, and then reported as lost.
     pub async fn renew<C: Caller>(
         &self,
-        coordinator: &Coordinator,
+        coordinator: &LockService,
         (service, user): (&C, &[u8]),
         (key, value): (&LockKey, &Arc<[u8]>),
-        call_deadline: Option<Moment>,
+        call_deadline: Option<MonotonicTime>,
     ) -> bool {
         let now = coordinator.now();
         let timeout_at = now.plus_ms(TIMEOUT_MIN_MS).max(call_deadline.unwrap_or(now));
@@ -69,15 +69,16 @@ impl FirstLease {
 
     async fn renew_once<C: Caller>(
         &self,
-        coordinator: &Coordinator,
+        coordinator: &LockService,
         (service, user): (&C, &[u8]),
         key: &LockKey,
         value: &Arc<[u8]>,
     ) -> Result<(), StoreError> {
         let mut value = value.clone();
         loop {
-            let left_ms = coordinator.left_to_hold(key, user, &value).unwrap_or(u64::MAX);
-            let (sent_at, lease_ms) = (coordinator.now(), self.lease_ms.min(left_ms.saturating_add(LAST_MARGIN_MS)));
+            let left_ms = coordinator.remaining_hold_ms(key, user, &value).unwrap_or(u64::MAX);
+            let (sent_at, lease_ms) =
+                (coordinator.now(), self.lease_ms.min(left_ms.saturating_add(FINAL_LEASE_MARGIN_MS)));
             match coordinator.store.renew(service, key, &value, lease_ms).await {
                 Ok(true) => {
                     self.start.set(sent_at);
@@ -88,7 +89,7 @@ impl FirstLease {
                 Err(error) => return Err(error),
             }
             // Another call of the owner may have repeated the grant.
-            match coordinator.store.look(service, key, true).await? {
+            match coordinator.store.read_holder(service, key, true).await? {
                 Some(held) if held.value != value && is_same_hold(&held.value, &value) => value = held.value,
                 _ => return Ok(()),
             }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::super::rank::{Place, Rank};
+use super::super::rank::{QueuePosition, Rank};
 use super::super::*;
-use crate::domain::{CallId, Fence, Moment, PlainLease};
+use crate::domain::{CallId, Fence, MonotonicTime, SetNxExpiry};
 use crate::testing::injected_bug;
 
 /// The content of the lock key. Unlike a real key, it numbers each hold, which the invariant checks need.
@@ -16,13 +16,13 @@ pub struct Key {
     /// The holder's fence; 0 for a `SET NX` value.
     pub fence: u64,
     pub holder: Holder,
-    pub until: Option<Moment>,
+    pub until: Option<MonotonicTime>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Holder {
     /// A client that bypassed Lockgate, or one that the simulation does not know.
-    Stranger,
+    External,
     Lock {
         owner: u64,
         node: usize,
@@ -31,7 +31,7 @@ pub enum Holder {
         is_claim: bool,
     },
     /// A `SET NX` value. `call` is for the checks only: the real value does not contain it.
-    Plain {
+    SetNx {
         call: u64,
     },
 }
@@ -40,13 +40,13 @@ pub enum Holder {
 pub const LAG_MAX_US: u64 = 3_600_000_000;
 
 /// The value that every simulated `SET NX` writes.
-pub const PLAIN: &[u8] = b"v";
+pub const SET_NX_VALUE: &[u8] = b"v";
 
 impl Key {
     pub fn value(&self) -> Arc<[u8]> {
         match &self.holder {
-            Holder::Stranger => Arc::from(&b"stranger"[..]),
-            Holder::Plain { .. } => Arc::from(PLAIN),
+            Holder::External => Arc::from(&b"stranger"[..]),
+            Holder::SetNx { .. } => Arc::from(SET_NX_VALUE),
             Holder::Lock { owner, node, call, is_repeat, is_claim } => {
                 format!("o{owner} {} {node}:{call} {is_repeat} {is_claim}", self.fence).into_bytes().into()
             }
@@ -59,8 +59,8 @@ impl Key {
 
     pub fn call(&self) -> Option<u64> {
         match &self.holder {
-            Holder::Stranger => None,
-            Holder::Lock { call, .. } | Holder::Plain { call } => Some(*call),
+            Holder::External => None,
+            Holder::Lock { call, .. } | Holder::SetNx { call } => Some(*call),
         }
     }
 
@@ -72,14 +72,16 @@ impl Key {
         }
     }
 
-    fn named(&self, node: usize) -> Option<Named> {
+    fn call_ref(&self, node: usize) -> Option<LocalCallRef> {
         match &self.holder {
-            Holder::Lock { node: of, call, is_repeat, is_claim, .. } if *of == node => Some(Named {
-                call: CallId(*call),
-                fence: Fence(self.fence),
-                is_repeat: *is_repeat,
-                is_claim: *is_claim,
-            }),
+            Holder::Lock { node: entry_node, call, is_repeat, is_claim, .. } if *entry_node == node => {
+                Some(LocalCallRef {
+                    call: CallId(*call),
+                    fence: Fence(self.fence),
+                    is_repeat: *is_repeat,
+                    is_claim: *is_claim,
+                })
+            }
             _ => None,
         }
     }
@@ -88,14 +90,14 @@ impl Key {
 /// A registered waiter.
 #[derive(Debug, Clone)]
 pub struct Entry {
-    pub offer: Offer,
+    pub offer: OfferedWaiter,
     /// When the attempt that registered the waiter was sent; `None` if the node offered a waiter that it had already queued.
-    pub sent: Option<Moment>,
+    pub attempt_sent_at: Option<MonotonicTime>,
 }
 
 /// A grant, recorded for the grant order check.
 #[derive(Debug, Clone)]
-pub struct Given {
+pub struct GrantRecord {
     pub call: u64,
     /// The call's rank. A call that never waited is ranked by its arrival.
     pub rank: Rank,
@@ -105,21 +107,21 @@ pub struct Given {
 pub struct Upstream {
     pub key: Option<Key>,
     pub queue: BTreeMap<usize, Entry>,
-    pub holds: u64,
+    pub hold_count: u64,
     /// The fence counter.
-    pub counter: u64,
+    pub fence_counter: u64,
     /// The lowest fence that the running script may issue.
     pub floor: u64,
     /// How far the running script's node keeps fences ahead of the clock, in µs.
-    pub ahead: u64,
+    pub fence_offset_us: u64,
     /// How far this master's clock is behind simulation time, in µs.
     pub lag_us: u64,
     /// The highest fence reported to any client. Unlike the other state, a failover does not roll it back.
-    pub fence_told: u64,
+    pub max_reported_fence: u64,
     /// The nodes that will be notified of the next change of the key.
-    pub armed: Vec<usize>,
+    pub tracking_nodes: Vec<usize>,
     /// The grants that have not been checked yet.
-    pub given: Vec<Given>,
+    pub unchecked_grants: Vec<GrantRecord>,
     /// Holds that ended, and why.
     pub ended: HashMap<u64, &'static str>,
 }
@@ -128,141 +130,157 @@ pub struct Upstream {
 #[derive(Debug, Clone)]
 pub enum Script {
     Acquire {
-        asked: AskedFor,
-        standing: Standing,
-        turn: Turn,
+        request: AcquireRequest,
+        rank_input: RankInput,
+        grant_step: GrantStep,
     },
     HandOver {
-        task: Task,
-        turn: Turn,
+        task: HandOverTask,
+        grant_step: GrantStep,
     },
     /// A release by `owner`, or a FORCE if that is `None`.
     Release {
         owner: Option<u64>,
-        turn: Turn,
+        grant_step: GrantStep,
     },
 }
 
 /// The reply of a script.
 #[derive(Debug, Clone)]
-pub enum Answered {
-    Acquire(Tried),
-    HandOver(Handing),
+pub enum ModelReply {
+    Acquire(AttemptOutcome),
+    HandOver(HandOverOutcome),
     /// The outcome, and the time of the release if other nodes have waiters.
-    Release(Released, Option<u64>),
+    Release(ReleaseScriptOutcome, Option<u64>),
 }
 
 impl Upstream {
-    pub fn expire(&mut self, now: Moment) -> Option<Key> {
+    pub fn expire(&mut self, now: MonotonicTime) -> Option<Key> {
         let key = self.key.take_if(|key| key.until.is_some_and(|until| until <= now))?;
         self.ended.insert(key.hold, "expired");
         Some(key)
     }
 
-    pub fn run(&mut self, node: usize, script: &Script, now: Moment) -> Answered {
+    pub fn run(&mut self, node: usize, script: &Script, now: MonotonicTime) -> ModelReply {
         match script {
-            Script::Acquire { asked, standing, turn } => {
-                Answered::Acquire(self.acquire(node, asked, standing, turn, now))
+            Script::Acquire { request, rank_input, grant_step } => {
+                ModelReply::Acquire(self.acquire(node, request, rank_input, grant_step, now))
             }
-            Script::HandOver { task, turn } => Answered::HandOver(self.hand_over(node, task, turn, now)),
-            Script::Release { owner, turn } => {
-                let others_wait = self.queue.keys().any(|of| *of != node);
-                let is_others = |key: &Key| !ends(key, *owner) || key.claimant().is_none_or(|of| of == node);
-                let is_told = others_wait || self.key.as_ref().is_some_and(|key| !is_others(key));
-                Answered::Release(self.release(node, *owner, turn, now), is_told.then_some(now.0))
+            Script::HandOver { task, grant_step } => ModelReply::HandOver(self.hand_over(node, task, grant_step, now)),
+            Script::Release { owner, grant_step } => {
+                let others_wait = self.queue.keys().any(|entry_node| *entry_node != node);
+                let is_local_or_unaffected = |key: &Key| {
+                    !is_released_by(key, *owner) || key.claimant().is_none_or(|entry_node| entry_node == node)
+                };
+                let notifies_others = others_wait || self.key.as_ref().is_some_and(|key| !is_local_or_unaffected(key));
+                ModelReply::Release(self.release(node, *owner, grant_step, now), notifies_others.then_some(now.0))
             }
         }
     }
 
     /// The master's clock, in µs.
-    pub fn time(&self, now: Moment) -> u64 {
+    pub fn time(&self, now: MonotonicTime) -> u64 {
         now.0 + LAG_MAX_US - self.lag_us
     }
 
-    pub fn seen(&self, node: usize, now: Moment) -> Option<Seen> {
+    pub fn observed_lock(&self, node: usize, now: MonotonicTime) -> Option<ObservedLock> {
         let key = self.key.as_ref()?;
-        let left_ms = key.until.map(|until| until.since_us(now) / 1000);
+        let remaining_ms = key.until.map(|until| until.since_us(now) / 1000);
         let by = match &key.holder {
             Holder::Lock { owner, is_claim: false, .. } => Some(super::owner_id(*owner)),
             _ => None,
         };
-        Some(Seen { value: key.value(), left_ms, ours: key.named(node), by })
+        Some(ObservedLock { value: key.value(), remaining_ms, local_call: key.call_ref(node), owner: by })
     }
 
-    pub fn registered(&self, node: usize) -> Registered {
+    pub fn registered(&self, node: usize) -> RegisteredCall {
         self.queue.get(&node).map(|entry| entry.offer.call)
     }
 
-    fn write(&mut self, holder: Holder, until: Option<Moment>, is_plain: bool, now: Moment) -> u64 {
-        self.holds += 1;
+    fn write(&mut self, holder: Holder, until: Option<MonotonicTime>, is_set_nx: bool, now: MonotonicTime) -> u64 {
+        self.hold_count += 1;
         let mut fence = 0;
-        if !is_plain {
+        if !is_set_nx {
             fence = self.next_fence(now);
         }
-        self.key = Some(Key { hold: self.holds, fence, holder, until });
-        if !is_plain {
-            self.grows();
+        self.key = Some(Key { hold: self.hold_count, fence, holder, until });
+        if !is_set_nx {
+            self.assert_fence_increases();
         }
-        self.holds
+        self.hold_count
     }
 
-    fn next_fence(&mut self, now: Moment) -> u64 {
-        self.counter = (self.counter + 1).max(self.time(now) + self.ahead).max(self.floor);
-        self.counter
+    fn next_fence(&mut self, now: MonotonicTime) -> u64 {
+        self.fence_counter = (self.fence_counter + 1).max(self.time(now) + self.fence_offset_us).max(self.floor);
+        self.fence_counter
     }
 
     /// Checks that a new hold or claim has a higher fence than any reported before.
-    fn grows(&self) {
+    fn assert_fence_increases(&self) {
         let Some(key) = &self.key else { return };
-        assert!(key.fence > self.fence_told, "the fence {} comes after {}", key.fence, self.fence_told);
+        assert!(key.fence > self.max_reported_fence, "the fence {} comes after {}", key.fence, self.max_reported_fence);
     }
 
     /// Converts a time on the master's clock (Unix time in ms) to simulation time.
-    fn when(&self, at_ms: u64) -> Moment {
-        Moment((at_ms * 1000).saturating_sub(LAG_MAX_US - self.lag_us))
+    fn to_sim_time(&self, at_ms: u64) -> MonotonicTime {
+        MonotonicTime((at_ms * 1000).saturating_sub(LAG_MAX_US - self.lag_us))
     }
 
-    fn lease(&self, form: &Form, now: Moment) -> Option<Moment> {
-        match form {
-            Form::Lock { lease_ms, .. } => Some(now.plus_ms(*lease_ms)),
-            Form::Plain { lease: PlainLease::Ms(ms), .. } => Some(now.plus_ms(*ms)),
-            Form::Plain { lease: PlainLease::AtMs(at_ms), .. } => Some(self.when(*at_ms)),
-            Form::Plain { .. } => None,
+    fn lease(&self, value_spec: &ValueSpec, now: MonotonicTime) -> Option<MonotonicTime> {
+        match value_spec {
+            ValueSpec::Lock { lease_ms, .. } => Some(now.plus_ms(*lease_ms)),
+            ValueSpec::SetNx { lease: SetNxExpiry::AfterMs(ms), .. } => Some(now.plus_ms(*ms)),
+            ValueSpec::SetNx { lease: SetNxExpiry::AtUnixMs(at_ms), .. } => Some(self.to_sim_time(*at_ms)),
+            ValueSpec::SetNx { .. } => None,
         }
     }
 
-    fn take(&mut self, node: usize, call: CallId, form: &Form, rank: Rank, now: Moment) -> Grant {
-        let until = self.lease(form, now);
-        let holder = match form {
-            Form::Lock { owner, .. } => {
+    fn grant_lock(
+        &mut self,
+        node: usize,
+        call: CallId,
+        value_spec: &ValueSpec,
+        rank: Rank,
+        now: MonotonicTime,
+    ) -> Grant {
+        let until = self.lease(value_spec, now);
+        let holder = match value_spec {
+            ValueSpec::Lock { owner, .. } => {
                 let owner = super::owner_number(owner);
                 Holder::Lock { owner, node, call: call.0, is_repeat: false, is_claim: false }
             }
-            Form::Plain { .. } => Holder::Plain { call: call.0 },
+            ValueSpec::SetNx { .. } => Holder::SetNx { call: call.0 },
         };
-        let is_plain = matches!(form, Form::Plain { .. });
-        self.write(holder, until, is_plain, now);
-        self.given.push(Given { call: call.0, rank });
-        self.grant(is_plain)
+        let is_set_nx = matches!(value_spec, ValueSpec::SetNx { .. });
+        self.write(holder, until, is_set_nx, now);
+        self.unchecked_grants.push(GrantRecord { call: call.0, rank });
+        self.current_grant(is_set_nx)
     }
 
-    fn grant(&self, is_plain: bool) -> Grant {
+    fn current_grant(&self, is_set_nx: bool) -> Grant {
         let key = self.key.as_ref().expect("just written");
-        Grant { fence: Fence(if is_plain { 0 } else { key.fence }), value: key.value() }
+        Grant { fence: Fence(if is_set_nx { 0 } else { key.fence }), value: key.value() }
     }
 
-    fn with_newcomer(&self, node: usize, turn: &Turn) -> Vec<Entry> {
-        let mut own: Vec<Entry> = turn.offers.iter().map(|offer| Entry { offer: offer.clone(), sent: None }).collect();
-        if let Some(mine) = self.queue.get(&node)
-            && mine.sent.is_some_and(|sent| sent > if injected_bug("unregister-attempt-in-flight") { turn.at } else { turn.knows_until })
-            && turn.left_over != Some(mine.offer.call)
-            && own.iter().all(|entry| entry.offer.call != mine.offer.call)
+    fn local_candidates(&self, node: usize, grant_step: &GrantStep) -> Vec<Entry> {
+        let mut candidates: Vec<Entry> =
+            grant_step.offers.iter().map(|offer| Entry { offer: offer.clone(), attempt_sent_at: None }).collect();
+        if let Some(registered_entry) = self.queue.get(&node)
+            && registered_entry.attempt_sent_at.is_some_and(|sent| {
+                sent > if injected_bug("unregister-attempt-in-flight") {
+                    grant_step.sent_at
+                } else {
+                    grant_step.attempts_known_until
+                }
+            })
+            && grant_step.stale_call != Some(registered_entry.offer.call)
+            && candidates.iter().all(|entry| entry.offer.call != registered_entry.offer.call)
         {
-            own.push(mine.clone());
-            own.sort_by_key(|entry| entry.offer.rank);
+            candidates.push(registered_entry.clone());
+            candidates.sort_by_key(|entry| entry.offer.rank);
         }
-        own.truncate(2);
-        own
+        candidates.truncate(2);
+        candidates
     }
 
     fn register(&mut self, node: usize, entry: Option<Entry>) {
@@ -273,106 +291,135 @@ impl Upstream {
     }
 
     fn best_of_others(&self, node: usize) -> Option<(usize, Entry)> {
-        let others = self.queue.iter().filter(|(of, _)| **of != node);
-        others.min_by_key(|(of, entry)| (entry.offer.rank, **of)).map(|(of, entry)| (*of, entry.clone()))
+        let others = self.queue.iter().filter(|(entry_node, _)| **entry_node != node);
+        others
+            .min_by_key(|(entry_node, entry)| (entry.offer.rank, **entry_node))
+            .map(|(entry_node, entry)| (*entry_node, entry.clone()))
     }
 
-    fn give(&mut self, node: usize, of: usize, entry: &Entry, is_newcomer: bool, now: Moment) -> Handed {
+    fn give_to_waiter(
+        &mut self,
+        node: usize,
+        entry_node: usize,
+        entry: &Entry,
+        is_attempt_in_flight: bool,
+        now: MonotonicTime,
+    ) -> GrantRecipient {
         let offer = &entry.offer;
-        let is_plain = matches!(offer.form, Form::Plain { .. });
-        if node == of && !is_plain && !is_newcomer {
-            return Handed::To { call: offer.call, grant: self.take(node, offer.call, &offer.form, offer.rank, now) };
+        let is_set_nx = matches!(offer.value_spec, ValueSpec::SetNx { .. });
+        if node == entry_node && !is_set_nx && !is_attempt_in_flight {
+            return GrantRecipient::LocalWaiter {
+                call: offer.call,
+                grant: self.grant_lock(node, offer.call, &offer.value_spec, offer.rank, now),
+            };
         }
-        let owner = match &offer.form {
-            Form::Lock { owner, .. } => super::owner_number(owner),
-            Form::Plain { .. } => u64::MAX,
+        let owner = match &offer.value_spec {
+            ValueSpec::Lock { owner, .. } => super::owner_number(owner),
+            ValueSpec::SetNx { .. } => u64::MAX,
         };
-        let holder = Holder::Lock { owner, node: of, call: offer.call.0, is_repeat: false, is_claim: true };
-        self.write(holder, Some(now.plus_ms(offer.claim_ms)), is_plain, now);
-        self.given.push(Given { call: offer.call.0, rank: offer.rank });
-        if node != of {
-            self.queue.remove(&of);
+        let holder = Holder::Lock { owner, node: entry_node, call: offer.call.0, is_repeat: false, is_claim: true };
+        self.write(holder, Some(now.plus_ms(offer.claim_ms)), is_set_nx, now);
+        self.unchecked_grants.push(GrantRecord { call: offer.call.0, rank: offer.rank });
+        if node != entry_node {
+            self.queue.remove(&entry_node);
         }
         let value = self.key.as_ref().expect("just written").value();
-        Handed::Claimed { call: (node == of).then_some(offer.call), value }
+        GrantRecipient::Claimed { call: (node == entry_node).then_some(offer.call), value }
     }
 
-    fn take_turns(&mut self, node: usize, own: Vec<Entry>, now: Moment) -> Option<(Handed, Registered)> {
+    fn grant_to_best_waiter(
+        &mut self,
+        node: usize,
+        candidates: Vec<Entry>,
+        now: MonotonicTime,
+    ) -> Option<(GrantRecipient, RegisteredCall)> {
         let other = self.best_of_others(node);
-        let mut own = own.into_iter();
-        let (first, second) = (own.next(), own.next());
-        let handed = match (&first, &other) {
+        let mut candidates = candidates.into_iter();
+        let (first, second) = (candidates.next(), candidates.next());
+        let recipient = match (&first, &other) {
             (None, None) => {
                 self.register(node, None);
                 return None;
             }
             (Some(first), other)
-                if other.as_ref().is_none_or(|(of, other)| (first.offer.rank, node) < (other.offer.rank, *of)) =>
+                if other
+                    .as_ref()
+                    .is_none_or(|(entry_node, other)| (first.offer.rank, node) < (other.offer.rank, *entry_node)) =>
             {
-                let handed = self.give(node, node, first, first.sent.is_some(), now);
+                let recipient = self.give_to_waiter(node, node, first, first.attempt_sent_at.is_some(), now);
                 self.register(node, second);
-                handed
+                recipient
             }
-            (first, Some((of, other))) => {
-                let handed = self.give(node, *of, other, false, now);
+            (first, Some((entry_node, other))) => {
+                let recipient = self.give_to_waiter(node, *entry_node, other, false, now);
                 self.register(node, first.clone());
-                handed
+                recipient
             }
             (Some(_), None) => unreachable!("covered by the guard"),
         };
-        Some((handed, self.registered(node)))
+        Some((recipient, self.registered(node)))
     }
 
-    fn acquire(&mut self, node: usize, asked: &AskedFor, standing: &Standing, turn: &Turn, now: Moment) -> Tried {
+    fn acquire(
+        &mut self,
+        node: usize,
+        request: &AcquireRequest,
+        rank_input: &RankInput,
+        grant_step: &GrantStep,
+        now: MonotonicTime,
+    ) -> AttemptOutcome {
         let arrival_us = now.0;
-        let now_us = if injected_bug("arrival-from-node-clock") { turn.at.0 } else { now.0 };
-        let place = Place { arrival_us: standing.arrival_us.unwrap_or(now_us), first_call: standing.first_call };
-        let rank = Rank::new(asked.level, place, standing.promote_after_us);
-        let asker = Entry {
-            offer: Offer {
-                call: asked.call,
+        let now_us = if injected_bug("arrival-from-node-clock") { grant_step.sent_at.0 } else { now.0 };
+        let position =
+            QueuePosition { arrival_us: rank_input.arrival_us.unwrap_or(now_us), first_call: rank_input.first_call };
+        let rank = Rank::new(request.level, position, rank_input.promote_after_us);
+        let caller_entry = Entry {
+            offer: OfferedWaiter {
+                call: request.call,
                 rank,
-                level: asked.level,
-                form: asked.form.clone(),
-                claim_ms: standing.claim_ms,
+                level: request.level,
+                value_spec: request.value_spec.clone(),
+                claim_ms: rank_input.claim_ms,
             },
-            sent: Some(turn.at),
+            attempt_sent_at: Some(grant_step.sent_at),
         };
         let Some(key) = self.key.clone() else {
-            let mut own = self.with_newcomer(node, turn);
+            let mut candidates = self.local_candidates(node, grant_step);
             let other = self.best_of_others(node);
-            let is_first = own.first().is_none_or(|first| first.offer.rank >= rank)
-                && other.is_none_or(|(of, other)| (rank, node) < (other.offer.rank, of));
+            let is_first = candidates.first().is_none_or(|first| first.offer.rank >= rank)
+                && other.is_none_or(|(entry_node, other)| (rank, node) < (other.offer.rank, entry_node));
             if is_first {
-                let registered = if self.queue.is_empty() && turn.offers.is_empty() {
+                let registered = if self.queue.is_empty() && grant_step.offers.is_empty() {
                     None
                 } else {
-                    self.register(node, own.into_iter().next());
+                    self.register(node, candidates.into_iter().next());
                     Some(self.registered(node))
                 };
-                let grant = self.take(node, asked.call, &asked.form, rank, now);
-                return Tried::Granted { grant, registered };
+                let grant = self.grant_lock(node, request.call, &request.value_spec, rank, now);
+                return AttemptOutcome::Granted { grant, registered };
             }
-            if standing.waits {
-                own.push(asker);
-                own.sort_by_key(|entry| entry.offer.rank);
-                own.truncate(2);
+            if rank_input.may_queue {
+                candidates.push(caller_entry);
+                candidates.sort_by_key(|entry| entry.offer.rank);
+                candidates.truncate(2);
             }
-            let Some((handed, registered)) = self.take_turns(node, own, now) else {
+            let Some((recipient, registered)) = self.grant_to_best_waiter(node, candidates, now) else {
                 unreachable!("a waiter ranks ahead of the caller")
             };
-            return Tried::HandedOver { handed, registered, arrival_us };
+            return AttemptOutcome::HandedOver { recipient, registered, arrival_us };
         };
-        if let (Form::Lock { owner, lease_ms, .. }, Holder::Lock { owner: by, node: of, call, is_repeat, is_claim }) =
-            (&asked.form, &key.holder)
+        if let (
+            ValueSpec::Lock { owner, lease_ms, .. },
+            Holder::Lock { owner: by, node: entry_node, call, is_repeat, is_claim },
+        ) = (&request.value_spec, &key.holder)
             && super::owner_number(owner) == *by
         {
-            let (before, ours) = (key.value(), key.named(node));
-            let is_same = *of == node && *call == asked.call.0;
+            let (before, local_call) = (key.value(), key.call_ref(node));
+            let is_same = *entry_node == node && *call == request.call.0;
             let holder = Holder::Lock {
                 owner: *by,
                 node,
-                call: asked.call.0,
+                call: request.call.0,
                 is_repeat: *is_repeat || !(is_same || *is_claim),
                 is_claim: false,
             };
@@ -380,102 +427,132 @@ impl Upstream {
             let fence = if was_claim { self.next_fence(now) } else { key.fence };
             self.key = Some(Key { holder, fence, until: Some(now.plus_ms(*lease_ms)), ..key.clone() });
             if was_claim {
-                self.grows();
+                self.assert_fence_increases();
             }
-            return Tried::Repeated { grant: self.grant(false), before, was_claim, ours };
+            return AttemptOutcome::Repeated {
+                grant: self.current_grant(false),
+                previous_value: before,
+                was_claim,
+                local_call,
+            };
         }
-        if !standing.waits && matches!(asked.form, Form::Plain { .. }) {
-            return Tried::NotSet;
+        if !rank_input.may_queue && matches!(request.value_spec, ValueSpec::SetNx { .. }) {
+            return AttemptOutcome::NotSet;
         }
-        if standing.waits && self.queue.get(&node).is_none_or(|mine| rank < mine.offer.rank) {
-            self.register(node, Some(asker));
+        if rank_input.may_queue
+            && self.queue.get(&node).is_none_or(|registered_entry| rank < registered_entry.offer.rank)
+        {
+            self.register(node, Some(caller_entry));
         }
-        let Some(seen) = self.seen(node, now) else { unreachable!("it is held") };
-        Tried::Refused { seen, registered: standing.waits.then(|| self.registered(node)), arrival_us }
+        let Some(observed_lock) = self.observed_lock(node, now) else { unreachable!("it is held") };
+        AttemptOutcome::Refused {
+            observed_lock,
+            registered: rank_input.may_queue.then(|| self.registered(node)),
+            arrival_us,
+        }
     }
 
-    fn hand_over(&mut self, node: usize, task: &Task, turn: &Turn, now: Moment) -> Handing {
-        let mut own = self.with_newcomer(node, turn);
+    fn hand_over(
+        &mut self,
+        node: usize,
+        task: &HandOverTask,
+        grant_step: &GrantStep,
+        now: MonotonicTime,
+    ) -> HandOverOutcome {
+        let mut candidates = self.local_candidates(node, grant_step);
         if let Some(key) = self.key.clone() {
             match task {
-                Task::Confirm { claim, .. } if **claim == *key.value() && (1..self.floor).contains(&key.fence) => {
+                HandOverTask::Confirm { claim, .. }
+                    if **claim == *key.value() && (1..self.floor).contains(&key.fence) =>
+                {
                     // A failover may have restored this claim; see `Store::hand_over`.
                     self.ended.entry(key.hold).or_insert("undone");
                     self.key = None;
                 }
-                Task::Confirm { claim, offer } if **claim == *key.value() => {
-                    own.retain(|entry| entry.offer.call != offer.call);
-                    if matches!(offer.form, Form::Plain { lease: PlainLease::AtMs(at_ms), .. } if self.when(at_ms) <= now)
+                HandOverTask::Confirm { claim, offer } if **claim == *key.value() => {
+                    candidates.retain(|entry| entry.offer.call != offer.call);
+                    if matches!(offer.value_spec, ValueSpec::SetNx { lease: SetNxExpiry::AtUnixMs(at_ms), .. } if self.to_sim_time(at_ms) <= now)
                     {
-                        self.register(node, own.into_iter().next());
-                        return Handing::Over { registered: self.registered(node) };
+                        self.register(node, candidates.into_iter().next());
+                        return HandOverOutcome::ExpiryPassed { registered: self.registered(node) };
                     }
-                    let until = self.lease(&offer.form, now);
-                    let is_plain = matches!(offer.form, Form::Plain { .. });
+                    let until = self.lease(&offer.value_spec, now);
+                    let is_set_nx = matches!(offer.value_spec, ValueSpec::SetNx { .. });
                     let holder = match key.holder.clone() {
-                        _ if is_plain => Holder::Plain { call: offer.call.0 },
+                        _ if is_set_nx => Holder::SetNx { call: offer.call.0 },
                         Holder::Lock { owner, node, call, .. } => {
                             Holder::Lock { owner, node, call, is_repeat: false, is_claim: false }
                         }
                         other => unreachable!("a claim is of the long form: {other:?}"),
                     };
                     self.key = Some(Key { holder, until, ..key });
-                    if !is_plain {
-                        self.grows();
+                    if !is_set_nx {
+                        self.assert_fence_increases();
                     }
-                    self.register(node, own.into_iter().next());
-                    return Handing::Confirmed { grant: self.grant(is_plain), registered: self.registered(node) };
+                    self.register(node, candidates.into_iter().next());
+                    return HandOverOutcome::Confirmed {
+                        grant: self.current_grant(is_set_nx),
+                        registered: self.registered(node),
+                    };
                 }
-                Task::TakeBack(value) if **value == *key.value() => {
+                HandOverTask::Undo(value) if **value == *key.value() => {
                     self.ended.entry(key.hold).or_insert("undone");
                     self.key = None;
                 }
                 _ => {
-                    self.register(node, own.into_iter().next());
-                    let Some(seen) = self.seen(node, now) else { unreachable!("it is held") };
-                    return Handing::Held { seen, registered: self.registered(node) };
+                    self.register(node, candidates.into_iter().next());
+                    let Some(observed_lock) = self.observed_lock(node, now) else { unreachable!("it is held") };
+                    return HandOverOutcome::Held { observed_lock, registered: self.registered(node) };
                 }
             }
         }
-        match self.take_turns(node, own, now) {
-            Some((handed, registered)) => Handing::To { handed, registered },
-            None => Handing::Free { registered: None },
+        match self.grant_to_best_waiter(node, candidates, now) {
+            Some((recipient, registered)) => HandOverOutcome::HandedOver { recipient, registered },
+            None => HandOverOutcome::Free { registered: None },
         }
     }
 
-    fn release(&mut self, node: usize, owner: Option<u64>, turn: &Turn, now: Moment) -> Released {
-        if let Some(key) = self.key.clone().filter(|key| ends(key, owner))
-            && let Some(of) = key.claimant().filter(|of| *of != node)
+    fn release(
+        &mut self,
+        node: usize,
+        owner: Option<u64>,
+        grant_step: &GrantStep,
+        now: MonotonicTime,
+    ) -> ReleaseScriptOutcome {
+        if let Some(key) = self.key.clone().filter(|key| is_released_by(key, owner))
+            && let Some(entry_node) = key.claimant().filter(|entry_node| *entry_node != node)
         {
             // Only the claim's node knows its next waiter.
             self.ended.insert(key.hold, "released");
-            self.holds += 1;
-            let holder = Holder::Lock { owner: u64::MAX, node: of, call: 0, is_repeat: false, is_claim: true };
-            self.key = Some(Key { hold: self.holds, fence: 0, holder, until: key.until });
+            self.hold_count += 1;
+            let holder = Holder::Lock { owner: u64::MAX, node: entry_node, call: 0, is_repeat: false, is_claim: true };
+            self.key = Some(Key { hold: self.hold_count, fence: 0, holder, until: key.until });
             let value = self.key.as_ref().expect("just written").value();
-            let own = self.with_newcomer(node, turn);
-            self.register(node, own.into_iter().next());
-            let handed = Handed::Claimed { call: None, value };
-            return Released::Freed { handed: Some(handed), registered: Some(self.registered(node)) };
+            let candidates = self.local_candidates(node, grant_step);
+            self.register(node, candidates.into_iter().next());
+            let recipient = GrantRecipient::Claimed { call: None, value };
+            return ReleaseScriptOutcome::Freed { recipient: Some(recipient), registered: Some(self.registered(node)) };
         }
-        if let Some(key) = self.key.take_if(|key| ends(key, owner)) {
+        if let Some(key) = self.key.take_if(|key| is_released_by(key, owner)) {
             self.ended.insert(key.hold, "released");
         }
         if self.key.is_some() {
-            return Released::Kept;
+            return ReleaseScriptOutcome::Unchanged;
         }
-        if turn.offers.is_empty() && self.queue.is_empty() {
-            return Released::Freed { handed: None, registered: None };
+        if grant_step.offers.is_empty() && self.queue.is_empty() {
+            return ReleaseScriptOutcome::Freed { recipient: None, registered: None };
         }
-        let own = self.with_newcomer(node, turn);
-        match self.take_turns(node, own, now) {
-            Some((handed, registered)) => Released::Freed { handed: Some(handed), registered: Some(registered) },
-            None => Released::Freed { handed: None, registered: Some(None) },
+        let candidates = self.local_candidates(node, grant_step);
+        match self.grant_to_best_waiter(node, candidates, now) {
+            Some((recipient, registered)) => {
+                ReleaseScriptOutcome::Freed { recipient: Some(recipient), registered: Some(registered) }
+            }
+            None => ReleaseScriptOutcome::Freed { recipient: None, registered: Some(None) },
         }
     }
 }
 
 /// Whether a release by `owner` ends the hold in `key`. A FORCE (`None`) ends any hold.
-fn ends(key: &Key, owner: Option<u64>) -> bool {
+fn is_released_by(key: &Key, owner: Option<u64>) -> bool {
     owner.is_none_or(|owner| matches!(key.holder, Holder::Lock { owner: by, .. } if by == owner))
 }

@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
-use crate::domain::{Fence, Moment};
-use crate::locks::event::{Answer, AskedFor, Form, Grant, Offer};
-use crate::locks::line::LineRules;
-use crate::locks::rank::{Place, Rank};
+use crate::domain::{Fence, MonotonicTime};
+use crate::locks::event::{AcquireRequest, AcquireResult, Grant, OfferedWaiter, ValueSpec};
+use crate::locks::rank::{QueuePosition, Rank};
+use crate::locks::wait_queue::QueueSettings;
 use crate::testing::injected_bug;
 
 /// One call. `stage` is what the client sees. The other fields can outlive the answer, because scripts may still be in flight.
 #[derive(Debug)]
 pub struct Call {
-    pub asked: AskedFor,
-    pub asked_at: Moment,
+    pub request: AcquireRequest,
+    pub requested_at: MonotonicTime,
     pub stage: Stage,
     pub arrival: CallArrival,
     pub unreported: UnreportedGrant,
     /// The registration epoch of the call's last promotion. Scripts sent earlier register its old rank.
     pub rank_epoch: u64,
-    pub(super) own_try: OwnTry,
+    pub(super) attempt_state: AttemptState,
     /// The number of scripts in flight that may grant to this call, plus one while a script whose reply was lost may have done so.
     pub(super) pins: u32,
 }
@@ -27,29 +27,29 @@ pub struct Call {
 #[derive(Debug)]
 pub enum Stage {
     /// Not queued yet. No other script of this node grants to the call: only its own attempt proves that the client may access the key.
-    Asking {
+    Attempting {
         /// Attempts sent so far.
-        tries: u32,
+        attempts: u32,
         /// Why the last attempt failed.
         last_error: Option<Arc<str>>,
         /// An older call of the same owner was granted during this attempt, so a refusal is out of date.
         owner_was_granted: bool,
     },
     /// Refused once, and queued.
-    Waiting(InQueue),
+    Waiting(QueuedState),
     /// Answered with this fence.
     Granted(Fence),
     /// Ended without reporting a grant.
-    Gone {
+    Ended {
         /// The client disconnected and may return to its queue position.
-        keeps_place: bool,
+        reserves_position: bool,
     },
 }
 
 /// The state of a queued call.
 #[derive(Debug)]
-pub struct InQueue {
-    pub place: Place,
+pub struct QueuedState {
+    pub position: QueuePosition,
     pub state: WaitState,
     /// The owner got the lock through another call, so this call must send an attempt to repeat that hold.
     pub must_repeat: bool,
@@ -65,24 +65,24 @@ pub enum WaitState {
     /// The client was refused and will poll again. The call only reserves its queue position.
     Ticket {
         /// When the ticket expires.
-        until: Moment,
+        until: MonotonicTime,
         /// A claim reserved for the next poll.
-        reserved: Option<Arc<[u8]>>,
+        reserved_claim: Option<Arc<[u8]>>,
     },
 }
 
 /// The state of the call's own acquire script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OwnTry {
+pub enum AttemptState {
     /// No attempt is in flight.
     Idle,
     /// The attempt waits for that of an older call of the same actor. Two attempts on different links could be reordered, and the older
     /// call would overwrite the newer one's value.
     Deferred,
     InFlight {
-        sent: Moment,
+        sent_at: MonotonicTime,
         /// `KeyView::free_count` when the attempt was sent.
-        frees_before: u64,
+        free_count_at_send: u64,
     },
 }
 
@@ -99,7 +99,7 @@ pub enum CallArrival {
 
 impl CallArrival {
     /// Records a refusal. Returns whether a later release has already ended the call.
-    pub fn refused(&mut self, at_us: u64) -> bool {
+    pub fn record_refusal(&mut self, at_us: u64) -> bool {
         let was_released = match *self {
             CallArrival::At(_) => return false,
             CallArrival::Unknown => false,
@@ -110,9 +110,11 @@ impl CallArrival {
     }
 
     /// Records a release. Returns whether it is known to end the call.
-    pub fn released(&mut self, at_us: u64) -> bool {
+    pub fn record_release(&mut self, at_us: u64) -> bool {
         *self = match *self {
-            CallArrival::At(arrived_us) => return arrived_us <= at_us || injected_bug("remote-release-ends-later-call"),
+            CallArrival::At(arrived_us) => {
+                return arrived_us <= at_us || injected_bug("remote-release-ends-later-call");
+            }
             CallArrival::Unknown => CallArrival::RacesRelease(at_us),
             CallArrival::RacesRelease(earlier_us) => CallArrival::RacesRelease(earlier_us.max(at_us)),
         };
@@ -132,7 +134,7 @@ pub struct UnreportedGrant {
 
 impl UnreportedGrant {
     /// Records that the reply to an attempt or confirmation was lost.
-    pub fn lose_reply(&mut self) {
+    pub fn mark_reply_lost(&mut self) {
         self.is_reply_lost = true;
     }
 
@@ -144,122 +146,126 @@ impl UnreportedGrant {
         self.inherited = Some(grant.value);
     }
 
-    pub fn note_replaced(&mut self, value: Arc<[u8]>) {
+    pub fn record_replaced(&mut self, value: Arc<[u8]>) {
         self.replaced = Some(value);
     }
 
     /// Clears the evidence after a refusal, which proves that the owner does not hold the key.
-    pub fn refute(&mut self) {
+    pub fn clear_on_refusal(&mut self) {
         (self.is_reply_lost, self.inherited) = (false, None);
     }
 
     /// Clears and returns the inherited value and whether a reply was lost.
-    pub fn discharge(&mut self) -> (Option<Arc<[u8]>>, bool) {
+    pub fn take_pending(&mut self) -> (Option<Arc<[u8]>>, bool) {
         (self.inherited.take(), std::mem::take(&mut self.is_reply_lost))
     }
 
     /// Whether the value `before`, which this call's repeat replaced, was unreported. The full value must match: the fence alone proves
     /// nothing, because the owner may have learned it from a repeat through another node.
-    pub fn covers(&self, before: &Arc<[u8]>) -> bool {
+    pub fn matches_value(&self, before: &Arc<[u8]>) -> bool {
         self.inherited.as_ref().is_some_and(|value| value == before || injected_bug("undo-grant-reported-elsewhere"))
             || self.replaced.as_ref() == Some(before)
     }
 }
 
 impl Call {
-    pub(super) fn new(asked: AskedFor, asked_at: Moment, own_try: OwnTry) -> Self {
+    pub(super) fn new(request: AcquireRequest, requested_at: MonotonicTime, attempt_state: AttemptState) -> Self {
         Call {
-            asked,
-            asked_at,
-            stage: Stage::Asking { tries: 0, last_error: None, owner_was_granted: false },
+            request,
+            requested_at,
+            stage: Stage::Attempting { attempts: 0, last_error: None, owner_was_granted: false },
             arrival: CallArrival::Unknown,
             unreported: UnreportedGrant::default(),
             rank_epoch: 0,
-            own_try,
+            attempt_state,
             pins: 0,
         }
     }
 
     /// The result for a call that the upstream never replied to.
-    pub fn no_answer(&self, why: Arc<str>) -> Answer {
-        if self.unreported.is_reply_lost { Answer::Unavailable(why) } else { Answer::Unreached(why) }
+    pub fn no_reply_result(&self, reason: Arc<str>) -> AcquireResult {
+        if self.unreported.is_reply_lost { AcquireResult::Unavailable(reason) } else { AcquireResult::NotSent(reason) }
     }
 
     /// Whether the call is attempting or queued.
     pub fn is_pending(&self) -> bool {
-        matches!(self.stage, Stage::Asking { .. } | Stage::Waiting(_))
+        matches!(self.stage, Stage::Attempting { .. } | Stage::Waiting(_))
     }
 
-    pub fn is_asking(&self) -> bool {
-        matches!(self.stage, Stage::Asking { .. })
+    pub fn is_attempting(&self) -> bool {
+        matches!(self.stage, Stage::Attempting { .. })
     }
 
     pub fn is_set_nx(&self) -> bool {
-        matches!(self.asked.form, Form::Plain { .. })
+        matches!(self.request.value_spec, ValueSpec::SetNx { .. })
     }
 
     /// Whether a refusal queues the call, blocked or with a ticket.
     pub fn may_queue(&self) -> bool {
-        self.asked.may_wait || self.asked.ticket_ms > 0
+        self.request.may_wait || self.request.ticket_ms > 0
     }
 
-    pub fn in_queue(&self) -> Option<&InQueue> {
+    pub fn in_queue(&self) -> Option<&QueuedState> {
         if let Stage::Waiting(in_queue) = &self.stage { Some(in_queue) } else { None }
     }
 
-    pub fn in_queue_mut(&mut self) -> Option<&mut InQueue> {
+    pub fn in_queue_mut(&mut self) -> Option<&mut QueuedState> {
         if let Stage::Waiting(in_queue) = &mut self.stage { Some(in_queue) } else { None }
     }
 
     /// When the call's ticket expires, if it has one.
-    pub fn ticket_until(&self) -> Option<Moment> {
+    pub fn ticket_expiry(&self) -> Option<MonotonicTime> {
         if let WaitState::Ticket { until, .. } = self.in_queue()?.state { Some(until) } else { None }
     }
 
     pub fn has_ticket(&self) -> bool {
-        self.ticket_until().is_some()
+        self.ticket_expiry().is_some()
     }
 
     /// Takes the claim that is reserved for the call's next poll.
-    pub fn take_reserved(&mut self) -> Option<Arc<[u8]>> {
-        if let WaitState::Ticket { reserved, .. } = &mut self.in_queue_mut()?.state { reserved.take() } else { None }
+    pub fn take_reserved_claim(&mut self) -> Option<Arc<[u8]>> {
+        if let WaitState::Ticket { reserved_claim, .. } = &mut self.in_queue_mut()?.state {
+            reserved_claim.take()
+        } else {
+            None
+        }
     }
 
     pub fn is_overdue(&self) -> bool {
-        matches!(self.stage, Stage::Waiting(InQueue { state: WaitState::Overdue, .. }))
+        matches!(self.stage, Stage::Waiting(QueuedState { state: WaitState::Overdue, .. }))
     }
 
-    pub fn is_trying(&self) -> bool {
-        matches!(self.own_try, OwnTry::InFlight { .. })
+    pub fn has_attempt_in_flight(&self) -> bool {
+        matches!(self.attempt_state, AttemptState::InFlight { .. })
     }
 
     pub fn is_deferred(&self) -> bool {
-        self.own_try == OwnTry::Deferred
+        self.attempt_state == AttemptState::Deferred
     }
 
     /// Whether the call has ended and no reply can refer to it any more.
     pub(super) fn is_finished(&self) -> bool {
-        !self.is_pending() && !self.is_trying() && self.pins == 0
+        !self.is_pending() && !self.has_attempt_in_flight() && self.pins == 0
     }
 
     /// The call's position; `None` unless it is queued.
-    pub fn place(&self) -> Option<Place> {
-        self.in_queue().map(|in_queue| in_queue.place)
+    pub fn position(&self) -> Option<QueuePosition> {
+        self.in_queue().map(|in_queue| in_queue.position)
     }
 
     /// The call's rank; `None` unless it is queued.
     pub fn rank(&self, promote_after_us: u64) -> Option<Rank> {
-        Some(Rank::new(self.asked.level, self.place()?, promote_after_us))
+        Some(Rank::new(self.request.level, self.position()?, promote_after_us))
     }
 
     /// The lease of an unconfirmed claim for this call, in ms.
-    pub fn claim_ms(&self, rules: &LineRules) -> u64 {
-        self.asked.ticket_ms.max(rules.claim_ms)
+    pub fn claim_ms(&self, settings: &QueueSettings) -> u64 {
+        self.request.ticket_ms.max(settings.claim_ms)
     }
 
     /// How long an unreported grant to this call can exist and is therefore worth undoing, in ms.
-    pub fn cleanup_ms(&self, rules: &LineRules) -> u64 {
-        self.asked.form.lease_ms().unwrap_or(rules.claim_ms)
+    pub fn undo_window_ms(&self, settings: &QueueSettings) -> u64 {
+        self.request.value_spec.lease_ms().unwrap_or(settings.claim_ms)
     }
 
     /// Keeps the call in its table until the matching `unpin`.
@@ -268,10 +274,16 @@ impl Call {
     }
 
     /// Pins a queued call and describes it for a script that may grant to it.
-    pub fn offer(&mut self, rules: &LineRules) -> Option<Offer> {
-        let rank = self.rank(rules.promote_after_us)?;
+    pub fn pin_and_offer(&mut self, settings: &QueueSettings) -> Option<OfferedWaiter> {
+        let rank = self.rank(settings.promote_after_us)?;
         self.pin();
-        let AskedFor { call, form, level, .. } = &self.asked;
-        Some(Offer { call: *call, rank, level: *level, form: form.clone(), claim_ms: self.claim_ms(rules) })
+        let AcquireRequest { call, value_spec, level, .. } = &self.request;
+        Some(OfferedWaiter {
+            call: *call,
+            rank,
+            level: *level,
+            value_spec: value_spec.clone(),
+            claim_ms: self.claim_ms(settings),
+        })
     }
 }

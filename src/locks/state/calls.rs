@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
-use super::{Call, OwnTry, Stage, WaitState};
-use crate::domain::{CallId, FastMap, Moment};
-use crate::locks::event::{Actor, AskedFor};
+use super::{AttemptState, Call, Stage, WaitState};
+use crate::domain::{CallId, FastMap, MonotonicTime};
+use crate::locks::event::{AcquireRequest, Actor};
 
 /// One actor's calls on the key.
 #[derive(Debug, Default)]
 struct ActorCalls {
     /// Oldest first. At most one of them is queued.
     pending: Vec<CallId>,
-    has_try_in_flight: bool,
+    has_attempt_in_flight: bool,
     /// The number of the actor's calls in the table, including ended ones.
     count: usize,
 }
@@ -22,83 +22,87 @@ struct ActorCalls {
 pub struct CallTable {
     by_id: FastMap<CallId, Call>,
     by_actor: FastMap<Actor, ActorCalls>,
-    tickets: BTreeSet<(Moment, CallId)>,
+    tickets: BTreeSet<(MonotonicTime, CallId)>,
     bytes: usize,
 }
 
-const KEPT: &str = "a call is kept while a script in flight may refer to it";
+const CALL_MISSING: &str = "a call is kept while a script in flight may refer to it";
 
 impl Index<CallId> for CallTable {
     type Output = Call;
 
     fn index(&self, id: CallId) -> &Call {
-        self.get(id).expect(KEPT)
+        self.get(id).expect(CALL_MISSING)
     }
 }
 
 impl IndexMut<CallId> for CallTable {
     fn index_mut(&mut self, id: CallId) -> &mut Call {
-        self.get_mut(id).expect(KEPT)
+        self.get_mut(id).expect(CALL_MISSING)
     }
 }
 
 impl CallTable {
     /// Adds a call. Its attempt is deferred if an older call of the same actor has one in flight or deferred.
-    pub fn insert(&mut self, asked: AskedFor, now: Moment) {
-        let own = self.by_actor.entry(asked.actor.clone()).or_default();
-        let is_deferred = own.has_try_in_flight || own.pending.iter().any(|id| self.by_id[id].is_deferred());
-        own.pending.push(asked.call);
-        own.count += 1;
-        self.bytes += asked.bytes();
-        let own_try = if is_deferred { OwnTry::Deferred } else { OwnTry::Idle };
-        let before = self.by_id.insert(asked.call, Call::new(asked, now, own_try));
+    pub fn insert(&mut self, request: AcquireRequest, now: MonotonicTime) {
+        let actor_calls = self.by_actor.entry(request.actor.clone()).or_default();
+        let is_deferred =
+            actor_calls.has_attempt_in_flight || actor_calls.pending.iter().any(|id| self.by_id[id].is_deferred());
+        actor_calls.pending.push(request.call);
+        actor_calls.count += 1;
+        self.bytes += request.size_bytes();
+        let attempt_state = if is_deferred { AttemptState::Deferred } else { AttemptState::Idle };
+        let before = self.by_id.insert(request.call, Call::new(request, now, attempt_state));
         assert!(before.is_none(), "a call id was used twice");
     }
 
     /// Marks the call's attempt as sent. Defers it and returns `false` if the actor has another attempt in flight.
-    pub fn begin_try(&mut self, id: CallId, frees_before: u64, now: Moment) -> bool {
-        let (call, own) = self.with_actor(id);
-        if std::mem::replace(&mut own.has_try_in_flight, true) {
-            call.own_try = OwnTry::Deferred;
+    pub fn begin_attempt(&mut self, id: CallId, free_count_at_send: u64, now: MonotonicTime) -> bool {
+        let (call, actor_calls) = self.call_and_actor_mut(id);
+        if std::mem::replace(&mut actor_calls.has_attempt_in_flight, true) {
+            call.attempt_state = AttemptState::Deferred;
             return false;
         }
-        call.own_try = OwnTry::InFlight { sent: now, frees_before };
+        call.attempt_state = AttemptState::InFlight { sent_at: now, free_count_at_send };
         match &mut call.stage {
-            Stage::Asking { tries, .. } => *tries += 1,
+            Stage::Attempting { attempts, .. } => *attempts += 1,
             Stage::Waiting(in_queue) => in_queue.must_repeat = false,
-            Stage::Granted(_) | Stage::Gone { .. } => unreachable!("an ended call sends no attempt"),
+            Stage::Granted(_) | Stage::Ended { .. } => unreachable!("an ended call sends no attempt"),
         }
         true
     }
 
     /// Marks the attempt as completed. Returns when it was sent, and the key's free count at that time.
-    pub fn end_try(&mut self, id: CallId) -> (Moment, u64) {
-        let (call, own) = self.with_actor(id);
-        let OwnTry::InFlight { sent, frees_before } = std::mem::replace(&mut call.own_try, OwnTry::Idle) else {
+    pub fn end_attempt(&mut self, id: CallId) -> (MonotonicTime, u64) {
+        let (call, actor_calls) = self.call_and_actor_mut(id);
+        let AttemptState::InFlight { sent_at, free_count_at_send } =
+            std::mem::replace(&mut call.attempt_state, AttemptState::Idle)
+        else {
             unreachable!("an attempt returned that was never sent");
         };
-        own.has_try_in_flight = false;
-        (sent, frees_before)
+        actor_calls.has_attempt_in_flight = false;
+        (sent_at, free_count_at_send)
     }
 
     /// Moves a pending call to its final stage.
     pub fn end(&mut self, id: CallId, stage: Stage) {
         self.unindex_ticket(id);
-        let (call, own) = self.with_actor(id);
+        let (call, actor_calls) = self.call_and_actor_mut(id);
         call.stage = stage;
-        own.pending.retain(|pending| *pending != id);
+        actor_calls.pending.retain(|pending| *pending != id);
     }
 
     /// Gives a queued call a ticket, or extends the one it has.
-    pub fn set_ticket(&mut self, id: CallId, until: Moment) {
+    pub fn set_ticket(&mut self, id: CallId, until: MonotonicTime) {
         self.unindex_ticket(id);
-        let reserved = self[id].take_reserved();
-        self[id].in_queue_mut().expect("only a queued call has a ticket").state = WaitState::Ticket { until, reserved };
+        let reserved = self[id].take_reserved_claim();
+        self[id].in_queue_mut().expect("only a queued call has a ticket").state =
+            WaitState::Ticket { until, reserved_claim: reserved };
         self.tickets.insert((until, id));
     }
 
     /// The ticket that expires first.
-    pub fn next_ticket(&self) -> Option<(Moment, CallId)> {
+    pub fn next_ticket(&self) -> Option<(MonotonicTime, CallId)> {
         self.tickets.first().copied()
     }
 
@@ -115,11 +119,11 @@ impl CallTable {
         if !self.get(id).is_some_and(Call::is_finished) {
             return;
         }
-        let Call { asked, .. } = self.by_id.remove(&id).expect(KEPT);
-        self.bytes -= asked.bytes();
-        match self.by_actor.get_mut(&asked.actor) {
-            Some(own) if own.count > 1 => own.count -= 1,
-            _ => drop(self.by_actor.remove(&asked.actor)),
+        let Call { request, .. } = self.by_id.remove(&id).expect(CALL_MISSING);
+        self.bytes -= request.size_bytes();
+        match self.by_actor.get_mut(&request.actor) {
+            Some(actor_calls) if actor_calls.count > 1 => actor_calls.count -= 1,
+            _ => drop(self.by_actor.remove(&request.actor)),
         }
     }
 
@@ -138,12 +142,12 @@ impl CallTable {
 
     /// The actor's pending calls, oldest first.
     pub fn pending(&self, actor: &Actor) -> Vec<CallId> {
-        self.by_actor.get(actor).map_or_else(Vec::new, |own| own.pending.clone())
+        self.by_actor.get(actor).map_or_else(Vec::new, |actor_calls| actor_calls.pending.clone())
     }
 
     /// The actor's oldest pending call that satisfies `predicate`.
-    pub fn find(&self, actor: &Actor, is_wanted: impl Fn(&Call) -> bool) -> Option<CallId> {
-        self.by_actor.get(actor)?.pending.iter().copied().find(|id| is_wanted(&self[*id]))
+    pub fn find(&self, actor: &Actor, predicate: impl Fn(&Call) -> bool) -> Option<CallId> {
+        self.by_actor.get(actor)?.pending.iter().copied().find(|id| predicate(&self[*id]))
     }
 
     /// The actor's queued call.
@@ -151,7 +155,7 @@ impl CallTable {
         self.find(actor, |call| call.in_queue().is_some())
     }
 
-    pub fn knows(&self, actor: &Actor) -> bool {
+    pub fn has_actor(&self, actor: &Actor) -> bool {
         self.by_actor.contains_key(actor)
     }
 
@@ -165,32 +169,36 @@ impl CallTable {
     }
 
     /// Checks the indexes against the calls.
-    pub fn assert_sound(&self) {
-        assert_eq!(self.bytes, self.iter().map(|call| call.asked.bytes()).sum::<usize>(), "the byte count is wrong");
+    pub fn assert_invariants(&self) {
+        assert_eq!(
+            self.bytes,
+            self.iter().map(|call| call.request.size_bytes()).sum::<usize>(),
+            "the byte count is wrong"
+        );
         assert_eq!(
             self.tickets.len(),
             self.iter().filter(|call| call.has_ticket()).count(),
             "the ticket index is wrong"
         );
         for (id, call) in &self.by_id {
-            let own = &self.by_actor[&call.asked.actor];
+            let actor_calls = &self.by_actor[&call.request.actor];
             assert!(!call.is_finished(), "a finished call is still kept");
             assert!(call.in_queue().is_none() || call.may_queue(), "a call that may not wait is queued");
-            assert_eq!(call.is_pending(), own.pending.contains(id), "the index of pending calls is wrong");
-            let queued = own.pending.iter().filter(|id| self[**id].in_queue().is_some()).count();
+            assert_eq!(call.is_pending(), actor_calls.pending.contains(id), "the index of pending calls is wrong");
+            let queued = actor_calls.pending.iter().filter(|id| self[**id].in_queue().is_some()).count();
             assert!(queued <= 1, "an actor is queued twice");
         }
     }
 
     fn unindex_ticket(&mut self, id: CallId) {
-        if let Some(until) = self[id].ticket_until() {
+        if let Some(until) = self[id].ticket_expiry() {
             self.tickets.remove(&(until, id));
         }
     }
 
-    fn with_actor(&mut self, id: CallId) -> (&mut Call, &mut ActorCalls) {
-        let call = self.by_id.get_mut(&id).expect(KEPT);
-        let own = self.by_actor.get_mut(&call.asked.actor).expect("an actor with a call is indexed");
-        (call, own)
+    fn call_and_actor_mut(&mut self, id: CallId) -> (&mut Call, &mut ActorCalls) {
+        let call = self.by_id.get_mut(&id).expect(CALL_MISSING);
+        let actor_calls = self.by_actor.get_mut(&call.request.actor).expect("an actor with a call is indexed");
+        (call, actor_calls)
     }
 }

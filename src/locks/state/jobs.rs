@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::expired_by;
-use crate::domain::{CallId, Moment};
+use super::undo_deadline;
+use crate::domain::{CallId, MonotonicTime};
 
 /// A claim for a call of this node.
 #[derive(Debug, Clone)]
@@ -15,16 +15,16 @@ pub struct Claim {
 
 /// A grant to undo. `until` is when it has expired and no longer needs undoing.
 #[derive(Debug, Clone)]
-pub struct GiveBack {
+pub struct PendingUndo {
     pub value: Arc<[u8]>,
-    until: Moment,
+    until: MonotonicTime,
 }
 
 /// What a script does besides handing a free key to the best waiter.
 #[derive(Debug, Clone)]
-pub enum LineJob {
-    Look,
-    GiveBack(GiveBack),
+pub enum QueueJob {
+    Check,
+    Undo(PendingUndo),
     Confirm(Claim),
 }
 
@@ -34,7 +34,7 @@ enum JobSlot {
     #[default]
     Idle,
     InFlight {
-        job: LineJob,
+        job: QueueJob,
         /// The key's lease version when the job was sent.
         lease_version: u64,
     },
@@ -42,43 +42,43 @@ enum JobSlot {
 
 /// The job in flight and the backlog.
 #[derive(Debug, Default)]
-pub struct LineJobs {
+pub struct QueueJobs {
     slot: JobSlot,
     /// A key holds one claim at a time, so a newer one replaces this.
     to_confirm: Option<Claim>,
-    give_backs: VecDeque<GiveBack>,
+    undos: VecDeque<PendingUndo>,
 }
 
-impl LineJobs {
-    pub fn confirm(&mut self, call: CallId, value: Arc<[u8]>) {
+impl QueueJobs {
+    pub fn schedule_confirmation(&mut self, call: CallId, value: Arc<[u8]>) {
         self.to_confirm = Some(Claim { call, value });
     }
 
-    pub fn give_back(&mut self, value: Arc<[u8]>, lease_ms: u64, now: Moment) {
-        if !self.give_backs.iter().any(|known| known.value == value) {
-            self.give_backs.push_back(GiveBack { value, until: expired_by(lease_ms, now) });
+    pub fn schedule_undo(&mut self, value: Arc<[u8]>, lease_ms: u64, now: MonotonicTime) {
+        if !self.undos.iter().any(|known| known.value == value) {
+            self.undos.push_back(PendingUndo { value, until: undo_deadline(lease_ms, now) });
         }
     }
 
-    pub fn drop_expired(&mut self, now: Moment) {
-        self.give_backs.retain(|give_back| give_back.until > now);
+    pub fn drop_expired(&mut self, now: MonotonicTime) {
+        self.undos.retain(|undo| undo.until > now);
     }
 
     /// Takes the most urgent job from the backlog, or returns a plain check if the backlog is empty.
-    pub fn pop(&mut self) -> LineJob {
+    pub fn pop(&mut self) -> QueueJob {
         match self.to_confirm.take() {
-            Some(claim) => LineJob::Confirm(claim),
-            None => self.give_backs.pop_front().map_or(LineJob::Look, LineJob::GiveBack),
+            Some(claim) => QueueJob::Confirm(claim),
+            None => self.undos.pop_front().map_or(QueueJob::Check, QueueJob::Undo),
         }
     }
 
-    pub fn begin(&mut self, job: LineJob, lease_version: u64) {
+    pub fn begin(&mut self, job: QueueJob, lease_version: u64) {
         assert!(!self.is_in_flight(), "a queue has two jobs in flight");
         self.slot = JobSlot::InFlight { job, lease_version };
     }
 
     /// Marks the job as completed, and returns what was passed to [`QueueJobs::begin`].
-    pub fn finish(&mut self) -> (LineJob, u64) {
+    pub fn finish(&mut self) -> (QueueJob, u64) {
         match std::mem::take(&mut self.slot) {
             JobSlot::InFlight { job, lease_version } => (job, lease_version),
             JobSlot::Idle => unreachable!("a hand-over returned that was never sent"),
@@ -86,11 +86,11 @@ impl LineJobs {
     }
 
     /// Puts a failed job back in the backlog.
-    pub fn retry(&mut self, job: &LineJob) {
+    pub fn retry(&mut self, job: &QueueJob) {
         match job.clone() {
-            LineJob::GiveBack(give_back) => self.give_backs.push_back(give_back),
-            LineJob::Confirm(claim) if self.to_confirm.is_none() => self.to_confirm = Some(claim),
-            LineJob::Confirm(_) | LineJob::Look => {}
+            QueueJob::Undo(undo) => self.undos.push_back(undo),
+            QueueJob::Confirm(claim) if self.to_confirm.is_none() => self.to_confirm = Some(claim),
+            QueueJob::Confirm(_) | QueueJob::Check => {}
         }
     }
 
@@ -99,21 +99,21 @@ impl LineJobs {
     }
 
     pub fn has_backlog(&self) -> bool {
-        !self.give_backs.is_empty() || self.to_confirm.is_some()
+        !self.undos.is_empty() || self.to_confirm.is_some()
     }
 
     pub fn claim_in_flight(&self) -> Option<&Claim> {
-        if let JobSlot::InFlight { job: LineJob::Confirm(claim), .. } = &self.slot { Some(claim) } else { None }
+        if let JobSlot::InFlight { job: QueueJob::Confirm(claim), .. } = &self.slot { Some(claim) } else { None }
     }
 
     /// Whether a confirmation for the call is in flight or in the backlog.
-    pub fn confirms(&self, id: CallId) -> bool {
+    pub fn is_confirming(&self, id: CallId) -> bool {
         self.claim_in_flight().into_iter().chain(&self.to_confirm).any(|claim| claim.call == id)
     }
 
     /// Whether an undo of a matching value is in flight or in the backlog.
-    pub fn gives_back(&self, is_it: impl Fn(&[u8]) -> bool) -> bool {
-        matches!(&self.slot, JobSlot::InFlight { job: LineJob::GiveBack(sent), .. } if is_it(&sent.value))
-            || self.give_backs.iter().any(|give_back| is_it(&give_back.value))
+    pub fn is_undoing(&self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
+        matches!(&self.slot, JobSlot::InFlight { job: QueueJob::Undo(sent), .. } if matches_value(&sent.value))
+            || self.undos.iter().any(|undo| matches_value(&undo.value))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::domain::Moment;
+use crate::domain::MonotonicTime;
 use crate::testing::injected_bug;
 
 /// How the queue learns of changes made by other nodes or clients.
@@ -22,74 +22,74 @@ enum ChangeSource {
 #[derive(Debug)]
 pub struct KeyView {
     source: ChangeSource,
-    expires: Option<Moment>,
-    looked_at: Moment,
-    frees: u64,
+    expires_at: Option<MonotonicTime>,
+    checked_at: MonotonicTime,
+    free_count: u64,
     lease_version: u64,
 }
 
 impl KeyView {
-    pub fn new(now: Moment) -> Self {
-        KeyView { source: ChangeSource::Polling, expires: None, looked_at: now, frees: 0, lease_version: 0 }
+    pub fn new(now: MonotonicTime) -> Self {
+        KeyView { source: ChangeSource::Polling, expires_at: None, checked_at: now, free_count: 0, lease_version: 0 }
     }
 
     /// Records that the key has a new holder or claim.
-    pub fn granted(&mut self, lease_ms: Option<u64>, now: Moment) {
+    pub fn record_grant(&mut self, lease_ms: Option<u64>, now: MonotonicTime) {
         self.lease_version += 1;
-        self.looked_at = now;
-        self.expires_in(lease_ms, now);
+        self.checked_at = now;
+        self.set_expiry(lease_ms, now);
     }
 
-    pub fn extended(&mut self, lease_ms: u64, now: Moment) {
+    pub fn record_extension(&mut self, lease_ms: u64, now: MonotonicTime) {
         self.lease_version += 1;
-        self.expires_in(Some(lease_ms), now);
+        self.set_expiry(Some(lease_ms), now);
     }
 
     /// Records that the key is free, or may be.
-    pub fn freed(&mut self) {
-        self.outdate_refusals();
+    pub fn record_free(&mut self) {
+        self.invalidate_refusals();
         self.lease_version += 1;
-        self.expires = None;
+        self.expires_at = None;
     }
 
     /// Makes the queue check the key again if an attempt that is currently in flight is refused.
-    pub fn outdate_refusals(&mut self) {
-        self.frees += 1;
+    pub fn invalidate_refusals(&mut self) {
+        self.free_count += 1;
     }
 
     /// Replaces the known expiry.
-    pub fn expires_in(&mut self, left_ms: Option<u64>, now: Moment) {
-        self.expires = left_ms.map(|left_ms| now.plus_ms(left_ms));
+    pub fn set_expiry(&mut self, remaining_ms: Option<u64>, now: MonotonicTime) {
+        self.expires_at = remaining_ms.map(|remaining_ms| now.plus_ms(remaining_ms));
     }
 
     /// Records the remaining lease that a refused attempt reported.
-    pub fn seen_by_try(&mut self, left_ms: Option<u64>, now: Moment) {
-        self.expires_at_earlier(self.expires.filter(|known| *known > now), left_ms, now);
-        self.looked_at = now;
+    pub fn record_lease_from_attempt(&mut self, remaining_ms: Option<u64>, now: MonotonicTime) {
+        self.set_earlier_expiry(self.expires_at.filter(|known| *known > now), remaining_ms, now);
+        self.checked_at = now;
     }
 
     /// Records the remaining lease that a job sent at `lease_version` reported.
-    pub fn seen_by_job(&mut self, left_ms: Option<u64>, lease_version: u64, now: Moment) {
-        self.expires_at_earlier(self.expires.filter(|_| self.lease_version != lease_version), left_ms, now);
+    pub fn record_lease_from_job(&mut self, remaining_ms: Option<u64>, lease_version: u64, now: MonotonicTime) {
+        self.set_earlier_expiry(self.expires_at.filter(|_| self.lease_version != lease_version), remaining_ms, now);
     }
 
     /// If two reports are in unknown order, the earlier expiry is the safe one: at worst it costs one more check.
-    fn expires_at_earlier(&mut self, known: Option<Moment>, left_ms: Option<u64>, now: Moment) {
-        self.expires = known.into_iter().chain(left_ms.map(|left_ms| now.plus_ms(left_ms))).min();
+    fn set_earlier_expiry(&mut self, known: Option<MonotonicTime>, remaining_ms: Option<u64>, now: MonotonicTime) {
+        self.expires_at = known.into_iter().chain(remaining_ms.map(|remaining_ms| now.plus_ms(remaining_ms))).min();
     }
 
-    pub fn looked(&mut self, now: Moment) {
-        self.looked_at = now;
+    pub fn record_check(&mut self, now: MonotonicTime) {
+        self.checked_at = now;
     }
 
     /// Records the value that the watch link read. The link will report the next change.
-    pub fn observed(&mut self, last_value: Option<Arc<[u8]>>) {
+    pub fn record_observed_value(&mut self, last_value: Option<Arc<[u8]>>) {
         self.source = ChangeSource::Notifications { last_value };
     }
 
     pub fn watch(&mut self) {
         if !self.is_watched() {
-            self.observed(None);
+            self.record_observed_value(None);
         }
     }
 
@@ -106,21 +106,21 @@ impl KeyView {
     }
 
     /// When the lease expires or the next poll is due, whichever is earlier.
-    pub fn next_look_at(&self, look_every_ms: u64) -> Option<Moment> {
+    pub fn next_check_at(&self, poll_interval_ms: u64) -> Option<MonotonicTime> {
         // A lease includes its last millisecond.
-        let expired_at = self.expires.map(|expires| expires.plus_ms(1));
-        let is_polled = look_every_ms > 0 && (!self.is_watched() || injected_bug("poll-watched-key"));
-        expired_at.into_iter().chain(is_polled.then(|| self.looked_at.plus_ms(look_every_ms))).min()
+        let expired_at = self.expires_at.map(|expires_at| expires_at.plus_ms(1));
+        let is_polled = poll_interval_ms > 0 && (!self.is_watched() || injected_bug("poll-watched-key"));
+        expired_at.into_iter().chain(is_polled.then(|| self.checked_at.plus_ms(poll_interval_ms))).min()
     }
 
     /// When the key's holder was last read.
-    pub fn looked_at(&self) -> Moment {
-        self.looked_at
+    pub fn checked_at(&self) -> MonotonicTime {
+        self.checked_at
     }
 
     /// A counter that is incremented whenever the key may have become free.
-    pub fn frees(&self) -> u64 {
-        self.frees
+    pub fn free_count(&self) -> u64 {
+        self.free_count
     }
 
     /// A counter that is incremented whenever the holder or the lease changes.

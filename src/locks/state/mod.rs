@@ -3,25 +3,25 @@
 mod call;
 mod calls;
 mod jobs;
-mod kept;
 mod key;
-mod lost;
+mod lost_replies;
 mod pacing;
 mod registration;
+mod reserved_positions;
 
-pub use call::{Call, InQueue, OwnTry, Stage, WaitState};
+pub use call::{AttemptState, Call, QueuedState, Stage, WaitState};
 pub use calls::CallTable;
-pub use jobs::{Claim, LineJob, LineJobs};
-pub use kept::KeptPlaces;
+pub use jobs::{Claim, QueueJob, QueueJobs};
 pub use key::KeyView;
-pub use lost::LostReplies;
-pub use pacing::{LookPacing, pause_ms};
+pub use lost_replies::LostReplies;
+pub use pacing::{CheckPacing, backoff_ms};
 pub use registration::NodeRegistration;
+pub use reserved_positions::ReservedPositions;
 
-use crate::domain::Moment;
+use crate::domain::MonotonicTime;
 
 /// When a grant with this lease has certainly expired, so that the queue can stop trying to undo it.
-fn expired_by(lease_ms: u64, now: Moment) -> Moment {
+fn undo_deadline(lease_ms: u64, now: MonotonicTime) -> MonotonicTime {
     const MARGIN_MS: u64 = 1000;
     now.plus_ms(lease_ms.saturating_add(MARGIN_MS))
 }

@@ -1,109 +1,112 @@
 //! Backoff that keeps a wait queue from flooding the upstream when its jobs fail or change nothing.
 
-use crate::domain::Moment;
-use crate::locks::line::LineRules;
+use crate::domain::MonotonicTime;
+use crate::locks::wait_queue::QueueSettings;
 use crate::testing::injected_bug;
 
 /// How many consecutive checks may make no progress before the backoff starts.
-const FRUITLESS_LOOKS_MAX: u32 = 3;
+const MAX_CHECKS_WITHOUT_PROGRESS: u32 = 3;
 
 /// Backoff state for a series of consecutive bad outcomes.
 #[derive(Debug, Default, Clone, Copy)]
-enum BadStreak {
+enum Backoff {
     #[default]
     None,
     /// The next job may be sent, or has been.
     Running { length: u32 },
     /// The next job has to wait.
-    Paused { length: u32, until: Moment },
+    Paused { length: u32, until: MonotonicTime },
 }
 
-impl BadStreak {
+impl Backoff {
     /// Records a bad outcome. The first `tolerated` ones cause no pause.
-    fn extend(&mut self, tolerated: u32, rules: &LineRules, jitter: u64, now: Moment) {
+    fn record_bad_outcome(&mut self, tolerated: u32, settings: &QueueSettings, jitter: u64, now: MonotonicTime) {
         let length = match *self {
-            BadStreak::None => 1,
-            BadStreak::Running { length } | BadStreak::Paused { length, .. } => length.saturating_add(1),
+            Backoff::None => 1,
+            Backoff::Running { length } | Backoff::Paused { length, .. } => length.saturating_add(1),
         };
         *self = match length.saturating_sub(tolerated) {
-            0 => BadStreak::Running { length },
-            excess => BadStreak::Paused { length, until: now.plus_ms(pause_ms(rules, excess, jitter)) },
+            0 => Backoff::Running { length },
+            excess => Backoff::Paused { length, until: now.plus_ms(backoff_ms(settings, excess, jitter)) },
         };
     }
 
     fn resume(&mut self) {
-        if let BadStreak::Paused { length, .. } = *self {
-            *self = BadStreak::Running { length };
+        if let Backoff::Paused { length, .. } = *self {
+            *self = Backoff::Running { length };
         }
     }
 
-    fn not_before(self) -> Moment {
-        if let BadStreak::Paused { until, .. } = self { until } else { Moment::default() }
+    fn not_before(self) -> MonotonicTime {
+        if let Backoff::Paused { until, .. } = self { until } else { MonotonicTime::default() }
     }
 }
 
 /// Whether the key needs a check, and the earliest time at which a job may be sent.
 #[derive(Debug, Default)]
-pub struct LookPacing {
-    wants_look: bool,
+pub struct CheckPacing {
+    needs_check: bool,
     /// Delays every job.
-    failures: BadStreak,
+    failure_backoff: Backoff,
     /// Delays only checks that are caused by unverified state. That state can persist, for example if another process uses this node's
     /// name.
-    fruitless: BadStreak,
+    no_progress_backoff: Backoff,
 }
 
-impl LookPacing {
+impl CheckPacing {
     /// Requests a check because the key may be free.
-    pub fn request_look(&mut self) {
-        self.wants_look = true;
+    pub fn request_check(&mut self) {
+        self.needs_check = true;
     }
 
-    pub fn wants_look(&self) -> bool {
-        self.wants_look
+    pub fn needs_check(&self) -> bool {
+        self.needs_check
     }
 
-    pub fn job_sent(&mut self) {
-        self.wants_look = false;
-        self.failures.resume();
-        self.fruitless.resume();
+    pub fn on_job_sent(&mut self) {
+        self.needs_check = false;
+        self.failure_backoff.resume();
+        self.no_progress_backoff.resume();
     }
 
-    pub fn job_succeeded(&mut self) {
-        self.failures = BadStreak::None;
+    pub fn on_job_succeeded(&mut self) {
+        self.failure_backoff = Backoff::None;
     }
 
-    pub fn job_failed(&mut self, rules: &LineRules, jitter: u64, now: Moment) {
-        self.failures.extend(0, rules, jitter, now);
-        self.wants_look = true;
+    pub fn on_job_failed(&mut self, settings: &QueueSettings, jitter: u64, now: MonotonicTime) {
+        self.failure_backoff.record_bad_outcome(0, settings, jitter, now);
+        self.needs_check = true;
     }
 
-    pub fn look_was_fruitless(&mut self, rules: &LineRules, now: Moment) {
-        let tolerated = if injected_bug("no-check-backoff") { u32::MAX } else { FRUITLESS_LOOKS_MAX };
-        self.fruitless.extend(tolerated, rules, now.0, now);
+    pub fn on_check_without_progress(&mut self, settings: &QueueSettings, now: MonotonicTime) {
+        let tolerated = if injected_bug("no-check-backoff") { u32::MAX } else { MAX_CHECKS_WITHOUT_PROGRESS };
+        self.no_progress_backoff.record_bad_outcome(tolerated, settings, now.0, now);
     }
 
     /// Resets the no-progress backoff, because a change gives a new reason to check the key.
-    pub fn progressed(&mut self) {
-        self.fruitless = BadStreak::None;
+    pub fn record_progress(&mut self) {
+        self.no_progress_backoff = Backoff::None;
     }
 
     pub fn is_failing(&self) -> bool {
-        !matches!(self.failures, BadStreak::None)
+        !matches!(self.failure_backoff, Backoff::None)
     }
 
-    pub fn earliest_job(&self) -> Moment {
-        self.failures.not_before()
+    pub fn earliest_job_at(&self) -> MonotonicTime {
+        self.failure_backoff.not_before()
     }
 
-    pub fn earliest_recheck(&self) -> Moment {
-        self.fruitless.not_before()
+    pub fn earliest_recheck_at(&self) -> MonotonicTime {
+        self.no_progress_backoff.not_before()
     }
 }
 
 /// Exponential backoff in ms, plus up to a quarter derived from `jitter`, so that many waiters do not retry together.
-pub fn pause_ms(rules: &LineRules, attempts: u32, jitter: u64) -> u64 {
-    let pause =
-        rules.retry_base_ms.saturating_mul(1 << attempts.saturating_sub(1).min(20)).min(rules.retry_max_ms).max(1);
+pub fn backoff_ms(settings: &QueueSettings, attempts: u32, jitter: u64) -> u64 {
+    let pause = settings
+        .retry_base_ms
+        .saturating_mul(1 << attempts.saturating_sub(1).min(20))
+        .min(settings.retry_max_ms)
+        .max(1);
     pause + jitter.wrapping_mul(0x9E37_79B9_7F4A_7C15) % (pause / 4 + 1)
 }

@@ -4,317 +4,326 @@ use super::super::transaction::ChannelCommand;
 use super::*;
 use crate::domain::Db;
 use crate::protocol::reply::ReplyScanner;
-use crate::upstream::dial::Credentials;
+use crate::upstream::connect::Credentials;
 
 fn head(frame: &str) -> FrameHead {
     ReplyScanner::new().next(frame.as_bytes()).expect("valid RESP").1.expect("a complete frame")
 }
 
 /// Feeds `frame` to the state machine, with `|` standing for CR LF.
-fn comes(talk: &mut Conversation, frame: &str) -> (Fate, After) {
+fn receive(state: &mut ConnectionState, frame: &str) -> (FrameRoute, FrameAction) {
     let head = head(&frame.replace('|', "\r\n"));
-    let fate = talk.fate(head.kind, &head.word);
-    (fate, talk.came(&head))
+    let route = state.route(head.kind, &head.prefix);
+    (route, state.on_frame(&head))
 }
 
-fn passes(talk: &mut Conversation, frame: &str) {
-    assert_eq!(comes(talk, frame), (Fate::Pass, After::Nothing), "{frame}");
+fn assert_forwarded(state: &mut ConnectionState, frame: &str) {
+    assert_eq!(receive(state, frame), (FrameRoute::Forward, FrameAction::Nothing), "{frame}");
 }
 
-fn ack(talk: &mut Conversation, word: &str, count: u64) {
-    passes(talk, &format!("*3|${}|{word}|$1|c|:{count}|", word.len()));
+fn ack(state: &mut ConnectionState, word: &str, count: u64) {
+    assert_forwarded(state, &format!("*3|${}|{word}|$1|c|:{count}|", word.len()));
 }
 
-fn select(db: Db) -> Entry {
-    Entry::Change(Change::Session(SessionChange::Db(db)))
+fn select(db: Db) -> CommandEffect {
+    CommandEffect::StateChange(StateChange::Session(SessionChange::Db(db)))
 }
 
-fn auth(user: &str) -> Entry {
+fn auth(user: &str) -> CommandEffect {
     let credentials = Credentials { user: Some(user.into()), password: b"secret".to_vec() };
-    Entry::Change(Change::Session(SessionChange::Identity(credentials)))
+    CommandEffect::StateChange(StateChange::Session(SessionChange::Identity(credentials)))
 }
 
 /// Queues `entries` in a transaction and sends `EXEC`.
-fn transaction(entries: Vec<Entry>) -> Conversation {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.sent_multi();
-    passes(&mut talk, "+OK|");
+fn transaction(entries: Vec<CommandEffect>) -> ConnectionState {
+    let mut state = ConnectionState::new(Resp::V2);
+    state.expect_multi();
+    assert_forwarded(&mut state, "+OK|");
     for entry in entries {
         match entry {
-            Entry::Plain => talk.sent_plain(),
-            entry => talk.sent(entry),
+            CommandEffect::Plain => state.expect_plain(),
+            entry => state.expect_entry(entry),
         }
-        passes(&mut talk, "+QUEUED|");
+        assert_forwarded(&mut state, "+QUEUED|");
     }
-    talk.sent_exec();
-    talk
+    state.expect_exec();
+    state
 }
 
 #[test]
-fn wrong_credentials_are_told_also_within_a_transaction() {
-    let mut talk = Conversation::new(Resp::V2);
-    let names = |wrong: Vec<Credentials>| wrong.into_iter().filter_map(|who| who.user).collect::<Vec<_>>();
-    talk.sent(auth("ann"));
-    passes(&mut talk, "-WRONGPASS invalid username-password pair|");
-    talk.sent(auth("bob"));
-    passes(&mut talk, "-ERR wrong number of arguments|");
-    assert_eq!(names(talk.take_wrong()), [b"ann"]);
-    let mut talk = transaction(vec![auth("eve"), Entry::Plain]);
-    talk.exec_runs(Some(2));
-    passes(&mut talk, "-WRONGPASS invalid username-password pair|");
-    passes(&mut talk, "+OK|");
-    assert_eq!(names(talk.take_wrong()), [b"eve"]);
+fn wrong_credentials_are_reported_inside_a_transaction() {
+    let mut state = ConnectionState::new(Resp::V2);
+    let names =
+        |wrong: Vec<Credentials>| wrong.into_iter().filter_map(|credentials| credentials.user).collect::<Vec<_>>();
+    state.expect_entry(auth("ann"));
+    assert_forwarded(&mut state, "-WRONGPASS invalid username-password pair|");
+    state.expect_entry(auth("bob"));
+    assert_forwarded(&mut state, "-ERR wrong number of arguments|");
+    assert_eq!(names(state.take_wrong_credentials()), [b"ann"]);
+    let mut state = transaction(vec![auth("eve"), CommandEffect::Plain]);
+    state.on_exec_header(Some(2));
+    assert_forwarded(&mut state, "-WRONGPASS invalid username-password pair|");
+    assert_forwarded(&mut state, "+OK|");
+    assert_eq!(names(state.take_wrong_credentials()), [b"eve"]);
 }
 
 #[test]
-fn what_a_command_changes_counts_when_its_reply_shows_that_it_ran() {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.sent(select(5));
-    talk.sent(auth("boss"));
-    assert!(talk.take_changes().is_empty() && !talk.is_certain(), "neither is known yet");
-    passes(&mut talk, "-ERR DB index is out of range|");
-    assert!(talk.take_changes().is_empty(), "a rejected command changes nothing");
-    passes(&mut talk, "+OK|");
-    assert!(matches!(&talk.take_changes()[..], [SessionChange::Identity(who)] if who.user.as_deref() == Some(b"boss")));
-    assert!(talk.is_certain() && talk.is_settled());
-    assert_eq!(talk.grade(), Grade::Wash);
+fn a_change_applies_only_after_a_successful_reply() {
+    let mut state = ConnectionState::new(Resp::V2);
+    state.expect_entry(select(5));
+    state.expect_entry(auth("boss"));
+    assert!(state.take_changes().is_empty() && !state.is_state_known(), "neither is known yet");
+    assert_forwarded(&mut state, "-ERR DB index is out of range|");
+    assert!(state.take_changes().is_empty(), "a rejected command changes nothing");
+    assert_forwarded(&mut state, "+OK|");
+    assert!(
+        matches!(&state.take_changes()[..], [SessionChange::Identity(credentials)] if credentials.user.as_deref() == Some(b"boss"))
+    );
+    assert!(state.is_state_known() && state.has_no_pending());
+    assert_eq!(state.cleanup(), LinkCleanup::Reset);
 }
 
 #[test]
-fn in_a_transaction_it_counts_with_its_element() {
-    let mut talk = transaction(vec![Entry::Plain, select(3), select(99), Entry::Plain, select(4)]);
-    assert!(talk.is_multi() && talk.take_changes().is_empty());
-    assert_eq!((talk.queued(), talk.noted()), (5, 3));
-    assert!(talk.reads_elements());
-    talk.exec_runs(Some(5));
-    assert!(!talk.is_multi() && !talk.is_settled() && !talk.is_between_replies());
+fn a_queued_change_applies_with_its_exec_element() {
+    let mut state = transaction(vec![CommandEffect::Plain, select(3), select(99), CommandEffect::Plain, select(4)]);
+    assert!(state.is_multi() && state.take_changes().is_empty());
+    assert_eq!((state.queued_count(), state.tracked_count()), (5, 3));
+    assert!(state.must_parse_exec_reply());
+    state.on_exec_header(Some(5));
+    assert!(!state.is_multi() && !state.has_no_pending() && !state.is_between_replies());
     for element in [":1|", "+OK|", "-ERR DB index is out of range|", "$1|v|"] {
-        passes(&mut talk, element);
+        assert_forwarded(&mut state, element);
     }
-    assert_eq!(talk.take_changes(), [SessionChange::Db(3)]);
-    passes(&mut talk, "+OK|");
-    assert_eq!(talk.take_changes(), [SessionChange::Db(4)]);
-    assert!(talk.is_settled() && talk.is_default());
+    assert_eq!(state.take_changes(), [SessionChange::Db(3)]);
+    assert_forwarded(&mut state, "+OK|");
+    assert_eq!(state.take_changes(), [SessionChange::Db(4)]);
+    assert!(state.has_no_pending() && state.is_default());
 }
 
 #[test]
 fn a_transaction_that_does_not_run_changes_nothing() {
     for ends in ["*-1|", "-EXECABORT Transaction discarded because of previous errors.|"] {
-        let mut talk = transaction(vec![select(3), Entry::Change(Change::Watch)]);
+        let mut state = transaction(vec![select(3), CommandEffect::StateChange(StateChange::Watch)]);
         if ends.starts_with('*') {
-            talk.exec_runs(None);
+            state.on_exec_header(None);
         } else {
-            passes(&mut talk, ends);
+            assert_forwarded(&mut state, ends);
         }
-        assert!(talk.take_changes().is_empty() && talk.is_default(), "{ends}");
+        assert!(state.take_changes().is_empty() && state.is_default(), "{ends}");
     }
-    let mut talk = transaction(vec![]);
+    let mut state = transaction(vec![]);
     // An error other than `EXECABORT` leaves the transaction open.
-    passes(&mut talk, "-ERR wrong number of arguments for 'exec' command|");
-    assert!(talk.is_multi() && !talk.is_default());
-    talk.sent_discard();
-    passes(&mut talk, "+OK|");
-    assert!(!talk.is_multi() && talk.is_default());
+    assert_forwarded(&mut state, "-ERR wrong number of arguments for 'exec' command|");
+    assert!(state.is_multi() && !state.is_default());
+    state.expect_discard();
+    assert_forwarded(&mut state, "+OK|");
+    assert!(!state.is_multi() && state.is_default());
 }
 
 #[test]
-fn a_watch_stands_until_exec_discard_or_unwatch() {
+fn a_watch_lasts_until_exec_discard_or_unwatch() {
     let watches = || {
-        let mut talk = Conversation::new(Resp::V2);
-        talk.sent(Entry::Change(Change::Watch));
-        passes(&mut talk, "+OK|");
-        assert!(talk.is_watching() && !talk.is_default());
-        talk
+        let mut state = ConnectionState::new(Resp::V2);
+        state.expect_entry(CommandEffect::StateChange(StateChange::Watch));
+        assert_forwarded(&mut state, "+OK|");
+        assert!(state.is_watching() && !state.is_default());
+        state
     };
-    let mut talk = watches();
-    talk.sent(Entry::Change(Change::Unwatch));
-    passes(&mut talk, "+OK|");
-    assert!(talk.is_default());
-    let mut talk = watches();
-    talk.sent_multi();
-    passes(&mut talk, "+OK|");
-    talk.sent_exec();
-    talk.exec_runs(Some(0));
-    assert!(talk.is_default());
+    let mut state = watches();
+    state.expect_entry(CommandEffect::StateChange(StateChange::Unwatch));
+    assert_forwarded(&mut state, "+OK|");
+    assert!(state.is_default());
+    let mut state = watches();
+    state.expect_multi();
+    assert_forwarded(&mut state, "+OK|");
+    state.expect_exec();
+    state.on_exec_header(Some(0));
+    assert!(state.is_default());
 }
 
 #[test]
-fn channels_and_patterns_are_told_apart_by_what_their_sum_changes_by() {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.sent(Entry::Channels(ChannelCommand::named(Channel::Plain, 3)));
-    talk.sent(Entry::Channels(ChannelCommand::named(Channel::Pattern, 2)));
-    talk.sent(Entry::Channels(ChannelCommand::named(Channel::Shard, 1)));
+fn channel_and_pattern_counts_are_derived_from_their_sum() {
+    let mut state = ConnectionState::new(Resp::V2);
+    state.expect_entry(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 3)));
+    state.expect_entry(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Pattern, 2)));
+    state.expect_entry(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Shard, 1)));
     // One of the channels was named twice, so the count repeats.
     for count in [1, 2, 2] {
-        assert!(!talk.is_default());
-        ack(&mut talk, "subscribe", count);
+        assert!(!state.is_default());
+        ack(&mut state, "subscribe", count);
     }
-    assert_eq!(talk.subscriptions(), [2, 0, 0]);
-    ack(&mut talk, "psubscribe", 3);
-    ack(&mut talk, "psubscribe", 4);
-    ack(&mut talk, "ssubscribe", 1);
-    assert_eq!(talk.subscriptions(), [2, 2, 1]);
-    assert!(talk.is_settled() && talk.is_pubsub_only());
+    assert_eq!(state.subscriptions(), [2, 0, 0]);
+    ack(&mut state, "psubscribe", 3);
+    ack(&mut state, "psubscribe", 4);
+    ack(&mut state, "ssubscribe", 1);
+    assert_eq!(state.subscriptions(), [2, 2, 1]);
+    assert!(state.has_no_pending() && state.is_pubsub_only());
     // A pub/sub message does not count as a reply.
-    talk.sent_plain();
-    passes(&mut talk, "*3|$7|message|$1|c|$2|hi|");
-    assert!(!talk.is_settled());
-    passes(&mut talk, "*2|$4|pong|$0||");
-    assert!(talk.is_settled());
+    state.expect_plain();
+    assert_forwarded(&mut state, "*3|$7|message|$1|c|$2|hi|");
+    assert!(!state.has_no_pending());
+    assert_forwarded(&mut state, "*2|$4|pong|$0||");
+    assert!(state.has_no_pending());
     // `UNSUBSCRIBE` without names gets one acknowledgement per subscribed channel.
-    talk.sent(Entry::Channels(ChannelCommand::named(Channel::Plain, 0)));
-    ack(&mut talk, "unsubscribe", 3);
-    assert!(!talk.is_settled());
-    ack(&mut talk, "unsubscribe", 2);
-    assert_eq!((talk.subscriptions(), talk.is_settled()), ([0, 2, 1], true));
+    state.expect_entry(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 0)));
+    ack(&mut state, "unsubscribe", 3);
+    assert!(!state.has_no_pending());
+    ack(&mut state, "unsubscribe", 2);
+    assert_eq!((state.subscriptions(), state.has_no_pending()), ([0, 2, 1], true));
     // Without subscriptions there is still one acknowledgement.
-    talk.sent(Entry::Channels(ChannelCommand::named(Channel::Plain, 0)));
-    ack(&mut talk, "unsubscribe", 2);
-    assert!(talk.is_settled());
+    state.expect_entry(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 0)));
+    ack(&mut state, "unsubscribe", 2);
+    assert!(state.has_no_pending());
     // The upstream ends a shard subscription by itself when its slot moves.
-    ack_unasked(&mut talk, "sunsubscribe", 0);
-    assert_eq!(talk.subscriptions(), [0, 2, 0]);
-    talk.sent(Entry::Channels(ChannelCommand::named(Channel::Pattern, 2)));
-    ack(&mut talk, "punsubscribe", 1);
-    ack(&mut talk, "punsubscribe", 0);
-    assert!(talk.is_default());
-    assert_eq!(talk.grade(), Grade::Wash);
+    unsolicited_ack(&mut state, "sunsubscribe", 0);
+    assert_eq!(state.subscriptions(), [0, 2, 0]);
+    state.expect_entry(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Pattern, 2)));
+    ack(&mut state, "punsubscribe", 1);
+    ack(&mut state, "punsubscribe", 0);
+    assert!(state.is_default());
+    assert_eq!(state.cleanup(), LinkCleanup::Reset);
 }
 
-fn ack_unasked(talk: &mut Conversation, word: &str, count: u64) {
-    talk.speaks(Resp::V3);
-    passes(talk, &format!(">3|${}|{word}|$1|c|:{count}|", word.len()));
-    talk.speaks(Resp::V2);
+fn unsolicited_ack(state: &mut ConnectionState, word: &str, count: u64) {
+    state.set_protocol(Resp::V3);
+    assert_forwarded(state, &format!(">3|${}|{word}|$1|c|:{count}|", word.len()));
+    state.set_protocol(Resp::V2);
 }
 
 #[test]
 fn a_refused_subscription_is_one_error_and_no_channel() {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.sent(Entry::Channels(ChannelCommand::named(Channel::Plain, 3)));
-    passes(&mut talk, "-NOPERM No permissions to access a channel|");
-    assert!(talk.is_default());
+    let mut state = ConnectionState::new(Resp::V2);
+    state.expect_entry(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 3)));
+    assert_forwarded(&mut state, "-NOPERM No permissions to access a channel|");
+    assert!(state.is_default());
 }
 
 #[test]
-fn what_the_client_does_not_want_to_hear_is_dropped() {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.switch_replies(Replies::Off);
-    talk.sent_plain();
-    assert_eq!(comes(&mut talk, "+OK|").0, Fate::Drop);
-    talk.switch_replies(Replies::Skip);
-    assert!(!talk.is_heard(), "SKIP changes nothing while replies are off");
-    talk.switch_replies(Replies::On);
-    talk.switch_replies(Replies::Skip);
-    talk.sent_plain();
-    assert_eq!(talk.plain_ahead(), 0, "every reply must be inspected");
-    assert_eq!(comes(&mut talk, "+OK|").0, Fate::Drop);
-    assert!(talk.is_heard() && talk.is_default(), "SKIP is for one command");
-    talk.switch_replies(Replies::Off);
-    talk.sent(Entry::Change(Change::Session(SessionChange::Reset)));
-    assert_eq!(comes(&mut talk, "+RESET|").0, Fate::Pass, "RESET ends it, and is answered");
-    assert!(talk.is_heard());
+fn replies_suppressed_by_client_reply_are_dropped() {
+    let mut state = ConnectionState::new(Resp::V2);
+    state.set_reply_mode(ReplyMode::Off);
+    state.expect_plain();
+    assert_eq!(receive(&mut state, "+OK|").0, FrameRoute::Drop);
+    state.set_reply_mode(ReplyMode::Skip);
+    assert!(!state.replies_enabled(), "SKIP changes nothing while replies are off");
+    state.set_reply_mode(ReplyMode::On);
+    state.set_reply_mode(ReplyMode::Skip);
+    state.expect_plain();
+    assert_eq!(state.plain_replies_ahead(), 0, "every reply must be inspected");
+    assert_eq!(receive(&mut state, "+OK|").0, FrameRoute::Drop);
+    assert!(state.replies_enabled() && state.is_default(), "SKIP is for one command");
+    state.set_reply_mode(ReplyMode::Off);
+    state.expect_entry(CommandEffect::StateChange(StateChange::Session(SessionChange::Reset)));
+    assert_eq!(receive(&mut state, "+RESET|").0, FrameRoute::Forward, "RESET ends it, and is answered");
+    assert!(state.replies_enabled());
 }
 
 #[test]
-fn plain_replies_ahead_need_no_look_unless_something_may_come_between() {
-    let mut talk = Conversation::new(Resp::V2);
-    (0..5).for_each(|_| talk.sent_plain());
-    assert_eq!(talk.plain_ahead(), 5);
-    talk.came_plain(3);
-    assert_eq!(talk.plain_ahead(), 2);
-    talk.speaks(Resp::V3);
-    assert_eq!(talk.plain_ahead(), 0, "a push may come between");
-    talk.speaks(Resp::V2);
-    talk.came_plain(2);
-    assert!(talk.is_settled());
+fn plain_replies_skip_inspection_unless_pushes_can_interleave() {
+    let mut state = ConnectionState::new(Resp::V2);
+    (0..5).for_each(|_| state.expect_plain());
+    assert_eq!(state.plain_replies_ahead(), 5);
+    state.on_plain_replies(3);
+    assert_eq!(state.plain_replies_ahead(), 2);
+    state.set_protocol(Resp::V3);
+    assert_eq!(state.plain_replies_ahead(), 0, "a push may come between");
+    state.set_protocol(Resp::V2);
+    state.on_plain_replies(2);
+    assert!(state.has_no_pending());
 }
 
 #[test]
-fn a_command_that_nobody_knows_makes_the_link_useless_for_others_unless_there_is_no_such_command() {
-    for (reply, grade) in
-        [("-ERR unknown command 'x'|", Grade::Clean), ("-ERR not now|", Grade::Close), ("+OK|", Grade::Close)]
-    {
-        let mut talk = Conversation::new(Resp::V2);
-        talk.sent(Entry::Change(Change::Unknown));
-        passes(&mut talk, reply);
-        assert_eq!((talk.grade(), talk.is_default()), (grade, grade == Grade::Clean), "{reply}");
+fn an_unknown_command_prevents_link_reuse_unless_the_upstream_lacks_it() {
+    for (reply, cleanup) in [
+        ("-ERR unknown command 'x'|", LinkCleanup::NotNeeded),
+        ("-ERR not now|", LinkCleanup::Close),
+        ("+OK|", LinkCleanup::Close),
+    ] {
+        let mut state = ConnectionState::new(Resp::V2);
+        state.expect_entry(CommandEffect::StateChange(StateChange::Unknown));
+        assert_forwarded(&mut state, reply);
+        assert_eq!((state.cleanup(), state.is_default()), (cleanup, cleanup == LinkCleanup::NotNeeded), "{reply}");
     }
 }
 
 #[test]
-fn reset_makes_all_of_it_new() {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.sent(Entry::Channels(ChannelCommand::named(Channel::Plain, 1)));
-    ack(&mut talk, "subscribe", 1);
-    talk.sent(Entry::Change(Change::Monitor));
-    passes(&mut talk, "+OK|");
-    assert!(talk.is_monitor() && talk.is_subscribed());
-    passes(&mut talk, "+1339518083.107412 [0 127.0.0.1:60866] \"GET\" \"k\"|");
-    talk.sent(Entry::Change(Change::Session(SessionChange::Reset)));
-    passes(&mut talk, "+RESET|");
-    assert!(talk.is_default());
-    assert_eq!(talk.take_changes(), [SessionChange::Reset]);
-    assert_eq!(talk.grade(), Grade::Close, "RESET does not end a monitor of every server");
+fn reset_restores_the_default_state() {
+    let mut state = ConnectionState::new(Resp::V2);
+    state.expect_entry(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 1)));
+    ack(&mut state, "subscribe", 1);
+    state.expect_entry(CommandEffect::StateChange(StateChange::Monitor));
+    assert_forwarded(&mut state, "+OK|");
+    assert!(state.is_monitor() && state.is_subscribed());
+    assert_forwarded(&mut state, "+1339518083.107412 [0 127.0.0.1:60866] \"GET\" \"k\"|");
+    state.expect_entry(CommandEffect::StateChange(StateChange::Session(SessionChange::Reset)));
+    assert_forwarded(&mut state, "+RESET|");
+    assert!(state.is_default());
+    assert_eq!(state.take_changes(), [SessionChange::Reset]);
+    assert_eq!(state.cleanup(), LinkCleanup::Close, "RESET does not end a monitor of every server");
 }
 
 #[test]
-fn a_monitor_that_asks_again_is_answered_only_where_it_is_refused() {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.sent(Entry::Change(Change::Monitor));
-    passes(&mut talk, "+OK|");
+fn a_repeated_monitor_gets_a_reply_only_on_error() {
+    let mut state = ConnectionState::new(Resp::V2);
+    state.expect_entry(CommandEffect::StateChange(StateChange::Monitor));
+    assert_forwarded(&mut state, "+OK|");
     for refusal in [None, Some("-NOPERM no|")] {
-        talk.sent_unanswered_unless_refused();
-        talk.sent_plain();
+        state.expect_error_or_nothing();
+        state.expect_plain();
         if let Some(refusal) = refusal {
-            passes(&mut talk, refusal);
+            assert_forwarded(&mut state, refusal);
         }
-        assert!(!talk.is_fate_clear(b'-') || refusal.is_some());
-        assert_eq!(comes(&mut talk, "-ERR syntax error|"), (Fate::Drop, After::Nothing), "the marker reply is dropped");
-        assert!(!talk.is_settled(), "the command behind it is still to be answered");
-        passes(&mut talk, "+PONG|");
-        assert!(talk.is_settled());
+        assert!(!state.can_route_by_kind(b'-') || refusal.is_some());
+        assert_eq!(
+            receive(&mut state, "-ERR syntax error|"),
+            (FrameRoute::Drop, FrameAction::Nothing),
+            "the marker reply is dropped"
+        );
+        assert!(!state.has_no_pending(), "the command behind it is still to be answered");
+        assert_forwarded(&mut state, "+PONG|");
+        assert!(state.has_no_pending());
     }
 }
 
 #[test]
-fn what_was_read_under_tracking_stays_with_the_client() {
-    for end in [Change::NoTracking, Change::Session(SessionChange::Reset)] {
-        let mut talk = Conversation::new(Resp::V3);
-        talk.sent(Entry::Change(Change::Tracking { redirect: Some(7), is_noloop: true }));
-        passes(&mut talk, "-ERR no|");
-        assert!(talk.is_default() && !talk.is_tracking());
-        talk.sent(Entry::Change(Change::Tracking { redirect: Some(7), is_noloop: true }));
-        passes(&mut talk, "+OK|");
-        assert!(talk.is_tracking() && talk.redirect() == Some(7));
-        talk.sent(Entry::Change(end));
-        passes(&mut talk, "+OK|");
-        assert!(!talk.is_tracking() && talk.redirect().is_none());
-        assert!(!talk.is_default() && talk.has_lasting());
-        assert_eq!(talk.grade(), Grade::Close, "the upstream remembers tracked keys");
+fn a_link_that_used_tracking_is_never_reused() {
+    for end in [StateChange::TrackingOff, StateChange::Session(SessionChange::Reset)] {
+        let mut state = ConnectionState::new(Resp::V3);
+        state.expect_entry(CommandEffect::StateChange(StateChange::Tracking { redirect: Some(7), is_noloop: true }));
+        assert_forwarded(&mut state, "-ERR no|");
+        assert!(state.is_default() && !state.is_tracking());
+        state.expect_entry(CommandEffect::StateChange(StateChange::Tracking { redirect: Some(7), is_noloop: true }));
+        assert_forwarded(&mut state, "+OK|");
+        assert!(state.is_tracking() && state.redirect() == Some(7));
+        state.expect_entry(CommandEffect::StateChange(end));
+        assert_forwarded(&mut state, "+OK|");
+        assert!(!state.is_tracking() && state.redirect().is_none());
+        assert!(!state.is_default() && state.has_sticky_state());
+        assert_eq!(state.cleanup(), LinkCleanup::Close, "the upstream remembers tracked keys");
     }
 }
 
 #[test]
-fn raw_bytes_follow_only_where_they_were_granted() {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.sent_raw();
-    assert!(!talk.hears_raw(b'-'), "it is refused");
-    passes(&mut talk, "-NOPERM no|");
-    talk.sent_raw();
-    talk.sent_plain();
-    assert!(talk.hears_raw(b'+') && talk.is_opaque());
-    assert_eq!(talk.grade(), Grade::Close);
+fn raw_mode_starts_only_if_the_command_succeeds() {
+    let mut state = ConnectionState::new(Resp::V2);
+    state.expect_raw_stream();
+    assert!(!state.try_enter_raw_mode(b'-'), "it is refused");
+    assert_forwarded(&mut state, "-NOPERM no|");
+    state.expect_raw_stream();
+    state.expect_plain();
+    assert!(state.try_enter_raw_mode(b'+') && state.is_opaque());
+    assert_eq!(state.cleanup(), LinkCleanup::Close);
 }
 
 #[test]
-fn a_command_sent_for_its_refusal_says_what_the_client_is_to_hear() {
-    let mut talk = Conversation::new(Resp::V2);
-    talk.sent_replaced(b"-ERR ours|".to_vec());
-    assert_eq!(comes(&mut talk, "-ERR theirs|"), (Fate::Drop, After::Say(b"-ERR ours|"[..].into())));
-    talk.sent_own();
-    assert_eq!(talk.fate(b'$', b"x"), Fate::Capture);
-    talk.came(&head("$1\r\nx\r\n"));
-    talk.sent_ignored();
-    assert_eq!(comes(&mut talk, ":0|"), (Fate::Drop, After::Nothing));
-    assert!(talk.is_settled());
+fn internal_replies_are_replaced_captured_or_dropped() {
+    let mut state = ConnectionState::new(Resp::V2);
+    state.expect_replaced(b"-ERR ours|".to_vec());
+    assert_eq!(receive(&mut state, "-ERR theirs|"), (FrameRoute::Drop, FrameAction::Send(b"-ERR ours|"[..].into())));
+    state.expect_captured();
+    assert_eq!(state.route(b'$', b"x"), FrameRoute::Capture);
+    state.on_frame(&head("$1\r\nx\r\n"));
+    state.expect_ignored();
+    assert_eq!(receive(&mut state, ":0|"), (FrameRoute::Drop, FrameAction::Nothing));
+    assert!(state.has_no_pending());
 }

@@ -6,27 +6,27 @@ use std::io;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-use super::answers::{AnswerPlace, Answers};
-use super::outbox::{Full, Outbox};
-use super::own::BIG_REPLY;
-use crate::observe::seldom::Seldom;
+use super::dedicated::BIG_REPLY_BYTES;
+use super::outbox::{Outbox, OutboxFull};
+use super::reply_order::{ReplyOrder, ReplySlot};
+use crate::observe::rate_limit::LogRateLimiter;
 use crate::protocol::frame;
-use crate::protocol::unavailable::{self, Upshot};
-use crate::upstream::link::{Loss, Sink};
+use crate::protocol::unavailable::{self, CommandOutcome};
+use crate::upstream::link::{ReplyLoss, Sink};
 use crate::upstream::socket::Writer;
 
 /// Sending pauses when this many bytes are buffered behind a pending local reply.
-const EARLY_MAX: usize = 256 << 10;
+const REORDER_BUFFER_MAX_BYTES: usize = 256 << 10;
 
 /// Data of at least this size is written directly to the socket if the outbox is empty.
-const DIRECT: usize = 8 << 10;
+const DIRECT_WRITE_MIN_BYTES: usize = 8 << 10;
 
 /// The state of the client connection's output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ClientState {
-    Stands,
+    Open,
     /// New output is dropped, but buffered output is still written.
-    Cut,
+    Closing,
     /// Nothing more is written.
     Broken,
 }
@@ -36,14 +36,14 @@ pub struct ClientIo {
     writer: Writer,
     outbox: RefCell<Outbox>,
     /// Orders upstream replies behind pending local replies.
-    answers: RefCell<Answers>,
+    reply_order: RefCell<ReplyOrder>,
     /// The number of outstanding replies, from shared links and from reserved local slots.
-    owed: Cell<u64>,
+    pending_replies: Cell<u64>,
     /// The session is woken when at most this many replies are pending.
-    wake_at: Cell<Option<u64>>,
+    wake_at_pending: Cell<Option<u64>>,
     state: Cell<ClientState>,
     /// A lost reply closes the connection instead of producing an error reply.
-    closes_when_away: bool,
+    disconnect_on_outage: bool,
     task: RefCell<Option<Waker>>,
     link_waiting_for_room: RefCell<Option<Waker>>,
     /// Bytes received so far of the current reply from a shared link.
@@ -54,33 +54,33 @@ pub struct ClientIo {
     has_waiting_push: Cell<bool>,
     had_big_reply: Cell<bool>,
     /// The number and total bytes of shared-link replies since the last `take_mean_reply_bytes`.
-    came: Cell<(u64, u64)>,
+    reply_stats: Cell<(u64, u64)>,
 }
 
 impl ClientIo {
     /// With `disconnect_on_outage`, a lost reply closes the connection.
-    pub fn new(writer: Writer, outbox: Outbox, closes_when_away: bool) -> ClientIo {
+    pub fn new(writer: Writer, outbox: Outbox, disconnect_on_outage: bool) -> ClientIo {
         ClientIo {
             writer,
             outbox: RefCell::new(outbox),
-            answers: RefCell::default(),
-            owed: Cell::new(0),
-            wake_at: Cell::new(None),
-            state: Cell::new(ClientState::Stands),
-            closes_when_away,
+            reply_order: RefCell::default(),
+            pending_replies: Cell::new(0),
+            wake_at_pending: Cell::new(None),
+            state: Cell::new(ClientState::Open),
+            disconnect_on_outage,
             task: RefCell::new(None),
             link_waiting_for_room: RefCell::new(None),
             frame_bytes: Cell::new(0),
             is_mid_reply: Cell::new(false),
             has_waiting_push: Cell::new(false),
             had_big_reply: Cell::new(false),
-            came: Cell::new((0, 0)),
+            reply_stats: Cell::new((0, 0)),
         }
     }
 
     /// The approximate mean size of the shared-link replies since the last call, or `None` if there were none.
-    pub fn take_reply_size(&self) -> Option<u64> {
-        let (replies, bytes) = self.came.take();
+    pub fn take_mean_reply_bytes(&self) -> Option<u64> {
+        let (replies, bytes) = self.reply_stats.take();
         bytes.checked_div(replies)
     }
 
@@ -99,13 +99,13 @@ impl ClientIo {
         }
     }
 
-    pub fn owed(&self) -> u64 {
-        self.owed.get()
+    pub fn pending_replies(&self) -> u64 {
+        self.pending_replies.get()
     }
 
     /// Whether `lock.lost` can go out ahead of the outstanding replies. It must neither split a reply nor overtake its own grant.
     pub fn can_push_ahead(&self) -> bool {
-        self.owed.get() == 0 || !(self.is_mid_reply.get() || self.answers.borrow().holds_fence())
+        self.pending_replies.get() == 0 || !(self.is_mid_reply.get() || self.reply_order.borrow().has_buffered_fence())
     }
 
     /// Requests a wakeup when more replies arrive, so that the session can send its push.
@@ -114,75 +114,75 @@ impl ClientIo {
     }
 
     /// Adds `replies` to the pending upstream replies.
-    pub fn owe(&self, replies: u64) {
-        self.answers.borrow_mut().owe_replies(replies);
-        self.owed.set(self.owed.get() + replies);
+    pub fn expect_replies(&self, replies: u64) {
+        self.reply_order.borrow_mut().expect_upstream(replies);
+        self.pending_replies.set(self.pending_replies.get() + replies);
     }
 
     /// Reserves a slot for a local reply after all pending replies.
-    pub fn owe_answer(&self) -> AnswerPlace {
-        let place = self.answers.borrow_mut().owe_answer(self.owed.get());
-        self.owed.set(self.owed.get() + 1);
-        place
+    pub fn reserve_reply(&self) -> ReplySlot {
+        let slot = self.reply_order.borrow_mut().reserve_slot(self.pending_replies.get());
+        self.pending_replies.set(self.pending_replies.get() + 1);
+        slot
     }
 
     /// Supplies the local reply for `slot`.
-    pub fn answer(&self, place: AnswerPlace, bytes: &[u8]) {
-        self.answers.borrow_mut().answer_came(place, bytes, |bytes| self.push(bytes));
-        self.owed.set(self.owed.get() - 1);
+    pub fn fill_reply(&self, slot: ReplySlot, bytes: &[u8]) {
+        self.reply_order.borrow_mut().fill_slot(slot, bytes, |bytes| self.push(bytes));
+        self.pending_replies.set(self.pending_replies.get() - 1);
     }
 
     /// Queues upstream reply bytes, or errors that replace them, in request order.
-    fn replies(&self, bytes: &[u8], ended: u64) {
-        let mut answers = self.answers.borrow_mut();
-        if answers.is_empty() {
+    fn push_upstream_replies(&self, bytes: &[u8], completed: u64) {
+        let mut reply_order = self.reply_order.borrow_mut();
+        if reply_order.is_empty() {
             return self.push(bytes);
         }
-        answers.replies_came(bytes, ended, |bytes| self.push(bytes));
-        if answers.early() > self.outbox.borrow().limit() {
-            drop(answers);
-            self.is_too_slow();
+        reply_order.on_upstream_bytes(bytes, completed, |bytes| self.push(bytes));
+        if reply_order.buffered_bytes() > self.outbox.borrow().limit_bytes() {
+            drop(reply_order);
+            self.disconnect_slow_client();
         }
     }
 
     /// Drops all further output. Buffered output is still written.
-    pub fn cut(&self) {
-        if self.state.get() == ClientState::Stands {
-            self.state.set(ClientState::Cut);
+    pub fn close_after_flush(&self) {
+        if self.state.get() == ClientState::Open {
+            self.state.set(ClientState::Closing);
         }
     }
 
     /// Wakes the session once at most `pending_replies` replies are pending.
-    pub fn wake_when_owed(&self, owed: u64) {
-        self.wake_at.set(Some(owed));
+    pub fn wake_when_pending(&self, pending_replies: u64) {
+        self.wake_at_pending.set(Some(pending_replies));
     }
 
     /// Whether the connection must be closed: the client is disconnected, or a pending reply will never arrive.
     pub fn is_broken(&self) -> bool {
         match self.state.get() {
-            ClientState::Stands => false,
-            ClientState::Cut => self.outbox.borrow().is_empty(),
+            ClientState::Open => false,
+            ClientState::Closing => self.outbox.borrow().is_empty(),
             ClientState::Broken => true,
         }
     }
 
     /// Whether the connection closes once its buffered output is written.
-    pub fn is_cut(&self) -> bool {
-        self.state.get() == ClientState::Cut
+    pub fn is_closing(&self) -> bool {
+        self.state.get() == ClientState::Closing
     }
 
-    fn breaks(&self) {
+    fn mark_broken(&self) {
         self.state.set(ClientState::Broken);
     }
 
     /// Returns whether a big reply has arrived since the last call.
     pub fn take_big_reply(&self) -> bool {
-        self.had_big_reply.take() || self.frame_bytes.get() > BIG_REPLY
+        self.had_big_reply.take() || self.frame_bytes.get() > BIG_REPLY_BYTES
     }
 
     /// Whether no replies are pending or buffered.
     pub fn is_idle(&self) -> bool {
-        self.owed.get() == 0 && self.outbox.borrow().is_empty()
+        self.pending_replies.get() == 0 && self.outbox.borrow().is_empty()
     }
 
     /// Whether the outbox is empty.
@@ -191,8 +191,8 @@ impl ClientIo {
     }
 
     /// Whether the client's buffered output is below the backpressure thresholds.
-    pub fn client_keeps_up(&self) -> bool {
-        self.outbox.borrow().has_room() && self.answers.borrow().early() < EARLY_MAX
+    pub fn is_keeping_up(&self) -> bool {
+        self.outbox.borrow().has_room() && self.reply_order.borrow().buffered_bytes() < REORDER_BUFFER_MAX_BYTES
     }
 
     /// Resolves when the client has closed its side, even if some of its input is unread.
@@ -206,8 +206,8 @@ impl ClientIo {
     }
 
     /// Closes the connection immediately, even if replies are pending.
-    pub fn hang_up(&self) {
-        self.breaks();
+    pub fn close(&self) {
+        self.mark_broken();
         self.writer.shut_down();
         if let Some(link) = self.link_waiting_for_room.take() {
             link.wake();
@@ -216,35 +216,35 @@ impl ClientIo {
 
     /// Queues bytes for the client. A client that exceeds its output limit is disconnected.
     pub fn push(&self, mut bytes: &[u8]) {
-        if self.state.get() != ClientState::Stands {
+        if self.state.get() != ClientState::Open {
             return;
         }
         let mut outbox = self.outbox.borrow_mut();
-        if bytes.len() >= DIRECT && outbox.is_empty() {
+        if bytes.len() >= DIRECT_WRITE_MIN_BYTES && outbox.is_empty() {
             match self.writer.try_write(bytes) {
                 Ok(n) => bytes = &bytes[n..],
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(_) => return self.breaks(),
+                Err(_) => return self.mark_broken(),
             }
             if bytes.is_empty() {
                 return;
             }
         }
-        if let Err(Full) = outbox.push(bytes) {
-            self.is_too_slow();
+        if let Err(OutboxFull) = outbox.push(bytes) {
+            self.disconnect_slow_client();
         }
     }
 
-    fn is_too_slow(&self) {
-        static TOLD: Seldom = Seldom::new();
-        if let Some(clients) = TOLD.happened() {
+    fn disconnect_slow_client(&self) {
+        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+        if let Some(clients) = LOG_LIMITER.record() {
             tracing::warn!(
                 clients,
                 "closing a client that does not read: its unread replies reached limits.output_buffer, or all \
                  clients' reached four times that"
             );
         }
-        self.breaks();
+        self.mark_broken();
     }
 
     /// Writes as much as the socket accepts. Returns `false` if output remains buffered.
@@ -259,7 +259,7 @@ impl ClientIo {
         match outcome {
             Ok(is_done) => is_done,
             Err(_) => {
-                self.breaks();
+                self.mark_broken();
                 true
             }
         }
@@ -271,24 +271,24 @@ impl ClientIo {
             match self.writer.poll_writable(cx) {
                 std::task::Poll::Pending => return,
                 std::task::Poll::Ready(Ok(())) => {}
-                std::task::Poll::Ready(Err(_)) => return self.breaks(),
+                std::task::Poll::Ready(Err(_)) => return self.mark_broken(),
             }
         }
     }
 }
 
 impl Sink for ClientIo {
-    fn deliver(&self, bytes: &[u8], ended: u32) {
-        self.replies(bytes, u64::from(ended));
-        self.is_mid_reply.set(ended == 0);
-        if ended == 0 {
+    fn deliver(&self, bytes: &[u8], completed: u32) {
+        self.push_upstream_replies(bytes, u64::from(completed));
+        self.is_mid_reply.set(completed == 0);
+        if completed == 0 {
             self.frame_bytes.set(self.frame_bytes.get() + bytes.len() as u64);
-        } else if self.frame_bytes.replace(0) > BIG_REPLY {
+        } else if self.frame_bytes.replace(0) > BIG_REPLY_BYTES {
             self.had_big_reply.set(true);
         }
-        self.owed.set(self.owed.get() - u64::from(ended));
-        let (replies, came) = self.came.get();
-        self.came.set((replies + u64::from(ended), came + bytes.len() as u64));
+        self.pending_replies.set(self.pending_replies.get() - u64::from(completed));
+        let (replies, total_bytes) = self.reply_stats.get();
+        self.reply_stats.set((replies + u64::from(completed), total_bytes + bytes.len() as u64));
     }
 
     fn note_partial_reply(&self) {
@@ -297,57 +297,59 @@ impl Sink for ClientIo {
 
     fn flush(&self) {
         let is_done = self.flush_now();
-        let is_awaited = self.wake_at.get().is_some_and(|at| self.owed.get() <= at);
+        let is_awaited = self.wake_at_pending.get().is_some_and(|at| self.pending_replies.get() <= at);
         if is_awaited {
-            self.wake_at.set(None);
+            self.wake_at_pending.set(None);
         }
         // The session's task waits for the socket to become writable, and closes a broken connection.
-        if self.has_waiting_push.take() || !is_done || is_awaited || self.state.get() != ClientState::Stands {
+        if self.has_waiting_push.take() || !is_done || is_awaited || self.state.get() != ClientState::Open {
             self.wake();
         }
     }
 
     fn has_room(&self) -> bool {
-        self.state.get() == ClientState::Broken || self.client_keeps_up()
+        self.state.get() == ClientState::Broken || self.is_keeping_up()
     }
 
     fn wake_when_room(&self, waker: &Waker) {
         *self.link_waiting_for_room.borrow_mut() = Some(waker.clone());
     }
 
-    fn lost(&self, replies: u32, cut: bool, why: &Loss) {
-        self.owed.set(self.owed.get() - u64::from(replies));
+    fn on_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
+        self.pending_replies.set(self.pending_replies.get() - u64::from(replies));
         let error_line = |line: &str| {
             let mut out = Vec::new();
             frame::error(line, &mut out);
             out
         };
-        let line = match why {
-            Loss::NotSent(_) | Loss::Unknown(_) if self.closes_when_away => {
-                self.cut();
+        let line = match loss {
+            ReplyLoss::NotSent(_) | ReplyLoss::Unknown(_) if self.disconnect_on_outage => {
+                self.close_after_flush();
                 return;
             }
-            Loss::NotSent(why) => error_line(&unavailable::because(why, Upshot::AskLater)),
-            Loss::Unknown(why) => error_line(&unavailable::because(why, Upshot::PerhapsRun)),
-            Loss::Refused(line) => [line, &b"\r\n"[..]].concat(),
+            ReplyLoss::NotSent(loss) => {
+                error_line(&unavailable::error_with_outcome(loss, CommandOutcome::Reconnecting))
+            }
+            ReplyLoss::Unknown(loss) => error_line(&unavailable::error_with_outcome(loss, CommandOutcome::MaybeRun)),
+            ReplyLoss::Refused(line) => [line, &b"\r\n"[..]].concat(),
         };
-        if cut {
+        if is_partial {
             // Part of a reply was already sent, so the client could not parse anything after it.
-            self.breaks();
+            self.mark_broken();
         }
         for _ in 0..replies {
-            self.replies(&line, 1);
+            self.push_upstream_replies(&line, 1);
         }
     }
 }
 
 /// A second sink for the same client, used after a local reply. A link merges adjacent requests of one sink, so a distinct sink makes it
 /// report where the earlier replies end.
-pub struct Behind(pub Rc<ClientIo>);
+pub struct DistinctSink(pub Rc<ClientIo>);
 
-impl Sink for Behind {
-    fn deliver(&self, bytes: &[u8], ended: u32) {
-        self.0.deliver(bytes, ended);
+impl Sink for DistinctSink {
+    fn deliver(&self, bytes: &[u8], completed: u32) {
+        self.0.deliver(bytes, completed);
     }
 
     fn note_partial_reply(&self) {
@@ -366,7 +368,7 @@ impl Sink for Behind {
         self.0.wake_when_room(waker);
     }
 
-    fn lost(&self, replies: u32, cut: bool, why: &Loss) {
-        self.0.lost(replies, cut, why);
+    fn on_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
+        self.0.on_lost(replies, is_partial, loss);
     }
 }

@@ -1,11 +1,11 @@
 //! `LOCK.HELP`, generated from the same command specifications as `COMMAND DOCS`.
 
 use crate::commands::LOCK_COMMANDS;
-use crate::commands::lock_spec::{Argument, Kind, LockSpec};
+use crate::commands::lock_spec::{Argument, ArgumentKind, LockSpec};
 use crate::coordinator::LockReply;
 
 /// An array with a usage line and a summary line per command, like the `HELP` subcommands of Redis.
-pub fn lines() -> LockReply {
+pub fn help_reply() -> LockReply {
     let mut lines = vec!["LOCK.<command> [<arg> [value] [opt] ...]. Commands are:".to_owned()];
     for spec in LOCK_COMMANDS {
         lines.push(usage(spec));
@@ -15,16 +15,18 @@ pub fn lines() -> LockReply {
 }
 
 fn usage(spec: &LockSpec) -> String {
-    let words = std::iter::once(spec.name.to_ascii_uppercase()).chain(spec.arguments.iter().map(shown));
-    words.collect::<Vec<_>>().join(" ")
+    let argv = std::iter::once(spec.name.to_ascii_uppercase()).chain(spec.arguments.iter().map(format_argument));
+    argv.collect::<Vec<_>>().join(" ")
 }
 
-fn shown(argument: &Argument) -> String {
-    let all = |arguments: &[Argument], between: &str| arguments.iter().map(shown).collect::<Vec<_>>().join(between);
+fn format_argument(argument: &Argument) -> String {
+    let join_arguments = |arguments: &[Argument], separator: &str| {
+        arguments.iter().map(format_argument).collect::<Vec<_>>().join(separator)
+    };
     let value = match argument.kind {
-        Kind::Word => None,
-        Kind::OneOf(choices) => Some(all(choices, "|")),
-        Kind::Block(arguments) => Some(all(arguments, " ")),
+        ArgumentKind::Token => None,
+        ArgumentKind::OneOf(choices) => Some(join_arguments(choices, "|")),
+        ArgumentKind::Block(arguments) => Some(join_arguments(arguments, " ")),
         _ => Some(format!("<{}>", argument.display)),
     };
     let mut text = match (argument.token, value) {
@@ -43,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_shown_as_it_is_written() {
+    fn usage_matches_the_command_syntax() {
         for (name, line) in [
             ("lock.release", "LOCK.RELEASE <key> <owner> [FENCE <fence>]"),
             ("lock.promote", "LOCK.PROMOTE <key> <owner> LOW|NORMAL|HIGH|CRITICAL"),

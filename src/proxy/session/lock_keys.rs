@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use crate::access::{Categories, Found};
+use crate::access::{Categories, CommandLookup};
 use crate::commands::lock_writes::{KeyAccess, LockKeyUse, is_script, is_signal_key};
-use crate::commands::{CommandEntry, CommandTable, Flags, Treatment, Why, resolve};
+use crate::commands::{CommandEntry, CommandFlags, CommandTable, DedicatedReason, Handling, resolve};
 use crate::coordinator::Rules;
 use crate::protocol::args::args;
-use crate::upstream::facts::Facts;
+use crate::upstream::upstream_info::UpstreamInfo;
 
 /// The longest argument of a streamed command that is compared with the rules, in bytes.
-const STREAMED_KEY_MAX: usize = 64 << 10;
+const STREAMED_KEY_MAX_BYTES: usize = 64 << 10;
 
 /// The lock keys of a command, and how it uses them.
-pub(super) struct NamedLocks {
+pub(super) struct CommandLockKeys {
     /// The key names, sorted and distinct.
     pub(super) names: Vec<Arc<[u8]>>,
     pub(super) usage: LockKeyUse,
@@ -22,48 +22,54 @@ pub(super) struct NamedLocks {
 }
 
 /// `None` if `command` names no key that matches a rule, or if the server will reject it anyway.
-pub(super) fn named_locks(facts: &Facts, rules: &Rules, command: &[u8]) -> Option<NamedLocks> {
-    if !args(command).skip(1).any(|word| rules.matches(word)) {
+pub(super) fn find_lock_keys(facts: &UpstreamInfo, rules: &Rules, command: &[u8]) -> Option<CommandLockKeys> {
+    if !args(command).skip(1).any(|arg| rules.matches(arg)) {
         return None;
     }
-    let words: Vec<&[u8]> = args(command).collect();
-    let entry = facts.table.find(words[0]).filter(|entry| entry.takes(words.len()))?;
-    let treatment = if let Treatment::Look(look) = entry.treatment { resolve(look, &words).0 } else { entry.treatment };
-    if matches!(treatment, Treatment::Here(_)) {
+    let argv: Vec<&[u8]> = args(command).collect();
+    let entry = facts.table.find(argv[0]).filter(|entry| entry.accepts_arg_count(argv.len()))?;
+    let treatment = if let Handling::ByArgs(look) = entry.handling { resolve(look, &argv).0 } else { entry.handling };
+    if matches!(treatment, Handling::Local(_)) {
         return None;
     }
-    let (positions, categories): (Vec<usize>, _) = match facts.catalog.find(&words) {
-        Found::Command(id) => {
+    let (positions, categories): (Vec<usize>, _) = match facts.catalog.find(&argv) {
+        CommandLookup::Command(id) => {
             let command = facts.catalog.command(id);
-            (command.keys(&words).as_slice().iter().map(|key| key.at).collect(), command.categories)
+            (command.keys(&argv).as_slice().iter().map(|key| key.arg_index).collect(), command.categories)
         }
         _ => (usize::try_from(entry.first_key).into_iter().filter(|at| *at > 0).collect(), Categories::KEYSPACE),
     };
-    let keys = positions.iter().filter_map(|at| words.get(*at).copied());
+    let keys = positions.iter().filter_map(|at| argv.get(*at).copied());
     let (mut locks, others): (Vec<&[u8]>, Vec<&[u8]>) = keys.partition(|key| rules.matches(key));
-    let is_script = is_script(words[0]);
+    let is_script = is_script(argv[0]);
     let has_signal = is_script && others.iter().any(|key| is_signal_key(key));
     let has_data = others.iter().any(|key| !(is_script && is_signal_key(key)));
     let are_undeclared = locks.is_empty();
     if is_script && (has_data || are_undeclared) {
-        locks.extend(words.iter().skip(3 + positions.len()).filter(|word| rules.matches(word)));
+        locks.extend(argv.iter().skip(3 + positions.len()).filter(|arg| rules.matches(arg)));
     }
-    let strings = facts.catalog.categories().find(b"string").unwrap_or_default().and(Categories::KEYSPACE);
+    let strings = facts.catalog.categories().find(b"string").unwrap_or_default().union(Categories::KEYSPACE);
     let is_watch = &*entry.name == "watch";
     let access = match () {
         () if is_script && entry.name.ends_with("_ro") => KeyAccess::Read,
         () if is_script => KeyAccess::Script,
         () if is_watch => KeyAccess::Read,
-        () if treatment == Treatment::Own(Why::Blocking) && !categories.has_any(strings) => KeyAccess::Blocking,
-        () if !categories.has_any(strings) => KeyAccess::Collection { is_write: entry.is_write() },
-        () if entry.is_write() => KeyAccess::of_write(&words),
+        () if treatment == Handling::Dedicated(DedicatedReason::Blocking) && !categories.intersects(strings) => {
+            KeyAccess::Blocking
+        }
+        () if !categories.intersects(strings) => KeyAccess::Collection { is_write: entry.is_write() },
+        () if entry.is_write() => KeyAccess::classify_write(&argv),
         () => KeyAccess::Read,
     };
     locks.sort_unstable();
     locks.dedup();
-    let needs_first = has_data || are_undeclared || is_watch || &*entry.name == "migrate";
-    let usage = LockKeyUse { needs_first, has_signal, ..LockKeyUse::of(access) };
-    (!locks.is_empty()).then(|| NamedLocks { names: locks.into_iter().map(Arc::from).collect(), usage, are_undeclared })
+    let needs_first_master = has_data || are_undeclared || is_watch || &*entry.name == "migrate";
+    let usage = LockKeyUse { needs_first_master, has_signal_key: has_signal, ..LockKeyUse::lock_keys_only(access) };
+    (!locks.is_empty()).then(|| CommandLockKeys {
+        names: locks.into_iter().map(Arc::from).collect(),
+        usage,
+        are_undeclared,
+    })
 }
 
 /// The arguments of a command that can be keys.
@@ -79,7 +85,7 @@ impl KeyPositions {
         if is_script(entry.name.as_bytes()) {
             return Some(KeyPositions { first: 3, last: usize::MAX, step: 1 });
         }
-        if entry.flags.has(Flags::MOVABLE_KEYS) {
+        if entry.flags.contains(CommandFlags::MOVABLE_KEYS) {
             return Some(KeyPositions { first: 1, last: usize::MAX, step: 1 });
         }
         let first = usize::try_from(entry.first_key).ok().filter(|first| *first > 0)?;
@@ -101,38 +107,38 @@ pub(super) fn may_name_locks(table: &CommandTable, rules: &Rules, name: &[u8], b
 }
 
 /// Looks for lock keys in a command that is too long to be buffered.
-pub(super) struct StreamedKeys {
+pub(super) struct StreamedKeyScanner {
     positions: KeyPositions,
     /// Length lines seen so far. The first is that of the array.
-    lines: usize,
+    length_lines: usize,
     /// Bytes left of the current argument, including its line end; 0 within a length line.
-    left: usize,
+    remaining_bytes: usize,
     /// The current length line, or the current argument if it can be a key.
     buffer: Vec<u8>,
     is_key: bool,
 }
 
-impl StreamedKeys {
+impl StreamedKeyScanner {
     /// `None` for a command without keys.
-    pub(super) fn new(table: &CommandTable, name: &[u8]) -> Option<StreamedKeys> {
+    pub(super) fn new(table: &CommandTable, name: &[u8]) -> Option<StreamedKeyScanner> {
         let positions = table.find(name).and_then(KeyPositions::of)?;
-        Some(StreamedKeys { positions, lines: 0, left: 0, buffer: Vec::new(), is_key: false })
+        Some(StreamedKeyScanner { positions, length_lines: 0, remaining_bytes: 0, buffer: Vec::new(), is_key: false })
     }
 
     /// Reads the next bytes, which the request scanner has validated. Returns whether they complete a lock key.
     pub(super) fn scan(&mut self, mut bytes: &[u8], rules: &Rules) -> bool {
         while !bytes.is_empty() {
-            if self.left == 0 {
+            if self.remaining_bytes == 0 {
                 bytes = self.scan_length(bytes);
                 continue;
             }
-            let (part, rest) = bytes.split_at(self.left.min(bytes.len()));
-            (bytes, self.left) = (rest, self.left - part.len());
+            let (part, rest) = bytes.split_at(self.remaining_bytes.min(bytes.len()));
+            (bytes, self.remaining_bytes) = (rest, self.remaining_bytes - part.len());
             if !self.is_key {
                 continue;
             }
             self.buffer.extend_from_slice(part);
-            if self.left == 0 {
+            if self.remaining_bytes == 0 {
                 if rules.matches(&self.buffer[..self.buffer.len() - 2]) {
                     return true;
                 }
@@ -146,11 +152,11 @@ impl StreamedKeys {
         self.buffer.push(bytes[0]);
         if let [_, digits @ .., b'\r', _] = &self.buffer[..] {
             let length = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(0_usize);
-            if self.lines > 0 {
-                self.left = length.saturating_add(2);
-                self.is_key = length <= STREAMED_KEY_MAX && self.positions.contains(self.lines - 1);
+            if self.length_lines > 0 {
+                self.remaining_bytes = length.saturating_add(2);
+                self.is_key = length <= STREAMED_KEY_MAX_BYTES && self.positions.contains(self.length_lines - 1);
             }
-            self.lines += 1;
+            self.length_lines += 1;
             self.buffer.clear();
         }
         &bytes[1..]
@@ -171,7 +177,7 @@ mod tests {
 
     #[test]
     fn lock_keys_are_found_wherever_a_command_has_keys() {
-        let (facts, rules) = (Facts::before_contact(), Rules::of(&[RuleConfig::matching("lock:*")]));
+        let (facts, rules) = (UpstreamInfo::builtin(), Rules::of(&[RuleConfig::matching("lock:*")]));
         for (line, expected) in [
             ("SET data lock:a", None),
             ("PUBLISH lock:a x", None),
@@ -187,8 +193,8 @@ mod tests {
             ("ZUNIONSTORE out 1 lock:a", Some((KeyAccess::Collection { is_write: true }, true))),
             ("BLPOP lock:a 0", Some((KeyAccess::Blocking, false))),
         ] {
-            let locks = named_locks(&facts, &rules, &encoded(line));
-            assert_eq!(locks.map(|locks| (locks.usage.access, locks.usage.needs_first)), expected, "{line}");
+            let locks = find_lock_keys(&facts, &rules, &encoded(line));
+            assert_eq!(locks.map(|locks| (locks.usage.access, locks.usage.needs_first_master)), expected, "{line}");
         }
     }
 
@@ -197,7 +203,7 @@ mod tests {
         let (table, rules) = (CommandTable::builtin(), Rules::of(&[RuleConfig::matching("lock:*")]));
         for (line, expected) in [("MSET a 1 lock:a 2", true), ("MSET a lock:a b 2", false)] {
             for size in 1..20 {
-                let mut keys = StreamedKeys::new(&table, b"mset").unwrap();
+                let mut keys = StreamedKeyScanner::new(&table, b"mset").unwrap();
                 assert_eq!(encoded(line).chunks(size).any(|part| keys.scan(part, &rules)), expected, "{line}");
             }
         }

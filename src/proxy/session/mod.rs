@@ -7,40 +7,40 @@
 //! A *local* command or reply is one that Lockgate executes or generates itself.
 
 mod account;
+mod acl_recheck;
 mod addresses;
 mod admission;
-mod answers;
-mod away;
 mod batch;
-mod bring;
 mod client_command;
-mod conversation;
+mod connection_limit;
+mod connection_state;
+mod dedicated;
+mod dedicated_replies;
 mod deleted_users;
-mod doubt;
-mod grants;
+mod failed_hello;
 mod guard;
 mod handshake;
-mod in_line;
 mod info;
 mod io;
-mod kept;
 mod lock_command;
 mod lock_help;
 mod lock_keys;
+mod lock_permissions;
 mod lock_transaction;
 mod lock_writes;
-mod moving;
+mod maint_notifications;
+mod outage;
 mod outbox;
-mod own;
-mod pipelined;
-mod queued;
-mod rights;
-mod seat;
+mod pipelined_locks;
+mod read_ahead;
+mod reply_order;
 mod set_nx;
 mod set_nx_call;
+mod set_nx_holds;
+mod shadow;
+mod stand_ins;
 mod step;
 mod transaction;
-mod watching;
 mod window;
 
 use std::ops::Range;
@@ -52,51 +52,51 @@ use bytes::{Buf, BytesMut};
 
 use self::account::Account;
 use self::admission::Admission;
-use self::away::{Reaching, Submitted};
-use self::grants::Grants;
-use self::in_line::{Callers, InLine, Queued};
-use self::io::{Behind, ClientIo};
-use self::moving::Notices;
-pub use self::outbox::{AllOutboxes, Outbox};
-use self::own::{BIG_REPLIES_KEEP, OwnMode};
-use self::set_nx::{Gate, GateVerdict};
-use self::window::Window;
-use super::registry::{AuthMark, Card, Member, Path, Wish};
+use self::dedicated::{DedicatedMode, REPLIES_AFTER_BIG_REPLY};
+use self::io::{ClientIo, DistinctSink};
+use self::maint_notifications::MaintNotifications;
+use self::outage::{PendingLink, SubmitOutcome};
+pub use self::outbox::{Outbox, OutboxBudget};
+use self::pipelined_locks::{LockCallers, PipelineOutcome, PipelinedCalls};
+use self::set_nx::{FilterDecision, SetNxFilter};
+use self::set_nx_holds::SetNxHolds;
+use self::window::ReplyWindow;
+use super::registry::{AuthRecord, ClientInfo, ClientRegistration, CommandPath, ControlRequest};
 use super::worker::Worker;
-use crate::access::{Begun, Judge, Permitted, PermittedBeginning, Refusal};
-use crate::commands::lock_scripts::is_script;
-use crate::commands::{self, CommandTable, Treatment, Why, resolve};
-use crate::coordinator::{Keepalives, UserSeat};
+use crate::access::{Authorizer, Permitted, PermittedPrefix, PrefixDecision, Refusal};
+use crate::commands::lock_scripts::is_eval_command;
+use crate::commands::{self, CommandTable, DedicatedReason, Handling, resolve};
+use crate::coordinator::{ConnectionPermit, Keepalives};
 use crate::domain::{Db, Resp};
 use crate::protocol::args::args;
 use crate::protocol::error::ProtocolError;
 use crate::protocol::frame;
 use crate::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
-use crate::upstream::dial::{Identity, LinkKey};
-use crate::upstream::link::{BACKLOG_MAX, Link, Sink};
+use crate::upstream::budget::yield_to_others;
+use crate::upstream::connect::{Identity, LinkKey};
+use crate::upstream::link::{BACKLOG_MAX_BYTES, Link, Sink};
 use crate::upstream::links::Links;
 use crate::upstream::pools::{Lane, Pool};
 use crate::upstream::socket::{Reader, Socket};
-use crate::upstream::turn::gives_way;
 
 /// A command that is still incomplete after this many bytes is streamed over a dedicated link.
-const BIG_REQUEST: usize = 64 << 10;
+const BIG_REQUEST_BYTES: usize = 64 << 10;
 /// Size limit of a command that has to be buffered completely (`LOCK.*`, `HELLO`, `CLIENT`, …).
-const HELD_REQUEST_MAX: usize = 8 << 20;
+const BUFFERED_REQUEST_MAX_BYTES: usize = 8 << 20;
 /// Maximum number of arguments from an unauthenticated client, as in Redis.
 const ARGS_MAX_BEFORE_AUTH: u64 = 10;
 /// Maximum argument size from an unauthenticated client, in bytes.
 const BULK_MAX_BEFORE_AUTH: u64 = 16 << 10;
 /// An input buffer larger than this is freed once it is empty.
-const INPUT_KEPT: usize = 4 << 10;
+const RETAINED_INPUT_MAX_BYTES: usize = 4 << 10;
 
 /// A command that makes the session panic, for tests.
 #[cfg(test)]
-pub const FAULT_FOR_A_TEST: &[u8] = b"fault.for.a.test";
+pub const PANIC_TEST_COMMAND: &[u8] = b"fault.for.a.test";
 
 /// The client connection is closed or must be closed without further output.
 #[derive(Debug)]
-pub struct Gone;
+pub struct Disconnected;
 
 /// Why command forwarding has paused.
 #[derive(Debug)]
@@ -104,17 +104,17 @@ enum Pause {
     /// The next command runs as a step.
     Step(RequestFrame),
     /// The next command is incomplete and large enough to be streamed.
-    Big,
+    BigRequest,
     /// The following commands need a dedicated link.
-    NeedsOwn(Why),
+    NeedsDedicatedLink(DedicatedReason),
     /// The input is not valid RESP.
-    Bad(ProtocolError),
+    ProtocolError(ProtocolError),
     /// A command that must be buffered exceeds [`BUFFERED_REQUEST_MAX_BYTES`].
     TooLong,
     /// The next element of an `EXEC` reply has to be produced locally.
-    Due,
+    LocalCommandDue,
     /// The admission check or an identity sync has to run first.
-    Unknown,
+    NeedsAdmission,
     /// The connection must be closed.
     Close,
 }
@@ -122,7 +122,7 @@ enum Pause {
 /// The result of processing client input.
 enum Progress {
     /// All complete commands were forwarded.
-    Used,
+    Consumed,
     /// The remaining input must wait for replies or buffer space.
     Wait,
     /// The session has to handle something else first.
@@ -130,31 +130,31 @@ enum Progress {
 }
 
 /// Consecutive complete commands, `bytes[start..end]`, that are sent in one piece.
-struct Run<'a> {
+struct CommandRun<'a> {
     bytes: &'a [u8],
     start: usize,
-    at: usize,
+    end: usize,
     count: u32,
     /// The position of the last command's name in `bytes`.
-    name: Range<usize>,
+    last_name: Range<usize>,
 }
 
-impl<'a> Run<'a> {
-    fn of(bytes: &'a [u8]) -> Self {
-        Run { bytes, start: 0, at: 0, count: 0, name: 0..0 }
+impl<'a> CommandRun<'a> {
+    fn new(bytes: &'a [u8]) -> Self {
+        CommandRun { bytes, start: 0, end: 0, count: 0, last_name: 0..0 }
     }
 
     /// Extends the run by the next command.
-    fn takes(&mut self, frame: &Permitted) {
-        self.name = self.at + frame.name.start..self.at + frame.name.end;
-        self.at += frame.len;
+    fn include(&mut self, frame: &Permitted) {
+        self.last_name = self.end + frame.name.start..self.end + frame.name.end;
+        self.end += frame.len;
         self.count += 1;
     }
 
     /// Skips the next `len` bytes and starts a new run after them.
-    fn skips(&mut self, len: usize) {
-        self.at += len;
-        self.start = self.at;
+    fn skip(&mut self, len: usize) {
+        self.end += len;
+        self.start = self.end;
     }
 }
 
@@ -164,58 +164,58 @@ pub struct Session {
     io: Rc<ClientIo>,
     sink: Rc<dyn Sink>,
     reader: Reader,
-    member: Member,
+    registry_entry: ClientRegistration,
     input: BytesMut,
     scanner: RequestScanner,
     /// The links to the master that receives the session's commands.
     master: Rc<Links>,
     /// The identity, database and protocol of the session's commands.
-    key: LinkKey,
+    link_key: LinkKey,
     /// The user name in the client's TLS certificate. It applies until the client authenticates as another user, and again after `RESET`.
-    certified: Option<String>,
+    certificate_user: Option<String>,
     /// The client's Lockgate user, if Lockgate manages users itself.
     account: Option<Box<Account>>,
     /// The authorization state of an incomplete big command.
-    big: Option<Big>,
+    big_request_auth: Option<BigRequestAuth>,
     /// Whether the upstream has been asked if this client must authenticate.
     admission: Admission,
     pool: Rc<Pool>,
     /// The shared link with pending replies. No other link is used until they have arrived.
     link: Option<Rc<Link>>,
-    own: Option<Box<OwnMode>>,
+    dedicated: Option<Box<DedicatedMode>>,
     /// The lane of the session's shared links. It changes only when no replies are pending.
     lane: Lane,
     /// Set while commands are waiting for a shared link to connect.
-    reaching: Option<Reaching>,
+    pending_link: Option<PendingLink>,
     /// Limits the pending replies on shared links.
-    window: Window,
+    window: ReplyWindow,
     /// The number of further replies for which the session stays on a dedicated link after a big reply.
-    big_replies: u32,
-    has_ended: bool,
+    big_reply_countdown: u32,
+    is_input_closed: bool,
     /// The upstream has closed the dedicated link.
-    has_lost_own: bool,
+    is_dedicated_link_lost: bool,
     keepalives: Keepalives,
     /// The locks that this connection acquired with `SET NX`.
-    grants: Grants,
+    set_nx_holds: SetNxHolds,
     /// The pipelined lock calls in flight.
-    in_line: Option<Rc<InLine>>,
+    pipelined: Option<Rc<PipelinedCalls>>,
     /// The cached upstream callers for lock scripts.
-    callers: Option<Rc<Callers>>,
+    callers: Option<Rc<LockCallers>>,
     /// Set if the client asked to be notified before this process shuts down.
-    notices: Option<Notices>,
+    maint_notifications: Option<MaintNotifications>,
     /// Counts this connection towards its user's connection limit.
-    seat: Option<UserSeat>,
+    connection_permit: Option<ConnectionPermit>,
 }
 
 /// Closes the client connection on drop. It is declared before the session, so it is dropped after it.
-struct HangsUp {
+struct CloseGuard {
     io: Rc<ClientIo>,
     client: u64,
 }
 
-impl Drop for HangsUp {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
-        self.io.hang_up();
+        self.io.close();
         if std::thread::panicking() {
             tracing::error!(
                 client = self.client,
@@ -228,152 +228,152 @@ impl Drop for HangsUp {
 
 impl Session {
     /// Serves `socket` until the client or Lockgate closes it. `user` is the user name in the client's TLS certificate.
-    pub async fn serve(worker: Rc<Worker>, socket: Socket, member: Member, user: Option<String>) {
+    pub async fn serve(worker: Rc<Worker>, socket: Socket, member: ClientRegistration, user: Option<String>) {
         let (reader, writer) = socket.split();
-        worker.clients().add(&writer);
-        let io = Rc::new(ClientIo::new(writer, worker.outbox(), worker.closes_when_away()));
-        let key = worker.initial_key(user.as_deref());
-        let account = worker.accounts().map(|accounts| Account::begins(accounts, user.as_deref()));
+        worker.peer_monitor().add(&writer);
+        let io = Rc::new(ClientIo::new(writer, worker.new_outbox(), worker.close_when_unavailable()));
+        let key = worker.initial_link_key(user.as_deref());
+        let account = worker.accounts().map(|accounts| Account::new(accounts, user.as_deref()));
         if let Some(user) = &user {
-            member.card.profile().user = user.clone().into_bytes();
+            member.client_info.profile().user = user.clone().into_bytes();
         }
         let master = worker.links();
         let pool = master.pool(key.clone());
         // The session's name, locks and dedicated link are released before the client sees the connection close, even after a panic.
-        let _ending = HangsUp { io: io.clone(), client: member.card.id };
+        let _close_guard = CloseGuard { io: io.clone(), client: member.client_info.id };
         let mut session = Session {
             sink: io.clone(),
             io,
             reader,
-            member,
+            registry_entry: member,
             input: BytesMut::new(),
             scanner: RequestScanner::new(),
             pool,
             master,
-            key,
-            certified: user,
+            link_key: key,
+            certificate_user: user,
             account,
-            big: None,
-            admission: Admission::Unasked,
+            big_request_auth: None,
+            admission: Admission::Unchecked,
             link: None,
-            own: None,
+            dedicated: None,
             lane: Lane::Data,
-            reaching: None,
-            window: Window::default(),
-            big_replies: 0,
-            has_ended: false,
-            has_lost_own: false,
+            pending_link: None,
+            window: ReplyWindow::default(),
+            big_reply_countdown: 0,
+            is_input_closed: false,
+            is_dedicated_link_lost: false,
             keepalives: Keepalives::default(),
-            grants: Grants::default(),
-            in_line: None,
+            set_nx_holds: SetNxHolds::default(),
+            pipelined: None,
             callers: None,
-            notices: None,
-            seat: None,
+            maint_notifications: None,
+            connection_permit: None,
             worker,
         };
-        session.takes_turns().await;
-        if session.worker.is_relay() || session.has_lost_own {
+        session.run_with_budget().await;
+        if session.worker.is_relay() || session.is_dedicated_link_lost {
             // Deliver the upstream's final bytes, such as the reply to `QUIT` or the end of an RDB file.
-            let _ = session.flushed().await;
+            let _ = session.flush_output().await;
         }
     }
 
     /// Runs the session to completion, resetting the task budget on every poll.
-    async fn takes_turns(&mut self) {
+    async fn run_with_budget(&mut self) {
         let worker = self.worker.clone();
         let mut run = pin!(self.run());
         std::future::poll_fn(|cx| {
-            worker.turn().begins();
+            worker.task_budget().reset();
             run.as_mut().poll(cx).map(|_| ())
         })
         .await;
     }
 
-    async fn run(&mut self) -> Result<(), Gone> {
+    async fn run(&mut self) -> Result<(), Disconnected> {
         std::future::poll_fn(|cx| {
-            self.member.card.set_waker(cx.waker());
+            self.registry_entry.client_info.set_waker(cx.waker());
             self.io.set_task(cx.waker());
             self.keepalives.set_task(cx.waker());
             Poll::Ready(())
         })
         .await;
-        if self.worker.coordinator().user_limits().are_there() {
-            Box::pin(self.takes_seat(false)).await?;
+        if self.worker.lock_service().user_limits().has_limits() {
+            Box::pin(self.acquire_connection_permit(false)).await?;
         }
         if self.worker.is_relay() {
-            Box::pin(self.settles()).await?;
+            Box::pin(self.sync_upstream_identity()).await?;
             Box::pin(self.begin_relay()).await?;
         }
         loop {
             // Steps are rare and their futures are large. Boxing them keeps idle connections small.
-            match std::future::poll_fn(|cx| self.pump(cx)).await {
+            match std::future::poll_fn(|cx| self.poll_io(cx)).await {
                 Pause::Step(frame) => {
-                    self.worker.turn().requests.steps();
+                    self.worker.task_budget().requests.consume_step();
                     Box::pin(self.step(frame)).await?;
                 }
-                Pause::NeedsOwn(why) => Box::pin(self.enter_own(why)).await?,
-                Pause::Big => Box::pin(self.big_request()).await?,
-                Pause::Bad(error) => return Box::pin(self.refuse_protocol(error)).await,
+                Pause::NeedsDedicatedLink(reason) => Box::pin(self.switch_to_dedicated(reason)).await?,
+                Pause::BigRequest => Box::pin(self.handle_big_request()).await?,
+                Pause::ProtocolError(error) => return Box::pin(self.refuse_protocol(error)).await,
                 Pause::TooLong => return Box::pin(self.refuse_length()).await,
-                Pause::Due => Box::pin(self.answer_due()).await?,
-                Pause::Unknown => Box::pin(self.is_admitted()).await?,
+                Pause::LocalCommandDue => Box::pin(self.run_due_command()).await?,
+                Pause::NeedsAdmission => Box::pin(self.check_admission()).await?,
                 Pause::Close => return Ok(()),
             }
         }
     }
 
     /// Forwards commands and replies until the session has to handle something else.
-    fn pump(&mut self, cx: &mut Context<'_>) -> Poll<Pause> {
-        self.poll_in_line(cx);
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Pause> {
+        self.poll_pipelined_calls(cx);
         if !self.io.is_flushed() {
             self.io.poll_flush(cx);
         }
-        if self.notices.is_some() && self.worker.is_draining() {
-            self.tell_moving();
+        if self.maint_notifications.is_some() && self.worker.is_draining() {
+            self.push_moving();
         }
-        if self.must_close() || !self.keeps_its_rights() {
+        if self.must_close() || !self.refresh_permissions() {
             return Poll::Ready(Pause::Close);
         }
-        if self.io.is_cut() {
+        if self.io.is_closing() {
             return Poll::Pending;
         }
         // Writing replies can reveal that the client has disconnected, and no later event might wake this task.
-        if self.own.is_some() && (self.pump_own(cx).is_err() || self.io.is_broken()) {
+        if self.dedicated.is_some() && (self.poll_dedicated_replies(cx).is_err() || self.io.is_broken()) {
             return Poll::Ready(Pause::Close);
         }
-        if self.own.as_ref().is_some_and(|own| own.talk.due().is_some()) {
-            return Poll::Ready(Pause::Due);
+        if self.dedicated.as_ref().is_some_and(|dedicated| dedicated.state.due_command().is_some()) {
+            return Poll::Ready(Pause::LocalCommandDue);
         }
-        if self.own.is_none() && self.card().keeps_link() {
-            return Poll::Ready(Pause::NeedsOwn(Why::Tracking));
+        if self.dedicated.is_none() && self.client_info().needs_dedicated_link() {
+            return Poll::Ready(Pause::NeedsDedicatedLink(DedicatedReason::Tracking));
         }
-        self.tell_lost();
+        self.push_lost_locks();
         loop {
-            if self.worker.turn().requests.is_over(cx) {
+            if self.worker.task_budget().requests.yield_if_exhausted(cx) {
                 return Poll::Pending;
             }
-            let look = if self.input.is_empty() { Progress::Used } else { self.use_input(cx) };
-            match look {
-                Progress::Used => {}
+            let progress = if self.input.is_empty() { Progress::Consumed } else { self.process_buffered_input(cx) };
+            match progress {
+                Progress::Consumed => {}
                 Progress::Wait => return Poll::Pending,
                 Progress::Pause(pause) => return Poll::Ready(pause),
             }
-            if self.has_ended {
-                return self.end_of_client();
+            if self.is_input_closed {
+                return self.poll_half_closed();
             }
-            if !self.may_read(cx) {
+            if !self.check_read_capacity(cx) {
                 return Poll::Pending;
             }
-            let scratch = self.worker.router().scratch().clone();
+            let scratch = self.worker.router().read_buffer().clone();
             let mut scratch = scratch.borrow_mut();
             match self.reader.poll_read(cx, &mut scratch) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(0)) => self.has_ended = true,
+                Poll::Ready(Ok(0)) => self.is_input_closed = true,
                 Poll::Ready(Err(_)) => return Poll::Ready(Pause::Close),
                 Poll::Ready(Ok(n)) => {
-                    self.worker.turn().requests.reads(n);
-                    match self.take(cx, &scratch[..n]) {
-                        Progress::Used => {}
+                    self.worker.task_budget().requests.consume(n);
+                    match self.on_client_bytes(cx, &scratch[..n]) {
+                        Progress::Consumed => {}
                         Progress::Wait => return Poll::Pending,
                         Progress::Pause(pause) => return Poll::Ready(pause),
                     }
@@ -387,314 +387,328 @@ impl Session {
             self.worker.is_draining()
                 && self.io.is_idle()
                 && self.input.is_empty()
-                && self.own.as_ref().is_none_or(|own| own.talk.is_settled())
-                && self.may_end_now()
+                && self.dedicated.as_ref().is_none_or(|dedicated| dedicated.state.has_no_pending())
+                && self.may_close_for_drain()
         };
-        self.io.is_broken() || self.card().wished() == Wish::Kill || is_drained() || self.is_idle_for_too_long()
+        self.io.is_broken()
+            || self.client_info().pending_control_request() == ControlRequest::Kill
+            || is_drained()
+            || self.is_idle_for_too_long()
     }
 
     /// Whether the client has been silent for `limits.idle_timeout` and has no pending replies or renewed locks.
     fn is_idle_for_too_long(&self) -> bool {
         let limit = self.worker.idle_timeout();
-        if limit.is_zero() || !self.card().is_idle(limit) {
+        if limit.is_zero() || !self.client_info().is_idle(limit) {
             return false;
         }
-        let is_settled = self.own.as_ref().is_none_or(|own| own.talk.is_settled());
-        if self.keepalives.is_empty() && self.io.is_idle() && is_settled {
+        let has_no_pending = self.dedicated.as_ref().is_none_or(|dedicated| dedicated.state.has_no_pending());
+        if self.keepalives.is_empty() && self.io.is_idle() && has_no_pending {
             return true;
         }
-        self.card().is_busy();
+        self.client_info().mark_busy();
         false
     }
 
     /// Flushes as much output as possible, and returns whether the connection is broken or killed.
-    fn has_to_go(&self, cx: &mut Context<'_>) -> bool {
+    fn poll_must_disconnect(&self, cx: &mut Context<'_>) -> bool {
         self.io.poll_flush(cx);
-        self.io.is_broken() || self.card().wished() == Wish::Kill
+        self.io.is_broken() || self.client_info().pending_control_request() == ControlRequest::Kill
     }
 
     /// Handles a client that has closed its side. Pending replies are still delivered, but blocking commands are not awaited.
-    fn end_of_client(&self) -> Poll<Pause> {
+    fn poll_half_closed(&self) -> Poll<Pause> {
         if self.io.is_broken() {
             return Poll::Ready(Pause::Close);
         }
         let has_pending = !self.io.is_idle()
-            || self.own.as_ref().is_some_and(|own| !own.talk.is_settled() && !own.talk.is_blocking());
+            || self
+                .dedicated
+                .as_ref()
+                .is_some_and(|dedicated| !dedicated.state.has_no_pending() && !dedicated.state.is_blocking());
         if has_pending {
-            self.io.wake_when_owed(0);
+            self.io.wake_when_pending(0);
             return Poll::Pending;
         }
         Poll::Ready(Pause::Close)
     }
 
     /// Processes newly read bytes. If no input is buffered they are forwarded directly, which saves a copy.
-    fn take(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Progress {
+    fn on_client_bytes(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Progress {
         if !self.input.is_empty() {
             self.input.extend_from_slice(bytes);
-            return self.use_input(cx);
+            return self.process_buffered_input(cx);
         }
-        let (used, look) = self.pass_on(cx, bytes);
+        let (used, progress) = self.forward_commands(cx, bytes);
         if used < bytes.len() {
             self.input.extend_from_slice(&bytes[used..]);
         }
-        look
+        progress
     }
 
-    fn use_input(&mut self, cx: &mut Context<'_>) -> Progress {
+    fn process_buffered_input(&mut self, cx: &mut Context<'_>) -> Progress {
         let input = std::mem::take(&mut self.input);
-        let (used, look) = self.pass_on(cx, &input);
+        let (used, progress) = self.forward_commands(cx, &input);
         self.input = input;
         self.consume(used);
-        look
+        progress
     }
 
     fn consume(&mut self, used: usize) {
         self.input.advance(used);
-        if self.input.is_empty() && (used > INPUT_KEPT || self.input.capacity() > INPUT_KEPT) {
+        if self.input.is_empty()
+            && (used > RETAINED_INPUT_MAX_BYTES || self.input.capacity() > RETAINED_INPUT_MAX_BYTES)
+        {
             self.input = BytesMut::new();
         }
     }
 
     /// Forwards complete commands. Returns the number of bytes consumed, and the reason for stopping.
-    fn pass_on(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Progress) {
-        if self.own.is_some() { self.pass_on_own(cx, bytes) } else { self.pass_on_shared(cx, bytes) }
+    fn forward_commands(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Progress) {
+        if self.dedicated.is_some() { self.forward_on_dedicated(cx, bytes) } else { self.forward_on_shared(cx, bytes) }
     }
 
-    fn pass_on_shared(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Progress) {
-        if let Some(look) = self.wait_for_shared(cx, bytes) {
-            return (0, look);
+    fn forward_on_shared(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Progress) {
+        if let Some(progress) = self.wait_for_shared(cx, bytes) {
+            return (0, progress);
         }
         let limits = self.request_limits();
-        let facts = self.worker.links().facts();
-        let (gate, judge) = (self.gate(), self.who_judges());
+        let facts = self.worker.links().upstream_info();
+        let (filter, authorizer) = (self.set_nx_filter(), self.authorizer());
         let is_paused = self.worker.registry().is_paused();
-        let mut run = Run::of(bytes);
-        let mut room = self.window.room(self.io.owed());
-        let look = loop {
-            if u64::from(run.count) >= room && run.at < bytes.len() {
+        let mut run = CommandRun::new(bytes);
+        let mut room = self.window.room(self.io.pending_replies());
+        let progress = loop {
+            if u64::from(run.count) >= room && run.end < bytes.len() {
                 break Progress::Wait;
             }
-            let frame = match self.scanner.advance(&bytes[run.at..], &limits) {
+            let frame = match self.scanner.advance(&bytes[run.end..], &limits) {
                 Ok(Some(frame)) => frame,
-                Ok(None) if bytes.len() - run.at > BIG_REQUEST || self.big.is_some() => {
-                    break self.begins_big(cx, &judge, &mut run);
+                Ok(None) if bytes.len() - run.end > BIG_REQUEST_BYTES || self.big_request_auth.is_some() => {
+                    break self.on_incomplete_big_request(cx, &authorizer, &mut run);
                 }
-                Ok(None) => break Progress::Used,
-                Err(error) => break Progress::Pause(Pause::Bad(error)),
+                Ok(None) => break Progress::Consumed,
+                Err(error) => break Progress::Pause(Pause::ProtocolError(error)),
             };
             if frame.args == 0 {
                 // An empty command is skipped, which ends the contiguous run.
-                if let Some(look) = self.send_run(cx, &mut run) {
-                    return (run.start, look);
+                if let Some(progress) = self.send_run(cx, &mut run) {
+                    return (run.start, progress);
                 }
-                run.skips(frame.len);
-                room = self.window.room(self.io.owed());
+                run.skip(frame.len);
+                room = self.window.room(self.io.pending_replies());
                 continue;
             }
-            let is_plain = frame.is_multibulk && !frame.has_odd_end && !is_paused;
-            let frame = match self.admits(cx, &judge, &mut run, frame) {
+            let is_plain = frame.is_multibulk && !frame.has_non_crlf_ending && !is_paused;
+            let frame = match self.authorize_next(cx, &authorizer, &mut run, frame) {
                 Ok(frame) => frame,
-                Err(NotHere::Step(frame)) => break Progress::Pause(Pause::Step(frame)),
-                Err(NotHere::Refused(Some(look))) => return (run.start, look),
-                Err(NotHere::Refused(None)) => {
-                    room = self.window.room(self.io.owed());
+                Err(NotForwarded::Step(frame)) => break Progress::Pause(Pause::Step(frame)),
+                Err(NotForwarded::Denied(Some(progress))) => return (run.start, progress),
+                Err(NotForwarded::Denied(None)) => {
+                    room = self.window.room(self.io.pending_replies());
                     continue;
                 }
             };
-            match treatment(&facts.table, &gate, &bytes[run.at..run.at + frame.len], &frame) {
-                Treatment::Share if is_plain => run.takes(&frame),
-                Treatment::Script if is_plain => {
-                    if !self.may_go_to_scripts(run.count) {
+            match treatment(&facts.table, &filter, &bytes[run.end..run.end + frame.len], &frame) {
+                Handling::Shared if is_plain => run.include(&frame),
+                Handling::Script if is_plain => {
+                    if !self.try_use_script_lane(run.count) {
                         self.scanner = RequestScanner::new();
                         break Progress::Wait;
                     }
-                    run.takes(&frame);
+                    run.include(&frame);
                 }
-                Treatment::Hang => break Progress::Pause(Pause::Close),
-                treatment if is_plain && Session::may_be_brief(treatment) => {
-                    if let Some(look) = self.pass_on_brief(cx, &gate, &mut run, frame) {
-                        return (run.start, look);
+                Handling::Disconnect => break Progress::Pause(Pause::Close),
+                treatment if is_plain && Session::may_be_pipelined(treatment) => {
+                    if let Some(progress) = self.forward_lock_call(cx, &filter, &mut run, frame) {
+                        return (run.start, progress);
                     }
-                    room = self.window.room(self.io.owed());
+                    room = self.window.room(self.io.pending_replies());
                 }
-                _ => break Progress::Pause(Pause::Step(frame.again())),
+                _ => break Progress::Pause(Pause::Step(frame.into_frame())),
             }
         };
-        if let Some(look) = self.send_run(cx, &mut run) {
-            return (run.start, look);
+        if let Some(progress) = self.send_run(cx, &mut run) {
+            return (run.start, progress);
         }
-        if matches!(look, Progress::Wait) {
-            self.waits_for_window(cx);
+        if matches!(progress, Progress::Wait) {
+            self.wait_for_window(cx);
         }
-        (run.at, look)
+        (run.end, progress)
     }
 
     /// Sends the commands in `run`. Returns `Some` if they cannot be sent yet.
-    fn send_run(&mut self, cx: &mut Context<'_>, run: &mut Run<'_>) -> Option<Progress> {
+    fn send_run(&mut self, cx: &mut Context<'_>, run: &mut CommandRun<'_>) -> Option<Progress> {
         if run.count > 0 {
-            self.card().touch(&run.bytes[run.name.clone()]);
-            if let Some(look) = self.hold_back(cx, &run.bytes[run.start..run.at], run.count) {
-                return Some(look);
+            self.client_info().record_command(&run.bytes[run.last_name.clone()]);
+            if let Some(progress) = self.try_submit(cx, &run.bytes[run.start..run.end], run.count) {
+                return Some(progress);
             }
-            self.card().counts(Path::Shared, u64::from(run.count));
+            self.client_info().count_commands(CommandPath::Shared, u64::from(run.count));
         }
-        (run.start, run.count) = (run.at, 0);
+        (run.start, run.count) = (run.end, 0);
         None
     }
 
     /// Authorizes the command that follows `run`.
     #[inline]
-    fn admits(
+    fn authorize_next(
         &mut self,
         cx: &mut Context<'_>,
-        judge: &Judge,
-        run: &mut Run<'_>,
+        authorizer: &Authorizer,
+        run: &mut CommandRun<'_>,
         frame: RequestFrame,
-    ) -> Result<Permitted, NotHere> {
-        if judge.is_own() && !frame.is_multibulk {
-            return Err(NotHere::Step(frame));
+    ) -> Result<Permitted, NotForwarded> {
+        if authorizer.is_local() && !frame.is_multibulk {
+            return Err(NotForwarded::Step(frame));
         }
         let len = frame.len;
-        let command = &run.bytes[run.at..run.at + len];
-        let judged = match judge.is_own().then(|| self.big.take()).flatten() {
-            Some(Big::Refused(refusal)) => Err(refusal),
-            _ => judge.permits(command, frame, self.key.db),
+        let command = &run.bytes[run.end..run.end + len];
+        let decision = match authorizer.is_local().then(|| self.big_request_auth.take()).flatten() {
+            Some(BigRequestAuth::Denied(refusal)) => Err(refusal),
+            _ => authorizer.authorize(command, frame, self.link_key.db),
         };
-        match judged {
-            Ok(frame) if judge.is_own() && command[frame.name.clone()].eq_ignore_ascii_case(b"acl") => {
-                Err(NotHere::Step(frame.again()))
+        match decision {
+            Ok(frame) if authorizer.is_local() && command[frame.name.clone()].eq_ignore_ascii_case(b"acl") => {
+                Err(NotForwarded::Step(frame.into_frame()))
             }
             Ok(frame) => Ok(frame),
-            Err(refusal) => Err(NotHere::Refused(self.refuses_in_place(cx, run, &refusal, len))),
+            Err(refusal) => Err(NotForwarded::Denied(self.deny_in_order(cx, run, &refusal, len))),
         }
     }
 
     /// Sends `run`, then queues the denial of the next command in pipeline order. Returns `Some` if `run` cannot be sent yet.
-    fn refuses_in_place(
+    fn deny_in_order(
         &mut self,
         cx: &mut Context<'_>,
-        run: &mut Run<'_>,
+        run: &mut CommandRun<'_>,
         refusal: &Refusal,
         len: usize,
     ) -> Option<Progress> {
-        if let Some(look) = self.send_run(cx, run) {
-            return Some(look);
+        if let Some(progress) = self.send_run(cx, run) {
+            return Some(progress);
         }
-        self.notes_refusal(refusal, &run.bytes[run.at..run.at + len]);
-        if self.io.owed() > 0 {
-            self.sink = Rc::new(Behind(self.io.clone()));
+        self.log_denied_command(refusal, &run.bytes[run.end..run.end + len]);
+        if self.io.pending_replies() > 0 {
+            self.sink = Rc::new(DistinctSink(self.io.clone()));
         }
-        let place = self.io.owe_answer();
+        let slot = self.io.reserve_reply();
         let mut line = Vec::new();
         frame::error(&refusal.line, &mut line);
-        self.io.answer(place, &line);
+        self.io.fill_reply(slot, &line);
         self.io.poll_flush(cx);
-        run.skips(len);
+        run.skip(len);
         None
     }
 
     /// Handles an incomplete big command that follows `run`.
-    fn begins_big(&mut self, cx: &mut Context<'_>, judge: &Judge, run: &mut Run<'_>) -> Progress {
-        let (rest, count) = (&run.bytes[run.at..], self.scanner.pending_args());
-        match judge_big(judge, &mut self.big, rest, count, self.key.db) {
-            Some(Begun::Permitted(_)) => Progress::Pause(Pause::Big),
-            Some(Begun::Refused(_)) => {
+    fn on_incomplete_big_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        authorizer: &Authorizer,
+        run: &mut CommandRun<'_>,
+    ) -> Progress {
+        let (rest, count) = (&run.bytes[run.end..], self.scanner.pending_args());
+        match authorize_big_request(authorizer, &mut self.big_request_auth, rest, count, self.link_key.db) {
+            Some(PrefixDecision::Permitted(_)) => Progress::Pause(Pause::BigRequest),
+            Some(PrefixDecision::Refused(_)) => {
                 // A denied command is discarded as it arrives, but the commands before it are sent first.
-                if let Some(look) = self.send_run(cx, run) {
-                    self.big = None;
-                    return look;
+                if let Some(progress) = self.send_run(cx, run) {
+                    self.big_request_auth = None;
+                    return progress;
                 }
-                self.scanner.passed_on(rest.len());
-                run.skips(rest.len());
-                Progress::Used
+                self.scanner.mark_forwarded(rest.len());
+                run.skip(rest.len());
+                Progress::Consumed
             }
-            _ if rest.len() <= HELD_REQUEST_MAX => Progress::Used,
+            _ if rest.len() <= BUFFERED_REQUEST_MAX_BYTES => Progress::Consumed,
             _ => Progress::Pause(Pause::TooLong),
         }
     }
 
     /// Sends `run`, then starts the next command as a pipelined lock call. Returns `Some` if forwarding has to stop.
-    fn pass_on_brief(
+    fn forward_lock_call(
         &mut self,
         cx: &mut Context<'_>,
-        gate: &Gate,
-        run: &mut Run<'_>,
+        filter: &SetNxFilter,
+        run: &mut CommandRun<'_>,
         frame: Permitted,
     ) -> Option<Progress> {
-        if let Some(look) = self.send_run(cx, run) {
-            return Some(look);
+        if let Some(progress) = self.send_run(cx, run) {
+            return Some(progress);
         }
-        match self.queue_brief(cx, gate, &run.bytes[run.at..run.at + frame.len], &frame) {
-            Queued::UnderWay => {
+        match self.start_pipelined_call(cx, filter, &run.bytes[run.end..run.end + frame.len], &frame) {
+            PipelineOutcome::InFlight => {
                 // `touch` reads the clock, so it is skipped in the middle of a pipeline.
-                if run.at == 0 || run.at + frame.len == run.bytes.len() {
-                    self.card().touch(&run.bytes[run.at..][frame.name.clone()]);
+                if run.end == 0 || run.end + frame.len == run.bytes.len() {
+                    self.client_info().record_command(&run.bytes[run.end..][frame.name.clone()]);
                 }
-                run.skips(frame.len);
-                self.is_held_in_line().then_some(Progress::Wait)
+                run.skip(frame.len);
+                self.is_blocked_by_lock_call().then_some(Progress::Wait)
             }
-            Queued::Held => {
+            PipelineOutcome::Blocked => {
                 self.scanner = RequestScanner::new();
                 Some(Progress::Wait)
             }
-            Queued::Alone => Some(Progress::Pause(Pause::Step(frame.again()))),
+            PipelineOutcome::RunAsStep => Some(Progress::Pause(Pause::Step(frame.into_frame()))),
         }
     }
 
     /// Waits for room in the reply window. If the commands were already answered with errors, it only yields.
-    fn waits_for_window(&mut self, cx: &mut Context<'_>) {
-        let owed = self.window.holds_back();
-        if self.io.owed() <= owed {
-            gives_way(cx);
+    fn wait_for_window(&mut self, cx: &mut Context<'_>) {
+        let pending = self.window.mark_full();
+        if self.io.pending_replies() <= pending {
+            yield_to_others(cx);
         } else {
-            self.io.wake_when_owed(owed);
+            self.io.wake_when_pending(pending);
         }
     }
 
     /// Returns `Some` if the commands in `bytes` cannot use a shared link yet, because they must wait or need a dedicated link.
     fn wait_for_shared(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Option<Progress> {
         if self.master.is_former() {
-            self.follows();
+            self.follow_new_master();
         }
-        if self.must_ask() && !admission::is_credentials(bytes) && !admission::is_quit(bytes) {
-            return Some(Progress::Pause(Pause::Unknown));
+        if self.needs_admission_check() && !admission::starts_with_auth(bytes) && !admission::starts_with_quit(bytes) {
+            return Some(Progress::Pause(Pause::NeedsAdmission));
         }
-        if self.is_held_in_line() {
+        if self.is_blocked_by_lock_call() {
             return Some(Progress::Wait);
         }
-        self.window.goes_on(|| self.io.take_reply_size());
-        if self.io.owed() == 0 {
+        self.window.resize(|| self.io.take_mean_reply_bytes());
+        if self.io.pending_replies() == 0 {
             self.link = None;
-            if self.reaching.is_none() {
+            if self.pending_link.is_none() {
                 self.lane = Lane::Data;
             }
-        } else if self.must_tell_lost() {
-            self.io.wake_when_owed(0);
+        } else if self.has_lost_lock_push() {
+            self.io.wake_when_pending(0);
             return Some(Progress::Wait);
         }
         if self.io.take_big_reply() {
-            self.big_replies = BIG_REPLIES_KEEP;
+            self.big_reply_countdown = REPLIES_AFTER_BIG_REPLY;
         }
-        if self.big_replies > 0 || !self.io.client_keeps_up() {
-            if self.io.owed() > 0 {
-                self.io.wake_when_owed(0);
+        if self.big_reply_countdown > 0 || !self.io.is_keeping_up() {
+            if self.io.pending_replies() > 0 {
+                self.io.wake_when_pending(0);
                 return Some(Progress::Wait);
             }
-            let why = if self.big_replies > 0 { Why::BigReply } else { Why::SlowReader };
-            return Some(Progress::Pause(Pause::NeedsOwn(why)));
+            let reason =
+                if self.big_reply_countdown > 0 { DedicatedReason::BigReply } else { DedicatedReason::SlowReader };
+            return Some(Progress::Pause(Pause::NeedsDedicatedLink(reason)));
         }
         let link = self.link.as_ref()?;
         if !link.is_usable() {
             // The link still has pending replies, which later commands must not overtake on another link.
-            self.io.wake_when_owed(0);
+            self.io.wake_when_pending(0);
             return Some(Progress::Wait);
         }
-        if link.backlog() > BACKLOG_MAX {
+        if link.backlog() > BACKLOG_MAX_BYTES {
             link.wake_when_room(cx.waker());
             return Some(Progress::Wait);
         }
-        if self.window.room(self.io.owed()) == 0 {
-            self.io.wake_when_owed(self.window.holds_back());
+        if self.window.room(self.io.pending_replies()) == 0 {
+            self.io.wake_when_pending(self.window.mark_full());
             return Some(Progress::Wait);
         }
         None
@@ -702,56 +716,56 @@ impl Session {
 
     /// Switches to the script lane. Returns `false` if replies to plain commands must arrive first. Commands after a script stay on its
     /// lane, which keeps their order.
-    fn may_go_to_scripts(&mut self, run: u32) -> bool {
-        if self.lane != Lane::Scripts && (run > 0 || self.io.owed() > 0) {
-            self.io.wake_when_owed(0);
+    fn try_use_script_lane(&mut self, run: u32) -> bool {
+        if self.lane != Lane::Scripts && (run > 0 || self.io.pending_replies() > 0) {
+            self.io.wake_when_pending(0);
             return false;
         }
-        self.goes_over(Lane::Scripts);
+        self.switch_lane(Lane::Scripts);
         true
     }
 
     /// Sends further commands on `lane`. No replies may be pending.
-    fn goes_over(&mut self, lane: Lane) {
+    fn switch_lane(&mut self, lane: Lane) {
         if self.lane != lane {
-            (self.lane, self.link, self.reaching) = (lane, None, None);
+            (self.lane, self.link, self.pending_link) = (lane, None, None);
         }
     }
 
     /// Sends a run of commands. If that is not possible, resets the scanner so that the run is parsed again, and returns `Some`.
-    fn hold_back(&mut self, cx: &mut Context<'_>, commands: &[u8], replies: u32) -> Option<Progress> {
-        let look = match self.submit(cx, commands, replies) {
-            Submitted::Done => return None,
-            Submitted::Held => Progress::Wait,
-            Submitted::Ends => Progress::Pause(Pause::Close),
+    fn try_submit(&mut self, cx: &mut Context<'_>, commands: &[u8], replies: u32) -> Option<Progress> {
+        let progress = match self.submit(cx, commands, replies) {
+            SubmitOutcome::Done => return None,
+            SubmitOutcome::Blocked => Progress::Wait,
+            SubmitOutcome::Disconnect => Progress::Pause(Pause::Close),
         };
         self.scanner = RequestScanner::new();
-        Some(look)
+        Some(progress)
     }
 
     /// Whether `CLIENT PAUSE` would block this command, and with it every other session on a shared link.
-    fn is_held_back(&self, treatment: Treatment, command: &[u8], frame: &RequestFrame) -> bool {
+    fn is_blocked_by_pause(&self, treatment: Handling, command: &[u8], frame: &RequestFrame) -> bool {
         let name = &command[frame.name.clone()];
-        self.own.is_none()
+        self.dedicated.is_none()
             && self.worker.registry().is_paused()
-            && matches!(treatment, Treatment::Share | Treatment::Script | Treatment::Look(_))
-            && self.worker.links().facts().table.find(name).is_some_and(|entry| !entry.is_readonly())
+            && matches!(treatment, Handling::Shared | Handling::Script | Handling::ByArgs(_))
+            && self.worker.links().upstream_info().table.find(name).is_some_and(|entry| !entry.is_readonly())
     }
 
-    fn may_read(&mut self, cx: &mut Context<'_>) -> bool {
-        if let Some(own) = &self.own {
-            return own.link.backlog() < BACKLOG_MAX;
+    fn check_read_capacity(&mut self, cx: &mut Context<'_>) -> bool {
+        if let Some(dedicated) = &self.dedicated {
+            return dedicated.link.backlog() < BACKLOG_MAX_BYTES;
         }
-        if self.io.owed() > 0 && self.must_tell_lost() {
-            self.io.wake_when_owed(0);
+        if self.io.pending_replies() > 0 && self.has_lost_lock_push() {
+            self.io.wake_when_pending(0);
             return false;
         }
-        if self.window.room(self.io.owed()) == 0 {
-            self.io.wake_when_owed(self.window.holds_back());
+        if self.window.room(self.io.pending_replies()) == 0 {
+            self.io.wake_when_pending(self.window.mark_full());
             return false;
         }
         match &self.link {
-            Some(link) if link.backlog() > BACKLOG_MAX => {
+            Some(link) if link.backlog() > BACKLOG_MAX_BYTES => {
                 link.wake_when_room(cx.waker());
                 false
             }
@@ -768,27 +782,31 @@ impl Session {
                 unauthenticated: true,
             };
         }
-        RequestLimits { args_max: i32::MAX as u64, bulk_max: links.facts().bulk_max, unauthenticated: false }
+        RequestLimits {
+            args_max: i32::MAX as u64,
+            bulk_max: links.upstream_info().bulk_max_bytes,
+            unauthenticated: false,
+        }
     }
 
     /// Sends further commands to the new master after a failover.
-    fn follows(&mut self) {
+    fn follow_new_master(&mut self) {
         self.master = self.worker.links();
-        self.pool = self.master.pool(self.key.clone());
-        self.reaching = None;
+        self.pool = self.master.pool(self.link_key.clone());
+        self.pending_link = None;
     }
 
-    fn card(&self) -> &Card {
-        &self.member.card
+    fn client_info(&self) -> &ClientInfo {
+        &self.registry_entry.client_info
     }
 
     fn resp(&self) -> Resp {
-        self.key.resp
+        self.link_key.resp
     }
 
     /// Switches the session's identity, database and protocol to `key`.
-    fn set_key(&mut self, key: LinkKey) {
-        let mut profile = self.card().profile();
+    fn set_link_key(&mut self, key: LinkKey) {
+        let mut profile = self.client_info().profile();
         profile.db = key.db;
         profile.resp = key.resp;
         profile.user = match &key.identity {
@@ -796,11 +814,12 @@ impl Session {
             Identity::Named(credentials) => credentials.name().to_vec(),
             _ => b"default".to_vec(),
         };
-        profile.proof = match (&key.identity, &self.key.identity) {
-            (Identity::Named(new), Identity::Named(old)) if Rc::ptr_eq(new, old) => profile.proof,
-            (Identity::Named(new), _) => {
-                Some(AuthMark { mark: self.worker.registry().mark(new), at: std::time::Instant::now() })
-            }
+        profile.auth = match (&key.identity, &self.link_key.identity) {
+            (Identity::Named(new), Identity::Named(old)) if Rc::ptr_eq(new, old) => profile.auth,
+            (Identity::Named(new), _) => Some(AuthRecord {
+                credentials_hash: self.worker.registry().hash_credentials(new),
+                accepted_at: std::time::Instant::now(),
+            }),
             _ => None,
         };
         drop(profile);
@@ -808,97 +827,106 @@ impl Session {
         self.pool = self.master.pool(key.clone());
         self.link = None;
         self.callers = None;
-        self.reaching = None;
-        self.key = key;
+        self.pending_link = None;
+        self.link_key = key;
     }
 }
 
 /// Why a command is not added to the current run.
-enum NotHere {
+enum NotForwarded {
     /// The command runs as a step.
     Step(RequestFrame),
     /// The command was denied. With `Some`, earlier commands must be sent before the client gets the error.
-    Refused(Option<Progress>),
+    Denied(Option<Progress>),
 }
 
 /// The authorization state of an incomplete big command of a Lockgate user.
-enum Big {
+enum BigRequestAuth {
     /// The decision needs the complete command.
-    Unclear,
-    Refused(Box<Refusal>),
+    Undecided,
+    Denied(Box<Refusal>),
 }
 
 /// Authorizes a command with `count` arguments from its first `bytes`. The result is cached in `big`.
-fn judge_big(
-    judge: &Judge,
-    big: &mut Option<Big>,
+fn authorize_big_request(
+    authorizer: &Authorizer,
+    big: &mut Option<BigRequestAuth>,
     bytes: &[u8],
     count: u32,
     db: Db,
-) -> Option<Begun<PermittedBeginning>> {
+) -> Option<PrefixDecision<PermittedPrefix>> {
     match big {
-        Some(Big::Unclear) => return None,
-        Some(Big::Refused(refusal)) => return Some(Begun::Refused(refusal.clone())),
+        Some(BigRequestAuth::Undecided) => return None,
+        Some(BigRequestAuth::Denied(refusal)) => return Some(PrefixDecision::Refused(refusal.clone())),
         None => {}
     }
-    let begun = judge.permits_beginning(bytes, count, db);
-    *big = match &begun {
-        Begun::Permitted(_) => None,
-        Begun::Refused(refusal) => Some(Big::Refused(refusal.clone())),
-        Begun::Unclear => Some(Big::Unclear),
+    let decision = authorizer.authorize_prefix(bytes, count, db);
+    *big = match &decision {
+        PrefixDecision::Permitted(_) => None,
+        PrefixDecision::Refused(refusal) => Some(BigRequestAuth::Denied(refusal.clone())),
+        PrefixDecision::Undecided => Some(BigRequestAuth::Undecided),
     };
-    Some(begun)
+    Some(decision)
 }
 
 /// How a session in its default state treats the complete `command`.
-fn treatment(table: &CommandTable, gate: &Gate, command: &[u8], frame: &RequestFrame) -> Treatment {
-    match alone(table, gate, command, frame) {
-        Treatment::Share | Treatment::Script if gate.needs_quorum(command) => {
-            Treatment::Look(commands::Look::LockWrite)
+fn treatment(table: &CommandTable, filter: &SetNxFilter, command: &[u8], frame: &RequestFrame) -> Handling {
+    match single_master_treatment(table, filter, command, frame) {
+        Handling::Shared | Handling::Script if filter.needs_quorum(command) => {
+            Handling::ByArgs(commands::ArgDependent::LockWrite)
         }
-        Treatment::Share if gate.is_quorum && is_for_anybody(&command[frame.name.clone()]) => {
-            Treatment::Look(commands::Look::Anybody)
+        Handling::Shared if filter.is_quorum && is_ping_or_echo(&command[frame.name.clone()]) => {
+            Handling::ByArgs(commands::ArgDependent::AnyMaster)
         }
         treatment => treatment,
     }
 }
 
 /// These commands only test liveness, so any master of a quorum can answer them.
-fn is_for_anybody(name: &[u8]) -> bool {
+fn is_ping_or_echo(name: &[u8]) -> bool {
     name.len() == 4 && (name.eq_ignore_ascii_case(b"ping") || name.eq_ignore_ascii_case(b"echo"))
 }
 
 /// How `command` is treated when one master has both the data and the locks.
-fn alone(table: &CommandTable, gate: &Gate, command: &[u8], frame: &RequestFrame) -> Treatment {
-    match table.find(&command[frame.name.clone()]).map(|entry| entry.treatment) {
-        None => Treatment::Own(Why::Unknown),
-        Some(look @ Treatment::Look(kind @ (commands::Look::Set | commands::Look::SetNx))) => {
-            match gate.judge_set(kind, command, frame.args) {
-                GateVerdict::Pass => Treatment::Share,
+fn single_master_treatment(
+    table: &CommandTable,
+    filter: &SetNxFilter,
+    command: &[u8],
+    frame: &RequestFrame,
+) -> Handling {
+    match table.find(&command[frame.name.clone()]).map(|entry| entry.handling) {
+        None => Handling::Dedicated(DedicatedReason::Unknown),
+        Some(look @ Handling::ByArgs(kind @ (commands::ArgDependent::Set | commands::ArgDependent::SetNx))) => {
+            match filter.classify_set(kind, command, frame.args) {
+                FilterDecision::Pass => Handling::Shared,
                 // Runs as a step, where it is intercepted or counted for shadow mode.
-                GateVerdict::Shadow | GateVerdict::Take => look,
+                FilterDecision::Shadow | FilterDecision::Intercept => look,
             }
         }
-        Some(Treatment::Script) if is_script(&command[frame.name.clone()]) => {
-            match gate.judge_set(commands::Look::LockScript, command, frame.args) {
-                GateVerdict::Pass => Treatment::Script,
-                GateVerdict::Shadow | GateVerdict::Take => Treatment::Look(commands::Look::LockScript),
+        Some(Handling::Script) if is_eval_command(&command[frame.name.clone()]) => {
+            match filter.classify_set(commands::ArgDependent::LockScript, command, frame.args) {
+                FilterDecision::Pass => Handling::Script,
+                FilterDecision::Shadow | FilterDecision::Intercept => {
+                    Handling::ByArgs(commands::ArgDependent::LockScript)
+                }
             }
         }
         // Runs as a step, which hides the upstream's addresses.
-        Some(look @ Treatment::Look(commands::Look::Addresses)) => look,
-        Some(Treatment::Look(look @ (commands::Look::Info | commands::Look::Cluster))) => {
+        Some(look @ Handling::ByArgs(commands::ArgDependent::HideAddresses)) => look,
+        Some(Handling::ByArgs(look @ (commands::ArgDependent::Info | commands::ArgDependent::Cluster))) => {
             match resolve(look, &args(command).collect::<Vec<_>>()).0 {
-                Treatment::Share => Treatment::Look(commands::Look::Addresses),
+                Handling::Shared => Handling::ByArgs(commands::ArgDependent::HideAddresses),
                 other => other,
             }
         }
         // `PUBLISH` is frequent, so it is inspected without collecting all arguments.
-        Some(Treatment::Look(commands::Look::Publish)) => match args(command).nth(1) {
-            Some(channel) if commands::is_own_channel(channel) => Treatment::Here(commands::Here::OwnChannel),
-            _ => Treatment::Share,
+        Some(Handling::ByArgs(commands::ArgDependent::Publish)) => match args(command).nth(1) {
+            Some(channel) if commands::is_reserved_channel(channel) => {
+                Handling::Local(commands::LocalCommand::ReservedChannel)
+            }
+            _ => Handling::Shared,
         },
-        Some(Treatment::Look(look)) => resolve(look, &args(command).collect::<Vec<_>>()).0,
+        Some(Handling::ByArgs(look)) => resolve(look, &args(command).collect::<Vec<_>>()).0,
         Some(treatment) => treatment,
     }
 }

@@ -7,30 +7,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A client with this much buffered output counts as slow.
-const ROOM_BELOW: usize = 256 << 10;
+const SLOW_CLIENT_BYTES: usize = 256 << 10;
 /// A buffer that grew beyond this size is freed once it is empty.
-const BUFFER_KEPT: usize = 16 << 10;
+const RETAINED_BUFFER_MAX_BYTES: usize = 16 << 10;
 /// Maximum size of one buffer chunk. A single large buffer would be copied repeatedly as it grows.
-const PIECE: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// The process-wide limit on buffered output, not counting each client's first chunk.
 ///
 /// A client may use as much as remains free. One client that does not read therefore takes at most half, two take a third each, and some
 /// room always remains for clients that are merely slow. There is no need to find the largest consumer.
 #[derive(Debug)]
-pub struct AllOutboxes {
-    waits: AtomicUsize,
-    limit: usize,
+pub struct OutboxBudget {
+    used_bytes: AtomicUsize,
+    limit_bytes: usize,
 }
 
-impl AllOutboxes {
+impl OutboxBudget {
     /// `limit` is in bytes.
-    pub fn new(limit: usize) -> AllOutboxes {
-        AllOutboxes { waits: AtomicUsize::new(0), limit }
+    pub fn new(limit: usize) -> OutboxBudget {
+        OutboxBudget { used_bytes: AtomicUsize::new(0), limit_bytes: limit }
     }
 
-    fn free(&self) -> usize {
-        self.limit.saturating_sub(self.waits.load(Ordering::Relaxed))
+    fn free_bytes(&self) -> usize {
+        self.limit_bytes.saturating_sub(self.used_bytes.load(Ordering::Relaxed))
     }
 }
 
@@ -42,18 +42,25 @@ pub struct Outbox {
     rest: VecDeque<Vec<u8>>,
     /// Total size of the chunks in `rest`.
     rest_bytes: usize,
-    limit: usize,
-    all: Arc<AllOutboxes>,
+    limit_bytes: usize,
+    budget: Arc<OutboxBudget>,
 }
 
 /// The client's output limit or the process-wide budget was exceeded.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Full;
+pub struct OutboxFull;
 
 impl Outbox {
     /// Creates an empty outbox that holds at most `limit` bytes, within the shared `budget`.
-    pub fn new(limit: usize, all: &Arc<AllOutboxes>) -> Outbox {
-        Outbox { first: Vec::new(), start: 0, rest: VecDeque::new(), rest_bytes: 0, limit, all: all.clone() }
+    pub fn new(limit: usize, budget: &Arc<OutboxBudget>) -> Outbox {
+        Outbox {
+            first: Vec::new(),
+            start: 0,
+            rest: VecDeque::new(),
+            rest_bytes: 0,
+            limit_bytes: limit,
+            budget: budget.clone(),
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -64,32 +71,32 @@ impl Outbox {
         self.first.len() - self.start + self.rest_bytes
     }
 
-    pub fn limit(&self) -> usize {
-        self.limit
+    pub fn limit_bytes(&self) -> usize {
+        self.limit_bytes
     }
 
     /// Whether the buffered output is below the slow-client threshold.
     pub fn has_room(&self) -> bool {
-        self.len() < ROOM_BELOW
+        self.len() < SLOW_CLIENT_BYTES
     }
 
     /// Appends `bytes`, or fails if that would exceed a limit.
-    pub fn push(&mut self, mut bytes: &[u8]) -> Result<(), Full> {
-        if self.rest.is_empty() && self.first.len() + bytes.len() <= PIECE {
+    pub fn push(&mut self, mut bytes: &[u8]) -> Result<(), OutboxFull> {
+        if self.rest.is_empty() && self.first.len() + bytes.len() <= CHUNK_BYTES {
             self.first.extend_from_slice(bytes);
             return Ok(());
         }
-        if self.len() + bytes.len() > self.limit || self.rest_bytes + bytes.len() > self.all.free() {
-            return Err(Full);
+        if self.len() + bytes.len() > self.limit_bytes || self.rest_bytes + bytes.len() > self.budget.free_bytes() {
+            return Err(OutboxFull);
         }
         self.rest_bytes += bytes.len();
-        self.all.waits.fetch_add(bytes.len(), Ordering::Relaxed);
+        self.budget.used_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
         while !bytes.is_empty() {
-            if self.rest.back().is_none_or(|last| last.len() == PIECE) {
-                self.rest.push_back(Vec::with_capacity(PIECE));
+            if self.rest.back().is_none_or(|last| last.len() == CHUNK_BYTES) {
+                self.rest.push_back(Vec::with_capacity(CHUNK_BYTES));
             }
             let Some(last) = self.rest.back_mut() else { break };
-            let (now, later) = bytes.split_at(bytes.len().min(PIECE - last.len()));
+            let (now, later) = bytes.split_at(bytes.len().min(CHUNK_BYTES - last.len()));
             last.extend_from_slice(now);
             bytes = later;
         }
@@ -110,10 +117,10 @@ impl Outbox {
             self.first.clear();
             let Some(next) = self.rest.pop_front() else { break };
             self.rest_bytes -= next.len();
-            self.all.waits.fetch_sub(next.len(), Ordering::Relaxed);
+            self.budget.used_bytes.fetch_sub(next.len(), Ordering::Relaxed);
             self.first = next;
         }
-        if self.first.capacity() > BUFFER_KEPT {
+        if self.first.capacity() > RETAINED_BUFFER_MAX_BYTES {
             self.first = Vec::new();
         }
         Ok(true)
@@ -122,7 +129,7 @@ impl Outbox {
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        self.all.waits.fetch_sub(self.rest_bytes, Ordering::Relaxed);
+        self.budget.used_bytes.fetch_sub(self.rest_bytes, Ordering::Relaxed);
     }
 }
 
@@ -131,25 +138,25 @@ mod tests {
     use super::*;
 
     fn outbox(limit: usize) -> Outbox {
-        Outbox::new(limit, &Arc::new(AllOutboxes::new(usize::MAX)))
+        Outbox::new(limit, &Arc::new(OutboxBudget::new(usize::MAX)))
     }
 
     #[test]
-    fn all_together_never_keep_more_than_they_may_and_one_alone_half_of_it() {
+    fn outboxes_share_the_budget_and_one_gets_at_most_half() {
         const LIMIT: usize = 16 << 20;
-        let all = Arc::new(AllOutboxes::new(LIMIT));
-        let piece = vec![7; 100_000];
-        let fill = |outbox: &mut Outbox| while outbox.push(&piece).is_ok() {};
+        let all = Arc::new(OutboxBudget::new(LIMIT));
+        let chunk = vec![7; 100_000];
+        let fill = |outbox: &mut Outbox| while outbox.push(&chunk).is_ok() {};
         let mut greedy: Vec<Outbox> = (0..20).map(|_| Outbox::new(LIMIT, &all)).collect();
         fill(&mut greedy[0]);
-        assert!(greedy[0].rest_bytes.abs_diff(LIMIT / 2) <= piece.len(), "{}", greedy[0].rest_bytes);
+        assert!(greedy[0].rest_bytes.abs_diff(LIMIT / 2) <= chunk.len(), "{}", greedy[0].rest_bytes);
         greedy.iter_mut().skip(1).for_each(fill);
-        assert!(all.waits.load(Ordering::Relaxed) <= LIMIT);
+        assert!(all.used_bytes.load(Ordering::Relaxed) <= LIMIT);
         let mut slow = Outbox::new(LIMIT, &all);
-        assert_eq!(slow.push(&piece), Ok(()), "the first chunk is outside the budget");
+        assert_eq!(slow.push(&chunk), Ok(()), "the first chunk is outside the budget");
         drop(slow);
         drop(greedy);
-        assert_eq!(all.waits.load(Ordering::Relaxed), 0);
+        assert_eq!(all.used_bytes.load(Ordering::Relaxed), 0);
     }
 
     #[test]
@@ -161,12 +168,12 @@ mod tests {
         }
         assert!(!outbox.has_room());
         let mut seen = Vec::new();
-        let mut turn = 0;
+        let mut writes = 0;
         while !outbox.is_empty() {
             let _ = outbox
                 .drain(|bytes| {
-                    turn += 1;
-                    if turn % 3 == 0 {
+                    writes += 1;
+                    if writes % 3 == 0 {
                         return Err(io::ErrorKind::WouldBlock.into());
                     }
                     let n = bytes.len().min(99_999);
@@ -180,9 +187,9 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_the_limit_waits_however_long_the_client_reads_a_little() {
+    fn the_buffer_stays_bounded_under_steady_reads() {
         let mut outbox = outbox(1 << 20);
-        let mut most = 0;
+        let mut peak_bytes = 0;
         for _ in 0..1000 {
             outbox.push(&[7; 10_000]).unwrap();
             let mut left = 10_000;
@@ -191,11 +198,11 @@ mod tests {
                 left -= n;
                 if n == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(n) }
             });
-            most = most.max(outbox.first.capacity() + outbox.rest_bytes);
+            peak_bytes = peak_bytes.max(outbox.first.capacity() + outbox.rest_bytes);
         }
-        assert!(most <= 2 * PIECE, "{most}");
-        let room = outbox.limit - outbox.len();
-        assert_eq!(outbox.push(&vec![7; room + 1]), Err(Full));
+        assert!(peak_bytes <= 2 * CHUNK_BYTES, "{peak_bytes}");
+        let room = outbox.limit_bytes - outbox.len();
+        assert_eq!(outbox.push(&vec![7; room + 1]), Err(OutboxFull));
         assert_eq!(outbox.push(&vec![7; room]), Ok(()));
     }
 }

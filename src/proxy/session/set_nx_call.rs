@@ -6,228 +6,239 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::grants::{GRANTS_AT_ONCE, TakenKey};
-use super::in_line::Decided;
-use super::lock_command::Ending;
-use super::{Gone, Session};
-use crate::commands::lock_scripts::ScriptSays;
-use crate::commands::set_nx::{PlainCall, PlainForm};
-use crate::coordinator::{Asker, Coordinator, Hurry, Rule, RuleCounts, SetNx, SetNxAnswer, Terms};
+use super::lock_command::WaitOutcome;
+use super::pipelined_locks::SetNxPath;
+use super::set_nx_holds::{HOLD_CHECK_BATCH_SIZE, SetNxHold};
+use super::{Disconnected, Session};
+use crate::commands::lock_scripts::LockScriptReply;
+use crate::commands::set_nx::{SetNxArgs, SetNxForm};
+use crate::coordinator::{LockService, RequestContext, Rule, RuleCounts, SetNx, SetNxAnswer, SetNxTerms, StopWaiting};
 use crate::domain::{LockKey, Resp};
 use crate::protocol::frame;
-use crate::proxy::registry::Wish;
+use crate::proxy::registry::ControlRequest;
 use crate::testing::injected_bug;
 use crate::upstream::call::Caller;
 use crate::upstream::caller::LinkCaller;
-use crate::upstream::dial::{Identity, LinkKey};
+use crate::upstream::connect::{Identity, LinkKey};
 use crate::upstream::links::Links;
 
 /// A `SET NX` request and the context needed to run it.
 struct SetNxCall {
-    coordinator: Arc<Coordinator>,
+    lock_service: Arc<LockService>,
     links: Rc<Links>,
     identity: Identity,
-    asker: Asker<LinkCaller>,
-    ask: SetNx,
-    form: PlainForm,
+    context: RequestContext<LinkCaller>,
+    request: SetNx,
+    form: SetNxForm,
     /// The upstream's ACL decides whether the client may use `SETNX`.
-    is_judged_upstream: bool,
+    is_authorized_upstream: bool,
     /// Triggered to end the wait early.
-    hurry: Hurry,
+    stop_waiting: StopWaiting,
     /// Holds of this connection that were found to have ended.
-    gone: RefCell<Vec<TakenKey>>,
-    decided: Rc<Cell<Decided>>,
+    ended_holds: RefCell<Vec<SetNxHold>>,
+    set_nx_path: Rc<Cell<SetNxPath>>,
 }
 
 impl SetNxCall {
     fn may_wait(&self) -> bool {
-        self.ask.terms.wait_ms > 0
+        self.request.terms.wait_ms > 0
     }
 
     /// Runs the call. It stops waiting if one of `own_holds`, the locks of its own connection, is still held.
-    async fn answer(&self, in_the_way: Vec<TakenKey>, is_there: impl Fn() -> bool) -> SetNxAnswer {
-        let SetNxCall { coordinator, asker, ask, form, .. } = self;
-        let hold = pin!(self.links.hold());
-        if *form == PlainForm::SetNx
-            && self.is_judged_upstream
+    async fn run(&self, own_holds: Vec<SetNxHold>, is_connected: impl Fn() -> bool) -> SetNxAnswer {
+        let SetNxCall { lock_service, context, request, form, .. } = self;
+        let outage_timeout = pin!(self.links.hold_timer());
+        if *form == SetNxForm::SetNx
+            && self.is_authorized_upstream
             && !injected_bug("skip-setnx-permission-check")
-            && !Box::pin(coordinator.may_setnx(asker, &ask.key)).await
+            && !Box::pin(lock_service.may_setnx(context, &request.key)).await
         {
             // Send the plain command, so that the client gets the upstream's own error.
-            return Box::pin(coordinator.plain(asker, ask, *form)).await;
+            return Box::pin(lock_service.run_plain_set_nx(context, request, *form)).await;
         }
         let mut answer = SetNxAnswer::NotSet;
-        if !in_the_way.is_empty() {
+        if !own_holds.is_empty() {
             // Try without waiting first. A free lock needs no check of the connection's holds, most of which have long ended.
-            let terms = Terms { wait_ms: 0, ticket_ms: 0, ..ask.terms };
-            answer = coordinator.set_nx(asker, SetNx { terms, ..ask.clone() }, None, &is_there).await;
+            let terms = SetNxTerms { wait_ms: 0, ticket_ms: 0, ..request.terms };
+            answer = lock_service.set_nx(context, SetNx { terms, ..request.clone() }, None, &is_connected).await;
         }
-        let again = || coordinator.set_nx(asker, ask.clone(), Some(&self.hurry), &is_there);
+        let retry = || lock_service.set_nx(context, request.clone(), Some(&self.stop_waiting), &is_connected);
         if answer == SetNxAnswer::NotSet {
             // A waiting call would block the release of this connection's holds. The hold found may also be this call's own grant, whose
             // reply is on another link, so the call is told to stop and is never dropped with a grant in flight.
-            let stands = async {
-                one_stands(&self.links, &self.identity, in_the_way, &self.gone).await;
-                self.hurry.give();
+            let stop_if_held = async {
+                wait_until_any_held(&self.links, &self.identity, own_holds, &self.ended_holds).await;
+                self.stop_waiting.trigger();
                 std::future::pending::<()>().await;
             };
             answer = tokio::select! {
                 biased;
-                answer = again() => answer,
-                () = stands => unreachable!("this branch only signals the call and never completes"),
+                answer = retry() => answer,
+                () = stop_if_held => unreachable!("this branch only signals the call and never completes"),
             };
         }
-        if self.may_wait() && matches!(answer, SetNxAnswer::Unreached(_)) {
+        if self.may_wait() && matches!(answer, SetNxAnswer::NotSent(_)) {
             return answer;
         }
-        Decided::note(&self.decided, &answer);
-        Box::pin(goes_on(&self.links, hold, answer, again, || coordinator.pass_on(asker, ask, *form))).await
+        SetNxPath::record(&self.set_nx_path, &answer);
+        Box::pin(retry_or_fall_back(&self.links, outage_timeout, answer, retry, || {
+            lock_service.fall_back_to_plain(context, request, *form)
+        }))
+        .await
     }
 }
 
 impl Session {
     /// Runs `call`, whose key `rule` identifies as a lock.
-    pub(super) async fn set_nx(&mut self, rule: &Rule, call: &PlainCall<'_>) -> Result<(), Gone> {
-        RuleCounts::note(&rule.counts.taken);
-        let question = self.question(rule, call);
-        let (coordinator, ask, may_wait) = (&question.coordinator, &question.ask, question.may_wait());
-        let in_the_way = match may_wait {
-            true if rule.wait_while_holding => self.grants.at(question.asker.db, call.key),
+    pub(super) async fn set_nx(&mut self, rule: &Rule, call: &SetNxArgs<'_>) -> Result<(), Disconnected> {
+        RuleCounts::increment(&rule.counts.intercepted);
+        let pending_call = self.build_set_nx_call(rule, call);
+        let (lock_service, request, may_wait) =
+            (&pending_call.lock_service, &pending_call.request, pending_call.may_wait());
+        let own_holds = match may_wait {
+            true if rule.wait_while_holding => self.set_nx_holds.for_key(pending_call.context.db, call.key),
             // The newest hold is the most likely to be still held.
-            true => self.grants.newest_first(),
+            true => self.set_nx_holds.newest_first(),
             false => Vec::new(),
         };
         if may_wait && injected_bug("waiting-set-nx-blocks-shared-link") {
             let links = self.worker.links();
             let blpop = b"*3\r\n$5\r\nBLPOP\r\n$13\r\nlockgate:wait\r\n$2\r\n60\r\n".to_vec();
-            drop(links.caller(&links.pool(self.key.clone())).call(blpop));
+            drop(links.caller(&links.pool(self.link_key.clone())).call(blpop));
         }
         if may_wait {
-            self.card().fulfil();
-            self.card().waits_for_lock.store(true, Ordering::Release);
+            self.client_info().clear_control_request();
+            self.client_info().is_waiting_for_lock.store(true, Ordering::Release);
         }
         // A waiting call may be granted by another client's script, which does not count as its own write for `NOLOOP`.
-        let is_shielded = !may_wait && self.own.as_ref().is_some_and(|own| own.talk.spares_own_writes(self.card().id));
-        if is_shielded && let Some(own) = self.own.as_mut() {
-            own.incoming.shield(call.key);
+        let suppress_invalidation = !may_wait
+            && self
+                .dedicated
+                .as_ref()
+                .is_some_and(|dedicated| dedicated.state.suppresses_own_invalidations(self.client_info().id));
+        if suppress_invalidation && let Some(dedicated) = self.dedicated.as_mut() {
+            dedicated.buffers.suppress_invalidation(call.key);
         }
         let io = self.io.clone();
-        let is_there = move || !(may_wait && io.peer_has_closed());
-        let keys = [LockKey::at(question.asker.db, ask.key.clone())];
-        let by = question.asker.by();
-        let asking = coordinator.asks(&keys, &ask.value, &by, ask.terms.wait_ms);
-        let hurry = (may_wait && rule.yields).then_some(&question.hurry);
-        let ending = self.lock_ending(Box::pin(question.answer(in_the_way, is_there)), may_wait, hurry).await;
-        self.card().waits_for_lock.store(false, Ordering::Release);
-        self.grants.forget(&question.gone.take());
-        let ending = ending?;
-        if let Ending::Answered(answer) = &ending {
-            asking.ends_plainly(answer, ask.lease);
-            if may_wait && *answer == SetNxAnswer::NotSet && self.goes_on_elsewhere() {
-                return Err(Gone);
+        let is_connected = move || !(may_wait && io.peer_has_closed());
+        let keys = [LockKey::from_shared_name(pending_call.context.db, request.key.clone())];
+        let by = pending_call.context.client_identity();
+        let request_record = lock_service.track_request(&keys, &request.value, &by, request.terms.wait_ms);
+        let stop_waiting = (may_wait && rule.yields).then_some(&pending_call.stop_waiting);
+        let outcome =
+            self.await_lock_call(Box::pin(pending_call.run(own_holds, is_connected)), may_wait, stop_waiting).await;
+        self.client_info().is_waiting_for_lock.store(false, Ordering::Release);
+        self.set_nx_holds.forget(&pending_call.ended_holds.take());
+        let outcome = outcome?;
+        if let WaitOutcome::Completed(answer) = &outcome {
+            request_record.finish_set_nx(answer, request.lease);
+            if may_wait && *answer == SetNxAnswer::NotSet && self.has_successor_process() {
+                return Err(Disconnected);
             }
         }
-        let is_set = matches!(ending, Ending::Answered(SetNxAnswer::Set));
-        let reply = match self.reply_to_set_nx(ending, call.form) {
+        let is_set = matches!(outcome, WaitOutcome::Completed(SetNxAnswer::Set));
+        let reply = match self.encode_set_nx_outcome(outcome, call.form) {
             Ok(reply) => reply,
-            Err(away) => {
-                self.card().fulfil();
-                return self.is_away(&away).await;
+            Err(error_line) => {
+                self.client_info().clear_control_request();
+                return self.report_unavailable(&error_line).await;
             }
         };
-        self.card().fulfil();
-        if let Some(own) = self.own.as_mut() {
-            own.talk.wrote_elsewhere();
-            own.uses_caching_up();
+        self.client_info().clear_control_request();
+        if let Some(dedicated) = self.dedicated.as_mut() {
+            dedicated.state.record_write_on_other_link();
+            dedicated.consume_pending_caching();
         }
-        self.answer(&reply);
-        if is_shielded {
-            Box::pin(self.unshield(is_set)).await?;
+        self.send_reply(&reply);
+        if suppress_invalidation {
+            Box::pin(self.finish_invalidation_suppression(is_set)).await?;
         }
         match is_set {
-            true => self.remember(TakenKey::new(question.asker.db, &ask.key, &ask.value)).await,
+            true => {
+                self.record_set_nx_hold(SetNxHold::new(pending_call.context.db, &request.key, &request.value)).await
+            }
             false => Ok(()),
         }
     }
 
-    fn question(&mut self, rule: &Rule, call: &PlainCall<'_>) -> SetNxCall {
-        let coordinator = self.worker.coordinator().clone();
-        let mut terms = coordinator.terms(rule);
-        if self.grants.are_too_many() {
+    fn build_set_nx_call(&mut self, rule: &Rule, call: &SetNxArgs<'_>) -> SetNxCall {
+        let lock_service = self.worker.lock_service().clone();
+        let mut terms = lock_service.set_nx_terms(rule);
+        if self.set_nx_holds.has_overflowed() {
             terms.wait_ms = 0;
         }
-        let lease = coordinator.plain_lease(rule, call.lease);
-        let asker = self.asker();
+        let lease = lock_service.plain_lease(rule, call.lease);
+        let context = self.request_context();
         SetNxCall {
-            coordinator,
+            lock_service,
             links: self.worker.links(),
-            identity: self.key.identity.clone(),
-            decided: self.decided(),
-            asker,
-            ask: SetNx { key: call.key.into(), value: call.value.into(), lease, terms },
+            identity: self.link_key.identity.clone(),
+            set_nx_path: self.set_nx_path(),
+            context,
+            request: SetNx { key: call.key.into(), value: call.value.into(), lease, terms },
             form: call.form,
-            is_judged_upstream: self.account.is_none(),
-            hurry: Hurry::default(),
-            gone: RefCell::default(),
+            is_authorized_upstream: self.account.is_none(),
+            stop_waiting: StopWaiting::default(),
+            ended_holds: RefCell::default(),
         }
     }
 
     /// Encodes the reply to a `SET NX`. Returns the error line as `Err` if the upstream is unavailable.
-    fn reply_to_set_nx(&self, ending: Ending<SetNxAnswer>, form: PlainForm) -> Result<Vec<u8>, String> {
+    fn encode_set_nx_outcome(&self, outcome: WaitOutcome<SetNxAnswer>, form: SetNxForm) -> Result<Vec<u8>, String> {
         let mut out = Vec::new();
-        match ending {
-            Ending::Answered(SetNxAnswer::Error(line)) => frame::error(line, &mut out),
-            Ending::Answered(SetNxAnswer::Unreached(line) | SetNxAnswer::Unknown(line)) => return Err(line),
-            Ending::Unblocked(Wish::UnblockError) => {
+        match outcome {
+            WaitOutcome::Completed(SetNxAnswer::Error(line)) => frame::error(line, &mut out),
+            WaitOutcome::Completed(SetNxAnswer::NotSent(line) | SetNxAnswer::Unknown(line)) => return Err(line),
+            WaitOutcome::Unblocked(ControlRequest::UnblockError) => {
                 frame::error("UNBLOCKED client unblocked via CLIENT UNBLOCK", &mut out);
             }
-            Ending::Denied(refusal) => frame::error(&refusal.line, &mut out),
-            Ending::Answered(SetNxAnswer::Set) => self.says_set(form, true, &mut out),
-            Ending::Answered(SetNxAnswer::NotSet | SetNxAnswer::PassOn) | Ending::Unblocked(_) => {
-                self.says_set(form, false, &mut out);
+            WaitOutcome::Denied(refusal) => frame::error(&refusal.line, &mut out),
+            WaitOutcome::Completed(SetNxAnswer::Set) => self.encode_set_result(form, true, &mut out),
+            WaitOutcome::Completed(SetNxAnswer::NotSet | SetNxAnswer::Fallback) | WaitOutcome::Unblocked(_) => {
+                self.encode_set_result(form, false, &mut out);
             }
         }
         Ok(out)
     }
 
     /// Replies that the key already exists.
-    pub(super) fn refuse_set_nx(&mut self, form: PlainForm) {
+    pub(super) fn refuse_set_nx(&mut self, form: SetNxForm) {
         let mut reply = Vec::new();
-        self.says_set(form, false, &mut reply);
-        if let Some(own) = self.own.as_mut() {
-            own.uses_caching_up();
+        self.encode_set_result(form, false, &mut reply);
+        if let Some(dedicated) = self.dedicated.as_mut() {
+            dedicated.consume_pending_caching();
         }
-        self.answer(&reply);
+        self.send_reply(&reply);
     }
 
     /// Encodes whether the key was set, in the reply format of the original command.
-    fn says_set(&self, form: PlainForm, is_set: bool, out: &mut Vec<u8>) {
+    fn encode_set_result(&self, form: SetNxForm, is_set: bool, out: &mut Vec<u8>) {
         match form {
-            PlainForm::Set if is_set => frame::simple("OK", out),
-            PlainForm::Set => frame::null(self.resp(), out),
-            PlainForm::SetNx => frame::integer(i64::from(is_set), out),
-            PlainForm::Script(answers) => {
-                self.script_says(if is_set { answers.granted } else { answers.refused }, out);
+            SetNxForm::Set if is_set => frame::simple("OK", out),
+            SetNxForm::Set => frame::null(self.resp(), out),
+            SetNxForm::SetNx => frame::integer(i64::from(is_set), out),
+            SetNxForm::Script(answers) => {
+                self.encode_script_reply(if is_set { answers.granted } else { answers.refused }, out);
             }
         }
     }
 
-    fn script_says(&self, says: ScriptSays, out: &mut Vec<u8>) {
-        match says {
-            ScriptSays::Ok => frame::simple("OK", out),
-            ScriptSays::Nil => frame::null(self.resp(), out),
-            ScriptSays::Integer(number) => frame::integer(number, out),
+    fn encode_script_reply(&self, reply: LockScriptReply, out: &mut Vec<u8>) {
+        match reply {
+            LockScriptReply::Ok => frame::simple("OK", out),
+            LockScriptReply::Nil => frame::null(self.resp(), out),
+            LockScriptReply::Integer(number) => frame::integer(number, out),
         }
     }
 
     /// Ends the suppression of an invalidation for `CLIENT TRACKING … NOLOOP`. If this client did not write the key, a hidden push is
     /// delivered after all.
-    async fn unshield(&mut self, was_written: bool) -> Result<(), Gone> {
+    async fn finish_invalidation_suppression(&mut self, was_written: bool) -> Result<(), Disconnected> {
         if was_written {
             // The write's invalidation arrives before the reply to this `PING`.
-            self.ask_own(b"*1\r\n$4\r\nPING\r\n").await?;
+            self.call_on_dedicated(b"*1\r\n$4\r\nPING\r\n").await?;
         }
-        let push = self.own.as_mut().and_then(|own| own.incoming.unshield());
+        let push = self.dedicated.as_mut().and_then(|dedicated| dedicated.buffers.stop_suppressing());
         if let Some(push) = push.filter(|_| !was_written) {
             self.io.push(&push);
         }
@@ -235,73 +246,89 @@ impl Session {
     }
 
     /// Records a hold of this connection, if any rule lets calls wait.
-    async fn remember(&mut self, grant: TakenKey) -> Result<(), Gone> {
+    async fn record_set_nx_hold(&mut self, grant: SetNxHold) -> Result<(), Disconnected> {
         if !self.worker.rules().have_waits() {
             return Ok(());
         }
-        if self.grants.are_full() {
+        if self.set_nx_holds.is_full() {
             // Most tracked holds have ended unobserved, by a script or by expiry.
-            let gone = RefCell::new(Vec::new());
+            let ended_holds = RefCell::new(Vec::new());
             let links = self.worker.links();
-            let all = self.grants.newest_first();
-            self.guard(Box::pin(drop_those_gone(&links, &self.key.identity, all, &gone))).await?;
-            self.grants.forget(&gone.into_inner());
+            let all = self.set_nx_holds.newest_first();
+            self.while_connected(Box::pin(collect_ended_holds(&links, &self.link_key.identity, all, &ended_holds)))
+                .await?;
+            self.set_nx_holds.forget(&ended_holds.into_inner());
         }
-        self.grants.add(grant);
+        self.set_nx_holds.add(grant);
         Ok(())
     }
 }
 
 /// Finishes a `SET NX` whose first result is `answer`. A call that cannot be queued falls back to the plain command. A call that never
 /// reached the upstream is retried when it is back, until `outage_timeout` resolves.
-pub(super) async fn goes_on<A: Future<Output = SetNxAnswer>, P: Future<Output = SetNxAnswer>>(
+pub(super) async fn retry_or_fall_back<A: Future<Output = SetNxAnswer>, P: Future<Output = SetNxAnswer>>(
     links: &Rc<Links>,
-    mut hold: Pin<&mut impl Future<Output = ()>>,
+    mut outage_timeout: Pin<&mut impl Future<Output = ()>>,
     mut answer: SetNxAnswer,
-    again: impl Fn() -> A,
-    pass_on: impl Fn() -> P,
+    retry: impl Fn() -> A,
+    fall_back: impl Fn() -> P,
 ) -> SetNxAnswer {
     loop {
-        if answer == SetNxAnswer::PassOn {
-            answer = pass_on().await;
+        if answer == SetNxAnswer::Fallback {
+            answer = fall_back().await;
         }
-        let is_unreached = matches!(answer, SetNxAnswer::Unreached(_));
-        if !is_unreached || !Box::pin(links.is_back(hold.as_mut())).await {
+        let is_unreached = matches!(answer, SetNxAnswer::NotSent(_));
+        if !is_unreached || !Box::pin(links.wait_for_recovery(outage_timeout.as_mut())).await {
             return answer;
         }
-        answer = again().await;
+        answer = retry().await;
     }
 }
 
 /// Resolves as soon as one of `holds` is found to be held, and never otherwise. Ended ones are added to `ended_holds`.
-async fn one_stands(links: &Rc<Links>, identity: &Identity, grants: Vec<TakenKey>, gone: &RefCell<Vec<TakenKey>>) {
-    for some in grants.chunks(GRANTS_AT_ONCE) {
-        if Box::pin(look_at(links, identity, some, gone)).await {
+async fn wait_until_any_held(
+    links: &Rc<Links>,
+    identity: &Identity,
+    holds: Vec<SetNxHold>,
+    ended_holds: &RefCell<Vec<SetNxHold>>,
+) {
+    for chunk in holds.chunks(HOLD_CHECK_BATCH_SIZE) {
+        if Box::pin(check_holds(links, identity, chunk, ended_holds)).await {
             return;
         }
     }
     std::future::pending().await
 }
 
-async fn drop_those_gone(links: &Rc<Links>, identity: &Identity, grants: Vec<TakenKey>, gone: &RefCell<Vec<TakenKey>>) {
-    for some in grants.chunks(GRANTS_AT_ONCE) {
-        look_at(links, identity, some, gone).await;
+async fn collect_ended_holds(
+    links: &Rc<Links>,
+    identity: &Identity,
+    holds: Vec<SetNxHold>,
+    ended_holds: &RefCell<Vec<SetNxHold>>,
+) {
+    for chunk in holds.chunks(HOLD_CHECK_BATCH_SIZE) {
+        check_holds(links, identity, chunk, ended_holds).await;
     }
 }
 
 /// Verifies `holds` in one round trip. Returns whether any of them is, or may be, still held.
-async fn look_at(links: &Rc<Links>, identity: &Identity, grants: &[TakenKey], gone: &RefCell<Vec<TakenKey>>) -> bool {
-    let mut replies = Vec::with_capacity(grants.len());
-    for grant in grants {
+async fn check_holds(
+    links: &Rc<Links>,
+    identity: &Identity,
+    holds: &[SetNxHold],
+    ended_holds: &RefCell<Vec<SetNxHold>>,
+) -> bool {
+    let mut replies = Vec::with_capacity(holds.len());
+    for grant in holds {
         let key = LinkKey { identity: identity.clone(), db: grant.db, resp: Resp::V2 };
-        replies.push(grant.ask(&links.caller(&links.pool(key))));
+        replies.push(grant.read_value(&links.caller(&links.pool(key))));
     }
-    let mut one_stands = false;
-    for (grant, reply) in grants.iter().zip(replies) {
-        match grant.stands(reply.await) {
-            true => one_stands = true,
-            false => gone.borrow_mut().push(grant.clone()),
+    let mut is_any_held = false;
+    for (grant, reply) in holds.iter().zip(replies) {
+        match grant.is_still_held(reply.await) {
+            true => is_any_held = true,
+            false => ended_holds.borrow_mut().push(grant.clone()),
         }
     }
-    one_stands
+    is_any_held
 }

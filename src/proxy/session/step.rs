@@ -6,234 +6,257 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use super::account::AccountTakes;
-use super::set_nx::GateVerdict;
-use super::transaction::Entry;
-use super::{ARGS_MAX_BEFORE_AUTH, BULK_MAX_BEFORE_AUTH, Gone, HELD_REQUEST_MAX, Session, alone, treatment};
+use super::account::AccountOutcome;
+use super::set_nx::FilterDecision;
+use super::transaction::CommandEffect;
+use super::{
+    ARGS_MAX_BEFORE_AUTH, BUFFERED_REQUEST_MAX_BYTES, BULK_MAX_BEFORE_AUTH, Disconnected, Session,
+    single_master_treatment, treatment,
+};
 use crate::access::Permitted;
-use crate::commands::{Here, Look, Plan, Treatment, Why, plan};
+use crate::commands::{ArgDependent, DedicatedReason, Handling, IntrospectionPlan, LocalCommand, plan};
 use crate::protocol::args::{args, encode_command};
 use crate::protocol::error::ProtocolError;
 use crate::protocol::frame;
 use crate::protocol::inline;
 use crate::protocol::request::{RequestFrame, RequestScanner};
-use crate::proxy::registry::{Path, Wish};
+use crate::proxy::registry::{CommandPath, ControlRequest};
 use crate::upstream::call::CallError;
 use crate::upstream::link::Sink;
 use crate::upstream::pools::Lane;
 
 /// The error for publishing on a channel that is reserved for Lockgate.
-pub(super) const OWN_CHANNEL: &str =
+pub(super) const RESERVED_CHANNEL_ERROR: &str =
     "NOPERM channels that begin with 'lockgate:' are reserved for Lockgate; publish on another one";
 
 /// Whether a command that needs authentication exceeds the multibulk limits for unauthenticated clients.
-fn exceeds_arrays_of_strangers(words: &[Vec<u8>]) -> bool {
-    let is_open_to_all = |name: &Vec<u8>| {
+fn exceeds_unauthenticated_limits(argv: &[Vec<u8>]) -> bool {
+    let needs_no_auth = |name: &Vec<u8>| {
         ["auth", "hello", "quit", "reset"].iter().any(|open| name.eq_ignore_ascii_case(open.as_bytes()))
     };
     let exceeds =
-        words.len() as u64 > ARGS_MAX_BEFORE_AUTH || words.iter().any(|word| word.len() as u64 > BULK_MAX_BEFORE_AUTH);
-    exceeds && !words.first().is_some_and(is_open_to_all)
+        argv.len() as u64 > ARGS_MAX_BEFORE_AUTH || argv.iter().any(|arg| arg.len() as u64 > BULK_MAX_BEFORE_AUTH);
+    exceeds && !argv.first().is_some_and(needs_no_auth)
 }
 
 impl Session {
     /// Converts an inline command to multibulk form. Returns `None` if the line is empty or has already been handled.
-    async fn as_array(&mut self, line: &[u8]) -> Result<Option<(Vec<u8>, RequestFrame)>, Gone> {
-        let words = match inline::split(line) {
-            Ok(words) if words.is_empty() => return Ok(None),
-            Ok(words) => words,
+    async fn inline_to_multibulk(&mut self, line: &[u8]) -> Result<Option<(Vec<u8>, RequestFrame)>, Disconnected> {
+        let argv = match inline::split(line) {
+            Ok(argv) if argv.is_empty() => return Ok(None),
+            Ok(argv) => argv,
             Err(error) => return self.refuse_protocol(error).await.map(|()| None),
         };
         // Forward the line unchanged: as a multibulk it would exceed the unauthenticated limits and get a different error.
-        if self.is_judged_as_stranger() && exceeds_arrays_of_strangers(&words) {
-            return self.relay(line).await.map(|()| None);
+        if self.is_unauthenticated_upstream() && exceeds_unauthenticated_limits(&argv) {
+            return self.forward_stateless(line).await.map(|()| None);
         }
         let mut command = Vec::new();
-        encode_command(&words, &mut command);
-        Ok(whole(&command).map(|frame| (command, frame)))
+        encode_command(&argv, &mut command);
+        Ok(parse_frame(&command).map(|frame| (command, frame)))
     }
 
     /// Runs the command at the front of the input.
-    pub(super) async fn step(&mut self, frame: RequestFrame) -> Result<(), Gone> {
+    pub(super) async fn step(&mut self, frame: RequestFrame) -> Result<(), Disconnected> {
         let bytes = self.input.split_to(frame.len);
         self.consume(0);
         let (command, frame) = if frame.is_multibulk {
             (Cow::Borrowed(&bytes[..]), frame)
         } else {
-            match Box::pin(self.as_array(&bytes)).await? {
+            match Box::pin(self.inline_to_multibulk(&bytes)).await? {
                 Some((command, frame)) => (Cow::Owned(command), frame),
                 None => return Ok(()),
             }
         };
-        self.card().touch(&command[frame.name.clone()]);
-        self.card().counts(Path::Single, 1);
+        self.client_info().record_command(&command[frame.name.clone()]);
+        self.client_info().count_commands(CommandPath::Single, 1);
         // The larger futures are boxed, so that a connection waiting for a lock does not reserve memory for them.
-        Box::pin(self.dispel_doubt()).await?;
+        Box::pin(self.verify_failed_hello()).await?;
         #[cfg(test)]
-        assert!(command[frame.name.clone()] != *super::FAULT_FOR_A_TEST, "a test wants a fault");
-        let db = self.own.as_ref().map_or(self.key.db, |own| own.db(self.key.db));
-        let frame = match self.who_judges().permits(&command, frame, db) {
+        assert!(command[frame.name.clone()] != *super::PANIC_TEST_COMMAND, "a test wants a fault");
+        let db = self.dedicated.as_ref().map_or(self.link_key.db, |dedicated| dedicated.effective_db(self.link_key.db));
+        let frame = match self.authorizer().authorize(&command, frame, db) {
             Ok(frame) => frame,
-            Err(refusal) => return Box::pin(self.is_refused(&refusal, &command)).await,
+            Err(refusal) => return Box::pin(self.reply_denied(&refusal, &command)).await,
         };
         let (command, frame) = match self.account.is_some() {
-            true => match Box::pin(self.takes_for_account(&command, &frame)).await? {
-                AccountTakes::Done => return Ok(()),
-                AccountTakes::No => (command, frame),
-                AccountTakes::Instead(command) => {
-                    let Some(whole) = whole(&command) else { return Ok(()) };
-                    (Cow::Owned(command), frame.written_as(whole))
+            true => match Box::pin(self.handle_account_command(&command, &frame)).await? {
+                AccountOutcome::Handled => return Ok(()),
+                AccountOutcome::NotHandled => (command, frame),
+                AccountOutcome::Rewritten(command) => {
+                    let Some(parsed) = parse_frame(&command) else { return Ok(()) };
+                    (Cow::Owned(command), frame.with_frame(parsed))
                 }
             },
             false => (command, frame),
         };
-        let facts = self.worker.links().facts();
-        let gate = self.gate();
-        let mut watching = None;
-        match gate.judge(&facts.table, &command, &frame) {
-            GateVerdict::Pass => {}
-            GateVerdict::Shadow => {
-                Box::pin(self.be_certain()).await?;
-                watching = self.watching(&gate, &facts.table, &command, &frame);
+        let facts = self.worker.links().upstream_info();
+        let filter = self.set_nx_filter();
+        let mut shadow_sink = None;
+        match filter.classify(&facts.table, &command, &frame) {
+            FilterDecision::Pass => {}
+            FilterDecision::Shadow => {
+                Box::pin(self.await_known_state()).await?;
+                shadow_sink = self.shadow_sink(&filter, &facts.table, &command, &frame);
             }
-            GateVerdict::Take => {
-                self.waits_by(Some(&command));
-                let was_taken = Box::pin(self.intercept(&gate, &command, &frame)).await?;
-                self.waits_by(None);
-                if was_taken {
+            FilterDecision::Intercept => {
+                self.set_waiting_command(Some(&command));
+                let was_intercepted = Box::pin(self.intercept(&filter, &command, &frame)).await?;
+                self.set_waiting_command(None);
+                if was_intercepted {
                     return Ok(());
                 }
             }
         }
-        if Box::pin(self.tell_addresses(&command[frame.name.clone()], &command)).await?
-            || Box::pin(self.write_locks(&gate, &command)).await?
+        if Box::pin(self.handle_address_command(&command[frame.name.clone()], &command)).await?
+            || Box::pin(self.route_quorum_command(&filter, &command)).await?
         {
             return Ok(());
         }
-        if self.own.is_some() && Box::pin(self.forward_own(&command, &frame)).await? {
+        if self.dedicated.is_some() && Box::pin(self.forward_step_on_dedicated(&command, &frame)).await? {
             return Ok(());
         }
-        let treatment = match treatment(&facts.table, &gate, &command, &frame) {
+        let treatment = match treatment(&facts.table, &filter, &command, &frame) {
             // The quorum has left the command to the first master.
-            Treatment::Look(Look::LockWrite) => alone(&facts.table, &gate, &command, &frame),
+            Handling::ByArgs(ArgDependent::LockWrite) => {
+                single_master_treatment(&facts.table, &filter, &command, &frame)
+            }
             treatment => treatment,
         };
-        if self.is_held_back(treatment, &command, &frame) {
-            return Box::pin(self.run_on_own(Why::Blocking, &command, &frame)).await;
+        if self.is_blocked_by_pause(treatment, &command, &frame) {
+            return Box::pin(self.run_on_dedicated(DedicatedReason::Blocking, &command, &frame)).await;
         }
-        self.run_in_default_state(treatment, &command, &frame, watching).await
+        self.run_in_default_state(treatment, &command, &frame, shadow_sink).await
     }
 
     /// Runs `command` on a connection without state.
     async fn run_in_default_state(
         &mut self,
-        treatment: Treatment,
+        treatment: Handling,
         command: &[u8],
         frame: &Permitted,
-        watching: Option<Rc<dyn Sink>>,
-    ) -> Result<(), Gone> {
+        shadow_sink: Option<Rc<dyn Sink>>,
+    ) -> Result<(), Disconnected> {
         match treatment {
-            Treatment::Hang => Err(Gone),
-            Treatment::Here(here) if frame.has_odd_end => {
+            Handling::Disconnect => Err(Disconnected),
+            Handling::Local(here) if frame.has_non_crlf_ending => {
                 // Normalize the line ends, which Redis ignores, so that a forwarded copy cannot break a shared link.
-                let mut even = Vec::new();
-                encode_command(&args(command).collect::<Vec<_>>(), &mut even);
-                let Some(whole) = whole(&even) else { return Ok(()) };
-                Box::pin(self.answer_here(here, &even, &frame.written_as(whole))).await
+                let mut normalized = Vec::new();
+                encode_command(&args(command).collect::<Vec<_>>(), &mut normalized);
+                let Some(parsed) = parse_frame(&normalized) else { return Ok(()) };
+                Box::pin(self.run_local_command(here, &normalized, &frame.with_frame(parsed))).await
             }
             // An upstream that validates line ends closes the connection, so the command must not use a shared link.
-            Treatment::Share | Treatment::Script | Treatment::Look(_) if frame.has_odd_end => {
-                Box::pin(self.run_on_own(Why::Unknown, command, frame)).await
+            Handling::Shared | Handling::Script | Handling::ByArgs(_) if frame.has_non_crlf_ending => {
+                Box::pin(self.run_on_dedicated(DedicatedReason::Unknown, command, frame)).await
             }
-            Treatment::Here(here) => Box::pin(self.answer_here(here, command, frame)).await,
-            Treatment::Look(Look::Anybody) => {
+            Handling::Local(here) => Box::pin(self.run_local_command(here, command, frame)).await,
+            Handling::ByArgs(ArgDependent::AnyMaster) => {
                 Box::pin(self.drain()).await?;
-                match Box::pin(self.ask(command.to_vec())).await? {
-                    Ok(reply) => self.answer(&reply),
-                    Err(error) => Box::pin(self.has_no_answer(&error)).await?,
+                match Box::pin(self.call_upstream(command.to_vec())).await? {
+                    Ok(reply) => self.send_reply(&reply),
+                    Err(error) => Box::pin(self.report_call_error(&error)).await?,
                 }
                 Ok(())
             }
-            Treatment::Script | Treatment::Look(Look::LockScript) => {
+            Handling::Script | Handling::ByArgs(ArgDependent::LockScript) => {
                 Box::pin(self.drain()).await?;
-                self.goes_over(Lane::Scripts);
-                Box::pin(self.submit_alone(command, watching)).await
+                self.switch_lane(Lane::Scripts);
+                Box::pin(self.submit_step(command, shadow_sink)).await
             }
-            Treatment::Share | Treatment::Look(_) => Box::pin(self.submit_alone(command, watching)).await,
+            Handling::Shared | Handling::ByArgs(_) => Box::pin(self.submit_step(command, shadow_sink)).await,
             // These commands must bypass whatever keeps the server busy, and need no database.
-            Treatment::Own(Why::Kill) => {
-                self.worker.registry().took_own_link(Why::Kill);
-                if let Some(reply) = Box::pin(self.administer(command)).await? {
-                    self.answer(&reply);
+            Handling::Dedicated(DedicatedReason::Kill) => {
+                self.worker.registry().count_dedicated_link(DedicatedReason::Kill);
+                if let Some(reply) = Box::pin(self.run_admin_command(command)).await? {
+                    self.send_reply(&reply);
                 }
                 Ok(())
             }
-            Treatment::Own(why) => Box::pin(self.run_on_own(why, command, frame)).await,
+            Handling::Dedicated(reason) => Box::pin(self.run_on_dedicated(reason, command, frame)).await,
         }
     }
 
-    async fn run_on_own(&mut self, why: Why, command: &[u8], frame: &Permitted) -> Result<(), Gone> {
-        match self.take_own(why).await? {
+    async fn run_on_dedicated(
+        &mut self,
+        reason: DedicatedReason,
+        command: &[u8],
+        frame: &Permitted,
+    ) -> Result<(), Disconnected> {
+        match self.acquire_dedicated(reason).await? {
             Ok(()) => {
-                self.forward_own(command, frame).await?;
+                self.forward_step_on_dedicated(command, frame).await?;
             }
-            Err(error) => self.has_no_own_for(why, &error).await?,
+            Err(error) => self.report_dedicated_error_for(reason, &error).await?,
         }
         Ok(())
     }
 
-    async fn answer_here(&mut self, here: Here, command: &[u8], frame: &Permitted) -> Result<(), Gone> {
+    async fn run_local_command(
+        &mut self,
+        here: LocalCommand,
+        command: &[u8],
+        frame: &Permitted,
+    ) -> Result<(), Disconnected> {
         Box::pin(self.drain()).await?;
         let args: Vec<&[u8]> = args(command).collect();
-        if !matches!(here, Here::Auth | Here::Hello | Here::Reset | Here::Quit) {
-            Box::pin(self.is_admitted()).await?;
+        if !matches!(here, LocalCommand::Auth | LocalCommand::Hello | LocalCommand::Reset | LocalCommand::Quit) {
+            Box::pin(self.check_admission()).await?;
         }
-        if here == Here::Client && self.must_authenticate() {
-            return Box::pin(self.relay(command)).await;
+        if here == LocalCommand::Client && self.must_authenticate() {
+            return Box::pin(self.forward_stateless(command)).await;
         }
         let outcome = match here {
-            Here::Quit if !self.is_heard() => self.is_to_leave().await,
-            Here::Quit => {
-                self.answer_line("+OK");
-                self.flushed().await?;
-                Err(Gone)
+            LocalCommand::Quit if !self.replies_enabled() => self.wait_for_client_close().await,
+            LocalCommand::Quit => {
+                self.send_reply_line("+OK");
+                self.flush_output().await?;
+                Err(Disconnected)
             }
-            Here::Reset => Box::pin(self.reset(&args)).await,
-            Here::Hello => Box::pin(self.hello(command, frame, &args)).await,
-            Here::Auth => Box::pin(self.auth(command, &args)).await,
-            Here::Select => Box::pin(self.select(command, &args)).await,
-            Here::Client => Box::pin(self.client_command(command, frame, &args)).await,
-            Here::Command => Box::pin(self.command_command(command, &args)).await,
-            Here::Lock => {
-                self.waits_by(Some(command));
+            LocalCommand::Reset => Box::pin(self.reset(&args)).await,
+            LocalCommand::Hello => Box::pin(self.hello(command, frame, &args)).await,
+            LocalCommand::Auth => Box::pin(self.auth(command, &args)).await,
+            LocalCommand::Select => Box::pin(self.select(command, &args)).await,
+            LocalCommand::Client => Box::pin(self.client_command(command, frame, &args)).await,
+            LocalCommand::Command => Box::pin(self.handle_command_introspection(command, &args)).await,
+            LocalCommand::Lock => {
+                self.set_waiting_command(Some(command));
                 let outcome = Box::pin(self.lock_command(&args)).await;
-                self.waits_by(None);
+                self.set_waiting_command(None);
                 outcome
             }
-            Here::Info => Box::pin(self.info(command)).await,
-            Here::DeleteUsers => Box::pin(self.delete_users(command, &args)).await,
-            Here::OwnChannel => {
-                let line = if self.must_authenticate() { "NOAUTH Authentication required." } else { OWN_CHANNEL };
-                self.answer_line(&format!("-{line}"));
+            LocalCommand::Info => Box::pin(self.info(command)).await,
+            LocalCommand::DeleteUsers => Box::pin(self.delete_users(command, &args)).await,
+            LocalCommand::ReservedChannel => {
+                let line =
+                    if self.must_authenticate() { "NOAUTH Authentication required." } else { RESERVED_CHANNEL_ERROR };
+                self.send_reply_line(&format!("-{line}"));
                 Ok(())
             }
         };
-        if let Some(own) = self.own.as_mut()
-            && matches!(here, Here::Lock | Here::Command | Here::Info | Here::OwnChannel | Here::DeleteUsers)
+        if let Some(dedicated) = self.dedicated.as_mut()
+            && matches!(
+                here,
+                LocalCommand::Lock
+                    | LocalCommand::Command
+                    | LocalCommand::Info
+                    | LocalCommand::ReservedChannel
+                    | LocalCommand::DeleteUsers
+            )
         {
-            own.uses_caching_up();
+            dedicated.consume_pending_caching();
         }
         outcome
     }
 
     /// Runs `COMMAND …`, adding the `LOCK.*` commands to the reply.
-    async fn command_command(&mut self, command: &[u8], args: &[&[u8]]) -> Result<(), Gone> {
+    async fn handle_command_introspection(&mut self, command: &[u8], args: &[&[u8]]) -> Result<(), Disconnected> {
         match plan(args, self.resp()) {
-            Plan::Forward => self.relay(command).await,
-            Plan::Ask { request, merge } => {
-                match self.ask(request).await? {
-                    Ok(reply) => self.answer(&merge.apply(reply)),
-                    Err(error) => self.has_no_answer(&error).await?,
+            IntrospectionPlan::Forward => self.forward_stateless(command).await,
+            IntrospectionPlan::Rewrite { request, merge } => {
+                match self.call_upstream(request).await? {
+                    Ok(reply) => self.send_reply(&merge.apply(reply)),
+                    Err(error) => self.report_call_error(&error).await?,
                 }
                 Ok(())
             }
@@ -241,168 +264,168 @@ impl Session {
     }
 
     /// Forwards a stateless command unchanged on the session's current link.
-    pub(super) async fn relay(&mut self, command: &[u8]) -> Result<(), Gone> {
-        match self.own.as_mut() {
-            Some(own) => own.forward_entry(command, Entry::Plain),
-            None => self.submit_alone(command, None).await?,
+    pub(super) async fn forward_stateless(&mut self, command: &[u8]) -> Result<(), Disconnected> {
+        match self.dedicated.as_mut() {
+            Some(dedicated) => dedicated.forward_entry(command, CommandEffect::Plain),
+            None => self.submit_step(command, None).await?,
         }
         Ok(())
     }
 
     /// Sends one stateless request with this client's identity, and returns the reply instead of forwarding it.
-    pub(super) async fn ask(&mut self, request: Vec<u8>) -> Result<Result<Vec<u8>, CallError>, Gone> {
-        let (router, key) = (self.worker.router().clone(), self.key.clone());
-        self.guard(router.call(key, request)).await
+    pub(super) async fn call_upstream(&mut self, request: Vec<u8>) -> Result<Result<Vec<u8>, CallError>, Disconnected> {
+        let (router, key) = (self.worker.router().clone(), self.link_key.clone());
+        self.while_connected(router.call(key, request)).await
     }
 
     /// Sends a local reply, unless `CLIENT REPLY` suppresses it. No replies may be pending.
-    pub(super) fn answer(&mut self, reply: &[u8]) {
-        if self.may_answer() {
+    pub(super) fn send_reply(&mut self, reply: &[u8]) {
+        if self.take_reply_permission() {
             self.io.push(reply);
             self.io.flush();
         }
     }
 
     /// Returns whether `CLIENT REPLY` allows the current command's reply. Call it once per command, because it consumes a `SKIP`.
-    pub(super) fn may_answer(&mut self) -> bool {
-        self.own.as_mut().is_none_or(|own| own.talk.may_answer())
+    pub(super) fn take_reply_permission(&mut self) -> bool {
+        self.dedicated.as_mut().is_none_or(|dedicated| dedicated.state.take_reply_permission())
     }
 
-    pub(super) fn is_heard(&self) -> bool {
-        self.own.as_ref().is_none_or(|own| own.talk.is_heard())
+    pub(super) fn replies_enabled(&self) -> bool {
+        self.dedicated.as_ref().is_none_or(|dedicated| dedicated.state.replies_enabled())
     }
 
     /// Handles `QUIT` or a self-`CLIENT KILL` while replies are suppressed. Redis closes only after writing a reply, so the connection
     /// stays open, silent and ignoring input, until the client closes it.
-    pub(super) async fn is_to_leave(&mut self) -> Result<(), Gone> {
-        self.card().is_quitting.store(true, Ordering::Relaxed);
-        if let Some(own) = self.own.as_mut() {
-            own.talk.falls_silent();
+    pub(super) async fn wait_for_client_close(&mut self) -> Result<(), Disconnected> {
+        self.client_info().is_quitting.store(true, Ordering::Relaxed);
+        if let Some(dedicated) = self.dedicated.as_mut() {
+            dedicated.state.mute();
         }
         std::future::poll_fn(|cx| {
-            let is_over = self.has_to_go(cx) || self.worker.is_draining();
-            if is_over || (self.own.is_some() && self.pump_own(cx).is_err()) {
+            let must_close = self.poll_must_disconnect(cx) || self.worker.is_draining();
+            if must_close || (self.dedicated.is_some() && self.poll_dedicated_replies(cx).is_err()) {
                 return Poll::Ready(());
             }
-            self.forgets_input(cx)
+            self.discard_input(cx)
         })
         .await;
-        Err(Gone)
+        Err(Disconnected)
     }
 
     /// Discards input, and is ready when the client has closed. Unread input would hide the disconnect.
-    fn forgets_input(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let scratch = self.worker.router().scratch().clone();
+    fn discard_input(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let scratch = self.worker.router().read_buffer().clone();
         let mut scratch = scratch.borrow_mut();
         loop {
-            if self.worker.turn().requests.is_over(cx) {
+            if self.worker.task_budget().requests.yield_if_exhausted(cx) {
                 return Poll::Pending;
             }
             match ready!(self.reader.poll_read(cx, &mut scratch)) {
-                Ok(n @ 1..) => self.worker.turn().requests.reads(n),
+                Ok(n @ 1..) => self.worker.task_budget().requests.consume(n),
                 _ => return Poll::Ready(()),
             }
         }
     }
 
     /// Sends a single-line reply. `line` starts with the RESP type byte and has no line end; it may quote arbitrary text.
-    pub(super) fn answer_line(&mut self, line: &str) {
+    pub(super) fn send_reply_line(&mut self, line: &str) {
         let mut out = Vec::new();
         frame::line(line, &mut out);
-        self.answer(&out);
+        self.send_reply(&out);
     }
 
     /// Reports a protocol error as Redis does, and closes the connection.
-    pub(super) async fn refuse_protocol(&mut self, error: ProtocolError) -> Result<(), Gone> {
+    pub(super) async fn refuse_protocol(&mut self, error: ProtocolError) -> Result<(), Disconnected> {
         self.drain().await?;
-        tracing::debug!(client = self.card().id, %error, "protocol error");
-        if !self.is_heard() {
-            return self.is_to_leave().await;
+        tracing::debug!(client = self.client_info().id, %error, "protocol error");
+        if !self.replies_enabled() {
+            return self.wait_for_client_close().await;
         }
         let mut line = Vec::new();
         error.encode(&mut line);
-        self.answer(&line);
-        self.flushed().await?;
-        Err(Gone)
+        self.send_reply(&line);
+        self.flush_output().await?;
+        Err(Disconnected)
     }
 
     /// Rejects a command that cannot be streamed and exceeds [`BUFFERED_REQUEST_MAX_BYTES`], and closes the connection.
-    pub(super) async fn refuse_length(&mut self) -> Result<(), Gone> {
+    pub(super) async fn refuse_length(&mut self) -> Result<(), Disconnected> {
         self.drain().await?;
-        self.answer_line(&format!(
-            "-ERR this command is longer than {HELD_REQUEST_MAX} bytes, the most that Lockgate buffers; shorten its \
+        self.send_reply_line(&format!(
+            "-ERR this command is longer than {BUFFERED_REQUEST_MAX_BYTES} bytes, the most that Lockgate buffers; shorten its \
              arguments"
         ));
-        self.flushed().await?;
-        Err(Gone)
+        self.flush_output().await?;
+        Err(Disconnected)
     }
 
     /// Waits until all pending replies are delivered and no frame is partly written.
-    pub(super) async fn drain(&mut self) -> Result<(), Gone> {
-        self.take_replies().await?;
+    pub(super) async fn drain(&mut self) -> Result<(), Disconnected> {
+        self.await_pending_replies().await?;
         // One of the replies may have been a failed `HELLO` that left the user unverified.
-        match self.own.as_ref().is_some_and(|own| own.talk.doubt().is_some()) {
-            true => Box::pin(self.dispel_doubt()).await,
+        match self.dedicated.as_ref().is_some_and(|dedicated| dedicated.state.unverified_hello().is_some()) {
+            true => Box::pin(self.verify_failed_hello()).await,
             false => Ok(()),
         }
     }
 
     /// Waits for all pending replies, without verifying a failed `HELLO`.
-    pub(super) async fn take_replies(&mut self) -> Result<(), Gone> {
-        while !self.drained().await? {
-            Box::pin(self.answer_due()).await?;
+    pub(super) async fn await_pending_replies(&mut self) -> Result<(), Disconnected> {
+        while !self.poll_until_drained().await? {
+            Box::pin(self.run_due_command()).await?;
         }
         Ok(())
     }
 
     /// Drains the pending replies if one of them could change how the next command is handled.
-    pub(super) async fn be_certain(&mut self) -> Result<(), Gone> {
-        match self.own.as_ref().is_none_or(|own| own.talk.is_certain()) {
+    pub(super) async fn await_known_state(&mut self) -> Result<(), Disconnected> {
+        match self.dedicated.as_ref().is_none_or(|dedicated| dedicated.state.is_state_known()) {
             true => Ok(()),
             false => self.drain().await,
         }
     }
 
     /// Waits for all pending replies. Returns `false` early if a local command in an `EXEC` reply is due.
-    async fn drained(&mut self) -> Result<bool, Gone> {
+    async fn poll_until_drained(&mut self) -> Result<bool, Disconnected> {
         let io = self.io.clone();
         let mut closed = pin!(io.closed_by_peer());
         std::future::poll_fn(|cx| {
-            self.poll_in_line(cx);
+            self.poll_pipelined_calls(cx);
             self.io.poll_flush(cx);
-            if self.io.is_broken() || self.card().wished() == Wish::Kill {
-                return Poll::Ready(Err(Gone));
+            if self.io.is_broken() || self.client_info().pending_control_request() == ControlRequest::Kill {
+                return Poll::Ready(Err(Disconnected));
             }
-            if self.own.is_some() && (self.pump_own(cx).is_err() || self.io.is_broken()) {
-                return Poll::Ready(Err(Gone));
+            if self.dedicated.is_some() && (self.poll_dedicated_replies(cx).is_err() || self.io.is_broken()) {
+                return Poll::Ready(Err(Disconnected));
             }
-            if self.io.owed() > 0 {
-                self.tell_lost();
-                self.io.wake_when_owed(0);
+            if self.io.pending_replies() > 0 {
+                self.push_lost_locks();
+                self.io.wake_when_pending(0);
                 return Poll::Pending;
             }
-            let Some(own) = &self.own else { return Poll::Ready(Ok(true)) };
-            if own.talk.due().is_some() {
+            let Some(dedicated) = &self.dedicated else { return Poll::Ready(Ok(true)) };
+            if dedicated.state.due_command().is_some() {
                 return Poll::Ready(Ok(false));
             }
-            if own.talk.is_settled() && own.link.scanner.is_at_boundary() {
+            if dedicated.state.has_no_pending() && dedicated.link.scanner.is_at_boundary() {
                 return Poll::Ready(Ok(true));
             }
-            if own.talk.is_blocking() && (self.has_ended_behind(cx)? || closed.as_mut().poll(cx).is_ready()) {
-                return Poll::Ready(Err(Gone));
+            if dedicated.state.is_blocking() && (self.poll_input_closed(cx)? || closed.as_mut().poll(cx).is_ready()) {
+                return Poll::Ready(Err(Disconnected));
             }
-            self.tell_lost();
+            self.push_lost_locks();
             Poll::Pending
         })
         .await
     }
 
     /// Waits until all buffered output has been written to the client.
-    pub(super) async fn flushed(&mut self) -> Result<(), Gone> {
+    pub(super) async fn flush_output(&mut self) -> Result<(), Disconnected> {
         std::future::poll_fn(|cx| {
             self.io.poll_flush(cx);
-            match self.io.is_broken() || self.card().wished() == Wish::Kill {
-                true => Poll::Ready(Err(Gone)),
+            match self.io.is_broken() || self.client_info().pending_control_request() == ControlRequest::Kill {
+                true => Poll::Ready(Err(Disconnected)),
                 false if self.io.is_flushed() => Poll::Ready(Ok(())),
                 false => Poll::Pending,
             }
@@ -411,13 +434,13 @@ impl Session {
     }
 
     /// Awaits `work` while flushing output, and cancels it if the connection breaks or is killed.
-    pub(super) async fn guard<F: Future>(&self, work: F) -> Result<F::Output, Gone> {
+    pub(super) async fn while_connected<F: Future>(&self, work: F) -> Result<F::Output, Disconnected> {
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {
-            self.tell_lost();
+            self.push_lost_locks();
             self.io.poll_flush(cx);
-            if self.io.is_broken() || self.card().wished() == Wish::Kill {
-                return Poll::Ready(Err(Gone));
+            if self.io.is_broken() || self.client_info().pending_control_request() == ControlRequest::Kill {
+                return Poll::Ready(Err(Disconnected));
             }
             work.as_mut().poll(cx).map(Ok)
         })
@@ -426,10 +449,10 @@ impl Session {
 }
 
 /// Parses the frame of a command that Lockgate encoded itself.
-pub(super) fn whole(command: &[u8]) -> Option<RequestFrame> {
+pub(super) fn parse_frame(command: &[u8]) -> Option<RequestFrame> {
     let limits = crate::protocol::request::RequestLimits {
         args_max: i32::MAX as u64,
-        bulk_max: HELD_REQUEST_MAX as u64,
+        bulk_max: BUFFERED_REQUEST_MAX_BYTES as u64,
         unauthenticated: false,
     };
     RequestScanner::new().advance(command, &limits).ok().flatten()

@@ -4,54 +4,58 @@ use std::collections::VecDeque;
 
 use super::handshake::HelloOption;
 use super::lock_transaction::QueuedSnapshots;
-use crate::commands::{Channel, CommandMerge};
+use crate::commands::{CommandMerge, SubscriptionKind};
 use crate::domain::{Db, Resp};
-use crate::upstream::dial::Credentials;
+use crate::upstream::connect::Credentials;
 
 /// Maximum number of individually tracked commands per transaction. Plain commands are only counted.
-pub(super) const NOTED_MAX: usize = 16 << 10;
+pub(super) const TRACKED_COMMANDS_MAX: usize = 16 << 10;
 
 /// The effect of a command once its reply shows that it ran, immediately or in `EXEC`.
 #[derive(Debug)]
-pub(super) enum Entry {
+pub(super) enum CommandEffect {
     /// The command changes no connection state.
     Plain,
     /// The command changes the connection state.
-    Change(Change),
+    StateChange(StateChange),
     /// A subscription command, which gets one acknowledgement per channel instead of a reply.
     Channels(ChannelCommand),
     /// `HELLO`, whose reply contains the upstream's client ID and must be rewritten.
     Hello {
-        change: Change,
+        change: StateChange,
         /// The options that may have been applied if the command fails.
-        in_doubt: Vec<HelloOption>,
+        unverified: Vec<HelloOption>,
     },
     /// The reply is rewritten, for example to add `LOCK.*` to `COMMAND`.
     Merge(CommandMerge),
     /// The arguments of a local command. Lockgate executes it if the reply to its stand-in allows.
-    Answer(Box<[Box<[u8]>]>),
+    Local(Box<[Box<[u8]>]>),
     /// Replaces a queued command whose permission was revoked. The client gets this text.
-    Refused(Box<[u8]>),
+    Denied(Box<[u8]>),
     /// An internal command that always fails, queued after a command whose element may be missing. Its error shows where the next element
     /// starts, and is hidden from the client.
     Marker,
 }
 
-impl Entry {
+impl CommandEffect {
     /// Whether the command's `EXEC` element can be missing. Redis 8.2 omits it for a wrong password, so the array is shorter than its
     /// header says.
-    pub(super) fn may_be_mute(&self) -> bool {
-        matches!(self, Entry::Hello { .. } | Entry::Change(Change::Session(SessionChange::Identity(_))))
+    pub(super) fn may_omit_reply(&self) -> bool {
+        matches!(
+            self,
+            CommandEffect::Hello { .. } | CommandEffect::StateChange(StateChange::Session(SessionChange::Identity(_)))
+        )
     }
 
     /// The credentials that the command tries to authenticate with.
     pub(super) fn credentials(&self) -> Option<&Credentials> {
         match self {
-            Entry::Change(Change::Session(SessionChange::Identity(credentials))) => Some(credentials),
-            Entry::Hello { change: Change::Session(SessionChange::Hello { auth: Some(credentials), .. }), .. } => {
-                Some(credentials)
-            }
-            Entry::Hello { in_doubt, .. } => in_doubt.iter().find_map(|option| match option {
+            CommandEffect::StateChange(StateChange::Session(SessionChange::Identity(credentials))) => Some(credentials),
+            CommandEffect::Hello {
+                change: StateChange::Session(SessionChange::Hello { auth: Some(credentials), .. }),
+                ..
+            } => Some(credentials),
+            CommandEffect::Hello { unverified, .. } => unverified.iter().find_map(|option| match option {
                 HelloOption::Auth(credentials) => Some(credentials),
                 HelloOption::Name(_) => None,
             }),
@@ -62,21 +66,24 @@ impl Entry {
 
 /// A change of connection state made by a successful command.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Change {
+pub(super) enum StateChange {
     Watch,
     Unwatch,
     Monitor,
     /// `CLIENT TRACKING ON`.
-    Tracking { redirect: Option<u64>, is_noloop: bool },
-    NoTracking,
+    Tracking {
+        redirect: Option<u64>,
+        is_noloop: bool,
+    },
+    TrackingOff,
     /// A client flag that `RESET` clears.
     Flag,
     /// A client flag that `RESET` does not clear on every server.
-    Lasting,
+    StickyFlag,
     /// Any change that an unknown command may have made.
     Unknown,
     /// A `CLIENT REPLY` mode, which is emulated and not sent upstream.
-    Replies(Replies),
+    ReplyMode(ReplyMode),
     /// A change to the session's link settings or its `CLIENT LIST` entry.
     Session(SessionChange),
 }
@@ -88,7 +95,11 @@ pub(super) enum SessionChange {
     Db(Db),
     /// The credentials accepted by `AUTH`.
     Identity(Credentials),
-    Hello { resp: Option<Resp>, auth: Option<Credentials>, name: Option<Vec<u8>> },
+    Hello {
+        resp: Option<Resp>,
+        auth: Option<Credentials>,
+        name: Option<Vec<u8>>,
+    },
     /// `RESET`: the connection is unauthenticated and in database 0.
     Reset,
 }
@@ -107,7 +118,7 @@ impl std::fmt::Debug for SessionChange {
 
 /// The mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Replies {
+pub(super) enum ReplyMode {
     #[default]
     On,
     Off,
@@ -118,87 +129,87 @@ pub(super) enum Replies {
 /// A command of the SUBSCRIBE family.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ChannelCommand {
-    pub(super) kind: Channel,
+    pub(super) kind: SubscriptionKind,
     /// The number of channels or patterns in the command.
-    pub(super) names: usize,
-    pub(super) came: usize,
+    pub(super) name_count: usize,
+    pub(super) acks_received: usize,
 }
 
 impl ChannelCommand {
-    pub(super) fn named(kind: Channel, names: usize) -> ChannelCommand {
-        ChannelCommand { kind, names, came: 0 }
+    pub(super) fn new(kind: SubscriptionKind, names: usize) -> ChannelCommand {
+        ChannelCommand { kind, name_count: names, acks_received: 0 }
     }
 }
 
 /// The commands queued in a transaction, in order. Adjacent plain commands are stored as one count.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct TransactionQueue {
     runs: VecDeque<QueuedRun>,
     len: u32,
-    noted: usize,
-    markers: u64,
-    is_aborted: bool,
+    tracked_count: usize,
+    marker_count: u64,
+    abort: bool,
     /// Only on a quorum, if the transaction writes lock keys.
     pub(super) snapshots: Option<QueuedSnapshots>,
 }
 
 enum QueuedRun {
     Plain(u64),
-    Noted(Entry),
+    Tracked(CommandEffect),
 }
 
-impl Queue {
-    pub(super) fn push(&mut self, entry: Entry) {
+impl TransactionQueue {
+    pub(super) fn push(&mut self, entry: CommandEffect) {
         match entry {
-            Entry::Marker => self.markers += u64::from(!self.is_aborted),
+            CommandEffect::Marker => self.marker_count += u64::from(!self.abort),
             _ => self.len = self.len.saturating_add(1),
         }
         match (entry, self.runs.back_mut()) {
-            (Entry::Plain, Some(QueuedRun::Plain(n))) => *n += 1,
-            (Entry::Plain, _) => self.runs.push_back(QueuedRun::Plain(1)),
+            (CommandEffect::Plain, Some(QueuedRun::Plain(n))) => *n += 1,
+            (CommandEffect::Plain, _) => self.runs.push_back(QueuedRun::Plain(1)),
             (entry, _) => {
-                self.noted += 1;
-                self.runs.push_back(QueuedRun::Noted(entry));
+                self.tracked_count += 1;
+                self.runs.push_back(QueuedRun::Tracked(entry));
             }
         }
     }
 
     /// Records a rejected command. `EXEC` will run nothing, and the upstream still replies `QUEUED` but stores no more commands.
-    pub(super) fn is_aborted(&mut self) {
-        self.is_aborted = true;
+    pub(super) fn abort(&mut self) {
+        self.abort = true;
     }
 
-    pub(super) fn was_aborted(&self) -> bool {
-        self.is_aborted
+    pub(super) fn has_aborted(&self) -> bool {
+        self.abort
     }
 
     pub(super) fn push_plain(&mut self, n: u64) {
         self.len = self.len.saturating_add(u32::try_from(n).unwrap_or(u32::MAX));
         match self.runs.back_mut() {
-            Some(QueuedRun::Plain(have)) => *have += n,
+            Some(QueuedRun::Plain(count)) => *count += n,
             _ => self.runs.push_back(QueuedRun::Plain(n)),
         }
     }
 
     /// The number of queued markers, which are hidden from the client.
-    pub(super) fn markers(&self) -> u64 {
-        self.markers
+    pub(super) fn marker_count(&self) -> u64 {
+        self.marker_count
     }
 
-    pub(super) fn is_front_marked(&self) -> bool {
-        matches!(self.runs.get(1), Some(QueuedRun::Noted(Entry::Marker)))
+    pub(super) fn is_front_followed_by_marker(&self) -> bool {
+        matches!(self.runs.get(1), Some(QueuedRun::Tracked(CommandEffect::Marker)))
     }
 
     /// The arguments of each queued local command, in order.
-    pub(super) fn answers(&self) -> impl Iterator<Item = &[Box<[u8]>]> {
+    pub(super) fn local_commands(&self) -> impl Iterator<Item = &[Box<[u8]>]> {
         self.runs.iter().filter_map(|run| match run {
-            QueuedRun::Noted(Entry::Answer(words)) => Some(&**words),
+            QueuedRun::Tracked(CommandEffect::Local(argv)) => Some(&**argv),
             _ => None,
         })
     }
 
     pub(super) fn is_front_marker(&self) -> bool {
-        matches!(self.runs.front(), Some(QueuedRun::Noted(Entry::Marker)))
+        matches!(self.runs.front(), Some(QueuedRun::Tracked(CommandEffect::Marker)))
     }
 
     /// The number of queued client commands, excluding markers.
@@ -207,48 +218,48 @@ impl Queue {
     }
 
     /// The number of entries whose `EXEC` elements need individual handling.
-    pub(super) fn noted(&self) -> usize {
-        self.noted
+    pub(super) fn tracked_count(&self) -> usize {
+        self.tracked_count
     }
 
     /// The entry that the next element of the reply belongs to.
-    pub(super) fn front(&self) -> &Entry {
+    pub(super) fn front(&self) -> &CommandEffect {
         match self.runs.front() {
-            Some(QueuedRun::Noted(entry)) => entry,
-            _ => &Entry::Plain,
+            Some(QueuedRun::Tracked(entry)) => entry,
+            _ => &CommandEffect::Plain,
         }
     }
 
     pub(super) fn front_channels(&mut self) -> Option<&mut ChannelCommand> {
         match self.runs.front_mut() {
-            Some(QueuedRun::Noted(Entry::Channels(channels))) => Some(channels),
+            Some(QueuedRun::Tracked(CommandEffect::Channels(channels))) => Some(channels),
             _ => None,
         }
     }
 
-    pub(super) fn pop(&mut self) -> Entry {
+    pub(super) fn pop(&mut self) -> CommandEffect {
         match self.runs.pop_front() {
             Some(QueuedRun::Plain(n)) => {
                 if n > 1 {
                     self.runs.push_front(QueuedRun::Plain(n - 1));
                 }
-                Entry::Plain
+                CommandEffect::Plain
             }
-            Some(QueuedRun::Noted(entry)) => entry,
-            None => Entry::Plain,
+            Some(QueuedRun::Tracked(entry)) => entry,
+            None => CommandEffect::Plain,
         }
     }
 }
 
 /// The progress of reading an `EXEC` reply.
-pub(super) struct Reading {
+pub(super) struct ExecProgress {
     /// The number of unread elements, including the current one.
-    pub(super) left: u64,
-    pub(super) queue: Queue,
+    pub(super) remaining: u64,
+    pub(super) queue: TransactionQueue,
     /// The transaction ran `CLIENT REPLY SKIP`, so the command after `EXEC` gets no reply.
     pub(super) skips_next: bool,
     /// The client has received the array header.
-    pub(super) was_begun: bool,
+    pub(super) was_header_sent: bool,
 }
 
 #[cfg(test)]

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::client::Said;
+use super::connection::Reply;
 
 /// The outcomes that must occur for each command and key state in the default runs of `cargo test`. `~` marks an optional outcome, which
 /// occurred fewer than ten times when the table was written. If no outcome was that frequent, `asked` accepts any outcome. The key can
 /// change hands between request and reply, so almost any outcome is possible in any state.
-const TABLE: &str = "
+const REQUIRED_OUTCOMES: &str = "
 ACQUIRE | Free | granted / nil
 ACQUIRE | Awaited | granted / nil
 ACQUIRE | Own | granted / nil~
@@ -239,34 +239,34 @@ const COMMANDS: [&str; 20] = [
     "TRANSFER",
 ];
 
-const STATES: [State; 11] = [
-    State::Free,
-    State::Awaited,
-    State::Own,
-    State::OwnAwaited,
-    State::Others,
-    State::OthersAwaited,
-    State::OwnClaim,
-    State::OthersClaim,
-    State::Value,
-    State::ValueAwaited,
-    State::Data,
+const STATES: [KeyState; 11] = [
+    KeyState::Free,
+    KeyState::Awaited,
+    KeyState::Own,
+    KeyState::OwnAwaited,
+    KeyState::Others,
+    KeyState::OthersAwaited,
+    KeyState::OwnClaim,
+    KeyState::OthersClaim,
+    KeyState::Value,
+    KeyState::ValueAwaited,
+    KeyState::Data,
 ];
 
 /// Combinations of command and key state that never occur, with the reason.
-const UNSEEN: &[(&str, &[State], &str)] = &[
-    ("FORCE", &NO_OWNER, "FORCE has no owner"),
-    ("SET NX", &NO_OWNER, "SET NX has no owner"),
-    ("SET NX AT", &NO_OWNER, "SET NX has no owner"),
-    ("SETNX", &NO_OWNER, "SET NX has no owner"),
-    ("SET NX AT", &[State::Data], "only sent for keys with a rule, where every string is a lock"),
-    ("SETNX", &[State::Data], "only sent for keys with a rule, where every string is a lock"),
+const IMPOSSIBLE_CASES: &[(&str, &[KeyState], &str)] = &[
+    ("FORCE", &OWN_STATES, "FORCE has no owner"),
+    ("SET NX", &OWN_STATES, "SET NX has no owner"),
+    ("SET NX AT", &OWN_STATES, "SET NX has no owner"),
+    ("SETNX", &OWN_STATES, "SET NX has no owner"),
+    ("SET NX AT", &[KeyState::Data], "only sent for keys with a rule, where every string is a lock"),
+    ("SETNX", &[KeyState::Data], "only sent for keys with a rule, where every string is a lock"),
 ];
-const NO_OWNER: [State; 3] = [State::Own, State::OwnAwaited, State::OwnClaim];
+const OWN_STATES: [KeyState; 3] = [KeyState::Own, KeyState::OwnAwaited, KeyState::OwnClaim];
 
 /// The state of a key, relative to the requesting owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub enum KeyState {
     /// No holder and no waiters.
     Free,
     /// No holder, but there are waiters.
@@ -292,21 +292,21 @@ pub enum State {
 }
 
 /// A command, and the states of its keys just before it was sent.
-pub struct Question {
+pub struct CoverageCase {
     command: &'static str,
-    states: Vec<State>,
+    states: Vec<KeyState>,
 }
 
-impl Question {
-    pub fn new(words: &[&[u8]], states: Vec<State>) -> Self {
-        Question { command: command(words), states }
+impl CoverageCase {
+    pub fn new(args: &[&[u8]], states: Vec<KeyState>) -> Self {
+        CoverageCase { command: command(args), states }
     }
 }
 
-fn command(words: &[&[u8]]) -> &'static str {
-    let has = |word: &[u8]| words.contains(&word);
-    let waits = words.iter().position(|word| *word == b"WAIT").is_some_and(|at| words[at + 1] != b"0");
-    match words[0] {
+fn command(args: &[&[u8]]) -> &'static str {
+    let has = |word: &[u8]| args.contains(&word);
+    let waits = args.iter().position(|word| *word == b"WAIT").is_some_and(|at| args[at + 1] != b"0");
+    match args[0] {
         b"LOCK.ACQUIRE" | b"LOCK.PRIORITY" if waits => "ACQUIRE WAIT",
         b"LOCK.ACQUIRE" | b"LOCK.PRIORITY" => "ACQUIRE",
         b"LOCK.ACQUIREALL" if waits => "ACQUIREALL WAIT",
@@ -331,21 +331,21 @@ fn command(words: &[&[u8]]) -> &'static str {
     }
 }
 
-fn outcome(command: &str, said: Option<&Said>) -> &'static str {
-    match (command, said) {
+fn outcome(command: &str, reply: Option<&Reply>) -> &'static str {
+    match (command, reply) {
         (_, None) => "lost",
-        (_, Some(Said::Error(line))) => match line.split(' ').next().unwrap_or_default() {
+        (_, Some(Reply::Error(line))) => match line.split(' ').next().unwrap_or_default() {
             "DEADLOCK" => "DEADLOCK",
             "QUEUEFULL" => "QUEUEFULL",
             "FENCED" => "FENCED",
             "UNAVAILABLE" => "UNAVAILABLE",
             _ => "ERR",
         },
-        (_, Some(Said::Nil)) => "nil",
-        ("SETNX", Some(Said::Number(0))) => "nil",
+        (_, Some(Reply::Nil)) => "nil",
+        ("SETNX", Some(Reply::Integer(0))) => "nil",
         ("ACQUIRE" | "ACQUIRE WAIT" | "SETNX" | "ACQUIREALL" | "ACQUIREALL WAIT", _) => "granted",
         ("SET NX" | "SET NX AT", _) => "granted",
-        ("RELEASEALL", Some(Said::Number(number))) => {
+        ("RELEASEALL", Some(Reply::Integer(number))) => {
             if *number == 0 {
                 "none"
             } else {
@@ -355,41 +355,41 @@ fn outcome(command: &str, said: Option<&Said>) -> &'static str {
         ("TRANSFER", _) => "moved",
         ("GUARD", _) => "done",
         ("PROMOTE", _) => "place",
-        ("POSITION", Some(Said::Number(0))) => "holder",
+        ("POSITION", Some(Reply::Integer(0))) => "holder",
         ("POSITION", _) => "place",
-        ("INFO", Some(Said::List(map))) => match map.chunks(2).find(|pair| pair[0] == Said::Word(b"held".into())) {
-            Some([_, Said::Number(1)]) => "held",
+        ("INFO", Some(Reply::Array(map))) => match map.chunks(2).find(|pair| pair[0] == Reply::Bytes(b"held".into())) {
+            Some([_, Reply::Integer(1)]) => "held",
             _ => "free",
         },
-        ("QUEUE", Some(Said::List(list))) => {
+        ("QUEUE", Some(Reply::Array(list))) => {
             if list.is_empty() {
                 "none"
             } else {
                 "some"
             }
         }
-        (_, Some(Said::Number(1))) => "1",
-        (_, Some(Said::Number(0))) => "0",
-        (_, Some(Said::Number(-1))) => "-1",
-        (command, Some(said)) => panic!("{said:?} is no answer to {command}"),
+        (_, Some(Reply::Integer(1))) => "1",
+        (_, Some(Reply::Integer(0))) => "0",
+        (_, Some(Reply::Integer(-1))) => "-1",
+        (command, Some(reply)) => panic!("{reply:?} is no answer to {command}"),
     }
 }
 
 /// The number of times that each outcome occurred, by command and key state.
 #[derive(Debug, Default, Clone)]
-pub struct Coverage(BTreeMap<(&'static str, State), BTreeMap<&'static str, u64>>);
+pub struct Coverage(BTreeMap<(&'static str, KeyState), BTreeMap<&'static str, u64>>);
 
 impl Coverage {
     /// Counts the outcome of a command. `reply` is `None` if no reply arrived.
-    pub fn saw(&mut self, question: &Question, said: Option<&Said>) {
-        let outcome = outcome(question.command, said);
-        for state in &question.states {
-            *self.0.entry((question.command, *state)).or_default().entry(outcome).or_default() += 1;
+    pub fn record(&mut self, coverage_case: &CoverageCase, reply: Option<&Reply>) {
+        let outcome = outcome(coverage_case.command, reply);
+        for state in &coverage_case.states {
+            *self.0.entry((coverage_case.command, *state)).or_default().entry(outcome).or_default() += 1;
         }
     }
 
     /// Adds the counts of another run.
-    pub fn add(&mut self, other: Coverage) {
+    pub fn merge(&mut self, other: Coverage) {
         for (case, outcomes) in other.0 {
             for (outcome, count) in outcomes {
                 *self.0.entry(case).or_default().entry(outcome).or_default() += count;
@@ -400,11 +400,13 @@ impl Coverage {
     /// Lists the required outcomes that did not occur, and the combinations that are in neither `REQUIRED_OUTCOMES` nor `IMPOSSIBLE_CASES`.
     pub fn missing(&self) -> Vec<String> {
         let mut missing = Vec::new();
-        let lines: BTreeMap<&str, &str> = TABLE.lines().filter_map(|line| line.rsplit_once(" | ")).collect();
+        let lines: BTreeMap<&str, &str> =
+            REQUIRED_OUTCOMES.lines().filter_map(|line| line.rsplit_once(" | ")).collect();
         for command in COMMANDS {
             for state in STATES {
                 let case = format!("{command} | {state:?}");
-                let has_reason = UNSEEN.iter().any(|(of, states, _)| *of == command && states.contains(&state));
+                let has_reason =
+                    IMPOSSIBLE_CASES.iter().any(|(of, states, _)| *of == command && states.contains(&state));
                 let seen = self.0.get(&(command, state));
                 match lines.get(case.as_str()) {
                     None if has_reason => {}
@@ -423,7 +425,7 @@ impl Coverage {
 
     /// Formats the observed counts, with one line per command and key state.
     pub fn report(&self) -> String {
-        let line = |((command, state), outcomes): (&(&str, State), &BTreeMap<&str, u64>)| {
+        let line = |((command, state), outcomes): (&(&str, KeyState), &BTreeMap<&str, u64>)| {
             let outcomes: Vec<String> =
                 outcomes.iter().map(|(outcome, count)| format!("{outcome} ({count})")).collect();
             format!("{command} | {state:?} | {}\n", outcomes.join(" / "))

@@ -11,174 +11,187 @@ pub struct Faults {
     /// Connections break or stall.
     network: bool,
     /// Nodes are killed or stopped, then restarted.
-    crashes: bool,
+    has_crashes: bool,
     /// Nodes and the server freeze, and clocks jump.
     pauses: bool,
     /// The upstream fails over to a stale replica, is flushed or restarts.
-    pub disasters: bool,
+    pub data_loss: bool,
 }
 
 impl Faults {
     /// Picks the faults at random. At least a third of all runs have none.
-    pub fn draw(dice: &mut fastrand::Rng) -> Faults {
-        let has_any = dice.u8(..3) > 0;
-        let mut draw = |of: u8| has_any && dice.u8(..of) == 0;
-        Faults { network: draw(2), crashes: draw(3), pauses: draw(3), disasters: draw(4) }
+    pub fn random(rng: &mut fastrand::Rng) -> Faults {
+        let has_any = rng.u8(..3) > 0;
+        let mut draw = |of: u8| has_any && rng.u8(..of) == 0;
+        Faults { network: draw(2), has_crashes: draw(3), pauses: draw(3), data_loss: draw(4) }
     }
 
     /// Whether clocks can jump, in which case their skew is unbounded.
-    pub fn steps_clocks(&self) -> bool {
+    pub fn has_clock_jumps(&self) -> bool {
         self.pauses
     }
 
-    fn are_there(&self) -> bool {
-        self.network || self.crashes || self.pauses || self.disasters
+    fn has_any(&self) -> bool {
+        self.network || self.has_crashes || self.pauses || self.data_loss
     }
 }
 
 /// No fault starts in this final part of a run.
-const CALM_MS: u64 = 5000;
+const FAULT_FREE_TAIL_MS: u64 = 5000;
 /// The minimum time between two data loss faults.
-const DISASTERS_APART_MS: u64 = 6000;
+const DATA_LOSS_GAP_MS: u64 = 6000;
 
 async fn ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
 /// Injects faults one at a time until the fault-free end of the run.
-pub async fn happen(world: Rc<World>, seed: u64) {
-    let (faults, mut dice) = (world.plan.faults, fastrand::Rng::with_seed(seed));
-    if !faults.are_there() {
+pub async fn inject_faults(world: Rc<World>, seed: u64) {
+    let (faults, mut rng) = (world.plan.faults, fastrand::Rng::with_seed(seed));
+    if !faults.has_any() {
         return;
     }
-    let ends_us = world.net.unix_us() + world.plan.day_ms.saturating_sub(CALM_MS) * 1000;
-    let mut disaster_us = world.net.unix_us();
+    let end_us = world.net.unix_us() + world.plan.duration_ms.saturating_sub(FAULT_FREE_TAIL_MS) * 1000;
+    let mut last_data_loss_us = world.net.unix_us();
     loop {
-        ms(dice.u64(50..2500)).await;
+        ms(rng.u64(50..2500)).await;
         let now_us = world.net.unix_us();
-        if now_us >= ends_us {
+        if now_us >= end_us {
             return;
         }
-        let place = dice.usize(..world.plan.nodes);
-        match dice.u8(..10) {
+        let node_index = rng.usize(..world.plan.node_count);
+        match rng.u8(..10) {
             0..2 if faults.network => {
-                let who = dice.bool().then_some(place);
-                world.judge(|judge| judge.trouble(true, &format!("connections of {who:?} break")));
-                let percent = dice.u8(20..=100);
-                world.net.cuts(who, percent);
+                let target_node = rng.bool().then_some(node_index);
+                world.checker(|checker| {
+                    checker.set_fault_active(true, &format!("connections of {target_node:?} break"))
+                });
+                let percent = rng.u8(20..=100);
+                world.net.cut_connections(target_node, percent);
             }
-            2 if faults.network => replies_are_lost(&world, &mut dice).await,
+            2 if faults.network => drop_replies(&world, &mut rng).await,
             3 if faults.network => {
-                let (long_ms, cuts) = (dice.u64(10..6000), dice.bool());
-                world
-                    .judge(|judge| judge.trouble(true, &format!("nothing moves from and to {place} for {long_ms} ms")));
-                world.net.holds(place, true);
-                ms(long_ms).await;
-                if cuts {
-                    world.net.cuts(Some(place), 100);
+                let (duration_ms, should_cut) = (rng.u64(10..6000), rng.bool());
+                world.checker(|checker| {
+                    checker
+                        .set_fault_active(true, &format!("nothing moves from and to {node_index} for {duration_ms} ms"))
+                });
+                world.net.set_stalled(node_index, true);
+                ms(duration_ms).await;
+                if should_cut {
+                    world.net.cut_connections(Some(node_index), 100);
                 }
-                world.net.holds(place, false);
+                world.net.set_stalled(node_index, false);
             }
-            4..6 if faults.crashes => crashes(&world, place, &mut dice).await,
+            4..6 if faults.has_crashes => restart_node(&world, node_index, &mut rng).await,
             6 if faults.pauses => {
-                let long_ms = dice.u64(10..5000);
-                world.judge(|judge| judge.trouble(true, &format!("node {place} stands still for {long_ms} ms")));
-                if let Some(process) = &world.processes.borrow()[place] {
-                    process.stands_still(long_ms);
+                let duration_ms = rng.u64(10..5000);
+                world.checker(|checker| {
+                    checker.set_fault_active(true, &format!("node {node_index} stands still for {duration_ms} ms"))
+                });
+                if let Some(process) = &world.processes.borrow()[node_index] {
+                    process.pause(duration_ms);
                 }
-                ms(long_ms).await;
+                ms(duration_ms).await;
             }
             7 if faults.pauses => {
-                let long_ms = dice.u64(10..2500);
-                world.judge(|judge| judge.trouble(true, &format!("the server stands still for {long_ms} ms")));
-                world.net.stops(true);
-                ms(long_ms).await;
-                world.net.stops(false);
+                let duration_ms = rng.u64(10..2500);
+                world.checker(|checker| {
+                    checker.set_fault_active(true, &format!("the server stands still for {duration_ms} ms"))
+                });
+                world.net.set_frozen(true);
+                ms(duration_ms).await;
+                world.net.set_frozen(false);
             }
             8 if faults.pauses => {
-                let step_us = dice.i64(-5_000_000..5_000_000);
-                world.judge(|judge| judge.trouble(true, &format!("the clock of {place} steps by {step_us} µs")));
-                if let Some(process) = &world.processes.borrow()[place] {
-                    process.steps(step_us);
+                let step_us = rng.i64(-5_000_000..5_000_000);
+                world.checker(|checker| {
+                    checker.set_fault_active(true, &format!("the clock of {node_index} steps by {step_us} µs"))
+                });
+                if let Some(process) = &world.processes.borrow()[node_index] {
+                    process.step_clock(step_us);
                 }
-                world.net.serve(|server| server.forgets_scripts());
-                world.judge(|judge| judge.has_lost_scripts = true);
+                world.net.with_server(|server| server.flush_scripts());
+                world.checker(|checker| checker.has_lost_scripts = true);
             }
-            9 if faults.disasters && now_us > disaster_us + DISASTERS_APART_MS * 1000 => {
-                disaster(&world, &mut dice).await;
-                disaster_us = world.net.unix_us();
+            9 if faults.data_loss && now_us > last_data_loss_us + DATA_LOSS_GAP_MS * 1000 => {
+                inject_data_loss(&world, &mut rng).await;
+                last_data_loss_us = world.net.unix_us();
             }
             _ => continue,
         }
-        world.judge(|judge| judge.trouble(false, "that is over"));
+        world.checker(|checker| checker.set_fault_active(false, "that is over"));
     }
 }
 
 /// Cuts all connections right after a lock changes upstream, so that the reply is lost. Targets either any change or a multi-key acquire.
-async fn replies_are_lost(world: &Rc<World>, dice: &mut fastrand::Rng) {
-    world.judge(|judge| judge.trouble(true, "replies are lost on their way"));
-    for _ in 0..dice.u8(1..4) {
-        let change = if dice.bool() { world.taken_together.notified() } else { world.changes.notified() };
+async fn drop_replies(world: &Rc<World>, rng: &mut fastrand::Rng) {
+    world.checker(|checker| checker.set_fault_active(true, "replies are lost on their way"));
+    for _ in 0..rng.u8(1..4) {
+        let change = if rng.bool() { world.multi_key_written.notified() } else { world.lock_changed.notified() };
         if tokio::time::timeout(Duration::from_millis(1500), change).await.is_ok() {
-            world.net.cuts(None, 100);
+            world.net.cut_connections(None, 100);
         }
     }
 }
 
-async fn crashes(world: &Rc<World>, place: usize, dice: &mut fastrand::Rng) {
-    let is_asked = dice.u8(..3) == 0;
-    let how = if is_asked { "leaves" } else { "is killed" };
-    world.judge(|judge| judge.trouble(true, &format!("node {place} {how}")));
-    let gone = world.processes.borrow_mut()[place].take();
-    if let Some(process) = gone {
-        if is_asked {
-            process.leaves().await;
+async fn restart_node(world: &Rc<World>, node_index: usize, rng: &mut fastrand::Rng) {
+    let is_graceful = rng.u8(..3) == 0;
+    let how = if is_graceful { "leaves" } else { "is killed" };
+    world.checker(|checker| checker.set_fault_active(true, &format!("node {node_index} {how}")));
+    let stopped = world.processes.borrow_mut()[node_index].take();
+    if let Some(process) = stopped {
+        if is_graceful {
+            process.shut_down().await;
         }
-        world.net.cuts(Some(place), 100);
+        world.net.cut_connections(Some(node_index), 100);
         process.kill();
     }
-    ms(dice.u64(..4000)).await;
-    let has_counter = world.net.serve(|server| server.keys().iter().any(|(_, key)| key == b"lockgate:fence"));
+    ms(rng.u64(..4000)).await;
+    let has_counter = world.net.with_server(|server| server.keys().iter().any(|(_, key)| key == b"lockgate:fence"));
     if !has_counter && world.processes.borrow().iter().all(Option::is_none) {
-        world.judge(|judge| judge.only_the_clock_is_left());
+        world.checker(|checker| checker.lower_fence_floor_to_clock());
     }
-    let name = if dice.bool() { format!("n{place}") } else { format!("n{place}-{}", world.lives.get()) };
-    world.judge(|judge| judge.say(|| format!("---- {name} begins at {place}")));
-    world.begins(place, name, dice.i64(-2_000_000..2_000_000));
+    let name = if rng.bool() { format!("n{node_index}") } else { format!("n{node_index}-{}", world.lives.get()) };
+    world.checker(|checker| checker.trace(|| format!("---- {name} begins at {node_index}")));
+    world.start_node(node_index, name, rng.i64(-2_000_000..2_000_000));
 }
 
-async fn disaster(world: &Rc<World>, dice: &mut fastrand::Rng) {
-    world.judge(|judge| judge.had_disaster = true);
-    match dice.u8(..4) {
+async fn inject_data_loss(world: &Rc<World>, rng: &mut fastrand::Rng) {
+    world.checker(|checker| checker.had_data_loss = true);
+    match rng.u8(..4) {
         0 => {
-            world.judge(|judge| judge.trouble(true, "FLUSHALL"));
-            world.net.serve(|server| server.flush());
+            world.checker(|checker| checker.set_fault_active(true, "FLUSHALL"));
+            world.net.with_server(|server| server.flush());
         }
         kind => {
-            let (lag_ms, away_ms) = (dice.u64(..400), dice.u64(..1500));
-            let what = ["", "a stale replica takes over", "the server begins anew", "the server begins anew, empty"];
-            world.judge(|judge| judge.trouble(true, &format!("{}, {lag_ms} ms behind", what[usize::from(kind)])));
-            let had = world.net.serve(|server| server.snapshot());
+            let (lag_ms, downtime_ms) = (rng.u64(..400), rng.u64(..1500));
+            let descriptions =
+                ["", "a stale replica takes over", "the server begins anew", "the server begins anew, empty"];
+            world.checker(|checker| {
+                checker.set_fault_active(true, &format!("{}, {lag_ms} ms behind", descriptions[usize::from(kind)]))
+            });
+            let stale_snapshot = world.net.with_server(|server| server.snapshot());
             if kind == 1 {
                 ms(lag_ms).await;
             }
-            world.net.closes(true);
-            world.net.cuts(None, 100);
-            let now_had = world.net.serve(|server| server.snapshot());
-            world.net.serve(|server| {
-                server.is_replaced(match kind {
-                    1 => had,
-                    2 => now_had,
+            world.net.set_refusing(true);
+            world.net.cut_connections(None, 100);
+            let current_snapshot = world.net.with_server(|server| server.snapshot());
+            world.net.with_server(|server| {
+                server.replace_with(match kind {
+                    1 => stale_snapshot,
+                    2 => current_snapshot,
                     _ => Default::default(),
                 });
             });
-            ms(away_ms).await;
-            world.net.closes(false);
+            ms(downtime_ms).await;
+            world.net.set_refusing(false);
             // Sometimes flush the new server too, so that the fence counter is lost twice in a row.
-            if dice.u8(..3) == 0 {
-                ms(dice.u64(..1500)).await;
-                world.judge(|judge| judge.trouble(true, "FLUSHALL, too"));
-                world.net.serve(|server| server.flush());
+            if rng.u8(..3) == 0 {
+                ms(rng.u64(..1500)).await;
+                world.checker(|checker| checker.set_fault_active(true, "FLUSHALL, too"));
+                world.net.with_server(|server| server.flush());
             }
         }
     }

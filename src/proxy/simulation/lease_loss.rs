@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::client::{Said, Wire};
-use super::told::{connects, run, sleep_ms, text, waits};
-use super::{World, in_world};
+use super::connection::{Connection, Reply};
+use super::scripted::{connect, run, send_blocking, sleep_ms, text};
+use super::{World, with_world};
 use crate::config::Config;
 
 const LEASE_MS: u64 = 4000;
@@ -56,12 +56,12 @@ const OUTAGES: [OutageKind; 3] = [OutageKind::BlackHole, OutageKind::Refused, Ou
 impl OutageKind {
     fn set(self, world: &World, is_on: bool) {
         match self {
-            OutageKind::BlackHole => world.net.holds(0, is_on),
-            OutageKind::Frozen => world.net.stops(is_on),
+            OutageKind::BlackHole => world.net.set_stalled(0, is_on),
+            OutageKind::Frozen => world.net.set_frozen(is_on),
             OutageKind::Refused => {
-                world.net.closes(is_on);
+                world.net.set_refusing(is_on);
                 if is_on {
-                    world.net.cuts(Some(0), 100);
+                    world.net.cut_connections(Some(0), 100);
                 }
             }
         }
@@ -69,16 +69,16 @@ impl OutageKind {
 }
 
 /// Starts two nodes and runs `work` with a RESP3 client of the first.
-fn with_holder<F: Future<Output = ()>>(seed: u64, work: impl FnOnce(Rc<World>, Wire) -> F) {
-    in_world(seed, false, |world| async move {
-        for place in 0..2 {
+fn with_holder<F: Future<Output = ()>>(seed: u64, work: impl FnOnce(Rc<World>, Connection) -> F) {
+    with_world(seed, false, |world| async move {
+        for node_index in 0..2 {
             let mut config = Config::default();
-            config.nodes.id = Some(format!("n{place}"));
-            world.begins_with(place, config, 0);
-            world.net.takes_up_to(place, 10);
+            config.nodes.id = Some(format!("n{node_index}"));
+            world.start_node_with(node_index, config, 0);
+            world.net.set_max_latency(node_index, 10);
         }
         sleep_ms(2000).await;
-        let mut ann = connects(&world, 0);
+        let mut ann = connect(&world, 0);
         run(&mut ann, "HELLO 3").await;
         run(&mut ann, "LOCK.ACQUIRE warm-up ann TTL 1").await;
         sleep_ms(100).await;
@@ -86,13 +86,13 @@ fn with_holder<F: Future<Output = ()>>(seed: u64, work: impl FnOnce(Rc<World>, W
     });
 }
 
-async fn acquire(world: &World, ann: &mut Wire, source: LeaseSource, bond: &str) {
-    let request = format!("LOCK.ACQUIRE k ann TTL {LEASE_MS} {bond}");
-    let mut bob = connects(world, if let LeaseSource::HandOver(place) = source { place } else { 0 });
+async fn acquire(world: &World, ann: &mut Connection, source: LeaseSource, renewal_option: &str) {
+    let request = format!("LOCK.ACQUIRE k ann TTL {LEASE_MS} {renewal_option}");
+    let mut bob = connect(world, if let LeaseSource::HandOver(node_index) = source { node_index } else { 0 });
     match source {
         LeaseSource::HandOver(_) | LeaseSource::Expiry | LeaseSource::Transfer => {
             run(&mut bob, &format!("LOCK.ACQUIRE k bob TTL {}", 2 * LEASE_MS)).await;
-            waits(ann, &format!("{request} WAIT 60000")).await;
+            send_blocking(ann, &format!("{request} WAIT 60000")).await;
             sleep_ms(LEASE_MS + 500).await;
             match source {
                 LeaseSource::HandOver(_) => drop(run(&mut bob, "LOCK.RELEASE k bob").await),
@@ -102,47 +102,47 @@ async fn acquire(world: &World, ann: &mut Wire, source: LeaseSource, bond: &str)
         }
         LeaseSource::SlowReply(delay_ms) => {
             send_and_await_change(world, ann, &request).await;
-            world.net.holds(0, true);
+            world.net.set_stalled(0, true);
             sleep_ms(delay_ms).await;
-            world.net.holds(0, false);
+            world.net.set_stalled(0, false);
         }
-        LeaseSource::FreeLock | LeaseSource::Shortened(_) => waits(ann, &request).await,
+        LeaseSource::FreeLock | LeaseSource::Shortened(_) => send_blocking(ann, &request).await,
     }
-    let granted = ann.hear().await;
-    assert!(matches!(granted, Some(Said::Number(_))), "{source:?}: {granted:?}");
+    let granted = ann.read_reply().await;
+    assert!(matches!(granted, Some(Reply::Integer(_))), "{source:?}: {granted:?}");
 }
 
 /// Returns when the upstream has run the command, and before the node has the reply.
-async fn send_and_await_change(world: &World, wire: &Wire, line: &str) {
-    let changed = world.changes.notified();
-    assert!(wire.send(&line.split(' ').collect::<Vec<_>>()));
+async fn send_and_await_change(world: &World, conn: &Connection, line: &str) {
+    let changed = world.lock_changed.notified();
+    assert!(conn.send(&line.split(' ').collect::<Vec<_>>()));
     changed.await;
 }
 
 fn is_held(world: &World) -> bool {
-    world.net.serve(|server| {
-        server.expires();
+    world.net.with_server(|server| {
+        server.remove_expired();
         server.keys().iter().any(|(_, key)| key == b"k")
     })
 }
 
 #[test]
-fn the_holder_is_told_shortly_before_its_lease_ends() {
+fn holder_is_notified_shortly_before_its_lease_ends() {
     let cases = SOURCES.into_iter().flat_map(|source| OUTAGES.map(|outage| (source, outage)));
     for ((source, outage), seed) in cases.flat_map(|case| (0..SEEDS).map(move |_| case)).zip(0..) {
         with_holder(seed, |world, mut ann| async move {
-            let (case, mut dice) = (format!("seed {seed}: {source:?}, {outage:?}"), fastrand::Rng::with_seed(seed));
-            acquire(&world, &mut ann, source, if dice.bool() { "KEEPALIVE" } else { "EPHEMERAL" }).await;
-            let other = connects(&world, 0);
+            let (case, mut rng) = (format!("seed {seed}: {source:?}, {outage:?}"), fastrand::Rng::with_seed(seed));
+            acquire(&world, &mut ann, source, if rng.bool() { "KEEPALIVE" } else { "EPHEMERAL" }).await;
+            let other = connect(&world, 0);
             if let LeaseSource::Shortened(command) = source {
                 send_and_await_change(&world, &other, &format!("{command} {SHORT_LEASE_MS}")).await;
             } else if seed % SEEDS > 0 {
-                sleep_ms(dice.u64(..2 * LEASE_MS)).await;
+                sleep_ms(rng.u64(..2 * LEASE_MS)).await;
             }
             outage.set(&world, true);
             let began = Instant::now();
-            let push = timeout(Duration::from_millis(LEASE_MS), ann.hear()).await;
-            let expected = Said::List(["lock.lost", "k", "ann", "expired"].map(text).into());
+            let push = timeout(Duration::from_millis(LEASE_MS), ann.read_reply()).await;
+            let expected = Reply::Array(["lock.lost", "k", "ann", "expired"].map(text).into());
             assert_eq!(push, Ok(Some(expected)), "{case}");
             assert!(began.elapsed() > Duration::from_millis(SHORT_LEASE_MS / 2), "{case}: too early");
             sleep_ms(SHORT_LEASE_MS / 20).await;
@@ -165,7 +165,7 @@ fn an_outage_that_ends_well_within_the_lease_loses_nothing() {
                 outage.set(&world, true);
                 sleep_ms(LEASE_MS / 5).await;
                 outage.set(&world, false);
-                let push = timeout(Duration::from_millis(LEASE_MS + 100), ann.hear()).await;
+                let push = timeout(Duration::from_millis(LEASE_MS + 100), ann.read_reply()).await;
                 assert!(push.is_err() && is_held(&world), "{source:?}, {outage:?}: {push:?}");
             }
         });
@@ -176,10 +176,10 @@ fn an_outage_that_ends_well_within_the_lease_loses_nothing() {
 fn a_confirmed_extension_postpones_the_push_and_a_refused_one_does_not_cause_it() {
     with_holder(0, |world, mut ann| async move {
         acquire(&world, &mut ann, LeaseSource::FreeLock, "KEEPALIVE").await;
-        assert_eq!(run(&mut ann, "LOCK.EXTEND k ann 1 FENCE 1").await, Said::Number(0));
-        assert_eq!(run(&mut ann, "LOCK.EXTEND k ann 60000").await, Said::Number(1));
+        assert_eq!(run(&mut ann, "LOCK.EXTEND k ann 1 FENCE 1").await, Reply::Integer(0));
+        assert_eq!(run(&mut ann, "LOCK.EXTEND k ann 60000").await, Reply::Integer(1));
         OutageKind::BlackHole.set(&world, true);
-        assert!(timeout(Duration::from_secs(50), ann.hear()).await.is_err());
-        assert!(matches!(ann.hear().await, Some(Said::List(_))) && is_held(&world));
+        assert!(timeout(Duration::from_secs(50), ann.read_reply()).await.is_err());
+        assert!(matches!(ann.read_reply().await, Some(Reply::Array(_))) && is_held(&world));
     });
 }

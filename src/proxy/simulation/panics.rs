@@ -3,113 +3,113 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::client::{Said, Wire};
-use super::{Process, World, in_world};
+use super::connection::{Connection, Reply};
+use super::{Process, World, with_world};
 use crate::coordinator::failpoint as step;
 use crate::locks::Event;
-use crate::observe::fault::failpoint;
-use crate::proxy::session::FAULT_FOR_A_TEST;
+use crate::observe::panic_guard::failpoint;
+use crate::proxy::session::PANIC_TEST_COMMAND;
 
-fn begins(world: &Rc<World>) {
-    world.begins(0, "n0".into(), 0);
+fn start_node(world: &Rc<World>) {
+    world.start_node(0, "n0".into(), 0);
 }
 
-fn connects(world: &World) -> Wire {
+fn connect(world: &World) -> Connection {
     world.processes.borrow()[0].as_ref().and_then(Process::connect).expect("the node is running")
 }
 
-async fn left_over(world: &World) -> Vec<String> {
+async fn leftover_state(world: &World) -> Vec<String> {
     tokio::time::sleep(Duration::from_secs(20)).await;
     let worker = world.processes.borrow()[0].as_ref().and_then(Process::worker).expect("the node is running");
-    worker.coordinator().left_over()
+    worker.lock_service().leaked_resources()
 }
 
-fn is_fault(said: &Option<Said>) -> bool {
-    matches!(said, Some(Said::Error(line)) if line.starts_with("ERR internal error"))
+fn is_internal_error(reply: &Option<Reply>) -> bool {
+    matches!(reply, Some(Reply::Error(line)) if line.starts_with("ERR internal error"))
 }
 
 #[test]
-fn a_fault_in_one_queue_is_an_error_for_its_calls_and_the_key_goes_on() {
-    in_world(1, false, |world| async move {
-        begins(&world);
-        let (mut ann, mut bob, mut cat) = (connects(&world), connects(&world), connects(&world));
-        let mut other = connects(&world);
-        assert!(matches!(ann.ask(&["LOCK.ACQUIRE", "k", "ann", "KEEPALIVE"]).await, Some(Said::Number(_))));
-        assert!(matches!(other.ask(&["LOCK.ACQUIRE", "other", "ann", "KEEPALIVE"]).await, Some(Said::Number(_))));
+fn panic_in_a_queue_fails_its_calls_and_leaves_the_key_usable() {
+    with_world(1, false, |world| async move {
+        start_node(&world);
+        let (mut ann, mut bob, mut cat) = (connect(&world), connect(&world), connect(&world));
+        let mut other = connect(&world);
+        assert!(matches!(ann.call(&["LOCK.ACQUIRE", "k", "ann", "KEEPALIVE"]).await, Some(Reply::Integer(_))));
+        assert!(matches!(other.call(&["LOCK.ACQUIRE", "other", "ann", "KEEPALIVE"]).await, Some(Reply::Integer(_))));
         assert!(bob.send(&["LOCK.ACQUIRE", "k", "bob", "WAIT", "60000"]));
-        let mut waits_elsewhere = connects(&world);
-        assert!(waits_elsewhere.send(&["LOCK.ACQUIRE", "other", "bob", "WAIT", "60000"]));
+        let mut other_waiter = connect(&world);
+        assert!(other_waiter.send(&["LOCK.ACQUIRE", "other", "bob", "WAIT", "60000"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        step::arm(|event| matches!(event, Event::Cancels(_)));
-        cat.ask(&["LOCK.CANCEL", "k", "bob"]).await;
-        assert!(is_fault(&bob.hear().await), "bob's wait ends");
+        step::arm(|event| matches!(event, Event::Cancel(_)));
+        cat.call(&["LOCK.CANCEL", "k", "bob"]).await;
+        assert!(is_internal_error(&bob.read_reply().await), "bob's wait ends");
         // Ann still holds the lock, and the next waiter gets it after her.
         assert!(cat.send(&["LOCK.ACQUIRE", "k", "cat", "WAIT", "60000"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(ann.ask(&["LOCK.RELEASE", "k", "ann"]).await, Some(Said::Number(1)));
-        assert!(matches!(cat.hear().await, Some(Said::Number(_))));
-        assert_eq!(other.ask(&["LOCK.RELEASE", "other", "ann"]).await, Some(Said::Number(1)));
-        assert!(matches!(waits_elsewhere.hear().await, Some(Said::Number(_))), "no other key noticed");
-        assert_eq!(left_over(&world).await, Vec::<String>::new());
+        assert_eq!(ann.call(&["LOCK.RELEASE", "k", "ann"]).await, Some(Reply::Integer(1)));
+        assert!(matches!(cat.read_reply().await, Some(Reply::Integer(_))));
+        assert_eq!(other.call(&["LOCK.RELEASE", "other", "ann"]).await, Some(Reply::Integer(1)));
+        assert!(matches!(other_waiter.read_reply().await, Some(Reply::Integer(_))), "no other key noticed");
+        assert_eq!(leftover_state(&world).await, Vec::<String>::new());
     });
 }
 
 #[test]
-fn a_grant_that_a_fault_swallowed_goes_to_the_next_at_once() {
-    in_world(2, false, |world| async move {
-        begins(&world);
-        let (mut ann, mut bob) = (connects(&world), connects(&world));
-        step::arm(|event| matches!(event, Event::Tried { .. }));
-        assert!(is_fault(&ann.ask(&["LOCK.ACQUIRE", "k", "ann", "TTL", "3600000"]).await));
-        assert!(matches!(bob.ask(&["LOCK.ACQUIRE", "k", "bob", "WAIT", "5000"]).await, Some(Said::Number(_))));
-        assert_eq!(ann.ask(&["LOCK.RELEASE", "k", "ann"]).await, Some(Said::Number(0)), "it is not ann's");
-        assert_eq!(left_over(&world).await, Vec::<String>::new());
+fn grant_lost_in_a_panic_goes_to_the_next_waiter() {
+    with_world(2, false, |world| async move {
+        start_node(&world);
+        let (mut ann, mut bob) = (connect(&world), connect(&world));
+        step::arm(|event| matches!(event, Event::AttemptReply { .. }));
+        assert!(is_internal_error(&ann.call(&["LOCK.ACQUIRE", "k", "ann", "TTL", "3600000"]).await));
+        assert!(matches!(bob.call(&["LOCK.ACQUIRE", "k", "bob", "WAIT", "5000"]).await, Some(Reply::Integer(_))));
+        assert_eq!(ann.call(&["LOCK.RELEASE", "k", "ann"]).await, Some(Reply::Integer(0)), "it is not ann's");
+        assert_eq!(leftover_state(&world).await, Vec::<String>::new());
     });
 }
 
 #[test]
-fn a_fault_in_a_session_ends_that_connection_as_if_its_client_had_left() {
-    in_world(3, false, |world| async move {
-        begins(&world);
-        let (mut ann, mut bob) = (connects(&world), connects(&world));
+fn panic_in_a_session_acts_like_a_disconnect() {
+    with_world(3, false, |world| async move {
+        start_node(&world);
+        let (mut ann, mut bob) = (connect(&world), connect(&world));
         assert!(matches!(
-            ann.ask(&["LOCK.ACQUIRE", "k", "ann", "TTL", "3600000", "EPHEMERAL"]).await,
-            Some(Said::Number(_))
+            ann.call(&["LOCK.ACQUIRE", "k", "ann", "TTL", "3600000", "EPHEMERAL"]).await,
+            Some(Reply::Integer(_))
         ));
         assert!(bob.send(&["LOCK.ACQUIRE", "k", "bob", "WAIT", "60000"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(ann.ask(&[FAULT_FOR_A_TEST]).await, None, "the connection ends");
-        assert!(matches!(bob.hear().await, Some(Said::Number(_))), "and its lock goes to the next");
+        assert_eq!(ann.call(&[PANIC_TEST_COMMAND]).await, None, "the connection ends");
+        assert!(matches!(bob.read_reply().await, Some(Reply::Integer(_))), "and its lock goes to the next");
         let worker = world.processes.borrow()[0].as_ref().and_then(Process::worker).expect("the node is running");
         assert_eq!(worker.registry().count(), 1);
         drop(worker);
-        assert_eq!(left_over(&world).await, Vec::<String>::new());
+        assert_eq!(leftover_state(&world).await, Vec::<String>::new());
     });
 }
 
 #[test]
-fn a_fault_in_a_shared_link_ends_the_connections_that_it_owes_replies_and_no_other() {
-    in_world(4, false, |world| async move {
-        begins(&world);
-        let (mut ann, mut bob, mut cat) = (connects(&world), connects(&world), connects(&world));
-        for wire in [&mut ann, &mut bob, &mut cat] {
-            assert!(wire.ask(&["GET", "k"]).await.is_some(), "it is served");
+fn panic_in_a_shared_link_closes_only_connections_with_pending_replies() {
+    with_world(4, false, |world| async move {
+        start_node(&world);
+        let (mut ann, mut bob, mut cat) = (connect(&world), connect(&world), connect(&world));
+        for conn in [&mut ann, &mut bob, &mut cat] {
+            assert!(conn.call(&["GET", "k"]).await.is_some(), "it is served");
         }
-        world.net.stops(true);
+        world.net.set_frozen(true);
         assert!(ann.send(&["GET", "k"]) && bob.send(&["GET", "k"]));
         tokio::time::sleep(Duration::from_millis(20)).await;
         failpoint::arm("a shared link");
-        world.net.stops(false);
-        let both = async { (ann.hear().await, bob.hear().await) };
+        world.net.set_frozen(false);
+        let both = async { (ann.read_reply().await, bob.read_reply().await) };
         let both = tokio::time::timeout(Duration::from_secs(1), both).await;
         assert_eq!(both.expect("neither waits for ever"), (None, None), "both connections end");
-        assert!(failpoint::has_happened());
-        assert!(cat.ask(&["GET", "k"]).await.is_some(), "a client without pending replies continues on another link");
+        assert!(failpoint::has_fired());
+        assert!(cat.call(&["GET", "k"]).await.is_some(), "a client without pending replies continues on another link");
     });
 }
 
 /// The failpoint names of the long-running background tasks.
-const ALL_THE_TIME: [&str; 6] = [
+const BACKGROUND_TASKS: [&str; 6] = [
     "closing idle links",
     "detecting stuck links",
     "upstream watch",
@@ -119,46 +119,57 @@ const ALL_THE_TIME: [&str; 6] = [
 ];
 
 #[test]
-fn what_goes_on_all_the_time_begins_anew_after_a_fault() {
-    for (seed, place) in (5..).zip(ALL_THE_TIME) {
-        in_world(seed, false, |world| async move {
-            begins(&world);
-            let (mut ann, mut bob, mut cat) = (connects(&world), connects(&world), connects(&world));
-            failpoint::arm(place);
+fn background_tasks_restart_after_a_panic() {
+    for (seed, task_name) in (5..).zip(BACKGROUND_TASKS) {
+        with_world(seed, false, |world| async move {
+            start_node(&world);
+            let (mut ann, mut bob, mut cat) = (connect(&world), connect(&world), connect(&world));
+            failpoint::arm(task_name);
             assert!(matches!(
-                ann.ask(&["LOCK.ACQUIRE", "k", "ann", "TTL", "6000", "EPHEMERAL"]).await,
-                Some(Said::Number(_))
+                ann.call(&["LOCK.ACQUIRE", "k", "ann", "TTL", "6000", "EPHEMERAL"]).await,
+                Some(Reply::Integer(_))
             ));
-            let begun = tokio::time::Instant::now();
-            let refused = bob.ask(&["LOCK.ACQUIRE", "k", "bob", "WAIT", "4000"]).await;
-            assert_eq!(refused, Some(Said::Nil), "{place}: the lock is renewed");
-            assert!(begun.elapsed() < Duration::from_secs(5), "{place}: bob waited {:?}", begun.elapsed());
+            let started_at = tokio::time::Instant::now();
+            let refused = bob.call(&["LOCK.ACQUIRE", "k", "bob", "WAIT", "4000"]).await;
+            assert_eq!(refused, Some(Reply::Nil), "{task_name}: the lock is renewed");
+            assert!(
+                started_at.elapsed() < Duration::from_secs(5),
+                "{task_name}: bob waited {:?}",
+                started_at.elapsed()
+            );
             assert!(cat.send(&["LOCK.ACQUIRE", "k", "cat", "WAIT", "60000"]));
             tokio::time::sleep(Duration::from_secs(20)).await;
-            assert!(failpoint::has_happened(), "{place}");
-            assert_eq!(ann.ask(&["LOCK.POSITION", "k", "ann"]).await, Some(Said::Number(0)), "{place}: and again");
+            assert!(failpoint::has_fired(), "{task_name}");
+            assert_eq!(
+                ann.call(&["LOCK.POSITION", "k", "ann"]).await,
+                Some(Reply::Integer(0)),
+                "{task_name}: and again"
+            );
             drop(ann);
-            assert!(matches!(cat.hear().await, Some(Said::Number(_))), "{place}: it is released with its connection");
-            assert_eq!(cat.ask(&["LOCK.RELEASE", "k", "cat"]).await, Some(Said::Number(1)));
-            assert_eq!(left_over(&world).await, Vec::<String>::new(), "{place}");
+            assert!(
+                matches!(cat.read_reply().await, Some(Reply::Integer(_))),
+                "{task_name}: it is released with its connection"
+            );
+            assert_eq!(cat.call(&["LOCK.RELEASE", "k", "cat"]).await, Some(Reply::Integer(1)));
+            assert_eq!(leftover_state(&world).await, Vec::<String>::new(), "{task_name}");
         });
     }
 }
 
 #[test]
-fn an_upstream_that_comes_back_is_found_although_the_search_for_it_had_a_fault() {
-    in_world(12, false, |world| async move {
-        begins(&world);
-        let mut ann = connects(&world);
-        assert!(ann.ask(&["GET", "k"]).await.is_some());
+fn reconnecting_survives_a_panic() {
+    with_world(12, false, |world| async move {
+        start_node(&world);
+        let mut ann = connect(&world);
+        assert!(ann.call(&["GET", "k"]).await.is_some());
         failpoint::arm("reconnecting to the upstream");
-        world.net.closes(true);
-        world.net.cuts(None, 100);
+        world.net.set_refusing(true);
+        world.net.cut_connections(None, 100);
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert!(failpoint::has_happened());
-        world.net.closes(false);
-        let mut bob = connects(&world);
-        let reply = tokio::time::timeout(Duration::from_secs(4), bob.ask(&["GET", "k"])).await;
-        assert!(matches!(reply, Ok(Some(Said::Nil))), "{reply:?}");
+        assert!(failpoint::has_fired());
+        world.net.set_refusing(false);
+        let mut bob = connect(&world);
+        let reply = tokio::time::timeout(Duration::from_secs(4), bob.call(&["GET", "k"])).await;
+        assert!(matches!(reply, Ok(Some(Reply::Nil))), "{reply:?}");
     });
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use super::checker::ClientId;
 use super::faults::Faults;
-use super::judge::Person;
-use crate::config::{Config, DeadlockConfig, RuleConfig, VictimConfig};
-use crate::domain::Level;
+use crate::config::{Config, DeadlockModeConfig, RuleConfig, VictimConfig};
+use crate::domain::PriorityLevel;
 
 /// How long a `SET NX` waits under the default rule.
 const SET_NX_WAIT_MS: u64 = 2500;
@@ -16,12 +16,12 @@ const TICKET_MS: u64 = 400;
 const DEFAULT_TTL_MS: u64 = 1700;
 const MAX_TTL_MS: u64 = 8000;
 /// The `promote_after` setting: a waiter ranks ahead of one that has the next higher priority but arrived this much later.
-const PROMOTES_AFTER_MS: u64 = 500;
+const PROMOTE_AFTER_MS: u64 = 500;
 
 /// The lock keys. Each run uses a prefix of this list.
 const KEYS: [&str; 4] = ["lock:a", "lock:b", "c", "lock:d"];
 /// The number of keys that a run needs to include `c`, the key that clients also store data in.
-const DATA_KEYS: usize = 3;
+const KEY_COUNT_WITH_DATA: usize = 3;
 
 /// A lock key rule, as the checker models it.
 struct KeyRule {
@@ -31,11 +31,11 @@ struct KeyRule {
     max_ttl_ms: Option<u64>,
     default_ttl_ms: Option<u64>,
     queue_max: usize,
-    level: Option<Level>,
+    level: Option<PriorityLevel>,
     wait_ms: u64,
 }
 
-const NO_RULE: KeyRule = KeyRule {
+const DEFAULT_RULE: KeyRule = KeyRule {
     key: "lock:*",
     users: &[],
     max_ttl_ms: None,
@@ -50,24 +50,36 @@ pub const PRIVATE_PREFIX: &str = "private:";
 
 /// The rules of runs with `has_rules`.
 const RULES: [KeyRule; 2] = [
-    KeyRule { key: "lock:b", max_ttl_ms: Some(900), default_ttl_ms: Some(600), level: Some(Level::High), ..NO_RULE },
-    KeyRule { key: "lock:d", default_ttl_ms: Some(3000), queue_max: 2, ..NO_RULE },
+    KeyRule {
+        key: "lock:b",
+        max_ttl_ms: Some(900),
+        default_ttl_ms: Some(600),
+        level: Some(PriorityLevel::High),
+        ..DEFAULT_RULE
+    },
+    KeyRule { key: "lock:d", default_ttl_ms: Some(3000), queue_max: 2, ..DEFAULT_RULE },
 ];
 
 /// The rules of runs with `has_users`. They take precedence over `RULES`.
-const USERS_RULES: [KeyRule; 3] = [
+const PER_USER_RULES: [KeyRule; 3] = [
     KeyRule {
         key: "lock:a",
         users: &["u0"],
         max_ttl_ms: Some(1500),
         default_ttl_ms: Some(400),
-        level: Some(Level::Low),
+        level: Some(PriorityLevel::Low),
         wait_ms: 900,
-        ..NO_RULE
+        ..DEFAULT_RULE
     },
-    KeyRule { key: "lock:b", users: &["u1", "nobody"], queue_max: 1, ..NO_RULE },
+    KeyRule { key: "lock:b", users: &["u1", "nobody"], queue_max: 1, ..DEFAULT_RULE },
     // For all other users, `c` is not a lock key.
-    KeyRule { key: "c", users: &["u1"], level: Some(Level::Critical), default_ttl_ms: Some(700), ..NO_RULE },
+    KeyRule {
+        key: "c",
+        users: &["u1"],
+        level: Some(PriorityLevel::Critical),
+        default_ttl_ms: Some(700),
+        ..DEFAULT_RULE
+    },
 ];
 
 /// The users of runs with `has_users`. Clients of `default` do not authenticate.
@@ -76,145 +88,146 @@ const USERS: [&str; 3] = ["u0", "u1", "default"];
 /// The parameters of one run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    pub nodes: usize,
-    pub people: usize,
+    pub node_count: usize,
+    pub client_count: usize,
     pub keys: Vec<Vec<u8>>,
     /// The number of owner names that the clients share; 0 if each client has its own.
-    pub owners: u64,
+    pub shared_owner_count: u64,
     /// Clients also use TRANSFER, ACQUIREALL, RELEASEALL, CANCEL and PROMOTE.
-    pub has_family: bool,
+    pub has_advanced_commands: bool,
     /// Clients use FORCE, or DEL on locks that they do not hold.
-    pub is_rough: bool,
+    pub has_forced_releases: bool,
     /// A refused `SET NX` gets a ticket that keeps its queue position.
-    pub tickets: bool,
+    pub has_tickets: bool,
     /// Rules cap leases, set default leases and priorities, and limit queues.
     has_rules: bool,
     /// Clients belong to several users, and some rules apply only to some users.
     has_users: bool,
     /// Clients send some commands directly to the upstream.
-    pub bypasses: bool,
+    pub has_direct_commands: bool,
     /// Clients sometimes store plain data under a key that others lock.
     pub has_data: bool,
     /// Clients also pipeline lock commands.
     pub has_pipelines: bool,
     /// `SET NX` waits as long as its rule allows, instead of returning immediately.
     set_nx_waits: bool,
-    pub day_ms: u64,
-    pub longest_way_ms: u64,
-    deadlocks: DeadlockConfig,
+    pub duration_ms: u64,
+    pub max_latency_ms: u64,
+    deadlock_mode: DeadlockModeConfig,
     victim: VictimConfig,
     pub promote_after_ms: u64,
     pub faults: Faults,
 }
 
 impl Plan {
-    pub fn draw(dice: &mut fastrand::Rng, has_pipelines: bool) -> Plan {
+    pub fn random(rng: &mut fastrand::Rng, has_pipelines: bool) -> Plan {
         let policies =
             [VictimConfig::LowestPriority, VictimConfig::Youngest, VictimConfig::FewestLocks, VictimConfig::Requester];
         let plan = Plan {
-            nodes: dice.usize(1..4),
-            people: dice.usize(2..7),
-            keys: KEYS[..dice.usize(1..=KEYS.len())].iter().map(|key| key.as_bytes().to_vec()).collect(),
-            owners: if dice.u8(..4) == 0 { 2 } else { 0 },
-            has_family: dice.u8(..3) > 0,
-            is_rough: dice.u8(..4) == 0,
-            tickets: dice.u8(..6) == 0,
-            bypasses: dice.u8(..3) == 0,
-            has_rules: dice.bool(),
-            has_users: dice.u8(..3) == 0,
-            has_data: dice.bool(),
-            day_ms: dice.u64(6000..20_000),
-            longest_way_ms: [0, 3, 20, 120][dice.usize(..4)],
-            deadlocks: if dice.u8(..4) == 0 { DeadlockConfig::Prevent } else { DeadlockConfig::Detect },
-            victim: policies[dice.usize(..4)],
-            promote_after_ms: if dice.u8(..3) == 0 { PROMOTES_AFTER_MS } else { 0 },
-            faults: Faults::draw(dice),
+            node_count: rng.usize(1..4),
+            client_count: rng.usize(2..7),
+            keys: KEYS[..rng.usize(1..=KEYS.len())].iter().map(|key| key.as_bytes().to_vec()).collect(),
+            shared_owner_count: if rng.u8(..4) == 0 { 2 } else { 0 },
+            has_advanced_commands: rng.u8(..3) > 0,
+            has_forced_releases: rng.u8(..4) == 0,
+            has_tickets: rng.u8(..6) == 0,
+            has_direct_commands: rng.u8(..3) == 0,
+            has_rules: rng.bool(),
+            has_users: rng.u8(..3) == 0,
+            has_data: rng.bool(),
+            duration_ms: rng.u64(6000..20_000),
+            max_latency_ms: [0, 3, 20, 120][rng.usize(..4)],
+            deadlock_mode: if rng.u8(..4) == 0 { DeadlockModeConfig::Prevent } else { DeadlockModeConfig::Detect },
+            victim: policies[rng.usize(..4)],
+            promote_after_ms: if rng.u8(..3) == 0 { PROMOTE_AFTER_MS } else { 0 },
+            faults: Faults::random(rng),
             has_pipelines,
-            set_nx_waits: !has_pipelines || dice.bool(),
+            set_nx_waits: !has_pipelines || rng.bool(),
         };
         // With users, a rule makes `c` a lock key, so any string in it counts as a lock and not as data.
         let has_data = plan.has_data && !plan.has_users;
-        let least = if has_data { DATA_KEYS } else { 1 };
-        let keys: Vec<Vec<u8>> = KEYS[..plan.keys.len().max(least)].iter().map(|key| key.as_bytes().to_vec()).collect();
+        let min_keys = if has_data { KEY_COUNT_WITH_DATA } else { 1 };
+        let keys: Vec<Vec<u8>> =
+            KEYS[..plan.keys.len().max(min_keys)].iter().map(|key| key.as_bytes().to_vec()).collect();
         // Multi-key commands need at least two keys.
-        let has_family = plan.has_family && keys.len() > 1;
+        let has_advanced_commands = plan.has_advanced_commands && keys.len() > 1;
         // Half of the runs with tickets also have waits.
-        let set_nx_waits = plan.set_nx_waits && (!plan.tickets || plan.day_ms.is_multiple_of(2));
-        Plan { has_family, has_data, keys, set_nx_waits, ..plan }
+        let set_nx_waits = plan.set_nx_waits && (!plan.has_tickets || plan.duration_ms.is_multiple_of(2));
+        Plan { has_advanced_commands, has_data, keys, set_nx_waits, ..plan }
     }
 
     /// The upstream user of a client.
-    pub fn user(&self, person: Person) -> &'static str {
-        if self.has_users { USERS[person % USERS.len()] } else { "default" }
+    pub fn user(&self, client_id: ClientId) -> &'static str {
+        if self.has_users { USERS[client_id % USERS.len()] } else { "default" }
     }
 
     fn rules(&self) -> impl Iterator<Item = &'static KeyRule> {
-        let of_users = USERS_RULES.iter().filter(|_| self.has_users);
-        of_users.chain(RULES.iter().filter(|_| self.has_rules))
+        let per_user = PER_USER_RULES.iter().filter(|_| self.has_users);
+        per_user.chain(RULES.iter().filter(|_| self.has_rules))
     }
 
     /// The rule for this key and client; `None` if the key is not a lock key for that client.
-    fn rule(&self, key: &[u8], person: Person) -> Option<&'static KeyRule> {
-        let is_for = |rule: &&KeyRule| rule.users.is_empty() || rule.users.contains(&self.user(person));
-        let own = self.rules().filter(|rule| rule.key.as_bytes() == key).find(is_for);
-        own.or_else(|| key.starts_with(b"lock:").then_some(&NO_RULE))
+    fn rule(&self, key: &[u8], client_id: ClientId) -> Option<&'static KeyRule> {
+        let applies = |rule: &&KeyRule| rule.users.is_empty() || rule.users.contains(&self.user(client_id));
+        let specific = self.rules().filter(|rule| rule.key.as_bytes() == key).find(applies);
+        specific.or_else(|| key.starts_with(b"lock:").then_some(&DEFAULT_RULE))
     }
 
     /// Whether this client's `SET NX` on the key is treated as a lock instead of being passed through.
-    pub fn takes(&self, key: &[u8], person: Person) -> bool {
-        self.rule(key, person).is_some()
+    pub fn is_lock_key(&self, key: &[u8], client_id: ClientId) -> bool {
+        self.rule(key, client_id).is_some()
     }
 
     /// How long this client's `SET NX` on the key waits.
-    pub fn plain_wait_ms(&self, key: &[u8], person: Person) -> u64 {
-        self.rule(key, person).filter(|_| self.set_nx_waits).map_or(0, |rule| rule.wait_ms)
+    pub fn set_nx_wait_ms(&self, key: &[u8], client_id: ClientId) -> u64 {
+        self.rule(key, client_id).filter(|_| self.set_nx_waits).map_or(0, |rule| rule.wait_ms)
     }
 
     /// How long a refused `SET NX` keeps its queue position.
-    pub fn ticket_ms(&self, key: &[u8], person: Person) -> u64 {
-        self.rule(key, person).filter(|_| self.tickets).map_or(0, |_| TICKET_MS)
+    pub fn ticket_ms(&self, key: &[u8], client_id: ClientId) -> u64 {
+        self.rule(key, client_id).filter(|_| self.has_tickets).map_or(0, |_| TICKET_MS)
     }
 
     /// The lease that a `LOCK.*` command gets when it requests `ttl_ms`.
-    pub fn lease_ms(&self, key: &[u8], person: Person, ttl_ms: Option<u64>) -> u64 {
-        let rule = self.rule(key, person);
+    pub fn lease_ms(&self, key: &[u8], client_id: ClientId, ttl_ms: Option<u64>) -> u64 {
+        let rule = self.rule(key, client_id);
         let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or(DEFAULT_TTL_MS);
         let max_ms = rule.and_then(|rule| rule.max_ttl_ms).unwrap_or(MAX_TTL_MS);
         ttl_ms.unwrap_or(default_ms).min(max_ms)
     }
 
     /// The maximum and default lease of a `SET NX`. Only its rule applies, not the global limits.
-    pub fn plain_lease_ms(&self, key: &[u8], person: Person) -> (Option<u64>, Option<u64>) {
-        let rule = self.rule(key, person);
+    pub fn set_nx_lease_limits_ms(&self, key: &[u8], client_id: ClientId) -> (Option<u64>, Option<u64>) {
+        let rule = self.rule(key, client_id);
         (rule.and_then(|rule| rule.max_ttl_ms), rule.and_then(|rule| rule.default_ttl_ms))
     }
 
     /// Whether a rule limits the key's queue for this client.
-    pub fn is_narrow(&self, key: &[u8], person: Person) -> bool {
-        self.rule(key, person).is_some_and(|rule| rule.queue_max > 0)
+    pub fn has_queue_limit(&self, key: &[u8], client_id: ClientId) -> bool {
+        self.rule(key, client_id).is_some_and(|rule| rule.queue_max > 0)
     }
 
     /// The priority of a call that specifies none.
-    pub fn level(&self, key: &[u8], person: Person) -> u8 {
-        self.rule(key, person).and_then(|rule| rule.level).unwrap_or(Level::Normal).number()
+    pub fn default_level(&self, key: &[u8], client_id: ClientId) -> u8 {
+        self.rule(key, client_id).and_then(|rule| rule.level).unwrap_or(PriorityLevel::Normal).number()
     }
 
     /// Builds the configuration of the node with ID `name`.
     pub fn config(&self, name: String) -> Config {
         let mut config = Config::default();
         config.nodes.id = Some(name);
-        config.deadlock.mode = self.deadlocks;
+        config.deadlock.mode = self.deadlock_mode;
         config.deadlock.victim = self.victim;
         config.promote_after = (self.promote_after_ms > 0).then(|| Duration::from_millis(self.promote_after_ms));
         (config.default_ttl, config.max_ttl) =
             (Duration::from_millis(DEFAULT_TTL_MS), Duration::from_millis(MAX_TTL_MS));
-        config.lock_keys = self.rules().chain([&NO_RULE]).map(|rule| self.written(rule)).collect();
+        config.lock_keys = self.rules().chain([&DEFAULT_RULE]).map(|rule| self.rule_config(rule)).collect();
         config.lock_keys.extend(self.has_pipelines.then(|| RuleConfig::matching(&format!("{PRIVATE_PREFIX}*"))));
         config
     }
 
-    fn written(&self, rule: &KeyRule) -> RuleConfig {
-        let ticket = self.tickets.then(|| Duration::from_millis(TICKET_MS));
+    fn rule_config(&self, rule: &KeyRule) -> RuleConfig {
+        let ticket = self.has_tickets.then(|| Duration::from_millis(TICKET_MS));
         RuleConfig {
             users: rule.users.iter().map(|user| (*user).into()).collect(),
             wait: self.set_nx_waits.then(|| Duration::from_millis(rule.wait_ms)),

@@ -10,61 +10,68 @@ use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
-use super::client::Wire;
+use super::connection::Connection;
 use crate::config::{Config, LiveConfig};
 use crate::domain::WallClock;
-use crate::proxy::arrival::admit;
+use crate::proxy::accept::start_plain_session;
 use crate::proxy::worker::Worker;
-use crate::proxy::{link_settings, lock_settings, prepare};
-use crate::upstream::dial::Connector;
+use crate::proxy::{build_shared_state, link_settings, lock_settings};
+use crate::upstream::connect::Connector;
 use crate::upstream::pipe::pipe;
 use crate::upstream::simulated::net;
 use crate::upstream::socket::Socket;
-use crate::upstream::topology::Authority;
+use crate::upstream::topology::MasterSource;
 use crate::upstream::url::{Address, Endpoint};
 
 /// A simulated process, which runs until it is killed.
 pub struct Process {
     tasks: RefCell<Option<Rc<LocalSet>>>,
     worker: Rc<RefCell<Option<Rc<Worker>>>>,
-    bell: Rc<Notify>,
+    interrupt: Rc<Notify>,
     is_killed: Rc<Cell<bool>>,
     /// The length of the requested pause.
-    stands_still_ms: Rc<Cell<u64>>,
+    pause_ms: Rc<Cell<u64>>,
     skew_us: Arc<AtomicI64>,
 }
 
 impl Process {
     /// Starts a process as node `node_index`, driven by a task in `world`. Its clock is offset by `skew_us`.
-    pub fn begin(world: &LocalSet, place: net::Place, config: Config, origin_us: u64, skew_us: i64) -> Process {
+    pub fn start(
+        world: &LocalSet,
+        node_index: net::NodeIndex,
+        config: Config,
+        origin_us: u64,
+        skew_us: i64,
+    ) -> Process {
         let tasks = Rc::new(LocalSet::new());
         let process = Process {
             tasks: RefCell::new(Some(tasks.clone())),
             worker: Rc::default(),
-            bell: Rc::default(),
+            interrupt: Rc::default(),
             is_killed: Rc::default(),
-            stands_still_ms: Rc::default(),
+            pause_ms: Rc::default(),
             skew_us: Arc::new(AtomicI64::new(skew_us)),
         };
         let clock = clock(process.skew_us.clone(), origin_us);
         let slot = process.worker.clone();
         tasks.spawn_local(async move {
-            let mut locks = lock_settings(&config, &format!("node-{place}"));
+            let mut locks = lock_settings(&config, &format!("node-{node_index}"));
             locks.clock = clock;
             let mut links = link_settings(&config);
-            links.connector = Connector::new(move |_| net::dial(place));
+            links.connector = Connector::new(move |_| net::connect(node_index));
             let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
             let live = Arc::new(LiveConfig::new(config.clone()));
-            let worker = Worker::new(prepare(&config, live, Authority::One(endpoint), locks, links, None));
-            tokio::task::spawn_local(worker.keep_watch());
+            let worker =
+                Worker::new(build_shared_state(&config, live, MasterSource::Single(endpoint), locks, links, None));
+            tokio::task::spawn_local(worker.run_watch_link());
             *slot.borrow_mut() = Some(worker);
         });
-        let (bell, is_killed, pause) =
-            (process.bell.clone(), process.is_killed.clone(), process.stands_still_ms.clone());
+        let (interrupt, is_killed, pause) =
+            (process.interrupt.clone(), process.is_killed.clone(), process.pause_ms.clone());
         world.spawn_local(async move {
             let mut tasks = Some(tasks);
             while let Some(running) = tasks.take() {
-                running.run_until(bell.notified()).await;
+                running.run_until(interrupt.notified()).await;
                 if is_killed.get() {
                     break;
                 }
@@ -80,36 +87,36 @@ impl Process {
     }
 
     /// Opens a client connection; `None` if the process was killed.
-    pub fn connect(&self) -> Option<Wire> {
-        let (near, far) = pipe();
+    pub fn connect(&self) -> Option<Connection> {
+        let (client_end, server_end) = pipe();
         let slot = self.worker.clone();
         self.tasks.borrow().as_ref()?.spawn_local(async move {
             let worker = slot.borrow().clone();
             if let Some(worker) = worker {
-                admit(&worker, Socket::Pipe(far));
+                start_plain_session(&worker, Socket::Pipe(server_end));
             }
         });
-        Some(Wire::new(near))
+        Some(Connection::new(client_end))
     }
 
     /// Pauses the process for `ms`, like SIGSTOP followed by SIGCONT.
-    pub fn stands_still(&self, ms: u64) {
-        self.stands_still_ms.set(ms);
-        self.bell.notify_one();
+    pub fn pause(&self, ms: u64) {
+        self.pause_ms.set(ms);
+        self.interrupt.notify_one();
     }
 
     /// Makes the process's wall clock jump by `us`.
-    pub fn steps(&self, us: i64) {
+    pub fn step_clock(&self, us: i64) {
         self.skew_us.fetch_add(us, Ordering::Relaxed);
     }
 
     /// Shuts down as on SIGTERM: answers the waiters, releases undelivered grants and notifies the other nodes.
-    pub async fn leaves(&self) {
+    pub async fn shut_down(&self) {
         let Some(worker) = self.worker() else { return };
-        let coordinator = worker.coordinator();
-        coordinator.shut_down();
-        let _ = tokio::time::timeout(Duration::from_millis(500), coordinator.settled()).await;
-        coordinator.leaves();
+        let lock_service = worker.lock_service();
+        lock_service.shut_down();
+        let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
+        lock_service.announce_shutdown();
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 
@@ -118,7 +125,7 @@ impl Process {
         self.is_killed.set(true);
         self.tasks.take();
         self.worker.take();
-        self.bell.notify_one();
+        self.interrupt.notify_one();
     }
 
     /// The process's worker, so that tests can inspect its state.

@@ -10,20 +10,21 @@ use std::rc::Rc;
 
 use fastrand::Rng;
 
-use super::server::{Server, now};
-use crate::domain::{CallId, Fence, Level, LockKey, OwnerId, PlainLease, WallClock};
-use crate::locks::{Form, Standing};
+use super::server::{Server, poll_ready};
+use crate::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
+use crate::locks::{RankInput, ValueSpec};
 use crate::protocol::args::encode_command;
 use crate::store::reply::Reply;
-use crate::store::{Acquired, Ask, BatchStep, Store, Times, Transition};
+use crate::store::{AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, ScriptContext, Store};
 use crate::upstream::call::{CallError, Caller};
 
-const KEYS: usize = 14;
-const TIMES: Times = Times { sent_us: 7_000_000, knows_us: 7_000_000, left_over: None, stands: None };
+const KEY_COUNT: usize = 14;
+const CONTEXT: ScriptContext =
+    ScriptContext { sent_us: 7_000_000, known_until_us: 7_000_000, stale_call: None, active_fence: None };
 /// Leases are multiples of this, so that a slow machine does not affect the comparison.
-const HOUR: u64 = 3_600_000;
+const HOUR_MS: u64 = 3_600_000;
 /// A fence in the year 2100.
-const AHEAD: u64 = 4_102_444_800_000_000;
+const FAR_FUTURE_FENCE: u64 = 4_102_444_800_000_000;
 const VALUES: [&str; 7] = [
     "ann\x1f77\x1f1\x1f5000\x1fn:1\x1f",
     "ann\x1f77\x1f1\x1f0\x1fz:1+\x1fnote",
@@ -41,7 +42,7 @@ impl Caller for DirectLink {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
         let (mut socket, mut reply, mut chunk) = (self.0.borrow_mut(), Vec::new(), [0; 4096]);
         socket.write_all(&request).unwrap();
-        while Reply::read(&reply).is_none() {
+        while Reply::parse(&reply).is_none() {
             let count = socket.read(&mut chunk).unwrap();
             assert!(count > 0, "the server closed the connection");
             reply.extend_from_slice(&chunk[..count]);
@@ -54,56 +55,67 @@ impl DirectLink {
     fn run(&self, line: &str) -> Reply {
         let mut request = Vec::new();
         encode_command(&line.split(' ').collect::<Vec<_>>(), &mut request);
-        Reply::read(&now(self.call(request)).unwrap()).unwrap()
+        Reply::parse(&poll_ready(self.call(request)).unwrap()).unwrap()
     }
 }
 
 /// Fills the server with random data, and returns the fence that all new fences must exceed.
-fn draw_state(dice: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
+fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
     link.run("FLUSHALL");
-    let (has_queues, free) = (dice.u8(..4) == 0, dice.u8(..10));
-    for key in 0..KEYS {
-        let value = VALUES[dice.usize(..VALUES.len())];
-        match dice.u8(..10) {
-            _ if dice.u8(..9) < free => Reply::Nil,
+    let (has_queues, free) = (rng.u8(..4) == 0, rng.u8(..10));
+    for key in 0..KEY_COUNT {
+        let value = VALUES[rng.usize(..VALUES.len())];
+        match rng.u8(..10) {
+            _ if rng.u8(..9) < free => Reply::Nil,
             0 => link.run(&format!("HSET k{key} field data")),
             1 => link.run(&format!("SET k{key} {value}")),
-            _ => link.run(&format!("SET k{key} {value} PX {}", 9 * HOUR)),
+            _ => link.run(&format!("SET k{key} {value} PX {}", 9 * HOUR_MS)),
         };
-        if has_queues && dice.u8(..4) == 0 {
-            let (node, tier) = (["n", "z"][dice.usize(..2)], dice.u8(..4));
+        if has_queues && rng.u8(..4) == 0 {
+            let (node, tier) = (["n", "z"][rng.usize(..2)], rng.u8(..4));
             link.run(&format!(
-                "HSET lockgate:q:k{key} {node} {tier}{:041}\x1f0\x1f{HOUR}\x1fL{HOUR}\x1f1\x1f4\x1f3\x1feve",
+                "HSET lockgate:q:k{key} {node} {tier}{:041}\x1f0\x1f{HOUR_MS}\x1fL{HOUR_MS}\x1f1\x1f4\x1f3\x1feve",
                 1
             ));
         }
     }
-    let now_us = store.upstream_us();
-    let counter = dice.u8(..8);
+    let now_us = store.upstream_now_us();
+    let counter = rng.u8(..8);
     match counter {
-        0 => drop(link.run(&format!("SET lockgate:fence {AHEAD}"))),
-        1 => store.met_master(AHEAD + 1, false),
+        0 => drop(link.run(&format!("SET lockgate:fence {FAR_FUTURE_FENCE}"))),
+        1 => store.observe_master(FAR_FUTURE_FENCE + 1, false),
         2 => {
-            store.met_master(AHEAD, false);
-            link.run(&format!("SET lockgate:fence {AHEAD}"));
+            store.observe_master(FAR_FUTURE_FENCE, false);
+            link.run(&format!("SET lockgate:fence {FAR_FUTURE_FENCE}"));
         }
-        3 => store.met_ahead(HOUR * 1000, 0),
+        3 => store.observe_fence_offset(HOUR_MS * 1000, 0),
         4 => drop(link.run("SET lockgate:fence rubbish")),
         5 => drop(link.run("HSET lockgate:fence field rubbish")),
         _ => {}
     }
-    if counter < 3 { AHEAD } else { now_us + store.ahead_us() - 1_000_000 }
+    if counter < 3 { FAR_FUTURE_FENCE } else { now_us + store.ahead_us() - 1_000_000 }
 }
 
-fn draw_ask(dice: &mut Rng, call: CallId) -> Ask {
-    let (owner, lease_ms) = (["ann", "anna"][dice.usize(..2)].as_bytes(), dice.u64(1..4) * HOUR);
-    let form = match dice.u8(..10) {
-        0 => Form::Plain { value: owner.into(), lease: [PlainLease::Forever, PlainLease::AtMs(HOUR)][dice.usize(..2)] },
-        1..=3 => Form::Plain { value: owner.into(), lease: PlainLease::Ms(lease_ms) },
-        _ => Form::Lock { owner: OwnerId::new(owner).unwrap(), lease_ms, meta: b"a\n\x1f"[dice.usize(..4)..].into() },
+fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
+    let (owner, lease_ms) = (["ann", "anna"][rng.usize(..2)].as_bytes(), rng.u64(1..4) * HOUR_MS);
+    let form = match rng.u8(..10) {
+        0 => ValueSpec::SetNx {
+            value: owner.into(),
+            lease: [SetNxExpiry::Never, SetNxExpiry::AtUnixMs(HOUR_MS)][rng.usize(..2)],
+        },
+        1..=3 => ValueSpec::SetNx { value: owner.into(), lease: SetNxExpiry::AfterMs(lease_ms) },
+        _ => {
+            ValueSpec::Lock { owner: OwnerId::new(owner).unwrap(), lease_ms, meta: b"a\n\x1f"[rng.usize(..4)..].into() }
+        }
     };
-    let standing = Standing { first_call: call, arrival_us: None, promote_after_us: 0, waits: false, claim_ms: HOUR };
-    Ask { call, form, level: [Level::Low, Level::Normal, Level::Critical][dice.usize(..3)], standing }
+    let rank_input =
+        RankInput { first_call: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: HOUR_MS };
+    AcquireAttempt {
+        call,
+        form,
+        level: [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::Critical][rng.usize(..3)],
+        rank_input,
+    }
 }
 
 /// Formats a reply with fences and timestamps masked, and leases rounded to hours.
@@ -113,13 +125,13 @@ fn masked(reply: &Reply) -> String {
             // A timestamp has two elements: seconds and microseconds.
             let time = parts.iter().position(|part| matches!(part, Reply::Text(text) if text.len() == 10));
             let parts =
-                parts.iter().enumerate().filter(|(at, _)| time.is_none_or(|time| !(time..time + 2).contains(at)));
+                parts.iter().enumerate().filter(|(index, _)| time.is_none_or(|time| !(time..time + 2).contains(index)));
             let text: String = parts.map(|(_, part)| masked(part) + " ").collect();
             // A `granted` reply without a registered waiter is equivalent to the bare fence.
             if text.trim_end() == "granted fence" { "fence".into() } else { text }
         }
         Reply::Integer(1_000_000_000_000_000..) => "fence".into(),
-        Reply::Integer(ms @ 1_000_000..) => format!("{}h", ms.unsigned_abs().div_ceil(HOUR)),
+        Reply::Integer(ms @ 1_000_000..) => format!("{}h", ms.unsigned_abs().div_ceil(HOUR_MS)),
         Reply::Text(text) => {
             let text = String::from_utf8_lossy(text);
             text.split('\x1f')
@@ -132,31 +144,32 @@ fn masked(reply: &Reply) -> String {
 }
 
 /// Runs the calls of `seed` in batches of `per_script`, and returns the replies followed by the final contents of the keys.
-fn play(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
-    let (dice, store) = (&mut Rng::with_seed(seed), Store::new("n".into(), WallClock::default(), HOUR));
-    let mut highest = draw_state(dice, link, &store);
-    let calls = (0..dice.u64(2..30)).map(|call| (format!("k{}", dice.usize(..KEYS)), draw_ask(dice, CallId(call))));
-    let calls: Vec<_> = calls.map(|(key, ask)| (LockKey::new(0, key.as_bytes()), ask)).collect();
+fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
+    let (rng, store) = (&mut Rng::with_seed(seed), Store::new("n".into(), WallClock::default(), HOUR_MS));
+    let mut highest = randomize_state(rng, link, &store);
+    let calls =
+        (0..rng.u64(2..30)).map(|call| (format!("k{}", rng.usize(..KEY_COUNT)), random_attempt(rng, CallId(call))));
+    let calls: Vec<_> = calls.map(|(key, attempt)| (LockKey::new(0, key.as_bytes()), attempt)).collect();
     let mut steps = Vec::new();
-    for (key, ask) in &calls {
-        let release = Transition::Release(b"ann", [None, None, Some(Fence(77)), Some(Fence(7))][dice.usize(..4)]);
-        let transition = if dice.u8(..3) == 0 { release } else { Transition::Acquire(ask) };
-        steps.push(BatchStep { key, is_rule_key: dice.bool(), transition });
+    for (key, attempt) in &calls {
+        let release = BatchOperation::Release(b"ann", [None, None, Some(Fence(77)), Some(Fence(7))][rng.usize(..4)]);
+        let transition = if rng.u8(..3) == 0 { release } else { BatchOperation::Acquire(attempt) };
+        steps.push(BatchScriptCall { key, is_rule_key: rng.bool(), operation: transition });
     }
     let replies: Vec<_> =
-        steps.chunks(per_script).flat_map(|steps| now(store.run_batch(link, steps, TIMES)).unwrap()).collect();
+        steps.chunks(per_script).flat_map(|steps| poll_ready(store.run_batch(link, steps, CONTEXT)).unwrap()).collect();
     let (mut seen, mut has_fenced) = (Vec::new(), false);
-    for (at, (step, reply)) in steps.iter().zip(replies).enumerate() {
+    for (index, (step, reply)) in steps.iter().zip(replies).enumerate() {
         seen.push(reply.as_ref().map_or_else(|error| error.to_string(), |reply| masked(&reply.0)));
-        let (Transition::Acquire(ask), Ok(reply)) = (step.transition, reply) else { continue };
-        let grant = match store.acquired(reply, step.key, ask, &[], TIMES, true) {
-            Ok(Acquired::Granted(grant, _)) if grant.fence.0 > 0 => grant,
-            Ok(Acquired::Repeated(grant, before)) if before.contains(&b'?') => grant,
+        let (BatchOperation::Acquire(attempt), Ok(reply)) = (step.operation, reply) else { continue };
+        let grant = match store.parse_acquire_reply(reply, step.key, attempt, &[], CONTEXT, true) {
+            Ok(AcquireScriptReply::Granted(grant, _)) if grant.fence.0 > 0 => grant,
+            Ok(AcquireScriptReply::Repeated(grant, before)) if before.contains(&b'?') => grant,
             _ => continue,
         };
         assert!(grant.fence.0 > highest, "seed {seed}: fence {} follows {highest}", grant.fence.0);
         (highest, has_fenced) = (grant.fence.0, true);
-        if steps[at + 1..].iter().all(|later| later.key != step.key) {
+        if steps[index + 1..].iter().all(|later| later.key != step.key) {
             assert_eq!(link.run(&format!("GET {}", step.key)), Reply::Text(grant.value.to_vec()), "seed {seed}");
         }
     }
@@ -166,20 +179,23 @@ fn play(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
         "seed {seed}"
     );
     seen.push(masked(&counter));
-    for key in 0..KEYS {
-        seen.extend(["GET ", "PTTL ", "HGETALL lockgate:q:"].map(|look| masked(&link.run(&format!("{look}k{key}")))));
+    for key in 0..KEY_COUNT {
+        seen.extend(
+            ["GET ", "PTTL ", "HGETALL lockgate:q:"]
+                .map(|read_command| masked(&link.run(&format!("{read_command}k{key}")))),
+        );
     }
     seen
 }
 
 #[test]
-fn a_batch_is_its_calls_one_by_one() {
+fn a_batch_matches_its_calls_sent_one_by_one() {
     let server = Server::start();
     let link = DirectLink(Rc::new(RefCell::new(server.stream())));
     let mut kinds = BTreeSet::new();
     for seed in 0..400 {
-        let seen = play(seed, &link, usize::MAX);
-        assert_eq!(seen, play(seed, &link, 1), "seed {seed}");
+        let seen = run_calls(seed, &link, usize::MAX);
+        assert_eq!(seen, run_calls(seed, &link, 1), "seed {seed}");
         kinds.extend(seen.iter().filter_map(|line| line.split(' ').next().map(str::to_owned)));
     }
     for kind in ["fence", "granted", "claimed", "repeat", "held", "no", "WRONGTYPE", "Integer(5000)", "Integer(0)"] {
@@ -197,7 +213,7 @@ fn a_command_that_the_upstream_refuses_fails_only_the_calls_that_need_it() {
     for command in ["time", "exists", "del"] {
         link.run(&format!("ACL SETUSER default +@all -{command}"));
         for seed in 0..30 {
-            let (batched, singly) = (play(seed, &link, usize::MAX), play(seed, &link, 1));
+            let (batched, singly) = (run_calls(seed, &link, usize::MAX), run_calls(seed, &link, 1));
             assert_eq!(without_errors(batched), without_errors(singly), "seed {seed} without {command}");
         }
     }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::spec::{Refusal, Spec, Stands};
-use crate::store::value::Fields;
+use super::spec::{KeyContent, Spec, SpecError};
+use crate::store::value::LockValue;
 
 /// Every possible outcome of each command in each key state. The random calls must produce all of them. `~` marks a rare outcome that only
 /// a long run is sure to produce. Commands without an owner (`set_nx`, `clean`, `force`, reads and hand-overs) have no `Own*` states.
-const TABLE: &str = "
+const EXPECTED_OUTCOMES: &str = "
 acquire | Free | granted / handed over
 acquire | Awaited | granted / handed over
 acquire | Own | repeated
@@ -138,7 +138,7 @@ transfer | NoString | wrong type
 
 /// The state of a key from the caller's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub enum KeyState {
     /// No holder and no waiters.
     Free,
     /// No holder, but at least one waiter.
@@ -161,46 +161,46 @@ pub enum State {
     NoString,
 }
 
-impl State {
+impl KeyState {
     /// Classifies `key` from the point of view of `owner`.
-    pub fn of(spec: &Spec, key: &[u8], owner: Option<&[u8]>, is_rule_key: bool) -> State {
+    pub fn classify(spec: &Spec, key: &[u8], owner: Option<&[u8]>, is_rule_key: bool) -> KeyState {
         let (value, until_ms) = match spec.locks.get(key) {
-            None if spec.queues.contains_key(key) => return State::Awaited,
-            None => return State::Free,
-            Some(Stands::NoString) => return State::NoString,
-            Some(Stands::Text(value, until_ms)) => (value, until_ms),
+            None if spec.queues.contains_key(key) => return KeyState::Awaited,
+            None => return KeyState::Free,
+            Some(KeyContent::OtherType) => return KeyState::NoString,
+            Some(KeyContent::StringValue(value, until_ms)) => (value, until_ms),
         };
-        match Fields::read(value) {
+        match LockValue::parse(value) {
             Some(fields) => match (Some(fields.owner) == owner, fields.is_claim) {
-                (true, false) => State::Own,
-                (false, false) => State::Anothers,
-                (true, true) => State::OwnClaim,
-                (false, true) => State::AnothersClaim,
+                (true, false) => KeyState::Own,
+                (false, false) => KeyState::Anothers,
+                (true, true) => KeyState::OwnClaim,
+                (false, true) => KeyState::AnothersClaim,
             },
-            None if until_ms.is_none() && !is_rule_key => State::Data,
-            None if Some(&value[..]) == owner => State::OwnValue,
-            None => State::Value,
+            None if until_ms.is_none() && !is_rule_key => KeyState::Data,
+            None if Some(&value[..]) == owner => KeyState::OwnValue,
+            None => KeyState::Value,
         }
     }
 }
 
-impl Refusal {
+impl SpecError {
     /// The outcome's label in the coverage table.
-    pub fn word(&self) -> &'static str {
+    pub fn label(&self) -> &'static str {
         match self {
-            Refusal::WrongType => "wrong type",
-            Refusal::NotALock => "no lock",
-            Refusal::NeverGiven => "never given",
+            SpecError::WrongType => "wrong type",
+            SpecError::NotALock => "no lock",
+            SpecError::ImplausibleFence => "never given",
         }
     }
 }
 
 /// Counts the outcomes of each command, by key state.
 #[derive(Debug, Default)]
-pub struct Coverage(BTreeMap<(&'static str, State), BTreeMap<&'static str, u64>>);
+pub struct Coverage(BTreeMap<(&'static str, KeyState), BTreeMap<&'static str, u64>>);
 
 impl Coverage {
-    pub fn saw(&mut self, command: &'static str, state: State, outcome: &'static str) {
+    pub fn record(&mut self, command: &'static str, state: KeyState, outcome: &'static str) {
         *self.0.entry((command, state)).or_default().entry(outcome).or_default() += 1;
     }
 
@@ -209,18 +209,18 @@ impl Coverage {
     pub fn differences(&self, with_rare: bool) -> Vec<String> {
         let mut differences = Vec::new();
         let mut expected: BTreeSet<(String, String)> = BTreeSet::new();
-        for line in TABLE.lines().filter(|line| !line.is_empty()) {
+        for line in EXPECTED_OUTCOMES.lines().filter(|line| !line.is_empty()) {
             let mut cells = line.split(" | ");
             let (command, state) = (cells.next().unwrap_or_default(), cells.next().unwrap_or_default());
             for outcome in cells.next().unwrap_or_default().split(" / ") {
-                let (word, is_rare) = outcome.strip_suffix('~').map_or((outcome, false), |word| (word, true));
+                let (label, is_rare) = outcome.strip_suffix('~').map_or((outcome, false), |label| (label, true));
                 let case = format!("{command} | {state}");
                 let seen = self.0.iter().find(|((name, of), _)| format!("{name} | {of:?}") == case);
-                let count = seen.and_then(|(_, outcomes)| outcomes.get(word)).copied().unwrap_or(0);
+                let count = seen.and_then(|(_, outcomes)| outcomes.get(label)).copied().unwrap_or(0);
                 if count == 0 && (with_rare || !is_rare) {
-                    differences.push(format!("never seen: {case} | {word}"));
+                    differences.push(format!("never seen: {case} | {label}"));
                 }
-                expected.insert((case, word.to_owned()));
+                expected.insert((case, label.to_owned()));
             }
         }
         for ((command, state), outcomes) in &self.0 {
@@ -236,7 +236,7 @@ impl Coverage {
 
     /// Formats the observed outcomes, one line per command and state.
     pub fn report(&self) -> String {
-        let line = |((command, state), outcomes): (&(&str, State), &BTreeMap<&str, u64>)| {
+        let line = |((command, state), outcomes): (&(&str, KeyState), &BTreeMap<&str, u64>)| {
             let outcomes: Vec<String> =
                 outcomes.iter().map(|(outcome, count)| format!("{outcome} ({count})")).collect();
             format!("{command:<12} {:<14} {}\n", format!("{state:?}"), outcomes.join(", "))

@@ -8,30 +8,30 @@
 mod batches;
 mod claims;
 mod coverage;
-mod draw;
+mod denied_commands;
 mod exact;
-mod foreign;
-mod lives;
-mod play;
-mod refused;
+mod foreign_data;
+mod generate;
+mod random_calls;
 mod server;
+mod simulation_model;
 mod spec;
 
 use coverage::Coverage;
-use lives::Pair;
-use play::Play;
-use server::{Server, Undecidable};
+use random_calls::ConformanceRun;
+use server::{AmbiguousExpiry, Server};
+use simulation_model::ModelComparison;
 
 /// Calls `run` for each seed selected by the environment, or for `default_seeds` seeds.
-fn each_seed(usual: u64, mut life: impl FnMut(u64)) {
+fn each_seed(default_seeds: u64, mut run: impl FnMut(u64)) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("LOCKGATE_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("LOCKGATE_SEEDS").map_or(usual, |seeds| seeds.clamp(usual, 2000)),
+        None => 0..number("LOCKGATE_SEEDS").map_or(default_seeds, |seeds| seeds.clamp(default_seeds, 2000)),
     };
     for seed in seeds {
-        while let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| life(seed))) {
-            if !panic.is::<Undecidable>() {
+        while let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed))) {
+            if !panic.is::<AmbiguousExpiry>() {
                 eprintln!("seed {seed} failed; replay it with LOCKGATE_SEED={seed}");
                 std::panic::resume_unwind(panic);
             }
@@ -52,9 +52,9 @@ fn every_script_does_what_the_spec_says_in_every_state_of_a_key() {
     let mut count = 0;
     each_seed(SCRIPT_SEEDS, |seed| {
         count += 1;
-        let mut play = Play::new(seed, &link, &mut coverage);
+        let mut conformance_run = ConformanceRun::new(seed, &link, &mut coverage);
         for _ in 0..150 {
-            play.step();
+            conformance_run.step();
         }
     });
     println!("{}", coverage.report());
@@ -65,11 +65,11 @@ fn every_script_does_what_the_spec_says_in_every_state_of_a_key() {
 }
 
 #[test]
-fn the_model_of_the_simulation_does_what_the_scripts_do_on_a_real_server() {
+fn the_model_of_the_scripts_matches_a_real_server() {
     let server = Server::start();
     let link = server.link();
     each_seed(60, |seed| {
-        let mut pair = Pair::new(seed, &link);
+        let mut pair = ModelComparison::new(seed, &link);
         for _ in 0..120 {
             pair.step();
         }

@@ -33,9 +33,9 @@ impl Server {
             .spawn()
             .expect("redis-server is installed");
         let server = Server { child, folder };
-        let began = Instant::now();
+        let started_at = Instant::now();
         while UnixStream::connect(&socket).is_err() {
-            assert!(began.elapsed() < Duration::from_secs(20), "redis-server does not come up");
+            assert!(started_at.elapsed() < Duration::from_secs(20), "redis-server does not come up");
             std::thread::yield_now();
         }
         server
@@ -47,11 +47,11 @@ impl Server {
     }
 
     /// Opens a link to both the real server and a new simulated one.
-    pub fn link(&self) -> Link {
+    pub fn link(&self) -> MirroredLink {
         let mut model = Redis::default();
-        let client = model.connects();
+        let client = model.connect();
         let socket = self.stream();
-        Link(Arc::new(Mutex::new(Wire { socket, model, client, now_us: 0, slack_ms: 0 })))
+        MirroredLink(Arc::new(Mutex::new(MirroredConnection { socket, model, client, now_us: 0, slack_ms: 0 })))
     }
 }
 
@@ -62,19 +62,19 @@ impl Drop for Server {
     }
 }
 
-const TIME: &[u8] = b"*1\r\n$4\r\nTIME\r\n";
+const TIME_REQUEST: &[u8] = b"*1\r\n$4\r\nTIME\r\n";
 
 /// Integers above this are treated as timestamps or fences.
-const LONG_AGO_US: i64 = 1_000_000_000_000_000;
+const MIN_TIMESTAMP_US: i64 = 1_000_000_000_000_000;
 
 /// Integers above this are treated as remaining leases.
-const LEASE_MS: i64 = 60_000;
+const MIN_LEASE_MS: i64 = 60_000;
 
 /// A blocking link that sends each command to both the real and the simulated Redis, and asserts that their replies match.
 #[derive(Clone)]
-pub struct Link(Arc<Mutex<Wire>>);
+pub struct MirroredLink(Arc<Mutex<MirroredConnection>>);
 
-struct Wire {
+struct MirroredConnection {
     socket: UnixStream,
     model: Redis,
     client: u64,
@@ -83,9 +83,9 @@ struct Wire {
     slack_ms: u64,
 }
 
-impl Wire {
+impl MirroredConnection {
     /// Sends `requests` to the real server and reads `count` replies.
-    fn ask_server(&mut self, requests: &[u8], mut count: u32) -> Vec<Vec<u8>> {
+    fn send_to_server(&mut self, requests: &[u8], mut count: u32) -> Vec<Vec<u8>> {
         self.socket.write_all(requests).unwrap();
         let (mut replies, mut reply, mut scanner) = (Vec::new(), Vec::new(), ReplyScanner::new());
         let mut chunk = [0u8; 4096];
@@ -106,38 +106,39 @@ impl Wire {
         replies
     }
 
-    fn ask_both(&mut self, request: &[u8]) -> Result<Vec<u8>, Undecidable> {
+    fn send_to_both(&mut self, request: &[u8]) -> Result<Vec<u8>, AmbiguousExpiry> {
         // Pipelined, so that almost no time passes between the three commands.
-        let replies = self.ask_server(&[TIME, request, TIME].concat(), 3);
+        let replies = self.send_to_server(&[TIME_REQUEST, request, TIME_REQUEST].concat(), 3);
         let [before, real, after] = &replies[..] else { panic!("expected three replies") };
         let (real, until_us) = (real.clone(), time_us(after));
         self.now_us = time_us(before);
         self.model.set_time(self.now_us);
         let (now_ms, until_ms) = (self.now_us / 1000, until_us / 1000);
         self.slack_ms = self.slack_ms.max(until_ms.saturating_sub(now_ms + 1));
-        let is_undecidable = self.model.expires_within(now_ms.saturating_sub(self.slack_ms), until_ms + self.slack_ms);
-        assert!(self.model.hears(self.client, request), "the model closed the link");
+        let is_ambiguous =
+            self.model.has_expiry_between(now_ms.saturating_sub(self.slack_ms), until_ms + self.slack_ms);
+        assert!(self.model.receive(self.client, request), "the model closed the link");
         let modelled = self.model.take_output(self.client);
-        if is_undecidable {
+        if is_ambiguous {
             self.slack_ms = 0;
-            return Err(Undecidable);
+            return Err(AmbiguousExpiry);
         }
         let (Ok(one), Ok(other)) = (decode(&real), decode(&modelled)) else { panic!("unparsable reply") };
-        let asked: Vec<_> = crate::protocol::args::args(request).map(|word| word.escape_ascii().to_string()).collect();
+        let command: Vec<_> = crate::protocol::args::args(request).map(|arg| arg.escape_ascii().to_string()).collect();
         // Hash fields are unordered.
-        let are_alike = match (asked[0] == "HGETALL", &one, &other) {
-            (true, Value::Array(one), Value::Array(other)) => are_alike(&sorted(one), &sorted(other)),
-            _ => are_alike(&one, &other),
+        let is_match = match (command[0] == "HGETALL", &one, &other) {
+            (true, Value::Array(one), Value::Array(other)) => replies_match(&sorted(one), &sorted(other)),
+            _ => replies_match(&one, &other),
         };
-        assert!(are_alike, "asked {asked:?}\n a server said {one:?}\n the model {other:?}");
+        assert!(is_match, "asked {command:?}\n a server said {one:?}\n the model {other:?}");
         if one != other {
             // Fences and arrival times differ by microseconds, so copy the server's values into the model.
             let key = crate::protocol::args::args(request).nth(1).unwrap_or_default();
-            match (&asked[0][..], &one) {
-                ("GET", value) => self.model_follows(&[b"SET", key, value.as_bytes().unwrap_or_default(), b"KEEPTTL"]),
+            match (&command[0][..], &one) {
+                ("GET", value) => self.apply_to_model(&[b"SET", key, value.as_bytes().unwrap_or_default(), b"KEEPTTL"]),
                 ("HGETALL", Value::Array(fields)) => {
                     let fields: Vec<&[u8]> = fields.iter().filter_map(Value::as_bytes).collect();
-                    self.model_follows(&[&[b"HSET", key], &fields[..]].concat());
+                    self.apply_to_model(&[&[b"HSET", key], &fields[..]].concat());
                 }
                 _ => {}
             }
@@ -145,17 +146,17 @@ impl Wire {
         Ok(real)
     }
 
-    fn model_follows(&mut self, words: &[&[u8]]) {
+    fn apply_to_model(&mut self, argv: &[&[u8]]) {
         let mut request = Vec::new();
-        crate::protocol::args::encode_command(words, &mut request);
-        self.model.hears(self.client, &request);
+        crate::protocol::args::encode_command(argv, &mut request);
+        self.model.receive(self.client, &request);
         self.model.take_output(self.client);
     }
 }
 
 /// Panic payload for a command during which a key may or may not have expired, because the machine stalled within this pipeline or the one
 /// that wrote the lease. The seed is then run again from the start.
-pub struct Undecidable;
+pub struct AmbiguousExpiry;
 
 /// Parses a reply to `TIME` into Unix µs.
 fn time_us(reply: &[u8]) -> u64 {
@@ -169,21 +170,21 @@ fn time_us(reply: &[u8]) -> u64 {
 }
 
 /// Whether two replies are equal apart from timing differences.
-fn are_alike(one: &Value<'_>, other: &Value<'_>) -> bool {
+fn replies_match(one: &Value<'_>, other: &Value<'_>) -> bool {
     match (one, other) {
         (Value::Array(some), Value::Array(others)) => {
-            some.len() == others.len() && some.iter().zip(others).all(|(one, other)| are_alike(one, other))
+            some.len() == others.len() && some.iter().zip(others).all(|(one, other)| replies_match(one, other))
         }
         (Value::Integer(one), Value::Integer(other)) => {
             let least = (*one).min(*other);
-            let most = match least {
+            let tolerance = match least {
                 // After the counter is lost, a fence is the microsecond at which the script ran.
-                LONG_AGO_US.. => 5_000_000,
+                MIN_TIMESTAMP_US.. => 5_000_000,
                 // A remaining lease differs if the machine stalls.
-                LEASE_MS.. => LEASE_MS,
+                MIN_LEASE_MS.. => MIN_LEASE_MS,
                 _ => 1,
             };
-            one.abs_diff(*other) < most as u64
+            one.abs_diff(*other) < tolerance as u64
         }
         (Value::Error(one), Value::Error(other)) => {
             one.split(|byte| *byte == b' ').next() == other.split(|byte| *byte == b' ').next()
@@ -191,7 +192,7 @@ fn are_alike(one: &Value<'_>, other: &Value<'_>) -> bool {
         _ => match (one.as_bytes(), other.as_bytes()) {
             // A numeric string may be part of a `TIME` reply.
             (Some(one), Some(other)) if [one, other].iter().all(|text| text.iter().all(u8::is_ascii_digit)) => true,
-            (Some(one), Some(other)) => without_times(one) == without_times(other),
+            (Some(one), Some(other)) => mask_timestamps(one) == mask_timestamps(other),
             _ => one == other,
         },
     }
@@ -204,15 +205,15 @@ fn sorted<'a>(pairs: &[Value<'a>]) -> Value<'a> {
 }
 
 /// Masks long numbers, which are timestamps or derived from them.
-fn without_times(text: &[u8]) -> Vec<&[u8]> {
+fn mask_timestamps(text: &[u8]) -> Vec<&[u8]> {
     let parts = text.chunk_by(|one, other| one.is_ascii_digit() == other.is_ascii_digit());
     parts.map(|part| if part[0].is_ascii_digit() && part.len() > 5 { &b"time"[..] } else { part }).collect()
 }
 
-impl Link {
-    fn ask(&self, request: &[u8]) -> Vec<u8> {
-        let outcome = self.0.lock().unwrap().ask_both(request);
-        outcome.unwrap_or_else(|undecidable| std::panic::resume_unwind(Box::new(undecidable)))
+impl MirroredLink {
+    fn send(&self, request: &[u8]) -> Vec<u8> {
+        let outcome = self.0.lock().unwrap().send_to_both(request);
+        outcome.unwrap_or_else(|ambiguous| std::panic::resume_unwind(Box::new(ambiguous)))
     }
 
     /// The server's time before the last command.
@@ -221,20 +222,20 @@ impl Link {
     }
 
     /// Makes `key` expire, and waits until it has.
-    pub fn lets_expire(&self, key: &[u8]) {
+    pub fn force_expiry(&self, key: &[u8]) {
         self.run(&[b"PEXPIRE", key, b"1"]);
-        self.waits_for_the_end_of(key);
+        self.wait_until_expired(key);
     }
 
     /// Waits until `key` is gone and its last millisecond has passed. On a busy machine, the real server can delete the key during
     /// `PEXPIRE` itself, while the model keeps it for the rest of that millisecond.
-    fn waits_for_the_end_of(&self, key: &[u8]) {
+    fn wait_until_expired(&self, key: &[u8]) {
         let end_ms = self.now_us() / 1000 + 1;
         let mut request = Vec::new();
         crate::protocol::args::encode_command(&[&b"PTTL"[..], key], &mut request);
-        request.extend_from_slice(TIME);
+        request.extend_from_slice(TIME_REQUEST);
         loop {
-            let replies = self.0.lock().unwrap().ask_server(&request, 2);
+            let replies = self.0.lock().unwrap().send_to_server(&request, 2);
             if replies[0] == b":-2\r\n" && time_us(&replies[1]) / 1000 > end_ms {
                 return;
             }
@@ -242,21 +243,21 @@ impl Link {
     }
 
     /// Sends a command and parses its reply.
-    pub fn run(&self, words: &[&[u8]]) -> Reply {
+    pub fn run(&self, argv: &[&[u8]]) -> Reply {
         let mut request = Vec::new();
-        crate::protocol::args::encode_command(words, &mut request);
-        Reply::read(&self.ask(&request)).unwrap()
+        crate::protocol::args::encode_command(argv, &mut request);
+        Reply::parse(&self.send(&request)).unwrap()
     }
 }
 
-impl Caller for Link {
+impl Caller for MirroredLink {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-        ready(Ok(self.ask(&request)))
+        ready(Ok(self.send(&request)))
     }
 }
 
 /// Polls a future that must be ready immediately.
-pub fn now<T>(future: impl Future<Output = T>) -> T {
+pub fn poll_ready<T>(future: impl Future<Output = T>) -> T {
     let mut future = std::pin::pin!(future);
     match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
@@ -266,7 +267,7 @@ pub fn now<T>(future: impl Future<Output = T>) -> T {
 
 /// Reproduces a stall of one millisecond in the middle of a `PEXPIRE`.
 #[test]
-fn a_key_that_a_server_removes_in_its_last_millisecond_is_over_in_the_model_too() {
+fn the_model_expires_a_key_that_the_server_deleted_early() {
     let server = Server::start();
     let mut removal = Vec::new();
     crate::protocol::args::encode_command(&[&b"DEL"[..], b"k"], &mut removal);
@@ -274,8 +275,8 @@ fn a_key_that_a_server_removes_in_its_last_millisecond_is_over_in_the_model_too(
         let link = server.link();
         link.run(&[b"SET", b"k", b"v", b"PX", b"200000"]);
         link.run(&[b"PEXPIRE", b"k", b"1"]);
-        link.0.lock().unwrap().ask_server(&removal, 1);
-        link.waits_for_the_end_of(b"k");
+        link.0.lock().unwrap().send_to_server(&removal, 1);
+        link.wait_until_expired(b"k");
         assert!(matches!(link.run(&[b"GET", b"k"]), Reply::Nil));
     });
 }

@@ -15,85 +15,85 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
 use super::client_keys::RoutingState;
-use super::runs::{SeenInUse, guard_left_ms, on_current_run, run_id};
-use super::turn::NodeWaiter;
-use super::votes::{EndedHold, Vote, Votes, Word};
+use super::grant_order::NodeWaiter;
+use super::runs::{RunsInUse, guard_left_ms, on_current_run, run_id};
+use super::votes::{MasterResponse, TargetState, Vote, Votes};
 use crate::domain::{FastMap, Fence, LockKey};
 use crate::store::reply::Reply;
 use crate::store::script::{BALLOT, Script};
-use crate::store::{Held, StoreError, companion, fence_arg, flag};
+use crate::store::{HeldLock, StoreError, companion, encode_flag, fence_arg};
 use crate::upstream::call::{CallError, Caller};
 
 /// How long a step waits for the masters' replies.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of keys with tracked undelivered values. Beyond that, such values are left to expire.
-const UNTOLD_MAX: usize = 4096;
+const MAX_UNDELIVERED_KEYS: usize = 4096;
 /// A master with this many requests in flight is considered stalled, and gets no more.
-const UNDER_WAY_MAX: usize = 4096;
+const MAX_IN_FLIGHT: usize = 4096;
 /// The number of masters in the largest supported quorum.
-pub const MEMBERS_MAX: usize = 5;
+pub const MAX_MASTERS: usize = 5;
 /// Indices of the two `lua/ballot.lua` arguments that differ per master: the run ID and the remaining restart guard.
-const RUN_ID_AT: usize = 7;
-const GUARD_LEFT_AT: usize = 12;
+const RUN_ID_ARG_INDEX: usize = 7;
+const GUARD_LEFT_ARG_INDEX: usize = 12;
 
 /// This node's state for a quorum upstream.
 #[derive(Debug, Default)]
 pub struct Quorum {
-    spots: Mutex<FastMap<LockKey, Arc<tokio::sync::Mutex<Spot>>>>,
+    key_states: Mutex<FastMap<LockKey, Arc<tokio::sync::Mutex<KeyStepState>>>>,
     /// How long the votes of a restarted master are ignored.
-    pub guard_ms: AtomicU64,
-    pub(super) seen_in_use: Arc<SeenInUse>,
-    under_way: [Arc<AtomicUsize>; MEMBERS_MAX],
+    pub restart_guard_ms: AtomicU64,
+    pub(super) runs_in_use: Arc<RunsInUse>,
+    in_flight: [Arc<AtomicUsize>; MAX_MASTERS],
     /// Values from failed steps that may remain on masters whose replies were lost, by key. No client was granted them. They are tracked
     /// until their lease ends.
-    untold: Mutex<FastMap<LockKey, Vec<UntoldValue>>>,
+    undelivered: Mutex<FastMap<LockKey, Vec<UndeliveredValue>>>,
     /// The source of clients' scripts, by SHA1 digest.
     pub(super) scripts: Mutex<HashMap<Vec<u8>, Arc<[u8]>>>,
     pub(super) routing: RoutingState,
 }
 
 /// A value that no client was granted, and its expiry if it has one.
-type UntoldValue = (Arc<[u8]>, Option<Instant>);
+type UndeliveredValue = (Arc<[u8]>, Option<Instant>);
 
 /// Per-key state, kept while a step is in flight or the key has a waiter.
 #[derive(Debug, Default)]
-pub struct Spot {
+pub struct KeyStepState {
     /// This node's best waiter.
     pub registered: Option<NodeWaiter>,
     /// The value that the last step left in the key; `None` if the key has no value from this node.
-    pub stands: Option<Arc<[u8]>>,
+    pub current_value: Option<Arc<[u8]>>,
     /// One receiver for each step that a majority has not answered, and that may therefore still run. It turns `true` once enough masters
     /// have replied.
-    settles: Vec<watch::Receiver<bool>>,
+    pending_steps: Vec<watch::Receiver<bool>>,
 }
 
 /// The exclusive right to run a step on a key from this node. Dropping the guard lets the next step proceed.
-pub struct StepPlace {
+pub struct StepGuard {
     quorum: Arc<Quorum>,
     pub key: LockKey,
-    spot: Option<OwnedMutexGuard<Spot>>,
+    state: Option<OwnedMutexGuard<KeyStepState>>,
 }
 
-impl StepPlace {
-    pub fn spot(&mut self) -> &mut Spot {
-        self.spot.as_mut().expect("the state is taken only on drop")
+impl StepGuard {
+    pub fn state(&mut self) -> &mut KeyStepState {
+        self.state.as_mut().expect("the state is taken only on drop")
     }
 }
 
-impl Drop for StepPlace {
+impl Drop for StepGuard {
     fn drop(&mut self) {
-        self.spot = None;
-        self.quorum.forget_idle(&self.key);
+        self.state = None;
+        self.quorum.remove_if_idle(&self.key);
     }
 }
 
 /// The hold that a step ends.
 #[derive(Debug, Clone, Copy)]
-pub enum Ends<'a> {
+pub enum StepTarget<'a> {
     /// None: the step only takes a free key.
-    Nothing,
+    FreeKey,
     /// The hold of a given owner, or of any owner.
-    Hold(Release<'a>),
+    Hold(HoldSelector<'a>),
     /// The hold with exactly this value.
     Value(&'a [u8]),
     /// The hold with exactly this value, whose fence was too low. The new fence is above every fence that a majority knew.
@@ -102,61 +102,61 @@ pub enum Ends<'a> {
 
 /// Selects the hold that a release ends.
 #[derive(Debug, Clone, Copy)]
-pub struct Release<'a> {
+pub struct HoldSelector<'a> {
     /// `None` matches any owner.
     pub owner: Option<&'a [u8]>,
     /// `None` if the release names no fence.
     pub fence: Option<Fence>,
     /// This node's name and the highest fence it knows. A master that receives the release late keeps any grant that the node has made
     /// since.
-    pub known: (&'a str, u64),
+    pub sender: (&'a str, u64),
 }
 
 /// One lock transition, as it is sent to every master.
 #[derive(Debug, Clone, Copy)]
 pub struct Step<'a> {
-    pub ends: Ends<'a>,
+    pub target: StepTarget<'a>,
     /// Whether the key matches a lock rule.
     pub is_rule_key: bool,
     /// The full value to write, its lease in the encoding of `lua/turn.lua`, and its new fence (0 for none).
-    pub next: Option<(&'a [u8], &'a str, u64)>,
+    pub new_value: Option<(&'a [u8], &'a str, u64)>,
     /// Whether the hold to end must exist. If so, a free key is not a vote for the new value.
     pub replaces: bool,
 }
 
 impl<'a> Step<'a> {
     /// Creates a step that ends a hold and writes nothing.
-    pub fn ending(ends: Ends<'a>, is_rule_key: bool) -> Step<'a> {
-        Step { ends, is_rule_key, next: None, replaces: false }
+    pub fn without_write(target: StepTarget<'a>, is_rule_key: bool) -> Step<'a> {
+        Step { target, is_rule_key, new_value: None, replaces: false }
     }
 }
 
 /// The masters that a request goes to, as indices in URL order.
-pub type Whom<'a> = &'a [usize];
-pub const ALL: Whom<'static> = &[0, 1, 2, 3, 4];
+pub type MasterIndices<'a> = &'a [usize];
+pub const ALL_MASTERS: MasterIndices<'static> = &[0, 1, 2, 3, 4];
 
 /// A master's index and its raw reply.
-pub type SaidByMaster = (usize, Result<Vec<u8>, CallError>);
+pub type IndexedReply = (usize, Result<Vec<u8>, CallError>);
 /// Requests that masters have not answered yet.
-pub type Outstanding = FuturesUnordered<Pin<Box<dyn Future<Output = SaidByMaster>>>>;
+pub type PendingReplies = FuturesUnordered<Pin<Box<dyn Future<Output = IndexedReply>>>>;
 
 impl Quorum {
     /// Waits until this node has no other step in flight on `key`.
-    pub async fn enter(self: &Arc<Self>, key: &LockKey) -> Result<StepPlace, StoreError> {
-        let spot = self.open().entry(key.clone()).or_default().clone();
-        let entering = async {
-            let mut spot = spot.lock_owned().await;
-            for settles in &mut spot.settles {
+    pub async fn lock_key(self: &Arc<Self>, key: &LockKey) -> Result<StepGuard, StoreError> {
+        let state = self.lock_key_states().entry(key.clone()).or_default().clone();
+        let acquire_state = async {
+            let mut state = state.lock_owned().await;
+            for pending_step in &mut state.pending_steps {
                 // A dropped sender also means that the step has finished.
-                let _ = settles.wait_for(|is_settled| *is_settled).await;
+                let _ = pending_step.wait_for(|is_settled| *is_settled).await;
             }
-            spot.settles.clear();
-            spot
+            state.pending_steps.clear();
+            state
         };
-        match tokio::time::timeout(ANSWER_MAX, entering).await {
-            Ok(spot) => Ok(StepPlace { quorum: self.clone(), key: key.clone(), spot: Some(spot) }),
+        match tokio::time::timeout(REPLY_TIMEOUT, acquire_state).await {
+            Ok(state) => Ok(StepGuard { quorum: self.clone(), key: key.clone(), state: Some(state) }),
             Err(_) => {
-                self.forget_idle(key);
+                self.remove_if_idle(key);
                 Err(StoreError::NoMajority(format!(
                     "most masters of the quorum have not answered the previous request for '{key}'"
                 )))
@@ -164,31 +164,31 @@ impl Quorum {
         }
     }
 
-    fn open(&self) -> std::sync::MutexGuard<'_, FastMap<LockKey, Arc<tokio::sync::Mutex<Spot>>>> {
-        self.spots.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_key_states(&self) -> std::sync::MutexGuard<'_, FastMap<LockKey, Arc<tokio::sync::Mutex<KeyStepState>>>> {
+        self.key_states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn forget_idle(&self, key: &LockKey) {
-        let mut spots = self.open();
-        let is_idle = |spot: &Arc<tokio::sync::Mutex<Spot>>| {
-            Arc::strong_count(spot) == 1 && spot.try_lock().is_ok_and(|spot| spot.registered.is_none())
+    fn remove_if_idle(&self, key: &LockKey) {
+        let mut key_states = self.lock_key_states();
+        let is_idle = |state: &Arc<tokio::sync::Mutex<KeyStepState>>| {
+            Arc::strong_count(state) == 1 && state.try_lock().is_ok_and(|state| state.registered.is_none())
         };
-        if spots.get(key).is_some_and(is_idle) {
-            spots.remove(key);
+        if key_states.get(key).is_some_and(is_idle) {
+            key_states.remove(key);
         }
     }
 
     /// Sends `script` to the target masters concurrently.
-    pub fn ask_all<C: Caller>(
+    pub fn send_script<C: Caller>(
         &self,
-        (masters, whom): (&[C], Whom<'_>),
+        (masters, targets): (&[C], MasterIndices<'_>),
         script: &'static Script,
         keys: &[&[u8]],
         args: &[&[u8]],
-    ) -> Outstanding {
-        let owned = |words: &[&[u8]]| -> Rc<[Vec<u8>]> { words.iter().map(|word| word.to_vec()).collect() };
+    ) -> PendingReplies {
+        let owned = |parts: &[&[u8]]| -> Rc<[Vec<u8>]> { parts.iter().map(|part| part.to_vec()).collect() };
         let (keys, args) = (owned(keys), owned(args));
-        self.each((masters, whom), move |master| {
+        self.fan_out((masters, targets), move |master| {
             let (keys, args) = (keys.clone(), args.clone());
             // Wait for the link in the same way as a step, so that scripts and steps stay in order.
             on_current_run(master, move |master, _| async move {
@@ -200,81 +200,98 @@ impl Quorum {
     }
 
     /// Calls `send` for each target master. A stalled master fails immediately instead.
-    pub fn each<C: Caller, F>(&self, (masters, whom): (&[C], Whom<'_>), ask: impl Fn(C) -> F) -> Outstanding
+    pub fn fan_out<C: Caller, F>(
+        &self,
+        (masters, targets): (&[C], MasterIndices<'_>),
+        send: impl Fn(C) -> F,
+    ) -> PendingReplies
     where
         F: Future<Output = Result<Vec<u8>, CallError>> + 'static,
     {
-        self.each_numbered((masters, whom), |_, master| ask(master))
+        self.fan_out_indexed((masters, targets), |_, master| send(master))
     }
 
     /// Like [`Quorum::fan_out`], and also passes each master's index.
-    pub fn each_numbered<C: Caller, F>(
+    pub fn fan_out_indexed<C: Caller, F>(
         &self,
-        (masters, whom): (&[C], Whom<'_>),
-        ask: impl Fn(usize, C) -> F,
-    ) -> Outstanding
+        (masters, targets): (&[C], MasterIndices<'_>),
+        send: impl Fn(usize, C) -> F,
+    ) -> PendingReplies
     where
         F: Future<Output = Result<Vec<u8>, CallError>> + 'static,
     {
-        let members = masters.iter().enumerate().filter(|(at, _)| whom.contains(at));
-        let asked = members.map(|(at, master)| -> Pin<Box<dyn Future<Output = SaidByMaster>>> {
-            let Some(one) = self.under_way.get(at).and_then(OneMore::of) else {
-                return Box::pin(async move { (at, Err(CallError::Unavailable("no reply".into()))) });
+        let members = masters.iter().enumerate().filter(|(index, _)| targets.contains(index));
+        let pending = members.map(|(index, master)| -> Pin<Box<dyn Future<Output = IndexedReply>>> {
+            let Some(in_flight_guard) = self.in_flight.get(index).and_then(InFlightGuard::try_acquire) else {
+                return Box::pin(async move { (index, Err(CallError::Unavailable("no reply".into()))) });
             };
-            let asked = ask(at, master.clone());
+            let pending = send(index, master.clone());
             Box::pin(async move {
-                let _one = one;
-                (at, asked.await)
+                let _in_flight_guard = in_flight_guard;
+                (index, pending.await)
             })
         });
-        asked.collect()
+        pending.collect()
     }
 
     /// Sends one step on `key` to each target master.
-    pub fn ask_step<C: Caller>(&self, (masters, whom): (&[C], Whom<'_>), key: &LockKey, step: Step<'_>) -> Outstanding {
-        let (what, whose, fence, (node, known)) = match step.ends {
-            Ends::Nothing => ("", &b""[..], None, ("", 0)),
-            Ends::Hold(Release { owner: Some(owner), fence, known }) => ("owner", owner, fence, known),
-            Ends::Hold(Release { owner: None, fence, known }) => ("anybody", &b""[..], fence, known),
-            Ends::Value(value) | Ends::LowFence(value) => ("value", value, None, ("", 0)),
+    pub fn send_step<C: Caller>(
+        &self,
+        (masters, targets): (&[C], MasterIndices<'_>),
+        key: &LockKey,
+        step: Step<'_>,
+    ) -> PendingReplies {
+        let (target_kind, target_value, fence, (node, known_fence)) = match step.target {
+            StepTarget::FreeKey => ("", &b""[..], None, ("", 0)),
+            StepTarget::Hold(HoldSelector { owner: Some(owner), fence, sender: known_fence }) => {
+                ("owner", owner, fence, known_fence)
+            }
+            StepTarget::Hold(HoldSelector { owner: None, fence, sender: known_fence }) => {
+                ("anybody", &b""[..], fence, known_fence)
+            }
+            StepTarget::Value(value) | StepTarget::LowFence(value) => ("value", value, None, ("", 0)),
         };
-        let known = known.to_string();
-        let guard_ms = self.guard_ms.load(Ordering::Relaxed);
-        let (fence, guard) = (fence_arg(fence), guard_ms.to_string());
-        let (value, lease, next_fence) = step.next.unwrap_or_default();
+        let known_fence = known_fence.to_string();
+        let restart_guard_ms = self.restart_guard_ms.load(Ordering::Relaxed);
+        let (fence, guard) = (fence_arg(fence), restart_guard_ms.to_string());
+        let (value, lease, next_fence) = step.new_value.unwrap_or_default();
         let next_fence = next_fence.to_string();
         let args: [&[u8]; 14] = [
-            what.as_bytes(),
-            whose,
+            target_kind.as_bytes(),
+            target_value,
             fence.as_bytes(),
-            flag(step.is_rule_key),
+            encode_flag(step.is_rule_key),
             value,
             lease.as_bytes(),
             next_fence.as_bytes(),
             b"",
             guard.as_bytes(),
             node.as_bytes(),
-            known.as_bytes(),
-            flag(matches!(step.ends, Ends::LowFence(_))),
+            known_fence.as_bytes(),
+            encode_flag(matches!(step.target, StepTarget::LowFence(_))),
             b"",
-            flag(step.replaces),
+            encode_flag(step.replaces),
         ];
-        let keys: [&[u8]; 4] = [&key.name, companion::shared_counter(key), companion::LIFE, &companion::low_fence(key)];
+        let keys: [&[u8]; 4] =
+            [&key.name, companion::quorum_counter_key(key), companion::RUN_RECORD_KEY, &companion::low_fence_key(key)];
         let request = Rc::new((keys.map(<[u8]>::to_vec), args.map(<[u8]>::to_vec)));
-        let (db, writes) = (key.db, step.next.is_some());
-        self.each_numbered((masters, whom), |at, master| {
-            let (request, seen) = (request.clone(), self.seen_in_use.clone());
+        let (db, writes) = (key.db, step.new_value.is_some());
+        self.fan_out_indexed((masters, targets), |index, master| {
+            let (request, seen) = (request.clone(), self.runs_in_use.clone());
             on_current_run(master, move |master, run| async move {
-                let guard_left = guard_left_ms(guard_ms, &run).to_string();
+                let guard_left = guard_left_ms(restart_guard_ms, &run).to_string();
                 let (keys, mut args) =
                     (request.0.each_ref().map(Vec::as_slice), request.1.each_ref().map(Vec::as_slice));
-                (args[RUN_ID_AT], args[GUARD_LEFT_AT]) = (run_id(&run), guard_left.as_bytes());
+                (args[RUN_ID_ARG_INDEX], args[GUARD_LEFT_ARG_INDEX]) = (run_id(&run), guard_left.as_bytes());
                 let reply = BALLOT.run(&master, &keys, &args).await?;
                 if writes
-                    && !seen.contains((db, at), &run)
-                    && matches!(vote(Ok(reply.clone())), Word::Vote(Vote { newborn: None, .. }))
+                    && !seen.contains((db, index), &run)
+                    && matches!(
+                        parse_ballot_reply(Ok(reply.clone())),
+                        MasterResponse::Vote(Vote { new_run_id: None, .. })
+                    )
                 {
-                    seen.publish((db, at), &master, &run);
+                    seen.publish((db, index), &master, &run);
                 }
                 Ok(reply)
             })
@@ -282,226 +299,254 @@ impl Quorum {
     }
 
     /// Runs one step until the votes decide it. Returns the votes and the requests that are still outstanding.
-    pub async fn ballot<C: Caller>(
+    pub async fn run_ballot<C: Caller>(
         &self,
-        (masters, whom): (&[C], Whom<'_>),
+        (masters, targets): (&[C], MasterIndices<'_>),
         key: &LockKey,
         step: Step<'_>,
-    ) -> (Votes, Outstanding) {
-        let mut asked = self.ask_step((masters, whom), key, step);
-        let mut votes = Votes::of(masters.len(), whom);
-        let most_say = |votes: &Votes, how| votes.count(|vote| vote.ended == how) >= votes.most();
-        gather(&mut asked, &mut votes, vote, |votes| {
-            let is_done = match (step.next, step.replaces) {
-                (None, _) => most_say(votes, EndedHold::Yes) || most_say(votes, EndedHold::Nobody),
-                (Some(_), true) => votes.have_replaced() || most_say(votes, EndedHold::Nobody),
-                (Some(_), false) => votes.have_won(),
+    ) -> (Votes, PendingReplies) {
+        let mut pending = self.send_step((masters, targets), key, step);
+        let mut votes = Votes::new(masters.len(), targets);
+        let majority_reports = |votes: &Votes, target_state| {
+            votes.count(|master_vote| master_vote.target_state == target_state) >= votes.majority()
+        };
+        collect_votes(&mut pending, &mut votes, parse_ballot_reply, |votes| {
+            let is_done = match (step.new_value, step.replaces) {
+                (None, _) => {
+                    majority_reports(votes, TargetState::Matched) || majority_reports(votes, TargetState::Free)
+                }
+                (Some(_), true) => votes.has_replace_majority() || majority_reports(votes, TargetState::Free),
+                (Some(_), false) => votes.has_write_majority(),
             };
-            is_done || votes.are_lost()
+            is_done || votes.has_majority_holder()
         })
         .await;
-        (votes, asked)
+        (votes, pending)
     }
 
     /// Processes outstanding replies in the background, and undoes late writes of `value` unless it is still the key's current value. While
     /// a majority is outstanding, the next step on the key waits, because their late writes could undo it.
-    pub fn hear_late<C: Caller>(
+    pub fn process_late_replies<C: Caller>(
         self: &Arc<Self>,
-        place: &mut StepPlace,
+        guard: &mut StepGuard,
         masters: &[C],
-        mut asked: Outstanding,
+        mut pending: PendingReplies,
         value: &[u8],
     ) {
-        let few = (masters.len() - 1) / 2;
-        if asked.is_empty() {
+        let max_minority = (masters.len() - 1) / 2;
+        if pending.is_empty() {
             return;
         }
-        let (settled, settles) = watch::channel(asked.len() <= few);
-        if asked.len() > few {
-            place.spot().settles.push(settles);
+        let (settled_tx, settled_rx) = watch::channel(pending.len() <= max_minority);
+        if pending.len() > max_minority {
+            guard.state().pending_steps.push(settled_rx);
         }
-        let Some(spot) = self.open().get(&place.key).cloned() else { return };
-        let (quorum, key, value) = (self.clone(), place.key.clone(), value.to_vec());
+        let Some(state) = self.lock_key_states().get(&guard.key).cloned() else { return };
+        let (quorum, key, value) = (self.clone(), guard.key.clone(), value.to_vec());
         let masters: Vec<C> = masters.to_vec();
         tokio::task::spawn_local(async move {
             let mut written = Vec::new();
-            let mut late = Votes::of(masters.len(), ALL);
-            while let Some((at, said)) = asked.next().await {
-                late.0[at] = Some(vote(said));
-                if matches!(&late.0[at], Some(Word::Vote(Vote { is_written: true, .. }))) {
-                    written.push(at);
+            let mut late = Votes::new(masters.len(), ALL_MASTERS);
+            while let Some((index, response)) = pending.next().await {
+                late.0[index] = Some(parse_ballot_reply(response));
+                if matches!(&late.0[index], Some(MasterResponse::Vote(Vote { is_written: true, .. }))) {
+                    written.push(index);
                 }
-                if asked.len() > few {
+                if pending.len() > max_minority {
                     continue;
                 }
-                settled.send_replace(true);
-                for at in written.drain(..) {
-                    let spot = spot.lock().await;
-                    if spot.stands.as_deref() != Some(&*value) {
-                        quorum.take_back((&masters, &[at]), &key, &value).await;
+                settled_tx.send_replace(true);
+                for index in written.drain(..) {
+                    let state = state.lock().await;
+                    if state.current_value.as_deref() != Some(&*value) {
+                        quorum.undo_write((&masters, &[index]), &key, &value).await;
                     }
                 }
             }
-            drop(spot);
-            quorum.forget_idle(&key);
-            if late.newborn().iter().any(Option::is_some) {
-                quorum.founds(&masters, key.db, &mut late).await;
+            drop(state);
+            quorum.remove_if_idle(&key);
+            if late.new_run_ids().iter().any(Option::is_some) {
+                quorum.bootstrap(&masters, key.db, &mut late).await;
             }
         });
     }
 
     /// Records the `value` of a failed step, which masters may have written without confirming it, and starts to undo it in the background.
-    pub fn is_untold<C: Caller>(self: &Arc<Self>, masters: &[C], key: &LockKey, value: &[u8], lease_ms: Option<u64>) {
+    pub fn track_undelivered<C: Caller>(
+        self: &Arc<Self>,
+        masters: &[C],
+        key: &LockKey,
+        value: &[u8],
+        lease_ms: Option<u64>,
+    ) {
         let until = lease_ms.map(|ms| Instant::now() + Duration::from_millis(ms));
-        let mut untold = self.untold.lock().unwrap_or_else(PoisonError::into_inner);
-        untold.retain(|_, values| {
+        let mut undelivered = self.undelivered.lock().unwrap_or_else(PoisonError::into_inner);
+        undelivered.retain(|_, values| {
             values.retain(|(_, until)| until.is_none_or(|until| until > Instant::now()));
             !values.is_empty()
         });
-        if untold.len() < UNTOLD_MAX {
-            untold.entry(key.clone()).or_default().push((value.into(), until));
+        if undelivered.len() < MAX_UNDELIVERED_KEYS {
+            undelivered.entry(key.clone()).or_default().push((value.into(), until));
         }
         let (quorum, masters, key, value) = (self.clone(), masters.to_vec(), key.clone(), value.to_vec());
         tokio::task::spawn_local(async move {
-            quorum.take_back((&masters, ALL), &key, &value).await;
+            quorum.undo_write((&masters, ALL_MASTERS), &key, &value).await;
         });
     }
 
     /// Whether `value` comes from a failed step of this node and is not yet known to be deleted.
-    pub fn told_nobody(&self, key: &LockKey, value: &[u8]) -> bool {
-        let untold = self.untold.lock().unwrap_or_else(PoisonError::into_inner);
-        untold.get(key).is_some_and(|values| values.iter().any(|(untold, _)| **untold == *value))
+    pub fn is_undelivered(&self, key: &LockKey, value: &[u8]) -> bool {
+        let undelivered = self.undelivered.lock().unwrap_or_else(PoisonError::into_inner);
+        undelivered.get(key).is_some_and(|values| values.iter().any(|(undelivered, _)| **undelivered == *value))
     }
 
     /// Deletes this node's undelivered values for `key`. The next step would otherwise mistake one for a hold, although its fence may be
     /// lower than fences already returned to clients.
-    pub async fn forget_untold<C: Caller>(&self, masters: &[C], key: &LockKey) {
-        let untold = self.untold.lock().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
-        for (value, _) in untold.unwrap_or_default() {
-            let (votes, _) = self.ballot((masters, ALL), key, Step::ending(Ends::Value(&value), true)).await;
-            if votes
-                .count(|vote| vote.held.as_ref().is_none_or(|held| held.value != value || vote.ended == EndedHold::Yes))
-                < votes.most()
+    pub async fn undo_undelivered<C: Caller>(&self, masters: &[C], key: &LockKey) {
+        let undelivered = self.undelivered.lock().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
+        for (value, _) in undelivered.unwrap_or_default() {
+            let (votes, _) = self
+                .run_ballot((masters, ALL_MASTERS), key, Step::without_write(StepTarget::Value(&value), true))
+                .await;
+            if votes.count(|master_vote| {
+                master_vote
+                    .previous
+                    .as_ref()
+                    .is_none_or(|held| held.value != value || master_vote.target_state == TargetState::Matched)
+            }) < votes.majority()
             {
                 continue;
             }
-            let mut untold = self.untold.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(values) = untold.get_mut(key) {
+            let mut undelivered = self.undelivered.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(values) = undelivered.get_mut(key) {
                 values.retain(|(other, _)| *other != value);
                 if values.is_empty() {
-                    untold.remove(key);
+                    undelivered.remove(key);
                 }
             }
         }
     }
 
     /// Deletes `value` on each target master that still has it. Returns whether all of them confirmed that it is gone.
-    pub async fn take_back<C: Caller>(&self, (masters, whom): (&[C], Whom<'_>), key: &LockKey, value: &[u8]) -> bool {
-        let (votes, _) = self.ballot((masters, whom), key, Step::ending(Ends::Value(value), true)).await;
-        let is_gone =
-            |vote: &Vote| vote.ended == EndedHold::Yes || vote.held.as_ref().is_none_or(|held| *held.value != *value);
-        votes.count(is_gone) == whom.len().min(masters.len())
+    pub async fn undo_write<C: Caller>(
+        &self,
+        (masters, targets): (&[C], MasterIndices<'_>),
+        key: &LockKey,
+        value: &[u8],
+    ) -> bool {
+        let (votes, _) =
+            self.run_ballot((masters, targets), key, Step::without_write(StepTarget::Value(value), true)).await;
+        let is_gone = |master_vote: &Vote| {
+            master_vote.target_state == TargetState::Matched
+                || master_vote.previous.as_ref().is_none_or(|held| *held.value != *value)
+        };
+        votes.count(is_gone) == targets.len().min(masters.len())
     }
 }
 
 /// Collects replies until `is_decided` is true, all masters have replied or the timeout expires.
-pub async fn gather(
-    asked: &mut Outstanding,
+pub async fn collect_votes(
+    pending: &mut PendingReplies,
     votes: &mut Votes,
-    read: impl Fn(Result<Vec<u8>, CallError>) -> Word,
+    parse_vote_reply: impl Fn(Result<Vec<u8>, CallError>) -> MasterResponse,
     is_decided: impl Fn(&Votes) -> bool,
 ) {
-    let mut too_late = pin!(tokio::time::sleep(ANSWER_MAX));
+    let mut deadline = pin!(tokio::time::sleep(REPLY_TIMEOUT));
     poll_fn(|cx| {
         // Drain all ready replies first. This polls, and therefore sends, every request before a decision is made.
         loop {
-            match asked.poll_next_unpin(cx) {
-                Poll::Ready(Some((at, said))) => votes.0[at] = Some(read(said)),
+            match pending.poll_next_unpin(cx) {
+                Poll::Ready(Some((index, response))) => votes.0[index] = Some(parse_vote_reply(response)),
                 Poll::Ready(None) => return Poll::Ready(()),
                 Poll::Pending => break,
             }
         }
-        if is_decided(votes) { Poll::Ready(()) } else { too_late.as_mut().poll(cx) }
+        if is_decided(votes) { Poll::Ready(()) } else { deadline.as_mut().poll(cx) }
     })
     .await;
 }
 
 /// Waits for all replies until the timeout, and returns them indexed by master.
-pub async fn answers(mut asked: Outstanding, masters: usize) -> Vec<Option<Reply>> {
-    let mut answers: Vec<Option<Reply>> = (0..masters).map(|_| None).collect();
-    let hears = async {
-        while let Some((at, said)) = asked.next().await {
-            answers[at] = said.ok().and_then(|raw| Reply::read(&raw));
+pub async fn collect_replies(mut pending: PendingReplies, masters: usize) -> Vec<Option<Reply>> {
+    let mut replies: Vec<Option<Reply>> = (0..masters).map(|_| None).collect();
+    let receive_all = async {
+        while let Some((index, response)) = pending.next().await {
+            replies[index] = response.ok().and_then(|raw| Reply::parse(&raw));
         }
     };
-    let _ = tokio::time::timeout(ANSWER_MAX, hears).await;
-    answers
+    let _ = tokio::time::timeout(REPLY_TIMEOUT, receive_all).await;
+    replies
 }
 
 /// Parses one master's reply to `lua/ballot.lua`.
-fn vote(said: Result<Vec<u8>, CallError>) -> Word {
-    let Ok(raw) = said else { return Word::Silent };
-    let parts = match Reply::read(&raw) {
-        Some(Reply::Error(line)) => return refused(line),
+fn parse_ballot_reply(response: Result<Vec<u8>, CallError>) -> MasterResponse {
+    let Ok(raw) = response else { return MasterResponse::Silent };
+    let parts = match Reply::parse(&raw) {
+        Some(Reply::Error(line)) => return classify_error(line),
         Some(Reply::Array(parts)) => parts,
         _ => {
-            return Word::Refused("ERR unexpected reply to a lock script; is every master a Redis or Valkey?".into());
+            return MasterResponse::Refused(
+                "ERR unexpected reply to a lock script; is every master a Redis or Valkey?".into(),
+            );
         }
     };
     let [
-        Reply::Integer(ended),
+        Reply::Integer(target_code),
         Reply::Text(value),
         Reply::Integer(left),
         Reply::Integer(is_written),
         Reply::Integer(fence_max),
-        Reply::Integer(counts_in_ms),
-        Reply::Text(newborn),
+        Reply::Integer(guard_left_ms),
+        Reply::Text(new_run_id),
     ] = parts.as_slice()
     else {
-        return Word::Refused("ERR unexpected reply to a lock script; is every master a Redis or Valkey?".into());
+        return MasterResponse::Refused(
+            "ERR unexpected reply to a lock script; is every master a Redis or Valkey?".into(),
+        );
     };
     let number = |number: i64| u64::try_from(number).unwrap_or(0);
-    Word::Vote(Vote {
-        ended: ended_by(*ended),
-        held: (*left != -2).then(|| Held { value: value.as_slice().into(), left_ms: u64::try_from(*left).ok() }),
+    MasterResponse::Vote(Vote {
+        target_state: parse_target_state(*target_code),
+        previous: (*left != -2)
+            .then(|| HeldLock { value: value.as_slice().into(), left_ms: u64::try_from(*left).ok() }),
         is_written: *is_written == 1,
-        fence_max: number(*fence_max),
-        counts_in_ms: number(*counts_in_ms),
-        newborn: (!newborn.is_empty()).then(|| String::from_utf8_lossy(newborn).into()),
+        max_fence: number(*fence_max),
+        guard_left_ms: number(*guard_left_ms),
+        new_run_id: (!new_run_id.is_empty()).then(|| String::from_utf8_lossy(new_run_id).into()),
     })
 }
 
 /// Classifies an error reply. A transient error, such as from a loading, busy or demoted master, counts as no reply.
-pub fn refused(line: String) -> Word {
-    const PASSING: [&str; 6] = ["LOADING", "READONLY", "MASTERDOWN", "BUSY", "MISCONF", "NOREPLICAS"];
-    let is_passing = line.split(' ').next().is_some_and(|code| PASSING.contains(&code));
-    if is_passing { Word::Silent } else { Word::Refused(line) }
+pub fn classify_error(line: String) -> MasterResponse {
+    const TRANSIENT_ERRORS: [&str; 6] = ["LOADING", "READONLY", "MASTERDOWN", "BUSY", "MISCONF", "NOREPLICAS"];
+    let is_transient = line.split(' ').next().is_some_and(|code| TRANSIENT_ERRORS.contains(&code));
+    if is_transient { MasterResponse::Silent } else { MasterResponse::Refused(line) }
 }
 
 /// Parses a script's result code for the targeted hold.
-pub fn ended_by(number: i64) -> EndedHold {
+pub fn parse_target_state(number: i64) -> TargetState {
     match number {
-        1 => EndedHold::Yes,
-        -1 => EndedHold::Nobody,
-        -2 => EndedHold::Data,
-        _ => EndedHold::Another,
+        1 => TargetState::Matched,
+        -1 => TargetState::Free,
+        -2 => TargetState::Data,
+        _ => TargetState::OtherHold,
     }
 }
 
 /// Counts one request in flight on a master until it is dropped.
-struct OneMore(Arc<AtomicUsize>);
+struct InFlightGuard(Arc<AtomicUsize>);
 
-impl OneMore {
-    fn of(count: &Arc<AtomicUsize>) -> Option<OneMore> {
-        if count.load(Ordering::Relaxed) >= UNDER_WAY_MAX {
+impl InFlightGuard {
+    fn try_acquire(count: &Arc<AtomicUsize>) -> Option<InFlightGuard> {
+        if count.load(Ordering::Relaxed) >= MAX_IN_FLIGHT {
             return None;
         }
         count.fetch_add(1, Ordering::Relaxed);
-        Some(OneMore(count.clone()))
+        Some(InFlightGuard(count.clone()))
     }
 }
 
-impl Drop for OneMore {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

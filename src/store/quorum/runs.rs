@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_util::FutureExt;
 use sha1_smol::Sha1;
 
-use super::round::MEMBERS_MAX;
+use super::round::MAX_MASTERS;
 use crate::domain::{Db, FastMap};
 use crate::protocol::args::encode_command;
 use crate::testing::injected_bug;
 use crate::upstream::call::{BindError, CallError, Caller, ServerRun};
 
 /// Placeholder for a server that reports no run ID. It is the same in every run.
-pub const UNNAMED: &str = "-";
+pub const UNKNOWN_RUN_ID: &str = "-";
 
 /// Calls `request` with a caller that is bound to the current run of `master`. A run ID from an earlier connection would make the master
 /// look restarted, and arm its guard again.
@@ -26,7 +26,7 @@ where
     let send = async move |bound| match bound {
         Ok((master, run)) => request(master, run).await,
         Err(BindError::Refused(reply)) => Ok(reply),
-        Err(BindError::Unavailable(why)) => Err(CallError::Unavailable(why)),
+        Err(BindError::Unavailable(reason)) => Err(CallError::Unavailable(reason)),
     };
     let mut binding = Box::pin(master.bind_to_run());
     if let Some(bound) = (&mut binding).now_or_never() {
@@ -39,7 +39,7 @@ where
 
 /// The run ID as it is stored in `lockgate:life`.
 pub fn run_id(run: &ServerRun) -> &[u8] {
-    run.id.as_deref().unwrap_or(UNNAMED.as_bytes())
+    run.id.as_deref().unwrap_or(UNKNOWN_RUN_ID.as_bytes())
 }
 
 /// Returns the remaining restart guard for `run`. Every lease that the master lost began before the run was first seen, so the guard counts
@@ -53,7 +53,7 @@ pub fn guard_left_ms(guard_ms: u64, run: &ServerRun) -> u64 {
 }
 
 /// A run ID for each master, in the order of the URL.
-pub type RunIds = [Option<Arc<[u8]>>; MEMBERS_MAX];
+pub type RunIds = [Option<Arc<[u8]>>; MAX_MASTERS];
 
 /// The run in which each master was last seen in use, for each database. A master is in use once its record says that it is not new.
 ///
@@ -61,30 +61,30 @@ pub type RunIds = [Option<Arc<[u8]>>; MEMBERS_MAX];
 /// so nodes share what they see through a marker in the master's script cache. Unlike a key, the marker survives `DEL` and never survives
 /// a restart. Losing it only keeps a guard in force.
 #[derive(Debug, Default)]
-pub struct SeenInUse(Mutex<FastMap<Db, RunIds>>);
+pub struct RunsInUse(Mutex<FastMap<Db, RunIds>>);
 
-impl SeenInUse {
-    fn open(&self) -> MutexGuard<'_, FastMap<Db, RunIds>> {
+impl RunsInUse {
+    fn lock(&self) -> MutexGuard<'_, FastMap<Db, RunIds>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the runs that this node has seen in use in `db`.
     pub fn runs(&self, db: Db) -> RunIds {
-        self.open().get(&db).cloned().unwrap_or_default()
+        self.lock().get(&db).cloned().unwrap_or_default()
     }
 
     /// Whether the master was seen in use in this run.
-    pub fn contains(&self, (db, at): (Db, usize), run: &ServerRun) -> bool {
-        self.open().get(&db).is_some_and(|runs| runs[at].as_deref() == Some(run_id(run)))
+    pub fn contains(&self, (db, index): (Db, usize), run: &ServerRun) -> bool {
+        self.lock().get(&db).is_some_and(|runs| runs[index].as_deref() == Some(run_id(run)))
     }
 
-    fn insert(&self, (db, at): (Db, usize), run: &ServerRun) {
-        self.open().entry(db).or_default()[at] = Some(run_id(run).into());
+    fn insert(&self, (db, index): (Db, usize), run: &ServerRun) {
+        self.lock().entry(db).or_default()[index] = Some(run_id(run).into());
     }
 
     /// Records that `master` is in use in this run, and leaves the marker for other nodes.
-    pub fn publish<C: Caller>(&self, (db, at): (Db, usize), master: &C, run: &ServerRun) {
-        self.insert((db, at), run);
+    pub fn publish<C: Caller>(&self, (db, index): (Db, usize), master: &C, run: &ServerRun) {
+        self.insert((db, index), run);
         let mut command = Vec::new();
         encode_command(&[b"EVAL", &marker(db, run)[..], b"0"], &mut command);
         tokio::task::spawn_local(master.call(command));
@@ -93,17 +93,17 @@ impl SeenInUse {
     /// Learns whether another node has seen `master` in use in this run.
     pub async fn refresh<C: Caller>(
         &self,
-        (db, at): (Db, usize),
+        (db, index): (Db, usize),
         master: &C,
         run: &ServerRun,
     ) -> Result<(), CallError> {
-        if self.contains((db, at), run) {
+        if self.contains((db, index), run) {
             return Ok(());
         }
         let mut command = Vec::new();
         encode_command(&["EVALSHA", &Sha1::from(marker(db, run)).digest().to_string(), "0"], &mut command);
         if master.call(command).await? == b":1\r\n" && !injected_bug("ignore-in-use-marker") {
-            self.insert((db, at), run);
+            self.insert((db, index), run);
         }
         Ok(())
     }

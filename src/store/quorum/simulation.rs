@@ -18,32 +18,32 @@ use fastrand::Rng;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
-use super::round::{Outstanding, Quorum, SaidByMaster};
-use crate::domain::{CallId, Fence, Level, LockKey, OwnerId, WallClock};
-use crate::locks::{Form, Grant, Standing};
+use super::round::{IndexedReply, PendingReplies, Quorum};
+use crate::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, WallClock};
+use crate::locks::{Grant, RankInput, ValueSpec};
 use crate::protocol::args::{args, encode_command};
-use crate::store::{Acquired, Ask, Outcome, Store, Times, Transfer};
+use crate::store::{AcquireAttempt, AcquireScriptReply, HoldOutcome, ScriptContext, Store, TransferRequest};
 use crate::upstream::call::{BindError, CallError, Caller, ServerRun};
 use crate::upstream::simulated::server::{Server, Snapshot};
 
 /// Unix time at the start of the simulation.
-const BEGIN_US: u64 = 1_763_740_000_000_000;
-const LEASE_MAX_MS: u64 = 2000;
+const START_US: u64 = 1_763_740_000_000_000;
+const MAX_LEASE_MS: u64 = 2000;
 
 /// The parameters of a simulation run.
 #[derive(Clone, Copy)]
-struct Plot {
-    lasts: Duration,
-    owners: usize,
+struct Scenario {
+    duration: Duration,
+    owner_count: usize,
     /// The longest pause before an owner retries a refused attempt.
     retry_max_ms: u64,
     /// The longest interval between two master faults.
-    faults_apart_ms: u64,
+    max_fault_interval_ms: u64,
     /// The longest time for which a master is unavailable or frozen.
     fault_max_ms: u64,
     /// Requests per thousand that lose their connection.
     lost_per_mille: u64,
-    steps_clocks: bool,
+    has_clock_jumps: bool,
     /// The length of the restart guard.
     guard_ms: u64,
     /// Whether one master also loses or corrupts single keys and replies with errors.
@@ -52,33 +52,33 @@ struct Plot {
     has_ties: bool,
 }
 
-const LONG: Plot = Plot {
-    lasts: Duration::from_secs(40),
-    owners: 6,
+const LONG_SCENARIO: Scenario = Scenario {
+    duration: Duration::from_secs(40),
+    owner_count: 6,
     retry_max_ms: 200,
-    faults_apart_ms: 3000,
+    max_fault_interval_ms: 3000,
     fault_max_ms: 4000,
     lost_per_mille: 20,
-    steps_clocks: false,
-    guard_ms: LEASE_MAX_MS,
+    has_clock_jumps: false,
+    guard_ms: MAX_LEASE_MS,
     damages_one_master: false,
     has_ties: false,
 };
 /// Most requests in a long run are refusals that change nothing. A short run has many more faults per request.
-const SHORT: Plot = Plot {
-    lasts: Duration::from_secs(5),
-    owners: 3,
+const SHORT_SCENARIO: Scenario = Scenario {
+    duration: Duration::from_secs(5),
+    owner_count: 3,
     retry_max_ms: 900,
-    faults_apart_ms: 1500,
+    max_fault_interval_ms: 1500,
     fault_max_ms: 600,
     lost_per_mille: 80,
-    ..LONG
+    ..LONG_SCENARIO
 };
 
 struct Master {
     server: RefCell<Server>,
     /// Incremented on each restart.
-    life: Cell<u64>,
+    run_number: Cell<u64>,
     /// When the current run started.
     started: Cell<Instant>,
     /// The last recorded end of the restart guard, in Unix ms.
@@ -87,85 +87,91 @@ struct Master {
     error: Cell<Option<&'static str>>,
     was_emptied: Cell<bool>,
     /// Requests fail until this time.
-    away_until: Cell<Instant>,
+    unavailable_until: Cell<Instant>,
     /// Requests are delayed until this time.
-    stands_until: Cell<Instant>,
+    frozen_until: Cell<Instant>,
 }
 
-struct World {
-    plot: Plot,
+struct Simulation {
+    scenario: Scenario,
     /// Whether every request is printed.
-    is_told: bool,
+    is_verbose: bool,
     masters: Vec<Master>,
     rng: RefCell<Rng>,
-    begun: Instant,
+    started_at: Instant,
     /// Whether fault injection is off.
-    is_calm: Cell<bool>,
+    faults_disabled: Cell<bool>,
     /// Whether nodes notice a restart immediately, which is the best case for health probes.
     has_probes: bool,
     /// Extra latency for every reply.
     reply_delay: Cell<Duration>,
 }
 
-impl World {
-    fn between(&self, from: u64, until: u64) -> u64 {
+impl Simulation {
+    fn random_range(&self, from: u64, until: u64) -> u64 {
         self.rng.borrow_mut().u64(from..until)
     }
 
     /// Draws a random duration in ms, rounded up if the scenario has ties.
-    fn span(&self, from: u64, until: u64) -> u64 {
-        let ms = self.between(from, until);
-        if self.plot.has_ties { ms.next_multiple_of(250) } else { ms }
+    fn random_duration_ms(&self, from: u64, until: u64) -> u64 {
+        let ms = self.random_range(from, until);
+        if self.scenario.has_ties { ms.next_multiple_of(250) } else { ms }
     }
 
     fn chance(&self, per_mille: u64) -> bool {
-        !self.is_calm.get() && self.between(0, 1000) < per_mille
+        !self.faults_disabled.get() && self.random_range(0, 1000) < per_mille
     }
 
     fn now_us(&self) -> u64 {
-        BEGIN_US + u64::try_from(self.begun.elapsed().as_micros()).expect("the run is short")
+        START_US + u64::try_from(self.started_at.elapsed().as_micros()).expect("the run is short")
     }
 }
 
 /// A node's simulated link to one master, or to all of them.
 #[derive(Clone)]
-struct Way {
-    world: Rc<World>,
-    at: usize,
+struct SimulatedLink {
+    sim: Rc<Simulation>,
+    master_index: usize,
     /// The client ID of the connection, and the master's run in which it was opened.
-    link: Rc<Cell<Option<(u64, u64)>>>,
+    connection: Rc<Cell<Option<(u64, u64)>>>,
     /// If set, requests fail unless the master is still in this run.
-    bound_to: Option<u64>,
-    all: Option<Rc<[Way]>>,
+    bound_run: Option<u64>,
+    master_links: Option<Rc<[SimulatedLink]>>,
 }
 
-impl Way {
-    fn to_all(world: &Rc<World>) -> Way {
-        let one = |at| Way { world: world.clone(), at, link: Rc::default(), bound_to: None, all: None };
-        let all: Rc<[Way]> = (0..world.masters.len()).map(one).collect();
-        Way { all: Some(all.clone()), ..all[0].clone() }
+impl SimulatedLink {
+    fn to_quorum(sim: &Rc<Simulation>) -> SimulatedLink {
+        let one = |index| SimulatedLink {
+            sim: sim.clone(),
+            master_index: index,
+            connection: Rc::default(),
+            bound_run: None,
+            master_links: None,
+        };
+        let all: Rc<[SimulatedLink]> = (0..sim.masters.len()).map(one).collect();
+        SimulatedLink { master_links: Some(all.clone()), ..all[0].clone() }
     }
 
     fn run_id(&self) -> String {
-        format!("life-{}-{}", self.at, self.world.masters[self.at].life.get())
+        format!("life-{}-{}", self.master_index, self.sim.masters[self.master_index].run_number.get())
     }
 
     /// Executes `request` on the master immediately, without faults.
-    fn runs(&self, request: &[u8]) -> Vec<u8> {
-        let master = &self.world.masters[self.at];
+    fn execute(&self, request: &[u8]) -> Vec<u8> {
+        let master = &self.sim.masters[self.master_index];
         let mut server = master.server.borrow_mut();
-        server.set_time(self.world.now_us());
-        let client = match self.link.get() {
-            Some((client, life)) if life == master.life.get() => client,
+        server.set_time(self.sim.now_us());
+        let client = match self.connection.get() {
+            Some((client, future)) if future == master.run_number.get() => client,
             _ => {
-                let client = server.connects();
-                self.link.set(Some((client, master.life.get())));
+                let client = server.connect();
+                self.connection.set(Some((client, master.run_number.get())));
                 client
             }
         };
         // Discard the changes that a restart caused.
         server.take_changes();
-        server.hears(client, request);
+        server.receive(client, request);
         for change in server.take_changes() {
             checks::check_guard(&change, &self.run_id());
             if let Some(until_ms) = checks::guard_end_ms(&change) {
@@ -173,76 +179,80 @@ impl Way {
             }
         }
         let reply = server.take_output(client);
-        checks::count_ties(request, &reply, master.guard_until_ms.get() == self.world.now_us() / 1000);
-        if self.world.is_told && !reply.starts_with(b"-NOSCRIPT") {
-            let words: Vec<_> = args(request).skip(3).filter(|word| !word.starts_with(b"lockgate:")).collect();
-            let (at, words) = (self.world.begun.elapsed(), words.join(&b' '));
-            eprintln!("{at:?} master {}: {} => {}", self.at, words.escape_ascii(), reply.escape_ascii());
+        checks::count_ties(request, &reply, master.guard_until_ms.get() == self.sim.now_us() / 1000);
+        if self.sim.is_verbose && !reply.starts_with(b"-NOSCRIPT") {
+            let argv: Vec<_> = args(request).skip(3).filter(|arg| !arg.starts_with(b"lockgate:")).collect();
+            let (index, argv) = (self.sim.started_at.elapsed(), argv.join(&b' '));
+            eprintln!("{index:?} master {}: {} => {}", self.master_index, argv.escape_ascii(), reply.escape_ascii());
         }
         reply
     }
 }
 
-impl Caller for Way {
+impl Caller for SimulatedLink {
     fn masters(&self) -> Option<&[Self]> {
-        self.all.as_deref()
+        self.master_links.as_deref()
     }
 
     fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
-        let way = self.clone();
+        let link = self.clone();
         async move {
-            let (world, master) = (&way.world, &way.world.masters[way.at]);
-            if way.link.get().is_none_or(|(_, life)| life != master.life.get()) {
-                let ping = way.call(b"*1\r\n$4\r\nPING\r\n".to_vec()).await;
+            let (sim, master) = (&link.sim, &link.sim.masters[link.master_index]);
+            if link.connection.get().is_none_or(|(_, run_number)| run_number != master.run_number.get()) {
+                let ping = link.call(b"*1\r\n$4\r\nPING\r\n".to_vec()).await;
                 ping.map_err(|error| BindError::Unavailable(error.to_string()))?;
             }
-            let Some((_, life)) = way.link.get().filter(|(_, life)| *life == master.life.get()) else {
+            let Some((_, run_number)) =
+                link.connection.get().filter(|(_, run_number)| *run_number == master.run_number.get())
+            else {
                 return Err(BindError::Unavailable("no link".into()));
             };
-            let observed_for = if world.has_probes { master.started.get().elapsed() } else { Duration::ZERO };
-            let run = ServerRun { id: Some(way.run_id().as_bytes().into()), observed_for };
-            Ok((Way { bound_to: Some(life), ..way.clone() }, run))
+            let observed_for = if sim.has_probes { master.started.get().elapsed() } else { Duration::ZERO };
+            let run = ServerRun { id: Some(link.run_id().as_bytes().into()), observed_for };
+            Ok((SimulatedLink { bound_run: Some(run_number), ..link.clone() }, run))
         }
     }
 
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-        let (way, world) = (self.clone(), self.world.clone());
-        let slow = if world.chance(30) { 4_000_000 } else { 3000 };
+        let (link, sim) = (self.clone(), self.sim.clone());
+        let max_delay_us = if sim.chance(30) { 4_000_000 } else { 3000 };
         // With ties, a request takes 0 or 250 ms each way.
-        let trip_us = || match world.plot.has_ties {
-            true => 250_000 * u64::from(world.chance(60)),
-            false => world.between(50, slow),
+        let trip_us = || match sim.scenario.has_ties {
+            true => 250_000 * u64::from(sim.chance(60)),
+            false => sim.random_range(50, max_delay_us),
         };
-        let (there_us, back_us) = (trip_us(), trip_us());
-        let (is_lost, runs_first, is_doubled) =
-            (world.chance(world.plot.lost_per_mille), world.chance(500), world.chance(10));
-        let life = world.masters[self.at].life.get();
+        let (request_delay_us, reply_delay_us) = (trip_us(), trip_us());
+        let (is_lost, runs_first, is_duplicated) =
+            (sim.chance(sim.scenario.lost_per_mille), sim.chance(500), sim.chance(10));
+        let run_number = sim.masters[self.master_index].run_number.get();
         async move {
-            let master = &world.masters[way.at];
-            if master.away_until.get() > Instant::now() {
+            let master = &sim.masters[link.master_index];
+            if master.unavailable_until.get() > Instant::now() {
                 return Err(CallError::Unavailable("away".into()));
             }
-            tokio::time::sleep(Duration::from_micros(there_us)).await;
-            tokio::time::sleep_until(master.stands_until.get()).await;
-            let is_new_link = way.link.get().is_none_or(|(_, known)| known != life);
+            tokio::time::sleep(Duration::from_micros(request_delay_us)).await;
+            tokio::time::sleep_until(master.frozen_until.get()).await;
+            let is_new_link = link.connection.get().is_none_or(|(_, known)| known != run_number);
             // A restart drops requests on existing links. A request that was waiting for a new link reaches the restarted master.
-            if master.away_until.get() > Instant::now() || (master.life.get() != life && !is_new_link) {
+            if master.unavailable_until.get() > Instant::now()
+                || (master.run_number.get() != run_number && !is_new_link)
+            {
                 return Err(CallError::Lost("the link broke".into()));
             }
             if is_lost && !runs_first {
                 return Err(CallError::Lost("the link broke".into()));
             }
-            if way.bound_to.is_some_and(|life| life != master.life.get()) {
+            if link.bound_run.is_some_and(|run_number| run_number != master.run_number.get()) {
                 return Err(CallError::Lost("the link broke".into()));
             }
             if let Some(error) = master.error.get() {
                 return Ok(error.into());
             }
-            let reply = way.runs(&request);
-            if is_doubled {
-                way.runs(&request);
+            let reply = link.execute(&request);
+            if is_duplicated {
+                link.execute(&request);
             }
-            tokio::time::sleep(Duration::from_micros(back_us) + world.reply_delay.get()).await;
+            tokio::time::sleep(Duration::from_micros(reply_delay_us) + sim.reply_delay.get()).await;
             if is_lost { Err(CallError::Lost("the link broke".into())) } else { Ok(reply) }
         }
     }
@@ -257,50 +267,53 @@ struct Hold {
 }
 
 #[derive(Default)]
-struct Judge {
-    holds: RefCell<Option<Hold>>,
+struct SafetyChecker {
+    current_hold: RefCell<Option<Hold>>,
     /// The highest fence returned so far, and its owner. An owner that repeats its request keeps its fence.
-    highest: RefCell<(u64, String)>,
-    grants: Cell<u64>,
+    highest_fence: RefCell<(u64, String)>,
+    grant_count: Cell<u64>,
     /// Set if master clocks jump, because leases can then end early.
-    excuses_holders: bool,
+    allows_overlap: bool,
 }
 
-impl Judge {
+impl SafetyChecker {
     /// Records a grant and checks it. `before` is the highest fence that had been returned when `hold` was requested.
-    fn granted(&self, hold: Hold, before: &(u64, String)) {
+    fn record_grant(&self, hold: Hold, before: &(u64, String)) {
         let now = Instant::now();
-        let mut holds = self.holds.borrow_mut();
-        if let Some(other) = holds.as_ref().filter(|other| other.until > now && other.owner != hold.owner) {
-            assert!(self.excuses_holders, "{hold:?} was granted while {other:?} holds it");
+        let mut current_hold = self.current_hold.borrow_mut();
+        if let Some(other) = current_hold.as_ref().filter(|other| other.until > now && other.owner != hold.owner) {
+            assert!(self.allows_overlap, "{hold:?} was granted while {other:?} holds it");
         }
-        let told = (hold.fence.0, hold.owner.clone());
-        assert!(told == *before || told.0 > before.0, "{hold:?}: {before:?} was returned before this request");
-        let mut highest = self.highest.borrow_mut();
-        if told.0 > highest.0 {
-            *highest = told;
+        let returned_fence = (hold.fence.0, hold.owner.clone());
+        assert!(
+            returned_fence == *before || returned_fence.0 > before.0,
+            "{hold:?}: {before:?} was returned before this request"
+        );
+        let mut highest_fence = self.highest_fence.borrow_mut();
+        if returned_fence.0 > highest_fence.0 {
+            *highest_fence = returned_fence;
         }
-        self.grants.set(self.grants.get() + 1);
-        *holds = Some(hold);
+        self.grant_count.set(self.grant_count.get() + 1);
+        *current_hold = Some(hold);
     }
 
-    fn releases(&self, owner: &str) {
-        let mut holds = self.holds.borrow_mut();
-        if holds.as_ref().is_some_and(|hold| hold.owner == owner) {
-            *holds = None;
+    fn record_release(&self, owner: &str) {
+        let mut current_hold = self.current_hold.borrow_mut();
+        if current_hold.as_ref().is_some_and(|hold| hold.owner == owner) {
+            *current_hold = None;
         }
     }
 
     /// Records that the owner's lease may end as early as `until`.
-    fn shortened(&self, owner: &str, until: Instant) {
-        if let Some(hold) = self.holds.borrow_mut().as_mut().filter(|hold| hold.owner == owner) {
+    fn shorten_lease(&self, owner: &str, until: Instant) {
+        if let Some(hold) = self.current_hold.borrow_mut().as_mut().filter(|hold| hold.owner == owner) {
             hold.until = hold.until.min(until);
         }
     }
 
     /// Extends the owner's lease to `until` if it still holds the lock.
-    fn extended(&self, owner: &str, until: Instant) {
-        if let Some(hold) = self.holds.borrow_mut().as_mut().filter(|hold| hold.owner == owner) {
+    fn extend_lease(&self, owner: &str, until: Instant) {
+        if let Some(hold) = self.current_hold.borrow_mut().as_mut().filter(|hold| hold.owner == owner) {
             hold.until = hold.until.max(until);
         }
     }
@@ -310,102 +323,119 @@ fn valid_until(sent: Instant, lease_ms: u64) -> Instant {
     sent + Duration::from_millis(lease_ms.saturating_sub(lease_ms / 100 + 2))
 }
 
-fn times(world: &World) -> Times {
-    Times { sent_us: world.now_us(), knows_us: world.now_us(), left_over: None, stands: None }
+fn script_context(sim: &Simulation) -> ScriptContext {
+    ScriptContext { sent_us: sim.now_us(), known_until_us: sim.now_us(), stale_call: None, active_fence: None }
 }
 
-fn asks(call: CallId, owner: &str, lease_ms: u64) -> Ask {
+fn new_attempt(call: CallId, owner: &str, lease_ms: u64) -> AcquireAttempt {
     let owner = OwnerId::new(owner.as_bytes()).expect("a valid owner");
-    let standing = Standing { first_call: call, arrival_us: None, promote_after_us: 0, waits: false, claim_ms: 300 };
-    Ask { call, form: Form::Lock { owner, lease_ms, meta: Arc::default() }, level: Level::Normal, standing }
+    let rank_input =
+        RankInput { first_call: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: 300 };
+    AcquireAttempt {
+        call,
+        form: ValueSpec::Lock { owner, lease_ms, meta: Arc::default() },
+        level: PriorityLevel::Normal,
+        rank_input,
+    }
 }
 
 /// Simulates an owner that repeatedly acquires, holds and releases the lock, through any of `nodes`.
-async fn lives(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judge>, owner: String) {
-    lock_repeatedly(world, nodes, judge, owner, 0).await;
+async fn run_owner(sim: Rc<Simulation>, nodes: Vec<Rc<Store>>, checker: Rc<SafetyChecker>, owner: String) {
+    lock_repeatedly(sim, nodes, checker, owner, 0).await;
 }
 
 /// Like [`run_owner`], with pauses of up to `idle_max_ms` between attempts.
-async fn lock_repeatedly(world: Rc<World>, nodes: Vec<Rc<Store>>, judge: Rc<Judge>, owner: String, idle_max_ms: u64) {
-    let (way, key, mut call) = (Way::to_all(&world), LockKey::new(0, b"job"), BEGIN_US + world.between(0, 1 << 30));
-    let any_node = || nodes[world.rng.borrow_mut().usize(..nodes.len())].clone();
+async fn lock_repeatedly(
+    sim: Rc<Simulation>,
+    nodes: Vec<Rc<Store>>,
+    checker: Rc<SafetyChecker>,
+    owner: String,
+    idle_max_ms: u64,
+) {
+    let (link, key, mut call) =
+        (SimulatedLink::to_quorum(&sim), LockKey::new(0, b"job"), START_US + sim.random_range(0, 1 << 30));
+    let any_node = || nodes[sim.rng.borrow_mut().usize(..nodes.len())].clone();
     let mut idle_ms = 0;
-    while !world.is_calm.get() {
+    while !sim.faults_disabled.get() {
         if idle_max_ms > 0 {
             tokio::time::sleep(Duration::from_millis(idle_ms)).await;
-            idle_ms = world.span(idle_max_ms / 4, idle_max_ms);
+            idle_ms = sim.random_duration_ms(idle_max_ms / 4, idle_max_ms);
         }
         let store = any_node();
         call += 1;
-        let lease_ms = world.span(50, LEASE_MAX_MS);
-        let ask = asks(CallId(call), &owner, lease_ms);
-        let (sent, before) = (Instant::now(), judge.highest.borrow().clone());
-        let grant = match store.acquire(&way, &key, &ask, &[], times(&world), false).await {
-            Ok(Acquired::Granted(grant, _) | Acquired::Repeated(grant, _)) => grant,
+        let lease_ms = sim.random_duration_ms(50, MAX_LEASE_MS);
+        let attempt = new_attempt(CallId(call), &owner, lease_ms);
+        let (sent, before) = (Instant::now(), checker.highest_fence.borrow().clone());
+        let grant = match store.acquire(&link, &key, &attempt, &[], script_context(&sim), false).await {
+            Ok(AcquireScriptReply::Granted(grant, _) | AcquireScriptReply::Repeated(grant, _)) => grant,
             _ => {
-                tokio::time::sleep(Duration::from_millis(world.span(1, world.plot.retry_max_ms))).await;
+                tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(1, sim.scenario.retry_max_ms))).await;
                 continue;
             }
         };
-        judge.granted(Hold { owner: owner.clone(), fence: grant.fence, until: valid_until(sent, lease_ms) }, &before);
-        let heir = holds(&world, &store, &judge, (&way, &key), (&owner, grant, lease_ms)).await;
-        judge.releases(&owner);
-        judge.releases(&heir);
-        if world.chance(200) {
+        checker.record_grant(
+            Hold { owner: owner.clone(), fence: grant.fence, until: valid_until(sent, lease_ms) },
+            &before,
+        );
+        let final_owner = use_lock(&sim, &store, &checker, (&link, &key), (&owner, grant, lease_ms)).await;
+        checker.record_release(&owner);
+        checker.record_release(&final_owner);
+        if sim.chance(200) {
             // The owner crashes without releasing.
             continue;
         }
         let store = any_node();
-        for owner in std::iter::once(&owner).chain((heir != owner).then_some(&heir)) {
-            while let Err(_) | Ok(crate::store::Freed { outcome: Outcome::Released, .. }) =
-                store.release(&way, &key, Some(owner.as_bytes()), None, &[], times(&world), false).await
+        for owner in std::iter::once(&owner).chain((final_owner != owner).then_some(&final_owner)) {
+            while let Err(_) | Ok(crate::store::ReleaseScriptReply { outcome: HoldOutcome::Applied, .. }) =
+                store.release(&link, &key, Some(owner.as_bytes()), None, &[], script_context(&sim), false).await
             {
-                tokio::time::sleep(Duration::from_millis(world.span(1, 50))).await;
+                tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(1, 50))).await;
             }
         }
     }
 }
 
 /// Randomly renews or extends a held lock, or transfers it to another name of the same client. Returns the final owner name.
-async fn holds(
-    world: &World,
+async fn use_lock(
+    sim: &Simulation,
     store: &Store,
-    judge: &Judge,
-    (way, key): (&Way, &LockKey),
+    checker: &SafetyChecker,
+    (link, key): (&SimulatedLink, &LockKey),
     (owner, mut grant, lease_ms): (&str, Grant, u64),
 ) -> String {
     let mut name = owner.to_owned();
-    for _ in 0..world.between(0, 3) {
-        tokio::time::sleep(Duration::from_millis(world.span(0, lease_ms))).await;
-        let (lease_ms, sent) = (world.span(50, LEASE_MAX_MS), Instant::now());
-        match world.between(0, 5) {
+    for _ in 0..sim.random_range(0, 3) {
+        tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(0, lease_ms))).await;
+        let (lease_ms, sent) = (sim.random_duration_ms(50, MAX_LEASE_MS), Instant::now());
+        match sim.random_range(0, 5) {
             0 => {
                 // EXTEND can shorten the lease, even if its reply is lost.
-                judge.shortened(&name, valid_until(sent, lease_ms));
-                if let Ok(Outcome::Released) = store.extend(way, key, name.as_bytes(), None, lease_ms, false).await {
-                    judge.extended(&name, valid_until(sent, lease_ms));
+                checker.shorten_lease(&name, valid_until(sent, lease_ms));
+                if let Ok(HoldOutcome::Applied) = store.extend(link, key, name.as_bytes(), None, lease_ms, false).await
+                {
+                    checker.extend_lease(&name, valid_until(sent, lease_ms));
                 }
             }
             1 => {
-                let (to, before) = (format!("{name}+"), judge.highest.borrow().clone());
-                let transfer = Transfer {
+                let (to, before) = (format!("{name}+"), checker.highest_fence.borrow().clone());
+                let transfer = TransferRequest {
                     from: name.as_bytes(),
                     fence: Some(grant.fence),
                     to: to.as_bytes(),
                     lease_ms: Some(lease_ms),
-                    call: CallId(world.now_us()),
-                    now_ms: world.now_us() / 1000,
+                    call: CallId(sim.now_us()),
+                    now_ms: sim.now_us() / 1000,
                 };
                 // The old name stops holding the lock here, and the new one holds it only once the reply confirms the transfer.
-                judge.releases(&name);
-                let Ok(Some(moved)) = store.transfer(way, key, &transfer, false).await else { return to };
+                checker.record_release(&name);
+                let Ok(Some(moved)) = store.transfer(link, key, &transfer, false).await else { return to };
                 (name, grant) = (to, moved.grant);
                 let until = valid_until(sent, lease_ms);
-                judge.granted(Hold { owner: name.clone(), fence: grant.fence, until }, &before);
+                checker.record_grant(Hold { owner: name.clone(), fence: grant.fence, until }, &before);
             }
             _ => {
-                if let Ok(true) = store.renew(way, key, &grant.value, lease_ms).await {
-                    judge.extended(&name, valid_until(sent, lease_ms));
+                if let Ok(true) = store.renew(link, key, &grant.value, lease_ms).await {
+                    checker.extend_lease(&name, valid_until(sent, lease_ms));
                 }
             }
         }
@@ -414,149 +444,149 @@ async fn holds(
 }
 
 /// Injects random master faults: outages, freezes, restarts and clock jumps.
-async fn misfortunes(world: Rc<World>, nodes: Vec<Rc<Store>>) {
-    let Plot { faults_apart_ms, fault_max_ms, steps_clocks, .. } = world.plot;
+async fn inject_faults(sim: Rc<Simulation>, nodes: Vec<Rc<Store>>) {
+    let Scenario { max_fault_interval_ms, fault_max_ms, has_clock_jumps, .. } = sim.scenario;
     // Every run includes an empty restart and a frozen master.
-    let mut certain = if world.chance(500) { vec![1, 2] } else { vec![2, 1] };
-    while !world.is_calm.get() {
-        tokio::time::sleep(Duration::from_millis(world.span(100, faults_apart_ms))).await;
-        let count = world.masters.len() as u64;
-        let master = &world.masters[usize::try_from(world.between(0, count)).expect("a small index")];
-        let until = Instant::now() + Duration::from_millis(world.span(10, fault_max_ms));
-        match certain.pop().unwrap_or_else(|| world.between(0, if steps_clocks { 5 } else { 4 })) {
-            0 => master.away_until.set(until),
-            1 => master.stands_until.set(until),
+    let mut required_faults = if sim.chance(500) { vec![1, 2] } else { vec![2, 1] };
+    while !sim.faults_disabled.get() {
+        tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(100, max_fault_interval_ms))).await;
+        let count = sim.masters.len() as u64;
+        let master = &sim.masters[usize::try_from(sim.random_range(0, count)).expect("a small index")];
+        let until = Instant::now() + Duration::from_millis(sim.random_duration_ms(10, fault_max_ms));
+        match required_faults.pop().unwrap_or_else(|| sim.random_range(0, if has_clock_jumps { 5 } else { 4 })) {
+            0 => master.unavailable_until.set(until),
+            1 => master.frozen_until.set(until),
             kind @ (2 | 3) => {
                 let mut server = master.server.borrow_mut();
                 // If all data is lost, only a node that has seen the quorum in use can distinguish it from a new one.
-                let has_seen_it = |node: &Rc<Store>| node.quorum.seen_in_use.runs(0).iter().any(Option::is_some);
+                let has_seen_quorum = |node: &Rc<Store>| node.quorum.runs_in_use.runs(0).iter().any(Option::is_some);
                 // A deleted record looks like an operator's reset, regardless of what the nodes have seen.
-                let is_remembered = (!world.plot.damages_one_master && nodes.iter().all(has_seen_it))
-                    || world.masters.iter().any(|other| !std::ptr::eq(other, master) && !other.was_emptied.get());
+                let is_remembered = (!sim.scenario.damages_one_master && nodes.iter().all(has_seen_quorum))
+                    || sim.masters.iter().any(|other| !std::ptr::eq(other, master) && !other.was_emptied.get());
                 let is_emptied = kind == 2 && is_remembered;
                 master.was_emptied.set(master.was_emptied.get() || is_emptied);
                 let kept = if is_emptied { Snapshot::default() } else { server.snapshot() };
-                server.is_replaced(kept);
-                master.life.set(master.life.get() + 1);
+                server.replace_with(kept);
+                master.run_number.set(master.run_number.get() + 1);
                 master.started.set(Instant::now());
-                master.away_until.set(until);
+                master.unavailable_until.set(until);
             }
             _ => {
-                let jump_us = world.between(0, 5_000_000);
-                master.server.borrow_mut().set_time(world.now_us() + jump_us);
+                let jump_us = sim.random_range(0, 5_000_000);
+                master.server.borrow_mut().set_time(sim.now_us() + jump_us);
             }
         }
     }
 }
 
 /// Creates a simulation with new masters and fault injection off.
-fn begins(seed: u64) -> Rc<World> {
-    begins_with(seed, LONG)
+fn new_simulation(seed: u64) -> Rc<Simulation> {
+    new_simulation_with(seed, LONG_SCENARIO)
 }
 
-fn begins_with(seed: u64, plot: Plot) -> Rc<World> {
+fn new_simulation_with(seed: u64, scenario: Scenario) -> Rc<Simulation> {
     fastrand::seed(seed);
-    let (mut rng, begun) = (Rng::with_seed(seed), Instant::now());
+    let (mut rng, started_at) = (Rng::with_seed(seed), Instant::now());
     let count = if rng.bool() { 3 } else { 5 };
     let master = |_| Master {
         server: RefCell::default(),
-        life: Cell::new(1),
-        started: Cell::new(begun),
+        run_number: Cell::new(1),
+        started: Cell::new(started_at),
         guard_until_ms: Cell::new(0),
         error: Cell::new(None),
         was_emptied: Cell::new(false),
-        away_until: Cell::new(begun),
-        stands_until: Cell::new(begun),
+        unavailable_until: Cell::new(started_at),
+        frozen_until: Cell::new(started_at),
     };
     let masters = (0..count).map(master).collect();
-    Rc::new(World {
-        plot,
-        is_told: std::env::var_os("LOCKGATE_SEED").is_some(),
+    Rc::new(Simulation {
+        scenario,
+        is_verbose: std::env::var_os("LOCKGATE_SEED").is_some(),
         masters,
         rng: RefCell::new(rng),
-        begun,
-        is_calm: Cell::new(true),
+        started_at,
+        faults_disabled: Cell::new(true),
         has_probes: seed % 2 == 1,
         reply_delay: Cell::default(),
     })
 }
 
-fn runs<T>(life: impl Future<Output = T>) -> T {
+fn block_on_paused<T>(future: impl Future<Output = T>) -> T {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
-    LocalSet::new().block_on(&runtime, life)
+    LocalSet::new().block_on(&runtime, future)
 }
 
 /// Starts a node whose clock is skewed and jumps, unless the scenario has ties.
-fn start_node(world: &Rc<World>, number: usize) -> Rc<Store> {
-    let (begun, skew) = (world.begun, Arc::new(AtomicI64::new(0)));
+fn start_node(sim: &Rc<Simulation>, number: usize) -> Rc<Store> {
+    let (started_at, skew) = (sim.started_at, Arc::new(AtomicI64::new(0)));
     let clock = WallClock::new({
         let skew = skew.clone();
         move || {
-            let us = u64::try_from(begun.elapsed().as_micros()).expect("the run is short");
-            (BEGIN_US + us).saturating_add_signed(skew.load(Ordering::Relaxed))
+            let us = u64::try_from(started_at.elapsed().as_micros()).expect("the run is short");
+            (START_US + us).saturating_add_signed(skew.load(Ordering::Relaxed))
         }
     });
     let store = Rc::new(Store::new(format!("n{number}").as_str().into(), clock, 1000));
-    store.guards_for(world.plot.guard_ms);
-    if !world.plot.has_ties {
-        let world = world.clone();
-        let step = move |world: &World, max_us: i64| {
-            skew.fetch_add(world.rng.borrow_mut().i64(-max_us..max_us), Ordering::Relaxed);
+    store.set_restart_guard_ms(sim.scenario.guard_ms);
+    if !sim.scenario.has_ties {
+        let sim = sim.clone();
+        let step = move |sim: &Simulation, max_us: i64| {
+            skew.fetch_add(sim.rng.borrow_mut().i64(-max_us..max_us), Ordering::Relaxed);
         };
-        step(&world, 5_000_000);
+        step(&sim, 5_000_000);
         tokio::task::spawn_local(async move {
             loop {
-                tokio::time::sleep(Duration::from_millis(world.between(100, 5000))).await;
-                step(&world, 2_000_000);
+                tokio::time::sleep(Duration::from_millis(sim.random_range(100, 5000))).await;
+                step(&sim, 2_000_000);
             }
         });
     }
     store
 }
 
-fn plays(seed: u64, plot: Plot) -> u64 {
-    runs(async move {
-        let world = begins_with(seed, plot);
-        let judge = Rc::new(Judge { excuses_holders: plot.steps_clocks, ..Judge::default() });
-        let nodes: Vec<_> = (0..4).map(|number| start_node(&world, number)).collect();
+fn run_scenario(seed: u64, scenario: Scenario) -> u64 {
+    block_on_paused(async move {
+        let sim = new_simulation_with(seed, scenario);
+        let checker = Rc::new(SafetyChecker { allows_overlap: scenario.has_clock_jumps, ..SafetyChecker::default() });
+        let nodes: Vec<_> = (0..4).map(|number| start_node(&sim, number)).collect();
         let (idle, busy) = nodes.split_last().expect("there are four nodes");
-        world.is_calm.set(false);
-        let people = (0..plot.owners).map(|owner| {
-            let own = if world.chance(500) { busy.to_vec() } else { vec![busy[owner % busy.len()].clone()] };
-            lives(world.clone(), own, judge.clone(), format!("w{owner}"))
+        sim.faults_disabled.set(false);
+        let tasks = (0..scenario.owner_count).map(|owner| {
+            let own = if sim.chance(500) { busy.to_vec() } else { vec![busy[owner % busy.len()].clone()] };
+            run_owner(sim.clone(), own, checker.clone(), format!("w{owner}"))
         });
-        let mut people: Vec<_> = people.map(tokio::task::spawn_local).collect();
-        let idle_max_ms = u64::try_from(plot.lasts.as_millis()).expect("the run is short");
-        let rarely = lock_repeatedly(world.clone(), vec![idle.clone()], judge.clone(), "idle".into(), idle_max_ms);
-        people.push(tokio::task::spawn_local(rarely));
-        if plot.damages_one_master {
-            people.push(tokio::task::spawn_local(damage::damage_one_master(world.clone())));
+        let mut tasks: Vec<_> = tasks.map(tokio::task::spawn_local).collect();
+        let idle_max_ms = u64::try_from(scenario.duration.as_millis()).expect("the run is short");
+        let idle_client = lock_repeatedly(sim.clone(), vec![idle.clone()], checker.clone(), "idle".into(), idle_max_ms);
+        tasks.push(tokio::task::spawn_local(idle_client));
+        if scenario.damages_one_master {
+            tasks.push(tokio::task::spawn_local(damage::damage_one_master(sim.clone())));
         }
-        people.push(tokio::task::spawn_local(misfortunes(world.clone(), nodes.clone())));
-        tokio::time::sleep(plot.lasts).await;
-        world.is_calm.set(true);
-        for one in people {
+        tasks.push(tokio::task::spawn_local(inject_faults(sim.clone(), nodes.clone())));
+        tokio::time::sleep(scenario.duration).await;
+        sim.faults_disabled.set(true);
+        for one in tasks {
             one.await.expect("no task panics");
         }
-        tokio::time::sleep(Duration::from_millis(2 * LEASE_MAX_MS + 20_000)).await;
-        checks::check_leftovers(&world);
-        checks::check_liveness(&world, &nodes).await;
-        judge.grants.get()
+        tokio::time::sleep(Duration::from_millis(2 * MAX_LEASE_MS + 20_000)).await;
+        checks::check_leftovers(&sim);
+        checks::check_liveness(&sim, &nodes).await;
+        checker.grant_count.get()
     })
 }
 
-fn each_seed(usual: u64, play: impl Fn(u64) -> u64) {
+fn each_seed(default_seeds: u64, run_seed: impl Fn(u64) -> u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = number("LOCKGATE_FIRST_SEED").unwrap_or(0);
     let seeds = match number("LOCKGATE_SEED") {
         Some(seed) => seed..seed + 1,
-        None => first..first + number("LOCKGATE_SEEDS").unwrap_or(usual),
+        None => first..first + number("LOCKGATE_SEEDS").unwrap_or(default_seeds),
     };
-    let (mut grants, mut failed) = (0, Vec::new());
+    let (mut grant_count, mut failed) = (0, Vec::new());
     for seed in seeds.clone() {
-        match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| play(seed))) {
-            Ok(count) => grants += count,
+        match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run_seed(seed))) {
+            Ok(count) => grant_count += count,
             Err(_) => {
                 eprintln!("seed {seed} failed");
                 failed.push(seed);
@@ -567,166 +597,172 @@ fn each_seed(usual: u64, play: impl Fn(u64) -> u64) {
         }
     }
     assert!(failed.is_empty(), "seed {0} failed (all: {failed:?}); replay it with LOCKGATE_SEED={0}", failed[0]);
-    println!("{grants} grants in {} runs", seeds.end - seeds.start);
-    assert!(grants > 0, "the lock was never granted");
+    println!("{grant_count} grants in {} runs", seeds.end - seeds.start);
+    assert!(grant_count > 0, "the lock was never granted");
 }
 
 /// Three nodes request the first lock of a new quorum concurrently, and some requests are lost. The 2 h restart guard outlasts the run, so
 /// locking works only if the bootstrap succeeds.
-fn nodes_begin_together(seed: u64) -> u64 {
-    runs(async move {
-        let world = begins(seed);
-        world.is_calm.set(false);
-        let judge = Rc::new(Judge::default());
+fn run_concurrent_bootstrap(seed: u64) -> u64 {
+    block_on_paused(async move {
+        let sim = new_simulation(seed);
+        sim.faults_disabled.set(false);
+        let checker = Rc::new(SafetyChecker::default());
         let store = |node: usize| {
             let clock = WallClock::new({
-                let begun = world.begun;
-                move || BEGIN_US + u64::try_from(begun.elapsed().as_micros()).expect("the run is short")
+                let started_at = sim.started_at;
+                move || START_US + u64::try_from(started_at.elapsed().as_micros()).expect("the run is short")
             });
             let store = Rc::new(Store::new(format!("n{node}").as_str().into(), clock, 1000));
-            store.guards_for(7_200_000);
+            store.set_restart_guard_ms(7_200_000);
             store
         };
-        let people = (0..3).map(|node| lives(world.clone(), vec![store(node)], judge.clone(), format!("w{node}")));
-        let people: Vec<_> = people.map(tokio::task::spawn_local).collect();
+        let tasks = (0..3).map(|node| run_owner(sim.clone(), vec![store(node)], checker.clone(), format!("w{node}")));
+        let tasks: Vec<_> = tasks.map(tokio::task::spawn_local).collect();
         tokio::time::sleep(Duration::from_secs(20)).await;
-        world.is_calm.set(true);
-        for one in people {
+        sim.faults_disabled.set(true);
+        for one in tasks {
             one.await.expect("no task panics");
         }
-        let grants = judge.grants.get();
-        assert!(grants > 0, "the lock was never granted");
+        let grant_count = checker.grant_count.get();
+        assert!(grant_count > 0, "the lock was never granted");
         // Every master must be eligible by this point, so locking works without any minority.
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let (few, store, count) = ((world.masters.len() - 1) / 2, store(3), world.masters.len());
+        let (max_minority, store, count) = ((sim.masters.len() - 1) / 2, store(3), sim.masters.len());
         for first in 0..count {
             let until = Instant::now() + Duration::from_secs(60);
-            (first..first + few).for_each(|at| world.masters[at % count].away_until.set(until));
-            let ask = asks(CallId(first as u64 + 1), "last", LEASE_MAX_MS);
+            (first..first + max_minority).for_each(|index| sim.masters[index % count].unavailable_until.set(until));
+            let attempt = new_attempt(CallId(first as u64 + 1), "last", MAX_LEASE_MS);
             let key = LockKey::new(0, format!("last{first}").as_bytes());
-            let got = store.acquire(&Way::to_all(&world), &key, &ask, &[], times(&world), false).await;
-            assert!(matches!(got, Ok(Acquired::Granted(..))), "without {first}: {got:?}");
+            let result =
+                store.acquire(&SimulatedLink::to_quorum(&sim), &key, &attempt, &[], script_context(&sim), false).await;
+            assert!(matches!(result, Ok(AcquireScriptReply::Granted(..))), "without {first}: {result:?}");
             tokio::time::sleep_until(until).await;
         }
-        grants
+        grant_count
     })
 }
 
 #[test]
 fn several_nodes_may_take_the_first_lock_together() {
-    each_seed(40, nodes_begin_together);
+    each_seed(40, run_concurrent_bootstrap);
 }
 
 #[test]
-fn what_a_lost_try_has_left_on_one_master_is_no_lock() {
-    runs(async {
-        let world = begins(0);
-        let store = Store::new("n".into(), WallClock::new(|| BEGIN_US), 1000);
+fn a_value_left_on_one_master_is_not_a_lock() {
+    block_on_paused(async {
+        let sim = new_simulation(0);
+        let store = Store::new("n".into(), WallClock::new(|| START_US), 1000);
         let value = |owner: &str| format!("{owner}\x1f5\x1f1\x1f1\x1fn:{}\x1f", CallId(7));
-        for (at, owner) in (0..world.masters.len()).zip(["w1", "w2", "w3", "w4", "w5"]) {
-            let way = &Way::to_all(&world).all.expect("a quorum link")[at];
+        for (index, owner) in (0..sim.masters.len()).zip(["w1", "w2", "w3", "w4", "w5"]) {
+            let link = &SimulatedLink::to_quorum(&sim).master_links.expect("a quorum link")[index];
             let mut set = Vec::new();
             encode_command(&["SET", "job", &value(owner), "PX", "60000"], &mut set);
-            assert_eq!(way.runs(&set), b"+OK\r\n");
+            assert_eq!(link.execute(&set), b"+OK\r\n");
         }
         for owner in ["w1", "w2", "w3", "w4", "w5"] {
-            let (ask, key) = (asks(CallId(7), owner, LEASE_MAX_MS), LockKey::new(0, b"job"));
-            let got = store.acquire(&Way::to_all(&world), &key, &ask, &[], times(&world), false).await;
-            assert!(!matches!(got, Ok(Acquired::Granted(..) | Acquired::Repeated(..))), "{got:?}");
+            let (attempt, key) = (new_attempt(CallId(7), owner, MAX_LEASE_MS), LockKey::new(0, b"job"));
+            let result =
+                store.acquire(&SimulatedLink::to_quorum(&sim), &key, &attempt, &[], script_context(&sim), false).await;
+            assert!(
+                !matches!(result, Ok(AcquireScriptReply::Granted(..) | AcquireScriptReply::Repeated(..))),
+                "{result:?}"
+            );
         }
     });
 }
 
 #[test]
-fn a_step_waits_for_those_whose_answers_to_the_one_before_are_too_many_to_miss() {
-    runs(async {
-        let (world, quorum, key) = (begins(0), Arc::new(Quorum::default()), LockKey::new(0, b"job"));
-        let (all, few) = (Way::to_all(&world), (world.masters.len() - 1) / 2);
-        for (silent, waits_s) in [(few, 0), (few + 1, 1)] {
-            let asked: Outstanding = (0..silent)
-                .map(|at| -> Pin<Box<dyn Future<Output = SaidByMaster>>> {
+fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
+    block_on_paused(async {
+        let (sim, quorum, key) = (new_simulation(0), Arc::new(Quorum::default()), LockKey::new(0, b"job"));
+        let (all, max_minority) = (SimulatedLink::to_quorum(&sim), (sim.masters.len() - 1) / 2);
+        for (silent, waits_s) in [(max_minority, 0), (max_minority + 1, 1)] {
+            let pending: PendingReplies = (0..silent)
+                .map(|index| -> Pin<Box<dyn Future<Output = IndexedReply>>> {
                     Box::pin(async move {
-                        tokio::time::sleep(Duration::from_secs(at as u64 + 1)).await;
-                        (at, Err(CallError::Lost("the link broke".into())))
+                        tokio::time::sleep(Duration::from_secs(index as u64 + 1)).await;
+                        (index, Err(CallError::Lost("the link broke".into())))
                     })
                 })
                 .collect();
-            let mut place = quorum.enter(&key).await.expect("the key is idle");
-            quorum.hear_late(&mut place, all.masters().expect("a quorum link"), asked, b"");
-            drop(place);
+            let mut guard = quorum.lock_key(&key).await.expect("the key is idle");
+            quorum.process_late_replies(&mut guard, all.masters().expect("a quorum link"), pending, b"");
+            drop(guard);
             let since = Instant::now();
-            quorum.enter(&key).await.expect("the late replies arrive in time");
+            quorum.lock_key(&key).await.expect("the late replies arrive in time");
             assert_eq!(since.elapsed().as_secs(), waits_s, "{silent} are silent");
         }
     });
 }
 
 #[test]
-fn what_a_client_writes_to_a_lock_key_reaches_every_master_and_is_answered_as_by_one() {
-    runs(async {
-        let (world, key) = (begins(0), LockKey::new(0, b"job"));
-        let (store, all) = (Store::new("n".into(), WallClock::new(|| BEGIN_US), 1000), Way::to_all(&world));
-        let asks = async |words: &[&str]| {
+fn a_client_write_reaches_every_master_and_gets_one_reply() {
+    block_on_paused(async {
+        let (sim, key) = (new_simulation(0), LockKey::new(0, b"job"));
+        let (store, all) = (Store::new("n".into(), WallClock::new(|| START_US), 1000), SimulatedLink::to_quorum(&sim));
+        let send = async |argv: &[&str]| {
             let mut request = Vec::new();
-            encode_command(words, &mut request);
-            store.everywhere(&all, std::slice::from_ref(&key), &request, &[]).await.expect("all masters reply")
+            encode_command(argv, &mut request);
+            store.broadcast(&all, std::slice::from_ref(&key), &request, &[]).await.expect("all masters reply")
         };
-        assert_eq!(asks(&["SET", "job", "v"]).await, b"+OK\r\n");
+        assert_eq!(send(&["SET", "job", "v"]).await, b"+OK\r\n");
         tokio::time::sleep(Duration::from_secs(1)).await;
-        for way in all.masters().expect("a quorum link") {
-            assert_eq!(way.runs(b"*2\r\n$3\r\nGET\r\n$3\r\njob\r\n"), b"$1\r\nv\r\n");
+        for link in all.masters().expect("a quorum link") {
+            assert_eq!(link.execute(b"*2\r\n$3\r\nGET\r\n$3\r\njob\r\n"), b"$1\r\nv\r\n");
         }
-        assert_eq!(asks(&["DEL", "job"]).await, b":1\r\n");
+        assert_eq!(send(&["DEL", "job"]).await, b":1\r\n");
     });
 }
 
 #[test]
-fn nobody_holds_a_lock_of_a_quorum_beside_another_and_fences_grow() {
-    each_seed(40, |seed| plays(seed, LONG));
+fn quorum_locks_are_exclusive_and_fences_increase() {
+    each_seed(40, |seed| run_scenario(seed, LONG_SCENARIO));
 }
 
 #[test]
-fn no_short_life_with_masters_that_come_back_empty_or_late_breaks_a_promise() {
-    each_seed(200, |seed| plays(seed, SHORT));
+fn invariants_hold_with_empty_restarts_and_frozen_masters() {
+    each_seed(200, |seed| run_scenario(seed, SHORT_SCENARIO));
 }
 
 #[test]
-fn short_lives_catch_a_missing_restart_guard() {
-    let caught =
-        (0..2000).find(|seed| std::panic::catch_unwind(|| plays(*seed, Plot { guard_ms: 0, ..SHORT })).is_err());
+fn short_runs_catch_a_missing_restart_guard() {
+    let caught = (0..2000).find(|seed| {
+        std::panic::catch_unwind(|| run_scenario(*seed, Scenario { guard_ms: 0, ..SHORT_SCENARIO })).is_err()
+    });
     println!("caught by seed {}", caught.expect("a master that lost a lock grants it again"));
 }
 
 #[test]
-fn where_clocks_of_masters_jump_two_may_hold_it_and_fences_still_grow() {
-    each_seed(20, |seed| plays(seed, Plot { steps_clocks: true, ..LONG }));
+fn fences_increase_even_if_master_clocks_jump() {
+    each_seed(20, |seed| run_scenario(seed, Scenario { has_clock_jumps: true, ..LONG_SCENARIO }));
 }
 
 #[test]
 fn a_repeat_that_sees_its_own_value_in_a_late_vote_is_not_granted_after_its_lease() {
-    runs(async {
-        let (world, key) = (begins(0), LockKey::new(0, b"job"));
-        let (node, all) = (start_node(&world, 0), Way::to_all(&world));
-        let ask = asks(CallId(7), "ann", 1000);
-        let first = node.acquire(&all, &key, &ask, &[], times(&world), false).await;
-        assert!(matches!(first, Ok(Acquired::Granted(..))), "{first:?}");
+    block_on_paused(async {
+        let (sim, key) = (new_simulation(0), LockKey::new(0, b"job"));
+        let (node, all) = (start_node(&sim, 0), SimulatedLink::to_quorum(&sim));
+        let attempt = new_attempt(CallId(7), "ann", 1000);
+        let first = node.acquire(&all, &key, &attempt, &[], script_context(&sim), false).await;
+        assert!(matches!(first, Ok(AcquireScriptReply::Granted(..))), "{first:?}");
         // Retry the same call. The masters still have its value, but the lease expires before their votes arrive.
         tokio::time::sleep(Duration::from_millis(800)).await;
-        world.reply_delay.set(Duration::from_millis(300));
-        let again = node.acquire(&all, &key, &ask, &[], times(&world), false).await;
-        assert!(!matches!(again, Ok(Acquired::Repeated(..))), "{again:?}");
+        sim.reply_delay.set(Duration::from_millis(300));
+        let again = node.acquire(&all, &key, &attempt, &[], script_context(&sim), false).await;
+        assert!(!matches!(again, Ok(AcquireScriptReply::Repeated(..))), "{again:?}");
     });
 }
 
 #[test]
-fn faults_of_a_single_master_break_no_promise() {
-    each_seed(60, |seed| plays(seed, Plot { damages_one_master: true, ..SHORT }));
+fn invariants_hold_with_one_damaged_master() {
+    each_seed(60, |seed| run_scenario(seed, Scenario { damages_one_master: true, ..SHORT_SCENARIO }));
 }
 
 #[test]
-fn equal_fences_and_guards_that_end_at_a_vote_break_no_promise() {
-    let plot = Plot { has_ties: true, owners: 5, retry_max_ms: 400, lost_per_mille: 20, ..SHORT };
-    each_seed(60, |seed| plays(seed, plot));
+fn invariants_hold_with_equal_fences_and_guard_boundaries() {
+    let scenario = Scenario { has_ties: true, owner_count: 5, retry_max_ms: 400, lost_per_mille: 20, ..SHORT_SCENARIO };
+    each_seed(60, |seed| run_scenario(seed, scenario));
     let ties = checks::TIES.get();
     assert!((ties.fences > 0 && ties.guards > 0) || std::env::var_os("LOCKGATE_SEED").is_some(), "{ties:?}");
 }

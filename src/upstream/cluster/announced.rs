@@ -1,13 +1,13 @@
 //! The topology shown to cluster-aware clients: Lockgate's own nodes, with the slots divided among them. The upstream's nodes stay hidden,
 //! because a client that connected to them would bypass Lockgate.
 
-use super::slot::SLOTS;
+use super::slot::SLOT_COUNT;
 use crate::domain::Resp;
 use crate::protocol::frame;
 
 /// A Lockgate node with the address that clients connect to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Announced {
+pub struct AnnouncedNode {
     /// 40 hexadecimal digits, like a Redis node ID.
     pub id: String,
     pub host: String,
@@ -16,30 +16,30 @@ pub struct Announced {
     pub is_self: bool,
 }
 
-impl Announced {
+impl AnnouncedNode {
     /// Describes the node `name` at `address`; `None` if the address is not `host:port`.
-    pub fn of(name: &str, address: &str, is_self: bool) -> Option<Announced> {
+    pub fn parse(name: &str, address: &str, is_self: bool) -> Option<AnnouncedNode> {
         let (host, port) = address.rsplit_once(':')?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let id = sha1_smol::Sha1::from(name).digest().to_string();
-        Some(Announced { id, host, port: port.parse().ok()?, is_self })
+        Some(AnnouncedNode { id, host, port: port.parse().ok()?, is_self })
     }
 }
 
 /// Whether this `CLUSTER` subcommand is emulated even for a standalone upstream, so that cluster clients can connect. `NODES` is excluded:
 /// StackExchange.Redis sends it to every server, treats a reply as proof of a cluster, and then rejects multi-slot commands.
-pub fn is_told_before_one_server(word: &[u8]) -> bool {
-    [&b"slots"[..], b"shards", b"info"].iter().any(|known| word.eq_ignore_ascii_case(known))
+pub fn is_emulated_for_single_server(subcommand: &[u8]) -> bool {
+    [&b"slots"[..], b"shards", b"info"].iter().any(|known| subcommand.eq_ignore_ascii_case(known))
 }
 
 /// The reply to a subcommand for which [`is_emulated_for_single_server`] is true.
-pub fn before_one_server(word: &[u8], nodes: &mut [Announced], resp: Resp) -> Vec<u8> {
+pub fn single_server_reply(subcommand: &[u8], nodes: &mut [AnnouncedNode], resp: Resp) -> Vec<u8> {
     nodes.sort();
-    match word.len() {
-        5 => ClusterQuestion::Slots.answer(nodes, resp),
-        6 => ClusterQuestion::Shards.answer(nodes, resp),
+    match subcommand.len() {
+        5 => ClusterQuery::Slots.reply(nodes, resp),
+        6 => ClusterQuery::Shards.reply(nodes, resp),
         _ => {
-            let (slots, count) = (SLOTS, nodes.len());
+            let (slots, count) = (SLOT_COUNT, nodes.len());
             let text = format!(
                 "cluster_state:ok\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\ncluster_slots_pfail:0\r\n\
                  cluster_slots_fail:0\r\ncluster_known_nodes:{count}\r\ncluster_size:{count}\r\n"
@@ -51,35 +51,35 @@ pub fn before_one_server(word: &[u8], nodes: &mut [Announced], resp: Resp) -> Ve
 
 /// A `CLUSTER` subcommand that asks about nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClusterQuestion {
+pub(super) enum ClusterQuery {
     Slots,
     Shards,
     Nodes,
     MyId,
     /// `REPLICAS`, `SLAVES` or `LINKS`, of which Lockgate reports none.
-    Others,
+    EmptyList,
 }
 
-impl ClusterQuestion {
+impl ClusterQuery {
     /// Parses a lowercase `CLUSTER` subcommand; `None` if it does not ask about nodes.
-    pub(super) fn read(word: &str) -> Option<ClusterQuestion> {
-        Some(match word {
-            "slots" => ClusterQuestion::Slots,
-            "shards" => ClusterQuestion::Shards,
-            "nodes" => ClusterQuestion::Nodes,
-            "myid" | "myshardid" => ClusterQuestion::MyId,
-            "replicas" | "slaves" | "links" => ClusterQuestion::Others,
+    pub(super) fn parse(subcommand: &str) -> Option<ClusterQuery> {
+        Some(match subcommand {
+            "slots" => ClusterQuery::Slots,
+            "shards" => ClusterQuery::Shards,
+            "nodes" => ClusterQuery::Nodes,
+            "myid" | "myshardid" => ClusterQuery::MyId,
+            "replicas" | "slaves" | "links" => ClusterQuery::EmptyList,
             _ => return None,
         })
     }
 
     /// Encodes the reply. `nodes` must be sorted by ID.
-    pub(super) fn answer(self, nodes: &[Announced], resp: Resp) -> Vec<u8> {
+    pub(super) fn reply(self, nodes: &[AnnouncedNode], resp: Resp) -> Vec<u8> {
         let mut out = Vec::new();
         let count = nodes.len().max(1);
-        let range = |at: usize| ((SLOTS * at / count) as i64, (SLOTS * (at + 1) / count) as i64 - 1);
+        let range = |at: usize| ((SLOT_COUNT * at / count) as i64, (SLOT_COUNT * (at + 1) / count) as i64 - 1);
         match self {
-            ClusterQuestion::Slots => {
+            ClusterQuery::Slots => {
                 frame::array(nodes.len(), &mut out);
                 for (at, node) in nodes.iter().enumerate() {
                     let (first, last) = range(at);
@@ -93,15 +93,15 @@ impl ClusterQuestion {
                     frame::array(0, &mut out);
                 }
             }
-            ClusterQuestion::Shards => {
+            ClusterQuery::Shards => {
                 frame::array(nodes.len(), &mut out);
                 for (at, node) in nodes.iter().enumerate() {
-                    shard(node, range(at), resp, &mut out);
+                    encode_shard(node, range(at), resp, &mut out);
                 }
             }
-            ClusterQuestion::Nodes => {
+            ClusterQuery::Nodes => {
                 let lines = nodes.iter().enumerate().map(|(at, node)| {
-                    let Announced { id, host, port, is_self } = node;
+                    let AnnouncedNode { id, host, port, is_self } = node;
                     let ((first, last), myself) = (range(at), if *is_self { "myself," } else { "" });
                     let bus = port.checked_add(10_000).unwrap_or(*port);
                     format!("{id} {host}:{port}@{bus} {myself}master - 0 0 {} connected {first}-{last}\n", at + 1)
@@ -109,17 +109,17 @@ impl ClusterQuestion {
                 let text: String = lines.collect();
                 out = frame::text(&text, resp);
             }
-            ClusterQuestion::MyId => {
+            ClusterQuery::MyId => {
                 let own = nodes.iter().find(|node| node.is_self);
                 frame::bulk(own.map(|node| node.id.as_str()).unwrap_or_default(), &mut out);
             }
-            ClusterQuestion::Others => frame::array(0, &mut out),
+            ClusterQuery::EmptyList => frame::array(0, &mut out),
         }
         out
     }
 }
 
-fn shard(node: &Announced, (first, last): (i64, i64), resp: Resp, out: &mut Vec<u8>) {
+fn encode_shard(node: &AnnouncedNode, (first, last): (i64, i64), resp: Resp, out: &mut Vec<u8>) {
     frame::map(resp, 2, out);
     frame::bulk("slots", out);
     frame::array(2, out);
@@ -150,12 +150,12 @@ mod tests {
 
     #[test]
     fn the_nodes_of_lockgate_share_the_slots() {
-        let mut nodes: Vec<Announced> = [("a", "10.0.0.1:7379", true), ("b", "[::1]:7379", false)]
+        let mut nodes: Vec<AnnouncedNode> = [("a", "10.0.0.1:7379", true), ("b", "[::1]:7379", false)]
             .iter()
-            .filter_map(|(name, at, own)| Announced::of(name, at, *own))
+            .filter_map(|(name, at, own)| AnnouncedNode::parse(name, at, *own))
             .collect();
         nodes.sort();
-        let slots = ClusterQuestion::Slots.answer(&nodes, Resp::V2);
+        let slots = ClusterQuery::Slots.reply(&nodes, Resp::V2);
         let slots = decode(&slots).expect("a frame");
         let ranges: Vec<(i64, i64)> = slots
             .as_array()
@@ -167,19 +167,17 @@ mod tests {
             .collect();
         assert_eq!(ranges, [(0, 8191), (8192, 16383)]);
         for resp in [Resp::V2, Resp::V3] {
-            for question in
-                [ClusterQuestion::Shards, ClusterQuestion::Nodes, ClusterQuestion::MyId, ClusterQuestion::Others]
-            {
-                assert!(decode(&question.answer(&nodes, resp)).is_ok(), "{question:?}");
+            for query in [ClusterQuery::Shards, ClusterQuery::Nodes, ClusterQuery::MyId, ClusterQuery::EmptyList] {
+                assert!(decode(&query.reply(&nodes, resp)).is_ok(), "{query:?}");
             }
         }
-        for word in ["slots", "SHARDS", "info"] {
-            assert!(is_told_before_one_server(word.as_bytes()));
-            assert!(decode(&before_one_server(word.as_bytes(), &mut nodes, Resp::V3)).is_ok(), "{word}");
+        for subcommand in ["slots", "SHARDS", "info"] {
+            assert!(is_emulated_for_single_server(subcommand.as_bytes()));
+            assert!(decode(&single_server_reply(subcommand.as_bytes(), &mut nodes, Resp::V3)).is_ok(), "{subcommand}");
         }
-        assert!(!is_told_before_one_server(b"nodes"));
-        let text = ClusterQuestion::Nodes.answer(&nodes, Resp::V2);
+        assert!(!is_emulated_for_single_server(b"nodes"));
+        let text = ClusterQuery::Nodes.reply(&nodes, Resp::V2);
         assert_eq!(String::from_utf8_lossy(&text).matches("myself,master").count(), 1);
-        assert!(Announced::of("a", "unix:///run/x", true).is_none());
+        assert!(AnnouncedNode::parse("a", "unix:///run/x", true).is_none());
     }
 }

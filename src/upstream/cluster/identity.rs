@@ -1,6 +1,6 @@
 //! Remembers which cluster is in use, and filters out the views of nodes that belong to another.
 
-use super::map::View;
+use super::map::ClusterView;
 use crate::upstream::deployment::{Reports, TopologyReport};
 use crate::upstream::url::Address;
 
@@ -9,7 +9,7 @@ pub struct ClusterIdentity {
     /// The addresses in the URL, each once.
     seeds: Vec<Address>,
     /// A recent view of the cluster; `None` until one has been chosen.
-    current: Option<View>,
+    current: Option<ClusterView>,
     /// The addresses that have been logged as foreign.
     foreign: Vec<Address>,
 }
@@ -23,7 +23,7 @@ impl ClusterIdentity {
     }
 
     /// Whether more nodes must answer before `views` can be used.
-    pub fn needs_vote(&self, views: &[(Address, View)]) -> bool {
+    pub fn needs_vote(&self, views: &[(Address, ClusterView)]) -> bool {
         let reports = self.reports(views);
         match &self.current {
             Some(current) => {
@@ -35,14 +35,15 @@ impl ClusterIdentity {
     }
 
     /// The views of the cluster in use, which is chosen first if necessary. No more answers are expected.
-    pub fn select(&mut self, views: Vec<(Address, View)>) -> Vec<View> {
+    pub fn select(&mut self, views: Vec<(Address, ClusterView)>) -> Vec<ClusterView> {
         let reports = self.reports(&views);
         let chosen = match &self.current {
             Some(current) => reports.replacement(current).or(Some(current)),
             None => reports.plurality(),
         };
-        let is_member = |view: &View| chosen.is_some_and(|chosen| chosen.is_same_deployment(view));
-        let members: Vec<View> = views.iter().map(|(_, view)| view).filter(|view| is_member(view)).cloned().collect();
+        let is_member = |view: &ClusterView| chosen.is_some_and(|chosen| chosen.is_same_deployment(view));
+        let members: Vec<ClusterView> =
+            views.iter().map(|(_, view)| view).filter(|view| is_member(view)).cloned().collect();
         for (address, view) in &views {
             let was_foreign = self.foreign.contains(address);
             self.foreign.retain(|known| known != address);
@@ -60,7 +61,7 @@ impl ClusterIdentity {
     }
 
     /// A node without slots in its view has not joined a cluster, and has no vote.
-    fn reports<'a>(&self, views: &'a [(Address, View)]) -> Reports<'a, View> {
+    fn reports<'a>(&self, views: &'a [(Address, ClusterView)]) -> Reports<'a, ClusterView> {
         let voters = |is_listed: bool| {
             let views =
                 views.iter().filter(|(address, view)| view.has_slots() && self.seeds.contains(address) == is_listed);
@@ -79,8 +80,8 @@ mod tests {
     }
 
     /// The view of the node at `port`, in a cluster whose only master has this ID.
-    fn view(port: u16, id: &str, slots: &str) -> (Address, View) {
-        (at(port), View::read(&format!("{id} h:9@1 master - 0 0 1 connected {slots}"), &at(port), false))
+    fn view(port: u16, id: &str, slots: &str) -> (Address, ClusterView) {
+        (at(port), ClusterView::parse(&format!("{id} h:9@1 master - 0 0 1 connected {slots}"), &at(port), false))
     }
 
     #[test]
@@ -97,10 +98,10 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_was_created_anew_at_the_listed_addresses_is_followed() {
+    fn cluster_recreated_at_the_listed_addresses_is_followed() {
         let mut identity = ClusterIdentity::new(&[at(1), at(2), at(3)]);
         assert_eq!(identity.select(vec![view(1, "a", "0-16383"), view(2, "empty", "")]).len(), 1);
-        let anew = [view(1, "b", "0-16383"), view(2, "b", "0-16383")];
-        assert_eq!(identity.select(anew.to_vec()), anew.map(|(_, view)| view));
+        let recreated = [view(1, "b", "0-16383"), view(2, "b", "0-16383")];
+        assert_eq!(identity.select(recreated.to_vec()), recreated.map(|(_, view)| view));
     }
 }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::{Cluster, Node};
-use crate::upstream::dial::{DialError, Greet};
+use crate::upstream::connect::{ConnectError, HandshakeMode};
 
 /// A request that has waited this long starts a probe, and checks its outcome at this interval.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(100);
@@ -24,18 +24,20 @@ impl Cluster {
             let key = node.links.service_pool(0).key().clone();
             while !node.links.is_former() {
                 // A node that is already marked down is left to its own reconnect loop.
-                let is_silent = !node.links.is_there() || {
-                    let greeted =
-                        tokio::time::timeout(SILENT_AFTER, node.links.dial_and(Greet::ForAuth, &key, SILENT_AFTER));
-                    matches!(greeted.await, Err(_) | Ok(Err(DialError::Unreachable(_))))
+                let is_silent = !node.links.is_available() || {
+                    let handshake = tokio::time::timeout(
+                        SILENT_AFTER,
+                        node.links.connect_unrecorded(HandshakeMode::AuthCheck, &key, SILENT_AFTER),
+                    );
+                    matches!(handshake.await, Err(_) | Ok(Err(ConnectError::Unreachable(_))))
                 };
                 node.is_silent.set(is_silent);
                 tokio::time::sleep(PROBE_PAUSE).await;
                 if !is_silent {
                     break;
                 }
-                cluster.state.is_in_doubt();
-                cluster.follow();
+                cluster.state.mark_map_suspect();
+                cluster.apply_latest_map();
             }
             node.is_silent.set(false);
             node.is_probed.set(false);
@@ -43,7 +45,7 @@ impl Cluster {
     }
 
     /// Whether `node` is silent while another master is not.
-    pub(super) fn avoids(&self, node: &Node) -> bool {
+    pub(super) fn should_avoid(&self, node: &Node) -> bool {
         node.is_silent.get() && self.nodes.borrow().masters.iter().any(|master| master.is_responsive())
     }
 
@@ -53,7 +55,7 @@ impl Cluster {
             loop {
                 tokio::time::sleep(CHECK_EVERY).await;
                 self.probe(node);
-                if self.avoids(node) {
+                if self.should_avoid(node) {
                     break;
                 }
             }
@@ -69,6 +71,6 @@ impl Cluster {
 impl Node {
     /// Whether the node is neither marked down nor silent.
     pub(super) fn is_responsive(&self) -> bool {
-        !self.is_silent.get() && self.links.is_there()
+        !self.is_silent.get() && self.links.is_available()
     }
 }

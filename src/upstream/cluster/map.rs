@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::slot::{SLOTS, Slot};
+use super::slot::{SLOT_COUNT, Slot};
 use crate::upstream::deployment::TopologyReport;
 use crate::upstream::url::Address;
 
@@ -13,7 +13,7 @@ pub struct SlotMaster {
     pub id: Box<str>,
     pub address: Address,
     /// The master's lowest slot, used to address it when a command goes to all masters.
-    pub first: Slot,
+    pub first_slot: Slot,
 }
 
 /// A snapshot of the masters and their slots.
@@ -22,7 +22,7 @@ pub struct SlotMap {
     /// Sorted by ID.
     pub masters: Vec<SlotMaster>,
     /// Nodes without slots, which can also be queried for the topology.
-    pub others: Vec<Address>,
+    pub other_nodes: Vec<Address>,
     /// For each slot, the index of its master in `masters`, or [`NO_MASTER`].
     by_slot: Box<[u16]>,
     fingerprint: u8,
@@ -31,60 +31,70 @@ pub struct SlotMap {
 /// The largest prime that fits a fingerprint.
 const PRIME: u64 = 251;
 /// Marks a slot that no master serves.
-const NOBODY: u16 = u16::MAX;
+const NO_MASTER: u16 = u16::MAX;
 
 impl Default for SlotMap {
     fn default() -> Self {
-        SlotMap { masters: Vec::new(), others: Vec::new(), by_slot: vec![NOBODY; SLOTS].into(), fingerprint: 0 }
+        SlotMap {
+            masters: Vec::new(),
+            other_nodes: Vec::new(),
+            by_slot: vec![NO_MASTER; SLOT_COUNT].into(),
+            fingerprint: 0,
+        }
     }
 }
 
 impl std::fmt::Debug for SlotMap {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let masters = self.masters.iter().map(|master| (&master.address, self.count(master)));
+        let masters = self.masters.iter().map(|master| (&master.address, self.slot_count(master)));
         f.debug_map().entries(masters).finish()
     }
 }
 
 impl SlotMap {
     /// Merges `views`. Each slot goes to the node that claims it with the highest epoch.
-    pub fn of(views: &[View]) -> SlotMap {
-        let mut claims: Vec<Option<(u64, &ToldNode)>> = vec![None; SLOTS];
-        let mut known: HashMap<&str, &ToldNode> = HashMap::new();
-        for told in views.iter().flat_map(|view| &view.nodes) {
-            let newest = known.entry(&told.id).or_insert(told);
-            if told.epoch > newest.epoch {
-                *newest = told;
+    pub fn from_views(views: &[ClusterView]) -> SlotMap {
+        let mut claims: Vec<Option<(u64, &ReportedNode)>> = vec![None; SLOT_COUNT];
+        let mut known: HashMap<&str, &ReportedNode> = HashMap::new();
+        for reported in views.iter().flat_map(|view| &view.nodes) {
+            let newest = known.entry(&reported.id).or_insert(reported);
+            if reported.epoch > newest.epoch {
+                *newest = reported;
             }
-            for slot in told.slots.iter().flat_map(|(first, last)| *first..=*last) {
+            for slot in reported.slots.iter().flat_map(|(first, last)| *first..=*last) {
                 let claim = &mut claims[usize::from(slot)];
-                if claim.is_none_or(|(epoch, _)| told.epoch > epoch) {
-                    *claim = Some((told.epoch, told));
+                if claim.is_none_or(|(epoch, _)| reported.epoch > epoch) {
+                    *claim = Some((reported.epoch, reported));
                 }
             }
         }
         let mut masters: Vec<SlotMaster> = Vec::new();
         for (slot, claim) in (0_u16..).zip(&claims) {
-            let (Some((_, told)), Some(first)) = (claim, Slot::numbered(slot)) else { continue };
-            if !masters.iter().any(|master| master.id == told.id) {
-                masters.push(SlotMaster { id: told.id.clone(), address: told.address.clone(), first });
+            let (Some((_, reported)), Some(first)) = (claim, Slot::from_number(slot)) else { continue };
+            if !masters.iter().any(|master| master.id == reported.id) {
+                masters.push(SlotMaster {
+                    id: reported.id.clone(),
+                    address: reported.address.clone(),
+                    first_slot: first,
+                });
             }
         }
         masters.sort_by(|a, b| a.id.cmp(&b.id));
-        let place = |told: &ToldNode| {
-            let place = masters.iter().position(|master| master.id == told.id)?;
+        let place = |reported: &ReportedNode| {
+            let place = masters.iter().position(|master| master.id == reported.id)?;
             u16::try_from(place).ok()
         };
         let by_slot: Box<[u16]> =
-            claims.iter().map(|claim| claim.and_then(|(_, told)| place(told)).unwrap_or(NOBODY)).collect();
-        let is_other = |told: &&&ToldNode| !masters.iter().any(|master| master.id == told.id);
-        let mut others: Vec<Address> = known.values().filter(is_other).map(|told| told.address.clone()).collect();
+            claims.iter().map(|claim| claim.and_then(|(_, reported)| place(reported)).unwrap_or(NO_MASTER)).collect();
+        let is_other = |reported: &&&ReportedNode| !masters.iter().any(|master| master.id == reported.id);
+        let mut others: Vec<Address> =
+            known.values().filter(is_other).map(|reported| reported.address.clone()).collect();
         others.sort_by_key(Address::to_string);
         let ids = masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
         let weighted =
             by_slot.iter().copied().chain(ids).zip((1..PRIME).cycle()).map(|(part, weight)| u64::from(part) * weight);
         let fingerprint = (weighted.sum::<u64>() % PRIME) as u8;
-        SlotMap { masters, others, by_slot, fingerprint }
+        SlotMap { masters, other_nodes: others, by_slot, fingerprint }
     }
 
     /// Changes when one slot moves, and with 250 of 251 other changes.
@@ -93,30 +103,30 @@ impl SlotMap {
     }
 
     /// The index in [`SlotMap::masters`] of the master of `slot`.
-    pub fn place(&self, slot: Slot) -> Option<usize> {
-        Some(self.by_slot[slot.index()]).filter(|place| *place != NOBODY).map(usize::from)
+    pub fn master_index(&self, slot: Slot) -> Option<usize> {
+        Some(self.by_slot[slot.index()]).filter(|place| *place != NO_MASTER).map(usize::from)
     }
 
     /// The slots of the master at `index`.
-    pub fn slots_at(&self, place: usize) -> impl Iterator<Item = Slot> {
-        let is_its = move |of: &u16| usize::from(*of) == place;
-        (0_u16..).zip(&self.by_slot).filter(move |(_, of)| is_its(of)).filter_map(|(slot, _)| Slot::numbered(slot))
+    pub fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
+        let is_owned = move |of: &u16| usize::from(*of) == index;
+        (0_u16..).zip(&self.by_slot).filter(move |(_, of)| is_owned(of)).filter_map(|(slot, _)| Slot::from_number(slot))
     }
 
     /// Whether every slot has a master.
-    pub fn is_whole(&self) -> bool {
-        !self.by_slot.contains(&NOBODY)
+    pub fn is_complete(&self) -> bool {
+        !self.by_slot.contains(&NO_MASTER)
     }
 
-    fn count(&self, master: &SlotMaster) -> usize {
-        let place = self.masters.iter().position(|other| other == master);
-        self.by_slot.iter().filter(|of| Some(usize::from(**of)) == place).count()
+    fn slot_count(&self, master: &SlotMaster) -> usize {
+        let index = self.masters.iter().position(|other| other == master);
+        self.by_slot.iter().filter(|of| Some(usize::from(**of)) == index).count()
     }
 }
 
 /// One node, as described by a line of `CLUSTER NODES`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ToldNode {
+struct ReportedNode {
     id: Box<str>,
     address: Address,
     epoch: u64,
@@ -126,17 +136,17 @@ struct ToldNode {
 
 /// The cluster topology according to one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct View {
-    nodes: Vec<ToldNode>,
+pub struct ClusterView {
+    nodes: Vec<ReportedNode>,
     /// The node is moving a slot key by key.
     pub is_resharding: bool,
 }
 
-impl View {
+impl ClusterView {
     /// Parses the `CLUSTER NODES` reply of the node at `queried`, which may not know its own address.
-    pub fn read(text: &str, asked: &Address, prefers_names: bool) -> View {
-        View {
-            nodes: text.lines().filter_map(|line| read_line(line, asked, prefers_names)).collect(),
+    pub fn parse(text: &str, queried: &Address, prefers_names: bool) -> ClusterView {
+        ClusterView {
+            nodes: text.lines().filter_map(|line| parse_line(line, queried, prefers_names)).collect(),
             is_resharding: text.contains("->-"),
         }
     }
@@ -152,7 +162,7 @@ impl View {
     }
 }
 
-impl TopologyReport for View {
+impl TopologyReport for ClusterView {
     /// Node IDs are random, and a node keeps its ID for as long as it is part of the cluster.
     fn is_same_deployment(&self, other: &Self) -> bool {
         self.nodes.iter().any(|node| other.nodes.iter().any(|theirs| theirs.id == node.id))
@@ -160,9 +170,9 @@ impl TopologyReport for View {
 }
 
 /// `id ip:port@cport[,name[,…]] flags master ping pong epoch link slot slot …`
-fn read_line(line: &str, asked: &Address, prefers_names: bool) -> Option<ToldNode> {
-    let words: Vec<&str> = line.split_ascii_whitespace().collect();
-    let [id, place, flags, _master, _ping, _pong, epoch, _link, slots @ ..] = words.as_slice() else { return None };
+fn parse_line(line: &str, queried: &Address, prefers_names: bool) -> Option<ReportedNode> {
+    let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+    let [id, place, flags, _master, _ping, _pong, epoch, _link, slots @ ..] = fields.as_slice() else { return None };
     let has = |flag: &str| flags.split(',').any(|word| word == flag);
     if has("handshake") || has("noaddr") {
         return None;
@@ -170,7 +180,7 @@ fn read_line(line: &str, asked: &Address, prefers_names: bool) -> Option<ToldNod
     let mut place = place.split(',');
     let (host, port) = place.next()?.split('@').next()?.rsplit_once(':')?;
     let name = place.next().filter(|name| prefers_names && !name.is_empty() && !name.contains('='));
-    let host = match (name, asked) {
+    let host = match (name, queried) {
         (Some(name), _) => name,
         (None, Address::Tcp { host: known, .. }) if host.is_empty() && has("myself") => known,
         (None, _) => host,
@@ -179,15 +189,15 @@ fn read_line(line: &str, asked: &Address, prefers_names: bool) -> Option<ToldNod
         return None;
     }
     let address = Address::Tcp { host: host.to_owned(), port: port.parse().ok()? };
-    let slots = if has("master") { slots.iter().filter_map(|range| read_range(range)).collect() } else { Vec::new() };
-    Some(ToldNode { id: (*id).into(), address, epoch: epoch.parse().unwrap_or(0), slots })
+    let slots = if has("master") { slots.iter().filter_map(|range| parse_range(range)).collect() } else { Vec::new() };
+    Some(ReportedNode { id: (*id).into(), address, epoch: epoch.parse().unwrap_or(0), slots })
 }
 
 /// Parses `5` or `5-17`. Bracketed migration entries are ignored, because a migrating slot is also listed normally.
-fn read_range(range: &str) -> Option<(u16, u16)> {
+fn parse_range(range: &str) -> Option<(u16, u16)> {
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let (first, last) = (first.parse().ok()?, last.parse().ok()?);
-    (first <= last && usize::from(last) < SLOTS).then_some((first, last))
+    (first <= last && usize::from(last) < SLOT_COUNT).then_some((first, last))
 }
 
 #[cfg(test)]
@@ -198,16 +208,16 @@ mod tests {
         Address::Tcp { host: "127.0.0.1".into(), port }
     }
 
-    fn view(text: &str) -> View {
-        View::read(text, &at(1), false)
+    fn view(text: &str) -> ClusterView {
+        ClusterView::parse(text, &at(1), false)
     }
 
     fn master_of(map: &SlotMap, slot: u16) -> Option<Address> {
-        let place = map.place(Slot::numbered(slot).expect("a slot"))?;
+        let place = map.master_index(Slot::from_number(slot).expect("a slot"))?;
         Some(map.masters[place].address.clone())
     }
 
-    const CALM: &str = "\
+    const STABLE_CLUSTER: &str = "\
         b 127.0.0.1:2@12 master - 0 1426238316232 2 connected 5461-10922\n\
         a :1@11 myself,master - 0 0 1 connected 0-5460 [93-<-b]\n\
         c 127.0.0.1:3@13,host.example master - 0 1426238318243 3 connected 10923-16383\n\
@@ -215,33 +225,33 @@ mod tests {
         e :0@0 master,noaddr - 0 0 0 disconnected\n";
 
     #[test]
-    fn a_calm_cluster_is_told_by_one_node() {
-        let map = SlotMap::of(&[view(CALM)]);
-        assert!(map.is_whole());
+    fn one_view_describes_a_stable_cluster() {
+        let map = SlotMap::from_views(&[view(STABLE_CLUSTER)]);
+        assert!(map.is_complete());
         assert_eq!([0, 5460, 5461, 16383].map(|slot| master_of(&map, slot)), [1, 1, 2, 3].map(|port| Some(at(port))));
-        assert_eq!((map.masters.len(), map.others.clone()), (3, vec![at(4)]));
-        assert_eq!(map.masters[1].first.number(), 5461);
-        let named = SlotMap::of(&[View::read(CALM, &at(1), true)]);
+        assert_eq!((map.masters.len(), map.other_nodes.clone()), (3, vec![at(4)]));
+        assert_eq!(map.masters[1].first_slot.number(), 5461);
+        let named = SlotMap::from_views(&[ClusterView::parse(STABLE_CLUSTER, &at(1), true)]);
         assert_eq!(master_of(&named, 16383), Some(Address::Tcp { host: "host.example".into(), port: 3 }));
     }
 
     #[test]
-    fn the_newest_claim_counts_whoever_tells_it() {
+    fn newest_claim_wins_in_any_view() {
         let failed_over = "\
             a 127.0.0.1:1@11 master,fail - 1 1 1 disconnected\n\
             d 127.0.0.1:4@14 myself,master - 0 0 7 connected 0-5460\n";
-        for views in [[view(CALM), view(failed_over)], [view(failed_over), view(CALM)]] {
-            let map = SlotMap::of(&views);
+        for views in [[view(STABLE_CLUSTER), view(failed_over)], [view(failed_over), view(STABLE_CLUSTER)]] {
+            let map = SlotMap::from_views(&views);
             assert_eq!((master_of(&map, 0), master_of(&map, 6000)), (Some(at(4)), Some(at(2))));
             assert_eq!(map.masters.len(), 3);
         }
     }
 
     #[test]
-    fn what_makes_no_sense_is_left_out() {
-        let map = SlotMap::of(&[view(
+    fn malformed_lines_are_ignored() {
+        let map = SlotMap::from_views(&[view(
             "\nx\n a 127.0.0.1:x@1 master - 0 0 1 connected 0\n a 127.0.0.1:1@1 master - 0 0 1 up 9-5 99999 7 x\n",
         )]);
-        assert_eq!((master_of(&map, 7), master_of(&map, 9), map.is_whole()), (Some(at(1)), None, false));
+        assert_eq!((master_of(&map, 7), master_of(&map, 9), map.is_complete()), (Some(at(1)), None, false));
     }
 }

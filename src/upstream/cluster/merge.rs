@@ -1,7 +1,7 @@
 //! Merges the replies of several nodes into one.
 
-use super::announced::ClusterQuestion;
-use super::scan::Position;
+use super::announced::ClusterQuery;
+use super::scan::ScanPosition;
 use super::state::ClusterState;
 use crate::domain::Resp;
 use crate::protocol::frame::{self, Value, decode};
@@ -10,43 +10,43 @@ use crate::upstream::url::Address;
 
 /// How the replies to the parts of a command are combined.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Merge {
+pub(super) enum MergeStrategy {
     /// All replies are equal: returns the first, or the first error.
-    Same,
+    FirstUnlessError,
     /// Adds the integer replies.
     Sum,
     /// Puts the elements of each reply at these positions of one array.
-    Places(Vec<Vec<usize>>),
+    ByPosition(Vec<Vec<usize>>),
     /// Concatenates the arrays.
     Concat,
     /// Arrays of 0 and 1: an element is 1 only if it is 1 in every reply.
-    All,
+    LogicalAnd,
     /// Arrays of names and counts: adds the counts of each name.
-    Counts,
+    SumByName,
     /// Picks a random reply that is not nil.
-    NotNil,
+    AnyNonNil,
     /// Returns the first reply that is not an error.
-    One,
+    FirstSuccess,
     /// `INFO`: the first node's text, with keyspaces and counters summed over all nodes.
     Info,
     /// `SLOWLOG GET`: this many of the newest entries.
-    SlowEntries(usize),
+    SlowlogEntries(usize),
     /// `SLOWLOG LEN`
-    SlowCount,
+    SlowlogLen,
     /// Replaces the reply with Lockgate's own topology, unless the node rejected the command.
-    Told(ClusterQuestion),
+    Announce(ClusterQuery),
     /// `SCAN`: the single reply, with its cursor rewritten.
-    Scan(Position),
+    Scan(ScanPosition),
 }
 
-impl Merge {
+impl MergeStrategy {
     /// Whether nodes that do not reply can be left out of the result.
-    pub(super) fn spares_the_absent(&self) -> bool {
-        matches!(self, Merge::Info | Merge::SlowEntries(_) | Merge::SlowCount)
+    pub(super) fn tolerates_missing_nodes(&self) -> bool {
+        matches!(self, MergeStrategy::Info | MergeStrategy::SlowlogEntries(_) | MergeStrategy::SlowlogLen)
     }
 
     /// Merges `parts`, each a reply with the node that sent it.
-    pub(super) fn merged(
+    pub(super) fn merge_replies(
         self,
         mut parts: Vec<(Option<Address>, Vec<u8>)>,
         resp: Resp,
@@ -54,12 +54,12 @@ impl Merge {
     ) -> Vec<u8> {
         let is_error = |reply: &[u8]| matches!(reply.first(), Some(b'-' | b'!'));
         match self {
-            Merge::Info => return info(&parts, resp, state),
-            Merge::One => {
+            MergeStrategy::Info => return info(&parts, resp, state),
+            MergeStrategy::FirstSuccess => {
                 let done = parts.iter().find(|(_, reply)| !is_error(reply)).or(parts.first());
                 return done.map(|(_, reply)| reply.clone()).unwrap_or_default();
             }
-            _ if self.spares_the_absent() && parts.iter().any(|(from, _)| from.is_some()) => {
+            _ if self.tolerates_missing_nodes() && parts.iter().any(|(from, _)| from.is_some()) => {
                 parts.retain(|(from, _)| from.is_some());
             }
             _ => {}
@@ -70,29 +70,29 @@ impl Merge {
         let replies: Vec<Vec<u8>> = parts.into_iter().map(|(_, reply)| reply).collect();
         let mut out = Vec::new();
         match self {
-            Merge::SlowEntries(count) => return newest_entries(&replies, count),
-            Merge::Sum | Merge::SlowCount => {
+            MergeStrategy::SlowlogEntries(count) => return newest_entries(&replies, count),
+            MergeStrategy::Sum | MergeStrategy::SlowlogLen => {
                 let numbers = replies.iter().filter_map(|reply| decode(reply).ok()?.as_integer());
                 frame::integer(numbers.sum(), &mut out);
             }
-            Merge::Places(places) => {
-                let total = places.iter().map(Vec::len).sum();
+            MergeStrategy::ByPosition(positions) => {
+                let total = positions.iter().map(Vec::len).sum();
                 let mut all: Vec<&[u8]> = vec![b"$-1\r\n"; total];
-                for (reply, places) in replies.iter().zip(places) {
-                    for (element, place) in elements(reply).into_iter().zip(places) {
+                for (reply, positions) in replies.iter().zip(positions) {
+                    for (element, place) in elements(reply).into_iter().zip(positions) {
                         all[place] = element;
                     }
                 }
                 return array_of(all);
             }
-            Merge::Concat => return array_of(replies.iter().flat_map(|reply| elements(reply)).collect()),
-            Merge::All => {
+            MergeStrategy::Concat => return array_of(replies.iter().flat_map(|reply| elements(reply)).collect()),
+            MergeStrategy::LogicalAnd => {
                 let numbers = columns(&replies).map(|column| i64::from(column.iter().all(|number| *number == 1)));
                 let numbers: Vec<i64> = numbers.collect();
                 frame::array(numbers.len(), &mut out);
                 numbers.into_iter().for_each(|number| frame::integer(number, &mut out));
             }
-            Merge::Counts => {
+            MergeStrategy::SumByName => {
                 let names = replies.first().map(|reply| elements(reply)).unwrap_or_default();
                 frame::array(names.len(), &mut out);
                 for (place, (name, column)) in names.iter().zip(columns(&replies)).enumerate() {
@@ -102,15 +102,19 @@ impl Merge {
                     }
                 }
             }
-            Merge::NotNil => {
+            MergeStrategy::AnyNonNil => {
                 let some: Vec<&Vec<u8>> =
                     replies.iter().filter(|reply| decode(reply).is_ok_and(|value| !value.is_null())).collect();
                 let one = some.get(fastrand::usize(..some.len().max(1))).copied().or(replies.first());
                 out.extend(one.into_iter().flatten());
             }
-            Merge::Scan(position) => return position.answer(replies.into_iter().next().unwrap_or_default()),
-            Merge::Told(question) => return question.answer(&state.announced(), resp),
-            Merge::Same | Merge::One | Merge::Info => out = replies.into_iter().next().unwrap_or_default(),
+            MergeStrategy::Scan(position) => {
+                return position.rewrite_cursor(replies.into_iter().next().unwrap_or_default());
+            }
+            MergeStrategy::Announce(query) => return query.reply(&state.announced(), resp),
+            MergeStrategy::FirstUnlessError | MergeStrategy::FirstSuccess | MergeStrategy::Info => {
+                out = replies.into_iter().next().unwrap_or_default()
+            }
         }
         out
     }
@@ -127,7 +131,7 @@ fn array_of(elements: Vec<&[u8]>) -> Vec<u8> {
 fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
     let second = |entry: &[u8]| decode(entry).ok()?.as_array()?.get(1)?.as_integer();
     let mut entries: Vec<_> = replies.iter().flat_map(|reply| elements(reply).into_iter().rev().enumerate()).collect();
-    entries.sort_by_cached_key(|(place, entry)| (second(entry), *place));
+    entries.sort_by_cached_key(|(position, entry)| (second(entry), *position));
     array_of(entries.into_iter().rev().take(count).map(|(_, entry)| entry).collect())
 }
 
@@ -157,14 +161,14 @@ fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
         })
         .collect();
     let width = rows.iter().map(Vec::len).max().unwrap_or(0);
-    (0..width).map(move |place| rows.iter().map(|row| row.get(place).copied().unwrap_or(0)).collect())
+    (0..width).map(move |position| rows.iter().map(|row| row.get(position).copied().unwrap_or(0)).collect())
 }
 
 /// Fields of `INFO` that are 1 while they are on any master, since `BGSAVE` and `BGREWRITEAOF` run on all of them.
 const BUSY_FLAGS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
 
 /// Fields of `INFO` that are summed over the nodes.
-const SUMS: [&str; 16] = [
+const SUMMED_FIELDS: [&str; 16] = [
     "connected_clients",
     "blocked_clients",
     "tracking_clients",
@@ -191,7 +195,7 @@ fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) 
             .iter()
             .filter_map(|(from, reply)| {
                 let text = decode(reply).ok()?.as_bytes()?.to_vec();
-                let text = from.as_ref().map_or(text.clone(), |from| state.met(from, &text));
+                let text = from.as_ref().map_or(text.clone(), |from| state.record_replication_info(from, &text));
                 Some(String::from_utf8_lossy(&text).into_owned())
             })
             .collect::<Vec<String>>();
@@ -226,7 +230,7 @@ fn info_text(first: &str, others: &[String]) -> String {
         }
         let values =
             std::iter::once(first).chain(others.iter().map(String::as_str)).filter_map(|text| field(text, name));
-        lines.push(if SUMS.contains(&name) {
+        lines.push(if SUMMED_FIELDS.contains(&name) {
             format!("{name}:{}", values.sum::<u64>())
         } else if BUSY_FLAGS.contains(&name) {
             format!("{name}:{}", values.max().unwrap_or(0))
@@ -255,36 +259,39 @@ fn keyspace(line: &str) -> Option<(String, [u64; 2])> {
 mod tests {
     use super::*;
 
-    fn merged(merge: Merge, parts: &[&str]) -> String {
+    fn merged(merge: MergeStrategy, parts: &[&str]) -> String {
         let parts = parts.iter().map(|part| (None, part.as_bytes().to_vec())).collect();
-        String::from_utf8(merge.merged(parts, Resp::V2, &ClusterState::default())).unwrap()
+        String::from_utf8(merge.merge_replies(parts, Resp::V2, &ClusterState::default())).unwrap()
     }
 
     #[test]
-    fn answers_become_one() {
-        assert_eq!(merged(Merge::Sum, &[":1\r\n", ":2\r\n"]), ":3\r\n");
-        assert_eq!(merged(Merge::Same, &["+OK\r\n", "-OOM no\r\n"]), "-OOM no\r\n");
-        assert_eq!(merged(Merge::One, &["-NOTBUSY x\r\n", "+OK\r\n"]), "+OK\r\n");
-        let places = Merge::Places(vec![vec![0, 2], vec![1]]);
+    fn replies_are_merged() {
+        assert_eq!(merged(MergeStrategy::Sum, &[":1\r\n", ":2\r\n"]), ":3\r\n");
+        assert_eq!(merged(MergeStrategy::FirstUnlessError, &["+OK\r\n", "-OOM no\r\n"]), "-OOM no\r\n");
+        assert_eq!(merged(MergeStrategy::FirstSuccess, &["-NOTBUSY x\r\n", "+OK\r\n"]), "+OK\r\n");
+        let positions = MergeStrategy::ByPosition(vec![vec![0, 2], vec![1]]);
         assert_eq!(
-            merged(places, &["*2\r\n$1\r\na\r\n$-1\r\n", "*1\r\n$1\r\nb\r\n"]),
+            merged(positions, &["*2\r\n$1\r\na\r\n$-1\r\n", "*1\r\n$1\r\nb\r\n"]),
             "*3\r\n$1\r\na\r\n$1\r\nb\r\n$-1\r\n"
         );
         assert_eq!(
-            merged(Merge::Concat, &["*1\r\n$1\r\na\r\n", "*0\r\n", "*1\r\n$1\r\nb\r\n"]),
+            merged(MergeStrategy::Concat, &["*1\r\n$1\r\na\r\n", "*0\r\n", "*1\r\n$1\r\nb\r\n"]),
             "*2\r\n$1\r\na\r\n$1\r\nb\r\n"
         );
-        assert_eq!(merged(Merge::All, &["*2\r\n:1\r\n:1\r\n", "*2\r\n:1\r\n:0\r\n"]), "*2\r\n:1\r\n:0\r\n");
         assert_eq!(
-            merged(Merge::Counts, &["*2\r\n$1\r\nc\r\n:1\r\n", "*2\r\n$1\r\nc\r\n:2\r\n"]),
+            merged(MergeStrategy::LogicalAnd, &["*2\r\n:1\r\n:1\r\n", "*2\r\n:1\r\n:0\r\n"]),
+            "*2\r\n:1\r\n:0\r\n"
+        );
+        assert_eq!(
+            merged(MergeStrategy::SumByName, &["*2\r\n$1\r\nc\r\n:1\r\n", "*2\r\n$1\r\nc\r\n:2\r\n"]),
             "*2\r\n$1\r\nc\r\n:3\r\n"
         );
-        assert_eq!(merged(Merge::NotNil, &["$-1\r\n", "$1\r\nk\r\n"]), "$1\r\nk\r\n");
-        assert_eq!(merged(Merge::NotNil, &["$-1\r\n", "$-1\r\n"]), "$-1\r\n");
+        assert_eq!(merged(MergeStrategy::AnyNonNil, &["$-1\r\n", "$1\r\nk\r\n"]), "$1\r\nk\r\n");
+        assert_eq!(merged(MergeStrategy::AnyNonNil, &["$-1\r\n", "$-1\r\n"]), "$-1\r\n");
     }
 
     #[test]
-    fn info_is_that_of_one_node_with_the_keys_of_all_and_no_replicas() {
+    fn merged_info_sums_keyspaces_and_hides_replicas() {
         let first = "# Clients\r\nconnected_clients:2\r\nrole:master\r\nslave0:ip=1.2.3.4,port=1\r\n# Keyspace\r\ndb0:keys=3,expires=1,avg_ttl=9\r\n";
         let second =
             "connected_clients:5\r\n# Keyspace\r\ndb0:keys=4,expires=0,avg_ttl=0\r\ndb1:keys=1,expires=0,avg_ttl=0\r\n";

@@ -2,8 +2,8 @@
 //! A stateful connection is served by [`connection`]. No layer above `upstream` knows about slots.
 
 pub mod announced;
-mod bell;
 pub mod connection;
+mod control;
 pub mod follow;
 pub mod identity;
 mod liveness;
@@ -28,30 +28,30 @@ use tokio::time::Instant;
 use self::map::SlotMap;
 use self::slot::Slot;
 use self::state::ClusterState;
-use self::stream::{DeferredFlushes, LentStream, Patience};
-use super::dial::{DialError, Dialled, Greet, LinkKey};
-use super::facts::Facts;
-use super::links::{Leads, Links};
+use self::stream::{DeferredFlushes, PooledStream, RetryPolicy};
+use super::connect::{ConnectError, ConnectedLink, HandshakeMode, LinkKey};
+use super::links::{LinkTarget, Links};
 use super::pools::Pool;
-use super::router::{Common, followed};
+use super::router::{RouterContext, new_links_with_callbacks};
+use super::upstream_info::UpstreamInfo;
 use super::url::{Address, Endpoint};
 use crate::testing::injected_bug;
-pub use crate::url::Seeds;
+pub use crate::url::ClusterSeeds;
 
 /// Former masters whose links are kept, because they may still have lost links to kill.
-const FORMER_MAX: usize = 8;
+const FORMER_MASTERS_MAX: usize = 8;
 
 /// For this long after an `ASK` has named it, a master without slots gets the commands that go to all masters.
-const IMPORTS_FOR: Duration = Duration::from_secs(10);
+const IMPORTING_DURATION: Duration = Duration::from_secs(10);
 
 /// The links of one worker to a node.
 pub struct Node {
     pub links: Rc<Links>,
     address: Address,
     /// The connect count of `links` when the master was last identified; 0 if it never was.
-    met_after: Cell<u64>,
+    identified_at_connect_count: Cell<u64>,
     /// When an `ASK` last named it.
-    asked_at: Cell<Option<Instant>>,
+    ask_redirected_at: Cell<Option<Instant>>,
     /// The node did not answer the last probe; see [`liveness`].
     is_silent: Cell<bool>,
     is_probed: Cell<bool>,
@@ -59,11 +59,11 @@ pub struct Node {
 
 /// One worker's view of a cluster, with its links to the nodes.
 pub struct Cluster {
-    common: Rc<Common>,
+    context: Rc<RouterContext>,
     state: Arc<ClusterState>,
     map: RefCell<watch::Receiver<Arc<SlotMap>>>,
     nodes: RefCell<ClusterNodes>,
-    facts: RefCell<Rc<Facts>>,
+    upstream_info: RefCell<Rc<UpstreamInfo>>,
     /// Grows whenever a slot is routed to another node.
     routes_version: Cell<u64>,
     deferred: DeferredFlushes,
@@ -81,21 +81,21 @@ struct ClusterNodes {
 
 impl Cluster {
     /// Must run within a `LocalSet`.
-    pub(super) fn new(common: Rc<Common>, state: Arc<ClusterState>) -> Rc<Cluster> {
+    pub(super) fn new(context: Rc<RouterContext>, state: Arc<ClusterState>) -> Rc<Cluster> {
         let mut map = state.map();
         map.mark_changed();
-        let facts = RefCell::new(Rc::new(Facts::before_contact()));
+        let upstream_info = RefCell::new(Rc::new(UpstreamInfo::builtin()));
         let (nodes, routes_version, deferred) = Default::default();
-        Rc::new(Cluster { common, state, map: RefCell::new(map), nodes, facts, routes_version, deferred })
+        Rc::new(Cluster { context, state, map: RefCell::new(map), nodes, upstream_info, routes_version, deferred })
     }
 
     /// Stores the command table and limits that the cluster's servers have reported.
-    pub(super) fn has_learned(&self, facts: Rc<Facts>) {
-        self.facts.replace(facts);
+    pub(super) fn set_upstream_info(&self, upstream_info: Rc<UpstreamInfo>) {
+        self.upstream_info.replace(upstream_info);
     }
 
-    fn facts(&self) -> Rc<Facts> {
-        self.facts.borrow().clone()
+    fn upstream_info(&self) -> Rc<UpstreamInfo> {
+        self.upstream_info.borrow().clone()
     }
 
     /// The cluster state that all workers share.
@@ -104,7 +104,7 @@ impl Cluster {
     }
 
     /// Applies a newer slot map, if there is one.
-    pub(super) fn follow(&self) {
+    pub(super) fn apply_latest_map(&self) {
         if !self.map.borrow().has_changed().unwrap_or(false) {
             return;
         }
@@ -114,25 +114,25 @@ impl Cluster {
         let mut known: Vec<Rc<Node>> =
             before.masters.into_iter().chain(before.moved.into_values()).chain(before.former).collect();
         for master in &map.masters {
-            let place = known.iter().position(|node| node.address == master.address);
-            let node = match place.map(|place| known.swap_remove(place)) {
+            let index = known.iter().position(|node| node.address == master.address);
+            let node = match index.map(|index| known.swap_remove(index)) {
                 Some(node) => node,
-                None => self.node(&master.address),
+                None => self.new_node(&master.address),
             };
             if node.links.is_former() {
-                node.links.is_master_now();
+                node.links.mark_current_master();
             }
             nodes.masters.push(node);
         }
         for node in known {
-            let is_there = |other: &Rc<Node>| Rc::ptr_eq(other, &node);
-            if nodes.masters.iter().any(is_there) || nodes.former.iter().any(is_there) {
+            let is_same_node = |other: &Rc<Node>| Rc::ptr_eq(other, &node);
+            if nodes.masters.iter().any(is_same_node) || nodes.former.iter().any(is_same_node) {
                 continue;
             }
             if !node.links.is_former() {
-                node.links.is_master_no_more();
+                node.links.mark_former_master();
             }
-            if nodes.former.len() < FORMER_MAX {
+            if nodes.former.len() < FORMER_MASTERS_MAX {
                 nodes.former.push(node);
             }
         }
@@ -140,16 +140,23 @@ impl Cluster {
         self.routes_version.update(|version| version + 1);
     }
 
-    fn node(&self, address: &Address) -> Rc<Node> {
-        let endpoint = Endpoint { address: address.clone(), ..self.common.endpoint.clone() };
-        let links = followed(&self.common, endpoint, Leads::ToNode);
-        let (met_after, asked_at, is_silent, is_probed) = Default::default();
-        Rc::new(Node { links, address: address.clone(), met_after, asked_at, is_silent, is_probed })
+    fn new_node(&self, address: &Address) -> Rc<Node> {
+        let endpoint = Endpoint { address: address.clone(), ..self.context.endpoint.clone() };
+        let links = new_links_with_callbacks(&self.context, endpoint, LinkTarget::ClusterNode);
+        let (identified_at_connect_count, ask_redirected_at, is_silent, is_probed) = Default::default();
+        Rc::new(Node {
+            links,
+            address: address.clone(),
+            identified_at_connect_count,
+            ask_redirected_at,
+            is_silent,
+            is_probed,
+        })
     }
 
     /// The master of `slot`, after applying any newer map.
     pub(super) fn master_of(&self, slot: Slot) -> Option<Rc<Node>> {
-        self.follow();
+        self.apply_latest_map();
         self.known_master_of(slot)
     }
 
@@ -161,19 +168,19 @@ impl Cluster {
         {
             return Some(node.clone());
         }
-        nodes.masters.get(nodes.map.place(slot)?).cloned()
+        nodes.masters.get(nodes.map.master_index(slot)?).cloned()
     }
 
     /// The master for commands without keys: the first responsive one, if there is any.
-    pub(super) fn home(&self) -> Option<Rc<Node>> {
-        self.follow();
+    pub(super) fn default_node(&self) -> Option<Rc<Node>> {
+        self.apply_latest_map();
         let nodes = self.nodes.borrow();
-        let find = |is_fit: fn(&Node) -> bool| nodes.masters.iter().find(|node| is_fit(node));
-        find(Node::is_responsive).or_else(|| find(|node| node.links.is_there())).or(nodes.masters.first()).cloned()
+        let find = |predicate: fn(&Node) -> bool| nodes.masters.iter().find(|node| predicate(node));
+        find(Node::is_responsive).or_else(|| find(|node| node.links.is_available())).or(nodes.masters.first()).cloned()
     }
 
     fn routes_version(&self) -> u64 {
-        self.follow();
+        self.apply_latest_map();
         self.routes_version.get()
     }
 
@@ -184,88 +191,88 @@ impl Cluster {
     }
 
     /// Returns the node that an `ASK` has named, and records that it is importing a slot.
-    fn importer(&self, address: &Address) -> Rc<Node> {
-        let node = self.at(address);
+    fn mark_importing(&self, address: &Address) -> Rc<Node> {
+        let node = self.node_at(address);
         if !injected_bug("broadcast-skips-importing-node") {
-            node.asked_at.set(Some(Instant::now()));
+            node.ask_redirected_at.set(Some(Instant::now()));
         }
         node
     }
 
     /// Masters that have keys but no slot yet.
-    fn importers(&self) -> Vec<Address> {
+    fn importing_nodes(&self) -> Vec<Address> {
         let nodes = self.nodes.borrow();
         let imports = |node: &&Rc<Node>| {
-            node.asked_at.get().is_some_and(|at| at.elapsed() < IMPORTS_FOR)
-                && node.links.is_there()
+            node.ask_redirected_at.get().is_some_and(|at| at.elapsed() < IMPORTING_DURATION)
+                && node.links.is_available()
                 && !nodes.moved.values().any(|owner| Rc::ptr_eq(owner, node))
         };
         nodes.former.iter().filter(imports).map(|node| node.address.clone()).collect()
     }
 
     /// One slot of each master, in ID order. Masters known only from redirects come last.
-    fn shards(&self) -> Vec<Slot> {
-        self.follow();
+    fn one_slot_per_master(&self) -> Vec<Slot> {
+        self.apply_latest_map();
         let nodes = self.nodes.borrow();
         if nodes.moved.is_empty() {
-            return nodes.map.masters.iter().map(|master| master.first).collect();
+            return nodes.map.masters.iter().map(|master| master.first_slot).collect();
         }
         let mut moved: Vec<(&Slot, &Rc<Node>)> = nodes.moved.iter().collect();
         moved.sort_by_key(|(slot, _)| slot.number());
         let given_to = |node: &Rc<Node>| moved.iter().find(|(_, to)| Rc::ptr_eq(to, node)).map(|(slot, _)| **slot);
-        let of_map = nodes.masters.iter().enumerate().filter_map(|(place, node)| {
-            nodes.map.slots_at(place).find(|slot| !nodes.moved.contains_key(slot)).or_else(|| given_to(node))
+        let of_map = nodes.masters.iter().enumerate().filter_map(|(index, node)| {
+            nodes.map.slots_of_master(index).find(|slot| !nodes.moved.contains_key(slot)).or_else(|| given_to(node))
         });
-        let mut shards: Vec<Slot> = of_map.collect();
+        let mut one_slot_per_master: Vec<Slot> = of_map.collect();
         let mut newcomers: Vec<&Rc<Node>> = Vec::new();
         for (slot, node) in &moved {
             let is_known = |other: &&Rc<Node>| Rc::ptr_eq(other, node);
             if !nodes.masters.iter().any(|other| is_known(&other)) && !newcomers.iter().any(is_known) {
                 newcomers.push(node);
-                shards.push(**slot);
+                one_slot_per_master.push(**slot);
             }
         }
-        shards
+        one_slot_per_master
     }
 
     /// The masters and their slots.
     fn slot_map(&self) -> Arc<SlotMap> {
-        self.follow();
+        self.apply_latest_map();
         self.nodes.borrow().map.clone()
     }
 
     /// The node at an address from a redirect. Created if it is unknown.
-    fn at(&self, address: &Address) -> Rc<Node> {
-        self.follow();
+    fn node_at(&self, address: &Address) -> Rc<Node> {
+        self.apply_latest_map();
         let mut nodes = self.nodes.borrow_mut();
         let ClusterNodes { masters, moved, former, .. } = &mut *nodes;
         let all = masters.iter().chain(moved.values()).chain(former.iter());
         let known = all.into_iter().find(|node| node.address == *address).cloned();
         let node = known.unwrap_or_else(|| {
-            let node = self.node(address);
-            former.truncate(FORMER_MAX - 1);
+            let node = self.new_node(address);
+            former.truncate(FORMER_MASTERS_MAX - 1);
             former.insert(0, node.clone());
             node
         });
         if node.links.is_former() {
-            node.links.is_master_now();
+            node.links.mark_current_master();
             self.routes_version.update(|version| version + 1);
         }
         node
     }
 
     /// Records a `MOVED` redirect, and requests a map refresh.
-    fn has_moved(&self, slot: Slot, address: &Address) {
-        let node = self.at(address);
+    fn record_moved(&self, slot: Slot, address: &Address) {
+        let node = self.node_at(address);
         if self.known_master_of(slot).is_none_or(|known| !Rc::ptr_eq(&known, &node)) {
             self.nodes.borrow_mut().moved.insert(slot, node);
             self.routes_version.update(|version| version + 1);
         }
-        self.state.is_in_doubt();
+        self.state.mark_map_suspect();
     }
 
     /// Resolves when there is a newer map than the one last applied.
-    async fn changes(&self) {
+    async fn wait_for_map_change(&self) {
         let mut map = self.map.borrow().clone();
         if map.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -273,7 +280,7 @@ impl Cluster {
     }
 
     /// Resolves once the slot map has at least one master.
-    pub(super) async fn is_known(&self) {
+    pub(super) async fn wait_until_known(&self) {
         let mut map = self.state.map();
         if map.wait_for(|map| !map.masters.is_empty()).await.is_err() {
             std::future::pending::<()>().await;
@@ -281,25 +288,25 @@ impl Cluster {
     }
 
     /// Takes a stream that sends one connection's commands over shared links.
-    pub(super) fn stream(self: &Rc<Self>, pool: &Rc<Pool>, patience: Patience) -> LentStream {
-        LentStream::take(self, pool, patience)
+    pub(super) fn stream(self: &Rc<Self>, pool: &Rc<Pool>, retry_policy: RetryPolicy) -> PooledStream {
+        PooledStream::take(self, pool, retry_policy)
     }
 
     /// The node that serves `key`, and its pool with the same key and lane as `pool`.
-    pub(super) fn towards(&self, key: &[u8], pool: &Pool) -> Option<(Rc<Node>, Rc<Pool>)> {
-        let node = self.master_of(Slot::of(key))?;
-        let pool = node.links.pool(pool.key().clone()).lane(pool.in_lane());
+    pub(super) fn route_key(&self, key: &[u8], pool: &Pool) -> Option<(Rc<Node>, Rc<Pool>)> {
+        let node = self.master_of(Slot::for_key(key))?;
+        let pool = node.links.pool(pool.key().clone()).lane(pool.current_lane());
         Some((node, pool))
     }
 
     /// How long a command that has not run is retried.
-    fn hold(&self) -> Duration {
-        self.common.settings.hold
+    fn hold_timeout(&self) -> Duration {
+        self.context.settings.hold_timeout
     }
 
     /// Records a node's `INFO replication`, and returns the text with the cluster-wide replication ID.
-    pub(super) fn has_met(&self, node: &Node, info: &[u8]) -> Vec<u8> {
-        node.met_after.set(node.links.dials());
+    pub(super) fn record_replication_info(&self, node: &Node, info: &[u8]) -> Vec<u8> {
+        node.identified_at_connect_count.set(node.links.connect_count());
         let mut text = info;
         // Skip the `$length` header of the bulk string.
         if info.first() == Some(&b'$')
@@ -307,75 +314,81 @@ impl Cluster {
         {
             text = &info[end + 1..];
         }
-        self.state.met(&node.address, text)
+        self.state.record_replication_info(&node.address, text)
     }
 
     /// Opens missing links to every master, and returns how many it opened.
     pub(super) fn warm_up(&self) -> usize {
-        self.follow();
+        self.apply_latest_map();
         let masters = self.nodes.borrow().masters.clone();
         masters.iter().map(|node| node.links.warm_up()).sum()
     }
 
     /// Opens a connection to the whole cluster.
-    pub(super) async fn dial(
+    pub(super) async fn connect(
         self: &Rc<Self>,
-        greet: Greet<'_>,
+        handshake_mode: HandshakeMode<'_>,
         key: &LinkKey,
-        patience: Patience,
-    ) -> Result<Dialled, DialError> {
-        let nobody = || DialError::Unreachable(NOBODY.into());
-        let limit = self.common.settings.reply_timeout + self.common.settings.connect_timeout;
+        retry_policy: RetryPolicy,
+    ) -> Result<ConnectedLink, ConnectError> {
+        let no_map_error = || ConnectError::Unreachable(NO_SLOT_MAP_REASON.into());
+        let limit = self.context.settings.reply_timeout + self.context.settings.connect_timeout;
         if self.nodes.borrow().masters.is_empty() {
-            tokio::time::timeout(self.common.settings.connect_timeout, self.is_known()).await.map_err(|_| nobody())?;
+            tokio::time::timeout(self.context.settings.connect_timeout, self.wait_until_known())
+                .await
+                .map_err(|_| no_map_error())?;
         }
         // Any master can validate the handshake, so move on from one that is unreachable or silent.
         let mut others = self.nodes.borrow().masters.len().saturating_sub(1);
         loop {
-            let home = self.home().ok_or_else(nobody)?;
-            match self.unless_silent(&home, self.dial_by(&home, greet, key, patience, limit)).await {
-                Some(Err(DialError::Unreachable(_))) if others > 0 => {
+            let default_node = self.default_node().ok_or_else(no_map_error)?;
+            match self
+                .unless_silent(&default_node, self.connect_via(&default_node, handshake_mode, key, retry_policy, limit))
+                .await
+            {
+                Some(Err(ConnectError::Unreachable(_))) if others > 0 => {
                     others -= 1;
-                    home.is_silent.set(true);
-                    self.probe(&home);
+                    default_node.is_silent.set(true);
+                    self.probe(&default_node);
                 }
-                Some(dialled) => return dialled,
+                Some(connected) => return connected,
                 None => {}
             }
         }
     }
 
     /// Like `connect`, with the handshake validated by `default_node`.
-    async fn dial_by(
+    async fn connect_via(
         self: &Rc<Self>,
-        home: &Rc<Node>,
-        greet: Greet<'_>,
+        default_node: &Rc<Node>,
+        handshake_mode: HandshakeMode<'_>,
         key: &LinkKey,
-        patience: Patience,
+        retry_policy: RetryPolicy,
         limit: Duration,
-    ) -> Result<Dialled, DialError> {
-        if greet == Greet::ForAuth {
-            return Box::pin(home.links.dial_and(greet, key, limit)).await;
+    ) -> Result<ConnectedLink, ConnectError> {
+        if handshake_mode == HandshakeMode::AuthCheck {
+            return Box::pin(default_node.links.connect_unrecorded(handshake_mode, key, limit)).await;
         }
         // An open link with the same key proves that the node accepts it. Otherwise, test a handshake.
-        let has_said = home.links.standing_pool(key).is_some();
-        let (needs_auth, is_busy, time_us) = match has_said {
+        let has_open_link = default_node.links.connected_pool(key).is_some();
+        let (needs_auth, is_busy, time_us) = match has_open_link {
             true => (false, false, None),
             false => {
-                let asked = Box::pin(home.links.dial_within(Greet::Fully, key, limit)).await?;
-                (asked.needs_auth, asked.is_busy, asked.time_us)
+                let link = Box::pin(default_node.links.connect_within(HandshakeMode::Full, key, limit)).await?;
+                (link.needs_auth, link.is_busy, link.time_us)
             }
         };
-        Ok(Dialled { needs_auth, is_busy, time_us, ..connection::open(self, key.clone(), patience) })
+        Ok(ConnectedLink { needs_auth, is_busy, time_us, ..connection::open(self, key.clone(), retry_policy) })
     }
 }
 
 impl Node {
     /// Whether the master has been identified since its last new link, which could lead to a restarted server.
-    pub(super) fn is_known(&self) -> bool {
-        self.met_after.get() > 0 && self.met_after.get() == self.links.dials()
+    pub(super) fn is_identified(&self) -> bool {
+        self.identified_at_connect_count.get() > 0
+            && self.identified_at_connect_count.get() == self.links.connect_count()
     }
 }
 
 /// The error reason when no master is known for a request.
-pub(super) const NOBODY: &str = "no cluster node reported a slot map";
+pub(super) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";

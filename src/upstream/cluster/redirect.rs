@@ -14,28 +14,28 @@ pub(super) enum Redirect {
     /// `TRYAGAIN`: only some of the keys have migrated.
     TryAgain,
     /// `CLUSTERDOWN`: no node currently serves the slot.
-    Down,
+    ClusterDown,
     /// `READONLY`: the node is no longer a master.
-    NoMaster,
+    NotMaster,
 }
 
 impl Redirect {
     /// Parses an error line, including `-` and CRLF. `None` if it is an ordinary command error.
-    pub(super) fn read(line: &[u8], asked: &Address) -> Option<Redirect> {
+    pub(super) fn parse(line: &[u8], sender: &Address) -> Option<Redirect> {
         let text = std::str::from_utf8(line.strip_prefix(b"-")?).ok()?.trim_end();
-        let mut words = text.split(' ');
-        match words.next()? {
+        let mut fields = text.split(' ');
+        match fields.next()? {
             "MOVED" => {
-                let slot = Slot::numbered(words.next()?.parse().ok()?)?;
-                Some(Redirect::Moved(slot, place(words.next()?, asked)?))
+                let slot = Slot::from_number(fields.next()?.parse().ok()?)?;
+                Some(Redirect::Moved(slot, parse_address(fields.next()?, sender)?))
             }
             "ASK" => {
-                words.next()?;
-                Some(Redirect::Ask(place(words.next()?, asked)?))
+                fields.next()?;
+                Some(Redirect::Ask(parse_address(fields.next()?, sender)?))
             }
             "TRYAGAIN" => Some(Redirect::TryAgain),
-            "CLUSTERDOWN" => Some(Redirect::Down),
-            "READONLY" => Some(Redirect::NoMaster),
+            "CLUSTERDOWN" => Some(Redirect::ClusterDown),
+            "READONLY" => Some(Redirect::NotMaster),
             _ => None,
         }
     }
@@ -44,8 +44,8 @@ impl Redirect {
 impl Redirect {
     /// Like `parse`, for a script, which can return any error text. Accepts only the server's exact messages and redirects to another node.
     /// Otherwise a script could be rerun indefinitely.
-    pub(super) fn read_of_script(line: &[u8], asked: &Address, slot: Option<Slot>) -> Option<Redirect> {
-        const OWN_WORDS: [&[u8]; 6] = [
+    pub(super) fn parse_from_script(line: &[u8], sender: &Address, slot: Option<Slot>) -> Option<Redirect> {
+        const SERVER_ERRORS: [&[u8]; 6] = [
             b"-TRYAGAIN Multiple keys request during rehashing of slot\r\n",
             b"-CLUSTERDOWN Hash slot not served\r\n",
             b"-CLUSTERDOWN The cluster is down\r\n",
@@ -53,18 +53,22 @@ impl Redirect {
             b"-READONLY You can't write against a read only replica.\r\n",
             b"-READONLY You can't write against a read only slave.\r\n",
         ];
-        match Redirect::read(line, asked)? {
-            Redirect::Moved(to, address) if Some(to) == slot && address != *asked => Some(Redirect::Moved(to, address)),
-            Redirect::Ask(address) if address != *asked => Some(Redirect::Ask(address)),
+        match Redirect::parse(line, sender)? {
+            Redirect::Moved(to, address) if Some(to) == slot && address != *sender => {
+                Some(Redirect::Moved(to, address))
+            }
+            Redirect::Ask(address) if address != *sender => Some(Redirect::Ask(address)),
             Redirect::Moved(..) | Redirect::Ask(_) => None,
-            redirect => (OWN_WORDS.contains(&line) && !(injected_bug("script-tryagain-not-retried") && redirect == Redirect::TryAgain)).then_some(redirect),
+            redirect => (SERVER_ERRORS.contains(&line)
+                && !(injected_bug("script-tryagain-not-retried") && redirect == Redirect::TryAgain))
+                .then_some(redirect),
         }
     }
 }
 
-fn place(text: &str, asked: &Address) -> Option<Address> {
+fn parse_address(text: &str, sender: &Address) -> Option<Address> {
     let (host, port) = text.rsplit_once(':')?;
-    let host = match (host, asked) {
+    let host = match (host, sender) {
         ("" | "?", Address::Tcp { host, .. }) => host.as_str(),
         (host, _) => host,
     };
@@ -76,23 +80,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_errors_about_where_a_command_belongs_are_redirects() {
-        let asked = Address::Tcp { host: "here".into(), port: 1 };
+    fn only_routing_errors_are_redirects() {
+        let sender = Address::Tcp { host: "here".into(), port: 1 };
         let at = |host: &str, port| Address::Tcp { host: host.into(), port };
-        let read = |line: &str| Redirect::read(line.as_bytes(), &asked);
-        let slot = Slot::numbered(3999).expect("a slot");
+        let read = |line: &str| Redirect::parse(line.as_bytes(), &sender);
+        let slot = Slot::from_number(3999).expect("a slot");
         assert_eq!(read("-MOVED 3999 10.0.0.1:7001\r\n"), Some(Redirect::Moved(slot, at("10.0.0.1", 7001))));
         assert_eq!(read("-MOVED 3999 :7001\r\n"), Some(Redirect::Moved(slot, at("here", 7001))));
         assert_eq!(read("-ASK 3999 ::1:7001\r\n"), Some(Redirect::Ask(at("::1", 7001))));
         assert_eq!(read("-TRYAGAIN Multiple keys request during rehashing of slot\r\n"), Some(Redirect::TryAgain));
-        assert_eq!(read("-CLUSTERDOWN Hash slot not served\r\n"), Some(Redirect::Down));
-        let of_script = |line: &str| Redirect::read_of_script(line.as_bytes(), &asked, Some(slot));
-        assert_eq!(of_script("-MOVED 3999 10.0.0.1:7001\r\n"), Some(Redirect::Moved(slot, at("10.0.0.1", 7001))));
-        assert_eq!(of_script("-CLUSTERDOWN Hash slot not served\r\n"), Some(Redirect::Down));
+        assert_eq!(read("-CLUSTERDOWN Hash slot not served\r\n"), Some(Redirect::ClusterDown));
+        let from_script = |line: &str| Redirect::parse_from_script(line.as_bytes(), &sender, Some(slot));
+        assert_eq!(from_script("-MOVED 3999 10.0.0.1:7001\r\n"), Some(Redirect::Moved(slot, at("10.0.0.1", 7001))));
+        assert_eq!(from_script("-CLUSTERDOWN Hash slot not served\r\n"), Some(Redirect::ClusterDown));
         for own in
             ["-MOVED 1 a:1\r\n", "-MOVED 3999 :1\r\n", "-TRYAGAIN later\r\n", "-READONLY mine\r\n", "-ASK 1 :1\r\n"]
         {
-            assert_eq!(of_script(own), None, "{own}");
+            assert_eq!(from_script(own), None, "{own}");
         }
         for own in
             ["-ERR MOVED 1 a:1\r\n", "-MOVED\r\n", "-MOVED 99999 a:1\r\n", "+MOVED 1 a:1\r\n", "-CROSSSLOT x\r\n"]

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-pub const SLOTS: usize = 16_384;
+pub const SLOT_COUNT: usize = 16_384;
 
 /// The number of a hash slot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -10,13 +10,13 @@ pub struct Slot(u16);
 
 impl Slot {
     /// The slot of `key`, or of its hash tag if it has one.
-    pub fn of(key: &[u8]) -> Slot {
-        Slot(crc16(hashed_part(key)) % SLOTS as u16)
+    pub fn for_key(key: &[u8]) -> Slot {
+        Slot(crc16(hashed_part(key)) % SLOT_COUNT as u16)
     }
 
     /// `None` if `number` is out of range.
-    pub fn numbered(number: u16) -> Option<Slot> {
-        (usize::from(number) < SLOTS).then_some(Slot(number))
+    pub fn from_number(number: u16) -> Option<Slot> {
+        (usize::from(number) < SLOT_COUNT).then_some(Slot(number))
     }
 
     pub fn number(self) -> u16 {
@@ -77,8 +77,8 @@ fn crc16(bytes: &[u8]) -> u16 {
 
 static TAGS: LazyLock<Vec<Box<str>>> = LazyLock::new(|| {
     const LETTERS: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-    let mut tags: Vec<Option<Box<str>>> = vec![None; SLOTS];
-    let (mut left, mut number) = (SLOTS, 0_usize);
+    let mut tags: Vec<Option<Box<str>>> = vec![None; SLOT_COUNT];
+    let (mut left, mut number) = (SLOT_COUNT, 0_usize);
     while left > 0 {
         // Try all base-62 strings in order, and keep the first one for each slot.
         let (mut word, mut rest) = (String::new(), number);
@@ -86,7 +86,7 @@ static TAGS: LazyLock<Vec<Box<str>>> = LazyLock::new(|| {
             word.push(char::from(LETTERS[rest % LETTERS.len()]));
             rest /= LETTERS.len();
         }
-        let tag = &mut tags[Slot::of(word.as_bytes()).index()];
+        let tag = &mut tags[Slot::for_key(word.as_bytes()).index()];
         if tag.is_none() {
             *tag = Some(word.into());
             left -= 1;
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_those_that_the_servers_tell() {
+    fn slots_match_cluster_keyslot() {
         // `CLUSTER KEYSLOT` of Redis 7.0.
         for (key, slot) in [
             ("", 0),
@@ -114,18 +114,18 @@ mod tests {
             ("foo{bar}{zap}", 5061),
             ("bar", 5061),
         ] {
-            assert_eq!(Slot::of(key.as_bytes()).number(), slot, "{key}");
+            assert_eq!(Slot::for_key(key.as_bytes()).number(), slot, "{key}");
         }
     }
 
     #[test]
     fn every_slot_has_a_short_tag_of_its_own() {
-        for number in 0..SLOTS as u16 {
-            let slot = Slot::numbered(number).expect("there is one");
+        for number in 0..SLOT_COUNT as u16 {
+            let slot = Slot::from_number(number).expect("there is one");
             let tag = slot.tag();
             assert!(!tag.is_empty() && tag.len() <= 4, "{tag}");
-            assert_eq!(Slot::of(format!("lockgate:q:{{{tag}}}:a{{b}}").as_bytes()), slot);
+            assert_eq!(Slot::for_key(format!("lockgate:q:{{{tag}}}:a{{b}}").as_bytes()), slot);
         }
-        assert_eq!(Slot::numbered(SLOTS as u16), None);
+        assert_eq!(Slot::from_number(SLOT_COUNT as u16), None);
     }
 }

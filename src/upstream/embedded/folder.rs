@@ -11,7 +11,7 @@ use crate::upstream::url::SOCKET_PATH_MAX;
 const LOCK_FILE: &str = "lockgate.lock";
 const SOCKET_FILE: &str = "redis.sock";
 /// Access for the owner only.
-const PRIVATE: u32 = 0o700;
+const PRIVATE_MODE: u32 = 0o700;
 
 /// An open data folder. Its lock is released when this value is dropped or the process exits for any reason.
 pub(super) struct DataFolder {
@@ -22,13 +22,13 @@ pub(super) struct DataFolder {
 
 impl DataFolder {
     /// Creates the folder if necessary, and locks it.
-    pub fn open(wanted: Option<&Path>) -> Result<Self, EmbeddedError> {
-        let wanted = match wanted {
+    pub fn open(configured: Option<&Path>) -> Result<Self, EmbeddedError> {
+        let configured = match configured {
             Some(path) => path.to_owned(),
             None => default_folder().ok_or(EmbeddedError::NoHome)?,
         };
-        create(&wanted)?;
-        let path = wanted.canonicalize().map_err(failed("open", &wanted))?;
+        create(&configured)?;
+        let path = configured.canonicalize().map_err(folder_error("open", &configured))?;
         let lock = take_lock(&path)?;
         let socket = socket_for(&path)?;
         Ok(DataFolder { path, socket, _lock: lock })
@@ -55,8 +55,8 @@ impl Drop for DataFolder {
 }
 
 /// The socket of the embedded server that a running Lockgate has in this folder, if there is one.
-pub fn running(wanted: Option<&Path>) -> Option<PathBuf> {
-    let folder = wanted.map(Path::to_owned).or_else(default_folder)?.canonicalize().ok()?;
+pub fn running_socket(configured: Option<&Path>) -> Option<PathBuf> {
+    let folder = configured.map(Path::to_owned).or_else(default_folder)?.canonicalize().ok()?;
     socket_for(&folder).ok().filter(|socket| socket.exists())
 }
 
@@ -69,7 +69,7 @@ fn default_folder() -> Option<PathBuf> {
 }
 
 fn create(path: &Path) -> Result<(), EmbeddedError> {
-    DirBuilder::new().recursive(true).mode(PRIVATE).create(path).map_err(failed("create", path))
+    DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(path).map_err(folder_error("create", path))
 }
 
 fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
@@ -77,7 +77,7 @@ fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
     // Do not truncate on open: until the lock is taken, the file holds another process's ID.
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
-    let mut file = options.open(&path).map_err(failed("open", &path))?;
+    let mut file = options.open(&path).map_err(folder_error("open", &path))?;
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -89,14 +89,14 @@ fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
             };
             return Err(EmbeddedError::InUse { folder: folder.to_owned(), owner });
         }
-        Err(TryLockError::Error(error)) => return Err(failed("lock", &path)(error)),
+        Err(TryLockError::Error(error)) => return Err(folder_error("lock", &path)(error)),
     }
     let write_pid = |file: &mut File| {
         file.set_len(0)?;
         file.rewind()?;
         writeln!(file, "{}", std::process::id())
     };
-    write_pid(&mut file).map_err(failed("write", &path))?;
+    write_pid(&mut file).map_err(folder_error("write", &path))?;
     Ok(file)
 }
 
@@ -111,8 +111,8 @@ fn socket_for(folder: &Path) -> Result<PathBuf, EmbeddedError> {
     let private = runtime.unwrap_or_else(|| PathBuf::from("/tmp")).join(name);
     create(&private)?;
     // Another user may have created this name in /tmp first, as a symlink or as their own folder.
-    let found = private.symlink_metadata().map_err(failed("open", &private))?;
-    let is_ours = found.is_dir() && found.uid() == nix::unistd::getuid().as_raw() && found.mode() & 0o077 == 0;
+    let metadata = private.symlink_metadata().map_err(folder_error("open", &private))?;
+    let is_ours = metadata.is_dir() && metadata.uid() == nix::unistd::getuid().as_raw() && metadata.mode() & 0o077 == 0;
     let socket = private.join(SOCKET_FILE);
     if is_ours && socket.as_os_str().len() <= SOCKET_PATH_MAX {
         Ok(socket)
@@ -126,7 +126,7 @@ fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> EmbeddedError {
+fn folder_error(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> EmbeddedError {
     let path = path.to_owned();
     move |error| EmbeddedError::Folder { action, path, error }
 }
@@ -137,18 +137,18 @@ mod tests {
 
     #[test]
     fn a_folder_has_one_lockgate_at_a_time() {
-        let place = tempfile::tempdir().expect("a temporary folder");
-        let first = DataFolder::open(Some(place.path())).expect("the first gets it");
-        let error = DataFolder::open(Some(place.path())).err().expect("the second does not").to_string();
+        let temp_dir = tempfile::tempdir().expect("a temporary folder");
+        let first = DataFolder::open(Some(temp_dir.path())).expect("the first gets it");
+        let error = DataFolder::open(Some(temp_dir.path())).err().expect("the second does not").to_string();
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
         drop(first);
-        DataFolder::open(Some(place.path())).expect("and the next does again");
+        DataFolder::open(Some(temp_dir.path())).expect("and the next does again");
     }
 
     #[test]
     fn a_long_folder_gets_a_short_socket_always_the_same() {
-        let place = tempfile::tempdir().expect("a temporary folder");
-        let long = place.path().join("x".repeat(120));
+        let temp_dir = tempfile::tempdir().expect("a temporary folder");
+        let long = temp_dir.path().join("x".repeat(120));
         let socket = DataFolder::open(Some(&long)).expect("opens").socket().to_owned();
         assert!(socket.as_os_str().len() <= SOCKET_PATH_MAX, "{socket:?}");
         assert_eq!(DataFolder::open(Some(&long)).expect("opens again").socket(), socket);

@@ -5,18 +5,18 @@ use std::io::{BufRead, BufReader, PipeReader, Read};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Longer lines are split.
-const LINE_MAX: u64 = 4096;
+const LINE_MAX_BYTES: u64 = 4096;
 /// How many lines are kept to explain why the server exited.
-const LAST_WORDS_MAX: usize = 3;
+const RECENT_LINES_MAX: usize = 3;
 
 /// The most recent lines of the server's output.
 #[derive(Clone, Default)]
-pub(super) struct LastWords(Arc<Mutex<VecDeque<String>>>);
+pub(super) struct RecentLines(Arc<Mutex<VecDeque<String>>>);
 
-impl LastWords {
-    fn heard(&self, line: &str) {
+impl RecentLines {
+    fn push(&self, line: &str) {
         let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if lines.len() == LAST_WORDS_MAX {
+        if lines.len() == RECENT_LINES_MAX {
             lines.pop_front();
         }
         lines.push_back(line.to_owned());
@@ -30,32 +30,32 @@ impl LastWords {
 }
 
 /// Logs the server's output until it is closed. Runs on a separate thread.
-pub(super) fn forward(output: PipeReader, last_words: &LastWords) {
+pub(super) fn forward(output: PipeReader, recent_lines: &RecentLines) {
     let mut reader = BufReader::new(output);
     let mut line = Vec::new();
     loop {
         line.clear();
-        match reader.by_ref().take(LINE_MAX).read_until(b'\n', &mut line) {
+        match reader.by_ref().take(LINE_MAX_BYTES).read_until(b'\n', &mut line) {
             Ok(0) | Err(_) => return,
             Ok(_) => {
                 let text = String::from_utf8_lossy(&line);
                 let text = text.trim();
                 if !text.is_empty() {
-                    say(text, last_words);
+                    log_line(text, recent_lines);
                 }
             }
         }
     }
 }
 
-fn say(line: &str, last_words: &LastWords) {
-    let (mark, text) = split(line).unwrap_or(('#', line));
-    last_words.heard(text);
+fn log_line(line: &str, recent_lines: &RecentLines) {
+    let (level_mark, text) = split(line).unwrap_or(('#', line));
+    recent_lines.push(text);
     let lower = text.to_ascii_lowercase();
     // Redis marks warnings with '#', but also its startup and shutdown messages.
     let is_bad =
         ["warning", "error", "fatal", "crash", "can't", "bad ", "fail"].iter().any(|word| lower.contains(word));
-    if mark == '#' && is_bad {
+    if level_mark == '#' && is_bad {
         tracing::warn!(target: "embedded", "{text}");
     } else {
         tracing::debug!(target: "embedded", "{text}");
@@ -68,9 +68,9 @@ fn split(line: &str) -> Option<(char, &str)> {
     for _ in 0..5 {
         rest = rest.split_once(' ')?.1;
     }
-    let (mark, text) = rest.split_once(' ')?;
-    let mark = mark.parse().ok()?;
-    ".-*#".contains(mark).then_some((mark, text))
+    let (level_mark, text) = rest.split_once(' ')?;
+    let level_mark = level_mark.parse().ok()?;
+    ".-*#".contains(level_mark).then_some((level_mark, text))
 }
 
 #[cfg(test)]
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_and_the_text_are_told_apart() {
+    fn line_is_split_into_level_mark_and_text() {
         assert_eq!(split("123:M 21 Nov 2026 16:09:32.123 * Ready to accept"), Some(('*', "Ready to accept")));
         assert_eq!(split("*** FATAL CONFIG FILE ERROR (Redis 7.0.15) ***"), None);
     }

@@ -17,12 +17,12 @@ use thiserror::Error;
 
 use super::url::{Address, Endpoint};
 use folder::DataFolder;
-pub use folder::running;
+pub use folder::running_socket;
 use program::Program;
 use supervisor::Supervisor;
 
 /// How long startup waits for the server's first reply before it continues.
-const FIRST_ANSWER_MAX: Duration = Duration::from_secs(10);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Settings of the embedded server.
 #[derive(Clone, Debug, Default)]
@@ -50,16 +50,10 @@ pub enum EmbeddedError {
     NoProgram,
     /// Running the program with `--version` failed.
     #[error("{program} --version failed: {error}; reinstall it, or set upstream to a running Redis")]
-    BrokenProgram {
-        program: PathBuf,
-        error: String,
-    },
+    BrokenProgram { program: PathBuf, error: String },
     /// The program is older than the minimum supported version.
     #[error("{program} is version {version}; Lockgate needs Redis 6.2 or Valkey 7.2 or later")]
-    OldProgram {
-        program: PathBuf,
-        version: String,
-    },
+    OldProgram { program: PathBuf, version: String },
     /// There is neither a home directory nor `XDG_STATE_HOME`.
     #[error("there is no home directory for the embedded upstream's data; set data_dir")]
     NoHome,
@@ -85,9 +79,7 @@ pub enum EmbeddedError {
         "cannot put the embedded upstream's socket in {path}: other users own it or can access it; remove it, or set \
          a data_dir with a shorter path"
     )]
-    SocketFolder {
-        path: PathBuf,
-    },
+    SocketFolder { path: PathBuf },
     /// The supervisor thread could not be started.
     #[error("cannot start the supervisor thread for the embedded upstream: {0}")]
     Thread(std::io::Error),
@@ -100,7 +92,7 @@ pub fn start(options: &EmbeddedOptions) -> Result<Embedded, EmbeddedError> {
     let folder = DataFolder::open(options.data_dir.as_deref())?;
     let server = program.server(&folder, options.connections_max);
     let supervisor = Supervisor::start(server).map_err(EmbeddedError::Thread)?;
-    if !supervisor.wait_for_answer(FIRST_ANSWER_MAX) {
+    if !supervisor.wait_until_responsive(STARTUP_TIMEOUT) {
         tracing::warn!(folder = %folder.path().display(), "the embedded upstream has not answered yet; starting without it");
     }
     Ok(Embedded { supervisor, folder })

@@ -8,35 +8,36 @@ use std::time::Duration;
 use nix::unistd::Pid;
 
 /// Only these programs count as servers. `redis-cli` or `redis-check-aof` may also run in the data folder.
-const SERVERS: [&str; 2] = ["redis-server", "valkey-server"];
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+const SERVER_PROCESS_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
+const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The servers whose working directory is `folder`. Redis changes into its data folder, so this identifies the embedded server even if its
 /// process ID was reused.
 pub(super) fn servers_in(folder: &Path) -> Vec<Pid> {
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
     let ids = processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw);
-    ids.filter(|pid| works_in(*pid, folder)).collect()
+    ids.filter(|pid| is_server_in(*pid, folder)).collect()
 }
 
 /// Whether `pid` is a server whose working directory is `folder`.
-pub(super) fn works_in(pid: Pid, folder: &Path) -> bool {
+pub(super) fn is_server_in(pid: Pid, folder: &Path) -> bool {
     let process = Path::new("/proc").join(pid.to_string());
     // A zombie has no working directory, so it does not count as alive.
     std::fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == folder)
-        && std::fs::read_to_string(process.join("comm")).is_ok_and(|name| SERVERS.contains(&name.trim_end()))
+        && std::fs::read_to_string(process.join("comm"))
+            .is_ok_and(|name| SERVER_PROCESS_NAMES.contains(&name.trim_end()))
 }
 
 /// Whether a server replies on `socket`. An error (loading, busy, unable to write) counts too: the server is alive, and clients get that
 /// error.
-pub(super) fn answers(socket: &Path) -> bool {
-    ask(socket).is_ok_and(|reply| matches!(reply.first(), Some(b'+' | b'-')))
+pub(super) fn responds_to_ping(socket: &Path) -> bool {
+    ping(socket).is_ok_and(|reply| matches!(reply.first(), Some(b'+' | b'-')))
 }
 
-fn ask(socket: &Path) -> std::io::Result<Vec<u8>> {
+fn ping(socket: &Path) -> std::io::Result<Vec<u8>> {
     let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
-    stream.set_write_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(PING_TIMEOUT))?;
+    stream.set_write_timeout(Some(PING_TIMEOUT))?;
     stream.write_all(b"PING\r\n")?;
     let mut reply = vec![0; 64];
     let length = stream.read(&mut reply)?;

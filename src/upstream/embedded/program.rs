@@ -14,9 +14,9 @@ use super::EmbeddedError;
 use super::folder::DataFolder;
 
 /// In order of preference.
-const NAMES: [&str; 2] = ["redis-server", "valkey-server"];
+const PROGRAM_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
 /// Major and minor.
-const OLDEST: (u32, u32) = (6, 2);
+const MIN_VERSION: (u32, u32) = (6, 2);
 /// The lowest `maxclients`, which leaves room for Lockgate's own links and for direct connections.
 const CONNECTIONS_MIN: usize = 10_000;
 
@@ -39,7 +39,7 @@ impl Program {
     pub fn find() -> Result<Self, EmbeddedError> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let candidates =
-            NAMES.iter().flat_map(|name| std::env::split_paths(&path).map(move |folder| folder.join(name)));
+            PROGRAM_NAMES.iter().flat_map(|name| std::env::split_paths(&path).map(move |folder| folder.join(name)));
         let path = candidates.into_iter().find(|path| is_executable(path)).ok_or(EmbeddedError::NoProgram)?;
         Program { path }.check_version()
     }
@@ -54,16 +54,16 @@ impl Program {
         if !output.status.success() {
             return Err(broken(output.status.to_string()));
         }
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let version = said.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default();
+        let version_output = String::from_utf8_lossy(&output.stdout).into_owned();
+        let version = version_output.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default();
         let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
         match (numbers.next(), numbers.next()) {
-            (Some(major), Some(minor)) if (major, minor) < OLDEST => {
+            (Some(major), Some(minor)) if (major, minor) < MIN_VERSION => {
                 Err(EmbeddedError::OldProgram { program: self.path, version: version.to_owned() })
             }
             (Some(_), Some(_)) => Ok(self),
             _ => {
-                tracing::warn!(program = %self.path.display(), said = said.trim(), "cannot determine the server's version");
+                tracing::warn!(program = %self.path.display(), said = version_output.trim(), "cannot determine the server's version");
                 Ok(self)
             }
         }
@@ -90,7 +90,7 @@ impl EmbeddedServer {
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         // Use a separate process group: Ctrl-C in a terminal signals the whole group, and the server must outlive the drain.
         command.process_group(0);
-        end_with_parent(&mut command);
+        terminate_with_parent(&mut command);
         Ok((command.spawn()?, lines))
     }
 
@@ -117,7 +117,7 @@ impl EmbeddedServer {
     }
 }
 
-fn end_with_parent(command: &mut Command) {
+fn terminate_with_parent(command: &mut Command) {
     let parent = nix::unistd::getpid();
     let prepare = move || {
         nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?;
@@ -137,5 +137,5 @@ fn end_with_parent(command: &mut Command) {
 }
 
 fn is_executable(path: &Path) -> bool {
-    path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
+    path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }

@@ -11,25 +11,25 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
-use super::logs::{self, LastWords};
+use super::logs::{self, RecentLines};
 use super::orphan;
 use super::program::EmbeddedServer;
 
 /// The first pause before a restart; it doubles up to the maximum.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(50);
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The restart backoff is reset if the server ran for this long.
-const RAN_WELL: Duration = Duration::from_secs(10);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
 /// How long an orphan may take to reply before it gets SIGTERM.
-const ORPHAN_PATIENCE: Duration = Duration::from_secs(10);
+const ORPHAN_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an orphan may take to exit before it gets SIGKILL.
-const ORPHAN_END_MAX: Duration = Duration::from_secs(5);
+const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval for conditions that have no notification.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Polling interval for an adopted server, which is not a child process and cannot be waited for.
-const LOOK_AT_ADOPTED: Duration = Duration::from_millis(200);
+const ADOPTED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the server may take to exit when the supervisor is dropped without `stop`.
-const STOP_WHEN_DROPPED: Duration = Duration::from_secs(5);
+const DROP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to the supervisor thread.
 pub(super) struct Supervisor {
@@ -59,13 +59,14 @@ impl Supervisor {
     /// Starts the thread, which starts the server.
     pub fn start(server: EmbeddedServer) -> io::Result<Self> {
         let shared = Arc::new(Supervised { server, state: Mutex::default(), changed: Condvar::new() });
-        let its = Arc::clone(&shared);
-        let thread = std::thread::Builder::new().name("embedded".to_owned()).spawn(move || its.mind())?;
+        let thread_shared = Arc::clone(&shared);
+        let thread =
+            std::thread::Builder::new().name("embedded".to_owned()).spawn(move || thread_shared.supervise())?;
         Ok(Supervisor { shared, thread: Some(thread) })
     }
 
     /// Waits up to `limit` for the server to reply. Returns `false` immediately if it fails to start.
-    pub fn wait_for_answer(&self, limit: Duration) -> bool {
+    pub fn wait_until_responsive(&self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         loop {
             // Check `running` first: replies from an orphan that has not been adopted do not count.
@@ -73,22 +74,22 @@ impl Supervisor {
                 let state = self.shared.lock();
                 (state.running.is_some(), state.failed)
             };
-            if is_running && orphan::answers(&self.shared.server.socket) {
+            if is_running && orphan::responds_to_ping(&self.shared.server.socket) {
                 return true;
             }
             if has_failed || Instant::now() >= deadline {
                 return false;
             }
-            std::thread::sleep(LOOK_AGAIN);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Asks the server to flush its data and exit, and kills it after `limit`.
     pub fn stop(mut self, limit: Duration) {
-        self.end(limit);
+        self.shut_down(limit);
     }
 
-    fn end(&mut self, limit: Duration) {
+    fn shut_down(&mut self, limit: Duration) {
         let Some(thread) = self.thread.take() else { return };
         let deadline = Instant::now() + limit;
         let mut state = self.shared.lock();
@@ -111,7 +112,7 @@ impl Supervisor {
 
 impl Drop for Supervisor {
     fn drop(&mut self) {
-        self.end(STOP_WHEN_DROPPED);
+        self.shut_down(DROP_STOP_TIMEOUT);
     }
 }
 
@@ -120,25 +121,25 @@ impl Supervised {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn mind(&self) {
-        let mut pause = PAUSE_MIN;
+    fn supervise(&self) {
+        let mut pause = RESTART_BACKOFF_MIN;
         while !self.lock().stopping {
             let began = Instant::now();
-            let minded = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| match self.find_orphan() {
-                Some(orphan) => self.mind_adopted(orphan),
-                None => self.mind_child(),
+            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| match self.find_orphan() {
+                Some(orphan) => self.supervise_adopted(orphan),
+                None => self.supervise_child(),
             }));
-            let why = minded.unwrap_or_else(|_| "is unsupervised after an internal error".to_owned());
+            let why = outcome.unwrap_or_else(|_| "is unsupervised after an internal error".to_owned());
             if self.lock().stopping {
                 break;
             }
-            if began.elapsed() > RAN_WELL {
-                pause = PAUSE_MIN;
+            if began.elapsed() > BACKOFF_RESET_UPTIME {
+                pause = RESTART_BACKOFF_MIN;
             }
             self.lock().failed = true;
             tracing::error!(retry_ms = pause.as_millis() as u64, "the embedded upstream {why}; restarting it");
-            self.rest(pause);
-            pause = (pause * 2).min(PAUSE_MAX);
+            self.sleep_unless_stopping(pause);
+            pause = (pause * 2).min(RESTART_BACKOFF_MAX);
         }
         self.lock().ended = true;
         self.changed.notify_all();
@@ -147,56 +148,57 @@ impl Supervised {
     /// Returns a responsive server that is already running in the data folder. An unresponsive one is terminated, because two servers would
     /// corrupt the append-only file.
     fn find_orphan(&self) -> Option<Pid> {
-        let deadline = Instant::now() + ORPHAN_PATIENCE;
-        let mut told_to_end = false;
+        let deadline = Instant::now() + ORPHAN_REPLY_TIMEOUT;
+        let mut sent_sigterm = false;
         loop {
             let servers = orphan::servers_in(&self.server.folder);
             match servers.as_slice() {
                 [] => return None,
-                [one] if !told_to_end && orphan::answers(&self.server.socket) => return Some(*one),
+                [one] if !sent_sigterm && orphan::responds_to_ping(&self.server.socket) => return Some(*one),
                 _ => {}
             }
             if self.lock().stopping {
                 return None;
             }
-            if Instant::now() >= deadline + ORPHAN_END_MAX {
+            if Instant::now() >= deadline + ORPHAN_EXIT_TIMEOUT {
                 servers.iter().for_each(|pid| signal(Some(*pid), Signal::SIGKILL));
-            } else if Instant::now() >= deadline && !told_to_end {
+            } else if Instant::now() >= deadline && !sent_sigterm {
                 tracing::warn!(?servers, "a leftover server in the data folder does not answer; terminating it");
                 servers.iter().for_each(|pid| signal(Some(*pid), Signal::SIGTERM));
-                told_to_end = true;
+                sent_sigterm = true;
             }
-            self.rest(LOOK_AGAIN);
+            self.sleep_unless_stopping(POLL_INTERVAL);
         }
     }
 
-    fn mind_adopted(&self, orphan: Pid) -> String {
+    fn supervise_adopted(&self, orphan: Pid) -> String {
         tracing::info!(pid = orphan.as_raw(), "adopted the embedded upstream that an earlier Lockgate left running");
-        if !self.runs(orphan) {
+        if !self.register_running(orphan) {
             signal(Some(orphan), Signal::SIGTERM);
         }
-        while orphan::works_in(orphan, &self.server.folder) {
-            let pause = if self.lock().stopping { LOOK_AGAIN } else { LOOK_AT_ADOPTED };
-            self.rest(pause);
+        while orphan::is_server_in(orphan, &self.server.folder) {
+            let pause = if self.lock().stopping { POLL_INTERVAL } else { ADOPTED_POLL_INTERVAL };
+            self.sleep_unless_stopping(pause);
         }
         self.lock().running = None;
         "that was adopted has exited".to_owned()
     }
 
-    fn mind_child(&self) -> String {
+    fn supervise_child(&self) -> String {
         let (child, output) = match self.server.spawn() {
             Ok(started) => started,
             Err(error) => return format!("cannot be started ({error})"),
         };
         let pid = Pid::from_raw(child.id() as i32);
         tracing::info!(pid = pid.as_raw(), "started the embedded upstream");
-        if !self.runs(pid) {
+        if !self.register_running(pid) {
             signal(Some(pid), Signal::SIGTERM);
         }
-        let last_words = LastWords::default();
-        let heard = last_words.clone();
-        let listener =
-            std::thread::Builder::new().name("embedded-log".to_owned()).spawn(move || logs::forward(output, &heard));
+        let recent_lines = RecentLines::default();
+        let thread_lines = recent_lines.clone();
+        let listener = std::thread::Builder::new()
+            .name("embedded-log".to_owned())
+            .spawn(move || logs::forward(output, &thread_lines));
         if let Err(error) = &listener {
             tracing::warn!(%error, "cannot read the embedded upstream's log");
         }
@@ -209,7 +211,7 @@ impl Supervised {
             }
         }
         match status {
-            Ok(status) => format!("exited ({}); last output: {}", describe(status), last_words.joined()),
+            Ok(status) => format!("exited ({}); last output: {}", describe(status), recent_lines.joined()),
             Err(error) => format!("cannot be waited for ({error})"),
         }
     }
@@ -224,19 +226,19 @@ impl Supervised {
     }
 
     /// Records the running server. Returns `false` if a stop was requested during startup, so it must be terminated.
-    fn runs(&self, pid: Pid) -> bool {
+    fn register_running(&self, pid: Pid) -> bool {
         let mut state = self.lock();
         state.running = Some(pid);
         !state.stopping
     }
 
     /// Sleeps for `pause`, or until a stop is requested.
-    fn rest(&self, pause: Duration) {
+    fn sleep_unless_stopping(&self, pause: Duration) {
         let state = self.lock();
         if state.stopping {
             drop(state);
             // A stop is already requested; sleep only to keep the caller's loop from spinning.
-            std::thread::sleep(pause.min(LOOK_AGAIN));
+            std::thread::sleep(pause.min(POLL_INTERVAL));
         } else {
             drop(self.changed.wait_timeout(state, pause).unwrap_or_else(PoisonError::into_inner));
         }

@@ -1,9 +1,9 @@
 //! Follows the master that the Sentinels report. One worker polls each Sentinel: periodically, immediately after a failover event, and ten
 //! times a second while the master is suspect. Changes of the combined result are published to all workers.
 
-mod answer;
-mod council;
-mod verdict;
+mod report;
+mod sentinel_set;
+mod vote;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,65 +13,70 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::answer::SentinelAnswer;
-use self::council::{Council, Seat};
-use super::dial::{Connector, DialError, DialTerms, Greet, Identity, LinkKey, dial};
+use self::report::SentinelReport;
+use self::sentinel_set::{SentinelId, SentinelSet};
+use super::connect::{ConnectError, ConnectOptions, Connector, HandshakeMode, Identity, LinkKey, open_connection};
 use super::links::LinkSettings;
 use super::topology::Master;
 use super::url::{Endpoint, Sentinels};
-use super::watch::{Heard, WatchLink};
+use super::watch::{WatchEvent, WatchLink};
 use crate::domain::Resp;
-use crate::observe::fault::kept_up;
+use crate::observe::panic_guard::restart_on_panic;
 
 /// The normal polling interval.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The polling interval while the master may have changed.
-const ASK_IN_DOUBT_EVERY: Duration = Duration::from_millis(100);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A Sentinel that has not replied within this time counts as unreachable.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest pause before reconnecting to an unreachable Sentinel.
-const REDIAL_MAX: Duration = Duration::from_secs(1);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The channels on which Sentinels announce the stages of a failover.
 const CHANNELS: [&[u8]; 3] = [b"+switch-master", b"+selected-slave", b"+promoted-slave"];
 
 /// Publishes the reported master on `master` until the future is dropped. `refresh_requested` is notified when links suspect that the
 /// master has changed. Must run within a `LocalSet`.
-pub async fn follow(sentinels: Sentinels, settings: LinkSettings, master: watch::Sender<Master>, doubt: Arc<Notify>) {
-    let council = Rc::new(Council::new(sentinels, master));
-    let mut talks = JoinSet::new();
+pub async fn follow(
+    sentinels: Sentinels,
+    settings: LinkSettings,
+    master: watch::Sender<Master>,
+    refresh_requested: Arc<Notify>,
+) {
+    let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
+    let mut pollers = JoinSet::new();
     loop {
-        while let Some(seat) = council.take_new_seat() {
-            let (council, settings) = (council.clone(), settings.clone());
-            talks.spawn_local(kept_up("talking to a Sentinel", async move || {
-                talk(&council, &seat, &settings).await;
+        while let Some(sentinel_id) = sentinel_set.take_new_sentinel() {
+            let (sentinel_set, settings) = (sentinel_set.clone(), settings.clone());
+            pollers.spawn_local(restart_on_panic("talking to a Sentinel", async move || {
+                poll_sentinel(&sentinel_set, &sentinel_id, &settings).await;
             }));
         }
         tokio::select! {
-            () = doubt.notified() => council.is_in_doubt(),
-            () = council.has_new_seats() => {}
+            () = refresh_requested.notified() => sentinel_set.mark_master_suspect(),
+            () = sentinel_set.wait_for_new_sentinel() => {}
         }
     }
 }
 
 /// Asks the Sentinels for the master once, within `limit`. The error lists what each of them replied.
-pub async fn find(sentinels: &Sentinels, connector: &Connector, limit: Duration) -> Result<Endpoint, String> {
-    let (tell, mut told) = watch::channel(sentinels.nobody_yet());
-    let settings = LinkSettings { connector: connector.clone(), ..LinkSettings::for_questions(limit) };
+pub async fn find_master(sentinels: &Sentinels, connector: &Connector, limit: Duration) -> Result<Endpoint, String> {
+    let (master_tx, mut master_rx) = watch::channel(sentinels.unknown_master());
+    let settings = LinkSettings { connector: connector.clone(), ..LinkSettings::for_one_off_requests(limit) };
     let tasks = tokio::task::LocalSet::new();
-    let doubt = Arc::new(Notify::new());
+    let refresh_requested = Arc::new(Notify::new());
     let found = tasks.run_until(async {
-        tokio::task::spawn_local(follow(sentinels.clone(), settings, tell, doubt));
+        tokio::task::spawn_local(follow(sentinels.clone(), settings, master_tx, refresh_requested));
         loop {
-            if let Master::At(address) = &*told.borrow_and_update() {
+            if let Master::At(address) = &*master_rx.borrow_and_update() {
                 return Some(Endpoint { address: address.clone(), ..sentinels.master.clone() });
             }
-            told.changed().await.ok()?;
+            master_rx.changed().await.ok()?;
         }
     });
     match tokio::time::timeout(limit, found).await {
         Ok(Some(endpoint)) => Ok(endpoint),
-        _ => match &*told.borrow() {
+        _ => match &*master_rx.borrow() {
             Master::Unknown(why) => Err(why.to_string()),
             Master::At(address) => Ok(Endpoint { address: address.clone(), ..sentinels.master.clone() }),
         },
@@ -87,67 +92,74 @@ enum SentinelReply {
     Others,
 }
 
-async fn talk(council: &Rc<Council>, seat: &Seat, settings: &LinkSettings) {
+async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, sentinel_id: &SentinelId, settings: &LinkSettings) {
     let mut pause = settings.retry_base;
     loop {
-        let begun = Instant::now();
-        let why = match connect(council.sentinels(), seat, settings).await {
-            Ok(link) => converse(council, seat, link).await,
+        let started_at = Instant::now();
+        let why = match connect(sentinel_set.sentinels(), sentinel_id, settings).await {
+            Ok(link) => poll_until_lost(sentinel_set, sentinel_id, link).await,
             Err(why) => why.to_string(),
         };
-        council.is_silent(seat, &why);
-        if council.dismisses(seat) {
+        sentinel_set.record_failure(sentinel_id, &why);
+        if sentinel_set.remove_if_obsolete(sentinel_id) {
             return;
         }
-        if begun.elapsed() > REDIAL_MAX {
+        if started_at.elapsed() > RECONNECT_BACKOFF_MAX {
             pause = settings.retry_base;
         }
         tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
-        pause = (pause * 2).min(if council.doubts() { ASK_IN_DOUBT_EVERY } else { REDIAL_MAX });
+        pause =
+            (pause * 2).min(if sentinel_set.is_master_suspect() { FAST_POLL_INTERVAL } else { RECONNECT_BACKOFF_MAX });
     }
 }
 
 async fn connect(
     sentinels: &Sentinels,
-    seat: &Seat,
+    sentinel_id: &SentinelId,
     settings: &LinkSettings,
-) -> Result<WatchLink<SentinelReply>, DialError> {
-    let endpoint = sentinels.endpoint(seat.address.clone());
+) -> Result<WatchLink<SentinelReply>, ConnectError> {
+    let endpoint = sentinels.endpoint(sentinel_id.address.clone());
     let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
     let key = LinkKey { identity, db: 0, resp: Resp::V3 };
-    let limit = settings.connect_timeout.min(ANSWER_MAX);
-    let terms = DialTerms { connect: limit, answer: limit, masters_only: false };
-    let dialled = dial(&endpoint, &key, Greet::Barely, &settings.connector, terms, settings.keepalive).await?;
-    Ok(WatchLink::new(dialled))
+    let limit = settings.connect_timeout.min(REPLY_TIMEOUT);
+    let options = ConnectOptions { connect_timeout: limit, total_timeout: limit, masters_only: false };
+    let connected =
+        open_connection(&endpoint, &key, HandshakeMode::Minimal, &settings.connector, options, settings.keepalive)
+            .await?;
+    Ok(WatchLink::new(connected))
 }
 
 /// Polls the Sentinel on `link` until the link is lost, and returns the reason.
-async fn converse(council: &Rc<Council>, seat: &Seat, mut link: WatchLink<SentinelReply>) -> String {
-    let name = council.sentinels().name.clone();
+async fn poll_until_lost(
+    sentinel_set: &Rc<SentinelSet>,
+    sentinel_id: &SentinelId,
+    mut link: WatchLink<SentinelReply>,
+) -> String {
+    let name = sentinel_set.sentinels().name.clone();
     link.subscribe(&CHANNELS, SentinelReply::Subscription);
     loop {
-        let asked = Instant::now();
-        match tokio::time::timeout(ANSWER_MAX, ask(&mut link, &name)).await {
-            Ok(Ok(answer)) => council.has_answered(seat, answer),
+        let polled_at = Instant::now();
+        match tokio::time::timeout(REPLY_TIMEOUT, request_report(&mut link, &name)).await {
+            Ok(Ok(answer)) => sentinel_set.record_report(sentinel_id, answer),
             Ok(Err(why)) => return why,
-            Err(_) => return format!("no answer within {ANSWER_MAX:?}"),
+            Err(_) => return format!("no answer within {REPLY_TIMEOUT:?}"),
         }
         loop {
-            let every = if council.doubts() { ASK_IN_DOUBT_EVERY } else { ASK_EVERY };
+            let every = if sentinel_set.is_master_suspect() { FAST_POLL_INTERVAL } else { POLL_INTERVAL };
             tokio::select! {
-                heard = link.hear() => match heard {
-                    Ok(Heard::Message { payload, .. }) if is_about(&payload, &name) => break,
+                event = link.recv() => match event {
+                    Ok(WatchEvent::Message { payload, .. }) if mentions_master(&payload, &name) => break,
                     Ok(_) => {}
                     Err(why) => return why,
                 },
-                () = tokio::time::sleep_until(asked + every) => break,
-                () = council.has_doubts() => {}
+                () = tokio::time::sleep_until(polled_at + every) => break,
+                () = sentinel_set.wait_until_suspect() => {}
             }
         }
     }
 }
 
-async fn ask(link: &mut WatchLink<SentinelReply>, name: &str) -> Result<SentinelAnswer, String> {
+async fn request_report(link: &mut WatchLink<SentinelReply>, name: &str) -> Result<SentinelReport, String> {
     let name_bytes = name.as_bytes();
     link.send(&[b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", name_bytes], SentinelReply::Address);
     link.send(&[b"SENTINEL", b"MASTER", name_bytes], SentinelReply::State);
@@ -155,12 +167,12 @@ async fn ask(link: &mut WatchLink<SentinelReply>, name: &str) -> Result<Sentinel
     link.send(&[b"SENTINEL", b"SENTINELS", name_bytes], SentinelReply::Others);
     let (mut address, mut state, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
     loop {
-        match link.hear().await? {
-            Heard::Reply(SentinelReply::Address, reply) => address = reply.unwrap_or_default(),
-            Heard::Reply(SentinelReply::State, reply) => state = reply.unwrap_or_default(),
-            Heard::Reply(SentinelReply::Replicas, reply) => replicas = reply.unwrap_or_default(),
-            Heard::Reply(SentinelReply::Others, reply) => {
-                return answer::read([&address, &state, &replicas, &reply.unwrap_or_default()], name);
+        match link.recv().await? {
+            WatchEvent::Reply(SentinelReply::Address, reply) => address = reply.unwrap_or_default(),
+            WatchEvent::Reply(SentinelReply::State, reply) => state = reply.unwrap_or_default(),
+            WatchEvent::Reply(SentinelReply::Replicas, reply) => replicas = reply.unwrap_or_default(),
+            WatchEvent::Reply(SentinelReply::Others, reply) => {
+                return report::parse([&address, &state, &replicas, &reply.unwrap_or_default()], name);
             }
             // Events need no handling here, because a poll is already in progress.
             _ => {}
@@ -169,13 +181,13 @@ async fn ask(link: &mut WatchLink<SentinelReply>, name: &str) -> Result<Sentinel
 }
 
 /// `+switch-master` starts with the master's name; the other events contain it as `@ name ip port`.
-fn is_about(payload: &[u8], name: &str) -> bool {
+fn mentions_master(payload: &[u8], name: &str) -> bool {
     payload.split(|byte| *byte == b' ').any(|word| word == name.as_bytes())
 }
 
 impl Sentinels {
     /// The state before any Sentinel has replied.
-    pub fn nobody_yet(&self) -> Master {
+    pub fn unknown_master(&self) -> Master {
         Master::Unknown(format!("no Sentinel has reported the master '{}' yet", self.name).into())
     }
 }

@@ -6,7 +6,7 @@ use super::reply::Reply;
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Datum {
+pub enum StoredValue {
     Text(Vec<u8>),
     /// The fields are in insertion order.
     Hash(Vec<Field>),
@@ -17,8 +17,8 @@ pub type Field = (Vec<u8>, Vec<u8>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Entry {
-    datum: Datum,
-    until_ms: Option<u64>,
+    value: StoredValue,
+    expires_at_ms: Option<u64>,
 }
 
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -31,9 +31,9 @@ pub struct Database {
 
 impl Database {
     /// Returns the keys that have expired. As in Redis, a key is still valid during the millisecond of its expiry time.
-    pub fn expired(&self, now_ms: u64) -> Vec<Vec<u8>> {
-        let over = self.keys.iter().filter(|(_, entry)| entry.until_ms.is_some_and(|until| now_ms > until));
-        over.map(|(name, _)| name.clone()).collect()
+    pub fn expired_keys(&self, now_ms: u64) -> Vec<Vec<u8>> {
+        let expired = self.keys.iter().filter(|(_, entry)| entry.expires_at_ms.is_some_and(|until| now_ms > until));
+        expired.map(|(name, _)| name.clone()).collect()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -44,56 +44,56 @@ impl Database {
         self.keys.len()
     }
 
-    pub fn names(&self) -> impl Iterator<Item = &Vec<u8>> {
+    pub fn key_names(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.keys.keys()
     }
 
-    pub fn remove(&mut self, key: &[u8]) -> Option<Datum> {
-        self.keys.remove(key).map(|entry| entry.datum)
+    pub fn remove(&mut self, key: &[u8]) -> Option<StoredValue> {
+        self.keys.remove(key).map(|entry| entry.value)
     }
 
-    pub fn get(&self, key: &[u8]) -> Option<&Datum> {
-        self.keys.get(key).map(|entry| &entry.datum)
+    pub fn get(&self, key: &[u8]) -> Option<&StoredValue> {
+        self.keys.get(key).map(|entry| &entry.value)
     }
 
     /// Returns the key's string value, or a `WRONGTYPE` error for a hash.
-    pub fn text(&self, key: &[u8]) -> Result<Option<&[u8]>, Reply> {
+    pub fn get_string(&self, key: &[u8]) -> Result<Option<&[u8]>, Reply> {
         match self.get(key) {
             None => Ok(None),
-            Some(Datum::Text(text)) => Ok(Some(text)),
-            Some(Datum::Hash(_)) => Err(Reply::Error(WRONG_TYPE.into())),
+            Some(StoredValue::Text(text)) => Ok(Some(text)),
+            Some(StoredValue::Hash(_)) => Err(Reply::Error(WRONG_TYPE.into())),
         }
     }
 
     /// Returns the key's hash fields (empty if the key is missing), or a `WRONGTYPE` error for a string.
-    pub fn hash(&self, key: &[u8]) -> Result<&[Field], Reply> {
+    pub fn get_hash(&self, key: &[u8]) -> Result<&[Field], Reply> {
         match self.get(key) {
             None => Ok(&[]),
-            Some(Datum::Hash(fields)) => Ok(fields),
-            Some(Datum::Text(_)) => Err(Reply::Error(WRONG_TYPE.into())),
+            Some(StoredValue::Hash(fields)) => Ok(fields),
+            Some(StoredValue::Text(_)) => Err(Reply::Error(WRONG_TYPE.into())),
         }
     }
 
-    pub fn set(&mut self, key: &[u8], text: &[u8], until_ms: Option<u64>) {
-        self.keys.insert(key.to_vec(), Entry { datum: Datum::Text(text.to_vec()), until_ms });
+    pub fn set(&mut self, key: &[u8], text: &[u8], expires_at_ms: Option<u64>) {
+        self.keys.insert(key.to_vec(), Entry { value: StoredValue::Text(text.to_vec()), expires_at_ms });
     }
 
     /// The key's expiry in Unix ms: `None` if the key is missing, `Some(None)` if it has no expiry.
-    pub fn until_ms(&self, key: &[u8]) -> Option<Option<u64>> {
-        self.keys.get(key).map(|entry| entry.until_ms)
+    pub fn expires_at_ms(&self, key: &[u8]) -> Option<Option<u64>> {
+        self.keys.get(key).map(|entry| entry.expires_at_ms)
     }
 
     /// Sets or clears a key's expiry. Returns whether the key exists.
-    pub fn set_until(&mut self, key: &[u8], until_ms: Option<u64>) -> bool {
-        self.keys.get_mut(key).map(|entry| entry.until_ms = until_ms).is_some()
+    pub fn set_expiry(&mut self, key: &[u8], expires_at_ms: Option<u64>) -> bool {
+        self.keys.get_mut(key).map(|entry| entry.expires_at_ms = expires_at_ms).is_some()
     }
 
     /// Sets a hash field. Returns 1 if the field is new, otherwise 0.
     pub fn set_field(&mut self, key: &[u8], field: &[u8], value: &[u8]) -> Result<i64, Reply> {
-        let new = || Entry { datum: Datum::Hash(Vec::new()), until_ms: None };
-        match &mut self.keys.entry(key.to_vec()).or_insert_with(new).datum {
-            Datum::Text(_) => Err(Reply::Error(WRONG_TYPE.into())),
-            Datum::Hash(fields) => match fields.iter_mut().find(|(name, _)| name == field) {
+        let new = || Entry { value: StoredValue::Hash(Vec::new()), expires_at_ms: None };
+        match &mut self.keys.entry(key.to_vec()).or_insert_with(new).value {
+            StoredValue::Text(_) => Err(Reply::Error(WRONG_TYPE.into())),
+            StoredValue::Hash(fields) => match fields.iter_mut().find(|(name, _)| name == field) {
                 Some((_, known)) => {
                     *known = value.to_vec();
                     Ok(0)
@@ -109,7 +109,7 @@ impl Database {
     /// Removes a hash field, and the key if it was the last field. Returns 1 if the field existed, otherwise 0.
     pub fn remove_field(&mut self, key: &[u8], field: &[u8]) -> Result<i64, Reply> {
         let Some(entry) = self.keys.get_mut(key) else { return Ok(0) };
-        let Datum::Hash(fields) = &mut entry.datum else { return Err(Reply::Error(WRONG_TYPE.into())) };
+        let StoredValue::Hash(fields) = &mut entry.value else { return Err(Reply::Error(WRONG_TYPE.into())) };
         let before = fields.len();
         fields.retain(|(name, _)| name != field);
         let removed = before - fields.len();

@@ -47,8 +47,8 @@ impl Engine {
         call: &mut dyn FnMut(&[&[u8]]) -> Reply,
     ) -> mlua::Result<Reply> {
         let lua = &self.lua;
-        let known = self.compiled.borrow().get(digest).cloned();
-        let function = match known {
+        let cached = self.compiled.borrow().get(digest).cloned();
+        let function = match cached {
             Some(function) => function,
             None => {
                 let function = lua.load(text).into_function()?;
@@ -69,27 +69,27 @@ impl Engine {
         lua.scope(|scope| {
             let redis = lua.create_table()?;
             for (name, raises) in [("call", true), ("pcall", false)] {
-                let carry_out = scope.create_function(move |lua, words: MultiValue| {
-                    let words: Vec<Vec<u8>> = words.iter().map(word).collect::<mlua::Result<_>>()?;
+                let redis_call = scope.create_function(move |lua, words: MultiValue| {
+                    let words: Vec<Vec<u8>> = words.iter().map(to_arg).collect::<mlua::Result<_>>()?;
                     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
                     match (call.borrow_mut())(&words) {
                         Reply::Error(line) if raises => Err(mlua::Error::runtime(line)),
                         reply => to_lua(lua, &reply),
                     }
                 })?;
-                redis.raw_set(name, carry_out)?;
+                redis.raw_set(name, redis_call)?;
             }
             // The model has no ACL.
             redis.raw_set("acl_check_cmd", scope.create_function(|_, _: MultiValue| Ok(true))?)?;
             lua.globals().raw_set("redis", redis)?;
             let returned: Value = function.call(())?;
-            of_lua(&returned)
+            from_lua(&returned)
         })
     }
 }
 
 /// Converts a Lua string or number to a command argument, as Redis does.
-fn word(value: &Value) -> mlua::Result<Vec<u8>> {
+fn to_arg(value: &Value) -> mlua::Result<Vec<u8>> {
     match value {
         Value::String(text) => Ok(text.as_bytes().to_vec()),
         Value::Integer(number) => Ok(number.to_string().into_bytes()),
@@ -125,7 +125,7 @@ fn to_lua(lua: &Lua, reply: &Reply) -> mlua::Result<Value> {
 }
 
 /// Converts a script's result by the rules of `EVAL`: numbers are truncated, `false` becomes nil, and an array ends at the first nil.
-fn of_lua(value: &Value) -> mlua::Result<Reply> {
+fn from_lua(value: &Value) -> mlua::Result<Reply> {
     Ok(match value {
         Value::String(text) => Reply::Bulk(text.as_bytes().to_vec()),
         Value::Integer(number) => Reply::Integer(*number),
@@ -142,7 +142,7 @@ fn of_lua(value: &Value) -> mlua::Result<Reply> {
             for at in 1.. {
                 match table.raw_get::<Value>(at)? {
                     Value::Nil => break,
-                    item => items.push(of_lua(&item)?),
+                    item => items.push(from_lua(&item)?),
                 }
             }
             Reply::Array(items)

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use super::data::{Database, Datum};
+use super::data::{Database, StoredValue};
 use super::lua;
 use super::reply::Reply;
 use crate::domain::{Db, Resp};
@@ -16,12 +16,12 @@ use crate::protocol::request::{RequestLimits, RequestScanner};
 
 /// Why a key changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub enum ChangeCause {
     /// A command or script of the client with this ID.
     Client(u64),
     Expiry,
     /// A flush, restart or failover.
-    Disaster,
+    DataLoss,
 }
 
 /// A change to a key that held a string before or holds one afterwards.
@@ -34,14 +34,14 @@ pub struct Change {
     pub before: Option<Vec<u8>>,
     pub after: Option<Vec<u8>>,
     /// The new expiry in Unix ms; `None` if there is none.
-    pub until_ms: Option<u64>,
-    pub cause: Cause,
+    pub expires_at_ms: Option<u64>,
+    pub cause: ChangeCause,
     /// The encoded command that caused the change; empty if there was none.
     pub request: Vec<u8>,
 }
 
 /// A command's name and arguments.
-type Words = Vec<Vec<u8>>;
+type CommandArgs = Vec<Vec<u8>>;
 
 #[derive(Debug, Default)]
 struct Client {
@@ -50,10 +50,10 @@ struct Client {
     input: Vec<u8>,
     output: Vec<u8>,
     is_tracking: bool,
-    has_asked_for_master: bool,
+    has_read_replication_info: bool,
     channels: BTreeSet<Vec<u8>>,
     /// The commands queued since MULTI; `None` outside a transaction.
-    queued: Option<Vec<Words>>,
+    queued: Option<Vec<CommandArgs>>,
     watched: BTreeSet<(Db, Vec<u8>)>,
     is_dirty: bool,
 }
@@ -69,23 +69,23 @@ pub struct Server {
     databases: BTreeMap<Db, Database>,
     scripts: HashMap<String, Vec<u8>>,
     clients: BTreeMap<u64, Client>,
-    last_client: u64,
+    last_client_id: u64,
     /// For each key, the tracking clients that get an invalidation when it changes.
     tracked: BTreeMap<Vec<u8>, BTreeSet<u64>>,
     changes: Vec<Change>,
     /// The number of restarts and failovers. It determines the run ID and replication ID.
-    lives: u64,
+    restart_count: u64,
     is_in_script: bool,
     /// The encoded command that is being executed.
     request: Vec<u8>,
     /// The number of replicas, all of which acknowledge writes immediately.
     pub replicas: i64,
     /// Print every command and reply.
-    pub is_told: bool,
+    pub is_tracing: bool,
 }
 
 /// The error for a nested `EVAL`.
-const NOT_HERE: &str = "ERR This Redis command is not allowed from script";
+const NOT_ALLOWED_IN_SCRIPT: &str = "ERR This Redis command is not allowed from script";
 
 const LIMITS: RequestLimits = RequestLimits { args_max: 1 << 20, bulk_max: 512 << 20, unauthenticated: false };
 
@@ -96,13 +96,13 @@ impl Server {
     }
 
     /// Adds a connection and returns its client ID.
-    pub fn connects(&mut self) -> u64 {
-        self.last_client += 1;
-        self.clients.insert(self.last_client, Client::default());
-        self.last_client
+    pub fn connect(&mut self) -> u64 {
+        self.last_client_id += 1;
+        self.clients.insert(self.last_client_id, Client::default());
+        self.last_client_id
     }
 
-    pub fn disconnects(&mut self, client: u64) {
+    pub fn disconnect(&mut self, client: u64) {
         self.clients.remove(&client);
         for clients in self.tracked.values_mut() {
             clients.remove(&client);
@@ -118,7 +118,7 @@ impl Server {
         self.clients.get_mut(&client).map(|client| std::mem::take(&mut client.output)).unwrap_or_default()
     }
 
-    pub fn have_output_for(&self, client: u64) -> bool {
+    pub fn has_output(&self, client: u64) -> bool {
         self.clients.get(&client).is_some_and(|client| !client.output.is_empty())
     }
 
@@ -129,17 +129,17 @@ impl Server {
 
     /// The keys of all databases.
     pub fn keys(&self) -> Vec<(Db, Vec<u8>)> {
-        let all = self.databases.iter().flat_map(|(db, data)| data.names().map(|name| (*db, name.clone())));
+        let all = self.databases.iter().flat_map(|(db, data)| data.key_names().map(|name| (*db, name.clone())));
         all.collect()
     }
 
-    pub fn expires(&mut self) {
+    pub fn remove_expired(&mut self) {
         let now_ms = self.now_us / 1000;
-        let over: Vec<_> = self.databases.iter().map(|(db, data)| (*db, data.expired(now_ms))).collect();
-        for (db, keys) in over {
+        let expired: Vec<_> = self.databases.iter().map(|(db, data)| (*db, data.expired_keys(now_ms))).collect();
+        for (db, keys) in expired {
             for key in keys {
                 let before = self.databases.get_mut(&db).and_then(|data| data.remove(&key));
-                self.changed(db, &key, before, Cause::Expiry);
+                self.on_key_changed(db, &key, before, ChangeCause::Expiry);
             }
         }
     }
@@ -149,35 +149,35 @@ impl Server {
     }
 
     /// Whether any key expires between these two Unix times in ms.
-    pub fn expires_within(&self, from_ms: u64, until_ms: u64) -> bool {
-        self.databases.values().any(|data| data.expired(from_ms).len() != data.expired(until_ms).len())
+    pub fn has_expiry_between(&self, from_ms: u64, to_ms: u64) -> bool {
+        self.databases.values().any(|data| data.expired_keys(from_ms).len() != data.expired_keys(to_ms).len())
     }
 
     /// Simulates a restart or failover to a server with this data. Connections, scripts and tracking state are lost, and the run ID and
     /// replication ID change.
-    pub fn is_replaced(&mut self, by: Snapshot) {
-        let before = std::mem::replace(&mut self.databases, by.0);
+    pub fn replace_with(&mut self, snapshot: Snapshot) {
+        let before = std::mem::replace(&mut self.databases, snapshot.0);
         self.clients.clear();
         self.scripts.clear();
         self.tracked.clear();
-        self.lives += 1;
+        self.restart_count += 1;
         let mut names: BTreeSet<(Db, Vec<u8>)> = BTreeSet::new();
         for data in [&before, &self.databases] {
-            names.extend(data.iter().flat_map(|(db, data)| data.names().map(|name| (*db, name.clone()))));
+            names.extend(data.iter().flat_map(|(db, data)| data.key_names().map(|name| (*db, name.clone()))));
         }
         for (db, key) in names {
-            let was = before.get(&db).and_then(|data| data.get(&key)).cloned();
-            self.note(db, &key, was, Cause::Disaster);
+            let old_value = before.get(&db).and_then(|data| data.get(&key)).cloned();
+            self.record_change(db, &key, old_value, ChangeCause::DataLoss);
         }
     }
 
     /// Whether `client` is connected and has never sent `INFO replication`.
-    pub fn is_unknown_to(&self, client: u64) -> bool {
-        self.clients.get(&client).is_some_and(|client| !client.has_asked_for_master)
+    pub fn has_not_identified_master(&self, client: u64) -> bool {
+        self.clients.get(&client).is_some_and(|client| !client.has_read_replication_info)
     }
 
     /// Empties the script cache, like `SCRIPT FLUSH`.
-    pub fn forgets_scripts(&mut self) {
+    pub fn flush_scripts(&mut self) {
         self.scripts.clear();
     }
 
@@ -185,9 +185,9 @@ impl Server {
     pub fn flush(&mut self) {
         let before = std::mem::take(&mut self.databases);
         for (db, data) in before {
-            for name in data.names() {
-                self.touch(db, name);
-                self.note(db, name, data.get(name).cloned(), Cause::Disaster);
+            for name in data.key_names() {
+                self.invalidate(db, name);
+                self.record_change(db, name, data.get(name).cloned(), ChangeCause::DataLoss);
             }
         }
         self.tracked.clear();
@@ -199,136 +199,136 @@ impl Server {
     }
 
     /// Buffers bytes from a client and executes each complete command. Returns `false` if the connection must be closed.
-    pub fn hears(&mut self, client: u64, bytes: &[u8]) -> bool {
-        let Some(known) = self.clients.get_mut(&client) else { return false };
-        known.input.extend_from_slice(bytes);
+    pub fn receive(&mut self, client: u64, bytes: &[u8]) -> bool {
+        let Some(state) = self.clients.get_mut(&client) else { return false };
+        state.input.extend_from_slice(bytes);
         loop {
-            let Some(known) = self.clients.get_mut(&client) else { return false };
-            let frame = match RequestScanner::new().advance(&known.input, &LIMITS) {
+            let Some(state) = self.clients.get_mut(&client) else { return false };
+            let frame = match RequestScanner::new().advance(&state.input, &LIMITS) {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return true,
                 Err(_) => return false,
             };
-            let request: Vec<u8> = known.input.drain(..frame.len).collect();
+            let request: Vec<u8> = state.input.drain(..frame.len).collect();
             let words: Vec<&[u8]> = args(&request).collect();
-            self.expires();
+            self.remove_expired();
             self.request.clone_from(&request);
-            let reply = self.serves(client, &words);
+            let reply = self.dispatch(client, &words);
             self.request.clear();
-            if self.is_told {
-                let words: Vec<String> = words.iter().map(|word| word.escape_ascii().to_string()).collect();
+            if self.is_tracing {
+                let words: Vec<String> = words.iter().map(|arg| arg.escape_ascii().to_string()).collect();
                 eprintln!("{:>10}   {client} asks {} => {reply:?}", self.now_us % 1_000_000_000, words.join(" "));
             }
-            let Some(known) = self.clients.get_mut(&client) else { return false };
+            let Some(state) = self.clients.get_mut(&client) else { return false };
             if let Some(reply) = reply {
-                reply.encode(known.resp, &mut known.output);
+                reply.encode(state.resp, &mut state.output);
             }
         }
     }
 
     /// Executes one command of a client. Returns `None` if the reply has already been written.
-    fn serves(&mut self, client: u64, words: &[&[u8]]) -> Option<Reply> {
-        let name = words.first()?.to_ascii_uppercase();
-        let known = self.clients.get_mut(&client)?;
-        if let Some(queued) = &mut known.queued
+    fn dispatch(&mut self, client: u64, args: &[&[u8]]) -> Option<Reply> {
+        let name = args.first()?.to_ascii_uppercase();
+        let state = self.clients.get_mut(&client)?;
+        if let Some(queued) = &mut state.queued
             && !matches!(name.as_slice(), b"EXEC" | b"DISCARD" | b"MULTI" | b"WATCH" | b"RESET")
         {
-            queued.push(words.iter().map(|word| word.to_vec()).collect());
+            queued.push(args.iter().map(|arg| arg.to_vec()).collect());
             return Some(Reply::Simple("QUEUED".into()));
         }
-        Some(match (name.as_slice(), &words[1..]) {
+        Some(match (name.as_slice(), &args[1..]) {
             (b"HELLO", version) => {
                 if version.first() == Some(&&b"3"[..]) {
-                    known.resp = Resp::V3;
+                    state.resp = Resp::V3;
                 }
                 Reply::Map(vec![Reply::Bulk(b"server".to_vec()), Reply::Bulk(b"redis".to_vec())])
             }
             (b"AUTH", _) => Reply::ok(),
-            (b"RESET", []) => self.resets(client)?,
-            (b"SELECT", [db]) => match number(db) {
+            (b"RESET", []) => self.reset_client(client)?,
+            (b"SELECT", [db]) => match parse_integer(db) {
                 Some(db) if (0..16).contains(&db) => {
-                    known.db = db as Db;
+                    state.db = db as Db;
                     Reply::ok()
                 }
                 _ => Reply::Error("ERR DB index is out of range".into()),
             },
-            (b"CLIENT", [word, rest @ ..]) => return self.client_command(client, word, rest),
+            (b"CLIENT", [arg, rest @ ..]) => return self.client_command(client, arg, rest),
             (b"SUBSCRIBE", channels) => {
                 for channel in channels {
-                    known.channels.insert(channel.to_vec());
-                    frame::push(known.resp, 3, &mut known.output);
-                    frame::bulk("subscribe", &mut known.output);
-                    frame::bulk(channel, &mut known.output);
-                    frame::integer(known.channels.len() as i64, &mut known.output);
+                    state.channels.insert(channel.to_vec());
+                    frame::push(state.resp, 3, &mut state.output);
+                    frame::bulk("subscribe", &mut state.output);
+                    frame::bulk(channel, &mut state.output);
+                    frame::integer(state.channels.len() as i64, &mut state.output);
                 }
                 return None;
             }
             (b"MULTI", []) => {
-                known.queued = Some(Vec::new());
+                state.queued = Some(Vec::new());
                 Reply::ok()
             }
             (b"DISCARD", []) => {
-                self.ends_transaction(client);
+                self.take_transaction(client);
                 Reply::ok()
             }
             (b"WATCH", keys) => {
-                let db = known.db;
-                known.watched.extend(keys.iter().map(|key| (db, key.to_vec())));
+                let db = state.db;
+                state.watched.extend(keys.iter().map(|key| (db, key.to_vec())));
                 Reply::ok()
             }
             (b"UNWATCH", []) => {
-                known.watched.clear();
-                known.is_dirty = false;
+                state.watched.clear();
+                state.is_dirty = false;
                 Reply::ok()
             }
-            (b"EXEC", []) => self.runs_transaction(client)?,
-            _ => self.command(client, words),
+            (b"EXEC", []) => self.exec_transaction(client)?,
+            _ => self.execute(client, args),
         })
     }
 
-    fn resets(&mut self, client: u64) -> Option<Reply> {
-        let known = self.clients.get_mut(&client)?;
-        let (input, output) = (std::mem::take(&mut known.input), std::mem::take(&mut known.output));
-        *known = Client { input, output, ..Client::default() };
+    fn reset_client(&mut self, client: u64) -> Option<Reply> {
+        let state = self.clients.get_mut(&client)?;
+        let (input, output) = (std::mem::take(&mut state.input), std::mem::take(&mut state.output));
+        *state = Client { input, output, ..Client::default() };
         self.tracked.values_mut().for_each(|clients| _ = clients.remove(&client));
         Some(Reply::Simple("RESET".into()))
     }
 
-    fn runs_transaction(&mut self, client: u64) -> Option<Reply> {
-        let (is_dirty, queued) = self.ends_transaction(client)?;
+    fn exec_transaction(&mut self, client: u64) -> Option<Reply> {
+        let (is_dirty, queued) = self.take_transaction(client)?;
         Some(match queued {
             None => Reply::Error("ERR EXEC without MULTI".into()),
             Some(_) if is_dirty => Reply::Nil,
             Some(queued) => {
-                let run = |words: Words| {
-                    let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-                    self.command(client, &words)
+                let run = |args: CommandArgs| {
+                    let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+                    self.execute(client, &args)
                 };
                 Reply::Array(queued.into_iter().map(run).collect())
             }
         })
     }
 
-    fn ends_transaction(&mut self, client: u64) -> Option<(bool, Option<Vec<Words>>)> {
-        let known = self.clients.get_mut(&client)?;
-        known.watched.clear();
-        Some((std::mem::take(&mut known.is_dirty), known.queued.take()))
+    fn take_transaction(&mut self, client: u64) -> Option<(bool, Option<Vec<CommandArgs>>)> {
+        let state = self.clients.get_mut(&client)?;
+        state.watched.clear();
+        Some((std::mem::take(&mut state.is_dirty), state.queued.take()))
     }
 
-    fn client_command(&mut self, client: u64, word: &[u8], rest: &[&[u8]]) -> Option<Reply> {
-        Some(match (word.to_ascii_uppercase().as_slice(), rest) {
+    fn client_command(&mut self, client: u64, arg: &[u8], rest: &[&[u8]]) -> Option<Reply> {
+        Some(match (arg.to_ascii_uppercase().as_slice(), rest) {
             (b"ID", _) => Reply::Integer(client as i64),
             (b"TRACKING", [on, ..]) => {
                 self.clients.get_mut(&client)?.is_tracking = on.eq_ignore_ascii_case(b"ON");
                 Reply::ok()
             }
             (b"KILL", [by, id, ..]) if by.eq_ignore_ascii_case(b"ID") => {
-                let id = number(id).unwrap_or(0) as u64;
-                let was_there = self.clients.contains_key(&id);
-                if was_there {
-                    self.disconnects(id);
+                let id = parse_integer(id).unwrap_or(0) as u64;
+                let existed = self.clients.contains_key(&id);
+                if existed {
+                    self.disconnect(id);
                 }
-                Reply::Integer(i64::from(was_there))
+                Reply::Integer(i64::from(existed))
             }
             (b"SETNAME" | b"SETINFO" | b"REPLY" | b"NO-EVICT" | b"NO-TOUCH", _) => Reply::ok(),
             _ => Reply::Error("ERR unknown subcommand".into()),
@@ -336,8 +336,8 @@ impl Server {
     }
 
     /// Executes a data command, sent by a client or by its script.
-    fn command(&mut self, client: u64, words: &[&[u8]]) -> Reply {
-        self.data_command(client, words).unwrap_or_else(|error| error)
+    fn execute(&mut self, client: u64, args: &[&[u8]]) -> Reply {
+        self.data_command(client, args).unwrap_or_else(|error| error)
     }
 
     fn data_command(&mut self, client: u64, words: &[&[u8]]) -> Result<Reply, Reply> {
@@ -352,7 +352,7 @@ impl Server {
             }
             (b"INFO", [section]) => {
                 if let Some(client) = self.clients.get_mut(&client).filter(|_| section == b"replication") {
-                    client.has_asked_for_master = true;
+                    client.has_read_replication_info = true;
                 }
                 Reply::Text(self.info(section))
             }
@@ -365,13 +365,13 @@ impl Server {
             (b"EVAL", [text, rest @ ..]) if !self.is_in_script => {
                 let digest = sha1_smol::Sha1::from(text).digest().to_string();
                 self.scripts.insert(digest.clone(), text.to_vec());
-                self.script(client, &digest, rest)?
+                self.run_script(client, &digest, rest)?
             }
             (b"EVALSHA", [digest, rest @ ..]) if !self.is_in_script => {
                 let digest = String::from_utf8_lossy(digest).to_ascii_lowercase();
-                self.script(client, &digest, rest)?
+                self.run_script(client, &digest, rest)?
             }
-            (b"EVAL" | b"EVALSHA", _) => return Err(Reply::Error(NOT_HERE.into())),
+            (b"EVAL" | b"EVALSHA", _) => return Err(Reply::Error(NOT_ALLOWED_IN_SCRIPT.into())),
             (b"HGET" | b"HGETALL" | b"HSET" | b"HDEL", args) => return self.hash_command(client, &name, args),
             (b"GET" | b"GETRANGE" | b"EXISTS" | b"PTTL" | b"TYPE" | b"SCAN", args) => {
                 return self.read_command(client, &name, args);
@@ -389,40 +389,40 @@ impl Server {
         let data = self.databases.entry(db).or_default();
         Ok(match (name, args) {
             (b"GET", [key]) => {
-                let reply = Reply::bulk_or_nil(data.text(key)?);
-                self.is_read(client, key);
+                let reply = Reply::bulk_or_nil(data.get_string(key)?);
+                self.track_read(client, key);
                 reply
             }
             (b"GETRANGE", [key, _, end]) => {
-                let text = data.text(key)?.unwrap_or_default();
-                let end = number(end).and_then(|end| usize::try_from(end).ok()).unwrap_or(usize::MAX - 1);
+                let text = data.get_string(key)?.unwrap_or_default();
+                let end = parse_integer(end).and_then(|end| usize::try_from(end).ok()).unwrap_or(usize::MAX - 1);
                 Reply::Bulk(text[..text.len().min(end.saturating_add(1))].to_vec())
             }
             (b"EXISTS", keys) => Reply::Integer(keys.iter().filter(|key| data.get(key).is_some()).count() as i64),
             (b"PTTL", [key]) => {
-                let reply = match data.until_ms(key) {
+                let reply = match data.expires_at_ms(key) {
                     None => -2,
                     Some(None) => -1,
                     Some(Some(until)) => until.saturating_sub(now_us / 1000) as i64,
                 };
-                self.is_read(client, key);
+                self.track_read(client, key);
                 Reply::Integer(reply)
             }
             (b"TYPE", [key]) => Reply::Simple(
                 match data.get(key) {
                     None => "none",
-                    Some(Datum::Text(_)) => "string",
-                    Some(Datum::Hash(_)) => "hash",
+                    Some(StoredValue::Text(_)) => "string",
+                    Some(StoredValue::Hash(_)) => "hash",
                 }
                 .into(),
             ),
-            (b"SCAN", [cursor, options @ ..]) => scan(data, number(cursor).unwrap_or(0).unsigned_abs(), options),
-            _ => return Err(unknown(name)),
+            (b"SCAN", [cursor, options @ ..]) => scan(data, parse_integer(cursor).unwrap_or(0).unsigned_abs(), options),
+            _ => return Err(unknown_command(name)),
         })
     }
 
     fn write_command(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<Reply, Reply> {
-        let (now_us, cause, db) = (self.now_us, Cause::Client(client), self.db_of(client));
+        let (now_us, cause, db) = (self.now_us, ChangeCause::Client(client), self.db_of(client));
         let data = self.databases.entry(db).or_default();
         Ok(match (name, args) {
             (b"SET", [key, value, options @ ..]) => return self.set(client, db, key, value, options),
@@ -436,45 +436,45 @@ impl Server {
                     let before = self.databases.get_mut(&db).and_then(|data| data.remove(key));
                     removed += i64::from(before.is_some());
                     if before.is_some() {
-                        self.changed(db, key, before, cause);
+                        self.on_key_changed(db, key, before, cause);
                     }
                 }
                 Reply::Integer(removed)
             }
             (b"INCR", [key]) => {
-                let before = match data.text(key)? {
+                let before = match data.get_string(key)? {
                     None => 0,
-                    Some(text) => number(text)
+                    Some(text) => parse_integer(text)
                         .ok_or_else(|| Reply::Error("ERR value is not an integer or out of range".into()))?,
                 };
-                let until_ms = data.until_ms(key).flatten();
-                data.set(key, (before + 1).to_string().as_bytes(), until_ms);
-                self.touch(db, key);
+                let expires_at_ms = data.expires_at_ms(key).flatten();
+                data.set(key, (before + 1).to_string().as_bytes(), expires_at_ms);
+                self.invalidate(db, key);
                 Reply::Integer(before + 1)
             }
             (b"APPEND", [key, text]) => {
-                let (whole, until_ms) =
-                    ([data.text(key)?.unwrap_or_default(), text].concat(), data.until_ms(key).flatten());
-                data.set(key, &whole, until_ms);
-                self.touch(db, key);
+                let (whole, expires_at_ms) =
+                    ([data.get_string(key)?.unwrap_or_default(), text].concat(), data.expires_at_ms(key).flatten());
+                data.set(key, &whole, expires_at_ms);
+                self.invalidate(db, key);
                 Reply::Integer(whole.len() as i64)
             }
             (b"PEXPIRE", [key, ms]) => {
-                let until = now_us / 1000 + number(ms).unwrap_or(0).max(0) as u64;
+                let until = now_us / 1000 + parse_integer(ms).unwrap_or(0).max(0) as u64;
                 let before = data.get(key).cloned();
-                let is_there = data.set_until(key, Some(until));
-                if is_there {
-                    self.changed(db, key, before, cause);
+                let exists = data.set_expiry(key, Some(until));
+                if exists {
+                    self.on_key_changed(db, key, before, cause);
                 }
-                Reply::Integer(i64::from(is_there))
+                Reply::Integer(i64::from(exists))
             }
             (b"PERSIST", [key]) => {
-                let had = data.until_ms(key).flatten().is_some();
-                data.set_until(key, None);
-                self.touch(db, key);
-                Reply::Integer(i64::from(had))
+                let had_expiry = data.expires_at_ms(key).flatten().is_some();
+                data.set_expiry(key, None);
+                self.invalidate(db, key);
+                Reply::Integer(i64::from(had_expiry))
             }
-            _ => return Err(unknown(name)),
+            _ => return Err(unknown_command(name)),
         })
     }
 
@@ -483,18 +483,18 @@ impl Server {
         let data = self.databases.entry(db).or_default();
         Ok(match (name, args) {
             (b"HGET", [key, field]) => {
-                let fields = data.hash(key)?;
+                let fields = data.get_hash(key)?;
                 let value = fields.iter().find(|(name, _)| name == field).map(|(_, value)| value.as_slice());
                 let reply = Reply::bulk_or_nil(value);
-                self.is_read(client, key);
+                self.track_read(client, key);
                 reply
             }
             (b"HGETALL", [key]) => {
-                let fields = data.hash(key)?.iter();
+                let fields = data.get_hash(key)?.iter();
                 let reply = Reply::Map(
                     fields.flat_map(|(name, value)| [Reply::Bulk(name.clone()), Reply::Bulk(value.clone())]).collect(),
                 );
-                self.is_read(client, key);
+                self.track_read(client, key);
                 reply
             }
             (b"HSET", [key, pairs @ ..]) if !pairs.is_empty() && pairs.len() % 2 == 0 => {
@@ -502,7 +502,7 @@ impl Server {
                 for pair in pairs.chunks(2) {
                     new += data.set_field(key, pair[0], pair[1])?;
                 }
-                self.touch(db, key);
+                self.invalidate(db, key);
                 Reply::Integer(new)
             }
             (b"HDEL", [key, fields @ ..]) => {
@@ -511,53 +511,54 @@ impl Server {
                     removed += data.remove_field(key, field)?;
                 }
                 if removed > 0 {
-                    self.touch(db, key);
+                    self.invalidate(db, key);
                 }
                 Reply::Integer(removed)
             }
-            _ => return Err(unknown(name)),
+            _ => return Err(unknown_command(name)),
         })
     }
 
     fn set(&mut self, client: u64, db: Db, key: &[u8], value: &[u8], options: &[&[u8]]) -> Result<Reply, Reply> {
         let syntax = || Reply::Error("ERR syntax error".into());
         let (now_ms, data) = (self.now_us / 1000, self.databases.entry(db).or_default());
-        let (mut until_ms, mut only_new, mut only_known, mut gets) = (None, false, false, false);
+        let (mut expires_at_ms, mut is_nx, mut is_xx, mut is_get) = (None, false, false, false);
         let mut options = options.iter();
         while let Some(option) = options.next() {
-            let mut time = || options.next().and_then(|time| number(time)).map(|time| time as u64).ok_or_else(syntax);
+            let mut time =
+                || options.next().and_then(|time| parse_integer(time)).map(|time| time as u64).ok_or_else(syntax);
             match option.to_ascii_uppercase().as_slice() {
-                b"NX" => only_new = true,
-                b"XX" => only_known = true,
-                b"GET" => gets = true,
-                b"KEEPTTL" => until_ms = data.until_ms(key).flatten(),
-                b"PX" => until_ms = Some(now_ms + time()?),
-                b"EX" => until_ms = Some(now_ms + time()? * 1000),
-                b"PXAT" => until_ms = Some(time()?),
-                b"EXAT" => until_ms = Some(time()? * 1000),
+                b"NX" => is_nx = true,
+                b"XX" => is_xx = true,
+                b"GET" => is_get = true,
+                b"KEEPTTL" => expires_at_ms = data.expires_at_ms(key).flatten(),
+                b"PX" => expires_at_ms = Some(now_ms + time()?),
+                b"EX" => expires_at_ms = Some(now_ms + time()? * 1000),
+                b"PXAT" => expires_at_ms = Some(time()?),
+                b"EXAT" => expires_at_ms = Some(time()? * 1000),
                 _ => return Err(syntax()),
             }
         }
         let before = data.get(key).cloned();
-        let old = match gets {
-            true => Reply::bulk_or_nil(data.text(key)?),
+        let old = match is_get {
+            true => Reply::bulk_or_nil(data.get_string(key)?),
             false => Reply::ok(),
         };
-        if (only_new && before.is_some()) || (only_known && before.is_none()) {
-            return Ok(if gets { old } else { Reply::Nil });
+        if (is_nx && before.is_some()) || (is_xx && before.is_none()) {
+            return Ok(if is_get { old } else { Reply::Nil });
         }
-        if until_ms.is_some_and(|until| until < now_ms) {
+        if expires_at_ms.is_some_and(|until| until < now_ms) {
             data.remove(key);
         } else {
-            data.set(key, value, until_ms);
+            data.set(key, value, expires_at_ms);
         }
-        self.changed(db, key, before, Cause::Client(client));
+        self.on_key_changed(db, key, before, ChangeCause::Client(client));
         Ok(old)
     }
 
-    fn script(&mut self, client: u64, digest: &str, rest: &[&[u8]]) -> Result<Reply, Reply> {
+    fn run_script(&mut self, client: u64, digest: &str, rest: &[&[u8]]) -> Result<Reply, Reply> {
         let [count, rest @ ..] = rest else { return Err(Reply::Error("ERR wrong number of arguments".into())) };
-        let count = number(count).and_then(|count| usize::try_from(count).ok()).unwrap_or(usize::MAX);
+        let count = parse_integer(count).and_then(|count| usize::try_from(count).ok()).unwrap_or(usize::MAX);
         let Some((keys, args)) = rest.split_at_checked(count) else {
             return Err(Reply::Error("ERR Number of keys can't be greater than number of args".into()));
         };
@@ -565,32 +566,34 @@ impl Server {
             return Err(Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into()));
         };
         self.is_in_script = true;
-        let reply = lua::run(digest, &text, (keys, args), &mut |words| self.command(client, words));
+        let reply = lua::run(digest, &text, (keys, args), &mut |words| self.execute(client, words));
         self.is_in_script = false;
         Ok(reply)
     }
 
     fn publish(&mut self, channel: &[u8], payload: &[u8]) -> i64 {
-        let mut heard = 0;
+        let mut receivers = 0;
         for client in self.clients.values_mut().filter(|client| client.channels.contains(channel)) {
-            heard += 1;
+            receivers += 1;
             // A publisher that is also subscribed gets the message before the reply to its current command.
             frame::push(client.resp, 3, &mut client.output);
             frame::bulk("message", &mut client.output);
             frame::bulk(channel, &mut client.output);
             frame::bulk(payload, &mut client.output);
         }
-        heard
+        receivers
     }
 
     fn info(&self, section: &[u8]) -> String {
         match section.to_ascii_lowercase().as_slice() {
             b"server" => format!(
                 "# Server\r\nredis_version:7.0.15\r\nrun_id:{:040x}\r\nserver_time_usec:{}\r\n",
-                self.lives + 1,
+                self.restart_count + 1,
                 self.now_us
             ),
-            b"replication" => format!("# Replication\r\nrole:master\r\nmaster_replid:{:040x}\r\n", self.lives + 1),
+            b"replication" => {
+                format!("# Replication\r\nrole:master\r\nmaster_replid:{:040x}\r\n", self.restart_count + 1)
+            }
             b"keyspace" => {
                 let dbs = self.databases.iter().filter(|(_, data)| !data.is_empty());
                 let lines = dbs.map(|(db, data)| format!("db{db}:keys={},expires=0,avg_ttl=0\r\n", data.len()));
@@ -601,19 +604,19 @@ impl Server {
     }
 
     /// Records a read for `CLIENT TRACKING`. Reads inside scripts are not tracked.
-    fn is_read(&mut self, client: u64, key: &[u8]) {
+    fn track_read(&mut self, client: u64, key: &[u8]) {
         if !self.is_in_script && self.clients.get(&client).is_some_and(|client| client.is_tracking) {
             self.tracked.entry(key.to_vec()).or_default().insert(client);
         }
     }
 
-    fn changed(&mut self, db: Db, key: &[u8], before: Option<Datum>, cause: Cause) {
-        self.touch(db, key);
-        self.note(db, key, before, cause);
+    fn on_key_changed(&mut self, db: Db, key: &[u8], before: Option<StoredValue>, cause: ChangeCause) {
+        self.invalidate(db, key);
+        self.record_change(db, key, before, cause);
     }
 
     /// Sends invalidations to the clients that track the key, and aborts the transactions that watch it.
-    fn touch(&mut self, db: Db, key: &[u8]) {
+    fn invalidate(&mut self, db: Db, key: &[u8]) {
         for client in self.clients.values_mut().filter(|client| !client.watched.is_empty()) {
             client.is_dirty |= client.watched.contains(&(db, key.to_vec()));
         }
@@ -626,9 +629,9 @@ impl Server {
         }
     }
 
-    fn note(&mut self, db: Db, key: &[u8], before: Option<Datum>, cause: Cause) {
-        let text = |datum: Option<&Datum>| match datum {
-            Some(Datum::Text(text)) => Some(text.clone()),
+    fn record_change(&mut self, db: Db, key: &[u8], before: Option<StoredValue>, cause: ChangeCause) {
+        let text = |datum: Option<&StoredValue>| match datum {
+            Some(StoredValue::Text(text)) => Some(text.clone()),
             _ => None,
         };
         let (before, after) = (text(before.as_ref()), text(self.databases.get(&db).and_then(|data| data.get(key))));
@@ -639,7 +642,7 @@ impl Server {
                 key: key.to_vec(),
                 before,
                 after,
-                until_ms: self.databases.get(&db).and_then(|data| data.until_ms(key)).flatten(),
+                expires_at_ms: self.databases.get(&db).and_then(|data| data.expires_at_ms(key)).flatten(),
                 cause,
                 request: self.request.clone(),
             });
@@ -647,38 +650,38 @@ impl Server {
     }
 }
 
-fn number(text: &[u8]) -> Option<i64> {
+fn parse_integer(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Implements `SCAN` in hash order, so a key that exists throughout the scan is returned even if other keys are added or removed.
 fn scan(data: &Database, cursor: u64, options: &[&[u8]]) -> Reply {
     let option = |name: &[u8]| {
-        let at = options.iter().position(|word| word.eq_ignore_ascii_case(name))?;
+        let at = options.iter().position(|arg| arg.eq_ignore_ascii_case(name))?;
         options.get(at + 1)
     };
     let prefix = option(b"MATCH").map(|glob| glob.strip_suffix(b"*").unwrap_or(glob));
     let is_of_type = |name: &[u8]| match (option(b"TYPE"), data.get(name)) {
-        (Some(kind), Some(Datum::Hash(_))) => kind.eq_ignore_ascii_case(b"hash"),
-        (Some(kind), Some(Datum::Text(_))) => kind.eq_ignore_ascii_case(b"string"),
+        (Some(kind), Some(StoredValue::Hash(_))) => kind.eq_ignore_ascii_case(b"hash"),
+        (Some(kind), Some(StoredValue::Text(_))) => kind.eq_ignore_ascii_case(b"string"),
         _ => true,
     };
-    let count = option(b"COUNT").and_then(|count| usize::try_from(number(count)?).ok()).unwrap_or(10);
-    let place = |name: &Vec<u8>| {
+    let count = option(b"COUNT").and_then(|count| usize::try_from(parse_integer(count)?).ok()).unwrap_or(10);
+    let position = |name: &Vec<u8>| {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
         (hasher.finish() >> 32) + 1
     };
-    let mut names: Vec<(u64, &Vec<u8>)> = data.names().map(|name| (place(name), name)).collect();
-    names.retain(|(place, _)| *place >= cursor);
+    let mut names: Vec<(u64, &Vec<u8>)> = data.key_names().map(|name| (position(name), name)).collect();
+    names.retain(|(position, _)| *position >= cursor);
     names.sort_unstable();
-    let next = names.get(count).map_or(0, |(place, _)| *place);
-    let told = names.into_iter().filter(|(place, _)| next == 0 || *place < next).map(|(_, name)| name);
-    let told = told.filter(|name| prefix.is_none_or(|prefix| name.starts_with(prefix)) && is_of_type(name));
-    let told = told.map(|name| Reply::Bulk(name.clone())).collect();
-    Reply::Array(vec![Reply::Bulk(next.to_string().into_bytes()), Reply::Array(told)])
+    let next = names.get(count).map_or(0, |(position, _)| *position);
+    let page = names.into_iter().filter(|(position, _)| next == 0 || *position < next).map(|(_, name)| name);
+    let page = page.filter(|name| prefix.is_none_or(|prefix| name.starts_with(prefix)) && is_of_type(name));
+    let page = page.map(|name| Reply::Bulk(name.clone())).collect();
+    Reply::Array(vec![Reply::Bulk(next.to_string().into_bytes()), Reply::Array(page)])
 }
 
-fn unknown(name: &[u8]) -> Reply {
+fn unknown_command(name: &[u8]) -> Reply {
     Reply::Error(format!("ERR unknown command '{}', with args beginning with: ", String::from_utf8_lossy(name)))
 }

@@ -44,7 +44,7 @@ fn upstream_spellings_mean_the_same_as_the_documented_url() {
             assert_eq!(upstream(url).as_ref(), Ok(&wanted), "{url}");
         }
     }
-    let notes = file("upstream = 'redis://h?socket_timeout=5&decode_responses=True'").loads().notes;
+    let notes = file("upstream = 'redis://h?socket_timeout=5&decode_responses=True'").loads().warnings;
     assert!(notes[0].contains("ignoring these options of client libraries: socket_timeout, decode_responses"));
 }
 
@@ -174,14 +174,14 @@ fn durations_and_sizes_are_the_same_in_the_file_the_environment_and_lock_config(
 fn secrets_keep_their_bytes_unless_they_cannot_work() {
     let said =
         Said::nothing().in_variable("LOCKGATE_ADMIN_TOKEN", "token\r\n").in_variable("LOCKGATE_NODES__SECRET", "s\n");
-    let Loaded { config, notes, .. } = said.loads();
+    let LoadedConfig { config, warnings: notes, .. } = said.loads();
     assert_eq!(
         (config.admin_token.expect("set").0, config.nodes.secret.expect("set").0),
         ("token".into(), "s\n".into())
     );
     assert!(notes[0].starts_with("nodes.secret: the secret begins or ends with whitespace"), "{notes:?}");
     let cut_short = file("[acl]\nusers = ['user a on', \"user b on\\u0000\", 'user default off']").loads();
-    assert!(cut_short.notes[0].starts_with("acl.users:2 has a zero byte"), "{:?}", cut_short.notes);
+    assert!(cut_short.warnings[0].starts_with("acl.users:2 has a zero byte"), "{:?}", cut_short.warnings);
     let users = file("[acl]\nusers = ['# was S3cret', \"user\\tapp\\ton\\t>S3cret # or S3cret\"]").loads();
     assert!(config::dump(&users).contains("users = [\"user app on >***\"]"), "{}", config::dump(&users));
 }

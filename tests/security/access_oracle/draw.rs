@@ -191,7 +191,7 @@ impl Draw {
                 format!("{sign}@{name}")
             }
             7 => self.pick(&["+@all", "-@all", "allkeys", "resetkeys", "resetchannels", "allchannels"]).to_owned(),
-            8 if dialect.has_databases => self.pick(DATABASES).to_owned(),
+            8 if dialect.supports_db_rules => self.pick(DATABASES).to_owned(),
             9 => format!("+{}|{}", self.command(catalog), self.pick(&["get", "SET", "x", "help", "0", "app:1"])),
             _ => {
                 let name = self.command(catalog);

@@ -2,10 +2,10 @@
 
 use super::keyspace::{CommandFailure, ExpectedReply, KeyExpiry, KeyspaceModel, decimal};
 
-pub const LOCK: &str = "job";
-pub const COUNTER: &str = "lockgate:fence:3";
-pub const LIFE: &str = "lockgate:life";
-pub const LOW: &str = "lockgate:low:job";
+pub const LOCK_KEY: &str = "job";
+pub const COUNTER_KEY: &str = "lockgate:fence:3";
+pub const RUN_RECORD_KEY: &str = "lockgate:life";
+pub const LOW_FENCE_KEY: &str = "lockgate:low:job";
 
 /// How far ahead of its clock a master resumes fences after losing its counter: more than an hour.
 pub const LOST_COUNTER_LEAD_US: u64 = 1 << 32;
@@ -116,7 +116,7 @@ pub struct LockParts<'a> {
 }
 
 impl<'a> LockParts<'a> {
-    pub fn read(value: &'a str) -> Option<Self> {
+    pub fn parse(value: &'a str) -> Option<Self> {
         let [owner, fence, "0" | "1" | "2" | "3", since, call, _] = value.splitn(6, '\x1f').collect::<Vec<_>>()[..]
         else {
             return None;
@@ -143,7 +143,7 @@ pub struct RunRecord {
 }
 
 impl RunRecord {
-    pub fn read(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let [run_id, end, rest] = text.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
         let (flag @ ("0" | "1"), rest) = rest.split_at_checked(1).filter(|_| !run_id.is_empty())? else { return None };
         Some(RunRecord { run_id: run_id.into(), guard_end_ms: decimal(end)?, is_new: flag == "1", rest: rest.into() })
@@ -165,13 +165,13 @@ enum TargetState {
 
 /// Applies the ballot to `model` and returns the expected reply.
 pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<ExpectedReply, CommandFailure> {
-    let before = model.get(LOCK).inspect_err(|_| model.cover("key: unreadable"))?;
+    let before = model.get(LOCK_KEY).inspect_err(|_| model.cover("key: unreadable"))?;
     let (state, time_left) = match &before {
         Some(value) => {
-            model.permit("pttl", LOCK)?;
+            model.check_permission("pttl", LOCK_KEY)?;
             let (state, branch) = match_target(model, call, value);
             model.cover(branch);
-            (state, ExpectedReply::TimeLeft(model.keys[LOCK].1))
+            (state, ExpectedReply::TimeLeft(model.keys[LOCK_KEY].1))
         }
         None => {
             model.cover("key: free");
@@ -181,9 +181,12 @@ pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<ExpectedRepl
     let (mut counter_before, mut guard_ms, mut new_run) = (None, 0, String::new());
     match &call.write {
         None if state == TargetState::Ended => {
-            let branch =
-                if model.keys.contains_key(LOW) { "no write: deleted with its marker" } else { "no write: deleted" };
-            model.delete(&[LOCK, LOW]).inspect_err(|_| model.cover("no write: deletion fails"))?;
+            let branch = if model.keys.contains_key(LOW_FENCE_KEY) {
+                "no write: deleted with its marker"
+            } else {
+                "no write: deleted"
+            };
+            model.delete(&[LOCK_KEY, LOW_FENCE_KEY]).inspect_err(|_| model.cover("no write: deletion fails"))?;
             model.cover(branch);
         }
         None => model.cover("no write: unchanged"),
@@ -214,18 +217,19 @@ fn match_target(model: &KeyspaceModel, call: &BallotCall, value: &str) -> (Targe
         BallotTarget::Nothing => (TargetState::Other, "nothing ends: held"),
         BallotTarget::Value(target) if target != value => (TargetState::Other, "value: another"),
         BallotTarget::Value(_) => {
-            let kept =
+            let kept_fence =
                 call.write.as_ref().filter(|write| write.fence.is_none()).and_then(|write| leading_fence(&write.value));
-            match kept.is_some() && kept == model.get(LOW).ok().flatten().as_deref() {
+            match kept_fence.is_some() && kept_fence == model.get(LOW_FENCE_KEY).ok().flatten().as_deref() {
                 true => (TargetState::Other, "value: repeat of a low fence"),
                 false => (TargetState::Ended, "value: the same"),
             }
         }
-        BallotTarget::Release(release) => match LockParts::read(value) {
+        BallotTarget::Release(release) => match LockParts::parse(value) {
             Some(lock) => match_lock(release, &lock),
             None => {
                 // For a release by owner, a plain value with an expiry is a lock on any key. `LOCK.FORCE` requires a matching rule.
-                let is_lock = call.is_rule_key || (release.owner.is_some() && model.keys[LOCK].1 != KeyExpiry::Never);
+                let is_lock =
+                    call.is_rule_key || (release.owner.is_some() && model.keys[LOCK_KEY].1 != KeyExpiry::Never);
                 match &release.owner {
                     _ if !is_lock => (TargetState::Data, "release: data"),
                     Some(owner) if owner != value => (TargetState::Other, "release: another owner"),
@@ -256,9 +260,9 @@ fn match_lock(release: &BallotRelease, lock: &LockParts<'_>) -> (TargetState, &'
 
 /// Arms the restart guard once per run. A master is new until it is bootstrapped or its first guard ends.
 fn update_record(model: &mut KeyspaceModel, call: &BallotCall) -> Result<RunRecord, CommandFailure> {
-    model.permit("time", "")?;
+    model.check_permission("time", "")?;
     let (now_ms, run_id) = (model.now_ms(), model.run_id.clone());
-    let stored = model.get(LIFE).ok().flatten().and_then(|text| RunRecord::read(&text));
+    let stored = model.get(RUN_RECORD_KEY).ok().flatten().and_then(|text| RunRecord::parse(&text));
     let (mut record, branch) = match stored.clone() {
         Some(record) if record.run_id == run_id => (record, "record: this run"),
         Some(record) => {
@@ -282,7 +286,9 @@ fn update_record(model: &mut KeyspaceModel, call: &BallotCall) -> Result<RunReco
         record.is_new = false;
     }
     if stored.as_ref() != Some(&record) {
-        model.set(LIFE, record.text(), KeyExpiry::Never).inspect_err(|_| model.cover("record: cannot be written"))?;
+        model
+            .set(RUN_RECORD_KEY, record.text(), KeyExpiry::Never)
+            .inspect_err(|_| model.cover("record: cannot be written"))?;
     }
     Ok(record)
 }
@@ -300,7 +306,9 @@ fn write_or_release(
             Err(failure)
         }
         Err(_) => {
-            model.delete(&[LOCK, LOW]).inspect_err(|_| model.cover("write: fails, and so does the deletion"))?;
+            model
+                .delete(&[LOCK_KEY, LOW_FENCE_KEY])
+                .inspect_err(|_| model.cover("write: fails, and so does the deletion"))?;
             model.cover("write: fails, the hold ends");
             Ok(None)
         }
@@ -310,25 +318,25 @@ fn write_or_release(
 fn write_lock(model: &mut KeyspaceModel, write: &BallotWrite, ends_hold: bool) -> Result<u64, CommandFailure> {
     let counter = write.fence.map_or(Ok(0), |fence| raise_counter(model, fence))?;
     model.cover_if(write.fence.is_none(), "fence: none");
-    model.set(LOCK, &write.value, write.expiry)?;
+    model.set(LOCK_KEY, &write.value, write.expiry)?;
     model.cover(if ends_hold { "write: in place of a hold" } else { "write: on a free key" });
-    model.cover_if(!model.keys.contains_key(LOCK), "write: already expired");
+    model.cover_if(!model.keys.contains_key(LOCK_KEY), "write: already expired");
     // The lock is written, so a failure from here on is not reported.
     let low_fence = write.fence.filter(|fence| *fence <= counter);
     model.cover_if(low_fence.is_some() && write.is_raised, "marker: not set for a raised fence");
     if let Some(fence) = low_fence.filter(|_| !write.is_raised) {
         model.cover("marker: set");
-        let _ = model.set(LOW, fence.to_string(), write.expiry);
+        let _ = model.set(LOW_FENCE_KEY, fence.to_string(), write.expiry);
     } else if ends_hold {
-        model.cover_if(model.keys.contains_key(LOW), "marker: ends with its hold");
-        let _ = model.delete(&[LOW]);
+        model.cover_if(model.keys.contains_key(LOW_FENCE_KEY), "marker: ends with its hold");
+        let _ = model.delete(&[LOW_FENCE_KEY]);
     }
     Ok(counter)
 }
 
 /// Raises the counter to at least `fence`, and returns its previous value.
 fn raise_counter(model: &mut KeyspaceModel, fence: u64) -> Result<u64, CommandFailure> {
-    let text = model.get(COUNTER).ok().flatten();
+    let text = model.get(COUNTER_KEY).ok().flatten();
     let stored = model.plausible_counter(text.as_deref());
     let before = stored.unwrap_or(model.now_us + LOST_COUNTER_LEAD_US);
     model.cover(match fence.cmp(&before) {
@@ -339,7 +347,7 @@ fn raise_counter(model: &mut KeyspaceModel, fence: u64) -> Result<u64, CommandFa
     let after = before.max(fence);
     if stored != Some(after) {
         model
-            .set(COUNTER, after.to_string(), KeyExpiry::Never)
+            .set(COUNTER_KEY, after.to_string(), KeyExpiry::Never)
             .inspect_err(|_| model.cover("counter: cannot be written"))?;
     }
     Ok(before)

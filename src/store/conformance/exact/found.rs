@@ -2,9 +2,9 @@
 
 use fastrand::Rng;
 
-use super::super::draw::one_of;
-use super::ballot::LIFE;
-use super::ballot_draw::damage_record;
+use super::super::generate::one_of;
+use super::ballot::RUN_RECORD_KEY;
+use super::ballot_generator::damage_record;
 use super::harness::ScriptHarness;
 use super::keyspace::{CommandFailure, ExpectedReply, KeyExpiry, KeyspaceModel, decimal};
 
@@ -14,8 +14,12 @@ pub const BRANCHES: &[&str] =
 
 /// A founder (a master present at the quorum's first lock) can vote immediately. Any other new master has restarted, and its guard counts
 /// from when the node first saw its run.
-fn found(model: &mut KeyspaceModel, founders: &str, guard_left_ms: u64) -> Result<ExpectedReply, CommandFailure> {
-    let text = model.get(LIFE).ok().flatten().unwrap_or_default();
+fn bootstrap_master(
+    model: &mut KeyspaceModel,
+    founders: &str,
+    guard_left_ms: u64,
+) -> Result<ExpectedReply, CommandFailure> {
+    let text = model.get(RUN_RECORD_KEY).ok().flatten().unwrap_or_default();
     let record = match text.splitn(3, ' ').collect::<Vec<_>>()[..] {
         [run_id, end, rest] if !run_id.is_empty() => decimal(end).map(|end_ms| (run_id, end_ms, rest)),
         _ => None,
@@ -24,7 +28,7 @@ fn found(model: &mut KeyspaceModel, founders: &str, guard_left_ms: u64) -> Resul
         model.cover("no record");
         return Ok(ExpectedReply::Integer(-1));
     };
-    model.permit("time", "")?;
+    model.check_permission("time", "")?;
     let latest_ms = model.now_ms() + guard_left_ms;
     let (end_ms, rest, branch) = match rest {
         _ if founders.split(' ').any(|founder| founder == run_id) => (0, format!("0 {founders}"), "founder"),
@@ -34,7 +38,7 @@ fn found(model: &mut KeyspaceModel, founders: &str, guard_left_ms: u64) -> Resul
     };
     model.cover(branch);
     let record = format!("{run_id} {end_ms} {rest}");
-    model.set(LIFE, record, KeyExpiry::Never).inspect_err(|_| model.cover("cannot be written"))?;
+    model.set(RUN_RECORD_KEY, record, KeyExpiry::Never).inspect_err(|_| model.cover("cannot be written"))?;
     Ok(end_ms.saturating_sub(model.now_ms()).into())
 }
 
@@ -45,9 +49,10 @@ pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     if rng.u8(..4) > 0 {
         damage_record(&mut harness.model, rng);
     }
-    harness.draw_faults(rng, &[("get", None), ("set", None), ("time", None)]);
+    harness.choose_faults(rng, &[("get", None), ("set", None), ("time", None)]);
     let founders = one_of(rng, &["", "", "run0 b c", "a run0 c", "a b run0", "run00 xrun0 c", "- - -"]);
     let guard_left_ms = one_of(rng, &[0, 1, 4999, 5000, 5001]);
-    harness
-        .compare(&[LIFE], &[founders.into(), guard_left_ms.to_string()], |model| found(model, founders, guard_left_ms));
+    harness.compare(&[RUN_RECORD_KEY], &[founders.into(), guard_left_ms.to_string()], |model| {
+        bootstrap_master(model, founders, guard_left_ms)
+    });
 }

@@ -8,10 +8,10 @@ use std::rc::Rc;
 
 use fastrand::Rng;
 
-use super::super::draw::one_of;
-use super::super::server::{Server, now};
+use super::super::generate::one_of;
+use super::super::server::{Server, poll_ready};
 use super::keyspace::{
-    CallFaults, CommandFailure, ExpectedReply, FAR_FUTURE_MS, IMPLAUSIBLE_US, KeyContent, KeyExpiry, KeyspaceModel,
+    CallFaults, CommandFailure, ExpectedReply, FAR_FUTURE_MS, KeyContent, KeyExpiry, KeyspaceModel, MAX_FENCE_LEAD_US,
     StoredKeys,
 };
 use crate::protocol::args::{args, encode_command};
@@ -27,7 +27,7 @@ const FIXED_CLOCK: &str = "local real, us, seconds = redis, table.remove(ARGV), 
     local redis = setmetatable({call = with_clock(real.call), pcall = with_clock(real.pcall)}, {__index = real}) ";
 
 /// Lua script that returns the name, string value (0 for another type) and expiry of every key.
-const DUMP: &str = "local all = {} for _, key in ipairs(redis.call('KEYS', '*')) do local text = redis.pcall('GET', key) \
+const DUMP_SCRIPT: &str = "local all = {} for _, key in ipairs(redis.call('KEYS', '*')) do local text = redis.pcall('GET', key) \
     all[#all + 1] = {key, type(text) == 'string' and text or 0, redis.call('PEXPIRETIME', key)} end return all";
 
 /// Long enough that no key expires during a test, in ms.
@@ -39,9 +39,9 @@ struct TextRecorder(Rc<RefCell<String>>);
 
 impl Caller for TextRecorder {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-        let words: Vec<&[u8]> = args(&request).collect();
-        if words[0] == b"EVAL" {
-            self.0.replace(String::from_utf8(words[1].to_vec()).unwrap());
+        let argv: Vec<&[u8]> = args(&request).collect();
+        if argv[0] == b"EVAL" {
+            self.0.replace(String::from_utf8(argv[1].to_vec()).unwrap());
         }
         ready(Ok(b"-NOSCRIPT\r\n".to_vec()))
     }
@@ -63,8 +63,8 @@ pub struct ScriptHarness {
 impl ScriptHarness {
     pub fn start(script: &'static Script) -> Self {
         let (server, recorder) = (Server::start(), TextRecorder::default());
-        now(script.run(&recorder, &[], &[])).unwrap();
-        let texts = [format!("{FIXED_CLOCK}{}", recorder.0.borrow()), DUMP.to_owned()];
+        poll_ready(script.run(&recorder, &[], &[])).unwrap();
+        let texts = [format!("{FIXED_CLOCK}{}", recorder.0.borrow()), DUMP_SCRIPT.to_owned()];
         let [script_digest, dump_digest] =
             texts.each_ref().map(|text| sha1_smol::Sha1::from(text).digest().to_string());
         let mut harness = ScriptHarness {
@@ -77,8 +77,8 @@ impl ScriptHarness {
             model: KeyspaceModel::default(),
         };
         // Without a password, `AUTH default` would be an error.
-        harness.send(&[words(&["ACL", "SETUSER", "admin", "on", "nopass", "~*", "+@all"])]);
-        for reply in harness.send(&texts.map(|text| words(&["SCRIPT", "LOAD", &text]))) {
+        harness.send(&[owned_args(&["ACL", "SETUSER", "admin", "on", "nopass", "~*", "+@all"])]);
+        for reply in harness.send(&texts.map(|text| owned_args(&["SCRIPT", "LOAD", &text]))) {
             assert!(matches!(reply, Reply::Text(_)), "{reply:?}");
         }
         harness
@@ -105,7 +105,7 @@ impl ScriptHarness {
                 reply.extend_from_slice(&rest[..scan.consumed]);
                 rest = &rest[scan.consumed..];
                 if scan.frames == 1 {
-                    replies.push(Reply::read(&std::mem::take(&mut reply)).expect("a reply that a script may give"));
+                    replies.push(Reply::parse(&std::mem::take(&mut reply)).expect("a reply that a script may give"));
                 }
             }
         }
@@ -116,15 +116,15 @@ impl ScriptHarness {
     fn copy_keys(&self) -> Vec<Vec<String>> {
         let mut commands = Vec::new();
         for key in self.on_server.keys().filter(|key| self.model.keys.get(*key) != self.on_server.get(*key)) {
-            commands.push(words(&["DEL", key]));
+            commands.push(owned_args(&["DEL", key]));
         }
         for (key, entry) in self.model.keys.iter().filter(|(key, entry)| self.on_server.get(*key) != Some(entry)) {
             commands.push(match &entry.0 {
-                KeyContent::Text(text) => words(&["SET", key, text]),
-                KeyContent::List => words(&["RPUSH", key, "item"]),
+                KeyContent::Text(text) => owned_args(&["SET", key, text]),
+                KeyContent::List => owned_args(&["RPUSH", key, "item"]),
             });
             if let KeyExpiry::At(ms) = entry.1 {
-                commands.push(words(&["PEXPIREAT", key, &ms.to_string()]));
+                commands.push(owned_args(&["PEXPIREAT", key, &ms.to_string()]));
             }
         }
         commands
@@ -138,22 +138,22 @@ impl ScriptHarness {
         specification: impl FnOnce(&mut KeyspaceModel) -> Result<ExpectedReply, CommandFailure>,
     ) {
         let (now_us, before) = (self.model.now_us, self.model.keys.clone());
-        let mut call = words(&[&["EVALSHA", &self.script_digest, &keys.len().to_string()], keys].concat());
+        let mut call = owned_args(&[&["EVALSHA", &self.script_digest, &keys.len().to_string()], keys].concat());
         call.extend(
             arguments.iter().cloned().chain([now_us / 1_000_000, now_us % 1_000_000].map(|part| part.to_string())),
         );
         let (begin_faults, end_faults) = fault_commands(&self.model.faults, keys);
-        let mut commands = [self.copy_keys(), vec![words(&["TIME"])], begin_faults].concat();
+        let mut commands = [self.copy_keys(), vec![owned_args(&["TIME"])], begin_faults].concat();
         let call_at = commands.len();
         commands.push(call);
         commands.extend(end_faults);
-        commands.extend([words(&["TIME"]), words(&["EVALSHA", &self.dump_digest, "0"])]);
+        commands.extend([owned_args(&["TIME"]), owned_args(&["EVALSHA", &self.dump_digest, "0"])]);
         let mut replies = self.send(&commands);
         let reply = replies.remove(call_at);
         assert!(!replies.iter().any(|reply| matches!(reply, Reply::Error(_))), "{commands:?}: {replies:?}");
         self.on_server = read_dump(&replies.pop().unwrap());
-        let times: Vec<u64> = replies.iter().filter_map(time_ms).collect();
-        let during = (times[0], times[1]);
+        let context: Vec<u64> = replies.iter().filter_map(time_ms).collect();
+        let during = (context[0], context[1]);
 
         let expected = specification(&mut self.model);
         let is_same_reply = match (&expected, &reply) {
@@ -179,7 +179,7 @@ impl ScriptHarness {
     }
 
     /// Makes one call in five run out of memory or hit an ACL denial.
-    pub fn draw_faults(&mut self, rng: &mut Rng, denials: &[(&'static str, Option<&'static str>)]) {
+    pub fn choose_faults(&mut self, rng: &mut Rng, denials: &[(&'static str, Option<&'static str>)]) {
         let is_faulty = rng.u8(..5) == 0;
         let is_out_of_memory = is_faulty && rng.u8(..3) == 0;
         let count = if is_faulty { rng.usize(usize::from(!is_out_of_memory)..3) } else { 0 };
@@ -189,7 +189,7 @@ impl ScriptHarness {
     /// Deletes the counter in `key`, or overwrites it with garbage or a number at a boundary.
     pub fn damage_counter(&mut self, rng: &mut Rng, key: &str) {
         let now_us = self.model.now_us;
-        let (limit, hex, padded) = (now_us + IMPLAUSIBLE_US, format!("{now_us:#x}"), format!("0{now_us}"));
+        let (limit, hex, padded) = (now_us + MAX_FENCE_LEAD_US, format!("{now_us:#x}"), format!("0{now_us}"));
         let garbage = ["", "x", "nan", "inf", "-5", "1.5", "1e3", " 7", "7 ", "7x", "x7", &hex, &padded];
         let numbers = [0, 1, 5, now_us - 1, now_us, now_us + 1, now_us + (3 << 32), limit - 1, limit, limit + 1];
         match rng.u8(..8) {
@@ -205,18 +205,18 @@ pub fn any_expiry(rng: &mut Rng) -> KeyExpiry {
     if rng.bool() { KeyExpiry::Never } else { KeyExpiry::At(FAR_FUTURE_MS + rng.u64(..3)) }
 }
 
-fn words(words: &[&str]) -> Vec<String> {
-    words.iter().map(|word| (*word).to_owned()).collect()
+fn owned_args(parts: &[&str]) -> Vec<String> {
+    parts.iter().map(|part| (*part).to_owned()).collect()
 }
 
 /// Returns the commands that enable `faults`, and those that disable them.
 fn fault_commands(faults: &CallFaults, keys: &[&str]) -> (Vec<Vec<String>>, Vec<Vec<String>>) {
     let (mut begin, mut end) = (Vec::new(), Vec::new());
     if faults.is_out_of_memory {
-        begin.push(words(&["CONFIG", "SET", "maxmemory", "1"]));
+        begin.push(owned_args(&["CONFIG", "SET", "maxmemory", "1"]));
     }
     if !faults.denied.is_empty() {
-        let mut user = words(&["ACL", "SETUSER", "limited", "reset", "on", "nopass", "~*", "+@all"]);
+        let mut user = owned_args(&["ACL", "SETUSER", "limited", "reset", "on", "nopass", "~*", "+@all"]);
         for (command, _) in &faults.denied {
             let is_denied =
                 |key: &str| faults.denied.iter().any(|(other, on)| other == command && on.is_none_or(|on| on == key));
@@ -224,11 +224,11 @@ fn fault_commands(faults: &CallFaults, keys: &[&str]) -> (Vec<Vec<String>>, Vec<
             user.push(format!("-{command}"));
             user.extend((!allowed.is_empty()).then(|| format!("(+{command}{allowed})")));
         }
-        begin.extend([user, words(&["AUTH", "limited", "any"])]);
-        end.push(words(&["AUTH", "admin", "any"]));
+        begin.extend([user, owned_args(&["AUTH", "limited", "any"])]);
+        end.push(owned_args(&["AUTH", "admin", "any"]));
     }
     if faults.is_out_of_memory {
-        end.push(words(&["CONFIG", "SET", "maxmemory", "0"]));
+        end.push(owned_args(&["CONFIG", "SET", "maxmemory", "0"]));
     }
     (begin, end)
 }
@@ -254,13 +254,13 @@ fn read_dump(dump: &Reply) -> StoredKeys {
 }
 
 fn is_failure(failure: CommandFailure, line: &str) -> bool {
-    let signs: &[&str] = match failure {
+    let prefixes: &[&str] = match failure {
         CommandFailure::WrongType => &["WRONGTYPE "],
         CommandFailure::OutOfMemory => &["OOM "],
         CommandFailure::Denied => &["NOPERM ", "ERR The user executing the script", "ERR ACL failure"],
         CommandFailure::InvalidLease => &["ERR invalid expire time"],
     };
-    signs.iter().any(|sign| line.starts_with(sign))
+    prefixes.iter().any(|prefix| line.starts_with(prefix))
 }
 
 /// Whether `reply` matches `expected` for a call that ran between `from_ms` and `to_ms` on the real clock. The two are usually equal, so an

@@ -2,14 +2,16 @@
 
 use fastrand::Rng;
 
-use super::super::draw::one_of;
+use super::super::generate::one_of;
 use super::harness::{LEASES_MS, ScriptHarness, any_expiry};
-use super::keyspace::{CommandFailure, ExpectedReply, IMPLAUSIBLE_US, KeyContent, KeyExpiry, KeyspaceModel, decimal};
+use super::keyspace::{
+    CommandFailure, ExpectedReply, KeyContent, KeyExpiry, KeyspaceModel, MAX_FENCE_LEAD_US, decimal,
+};
 
-const LOCK: &str = "job";
-const COUNTER: &str = "lockgate:fence";
+const LOCK_KEY: &str = "job";
+const COUNTER_KEY: &str = "lockgate:fence";
 /// The part of the lock value after the fence.
-const REST: &str = "\x1f1\x1f1763740000000\x1fn:0\x1fnote\x1f%d";
+const VALUE_SUFFIX: &str = "\x1f1\x1f1763740000000\x1fn:0\x1fnote\x1f%d";
 
 /// The branches of the specification that the random calls must cover.
 pub const BRANCHES: &[&str] = &[
@@ -54,9 +56,9 @@ struct ImportCall {
 }
 
 fn import(model: &mut KeyspaceModel, call: ImportCall) -> Result<ExpectedReply, CommandFailure> {
-    model.permit("exists", LOCK)?;
-    if model.keys.contains_key(LOCK) {
-        model.cover(if model.text(LOCK).is_some() { "key: taken" } else { "key: of another type" });
+    model.check_permission("exists", LOCK_KEY)?;
+    if model.keys.contains_key(LOCK_KEY) {
+        model.cover(if model.text(LOCK_KEY).is_some() { "key: taken" } else { "key: of another type" });
         return Ok(ExpectedReply::Integer(-1));
     }
     let fence = match call.fence {
@@ -69,8 +71,8 @@ fn import(model: &mut KeyspaceModel, call: ImportCall) -> Result<ExpectedReply, 
             Some(advance_counter(model, call.floor)?)
         }
         ImportedFence::Own(fence) => {
-            model.permit("time", "")?;
-            let limit = model.now_us + IMPLAUSIBLE_US;
+            model.check_permission("time", "")?;
+            let limit = model.now_us + MAX_FENCE_LEAD_US;
             if fence >= limit {
                 model.cover(if fence == limit { "own fence: just implausible" } else { "own fence: implausible" });
                 return Ok(ExpectedReply::Integer(-2));
@@ -80,26 +82,26 @@ fn import(model: &mut KeyspaceModel, call: ImportCall) -> Result<ExpectedReply, 
             Some(fence)
         }
     };
-    let value = fence.map_or(call.owner.into(), |fence| format!("{}\x1f{fence}{REST}", call.owner));
-    model.set(LOCK, value, call.expiry).inspect_err(|_| model.cover("lock: cannot be written"))?;
+    let value = fence.map_or(call.owner.into(), |fence| format!("{}\x1f{fence}{VALUE_SUFFIX}", call.owner));
+    model.set(LOCK_KEY, value, call.expiry).inspect_err(|_| model.cover("lock: cannot be written"))?;
     model.cover(if call.expiry == KeyExpiry::Never { "lock: without a lease" } else { "lock: with a lease" });
     Ok(fence.unwrap_or(0).into())
 }
 
 /// Sets the counter to the lowest number that is above it and not below the clock or `floor`.
 fn advance_counter(model: &mut KeyspaceModel, floor: u64) -> Result<u64, CommandFailure> {
-    model.permit("time", "")?;
-    let text = model.text(COUNTER).map(str::to_owned);
-    let (counter, least) = (model.plausible_counter(text.as_deref()), floor.max(model.now_us));
+    model.check_permission("time", "")?;
+    let text = model.text(COUNTER_KEY).map(str::to_owned);
+    let (counter, min_fence) = (model.plausible_counter(text.as_deref()), floor.max(model.now_us));
     let (next, branch) = match counter {
-        Some(counter) if counter > least => (counter + 1, "highest: counter"),
-        Some(counter) if counter == least => (counter + 1, "highest: counter, in a tie"),
+        Some(counter) if counter > min_fence => (counter + 1, "highest: counter"),
+        Some(counter) if counter == min_fence => (counter + 1, "highest: counter, in a tie"),
         _ if floor > model.now_us => (floor, "highest: floor"),
-        _ => (least, "highest: clock"),
+        _ => (min_fence, "highest: clock"),
     };
     model.cover(branch);
     model
-        .set(COUNTER, next.to_string(), KeyExpiry::Never)
+        .set(COUNTER_KEY, next.to_string(), KeyExpiry::Never)
         .inspect_err(|_| model.cover("counter: cannot be written"))?;
     Ok(next)
 }
@@ -110,20 +112,21 @@ pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
         harness.advance_clock(rng);
     }
     if rng.bool() {
-        harness.damage_counter(rng, COUNTER);
+        harness.damage_counter(rng, COUNTER_KEY);
     }
-    harness.draw_faults(rng, &[("exists", None), ("time", None), ("set", Some(LOCK)), ("set", Some(COUNTER))]);
+    harness
+        .choose_faults(rng, &[("exists", None), ("time", None), ("set", Some(LOCK_KEY)), ("set", Some(COUNTER_KEY))]);
     let model = &mut harness.model;
     match rng.u8(..16) {
         0 => {}
-        1 => drop(model.keys.insert(LOCK.into(), (KeyContent::List, any_expiry(rng)))),
-        2 => model.put(LOCK, one_of(rng, &["", "ann"]), any_expiry(rng)),
+        1 => drop(model.keys.insert(LOCK_KEY.into(), (KeyContent::List, any_expiry(rng)))),
+        2 => model.put(LOCK_KEY, one_of(rng, &["", "ann"]), any_expiry(rng)),
         3 => model.keys.clear(),
-        _ => drop(model.keys.remove(LOCK)),
+        _ => drop(model.keys.remove(LOCK_KEY)),
     }
     let now_us = model.now_us;
-    let counter = model.text(COUNTER).and_then(decimal).unwrap_or(now_us);
-    let [floor, own] = [now_us + 5000, now_us + IMPLAUSIBLE_US]
+    let counter = model.text(COUNTER_KEY).and_then(decimal).unwrap_or(now_us);
+    let [floor, own] = [now_us + 5000, now_us + MAX_FENCE_LEAD_US]
         .map(|far| (one_of(rng, &[1, now_us, counter, far]) + rng.u64(..3)).saturating_sub(1));
     let call = ImportCall {
         owner: one_of(rng, &["ann", "", "none", "b\0%b?"]),
@@ -144,6 +147,6 @@ pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
         ImportedFence::New => String::new(),
         ImportedFence::Own(fence) => fence.to_string(),
     };
-    let arguments = [floor.to_string(), lease, fence, call.owner.into(), REST.into()];
-    harness.compare(&[LOCK, COUNTER], &arguments, |model| import(model, call));
+    let arguments = [floor.to_string(), lease, fence, call.owner.into(), VALUE_SUFFIX.into()];
+    harness.compare(&[LOCK_KEY, COUNTER_KEY], &arguments, |model| import(model, call));
 }

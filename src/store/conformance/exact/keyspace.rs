@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// A fence or counter this far ahead of the clock was never issued, in µs.
-pub const IMPLAUSIBLE_US: u64 = 1 << 52;
+pub const MAX_FENCE_LEAD_US: u64 = 1 << 52;
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,13 +100,13 @@ impl KeyspaceModel {
         self.keys.insert(key.into(), (KeyContent::Text(text.into()), expiry));
     }
 
-    pub fn permit(&self, command: &str, key: &str) -> Result<(), CommandFailure> {
+    pub fn check_permission(&self, command: &str, key: &str) -> Result<(), CommandFailure> {
         let is_denied = self.faults.denied.iter().any(|(name, on)| *name == command && on.is_none_or(|on| on == key));
         if is_denied { Err(CommandFailure::Denied) } else { Ok(()) }
     }
 
     pub fn get(&self, key: &str) -> Result<Option<String>, CommandFailure> {
-        self.permit("get", key)?;
+        self.check_permission("get", key)?;
         match self.keys.get(key) {
             Some((KeyContent::List, _)) => Err(CommandFailure::WrongType),
             _ => Ok(self.text(key).map(str::to_owned)),
@@ -114,7 +114,7 @@ impl KeyspaceModel {
     }
 
     pub fn set(&mut self, key: &str, text: impl Into<String>, expiry: KeyExpiry) -> Result<(), CommandFailure> {
-        self.permit("set", key)?;
+        self.check_permission("set", key)?;
         match expiry {
             _ if self.faults.is_out_of_memory => return Err(CommandFailure::OutOfMemory),
             KeyExpiry::After(0) => return Err(CommandFailure::InvalidLease),
@@ -125,7 +125,7 @@ impl KeyspaceModel {
     }
 
     pub fn delete(&mut self, keys: &[&str]) -> Result<(), CommandFailure> {
-        keys.iter().try_for_each(|key| self.permit("del", key))?;
+        keys.iter().try_for_each(|key| self.check_permission("del", key))?;
         self.keys.retain(|key, _| !keys.contains(&key.as_str()));
         Ok(())
     }
@@ -133,7 +133,7 @@ impl KeyspaceModel {
     /// Parses a counter's value. Returns `None` if it is missing, corrupt or implausibly high.
     pub fn plausible_counter(&mut self, text: Option<&str>) -> Option<u64> {
         let number = text.filter(|text| text.len() <= 16).and_then(decimal);
-        let limit = self.now_us + IMPLAUSIBLE_US;
+        let limit = self.now_us + MAX_FENCE_LEAD_US;
         self.cover(match number {
             None if text.is_none() => "counter: missing or unreadable",
             None => "counter: corrupt",

@@ -4,7 +4,7 @@
 //! that random inputs can hit boundary cases. Faults are real: the server is out of memory, or its ACL denies a command on one key.
 
 mod ballot;
-mod ballot_draw;
+mod ballot_generator;
 mod found;
 mod harness;
 mod import;
@@ -40,7 +40,7 @@ fn check(script: &'static Script, seeds: u64, branches: &[&str], step: impl Fn(&
 
 #[test]
 fn ballot_matches_its_specification() {
-    check(&BALLOT, 80, ballot::BRANCHES, ballot_draw::step);
+    check(&BALLOT, 80, ballot::BRANCHES, ballot_generator::step);
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::MasterCallers;
 use super::locate::is_denied;
 use crate::domain::{Db, LockKey};
-use crate::store::quorum::round::{ALL, Ends, Step};
-use crate::store::quorum::turn::Draft;
+use crate::store::quorum::grant_order::ValueTemplate;
+use crate::store::quorum::round::{ALL_MASTERS, Step, StepTarget};
 use crate::store::reply::Reply;
 use crate::store::{Store, StoreError};
 use crate::upstream::call::{CallError, Caller};
@@ -30,12 +30,12 @@ pub enum Eligibility {
     /// The master rejects lock scripts with this error.
     Refusing(String),
     /// The master did not reply.
-    Silent,
+    Unresponsive,
 }
 
 impl Eligibility {
-    fn of(reply: Option<Result<Vec<u8>, CallError>>) -> Eligibility {
-        match reply.and_then(Result::ok).as_deref().and_then(Reply::read) {
+    fn from_reply(reply: Option<Result<Vec<u8>, CallError>>) -> Eligibility {
+        match reply.and_then(Result::ok).as_deref().and_then(Reply::parse) {
             Some(Reply::Error(line)) => Eligibility::Refusing(line),
             Some(Reply::Array(vote)) => match vote.get(5..7) {
                 Some([Reply::Integer(left_ms @ 1..), Reply::Text(run)]) => Eligibility::Guarded {
@@ -44,7 +44,7 @@ impl Eligibility {
                 },
                 _ => Eligibility::Eligible,
             },
-            _ => Eligibility::Silent,
+            _ => Eligibility::Unresponsive,
         }
     }
 
@@ -68,7 +68,7 @@ impl fmt::Display for Eligibility {
                 )
             }
             Eligibility::Refusing(line) => write!(f, "refuses locks ({line})"),
-            Eligibility::Silent => f.write_str("is not answering"),
+            Eligibility::Unresponsive => f.write_str("is not answering"),
         }
     }
 }
@@ -98,11 +98,12 @@ impl Store {
             (votes, false) => (votes, &masters.service),
         };
         let votes = self.initialize_new_masters(callers, &key, votes).await;
-        let ignored: Vec<usize> = (0..votes.len()).filter(|at| votes[*at] != Eligibility::Eligible).collect();
+        let ignored: Vec<usize> = (0..votes.len()).filter(|index| votes[*index] != Eligibility::Eligible).collect();
         if ignored.len() <= (votes.len() - 1) / 2 {
             return Ok(ignored);
         }
-        let reasons: Vec<String> = ignored.iter().map(|at| format!("master {} {}", at + 1, votes[*at])).collect();
+        let reasons: Vec<String> =
+            ignored.iter().map(|index| format!("master {} {}", index + 1, votes[*index])).collect();
         Err(StoreError::NoMajority(format!("too few masters of the quorum can grant '{lock}': {}", reasons.join(", "))))
     }
 
@@ -119,19 +120,20 @@ impl Store {
         if new == 0 || (new < votes.len() && !votes.iter().any(is_established)) {
             return votes;
         }
-        let Ok(mut place) = self.quorum.enter(key).await else { return votes };
-        let draft = Draft::plain(b"probe", EXPIRED_LEASE.to_owned());
-        self.step(&mut place, masters, (Ends::Nothing, true), Some(&draft), false).await;
-        drop(place);
+        let Ok(mut guard) = self.quorum.lock_key(key).await else { return votes };
+        let template = ValueTemplate::literal(b"probe", EXPIRED_LEASE.to_owned());
+        self.run_step(&mut guard, masters, (StepTarget::FreeKey, true), Some(&template), false).await;
+        drop(guard);
         self.probe(masters, key).await.0
     }
 
     /// Returns each master's eligibility, and whether any master denied the caller's user.
     async fn probe<C: Caller>(&self, masters: &[C], key: &LockKey) -> (Vec<Eligibility>, bool) {
-        let step = Step { next: Some((b"probe", EXPIRED_LEASE, 0)), ..Step::ending(Ends::Nothing, true) };
-        let asked = self.quorum.ask_step((masters, ALL), key, step);
-        let replies = self.collect(asked, masters.len(), false, |_| false).await;
+        let step =
+            Step { new_value: Some((b"probe", EXPIRED_LEASE, 0)), ..Step::without_write(StepTarget::FreeKey, true) };
+        let pending = self.quorum.send_step((masters, ALL_MASTERS), key, step);
+        let replies = self.collect_until_settled(pending, masters.len(), false, |_| false).await;
         let was_denied = replies.iter().flatten().flatten().any(|reply| is_denied(reply));
-        (replies.into_iter().map(Eligibility::of).collect(), was_denied)
+        (replies.into_iter().map(Eligibility::from_reply).collect(), was_denied)
     }
 }

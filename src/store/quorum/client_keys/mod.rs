@@ -17,7 +17,7 @@ use std::time::Duration;
 use self::history::KeyHistory;
 use self::locate::StalledMasters;
 use self::plan::{KeyLocation, RoutePlan};
-use super::round::StepPlace;
+use super::round::StepGuard;
 use crate::commands::lock_writes::{KeyAccess, LockKeyUse};
 use crate::domain::LockKey;
 use crate::store::{Store, StoreError};
@@ -28,7 +28,7 @@ pub use self::replicate::PendingReplication;
 pub use self::state::{KeyChange, snapshot_request, split_snapshots};
 
 /// Maximum number of attempts to locate the keys while the masters disagree, as they can while another node's request is in flight.
-const ATTEMPTS_MAX: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 /// The pause before the second attempt. It doubles with each further attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -51,11 +51,11 @@ pub struct MasterCallers<C> {
 /// Where a command runs.
 pub enum CommandRoute {
     /// On the first master, like any other command.
-    First,
+    FirstMaster,
     /// On this master, which agrees with the majority.
     Master(usize),
     /// On every master. The replies of `ignored` do not count.
-    Everywhere {
+    AllMasters {
         /// Masters that may have lost a lock.
         ignored: Vec<usize>,
     },
@@ -71,20 +71,20 @@ impl Store {
         keys: &[LockKey],
         usage: LockKeyUse,
     ) -> Result<CommandRoute, StoreError> {
-        let mut places = Vec::new();
-        if usage.needs_first && usage.access.writes_strings() {
-            places = self.enter_all(keys).await?;
+        let mut guards = Vec::new();
+        if usage.needs_first_master && usage.access.writes_strings() {
+            guards = self.lock_keys(keys).await?;
         }
         let mut attempt = 0;
         loop {
             attempt += 1;
             let locations = self.locate(masters, keys, usage).await?;
-            let at = match plan::choose(usage, &locations) {
-                RoutePlan::First => return Ok(CommandRoute::First),
-                RoutePlan::Master(at) => return Ok(CommandRoute::Master(at)),
-                RoutePlan::Everywhere => {
+            let index = match plan::choose_route(usage, &locations) {
+                RoutePlan::FirstMaster => return Ok(CommandRoute::FirstMaster),
+                RoutePlan::Master(index) => return Ok(CommandRoute::Master(index)),
+                RoutePlan::AllMasters => {
                     let ignored = self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
-                    return Ok(CommandRoute::Everywhere { ignored });
+                    return Ok(CommandRoute::AllMasters { ignored });
                 }
                 RoutePlan::Replicated => {
                     // A script may only be checking that the lock is free, so the restart guard is applied to scripts after their effect is
@@ -92,18 +92,18 @@ impl Store {
                     if usage.access == KeyAccess::Create {
                         self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
                     }
-                    if places.is_empty() {
-                        places = self.enter_all(keys).await?;
+                    if guards.is_empty() {
+                        guards = self.lock_keys(keys).await?;
                     }
-                    return Ok(CommandRoute::Replicated(PendingReplication::new(keys, locations, usage, places)));
+                    return Ok(CommandRoute::Replicated(PendingReplication::new(keys, locations, usage, guards)));
                 }
                 RoutePlan::Refused(refusal) => return Err(refusal.into_error(keys)),
-                RoutePlan::FirstDiffers(at) => at,
+                RoutePlan::FirstMasterDiffers(index) => index,
             };
-            if attempt == ATTEMPTS_MAX {
+            if attempt == MAX_ATTEMPTS {
                 return Err(StoreError::NoMajority(format!(
                     "the first master and the majority of the quorum differ on '{}'; the command has not run, try again",
-                    keys[at]
+                    keys[index]
                 )));
             }
             if !self.restore_on_first(masters, keys, &locations).await {
@@ -115,7 +115,8 @@ impl Store {
     /// Records the value of a `SET NX`. Returns `true` if the key exists as data on the first master, which a majority vote would miss.
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
         let is_data = self.quorum.routing.history.is_data(key) && {
-            let located = self.locate(masters, std::slice::from_ref(key), LockKeyUse::of(KeyAccess::Read)).await;
+            let located =
+                self.locate(masters, std::slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
             located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_data))
         };
         if !is_data {
@@ -128,9 +129,9 @@ impl Store {
     }
 
     /// Updates the key history with the values that a write has left on several masters.
-    pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
+    pub async fn record_key_history<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
         // This is called only to update the history, which a failure leaves unchanged.
-        let _ = self.locate(masters, keys, LockKeyUse::of(KeyAccess::Read)).await;
+        let _ = self.locate(masters, keys, LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
     }
 
     /// Returns the masters whose report of a free lock does not count. Fails if the others are not a majority.
@@ -143,20 +144,20 @@ impl Store {
     ) -> Result<Vec<usize>, StoreError> {
         let may_be_free = locations.iter().position(|location| !location.is_data() && !location.is_held());
         match may_be_free.filter(|_| access.may_acquire()) {
-            Some(at) => self.ineligible_masters(masters, &keys[at]).await,
+            Some(index) => self.ineligible_masters(masters, &keys[index]).await,
             None => Ok(Vec::new()),
         }
     }
 
     /// Waits until this node has no other request in flight on any of `keys`.
-    pub(super) async fn enter_all(&self, keys: &[LockKey]) -> Result<Vec<StepPlace>, StoreError> {
+    pub(super) async fn lock_keys(&self, keys: &[LockKey]) -> Result<Vec<StepGuard>, StoreError> {
         let mut sorted: Vec<&LockKey> = keys.iter().collect();
         sorted.sort();
         sorted.dedup();
-        let mut places = Vec::with_capacity(sorted.len());
+        let mut guards = Vec::with_capacity(sorted.len());
         for key in sorted {
-            places.push(self.quorum.enter(key).await?);
+            guards.push(self.quorum.lock_key(key).await?);
         }
-        Ok(places)
+        Ok(guards)
     }
 }

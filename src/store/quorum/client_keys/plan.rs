@@ -38,20 +38,22 @@ pub struct KeyLocation {
 impl KeyLocation {
     pub fn new(states: Vec<Option<KeyState>>, hints: KeyHints, usage: LockKeyUse) -> KeyLocation {
         let mut location = KeyLocation { states, placement: Placement::Unknown };
-        location.placement = location.place(hints, usage);
+        location.placement = location.compute_placement(hints, usage);
         location
     }
 
-    fn place(&self, hints: KeyHints, usage: LockKeyUse) -> Placement {
-        let silent = self.states.len() - self.answers().count();
-        let has_majority = self.answers().count() >= self.majority();
-        let may_be_held = |state: &&KeyState| state.exists() && self.copies(state) + silent >= self.majority();
-        if let Some(first) = self.first().filter(|first| first.exists() && self.copies(first) == 1) {
+    fn compute_placement(&self, hints: KeyHints, usage: LockKeyUse) -> Placement {
+        let silent = self.states.len() - self.replied_states().count();
+        let has_majority = self.replied_states().count() >= self.majority();
+        let may_be_held = |state: &&KeyState| state.exists() && self.copy_count(state) + silent >= self.majority();
+        if let Some(first) = self.first_master_state().filter(|first| first.exists() && self.copy_count(first) == 1) {
             let is_leftover = hints.was_replicated || first.is_lockgate_value();
-            let has_rival = self.answers().filter(may_be_held).any(|state| state != first);
+            let has_rival = self.replied_states().filter(may_be_held).any(|state| state != first);
             // A master that has not answered may have the string too. Other data in the command suggests that it does not.
-            let is_unambiguous =
-                !first.is_string() || hints.was_data || !may_be_held(&first) || (usage.needs_first && has_majority);
+            let is_unambiguous = !first.is_string()
+                || hints.was_data
+                || !may_be_held(&first)
+                || (usage.needs_first_master && has_majority);
             if is_unambiguous && !is_leftover && !has_rival {
                 return Placement::Data;
             }
@@ -59,15 +61,22 @@ impl KeyLocation {
         if !has_majority {
             return Placement::Unknown;
         }
-        let exact_copies = |state: &KeyState| self.answers().filter(|other| other.digest == state.digest).count();
-        match self.answers().filter(may_be_held).max_by_key(|state| (self.copies(state), exact_copies(state))) {
+        let exact_copies =
+            |state: &KeyState| self.replied_states().filter(|other| other.digest == state.digest).count();
+        match self
+            .replied_states()
+            .filter(may_be_held)
+            .max_by_key(|state| (self.copy_count(state), exact_copies(state)))
+        {
             Some(state) => Placement::Quorum(state.clone()),
-            None if hints.was_data && self.first().is_none() && usage.access != KeyAccess::Script => Placement::Unknown,
+            None if hints.was_data && self.first_master_state().is_none() && usage.access != KeyAccess::Script => {
+                Placement::Unknown
+            }
             None => Placement::Absent,
         }
     }
 
-    pub fn first(&self) -> Option<&KeyState> {
+    pub fn first_master_state(&self) -> Option<&KeyState> {
         self.states.first()?.as_ref()
     }
 
@@ -77,35 +86,35 @@ impl KeyLocation {
 
     /// Whether a majority has reported the same value.
     pub fn is_held(&self) -> bool {
-        matches!(&self.placement, Placement::Quorum(state) if self.copies(state) >= self.majority())
+        matches!(&self.placement, Placement::Quorum(state) if self.copy_count(state) >= self.majority())
     }
 
     /// Whether further replies can no longer change where a command runs.
     pub fn is_settled(&self, hints: KeyHints) -> bool {
-        let missing = self.answers().filter(|state| !state.exists()).count();
+        let missing = self.replied_states().filter(|state| !state.exists()).count();
         match self.placement {
             Placement::Data => missing >= self.majority() || (hints.was_data && missing > 0),
             Placement::Quorum(_) => self.is_held(),
-            Placement::Absent => missing >= self.majority() && self.first().is_some(),
+            Placement::Absent => missing >= self.majority() && self.first_master_state().is_some(),
             Placement::Unknown => false,
         }
     }
 
     /// Whether the given master has the key's authoritative state.
-    pub fn is_current_on(&self, at: usize) -> bool {
-        self.states[at].as_ref().is_some_and(|state| match &self.placement {
-            Placement::Data => at == 0,
+    pub fn is_current_on(&self, index: usize) -> bool {
+        self.states[index].as_ref().is_some_and(|state| match &self.placement {
+            Placement::Data => index == 0,
             Placement::Quorum(held) => state.kind == held.kind && state.digest == held.digest,
             Placement::Absent => !state.exists(),
             Placement::Unknown => false,
         })
     }
 
-    pub fn copies(&self, state: &KeyState) -> usize {
-        self.answers().filter(|other| other.matches(state)).count()
+    pub fn copy_count(&self, state: &KeyState) -> usize {
+        self.replied_states().filter(|other| other.matches(state)).count()
     }
 
-    fn answers(&self) -> impl Iterator<Item = &KeyState> {
+    fn replied_states(&self) -> impl Iterator<Item = &KeyState> {
         self.states.iter().flatten()
     }
 
@@ -117,31 +126,31 @@ impl KeyLocation {
 /// Where a command should run.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RoutePlan {
-    First,
+    FirstMaster,
     Master(usize),
-    Everywhere,
+    AllMasters,
     Replicated,
     /// The command needs the first master, which disagrees with the majority about the key with this index.
-    FirstDiffers(usize),
+    FirstMasterDiffers(usize),
     Refused(RouteRefusal),
 }
 
 /// Why a command cannot run. `key` is an index into the command's keys.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RouteRefusal {
-    TooFewAnswers { key: usize, silent: usize, all: usize },
-    FirstUnavailable { key: usize },
+    TooFewReplies { key: usize, silent: usize, total: usize },
+    FirstMasterUnavailable { key: usize },
     Blocking { key: usize },
 }
 
 impl RouteRefusal {
     pub fn into_error(self, keys: &[LockKey]) -> StoreError {
         match self {
-            RouteRefusal::TooFewAnswers { key, silent, all } => StoreError::NoMajority(format!(
-                "too few masters of the quorum agree on '{}': {silent} of {all} not answering; the command has not run",
+            RouteRefusal::TooFewReplies { key, silent, total } => StoreError::NoMajority(format!(
+                "too few masters of the quorum agree on '{}': {silent} of {total} not answering; the command has not run",
                 keys[key]
             )),
-            RouteRefusal::FirstUnavailable { key } => StoreError::NoMajority(format!(
+            RouteRefusal::FirstMasterUnavailable { key } => StoreError::NoMajority(format!(
                 "this command on '{}' needs the data on the first master of the quorum, which does not answer; it has \
                  not run",
                 keys[key]
@@ -156,35 +165,35 @@ impl RouteRefusal {
 }
 
 /// Chooses the route of a command whose lock keys are at `locations`.
-pub fn choose(usage: LockKeyUse, locations: &[KeyLocation]) -> RoutePlan {
+pub fn choose_route(usage: LockKeyUse, locations: &[KeyLocation]) -> RoutePlan {
     let quorum_key = locations.iter().position(|location| matches!(location.placement, Placement::Quorum(_)));
     match (usage.access, quorum_key) {
-        (KeyAccess::Collection { .. } | KeyAccess::Blocking, None) => return RoutePlan::First,
+        (KeyAccess::Collection { .. } | KeyAccess::Blocking, None) => return RoutePlan::FirstMaster,
         (KeyAccess::Blocking, Some(key)) => return RoutePlan::Refused(RouteRefusal::Blocking { key }),
         _ => {}
     }
     if let Some(key) = locations.iter().position(|location| location.placement == Placement::Unknown) {
-        let (all, answers) = (locations[key].states.len(), locations[key].answers().count());
-        return RoutePlan::Refused(match answers >= locations[key].majority() {
-            true => RouteRefusal::FirstUnavailable { key },
-            false => RouteRefusal::TooFewAnswers { key, silent: all - answers, all },
+        let (total, reply_count) = (locations[key].states.len(), locations[key].replied_states().count());
+        return RoutePlan::Refused(match reply_count >= locations[key].majority() {
+            true => RouteRefusal::FirstMasterUnavailable { key },
+            false => RouteRefusal::TooFewReplies { key, silent: total - reply_count, total },
         });
     }
-    let is_current_on = |at: usize| locations.iter().all(|location| location.is_current_on(at));
-    if !usage.needs_first && !locations.iter().any(KeyLocation::is_data) {
+    let is_current_on = |index: usize| locations.iter().all(|location| location.is_current_on(index));
+    if !usage.needs_first_master && !locations.iter().any(KeyLocation::is_data) {
         if usage.access.is_write() {
-            let can_signal = usage.has_signal && is_current_on(0) && locations.iter().all(KeyLocation::is_held);
-            return if can_signal { RoutePlan::Replicated } else { RoutePlan::Everywhere };
+            let can_signal = usage.has_signal_key && is_current_on(0) && locations.iter().all(KeyLocation::is_held);
+            return if can_signal { RoutePlan::Replicated } else { RoutePlan::AllMasters };
         }
         let masters = locations.first().map_or(0, |location| location.states.len());
-        if let Some(at) = (0..masters).find(|at| is_current_on(*at)) {
-            return RoutePlan::Master(at);
+        if let Some(index) = (0..masters).find(|index| is_current_on(*index)) {
+            return RoutePlan::Master(index);
         }
     }
     if let Some(key) = locations.iter().position(|location| !location.is_current_on(0)) {
-        return match locations[key].first() {
-            Some(_) => RoutePlan::FirstDiffers(key),
-            None => RoutePlan::Refused(RouteRefusal::FirstUnavailable { key }),
+        return match locations[key].first_master_state() {
+            Some(_) => RoutePlan::FirstMasterDiffers(key),
+            None => RoutePlan::Refused(RouteRefusal::FirstMasterUnavailable { key }),
         };
     }
     // A command that can create a key is always replicated, because a data key may expire before the command runs.
@@ -193,7 +202,7 @@ pub fn choose(usage: LockKeyUse, locations: &[KeyLocation]) -> RoutePlan {
         KeyAccess::Overwrite => locations.iter().all(KeyLocation::is_data),
         access => !access.is_write(),
     };
-    if is_data_only && !usage.is_exec { RoutePlan::First } else { RoutePlan::Replicated }
+    if is_data_only && !usage.is_exec { RoutePlan::FirstMaster } else { RoutePlan::Replicated }
 }
 
 #[cfg(test)]
@@ -209,43 +218,45 @@ mod tests {
             b'H' => Some(state(b"hash", master)),
             _ => Some(state(b"string", master)),
         });
-        choose(usage, &[KeyLocation::new(states.collect(), hints, usage)])
+        choose_route(usage, &[KeyLocation::new(states.collect(), hints, usage)])
     }
 
     #[test]
     fn a_command_runs_where_its_keys_live() {
-        use RoutePlan::{Everywhere, First, FirstDiffers, Master, Refused, Replicated};
-        let [read, script] = [KeyAccess::Read, KeyAccess::Script].map(LockKeyUse::of);
-        let (mixed, hset) =
-            (LockKeyUse { needs_first: true, ..script }, LockKeyUse::of(KeyAccess::Collection { is_write: true }));
+        use RoutePlan::{AllMasters, FirstMaster, FirstMasterDiffers, Master, Refused, Replicated};
+        let [read, script] = [KeyAccess::Read, KeyAccess::Script].map(LockKeyUse::lock_keys_only);
+        let (mixed, hset) = (
+            LockKeyUse { needs_first_master: true, ..script },
+            LockKeyUse::lock_keys_only(KeyAccess::Collection { is_write: true }),
+        );
         for (masters, usage, expected) in [
             ("-aa", read, Master(1)),
             ("baa", read, Master(1)),
             ("--a", read, Master(0)),
-            ("a--", read, First),
-            ("a??", read, Refused(RouteRefusal::TooFewAnswers { key: 0, silent: 2, all: 3 })),
-            ("?aa", script, Everywhere),
-            ("?--", script, Everywhere),
+            ("a--", read, FirstMaster),
+            ("a??", read, Refused(RouteRefusal::TooFewReplies { key: 0, silent: 2, total: 3 })),
+            ("?aa", script, AllMasters),
+            ("?--", script, AllMasters),
             ("a--", script, Replicated),
-            ("a-?", script, Everywhere),
+            ("a-?", script, AllMasters),
             ("a-?", mixed, Replicated),
             ("aaa", mixed, Replicated),
-            ("-aa", mixed, FirstDiffers(0)),
-            ("?aa", mixed, Refused(RouteRefusal::FirstUnavailable { key: 0 })),
-            ("---", hset, First),
-            ("H??", hset, First),
-            ("?--", hset, First),
-            ("-aa", hset, Everywhere),
-            ("HHH", LockKeyUse::of(KeyAccess::Blocking), Refused(RouteRefusal::Blocking { key: 0 })),
+            ("-aa", mixed, FirstMasterDiffers(0)),
+            ("?aa", mixed, Refused(RouteRefusal::FirstMasterUnavailable { key: 0 })),
+            ("---", hset, FirstMaster),
+            ("H??", hset, FirstMaster),
+            ("?--", hset, FirstMaster),
+            ("-aa", hset, AllMasters),
+            ("HHH", LockKeyUse::lock_keys_only(KeyAccess::Blocking), Refused(RouteRefusal::Blocking { key: 0 })),
         ] {
             assert_eq!(route(masters, KeyHints::default(), usage), expected, "{masters} {usage:?}");
         }
         let leftover = KeyHints { was_replicated: true, was_data: false };
         assert_eq!(
             [read, script, mixed].map(|usage| route("a--", leftover, usage)),
-            [Master(1), Everywhere, FirstDiffers(0)]
+            [Master(1), AllMasters, FirstMasterDiffers(0)]
         );
         let data = KeyHints { was_replicated: false, was_data: true };
-        assert_eq!(route("?--", data, read), Refused(RouteRefusal::FirstUnavailable { key: 0 }));
+        assert_eq!(route("?--", data, read), Refused(RouteRefusal::FirstMasterUnavailable { key: 0 }));
     }
 }

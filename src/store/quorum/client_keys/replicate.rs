@@ -11,21 +11,21 @@ use super::plan::{KeyLocation, Placement};
 use super::state::{KeyChange, KeyState};
 use crate::commands::lock_writes::{KeyAccess, LockKeyUse};
 use crate::domain::LockKey;
-use crate::store::quorum::round::{ALL, StepPlace, Whom};
+use crate::store::quorum::round::{ALL_MASTERS, MasterIndices, StepGuard};
 use crate::store::{Store, StoreError};
 use crate::upstream::call::Caller;
 
 /// How long a command may block this node's other requests on its keys, in case the first master is frozen.
-const EXCLUSIVE_MAX: Duration = Duration::from_secs(1);
+const EXCLUSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of keys that are copied concurrently.
-const KEYS_AT_ONCE: usize = 256;
+const MAX_CONCURRENT_COPIES: usize = 256;
 
 /// A command that is about to run on the first master, which is up to date for all of its keys.
 pub struct PendingReplication {
     keys: Vec<LockKey>,
     locations: Vec<KeyLocation>,
     usage: LockKeyUse,
-    places: Vec<StepPlace>,
+    guards: Vec<StepGuard>,
 }
 
 impl PendingReplication {
@@ -33,9 +33,9 @@ impl PendingReplication {
         keys: &[LockKey],
         locations: Vec<KeyLocation>,
         usage: LockKeyUse,
-        places: Vec<StepPlace>,
+        guards: Vec<StepGuard>,
     ) -> Self {
-        PendingReplication { keys: keys.to_vec(), locations, usage, places }
+        PendingReplication { keys: keys.to_vec(), locations, usage, guards }
     }
 
     /// The lock keys of the command.
@@ -51,10 +51,10 @@ impl PendingReplication {
     /// Awaits `command`, which runs on the first master. Releases the key guards if it takes longer than [`EXCLUSIVE_TIMEOUT`].
     pub async fn run<F: Future>(&mut self, command: F) -> F::Output {
         let mut command = pin!(command);
-        if let Ok(output) = tokio::time::timeout(EXCLUSIVE_MAX, &mut command).await {
+        if let Ok(output) = tokio::time::timeout(EXCLUSIVE_TIMEOUT, &mut command).await {
             return output;
         }
-        self.places.clear();
+        self.guards.clear();
         command.await
     }
 }
@@ -67,7 +67,7 @@ fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -
     let KeyChange { before, after } = change;
     if !before.exists() {
         // A new collection is data, unless a script that uses only lock keys creates it as its lock.
-        let is_lock = after.is_string() || (after.is_copyable() && !usage.needs_first);
+        let is_lock = after.is_string() || (after.is_copyable() && !usage.needs_first_master);
         return is_lock.then_some(KeyChange { before, after });
     }
     if *placement == Placement::Data || (*placement == Placement::Absent && !before.is_string()) {
@@ -86,7 +86,7 @@ impl Store {
         pending: PendingReplication,
         changes: Vec<KeyChange>,
     ) -> Result<(), StoreError> {
-        let PendingReplication { keys, locations, usage, mut places } = pending;
+        let PendingReplication { keys, locations, usage, mut guards } = pending;
         let mut copies = Vec::new();
         for ((key, location), change) in keys.iter().zip(&locations).zip(changes) {
             let (exists, was_quorum) = (change.after.exists(), matches!(location.placement, Placement::Quorum(_)));
@@ -95,24 +95,26 @@ impl Store {
                 None => self.quorum.routing.history.set_data(key, exists && !was_quorum),
             }
         }
-        for place in &mut places {
-            if copies.iter().any(|(key, change)| **key == place.key && change.before.digest != change.after.digest) {
-                place.spot().stands = None;
+        for guard in &mut guards {
+            if copies.iter().any(|(key, change)| **key == guard.key && change.before.digest != change.after.digest) {
+                guard.state().current_value = None;
             }
         }
         let created = copies.iter().find(|(_, change)| !change.before.exists());
         let (ignored, cause) = match created.filter(|_| usage.access != KeyAccess::Overwrite) {
             Some((key, _)) => match self.ineligible_masters(masters, key).await {
                 Ok(ignored) => (ignored, None),
-                Err(StoreError::NoMajority(why)) => (ALL.to_vec(), Some(why)),
-                Err(other) => (ALL.to_vec(), Some(other.to_string())),
+                Err(StoreError::NoMajority(reason)) => (ALL_MASTERS.to_vec(), Some(reason)),
+                Err(other) => (ALL_MASTERS.to_vec(), Some(other.to_string())),
             },
             None => (Vec::new(), None),
         };
         let mut unconfirmed = None;
-        for batch in copies.chunks(KEYS_AT_ONCE) {
-            let confirmed = join_all(batch.iter().map(|(key, change)| self.copy(masters, key, change, &ignored))).await;
-            unconfirmed = unconfirmed.or(confirmed.iter().position(|is_confirmed| !is_confirmed).map(|at| batch[at].0));
+        for batch in copies.chunks(MAX_CONCURRENT_COPIES) {
+            let confirmed =
+                join_all(batch.iter().map(|(key, change)| self.copy_change(masters, key, change, &ignored))).await;
+            unconfirmed =
+                unconfirmed.or(confirmed.iter().position(|is_confirmed| !is_confirmed).map(|index| batch[index].0));
         }
         let Some(key) = unconfirmed else { return Ok(()) };
         let cause = cause.unwrap_or_else(|| format!("no majority of the quorum confirmed its change to '{key}'"));
@@ -122,7 +124,7 @@ impl Store {
     }
 
     /// Copies one change and returns whether a majority has it. A key that was created on too few masters is deleted again.
-    async fn copy<C: Caller>(
+    async fn copy_change<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
         key: &LockKey,
@@ -134,19 +136,19 @@ impl Store {
             self.quorum.routing.history.record_replicated(key, &after.digest);
             self.quorum.routing.history.set_data(key, false);
         }
-        let mut replies = self.replace((masters, &ALL[1..]), key, before, after).await;
+        let mut replies = self.compare_and_set((masters, &ALL_MASTERS[1..]), key, before, after).await;
         replies[0] = Some(Ok(b":1\r\n".to_vec()));
-        let reply = |at: usize| replies[at].as_ref().and_then(|reply| reply.as_deref().ok());
-        let confirms = |at: &usize| match reply(*at) {
+        let reply = |index: usize| replies[index].as_ref().and_then(|reply| reply.as_deref().ok());
+        let confirms = |index: &usize| match reply(*index) {
             // A master that lacks a deleted value needs no change.
             Some(b":0\r\n") => !after.exists(),
-            Some(b":1\r\n") => before.exists() || !ignored.contains(at),
+            Some(b":1\r\n") => before.exists() || !ignored.contains(index),
             _ => false,
         };
         let is_confirmed = (0..count).filter(confirms).count() > count / 2;
         if !is_confirmed && !before.exists() {
-            let written: Vec<usize> = (0..count).filter(|at| reply(*at) != Some(b":0\r\n")).collect();
-            self.replace((masters, &written), key, after, before).await;
+            let written: Vec<usize> = (0..count).filter(|index| reply(*index) != Some(b":0\r\n")).collect();
+            self.compare_and_set((masters, &written), key, after, before).await;
         }
         is_confirmed
     }
@@ -160,26 +162,29 @@ impl Store {
     ) -> bool {
         let mut has_copied = false;
         for (key, location) in keys.iter().zip(locations) {
-            let is_missing = location.is_held() && location.first().is_some_and(|first| !first.exists());
-            let Some(source) = (1..location.states.len()).find(|at| is_missing && location.is_current_on(*at)) else {
+            let is_missing = location.is_held() && location.first_master_state().is_some_and(|first| !first.exists());
+            let Some(source) = (1..location.states.len()).find(|index| is_missing && location.is_current_on(*index))
+            else {
                 continue;
             };
-            let asked =
+            let pending =
                 self.run_key_script((masters, &[source]), std::slice::from_ref(key), vec![b"snapshot".to_vec()]);
-            let reply = self.collect(asked, location.states.len(), false, |_| false).await.swap_remove(source);
-            let snapshot = reply.and_then(|reply| KeyState::read_all(&reply.ok()?)?.pop());
-            let is_held = |state: &KeyState| state.is_copyable() && location.copies(state) > location.states.len() / 2;
+            let reply =
+                self.collect_until_settled(pending, location.states.len(), false, |_| false).await.swap_remove(source);
+            let snapshot = reply.and_then(|reply| KeyState::parse_all(&reply.ok()?)?.pop());
+            let is_held =
+                |state: &KeyState| state.is_copyable() && location.copy_count(state) > location.states.len() / 2;
             if let Some(state) = snapshot.filter(is_held) {
-                let replies = self.replace((masters, &[0]), key, &KeyState::absent(), &state).await;
+                let replies = self.compare_and_set((masters, &[0]), key, &KeyState::absent(), &state).await;
                 has_copied |= matches!(&replies[0], Some(Ok(reply)) if reply == b":1\r\n");
             }
         }
         has_copied
     }
 
-    async fn replace<C: Caller>(
+    async fn compare_and_set<C: Caller>(
         &self,
-        (masters, whom): (&MasterCallers<C>, Whom<'_>),
+        (masters, targets): (&MasterCallers<C>, MasterIndices<'_>),
         key: &LockKey,
         expected: &KeyState,
         new: &KeyState,
@@ -187,11 +192,11 @@ impl Store {
         let (kind, digest, pttl) = (expected.kind.clone(), expected.digest.clone(), new.pttl.to_string().into_bytes());
         let mut args = vec![b"replace".to_vec(), kind, digest, new.kind.clone(), pttl];
         args.extend(new.elements.iter().cloned());
-        let asked = self.run_key_script((masters, whom), std::slice::from_ref(key), args);
+        let pending = self.run_key_script((masters, targets), std::slice::from_ref(key), args);
         // The first master has run the command, so it counts towards the majority that `collect` waits for.
-        if !whom.contains(&0) {
-            asked.push(Box::pin(std::future::ready((0, Ok(Vec::new())))));
+        if !targets.contains(&0) {
+            pending.push(Box::pin(std::future::ready((0, Ok(Vec::new())))));
         }
-        self.collect(asked, masters.service.len(), false, |_| false).await
+        self.collect_until_settled(pending, masters.service.len(), false, |_| false).await
     }
 }

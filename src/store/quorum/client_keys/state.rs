@@ -1,11 +1,11 @@
 //! The state of a key on one master, as `lua/key_state.lua` reports it. No I/O.
 
-use crate::commands::wire::{Cursor, Token};
+use crate::commands::cursor::{Cursor, Token};
 use crate::domain::LockKey;
 use crate::protocol::args::encode_command;
 use crate::store::reply::Reply;
 
-pub const SCRIPT: &[u8] = include_bytes!("../../../../lua/key_state.lua");
+pub const KEY_STATE_SCRIPT: &[u8] = include_bytes!("../../../../lua/key_state.lua");
 /// The `PTTL`s of two snapshots in one transaction can differ by this much even if the expiry is unchanged.
 const CLOCK_TICK_MS: i64 = 2;
 
@@ -28,12 +28,12 @@ impl KeyState {
     }
 
     /// Reads the script's reply, which has one state for each key.
-    pub fn read_all(reply: &[u8]) -> Option<Vec<KeyState>> {
-        let Reply::Array(states) = Reply::read(reply)? else { return None };
-        states.into_iter().map(KeyState::read).collect()
+    pub fn parse_all(reply: &[u8]) -> Option<Vec<KeyState>> {
+        let Reply::Array(states) = Reply::parse(reply)? else { return None };
+        states.into_iter().map(KeyState::parse).collect()
     }
 
-    fn read(state: Reply) -> Option<KeyState> {
+    fn parse(state: Reply) -> Option<KeyState> {
         let Reply::Array(parts) = state else { return None };
         let text = |part| if let Reply::Text(text) = part { Some(text) } else { None };
         let mut parts = parts.into_iter();
@@ -84,16 +84,16 @@ impl KeyChange {
 
 /// Encodes the command that takes a snapshot of `keys`. It uses `EVAL`, because a transaction cannot retry after `NOSCRIPT`.
 pub fn snapshot_request(keys: &[LockKey]) -> Vec<u8> {
-    script_request([b"EVAL", SCRIPT], keys, &[b"snapshot".to_vec()])
+    script_request([b"EVAL", KEY_STATE_SCRIPT], keys, &[b"snapshot".to_vec()])
 }
 
 /// Encodes a script call. `command` is `EVAL` with the text, or `EVALSHA` with the digest.
 pub fn script_request(command: [&[u8]; 2], keys: &[LockKey], args: &[Vec<u8>]) -> Vec<u8> {
     let count = keys.len().to_string();
     let rest = keys.iter().map(|key| &*key.name).chain(args.iter().map(Vec::as_slice));
-    let words: Vec<&[u8]> = command.into_iter().chain([count.as_bytes()]).chain(rest).collect();
+    let argv: Vec<&[u8]> = command.into_iter().chain([count.as_bytes()]).chain(rest).collect();
     let mut request = Vec::new();
-    encode_command(&words, &mut request);
+    encode_command(&argv, &mut request);
     request
 }
 
@@ -104,13 +104,13 @@ pub fn split_snapshots<'a>(reply: &'a [u8], positions: &[usize]) -> Option<(Vec<
     let Token::Array(count) = cursor.next().ok()? else { return None };
     let (mut elements, mut before) = (Vec::new(), Vec::new());
     for position in 0..count.checked_sub(1)? {
-        let element = cursor.slice().ok()?;
+        let element = cursor.read_raw_value().ok()?;
         if positions.contains(&position) {
-            before.extend(KeyState::read_all(element)?);
+            before.extend(KeyState::parse_all(element)?);
         } else {
             elements.push(element);
         }
     }
-    let after = KeyState::read_all(cursor.slice().ok()?).filter(|after| after.len() == before.len())?;
+    let after = KeyState::parse_all(cursor.read_raw_value().ok()?).filter(|after| after.len() == before.len())?;
     Some((elements, before.into_iter().zip(after).map(|(before, after)| KeyChange { before, after }).collect()))
 }

@@ -4,9 +4,9 @@
 //! Stateless commands use shared links. Commands that can block or leave state on a link use links dedicated to this connection.
 //! Transactions and subscriptions each use one node ([`transaction`], [`subscriptions`]).
 
-mod asked;
-mod ears;
-mod out;
+mod client_control;
+mod output;
+mod subscriptions;
 mod transaction;
 
 use std::pin::pin;
@@ -16,126 +16,131 @@ use std::sync::{Arc, PoisonError};
 use bytes::BytesMut;
 use futures_util::future::join_all;
 
-pub(super) use self::asked::AskedOfClient;
-use self::ears::ClusterEars;
-use self::out::{NodeHearer, Out};
+pub(super) use self::client_control::ClientControlCommand;
+use self::output::{ConnectionOutput, NodePushListener};
+use self::subscriptions::Subscriptions;
 use self::transaction::Transaction;
-use super::bell::{Bell, ConnectionWish};
-use super::route::{KnownCommands, Route, frame_of, route};
+use super::control::{ControlInbox, ControlRequest};
+use super::route::{KnownCommands, Route, route, scan_frame};
 use super::state::ClusterState;
-use super::stream::{Patience, Stream};
+use super::stream::{ClusterStream, RetryPolicy};
 use super::{Cluster, Node};
-use crate::commands::{Effect, Treatment, Why, resolve};
+use crate::commands::{ConnectionEffect, DedicatedReason, Handling, resolve};
 use crate::domain::Resp;
-use crate::observe::fault::caught;
+use crate::observe::panic_guard::catch_panic;
 use crate::protocol::args::{args, encode_command};
 use crate::protocol::frame;
 use crate::protocol::inline;
 use crate::protocol::request::{RequestLimits, RequestScanner};
-use crate::upstream::dial::{Credentials, Dialled, Identity, LinkKey};
+use crate::upstream::connect::{ConnectedLink, Credentials, Identity, LinkKey};
+use crate::upstream::dedicated::DedicatedLink;
 use crate::upstream::link::Sink;
-use crate::upstream::own::OwnLink;
-use crate::upstream::pipe::{Flow, pipe};
+use crate::upstream::pipe::{PipeChannel, pipe};
 use crate::upstream::socket::Socket;
 
 /// Pending replies above which the connection stops reading commands.
-const OWED_MAX: usize = 1024;
+const PENDING_REPLIES_MAX: usize = 1024;
 /// Size limit of one argument. Commands are buffered completely before they are routed.
-const HELD_MAX: usize = 512 << 20;
+const BULK_MAX_BYTES: usize = 512 << 20;
 /// Maximum databases, other than the current one, in which keys stay tracked.
-const PARKED_MAX: usize = 16;
+const PARKED_STREAMS_MAX: usize = 16;
 
 /// The error that ends a cluster connection's task.
-struct Ended;
+struct ConnectionClosed;
 
 /// Opens a cluster connection with the identity, database and protocol of `key`.
-pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, patience: Patience) -> Dialled {
+pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolicy) -> ConnectedLink {
     let (ours, theirs) = pipe();
-    let number = cluster.state().next_connection();
-    let bell = Arc::new(Bell::default());
-    let registered = RegisteredConnection::new(cluster.state().clone(), number, bell.clone());
-    let out = Out::new(theirs.outgoing.clone());
-    let shared = Stream::over_shared(cluster.clone(), key.clone(), crate::upstream::pools::Lane::Data, patience);
+    let number = cluster.state().next_connection_id();
+    let control_inbox = Arc::new(ControlInbox::default());
+    let registered = RegisteredConnection::new(cluster.state().clone(), number, control_inbox.clone());
+    let out = ConnectionOutput::new(theirs.outgoing.clone());
+    let shared = ClusterStream::with_shared_links(
+        cluster.clone(),
+        key.clone(),
+        crate::upstream::pools::Lane::Data,
+        retry_policy,
+    );
     let connection = Connection {
-        ears: ClusterEars::new(cluster.clone(), out.clone(), patience),
+        subscriptions: Subscriptions::new(cluster.clone(), out.clone(), retry_policy),
         cluster: cluster.clone(),
         key,
-        patience,
+        retry_policy,
         incoming: theirs.incoming.clone(),
         sink: out.clone(),
         out,
         input: BytesMut::new(),
         scanner: RequestScanner::new(),
         shared,
-        own: None,
+        dedicated: None,
         parked: Vec::new(),
         preamble: None,
         transaction: None,
-        bell,
-        number,
+        control_inbox,
+        id: number,
     };
     tokio::task::spawn_local(async move {
         let _registered = registered;
-        let _ = caught(connection.serve()).await;
+        let _ = catch_panic(connection.serve()).await;
         theirs.close();
     });
     let (reader, writer) = Socket::Pipe(ours).split();
-    Dialled { upstream_id: number, ..Dialled::unasked(reader, writer) }
+    ConnectedLink { upstream_id: number, ..ConnectedLink::without_server_info(reader, writer) }
 }
 
 /// Keeps the connection registered for `CLIENT KILL` and `CLIENT UNBLOCK` until it is dropped.
 struct RegisteredConnection {
     state: Arc<ClusterState>,
-    number: u64,
+    id: u64,
 }
 
 impl RegisteredConnection {
-    fn new(state: Arc<ClusterState>, number: u64, bell: Arc<Bell>) -> RegisteredConnection {
-        state.connections.lock().unwrap_or_else(PoisonError::into_inner).insert(number, bell);
-        RegisteredConnection { state, number }
+    fn new(state: Arc<ClusterState>, number: u64, control_inbox: Arc<ControlInbox>) -> RegisteredConnection {
+        state.connections.lock().unwrap_or_else(PoisonError::into_inner).insert(number, control_inbox);
+        RegisteredConnection { state, id: number }
     }
 }
 
 impl Drop for RegisteredConnection {
     fn drop(&mut self) {
-        self.state.connections.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.number);
+        self.state.connections.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
     }
 }
 
 struct Connection {
     cluster: Rc<Cluster>,
     key: LinkKey,
-    patience: Patience,
-    incoming: Flow,
-    out: Rc<Out>,
+    retry_policy: RetryPolicy,
+    incoming: PipeChannel,
+    out: Rc<ConnectionOutput>,
     sink: Rc<dyn Sink>,
     input: BytesMut,
     scanner: RequestScanner,
     /// For commands that neither block nor leave state on a link.
-    shared: Rc<Stream>,
+    shared: Rc<ClusterStream>,
     /// For all other commands.
-    own: Option<Rc<Stream>>,
+    dedicated: Option<Rc<ClusterStream>>,
     /// The streams from before a `SELECT` or `AUTH`. They stay open, because nodes send invalidations on the links that read the keys.
-    parked: Vec<(LinkKey, Rc<Stream>)>,
+    parked: Vec<(LinkKey, Rc<ClusterStream>)>,
     /// The `CLIENT TRACKING` command that starts each dedicated link. While it is set, all commands use dedicated links.
     preamble: Option<Vec<u8>>,
     transaction: Option<Transaction>,
-    ears: ClusterEars,
-    bell: Arc<Bell>,
-    number: u64,
+    subscriptions: Subscriptions,
+    control_inbox: Arc<ControlInbox>,
+    id: u64,
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.ears.close();
-        if let Some(own) = self.own.take() {
-            own.ends();
+        self.subscriptions.close();
+        if let Some(dedicated) = self.dedicated.take() {
+            dedicated.close();
         }
     }
 }
 
 /// Commands that cannot apply to several servers at once, each with the advice for the error reply.
-const REFUSED: [(&str, &str); 9] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 9] = [
     ("sync", "a cluster has no single replication stream"),
     ("psync", "a cluster has no single replication stream"),
     ("replconf", "a cluster has no single replication stream"),
@@ -148,19 +153,19 @@ const REFUSED: [(&str, &str); 9] = [
 ];
 
 impl Connection {
-    async fn serve(mut self) -> Result<(), Ended> {
+    async fn serve(mut self) -> Result<(), ConnectionClosed> {
         loop {
             while let Some(command) = self.next_command().await? {
-                self.obey(command).await?;
+                self.dispatch(command).await?;
             }
-            self.take_in().await?;
+            self.read_input().await?;
         }
     }
 
     /// Takes the next complete command from the input buffer, converted to multibulk form.
-    async fn next_command(&mut self) -> Result<Option<Vec<u8>>, Ended> {
+    async fn next_command(&mut self) -> Result<Option<Vec<u8>>, ConnectionClosed> {
         const LIMITS: RequestLimits =
-            RequestLimits { args_max: i32::MAX as u64, bulk_max: HELD_MAX as u64, unauthenticated: false };
+            RequestLimits { args_max: i32::MAX as u64, bulk_max: BULK_MAX_BYTES as u64, unauthenticated: false };
         loop {
             let frame = match self.scanner.advance(&self.input, &LIMITS) {
                 Ok(Some(frame)) => frame,
@@ -168,9 +173,9 @@ impl Connection {
                 Err(error) => {
                     let mut line = Vec::new();
                     error.encode(&mut line);
-                    self.settled().await?;
-                    self.answer(&line);
-                    return Err(Ended);
+                    self.wait_for_pending_replies().await?;
+                    self.send_reply(&line);
+                    return Err(ConnectionClosed);
                 }
             };
             let command = self.input.split_to(frame.len);
@@ -180,59 +185,59 @@ impl Connection {
             if frame.is_multibulk {
                 return Ok(Some(command.to_vec()));
             }
-            let words = inline::split(&command).unwrap_or_default();
+            let argv = inline::split(&command).unwrap_or_default();
             let mut whole = Vec::new();
-            encode_command(&words, &mut whole);
+            encode_command(&argv, &mut whole);
             return Ok(Some(whole));
         }
     }
 
     /// Waits for more input or handles one control request.
-    async fn take_in(&mut self) -> Result<(), Ended> {
+    async fn read_input(&mut self) -> Result<(), ConnectionClosed> {
         tokio::select! {
             biased;
-            wish = self.bell.rung() => self.fulfil(wish).await,
-            () = self.out.is_lost() => Err(Ended),
-            came = self.incoming.take() => {
-                self.input.extend_from_slice(&came.ok_or(Ended)?);
+            request = self.control_inbox.recv() => self.handle_control_request(request).await,
+            () = self.out.broken() => Err(ConnectionClosed),
+            received = self.incoming.read_available() => {
+                self.input.extend_from_slice(&received.ok_or(ConnectionClosed)?);
                 Ok(())
             }
         }
     }
 
     /// Waits until all pending replies have arrived, and handles control requests meanwhile.
-    async fn settled(&mut self) -> Result<(), Ended> {
-        while self.owed() > 0 {
+    async fn wait_for_pending_replies(&mut self) -> Result<(), ConnectionClosed> {
+        while self.pending_replies() > 0 {
             let incoming = self.incoming.clone();
             let closed = pin!(incoming.closed());
             tokio::select! {
                 biased;
-                () = self.out.came() => {}
-                () = self.out.is_lost() => return Err(Ended),
-                wish = self.bell.rung() => self.fulfil(wish).await?,
-                () = closed => return Err(Ended),
+                () = self.out.reply_arrived() => {}
+                () = self.out.broken() => return Err(ConnectionClosed),
+                request = self.control_inbox.recv() => self.handle_control_request(request).await?,
+                () = closed => return Err(ConnectionClosed),
             }
         }
         Ok(())
     }
 
-    fn owed(&self) -> usize {
-        self.shared.owed() + self.own.as_ref().map_or(0, |own| own.owed())
+    fn pending_replies(&self) -> usize {
+        self.shared.pending_replies() + self.dedicated.as_ref().map_or(0, |dedicated| dedicated.pending_replies())
     }
 
     /// Executes a `CLIENT KILL` or `CLIENT UNBLOCK` that addresses this connection.
-    async fn fulfil(&mut self, wish: ConnectionWish) -> Result<(), Ended> {
-        match wish {
-            ConnectionWish::End(ended) => {
-                if let Some(own) = self.own.take() {
-                    own.ends_upstream().await;
+    async fn handle_control_request(&mut self, request: ControlRequest) -> Result<(), ConnectionClosed> {
+        match request {
+            ControlRequest::Kill(ended) => {
+                if let Some(dedicated) = self.dedicated.take() {
+                    dedicated.kill_busy_links().await;
                 }
                 let _ = ended.send(());
-                Err(Ended)
+                Err(ConnectionClosed)
             }
-            ConnectionWish::Unblock { with_error, answer } => {
-                let was_blocked = match &self.own {
-                    Some(own) => own.unblocks(with_error).await,
+            ControlRequest::Unblock { with_error, reply_tx: answer } => {
+                let was_blocked = match &self.dedicated {
+                    Some(dedicated) => dedicated.unblock(with_error).await,
                     None => false,
                 };
                 let _ = answer.send(was_blocked);
@@ -241,332 +246,356 @@ impl Connection {
         }
     }
 
-    fn answer(&self, reply: &[u8]) {
+    fn send_reply(&self, reply: &[u8]) {
         self.out.deliver(reply, 1);
         self.out.flush();
     }
 
-    fn refuse(&self, text: impl AsRef<str>) {
+    fn send_error(&self, text: impl AsRef<str>) {
         let mut line = Vec::new();
         frame::error(text.as_ref(), &mut line);
-        self.answer(&line);
+        self.send_reply(&line);
     }
 
-    async fn obey(&mut self, command: Vec<u8>) -> Result<(), Ended> {
+    async fn dispatch(&mut self, command: Vec<u8>) -> Result<(), ConnectionClosed> {
         if self.transaction.as_ref().is_some_and(Transaction::is_open) {
-            return self.transact(command).await;
+            return self.run_transaction_commands(command).await;
         }
-        let facts = self.cluster.facts();
-        let words: Vec<&[u8]> = args(&command).collect();
-        let Some(entry) = words.first().and_then(|name| facts.table.find(name)) else {
+        let upstream_info = self.cluster.upstream_info();
+        let argv: Vec<&[u8]> = args(&command).collect();
+        let Some(entry) = argv.first().and_then(|name| upstream_info.table.find(name)) else {
             return self.run_alone(&command).await;
         };
-        if let Some(refusal) = self.refusal_of(&entry.name) {
-            self.settled().await?;
-            self.refuse(refusal);
+        if let Some(refusal) = self.rejection_for(&entry.name) {
+            self.wait_for_pending_replies().await?;
+            self.send_error(refusal);
             return Ok(());
         }
-        let (treatment, effect) = match entry.treatment {
-            Treatment::Look(look) => resolve(look, &words),
+        let (treatment, effect) = match entry.handling {
+            Handling::ByArgs(look) => resolve(look, &argv),
             treatment => (treatment, entry.effect),
         };
-        let is_fit = entry.takes(words.len());
+        let has_valid_arity = entry.accepts_arg_count(argv.len());
         match (&*entry.name, effect) {
-            ("ping", _) if self.key.resp == Resp::V2 && self.ears.are_open() => {
-                self.settled().await?;
+            ("ping", _) if self.key.resp == Resp::V2 && self.subscriptions.is_subscribed() => {
+                self.wait_for_pending_replies().await?;
                 let mut pong = b"*2\r\n$4\r\npong\r\n".to_vec();
-                frame::bulk(words.get(1).copied().unwrap_or_default(), &mut pong);
-                self.answer(&pong);
+                frame::bulk(argv.get(1).copied().unwrap_or_default(), &mut pong);
+                self.send_reply(&pong);
                 Ok(())
             }
-            ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if is_fit => self.transact(command).await,
+            ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if has_valid_arity => {
+                self.run_transaction_commands(command).await
+            }
             ("quit", _) => {
-                self.settled().await?;
-                self.answer(b"+OK\r\n");
-                Err(Ended)
+                self.wait_for_pending_replies().await?;
+                self.send_reply(b"+OK\r\n");
+                Err(ConnectionClosed)
             }
-            ("reset", _) if is_fit => self.reset().await,
-            ("auth" | "hello" | "select", _) => self.becomes(&command).await,
-            ("client", _) => self.client(&command).await,
-            ("wait" | "waitaof", _) if is_fit => self.wait_for_replicas(&command).await,
-            (_, Effect::Subscribe(kind)) if is_fit => {
-                self.settled().await?;
-                let names = words[1..].iter().map(|name| name.to_vec()).collect();
-                self.until_closed(ClusterEars::subscribe, (kind, names)).await
+            ("reset", _) if has_valid_arity => self.reset().await,
+            ("auth" | "hello" | "select", _) => self.change_connection_settings(&command).await,
+            ("client", _) => self.handle_client_command(&command).await,
+            ("wait" | "waitaof", _) if has_valid_arity => self.wait_for_replicas(&command).await,
+            (_, ConnectionEffect::Subscribe(kind)) if has_valid_arity => {
+                self.wait_for_pending_replies().await?;
+                let names = argv[1..].iter().map(|name| name.to_vec()).collect();
+                self.run_until_closed(Subscriptions::subscribe, (kind, names)).await
             }
-            (_, Effect::Unsubscribe(kind)) => {
-                self.settled().await?;
-                let names = words[1..].iter().map(|name| name.to_vec()).collect();
-                self.until_closed(ClusterEars::unsubscribe, (kind, names)).await
+            (_, ConnectionEffect::Unsubscribe(kind)) => {
+                self.wait_for_pending_replies().await?;
+                let names = argv[1..].iter().map(|name| name.to_vec()).collect();
+                self.run_until_closed(Subscriptions::unsubscribe, (kind, names)).await
             }
-            (_, Effect::Monitor) if is_fit => {
-                self.settled().await?;
-                self.until_closed(ClusterEars::monitor, ()).await
+            (_, ConnectionEffect::Monitor) if has_valid_arity => {
+                self.wait_for_pending_replies().await?;
+                self.run_until_closed(Subscriptions::monitor, ()).await
             }
-            (_, Effect::Replication) => {
-                self.settled().await?;
-                self.refuse(
+            (_, ConnectionEffect::Replication) => {
+                self.wait_for_pending_replies().await?;
+                self.send_error(
                     "ERR the script debugger is not available through Lockgate on a cluster; connect to a node",
                 );
                 Ok(())
             }
-            ("cluster", _) if matches!(treatment, Treatment::Own(_)) => {
-                self.settled().await?;
-                self.refuse("ERR manage cluster nodes with redis-cli --cluster, or connect to them directly");
+            ("cluster", _) if matches!(treatment, Handling::Dedicated(_)) => {
+                self.wait_for_pending_replies().await?;
+                self.send_error("ERR manage cluster nodes with redis-cli --cluster, or connect to them directly");
                 Ok(())
             }
-            ("readonly" | "asking", _) if treatment == Treatment::Own(Why::ClientFlags) => self.plain(&command).await,
-            _ if matches!(treatment, Treatment::Own(_)) => self.run_alone(&command).await,
-            _ => self.plain(&command).await,
+            ("readonly" | "asking", _) if treatment == Handling::Dedicated(DedicatedReason::ClientFlags) => {
+                self.send_stateless(&command).await
+            }
+            _ if matches!(treatment, Handling::Dedicated(_)) => self.run_alone(&command).await,
+            _ => self.send_stateless(&command).await,
         }
     }
 
     /// The error text if the command `name` is unsupported, or not allowed while subscribed.
-    fn refusal_of(&self, name: &str) -> Option<String> {
-        if self.key.resp == Resp::V2 && self.ears.are_open() && !ears::may_run(name) {
+    fn rejection_for(&self, name: &str) -> Option<String> {
+        if self.key.resp == Resp::V2
+            && self.subscriptions.is_subscribed()
+            && !subscriptions::is_allowed_while_subscribed(name)
+        {
             return Some(format!(
                 "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             ));
         }
-        let (_, instead) = REFUSED.iter().find(|(refused, _)| *refused == name)?;
-        Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {instead}"))
+        let (_, advice) = UNSUPPORTED_COMMANDS.iter().find(|(refused, _)| *refused == name)?;
+        Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {advice}"))
     }
 
     /// Runs a subscription operation that may take long, and cancels it if the client disconnects.
-    async fn until_closed<A>(
+    async fn run_until_closed<A>(
         &mut self,
-        act: impl AsyncFnOnce(&mut ClusterEars, &LinkKey, A) -> Result<(), Vec<u8>>,
-        with: A,
-    ) -> Result<(), Ended> {
+        action: impl AsyncFnOnce(&mut Subscriptions, &LinkKey, A) -> Result<(), Vec<u8>>,
+        argument: A,
+    ) -> Result<(), ConnectionClosed> {
         let incoming = self.incoming.clone();
         let closed = pin!(incoming.closed());
-        let acted = tokio::select! {
+        let result = tokio::select! {
             biased;
-            acted = act(&mut self.ears, &self.key, with) => acted,
-            () = closed => return Err(Ended),
+            result = action(&mut self.subscriptions, &self.key, argument) => result,
+            () = closed => return Err(ConnectionClosed),
         };
-        match acted {
+        match result {
             Ok(()) => {}
-            Err(line) if line.is_empty() => return Err(Ended),
-            Err(line) => self.answer(&line),
+            Err(line) if line.is_empty() => return Err(ConnectionClosed),
+            Err(line) => self.send_reply(&line),
         }
         self.out.flush();
         Ok(())
     }
 
     /// Sends a command that neither blocks nor leaves state. Later commands do not wait for its reply.
-    async fn plain(&mut self, command: &[u8]) -> Result<(), Ended> {
+    async fn send_stateless(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
         if self.preamble.is_some() {
             // Keys read on a shared link would not be tracked.
-            return self.over_own(command).await;
+            return self.send_dedicated(command).await;
         }
-        if self.own.as_ref().is_some_and(|own| own.owed() > 0) || self.shared.owed() > OWED_MAX || self.out.is_full() {
-            self.settled().await?;
+        if self.dedicated.as_ref().is_some_and(|dedicated| dedicated.pending_replies() > 0)
+            || self.shared.pending_replies() > PENDING_REPLIES_MAX
+            || self.out.is_full()
+        {
+            self.wait_for_pending_replies().await?;
         }
         self.shared.send(command, &self.sink, false);
         Ok(())
     }
 
     /// Sends a command that may block or leave state on a dedicated link, and waits for its reply.
-    async fn run_alone(&mut self, command: &[u8]) -> Result<(), Ended> {
-        self.over_own(command).await?;
-        self.settled().await
+    async fn run_alone(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        self.send_dedicated(command).await?;
+        self.wait_for_pending_replies().await
     }
 
-    async fn over_own(&mut self, command: &[u8]) -> Result<(), Ended> {
-        if self.shared.owed() > 0 || self.owed() > OWED_MAX || self.out.is_full() {
-            self.settled().await?;
+    async fn send_dedicated(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        if self.shared.pending_replies() > 0 || self.pending_replies() > PENDING_REPLIES_MAX || self.out.is_full() {
+            self.wait_for_pending_replies().await?;
         }
-        let own = self.own.get_or_insert_with(|| {
+        let dedicated = self.dedicated.get_or_insert_with(|| {
             let preamble = self.preamble.clone().map_or((Vec::new(), 0), |command| (command, 1));
-            let hears = Rc::new(NodeHearer {
+            let push_listener = Rc::new(NodePushListener {
                 out: self.out.clone(),
                 is_tracking: self.preamble.is_some() && self.key.resp == Resp::V3,
             });
-            Stream::over_own(self.cluster.clone(), self.key.clone(), self.patience, preamble, hears)
+            ClusterStream::with_dedicated_links(
+                self.cluster.clone(),
+                self.key.clone(),
+                self.retry_policy,
+                preamble,
+                push_listener,
+            )
         });
-        own.send(command, &self.sink, false);
+        dedicated.send(command, &self.sink, false);
         Ok(())
     }
 
     /// Handles `RESET`: restores the state of a new connection.
-    async fn reset(&mut self) -> Result<(), Ended> {
-        self.settled().await?;
+    async fn reset(&mut self) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
         self.transaction = None;
-        self.ears.close();
-        (self.own, self.preamble, self.parked) = (None, None, Vec::new());
-        self.acts_as(LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 });
-        self.answer(b"+RESET\r\n");
+        self.subscriptions.close();
+        (self.dedicated, self.preamble, self.parked) = (None, None, Vec::new());
+        self.switch_link_key(LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 });
+        self.send_reply(b"+RESET\r\n");
         Ok(())
     }
 
-    fn acts_as(&mut self, key: LinkKey) {
-        self.shared =
-            Stream::over_shared(self.cluster.clone(), key.clone(), crate::upstream::pools::Lane::Data, self.patience);
-        if let Some(own) = self.own.take().filter(|_| self.preamble.is_some()) {
-            self.parked.push((self.key.clone(), own));
+    fn switch_link_key(&mut self, key: LinkKey) {
+        self.shared = ClusterStream::with_shared_links(
+            self.cluster.clone(),
+            key.clone(),
+            crate::upstream::pools::Lane::Data,
+            self.retry_policy,
+        );
+        if let Some(dedicated) = self.dedicated.take().filter(|_| self.preamble.is_some()) {
+            self.parked.push((self.key.clone(), dedicated));
         }
         self.parked.retain(|(parked, _)| (parked.resp, key.resp) == (Resp::V3, Resp::V3));
-        self.own = self.parked.iter().position(|(parked, _)| *parked == key).map(|at| self.parked.swap_remove(at).1);
-        if self.parked.len() > PARKED_MAX {
+        self.dedicated =
+            self.parked.iter().position(|(parked, _)| *parked == key).map(|at| self.parked.swap_remove(at).1);
+        if self.parked.len() > PARKED_STREAMS_MAX {
             self.parked.clear();
-            self.out.invalidates_all();
+            self.out.push_invalidate_all();
         }
         self.key = key;
     }
 
     /// Handles `AUTH`, `HELLO` or `SELECT`. A node validates the command on a dedicated link before the new settings apply.
-    async fn becomes(&mut self, command: &[u8]) -> Result<(), Ended> {
-        self.settled().await?;
-        let Some((node, mut link, reply)) = self.ask_home(command).await? else { return Ok(()) };
+    async fn change_connection_settings(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        let Some((node, mut link, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
         if !matches!(reply.first(), None | Some(b'-' | b'!')) {
-            let words: Vec<&[u8]> = args(command).collect();
-            let key = key_after(&self.key, &words);
-            link.rekey(key.clone());
-            node.links.wash(link);
-            self.acts_as(key);
+            let argv: Vec<&[u8]> = args(command).collect();
+            let key = key_after(&self.key, &argv);
+            link.set_key(key.clone());
+            node.links.reset_and_return(link);
+            self.switch_link_key(key);
         }
-        self.answer(&reply);
+        self.send_reply(&reply);
         Ok(())
     }
 
     /// Sends `command` to any responsive master on a dedicated link. `None` if the link was rejected; the client has received that error.
-    async fn ask_home(&self, command: &[u8]) -> Result<Option<(Rc<Node>, OwnLink, Vec<u8>)>, Ended> {
+    async fn request_from_any_master(
+        &self,
+        command: &[u8],
+    ) -> Result<Option<(Rc<Node>, DedicatedLink, Vec<u8>)>, ConnectionClosed> {
         loop {
-            let home = self.cluster.home().ok_or(Ended)?;
-            let asked = async {
-                let Some(mut link) = self.leg(&home).await? else { return Ok(None) };
-                let reply = link.ask(command).await.map_err(|_| Ended)?;
+            let home = self.cluster.default_node().ok_or(ConnectionClosed)?;
+            let attempt = async {
+                let Some(mut link) = self.take_node_link(&home).await? else { return Ok(None) };
+                let reply = link.request(command).await.map_err(|_| ConnectionClosed)?;
                 Ok(Some((home.clone(), link, reply)))
             };
-            if let Some(outcome) = self.cluster.unless_silent(&home, asked).await {
+            if let Some(outcome) = self.cluster.unless_silent(&home, attempt).await {
                 return outcome;
             }
         }
     }
 
     /// Takes a dedicated link to `node`. `None` if it was rejected; the client has received that error.
-    async fn leg(&self, node: &Node) -> Result<Option<OwnLink>, Ended> {
-        match node.links.take_leg(&self.key).await {
+    async fn take_node_link(&self, node: &Node) -> Result<Option<DedicatedLink>, ConnectionClosed> {
+        match node.links.take_node_link(&self.key).await {
             Ok(link) => Ok(Some(link)),
-            Err(crate::upstream::links::OwnError::Refused(line)) => {
-                self.refuse(String::from_utf8_lossy(&line));
+            Err(crate::upstream::links::DedicatedLinkError::Refused(line)) => {
+                self.send_error(String::from_utf8_lossy(&line));
                 Ok(None)
             }
-            Err(_) => Err(Ended),
+            Err(_) => Err(ConnectionClosed),
         }
     }
 
     /// Handles `CLIENT`. Sessions answer most subcommands themselves, and send them here only as a permission check.
-    async fn client(&mut self, command: &[u8]) -> Result<(), Ended> {
-        let words: Vec<&[u8]> = args(command).collect();
-        let word = words.get(1).map(|word| word.to_ascii_lowercase()).unwrap_or_default();
-        match word.as_slice() {
-            b"tracking" => self.track(command, &words).await,
+    async fn handle_client_command(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        let argv: Vec<&[u8]> = args(command).collect();
+        let arg = argv.get(1).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
+        match arg.as_slice() {
+            b"tracking" => self.handle_client_tracking(command, &argv).await,
             b"caching" => {
-                self.settled().await?;
-                self.refuse("ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT");
+                self.wait_for_pending_replies().await?;
+                self.send_error("ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT");
                 Ok(())
             }
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
                 // Validated but not applied, because this connection keeps no link to a node for long.
-                self.settled().await?;
-                let Some((_, _, reply)) = self.ask_home(command).await? else { return Ok(()) };
-                self.answer(&reply);
+                self.wait_for_pending_replies().await?;
+                let Some((_, _, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
+                self.send_reply(&reply);
                 Ok(())
             }
-            b"id" if words.len() == 2 => {
-                self.settled().await?;
+            b"id" if argv.len() == 2 => {
+                self.wait_for_pending_replies().await?;
                 let mut reply = Vec::new();
-                frame::integer(i64::try_from(self.number).unwrap_or(i64::MAX), &mut reply);
-                self.answer(&reply);
+                frame::integer(i64::try_from(self.id).unwrap_or(i64::MAX), &mut reply);
+                self.send_reply(&reply);
                 Ok(())
             }
-            _ => self.plain(command).await,
+            _ => self.send_stateless(command).await,
         }
     }
 
     /// Handles `CLIENT TRACKING`: every master sends invalidations for the keys that are read afterwards.
-    async fn track(&mut self, command: &[u8], words: &[&[u8]]) -> Result<(), Ended> {
-        self.settled().await?;
-        let has = |option: &str| words.iter().any(|word| word.eq_ignore_ascii_case(option.as_bytes()));
+    async fn handle_client_tracking(&mut self, command: &[u8], argv: &[&[u8]]) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        let has = |option: &str| argv.iter().any(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
         if has("redirect") || has("optin") || has("optout") {
-            self.refuse(
+            self.send_error(
                 "ERR REDIRECT, OPTIN and OPTOUT are not available through Lockgate on a cluster; use RESP3 and CLIENT TRACKING ON",
             );
             return Ok(());
         }
-        let Some((_, _, reply)) = self.ask_home(command).await? else { return Ok(()) };
+        let Some((_, _, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
         if reply == b"+OK\r\n" {
-            self.preamble = words.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
-            (self.own, self.parked) = (None, Vec::new());
+            self.preamble = argv.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
+            (self.dedicated, self.parked) = (None, Vec::new());
             if has("bcast") {
                 // BCAST covers keys that were never read, so open a link to every master with a command that goes to all of them.
                 let mut ping = Vec::new();
                 encode_command(&[&b"DBSIZE"[..]], &mut ping);
-                let ignored: Rc<dyn Sink> = Rc::new(out::Nobody(self.out.clone()));
+                let ignored: Rc<dyn Sink> = Rc::new(output::DiscardSink(self.out.clone()));
                 let sink = std::mem::replace(&mut self.sink, ignored);
-                let sent = self.over_own(&ping).await;
+                let sent = self.send_dedicated(&ping).await;
                 self.sink = sink;
                 sent?;
-                self.settled().await?;
+                self.wait_for_pending_replies().await?;
             }
         }
-        self.answer(&reply);
+        self.send_reply(&reply);
         Ok(())
     }
 
     /// Runs `WAIT` or `WAITAOF` on every master, each after a dummy write, and replies with the minimum.
-    async fn wait_for_replicas(&mut self, command: &[u8]) -> Result<(), Ended> {
-        self.settled().await?;
-        let mut least: Option<Vec<i64>> = None;
-        let mut asked = Vec::new();
-        for slot in self.cluster.shards() {
-            let node = self.cluster.master_of(slot).ok_or(Ended)?;
-            let Some(link) = self.leg(&node).await? else { return Ok(()) };
-            asked.push(wait_on(node, link, slot, command));
+    async fn wait_for_replicas(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        let mut minimum: Option<Vec<i64>> = None;
+        let mut waits = Vec::new();
+        for slot in self.cluster.one_slot_per_master() {
+            let node = self.cluster.master_of(slot).ok_or(ConnectionClosed)?;
+            let Some(link) = self.take_node_link(&node).await? else { return Ok(()) };
+            waits.push(wait_on(node, link, slot, command));
         }
-        let all = join_all(asked);
+        let all = join_all(waits);
         let incoming = self.incoming.clone();
         let closed = pin!(incoming.closed());
         let replies = tokio::select! {
             replies = all => replies,
-            () = closed => return Err(Ended),
+            () = closed => return Err(ConnectionClosed),
         };
         for reply in replies {
-            let reply = reply.ok_or(Ended)?;
-            let value = frame::decode(&reply).map_err(|_| Ended)?;
+            let reply = reply.ok_or(ConnectionClosed)?;
+            let value = frame::decode(&reply).map_err(|_| ConnectionClosed)?;
             let numbers: Vec<i64> = match (&value, value.as_array()) {
                 (frame::Value::Integer(number), _) => vec![*number],
                 (_, Some(numbers)) => numbers.iter().filter_map(frame::Value::as_integer).collect(),
                 _ => {
-                    self.answer(&reply);
+                    self.send_reply(&reply);
                     return Ok(());
                 }
             };
-            least = Some(match least {
+            minimum = Some(match minimum {
                 None => numbers,
-                Some(least) => least.into_iter().zip(numbers).map(|(a, b)| a.min(b)).collect(),
+                Some(minimum) => minimum.into_iter().zip(numbers).map(|(a, b)| a.min(b)).collect(),
             });
         }
-        let (least, mut reply) = (least.unwrap_or_default(), Vec::new());
-        if least.len() > 1 {
-            frame::array(least.len(), &mut reply);
+        let (minimum, mut reply) = (minimum.unwrap_or_default(), Vec::new());
+        if minimum.len() > 1 {
+            frame::array(minimum.len(), &mut reply);
         }
-        least.iter().for_each(|number| frame::integer(*number, &mut reply));
-        self.answer(&reply);
+        minimum.iter().for_each(|number| frame::integer(*number, &mut reply));
+        self.send_reply(&reply);
         Ok(())
     }
 }
 
 /// Writes a key that expires at once, then sends `command` and returns its reply.
-async fn wait_on(node: Rc<Node>, mut link: OwnLink, slot: super::slot::Slot, command: &[u8]) -> Option<Vec<u8>> {
+async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: super::slot::Slot, command: &[u8]) -> Option<Vec<u8>> {
     let key = format!("lockgate:wait:{{{}}}", slot.tag());
     let mut write = Vec::new();
     encode_command(&["SET", &key, "", "PX", "1"], &mut write);
-    let written = link.ask(&write).await.ok()?;
-    let reply = link.ask(command).await.ok()?;
-    node.links.give_back(link);
+    let written = link.request(&write).await.ok()?;
+    let reply = link.request(command).await.ok()?;
+    node.links.return_dedicated(link);
     // If the write failed, WAIT reports success regardless of other connections' writes, so report zero replicas.
     if written.starts_with(b"-") && reply.starts_with(b":") {
         return Some(b":0\r\n".to_vec());
@@ -575,12 +604,12 @@ async fn wait_on(node: Rc<Node>, mut link: OwnLink, slot: super::slot::Slot, com
 }
 
 /// The link key after a successful `AUTH`, `SELECT` or `HELLO` with these arguments.
-fn key_after(key: &LinkKey, words: &[&[u8]]) -> LinkKey {
+fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
     let named = |user: Option<&[u8]>, password: &[u8]| {
         Identity::Named(Rc::new(Credentials { user: user.map(<[u8]>::to_vec), password: password.to_vec() }))
     };
     let mut key = key.clone();
-    match words {
+    match argv {
         [name, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(None, password),
         [name, user, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(Some(user), password),
         [name, db] if name.eq_ignore_ascii_case(b"select") => {
@@ -588,7 +617,7 @@ fn key_after(key: &LinkKey, words: &[&[u8]]) -> LinkKey {
         }
         [_, version, rest @ ..] => {
             key.resp = if *version == b"3" { Resp::V3 } else { Resp::V2 };
-            if let Some(at) = rest.iter().position(|word| word.eq_ignore_ascii_case(b"auth"))
+            if let Some(at) = rest.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth"))
                 && let [user, password, ..] = &rest[at + 1..]
             {
                 key.identity = named(Some(user), password);
@@ -601,15 +630,15 @@ fn key_after(key: &LinkKey, words: &[&[u8]]) -> LinkKey {
 
 /// The route of a complete command.
 fn route_of(cluster: &Cluster, command: &[u8]) -> Option<Route> {
-    let (facts, frame) = (cluster.facts(), frame_of(command)?);
-    Some(route(&KnownCommands { table: &facts.table, catalog: &facts.catalog }, command, &frame))
+    let (upstream_info, frame) = (cluster.upstream_info(), scan_frame(command)?);
+    Some(route(&KnownCommands { table: &upstream_info.table, catalog: &upstream_info.catalog }, command, &frame))
 }
 
 /// The slot of a command's keys.
 fn slot_of(cluster: &Cluster, command: &[u8]) -> Option<super::slot::Slot> {
     match route_of(cluster, command)? {
         Route::Slot(slot) => Some(slot),
-        Route::Parts(parts, _) => parts.first().map(|(slot, _)| *slot),
+        Route::Split(parts, _) => parts.first().map(|(slot, _)| *slot),
         _ => None,
     }
 }

@@ -5,16 +5,16 @@ use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use super::Stream;
+use super::ClusterStream;
 
 /// The longest time that a reply waits for the rest of its pipeline.
-const DEFERRED_MAX: Duration = Duration::from_millis(5);
+const FLUSH_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// The streams of a worker with unwritten replies. They share one timer.
 #[derive(Default)]
-pub(in crate::upstream::cluster) struct DeferredFlushes(RefCell<Vec<Weak<Stream>>>);
+pub(in crate::upstream::cluster) struct DeferredFlushes(RefCell<Vec<Weak<ClusterStream>>>);
 
-impl Stream {
+impl ClusterStream {
     /// Flushes the sinks that got replies, now or soon.
     pub(super) fn flush(self: &Rc<Self>) {
         if !self.state.borrow().queue.may_defer_flush() {
@@ -28,7 +28,7 @@ impl Stream {
         if deferred.len() == 1 {
             let cluster = self.cluster.clone();
             tokio::task::spawn_local(async move {
-                tokio::time::sleep(DEFERRED_MAX).await;
+                tokio::time::sleep(FLUSH_DELAY_MAX).await;
                 for stream in cluster.deferred.0.take().iter().filter_map(Weak::upgrade) {
                     stream.state.borrow_mut().is_deferred = false;
                     stream.flush_now();
@@ -38,6 +38,6 @@ impl Stream {
     }
 
     fn flush_now(&self) {
-        std::iter::from_fn(|| self.state.borrow_mut().queue.pop_touched()).for_each(|sink| sink.flush());
+        std::iter::from_fn(|| self.state.borrow_mut().queue.pop_sink_to_flush()).for_each(|sink| sink.flush());
     }
 }

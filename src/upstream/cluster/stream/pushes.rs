@@ -4,65 +4,67 @@
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 
-use super::Stream;
+use super::ClusterStream;
 use crate::testing::injected_bug;
-use crate::upstream::link::Hears;
+use crate::upstream::link::PushListener;
 
 /// Maximum invalidations that wait to be repeated. Beyond that, they collapse into one for all keys.
-const REPEATS_MAX: usize = 1024;
+const REPEATED_PUSHES_MAX: usize = 1024;
 
 /// Invalidations to repeat, each with the number of the command whose reply it follows. `None` invalidates all keys.
 #[derive(Default)]
 pub(super) struct RepeatedPushes(VecDeque<(u64, Option<Vec<u8>>)>);
 
 impl RepeatedPushes {
-    fn add(&mut self, behind: u64, mut push: Option<Vec<u8>>) {
-        if self.0.len() >= REPEATS_MAX {
+    fn add(&mut self, after_command: u64, mut push: Option<Vec<u8>>) {
+        if self.0.len() >= REPEATED_PUSHES_MAX {
             self.0.clear();
             push = None;
         }
-        self.0.push_back((behind, push));
+        self.0.push_back((after_command, push));
     }
 
     /// Forwards the pushes that follow the replies to commands below `first`.
-    pub(super) fn deliver_due(&mut self, first: u64, to: &dyn Hears) {
-        let due = self.0.iter().take_while(|(behind, _)| *behind < first).count();
-        self.0.drain(..due).for_each(|(_, push)| pass_on(push, to));
+    pub(super) fn deliver_due(&mut self, first: u64, listener: &dyn PushListener) {
+        let due = self.0.iter().take_while(|(after_command, _)| *after_command < first).count();
+        self.0.drain(..due).for_each(|(_, push)| forward(push, listener));
     }
 }
 
 /// Receives the pushes of a stream's links, and repeats those that overtake a reply.
 pub(super) struct OrderedPushes {
-    pub stream: Weak<Stream>,
-    pub to: Rc<dyn Hears>,
+    pub stream: Weak<ClusterStream>,
+    pub listener: Rc<dyn PushListener>,
 }
 
 impl OrderedPushes {
-    fn arrives(&self, push: Option<Vec<u8>>) {
+    fn handle_push(&self, push: Option<Vec<u8>>) {
         if let Some(stream) = self.stream.upgrade() {
             let state = &mut *stream.state.borrow_mut();
-            stream.settle(state);
-            if let Some(behind) = state.queue.last_arrived().filter(|_| !injected_bug("invalidation-overtakes-reply")) {
-                state.pushes.add(behind, push.clone());
+            stream.finish_update(state);
+            if let Some(after_command) =
+                state.queue.last_arrived().filter(|_| !injected_bug("invalidation-overtakes-reply"))
+            {
+                state.pushes.add(after_command, push.clone());
             }
         }
-        pass_on(push, &*self.to);
+        forward(push, &*self.listener);
     }
 }
 
-impl Hears for OrderedPushes {
-    fn hear(&self, push: Vec<u8>) {
-        self.arrives(Some(push));
+impl PushListener for OrderedPushes {
+    fn on_push(&self, push: Vec<u8>) {
+        self.handle_push(Some(push));
     }
 
-    fn ended(&self) {
-        self.arrives(None);
+    fn on_closed(&self) {
+        self.handle_push(None);
     }
 }
 
-fn pass_on(push: Option<Vec<u8>>, to: &dyn Hears) {
+fn forward(push: Option<Vec<u8>>, listener: &dyn PushListener) {
     match push {
-        Some(push) => to.hear(push),
-        None => to.ended(),
+        Some(push) => listener.on_push(push),
+        None => listener.on_closed(),
     }
 }

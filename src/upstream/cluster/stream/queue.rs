@@ -8,20 +8,20 @@ use std::task::Waker;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::upstream::cluster::merge::Merge;
+use crate::upstream::cluster::merge::MergeStrategy;
 use crate::upstream::cluster::route::SlotParts;
 use crate::upstream::cluster::slot::Slot;
-use crate::upstream::link::{Loss, Sink};
+use crate::upstream::link::{ReplyLoss, Sink};
 use crate::upstream::url::Address;
 
 /// Buffered out-of-order reply bytes at which links stop reading large replies.
-const EARLY_MAX: usize = 4 << 20;
+const EARLY_MAX_BYTES: usize = 4 << 20;
 /// Longest reply that is stored in its batch's buffer, in bytes. A longer one is freed as soon as it is delivered.
-const SHORT_MAX: usize = 512;
+const SHORT_REPLY_MAX_BYTES: usize = 512;
 /// Largest buffer that is kept for reuse, in bytes.
-const BUFFER_KEPT: usize = 8 << 10;
+const RETAINED_BUFFER_BYTES: usize = 8 << 10;
 /// Room for this many commands is kept for reuse.
-pub(super) const ENTRIES_KEPT: usize = 128;
+pub(super) const RETAINED_ENTRIES: usize = 128;
 
 /// Restores the order of replies. Commands are numbered from 0 over the lifetime of the stream.
 #[derive(Default)]
@@ -35,11 +35,11 @@ pub(super) struct ReplyQueue {
     /// Short replies that are joined for one delivery.
     joined: Vec<u8>,
     /// Bytes of long replies that wait for earlier ones.
-    early: usize,
+    early_bytes: usize,
     /// Links that wait for `early_bytes` to fall.
     stalled: Vec<Waker>,
     /// Sinks that have received data since the last flush.
-    touched: SmallVec<[Rc<dyn Sink>; 2]>,
+    sinks_to_flush: SmallVec<[Rc<dyn Sink>; 2]>,
     /// More than the first short replies of a batch was delivered, so the flush cannot be deferred.
     must_flush: bool,
 }
@@ -48,7 +48,7 @@ pub(super) struct ReplyQueue {
 pub(super) struct RequestBatch {
     pub sink: Rc<dyn Sink>,
     /// The caller prefers an early failure to a wait.
-    pub is_hurried: bool,
+    pub fail_fast: bool,
     /// When missing replies become errors, if ever.
     pub deadline: Option<Instant>,
     /// One past the number of the batch's last command.
@@ -63,25 +63,25 @@ pub(super) struct StreamEntry {
     pub request: Range<usize>,
     /// `None` for the default node.
     pub slot: Option<Slot>,
-    pub answer: AnswerState,
+    pub reply_state: ReplyState,
 }
 
 /// The progress of the reply to a command.
-pub(super) enum AnswerState {
+pub(super) enum ReplyState {
     /// Nothing has arrived.
-    Awaited,
+    Pending,
     /// Part of the reply has been delivered to the sink.
-    Begun,
+    Streaming,
     /// Part of the reply has arrived, but earlier replies are still pending.
-    Early(Vec<u8>),
+    Buffering(Vec<u8>),
     /// The complete reply is at this range of the batch's reply buffer.
     Short(Range<usize>),
     /// The complete reply, in a separate buffer.
-    Whole(Vec<u8>),
+    Complete(Vec<u8>),
     /// A task will provide the reply.
-    Computed,
+    Computing,
     /// No reply will arrive; `true` if part of it was already delivered.
-    Lost(Box<Loss>, bool),
+    Lost(Box<ReplyLoss>, bool),
     /// The reply is merged from the replies to several requests.
     Parts(Box<SplitCommand>),
 }
@@ -97,22 +97,22 @@ pub(super) struct PartId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Destination {
     Slot(Slot),
-    Home,
+    DefaultNode,
     /// A master that imports its first slot.
     Node(Address),
 }
 
 /// A command that is sent as several requests.
 pub(super) struct SplitCommand {
-    parts: Vec<AnswerPart>,
+    parts: Vec<CommandPart>,
     /// Parts without a reply.
-    left: usize,
-    merge: Merge,
+    remaining: usize,
+    merge: MergeStrategy,
     /// Parts that were split again: the part, where its pieces start in `parts`, and how they are merged.
-    nested: Vec<(usize, usize, Merge)>,
+    nested: Vec<(usize, usize, MergeStrategy)>,
 }
 
-struct AnswerPart {
+struct CommandPart {
     request: Vec<u8>,
     to: Destination,
     from: Option<Address>,
@@ -121,20 +121,20 @@ struct AnswerPart {
 
 type NodeReplies = Vec<(Option<Address>, Vec<u8>)>;
 
-impl AnswerState {
-    pub(super) fn split(parts: impl IntoIterator<Item = (Destination, Vec<u8>)>, merge: Merge) -> AnswerState {
-        let mut split = SplitCommand { parts: Vec::new(), left: 0, merge, nested: Vec::new() };
+impl ReplyState {
+    pub(super) fn split(parts: impl IntoIterator<Item = (Destination, Vec<u8>)>, merge: MergeStrategy) -> ReplyState {
+        let mut split = SplitCommand { parts: Vec::new(), remaining: 0, merge, nested: Vec::new() };
         parts.into_iter().for_each(|(to, request)| split.add(to, request));
-        AnswerState::Parts(Box::new(split))
+        ReplyState::Parts(Box::new(split))
     }
 
-    pub(super) fn by_slot(parts: SlotParts, merge: Merge) -> AnswerState {
-        AnswerState::split(parts.into_iter().map(|(slot, request)| (Destination::Slot(slot), request)), merge)
+    pub(super) fn by_slot(parts: SlotParts, merge: MergeStrategy) -> ReplyState {
+        ReplyState::split(parts.into_iter().map(|(slot, request)| (Destination::Slot(slot), request)), merge)
     }
 
     fn early_bytes(&self) -> usize {
         match self {
-            AnswerState::Early(bytes) | AnswerState::Whole(bytes) => bytes.len(),
+            ReplyState::Buffering(bytes) | ReplyState::Complete(bytes) => bytes.len(),
             _ => 0,
         }
     }
@@ -142,12 +142,15 @@ impl AnswerState {
 
 impl SplitCommand {
     fn add(&mut self, to: Destination, request: Vec<u8>) {
-        self.parts.push(AnswerPart { request, to, from: None, reply: Vec::new() });
-        self.left += 1;
+        self.parts.push(CommandPart { request, to, from: None, reply: Vec::new() });
+        self.remaining += 1;
     }
 
     /// The replies to the original parts. `merged` joins those of a part that was split again.
-    pub(super) fn into_replies(self, merged: impl Fn(Merge, NodeReplies) -> Vec<u8>) -> (Merge, NodeReplies) {
+    pub(super) fn into_replies(
+        self,
+        merged: impl Fn(MergeStrategy, NodeReplies) -> Vec<u8>,
+    ) -> (MergeStrategy, NodeReplies) {
         let mut replies: NodeReplies = self.parts.into_iter().map(|part| (part.from, part.reply)).collect();
         for (part, start, merge) in self.nested.into_iter().rev() {
             let pieces = replies.split_off(start);
@@ -160,7 +163,7 @@ impl SplitCommand {
 /// Empties a buffer, and frees it if it is large.
 pub(super) fn recycle(buffer: &mut Vec<u8>) {
     buffer.clear();
-    if buffer.capacity() > BUFFER_KEPT {
+    if buffer.capacity() > RETAINED_BUFFER_BYTES {
         *buffer = Vec::new();
     }
 }
@@ -182,7 +185,8 @@ impl ReplyQueue {
 
     /// The last command whose reply may have arrived, at least in part, and is not delivered yet.
     pub(super) fn last_arrived(&self) -> Option<u64> {
-        let has_arrived = |entry: &StreamEntry| !matches!(entry.answer, AnswerState::Awaited | AnswerState::Begun);
+        let has_arrived =
+            |entry: &StreamEntry| !matches!(entry.reply_state, ReplyState::Pending | ReplyState::Streaming);
         self.entries.iter().rposition(has_arrived).map(|at| self.first + at as u64)
     }
 
@@ -191,14 +195,14 @@ impl ReplyQueue {
         &mut self,
         bytes: &[u8],
         sink: &Rc<dyn Sink>,
-        is_hurried: bool,
+        fail_fast: bool,
         deadline: Option<Instant>,
     ) {
         let (mut requests, replies) = std::mem::take(&mut self.spare);
         requests.extend_from_slice(bytes);
         self.batches.push_back(RequestBatch {
             sink: sink.clone(),
-            is_hurried,
+            fail_fast,
             deadline,
             end: u64::MAX,
             requests,
@@ -208,7 +212,7 @@ impl ReplyQueue {
 
     #[inline]
     pub(super) fn push(&mut self, entry: StreamEntry) {
-        self.early += entry.answer.early_bytes();
+        self.early_bytes += entry.reply_state.early_bytes();
         self.entries.push_back(entry);
     }
 
@@ -227,22 +231,22 @@ impl ReplyQueue {
     }
 
     /// The index of `command` in `entries`; out of range once it has been removed.
-    fn place(&self, command: u64) -> usize {
+    fn index_of(&self, command: u64) -> usize {
         usize::try_from(command.wrapping_sub(self.first)).unwrap_or(usize::MAX)
     }
 
-    fn answer(&mut self, command: u64) -> Option<&mut AnswerState> {
-        self.entries.get_mut(self.place(command)).map(|entry| &mut entry.answer)
+    fn reply_state(&mut self, command: u64) -> Option<&mut ReplyState> {
+        self.entries.get_mut(self.index_of(command)).map(|entry| &mut entry.reply_state)
     }
 
     #[inline]
-    fn batch_place(&self, command: u64) -> usize {
+    fn batch_index(&self, command: u64) -> usize {
         if self.batches.len() == 1 { 0 } else { self.batches.partition_point(|batch| batch.end <= command) }
     }
 
     /// The batch of a command that is in the queue.
     pub(super) fn batch(&self, command: u64) -> Option<&RequestBatch> {
-        self.batches.get(self.batch_place(command))
+        self.batches.get(self.batch_index(command))
     }
 
     pub(super) fn sinks(&self) -> impl Iterator<Item = &Rc<dyn Sink>> {
@@ -251,71 +255,71 @@ impl ReplyQueue {
 
     /// How many requests make up an unsent command.
     pub(super) fn parts(&mut self, command: u64) -> usize {
-        match self.answer(command) {
-            Some(AnswerState::Awaited) => 1,
-            Some(AnswerState::Parts(split)) => split.parts.len(),
+        match self.reply_state(command) {
+            Some(ReplyState::Pending) => 1,
+            Some(ReplyState::Parts(split)) => split.parts.len(),
             _ => 0,
         }
     }
 
     /// The destination and bytes of a request; `None` if its reply is no longer needed.
-    pub(super) fn request(&self, job: PartId) -> Option<(Destination, &[u8])> {
-        let entry = self.entries.get(self.place(job.command))?;
-        match &entry.answer {
-            AnswerState::Parts(split) => split.parts.get(job.part).map(|part| (part.to.clone(), &*part.request)),
-            AnswerState::Awaited | AnswerState::Begun | AnswerState::Early(_) => {
-                let to = entry.slot.map_or(Destination::Home, Destination::Slot);
-                Some((to, &self.batch(job.command)?.requests[entry.request.clone()]))
+    pub(super) fn request(&self, part_id: PartId) -> Option<(Destination, &[u8])> {
+        let entry = self.entries.get(self.index_of(part_id.command))?;
+        match &entry.reply_state {
+            ReplyState::Parts(split) => split.parts.get(part_id.part).map(|part| (part.to.clone(), &*part.request)),
+            ReplyState::Pending | ReplyState::Streaming | ReplyState::Buffering(_) => {
+                let to = entry.slot.map_or(Destination::DefaultNode, Destination::Slot);
+                Some((to, &self.batch(part_id.command)?.requests[entry.request.clone()]))
             }
             _ => None,
         }
     }
 
     /// Whether the command can be answered without this part.
-    pub(super) fn is_optional(&mut self, job: PartId) -> bool {
-        matches!(self.answer(job.command), Some(AnswerState::Parts(split)) if split.merge.spares_the_absent())
+    pub(super) fn is_optional(&mut self, part_id: PartId) -> bool {
+        matches!(self.reply_state(part_id.command), Some(ReplyState::Parts(split)) if split.merge.tolerates_missing_nodes())
     }
 
     /// Sets the slot of a request to the one that a redirect has named.
-    pub(super) fn correct_slot(&mut self, job: PartId, slot: Slot) {
-        let Some(entry) = self.entries.get_mut(self.place(job.command)) else { return };
-        match &mut entry.answer {
-            AnswerState::Parts(split) => split.parts[job.part].to = Destination::Slot(slot),
+    pub(super) fn correct_slot(&mut self, part_id: PartId, slot: Slot) {
+        let Some(entry) = self.entries.get_mut(self.index_of(part_id.command)) else { return };
+        match &mut entry.reply_state {
+            ReplyState::Parts(split) => split.parts[part_id.part].to = Destination::Slot(slot),
             _ => entry.slot = Some(slot),
         }
     }
 
     /// Replaces a request by `pieces`, and returns their part numbers.
-    pub(super) fn split(&mut self, job: PartId, pieces: SlotParts, merge: Merge) -> Range<usize> {
+    pub(super) fn split(&mut self, part_id: PartId, pieces: SlotParts, merge: MergeStrategy) -> Range<usize> {
         let count = pieces.len();
-        let Some(AnswerState::Parts(split)) = self.answer(job.command) else {
-            self.set(job.command, AnswerState::by_slot(pieces, merge));
+        let Some(ReplyState::Parts(split)) = self.reply_state(part_id.command) else {
+            self.set(part_id.command, ReplyState::by_slot(pieces, merge));
             return 0..count;
         };
         let start = split.parts.len();
-        split.nested.push((job.part, start, merge));
+        split.nested.push((part_id.part, start, merge));
         pieces.into_iter().for_each(|(slot, request)| split.add(Destination::Slot(slot), request));
-        split.left -= 1;
+        split.remaining -= 1;
         start..start + count
     }
 
     /// Replaces the state of a reply, and returns the old one.
-    pub(super) fn set(&mut self, command: u64, answer: AnswerState) -> Option<AnswerState> {
-        let added = answer.early_bytes();
-        let old = std::mem::replace(self.answer(command)?, answer);
-        self.early = self.early + added - old.early_bytes();
+    pub(super) fn set(&mut self, command: u64, reply_state: ReplyState) -> Option<ReplyState> {
+        let added = reply_state.early_bytes();
+        let old = std::mem::replace(self.reply_state(command)?, reply_state);
+        self.early_bytes = self.early_bytes + added - old.early_bytes();
         Some(old)
     }
 
     /// The usual case, without an allocation: a short reply that arrived in one piece. `false` if it needs [`ReplyQueue::receive`].
     #[inline]
     pub(super) fn store_short(&mut self, command: u64, reply: &[u8]) -> bool {
-        let (entry, batch) = (self.place(command), self.batch_place(command));
+        let (entry, batch) = (self.index_of(command), self.batch_index(command));
         match (self.entries.get_mut(entry), self.batches.get_mut(batch)) {
-            (Some(StreamEntry { answer: answer @ AnswerState::Awaited, .. }), Some(batch))
-                if reply.len() <= SHORT_MAX =>
+            (Some(StreamEntry { reply_state: reply_state @ ReplyState::Pending, .. }), Some(batch))
+                if reply.len() <= SHORT_REPLY_MAX_BYTES =>
             {
-                *answer = AnswerState::Short(batch.replies.len()..batch.replies.len() + reply.len());
+                *reply_state = ReplyState::Short(batch.replies.len()..batch.replies.len() + reply.len());
                 batch.replies.extend_from_slice(reply);
                 true
             }
@@ -324,68 +328,70 @@ impl ReplyQueue {
     }
 
     /// Stores or delivers a chunk of a reply. Returns `true` if that completes the parts of a split command.
-    pub(super) fn receive(&mut self, job: PartId, piece: &[u8], is_whole: bool, by: &Address) -> bool {
-        let is_front = job.command == self.first;
-        let Some(answer) = self.answer(job.command) else { return false };
-        let mut bytes = match answer {
-            AnswerState::Parts(split) => {
-                let part = &mut split.parts[job.part];
+    pub(super) fn receive(&mut self, part_id: PartId, piece: &[u8], is_complete: bool, sender: &Address) -> bool {
+        let is_front = part_id.command == self.first;
+        let Some(reply_state) = self.reply_state(part_id.command) else { return false };
+        let mut bytes = match reply_state {
+            ReplyState::Parts(split) => {
+                let part = &mut split.parts[part_id.part];
                 part.reply.extend_from_slice(piece);
-                if is_whole {
-                    part.from = split.merge.spares_the_absent().then(|| by.clone());
-                    split.left -= 1;
+                if is_complete {
+                    part.from = split.merge.tolerates_missing_nodes().then(|| sender.clone());
+                    split.remaining -= 1;
                 }
-                return split.left == 0;
+                return split.remaining == 0;
             }
-            AnswerState::Awaited | AnswerState::Begun if is_front => {
-                *answer = AnswerState::Begun;
-                self.deliver_front(is_whole, |sink| sink.deliver(piece, u32::from(is_whole)));
+            ReplyState::Pending | ReplyState::Streaming if is_front => {
+                *reply_state = ReplyState::Streaming;
+                self.deliver_front(is_complete, |sink| sink.deliver(piece, u32::from(is_complete)));
                 return false;
             }
-            AnswerState::Awaited => Vec::new(),
-            AnswerState::Early(bytes) => std::mem::take(bytes),
+            ReplyState::Pending => Vec::new(),
+            ReplyState::Buffering(bytes) => std::mem::take(bytes),
             _ => return false,
         };
         bytes.extend_from_slice(piece);
-        *answer = if is_whole { AnswerState::Whole(bytes) } else { AnswerState::Early(bytes) };
-        self.early += piece.len();
+        *reply_state = if is_complete { ReplyState::Complete(bytes) } else { ReplyState::Buffering(bytes) };
+        self.early_bytes += piece.len();
         false
     }
 
     /// Records that a request will get no reply. Returns `true` if that completes the parts of a split command. With `must_answer`, the
     /// sink gets an error reply instead of a loss.
-    pub(super) fn lose(&mut self, job: PartId, loss: Loss, must_answer: bool) -> bool {
+    pub(super) fn fail_part(&mut self, part_id: PartId, loss: ReplyLoss, must_answer: bool) -> bool {
         const SILENT: &[u8] = b"-TRYAGAIN a node of the cluster does not answer\r\n";
-        let lost = match (self.answer(job.command), loss) {
-            (Some(AnswerState::Parts(split)), _) if split.merge.spares_the_absent() => {
-                split.parts[job.part].reply = SILENT.to_vec();
-                split.left -= 1;
-                return split.left == 0;
+        let lost = match (self.reply_state(part_id.command), loss) {
+            (Some(ReplyState::Parts(split)), _) if split.merge.tolerates_missing_nodes() => {
+                split.parts[part_id.part].reply = SILENT.to_vec();
+                split.remaining -= 1;
+                return split.remaining == 0;
             }
-            (Some(AnswerState::Begun), loss) => AnswerState::Lost(loss.into(), true),
+            (Some(ReplyState::Streaming), loss) => ReplyState::Lost(loss.into(), true),
             (
                 None
-                | Some(AnswerState::Short(_) | AnswerState::Whole(_) | AnswerState::Computed | AnswerState::Lost(..)),
+                | Some(ReplyState::Short(_) | ReplyState::Complete(_) | ReplyState::Computing | ReplyState::Lost(..)),
                 _,
             ) => {
                 return false;
             }
-            _ if must_answer => AnswerState::Whole(SILENT.to_vec()),
+            _ if must_answer => ReplyState::Complete(SILENT.to_vec()),
             // Other parts may have run.
-            (Some(AnswerState::Parts(split)), Loss::NotSent(why)) if split.parts.len() > 1 => {
-                AnswerState::Lost(Loss::Unknown(why).into(), false)
+            (Some(ReplyState::Parts(split)), ReplyLoss::NotSent(why)) if split.parts.len() > 1 => {
+                ReplyState::Lost(ReplyLoss::Unknown(why).into(), false)
             }
-            (_, loss) => AnswerState::Lost(loss.into(), false),
+            (_, loss) => ReplyState::Lost(loss.into(), false),
         };
-        self.set(job.command, lost);
+        self.set(part_id.command, lost);
         false
     }
 
     /// Discards the partial reply to a request before a retry. Returns `false` if the sink has already received some of it.
-    pub(super) fn rewind(&mut self, job: PartId) -> bool {
-        match self.answer(job.command) {
-            Some(AnswerState::Parts(split)) => split.parts[job.part].reply.clear(),
-            Some(AnswerState::Awaited | AnswerState::Early(_)) => drop(self.set(job.command, AnswerState::Awaited)),
+    pub(super) fn rewind(&mut self, part_id: PartId) -> bool {
+        match self.reply_state(part_id.command) {
+            Some(ReplyState::Parts(split)) => split.parts[part_id.part].reply.clear(),
+            Some(ReplyState::Pending | ReplyState::Buffering(_)) => {
+                drop(self.set(part_id.command, ReplyState::Pending))
+            }
             _ => return false,
         }
         true
@@ -394,14 +400,14 @@ impl ReplyQueue {
     /// Delivers all replies that no earlier reply is blocking.
     pub(super) fn deliver_due(&mut self) {
         while let Some(front) = self.entries.front() {
-            match front.answer {
-                AnswerState::Short(_) => self.deliver_short(),
-                AnswerState::Whole(_) | AnswerState::Early(_) | AnswerState::Lost(..) => {
-                    match self.set(self.first, AnswerState::Begun) {
-                        Some(AnswerState::Whole(reply)) => self.deliver_front(true, |sink| sink.deliver(&reply, 1)),
-                        Some(AnswerState::Early(piece)) => self.deliver_front(false, |sink| sink.deliver(&piece, 0)),
-                        Some(AnswerState::Lost(loss, is_cut)) => {
-                            self.deliver_front(true, |sink| sink.lost(1, is_cut, &loss))
+            match front.reply_state {
+                ReplyState::Short(_) => self.deliver_short(),
+                ReplyState::Complete(_) | ReplyState::Buffering(_) | ReplyState::Lost(..) => {
+                    match self.set(self.first, ReplyState::Streaming) {
+                        Some(ReplyState::Complete(reply)) => self.deliver_front(true, |sink| sink.deliver(&reply, 1)),
+                        Some(ReplyState::Buffering(piece)) => self.deliver_front(false, |sink| sink.deliver(&piece, 0)),
+                        Some(ReplyState::Lost(loss, is_partial)) => {
+                            self.deliver_front(true, |sink| sink.on_lost(1, is_partial, &loss))
                         }
                         _ => {}
                     }
@@ -418,8 +424,8 @@ impl ReplyQueue {
     fn deliver_short(&mut self) {
         let batch = &self.batches[0];
         let mut count = 0_u32;
-        for entry in self.entries.iter().take(self.place(batch.end)) {
-            let AnswerState::Short(range) = &entry.answer else { break };
+        for entry in self.entries.iter().take(self.index_of(batch.end)) {
+            let ReplyState::Short(range) = &entry.reply_state else { break };
             self.joined.extend_from_slice(&batch.replies[range.clone()]);
             count += 1;
         }
@@ -439,8 +445,8 @@ impl ReplyQueue {
         self.entries.drain(..count as usize);
         self.first += u64::from(count);
         let batch = &self.batches[0];
-        if !self.touched.last().is_some_and(|last| Rc::ptr_eq(last, &batch.sink)) {
-            self.touched.push(batch.sink.clone());
+        if !self.sinks_to_flush.last().is_some_and(|last| Rc::ptr_eq(last, &batch.sink)) {
+            self.sinks_to_flush.push(batch.sink.clone());
         }
         if batch.end == self.first
             && let Some(RequestBatch { mut requests, mut replies, .. }) = self.batches.pop_front()
@@ -448,7 +454,7 @@ impl ReplyQueue {
             recycle(&mut requests);
             recycle(&mut replies);
             (self.spare, self.must_flush) = ((requests, replies), true);
-            if self.entries.is_empty() && self.entries.capacity() > ENTRIES_KEPT {
+            if self.entries.is_empty() && self.entries.capacity() > RETAINED_ENTRIES {
                 (self.entries, self.batches) = Default::default();
             }
         }
@@ -456,27 +462,27 @@ impl ReplyQueue {
 
     /// Whether the flush may wait, which is only the case for the first short replies of a batch.
     pub(super) fn may_defer_flush(&self) -> bool {
-        !self.must_flush && !self.touched.is_empty()
+        !self.must_flush && !self.sinks_to_flush.is_empty()
     }
 
     /// The next sink that needs a flush.
-    pub(super) fn pop_touched(&mut self) -> Option<Rc<dyn Sink>> {
+    pub(super) fn pop_sink_to_flush(&mut self) -> Option<Rc<dyn Sink>> {
         self.must_flush = false;
-        self.touched.pop()
+        self.sinks_to_flush.pop()
     }
 
     /// Whether a link may read more of a large reply. `carries_next_reply` is set if the link carries the reply that is delivered next.
-    pub(super) fn has_room(&self, owes_front: bool) -> bool {
+    pub(super) fn has_room(&self, carries_next_reply: bool) -> bool {
         match self.batches.front() {
-            Some(batch) if owes_front => batch.sink.has_room(),
-            _ => self.early < EARLY_MAX,
+            Some(batch) if carries_next_reply => batch.sink.has_room(),
+            _ => self.early_bytes < EARLY_MAX_BYTES,
         }
     }
 
     /// Wakes `waker` when [`ReplyQueue::has_room`] may have changed.
-    pub(super) fn wake_when_room(&mut self, owes_front: bool, waker: &Waker) {
+    pub(super) fn wake_when_room(&mut self, carries_next_reply: bool, waker: &Waker) {
         match self.batches.front() {
-            Some(batch) if owes_front => batch.sink.wake_when_room(waker),
+            Some(batch) if carries_next_reply => batch.sink.wake_when_room(waker),
             _ => self.stalled.push(waker.clone()),
         }
     }

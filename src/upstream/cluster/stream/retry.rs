@@ -6,47 +6,48 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PartId, ReplyQueue};
-use super::strand::Strand;
-use super::{Patience, Stream, StreamState};
+use super::{ClusterStream, RetryPolicy, StreamState};
 use crate::commands::lock_writes::is_script;
 use crate::protocol::args::args;
 use crate::testing::injected_bug;
 use crate::upstream::cluster::redirect::Redirect;
-use crate::upstream::cluster::route::{is_for_any_node, one_by_one};
-use crate::upstream::link::Loss;
+use crate::upstream::cluster::route::{can_run_on_any_node, split_per_key};
+use crate::upstream::link::ReplyLoss;
 use crate::upstream::url::Address;
 
 /// A failure this long after the last one starts a new series: the request was blocked on its node in between.
-const CALM: Duration = Duration::from_secs(1);
+const FAILURE_SERIES_GAP: Duration = Duration::from_secs(1);
 /// How long a request follows redirects.
-const MOVING_MAX: Duration = Duration::from_secs(5);
+const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a command whose keys are on two nodes waits for the migration before it is split into single keys.
-const WHOLE_FOR: Duration = Duration::from_millis(50);
+const SPLIT_AFTER: Duration = Duration::from_millis(50);
 /// The first pause before a retry; it doubles.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
 /// The longest pause before a retry.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// The reply if the redirects do not end.
-const ASTRAY: &[u8] = b"-CLUSTERDOWN the cluster nodes disagree on which one serves this key; try again\r\n";
+const REDIRECT_LOOP_ERROR: &[u8] =
+    b"-CLUSTERDOWN the cluster nodes disagree on which one serves this key; try again\r\n";
 
 /// The scheduled retries of a stream, and the point from which new commands are held.
 #[derive(Default)]
 pub(super) struct Retries {
-    due: BTreeMap<PartId, Again>,
+    due: BTreeMap<PartId, RetryMode>,
     /// When each request failed first and last.
     failures: BTreeMap<PartId, (Instant, Instant)>,
     /// Commands from this number on are not sent yet.
     held_from: Option<u64>,
     has_task: bool,
-    pauses: u32,
+    backoff_count: u32,
 }
 
 /// How a request is sent again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Again {
+enum RetryMode {
     /// Immediately, using the current routes.
-    Elsewhere,
+    Reroute,
     /// Immediately to this node, after `ASKING`.
     Asking(Address),
     /// After a pause.
@@ -65,102 +66,115 @@ impl Retries {
     }
 
     /// Schedules a retry on the node that is now responsible.
-    pub(super) fn reroute(&mut self, queue: &ReplyQueue, job: PartId) {
-        self.add(queue, job, Again::Elsewhere, Duration::MAX);
+    pub(super) fn reroute(&mut self, queue: &ReplyQueue, part_id: PartId) {
+        self.add(queue, part_id, RetryMode::Reroute, Duration::MAX);
     }
 
     /// Schedules a retry. Returns `false` if the request has already been failing for `limit`.
-    fn add(&mut self, queue: &ReplyQueue, job: PartId, how: Again, limit: Duration) -> bool {
+    fn add(&mut self, queue: &ReplyQueue, part_id: PartId, mode: RetryMode, limit: Duration) -> bool {
         if limit.is_zero() {
             return false;
         }
         let now = Instant::now();
-        let (first, last) = self.failures.entry(job).or_insert((now, now));
-        if now - std::mem::replace(last, now) > CALM {
+        let (first, last) = self.failures.entry(part_id).or_insert((now, now));
+        if now - std::mem::replace(last, now) > FAILURE_SERIES_GAP {
             *first = now;
         }
         if now - *first > limit {
             return false;
         }
-        self.due.insert(job, how);
+        self.due.insert(part_id, mode);
         self.hold_from(queue.end());
         true
     }
 
-    fn pause(&mut self) -> Duration {
-        if self.due.values().all(|how| matches!(how, Again::Elsewhere | Again::Asking(_))) {
+    fn next_backoff(&mut self) -> Duration {
+        if self.due.values().all(|mode| matches!(mode, RetryMode::Reroute | RetryMode::Asking(_))) {
             return Duration::ZERO;
         }
-        self.pauses = self.pauses.saturating_add(1);
-        (PAUSE_MIN * (1 << self.pauses.min(10))).min(PAUSE_MAX)
+        self.backoff_count = self.backoff_count.saturating_add(1);
+        (BACKOFF_MIN * (1 << self.backoff_count.min(10))).min(BACKOFF_MAX)
     }
 }
 
 impl StreamState {
     /// Whether no request is in flight whose reply is still needed.
     fn is_drained(&self) -> bool {
-        self.strands.iter().flat_map(Strand::jobs).all(|job| job.command < self.queue.first())
+        self.pipelines
+            .iter()
+            .flat_map(NodePipeline::parts_in_flight)
+            .all(|part_id| part_id.command < self.queue.first())
     }
 }
 
-impl Stream {
+impl ClusterStream {
     /// Handles the error `line` from the node `sender`: follows a redirect, or passes the error on.
-    pub(super) fn refused(
+    pub(super) fn on_error_reply(
         self: &Rc<Self>,
         queue: &mut ReplyQueue,
         retries: &mut Retries,
-        job: PartId,
+        part_id: PartId,
         line: &[u8],
-        by: &Address,
+        sender: &Address,
     ) {
-        let Some((to, request)) = queue.request(job) else { return };
+        let Some((to, request)) = queue.request(part_id) else { return };
         let redirect = match (args(request).next().is_some_and(is_script), to) {
-            (true, Destination::Slot(slot)) => Redirect::read_of_script(line, by, Some(slot)),
-            (true, _) => Redirect::read_of_script(line, by, None),
-            (false, _) => Redirect::read(line, by),
+            (true, Destination::Slot(slot)) => Redirect::parse_from_script(line, sender, Some(slot)),
+            (true, _) => Redirect::parse_from_script(line, sender, None),
+            (false, _) => Redirect::parse(line, sender),
         };
-        let (how, limit, last_reply) = match redirect {
-            None => return self.answered(queue, job, line, true, by),
+        let (mode, limit, last_reply) = match redirect {
+            None => return self.on_reply(queue, part_id, line, true, sender),
             Some(Redirect::Moved(slot, address)) => {
-                self.cluster.has_moved(slot, &address);
-                queue.correct_slot(job, slot);
-                (Again::Elsewhere, MOVING_MAX, ASTRAY)
+                self.cluster.record_moved(slot, &address);
+                queue.correct_slot(part_id, slot);
+                (RetryMode::Reroute, REDIRECT_TIMEOUT, REDIRECT_LOOP_ERROR)
             }
-            Some(Redirect::Ask(address)) => (Again::Asking(address), MOVING_MAX, ASTRAY),
-            Some(Redirect::TryAgain) => (Again::Migrating, self.cluster.hold(), line),
-            Some(Redirect::Down | Redirect::NoMaster) => {
-                self.cluster.state().is_in_doubt();
-                (Again::Later, self.hold(queue, job), line)
+            Some(Redirect::Ask(address)) => (RetryMode::Asking(address), REDIRECT_TIMEOUT, REDIRECT_LOOP_ERROR),
+            Some(Redirect::TryAgain) => (RetryMode::Migrating, self.cluster.hold_timeout(), line),
+            Some(Redirect::ClusterDown | Redirect::NotMaster) => {
+                self.cluster.state().mark_map_suspect();
+                (RetryMode::Later, self.hold_timeout(queue, part_id), line)
             }
         };
-        if !retries.add(queue, job, how, limit) {
-            self.answered(queue, job, last_reply, true, by);
+        if !retries.add(queue, part_id, mode, limit) {
+            self.on_reply(queue, part_id, last_reply, true, sender);
         }
     }
 
     /// Handles a request that was not sent or whose link broke. It is retried if it has not run or is safe to run twice.
-    pub(super) fn failed(self: &Rc<Self>, queue: &mut ReplyQueue, retries: &mut Retries, job: PartId, loss: Loss) {
-        let Some((to, request)) = queue.request(job) else { return };
+    pub(super) fn on_part_lost(
+        self: &Rc<Self>,
+        queue: &mut ReplyQueue,
+        retries: &mut Retries,
+        part_id: PartId,
+        loss: ReplyLoss,
+    ) {
+        let Some((to, request)) = queue.request(part_id) else { return };
         let name = args(request).next().unwrap_or_default();
-        let is_keyless = to == Destination::Home && is_for_any_node(name);
+        let is_keyless = to == Destination::DefaultNode && can_run_on_any_node(name);
         let may_repeat = match loss {
-            Loss::NotSent(_) => true,
-            Loss::Unknown(_) => {
-                is_keyless || self.cluster.facts().table.find(name).is_some_and(|entry| entry.is_readonly())
+            ReplyLoss::NotSent(_) => true,
+            ReplyLoss::Unknown(_) => {
+                is_keyless || self.cluster.upstream_info().table.find(name).is_some_and(|entry| entry.is_readonly())
             }
-            Loss::Refused(_) => false,
+            ReplyLoss::Refused(_) => false,
         };
-        let has_other_node = is_keyless && self.cluster.home().is_some_and(|home| home.links.is_there());
-        let limit = if has_other_node { self.cluster.hold() } else { self.hold(queue, job) };
-        if !(may_repeat && queue.rewind(job) && retries.add(queue, job, Again::Later, limit)) {
-            self.lose(queue, job, loss);
+        let has_other_node = is_keyless && self.cluster.default_node().is_some_and(|home| home.links.is_available());
+        let limit = if has_other_node { self.cluster.hold_timeout() } else { self.hold_timeout(queue, part_id) };
+        if !(may_repeat && queue.rewind(part_id) && retries.add(queue, part_id, RetryMode::Later, limit)) {
+            self.fail_part(queue, part_id, loss);
         }
     }
 
     /// How long a request waits for a node that is down.
-    fn hold(&self, queue: &mut ReplyQueue, job: PartId) -> Duration {
-        let is_hurried = queue.is_optional(job) || queue.batch(job.command).is_some_and(|batch| batch.is_hurried);
-        if self.patience.get() == Patience::Holds && !is_hurried { self.cluster.hold() } else { Duration::ZERO }
+    fn hold_timeout(&self, queue: &mut ReplyQueue, part_id: PartId) -> Duration {
+        let fail_fast = queue.is_optional(part_id) || queue.batch(part_id.command).is_some_and(|batch| batch.fail_fast);
+        if self.retry_policy.get() == RetryPolicy::Hold && !fail_fast {
+            self.cluster.hold_timeout()
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Starts or wakes the task that retries, if it has work.
@@ -171,19 +185,19 @@ impl Stream {
         if !std::mem::replace(&mut state.retries.has_task, true) {
             tokio::task::spawn_local(self.clone().retry());
         } else if !state.retries.due.is_empty() || state.is_drained() {
-            self.bell.notify_one();
+            self.retry_wakeup.notify_one();
         }
     }
 
     async fn retry(self: Rc<Self>) {
         while self.update(|state| self.release_held(state)) {
             if self.state.borrow().retries.due.is_empty() {
-                self.bell.notified().await;
+                self.retry_wakeup.notified().await;
                 continue;
             }
-            let pause = self.state.borrow_mut().retries.pause();
+            let pause = self.state.borrow_mut().retries.next_backoff();
             if !pause.is_zero() {
-                let _ = tokio::time::timeout(pause, self.cluster.changes()).await;
+                let _ = tokio::time::timeout(pause, self.cluster.wait_for_map_change()).await;
             }
             self.update(|state| self.resend(state));
         }
@@ -208,20 +222,24 @@ impl Stream {
 
     fn resend(self: &Rc<Self>, state: &mut StreamState) {
         self.update_routes(state);
-        for (job, how) in std::mem::take(&mut state.retries.due) {
-            let has_waited = state.retries.failures.get(&job).is_some_and(|(first, last)| *last - *first > WHOLE_FOR || injected_bug("split-on-first-tryagain"));
-            if how == Again::Migrating
+        for (part_id, mode) in std::mem::take(&mut state.retries.due) {
+            let has_waited =
+                state.retries.failures.get(&part_id).is_some_and(|(first, last)| {
+                    *last - *first > SPLIT_AFTER || injected_bug("split-on-first-tryagain")
+                });
+            if mode == RetryMode::Migrating
                 && has_waited
-                && let Some((pieces, merge)) = state.queue.request(job).and_then(|(_, request)| one_by_one(request))
+                && let Some((pieces, merge)) =
+                    state.queue.request(part_id).and_then(|(_, request)| split_per_key(request))
             {
                 state
                     .queue
-                    .split(job, pieces, merge)
-                    .for_each(|part| self.send_job(state, PartId { part, ..job }, None));
-            } else if let Again::Asking(address) = &how {
-                self.send_job(state, job, Some(address));
+                    .split(part_id, pieces, merge)
+                    .for_each(|part| self.send_part(state, PartId { part, ..part_id }, None));
+            } else if let RetryMode::Asking(address) = &mode {
+                self.send_part(state, part_id, Some(address));
             } else {
-                self.send_job(state, job, None);
+                self.send_part(state, part_id, None);
             }
         }
     }

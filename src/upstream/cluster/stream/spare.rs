@@ -4,16 +4,16 @@ use std::cell::RefCell;
 use std::ops::Deref;
 use std::rc::Rc;
 
-use super::{Patience, Stream};
+use super::{ClusterStream, RetryPolicy};
 use crate::upstream::cluster::Cluster;
 use crate::upstream::pools::Pool;
 
 /// Maximum idle streams per pool.
-const SPARE_MAX: usize = 256;
+const SPARE_STREAMS_MAX: usize = 256;
 
 /// The idle streams of a pool.
 #[derive(Default)]
-pub struct SpareStreams(RefCell<Vec<Rc<Stream>>>);
+pub struct SpareStreams(RefCell<Vec<Rc<ClusterStream>>>);
 
 impl SpareStreams {
     /// Frees all idle streams.
@@ -23,38 +23,43 @@ impl SpareStreams {
 }
 
 /// A stream in use. It returns to its pool if it is idle when dropped.
-pub struct LentStream {
-    stream: Rc<Stream>,
+pub struct PooledStream {
+    stream: Rc<ClusterStream>,
     pool: Rc<Pool>,
 }
 
-impl LentStream {
-    pub(in crate::upstream::cluster) fn take(cluster: &Rc<Cluster>, pool: &Rc<Pool>, patience: Patience) -> LentStream {
+impl PooledStream {
+    pub(in crate::upstream::cluster) fn take(
+        cluster: &Rc<Cluster>,
+        pool: &Rc<Pool>,
+        retry_policy: RetryPolicy,
+    ) -> PooledStream {
         let spare = pool.streams.0.borrow_mut().pop();
-        let stream =
-            spare.unwrap_or_else(|| Stream::over_shared(cluster.clone(), pool.key().clone(), pool.in_lane(), patience));
-        stream.patience.set(patience);
-        LentStream { stream, pool: pool.clone() }
+        let stream = spare.unwrap_or_else(|| {
+            ClusterStream::with_shared_links(cluster.clone(), pool.key().clone(), pool.current_lane(), retry_policy)
+        });
+        stream.retry_policy.set(retry_policy);
+        PooledStream { stream, pool: pool.clone() }
     }
 }
 
-impl Deref for LentStream {
-    type Target = Rc<Stream>;
+impl Deref for PooledStream {
+    type Target = Rc<ClusterStream>;
 
-    fn deref(&self) -> &Rc<Stream> {
+    fn deref(&self) -> &Rc<ClusterStream> {
         &self.stream
     }
 }
 
-impl Drop for LentStream {
+impl Drop for PooledStream {
     fn drop(&mut self) {
         let is_idle = self.stream.state.try_borrow().is_ok_and(|state| {
             state.queue.len() == 0
                 && !state.retries.is_holding()
-                && state.strands.iter().all(|strand| strand.awaited.is_empty())
+                && state.pipelines.iter().all(|pipeline| pipeline.in_flight.is_empty())
         });
         let mut spare = self.pool.streams.0.borrow_mut();
-        if is_idle && spare.len() < SPARE_MAX && !std::thread::panicking() {
+        if is_idle && spare.len() < SPARE_STREAMS_MAX && !std::thread::panicking() {
             spare.push(self.stream.clone());
         }
     }

@@ -1,0 +1,218 @@
+//! Decides whether a user may run a command. Allocates only for commands with many keys.
+
+use super::catalog::{Catalog, Command, CommandId, CommandLookup};
+use super::channels::ChannelUsage;
+use super::dialect::Dialect;
+use super::keys::KeyRefs;
+use super::log::Reason;
+use super::selector::Selector;
+use super::user::User;
+use super::users::to_single_line;
+
+/// A command to authorize.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    /// The command's ID from [`Catalog::find`].
+    pub command: CommandId,
+    /// All arguments, including the command name.
+    pub args: &'a [&'a [u8]],
+    /// The connection's selected database.
+    pub db: u32,
+    /// The number of databases on the upstream.
+    pub database_count: u32,
+}
+
+/// The kind of permission that is missing. If selectors deny a command for different reasons, the greatest variant is reported.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum DenialKind {
+    Database,
+    Command,
+    Key,
+    Channel,
+}
+
+/// The details of a denied command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Denial {
+    pub kind: DenialKind,
+    /// The denied command. For `LOCK.GUARD`, this can be the guarded command.
+    pub command: CommandId,
+    /// The argument index of the denied key, channel, database or command name.
+    pub arg_index: usize,
+    /// The argument index at which the denied command starts; nonzero for a guarded command.
+    pub command_start: usize,
+}
+
+/// Checks whether `user` may run `request`. A single selector must allow the command with all its keys, channels and databases.
+pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(), Denial> {
+    authorize_single(user, catalog, request)?;
+    let Some(nested_index) = catalog.command(request.command).nested_command_index else { return Ok(()) };
+    let args = request.args.get(nested_index..).unwrap_or_default();
+    let CommandLookup::Command(command) = catalog.find(args) else {
+        let denied = Denial {
+            kind: DenialKind::Command,
+            command: request.command,
+            arg_index: nested_index,
+            command_start: nested_index,
+        };
+        return if is_unrestricted(user) { Ok(()) } else { Err(denied) };
+    };
+    // A nested `LOCK.GUARD` is rejected later as invalid, not as a permission error.
+    if catalog.command(command).nested_command_index.is_some() {
+        return Ok(());
+    }
+    authorize_single(user, catalog, Request { command, args, ..request }).map_err(|denied| Denial {
+        arg_index: denied.arg_index + nested_index,
+        command_start: nested_index,
+        ..denied
+    })
+}
+
+/// Whether one of the user's selectors allows everything. Only such a user may run commands that are missing from the catalog: the upstream
+/// may have gained them since, and their keys are unknown.
+pub fn is_unrestricted(user: &User) -> bool {
+    user.selectors
+        .iter()
+        .any(|selector| selector.commands.all && selector.all_keys && selector.all_channels && selector.all_databases)
+}
+
+fn authorize_single(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(), Denial> {
+    authorize_with_keys(user, catalog, request, None)
+}
+
+/// Authorizes one command, ignoring any nested command. `keys` holds its keys if they are already known.
+pub(super) fn authorize_with_keys(
+    user: &User,
+    catalog: &Catalog,
+    request: Request<'_>,
+    mut keys: Option<KeyRefs>,
+) -> Result<(), Denial> {
+    let command = catalog.command(request.command);
+    let mut worst = (DenialKind::Database, 0);
+    for selector in &user.selectors {
+        match first_denial(selector, command, &request, &mut keys) {
+            None => return Ok(()),
+            Some(denied) => worst = worst.max(denied),
+        }
+    }
+    let (kind, at) = worst;
+    Err(Denial { kind, command: request.command, arg_index: at, command_start: 0 })
+}
+
+/// Returns the kind and argument index of the first thing that `selector` denies, if any. `keys` caches the command's keys across
+/// selectors.
+fn first_denial(
+    selector: &Selector,
+    command: &Command,
+    request: &Request<'_>,
+    keys: &mut Option<KeyRefs>,
+) -> Option<(DenialKind, usize)> {
+    let args = request.args;
+    if !selector.all_databases {
+        let allowed = |db| selector.allows_database(db);
+        if let Some(at) = command.database_scope.first_denied(args, request.db, request.database_count, allowed) {
+            return Some((DenialKind::Database, at));
+        }
+    }
+    if !command.is_no_auth && !selector.commands.allows(request.command, args) {
+        return Some((DenialKind::Command, 0));
+    }
+    if !selector.all_keys && command.has_opaque_keys {
+        return Some((DenialKind::Key, 0));
+    }
+    if !selector.all_keys && command.keys.has_keys() {
+        let keys = keys.get_or_insert_with(|| command.keys.find(args));
+        let denied = |at: usize, permission| args.get(at).is_none_or(|key| !selector.allows_key(key, permission));
+        if let Some(key) = keys.as_slice().iter().find(|key| denied(key.arg_index, key.permission)) {
+            return Some((DenialKind::Key, key.arg_index));
+        }
+    }
+    let channels = command.channels.filter(|_| !selector.all_channels)?;
+    let is_denied = |at: &usize| match channels {
+        ChannelUsage::Patterns => !selector.allows_channel_pattern(args[*at]),
+        ChannelUsage::Published | ChannelUsage::Subscribed => !selector.allows_channel(args[*at]),
+    };
+    channels.arg_indices(args.len()).find(is_denied).map(|at| (DenialKind::Channel, at))
+}
+
+impl Denial {
+    /// The `NOPERM` error text for the client, without the leading `-`.
+    pub fn noperm_error(&self, user: &User, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
+        let name = catalog.command(self.command).name.as_bytes();
+        // A denied `EXEC` aborts the transaction.
+        let abort_prefix: &[u8] = if name == b"exec" { b"EXECABORT Transaction discarded because of: " } else { b"" };
+        let message = self.noperm_message(name, user, dialect);
+        to_single_line([abort_prefix, &message].concat())
+    }
+
+    fn noperm_message(&self, name: &[u8], user: &User, dialect: Dialect) -> Vec<u8> {
+        match (self.kind, dialect.errors_include_user_name) {
+            (DenialKind::Command, true) => {
+                [b"NOPERM User ", user.name(), b" has no permissions to run the '", name, b"' command"].concat()
+            }
+            (DenialKind::Command, false) => {
+                [b"NOPERM this user has no permissions to run the '", name, b"' command"].concat()
+            }
+            (DenialKind::Key, true) => b"NOPERM No permissions to access a key".to_vec(),
+            (DenialKind::Channel, true) => b"NOPERM No permissions to access a channel".to_vec(),
+            (DenialKind::Key, false) => {
+                b"NOPERM this user has no permissions to access one of the keys used as arguments".to_vec()
+            }
+            (DenialKind::Channel, false) => {
+                b"NOPERM this user has no permissions to access one of the channels used as arguments".to_vec()
+            }
+            (DenialKind::Database, _) => b"NOPERM No permissions to access database".to_vec(),
+        }
+    }
+
+    /// The error text for a command that was permitted when it was queued and is denied at `EXEC`.
+    pub fn exec_error(&self) -> String {
+        let reason = match self.kind {
+            DenialKind::Command => "no permission to execute the command or subcommand",
+            DenialKind::Key => "no permission to touch the specified keys",
+            DenialKind::Channel => "no permission to access one of the channels used as arguments",
+            DenialKind::Database => "no permission",
+        };
+        format!(
+            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no longer allowed \
+             for the following reason: {reason}"
+        )
+    }
+
+    /// The message for `ACL DRYRUN`, which returns it as a bulk string rather than an error.
+    pub fn dry_run_message(&self, user: &User, catalog: &Catalog, dialect: Dialect, args: &[&[u8]]) -> Vec<u8> {
+        let subject: &[u8] = if dialect.errors_include_user_name { b"User " } else { b"This user" };
+        let name: &[u8] = if dialect.errors_include_user_name { user.name() } else { b"" };
+        let command = catalog.command(self.command).name.as_bytes();
+        let object = args.get(self.arg_index).copied().unwrap_or_default();
+        match self.kind {
+            DenialKind::Command => [subject, name, b" has no permissions to run the '", command, b"' command"].concat(),
+            DenialKind::Key => [subject, name, b" has no permissions to access the '", object, b"' key"].concat(),
+            DenialKind::Channel => {
+                [subject, name, b" has no permissions to access the '", object, b"' channel"].concat()
+            }
+            DenialKind::Database => [subject, name, b" has no permissions to access database ", object].concat(),
+        }
+    }
+
+    /// The `reason` field for `ACL LOG`.
+    pub fn log_reason(&self) -> Reason {
+        match self.kind {
+            DenialKind::Database => Reason::Database,
+            DenialKind::Command => Reason::Command,
+            DenialKind::Key => Reason::Key,
+            DenialKind::Channel => Reason::Channel,
+        }
+    }
+
+    /// The `object` field for `ACL LOG`: the command name, key, channel or database.
+    pub fn log_object<'a>(&self, catalog: &'a Catalog, args: &[&'a [u8]]) -> &'a [u8] {
+        match self.kind {
+            DenialKind::Command => catalog.command(self.command).name.as_bytes(),
+            DenialKind::Database if self.arg_index == self.command_start => {
+                catalog.command(self.command).name.as_bytes()
+            }
+            _ => args.get(self.arg_index).copied().unwrap_or_default(),
+        }
+    }
+}

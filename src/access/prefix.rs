@@ -1,0 +1,53 @@
+//! Authorizes a partially received command from its complete arguments, so that a value of up to 512 MB can be streamed instead of
+//! buffered.
+
+use super::catalog::Catalog;
+use super::channels::ChannelUsage;
+use super::decision::{Denial, Request, authorize_with_keys};
+use super::keys::{KeyPermission, KeyRefs};
+use super::user::User;
+
+/// Like [`super::authorize`], where `request.args` holds only the first of `count` arguments. Returns `None` if the decision depends on the
+/// rest.
+pub(super) fn authorize_prefix(
+    user: &User,
+    catalog: &Catalog,
+    request: Request<'_>,
+    count: usize,
+) -> Option<Result<(), Denial>> {
+    let command = catalog.command(request.command);
+    // Key positions are irrelevant if a selector allows the command on all keys, channels and databases.
+    let has_full_access = user.selectors.iter().any(|selector| {
+        selector.all_keys
+            && selector.all_channels
+            && selector.all_databases
+            && selector.commands.allows(request.command, request.args)
+    });
+    if has_full_access && command.nested_command_index.is_none() {
+        return Some(Ok(()));
+    }
+    // A database argument may not have arrived yet.
+    if user.selectors.iter().any(|selector| !selector.all_databases) && command.database_scope.depends_on_args() {
+        return None;
+    }
+    let has_known_channels = matches!(command.channels, None | Some(ChannelUsage::Published));
+    if command.nested_command_index.is_some()
+        || !has_known_channels
+        || (command.channels.is_some() && request.args.len() < 2)
+    {
+        return None;
+    }
+    let (keys, is_worst_case) = command.keys.find_in_prefix(request.args, count)?;
+    let decision = authorize_with_keys(user, catalog, request, Some(keys));
+    // The key permissions were a worst-case assumption, so a denial is not final.
+    if is_worst_case && decision.is_err() { None } else { Some(decision) }
+}
+
+/// A key list with the single key at index `at`, or `None` if that argument is not among the `seen` ones received so far.
+pub(super) fn single_key(at: usize, seen: usize, permission: KeyPermission) -> Option<KeyRefs> {
+    let mut keys = KeyRefs::default();
+    (at < seen).then(|| {
+        keys.push(at, permission);
+        keys
+    })
+}

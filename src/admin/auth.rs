@@ -1,0 +1,156 @@
+//! Authorizes admin requests from their method, path and headers. No I/O.
+
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use subtle::ConstantTimeEq;
+
+/// Health probe paths, which need no token.
+const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
+/// Exempt from the `Host` check, because metrics contain no lock names.
+const METRICS_PATH: &str = "/metrics";
+
+/// The access rules of the admin server.
+#[derive(Clone, Debug)]
+pub(super) struct AdminAuth {
+    /// The server listens on a loopback address.
+    pub is_loopback: bool,
+    /// The `admin_token` setting.
+    pub token: Option<String>,
+}
+
+impl AdminAuth {
+    /// Returns the status and message with which to reject a request, or `None` if it is allowed.
+    pub(super) fn rejection(
+        &self,
+        method: &Method,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Option<(StatusCode, &'static str)> {
+        if PUBLIC_PATHS.contains(&path) {
+            return None;
+        }
+        let is_write = !matches!(*method, Method::GET | Method::HEAD);
+        if let Some(token) = self.token.as_ref().filter(|_| is_write || !self.is_loopback)
+            && !has_token(headers, token)
+        {
+            return Some((StatusCode::UNAUTHORIZED, "missing or wrong admin_token; send Authorization: Bearer …"));
+        }
+        // CSRF protection: another site can make a browser send a write request, but cannot forge `Origin` or `Host`.
+        if is_write && !self.is_same_origin(headers) {
+            return Some((StatusCode::FORBIDDEN, "cross-site request rejected: Origin or Host does not match"));
+        }
+        // DNS rebinding protection: a site whose name resolves to this host could otherwise read the response.
+        let may_read =
+            || self.is_host_allowed(headers) || self.token.as_ref().is_some_and(|token| has_token(headers, token));
+        if !is_write && path != METRICS_PATH && !may_read() {
+            return Some((
+                StatusCode::FORBIDDEN,
+                "unexpected Host header; use localhost or 127.0.0.1, or send the admin_token",
+            ));
+        }
+        None
+    }
+
+    fn is_same_origin(&self, headers: &HeaderMap) -> bool {
+        let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+        let origin = headers.get(header::ORIGIN).map(|origin| origin.to_str().unwrap_or_default());
+        let same_origin = origin.is_none_or(|origin| {
+            let authority = origin.split_once("://").map(|(_, authority)| authority);
+            authority.is_some() && authority == host
+        });
+        same_origin && self.is_host_allowed(headers)
+    }
+
+    /// On a loopback listener, `Host` must be `localhost` or a loopback address. Any other name may be DNS rebinding.
+    fn is_host_allowed(&self, headers: &HeaderMap) -> bool {
+        let host = headers.get(header::HOST).map(|host| host.to_str().unwrap_or_default());
+        !self.is_loopback || host.is_none_or(is_loopback_host)
+    }
+}
+
+fn is_loopback_host(host: &str) -> bool {
+    let name = match host.strip_prefix('[') {
+        Some(rest) => rest.split(']').next().unwrap_or_default(),
+        None => host.rsplit_once(':').map_or(host, |(name, _)| name),
+    };
+    name.eq_ignore_ascii_case("localhost") || name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+fn has_token(headers: &HeaderMap, token: &str) -> bool {
+    let provided = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let basic = || {
+        use base64::Engine;
+        let encoded = provided.strip_prefix("Basic ")?;
+        let bytes = base64::engine::general_purpose::STANDARD.decode(encoded.trim()).ok()?;
+        // Terraform's HTTP backend supports only basic authentication, so its password is the token.
+        String::from_utf8(bytes).ok()?.split_once(':').map(|(_, password)| password.to_owned())
+    };
+    let provided = provided.strip_prefix("Bearer ").map(str::to_owned).or_else(basic).unwrap_or_default();
+    provided.as_bytes().ct_eq(token.as_bytes()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
+        pairs.iter().map(|(name, value)| (header::HeaderName::from_static(name), value.parse().unwrap())).collect()
+    }
+
+    fn auth(is_loopback: bool, token: Option<&str>) -> AdminAuth {
+        AdminAuth { is_loopback, token: token.map(str::to_owned) }
+    }
+
+    fn status_for(auth: &AdminAuth, method: Method, pairs: &[(&'static str, &str)]) -> u16 {
+        auth.rejection(&method, "/api/stats", &headers(pairs)).map_or(200, |(status, _)| status.as_u16())
+    }
+
+    #[test]
+    fn on_loopback_only_writes_need_the_token() {
+        let open = auth(true, None);
+        assert_eq!(status_for(&open, Method::GET, &[("host", "localhost:7380")]), 200);
+        assert_eq!(status_for(&open, Method::DELETE, &[("host", "127.0.0.1:7380")]), 200);
+        let guarded = auth(true, Some("s3cret"));
+        assert_eq!(status_for(&guarded, Method::GET, &[]), 200);
+        assert_eq!(status_for(&guarded, Method::DELETE, &[]), 401);
+        assert_eq!(status_for(&guarded, Method::DELETE, &[("authorization", "Bearer s3cret")]), 200);
+        assert_eq!(status_for(&guarded, Method::DELETE, &[("authorization", "Bearer s3cre")]), 401);
+        assert_eq!(status_for(&guarded, Method::POST, &[("authorization", "Basic dXNlcjpzM2NyZXQ=")]), 200);
+    }
+
+    #[test]
+    fn off_loopback_everything_but_probes_needs_the_token() {
+        let remote = auth(false, Some("s3cret"));
+        assert_eq!(status_for(&remote, Method::GET, &[]), 401);
+        assert_eq!(status_for(&remote, Method::GET, &[("authorization", "Bearer s3cret")]), 200);
+        for path in PUBLIC_PATHS {
+            assert!(remote.rejection(&Method::GET, path, &HeaderMap::new()).is_none(), "{path}");
+        }
+    }
+
+    #[test]
+    fn dns_rebinding_cannot_read_without_the_token() {
+        let pairs = [("host", "evil.example:7380")];
+        assert_eq!(status_for(&auth(true, None), Method::GET, &pairs), 403);
+        assert_eq!(status_for(&auth(true, Some("s3cret")), Method::GET, &pairs), 403);
+        let with_token = [pairs[0], ("authorization", "Bearer s3cret")];
+        assert_eq!(status_for(&auth(true, Some("s3cret")), Method::GET, &with_token), 200);
+        for path in ["/metrics", "/healthz"] {
+            assert!(auth(true, None).rejection(&Method::GET, path, &headers(&pairs)).is_none(), "{path}");
+        }
+    }
+
+    #[test]
+    fn cross_site_writes_are_rejected() {
+        let open = auth(true, None);
+        for (pairs, status) in [
+            (&[("host", "localhost:7380"), ("origin", "http://localhost:7380")][..], 200),
+            (&[("host", "localhost:7380"), ("origin", "http://evil.example")], 403),
+            (&[("host", "localhost:7380"), ("origin", "null")], 403),
+            (&[("host", "evil.example:7380"), ("origin", "http://evil.example:7380")], 403),
+            (&[("host", "[::1]:7380")], 200),
+            (&[("host", "127.0.0.2")], 200),
+        ] {
+            assert_eq!(status_for(&open, Method::DELETE, pairs), status, "{pairs:?}");
+        }
+    }
+}

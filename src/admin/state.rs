@@ -1,0 +1,124 @@
+//! State shared by the HTTP handlers. Handlers must be `Send` but lock calls are not, so the calls run as jobs on the admin thread.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+
+use crate::access::Authorizer;
+use crate::commands::lock_args::LockCommand;
+use crate::coordinator::{Keepalives, LockReply, RequestContext};
+use crate::domain::Db;
+use crate::events::{AuditEvent, EventClient};
+use crate::health::HealthStatus;
+use crate::protocol::unavailable;
+use crate::proxy::ProxyHandle;
+use crate::upstream::call::Caller;
+use crate::upstream::router::Router;
+
+/// The user name of admin requests, for logging and lock rules.
+const ADMIN_USER: &[u8] = b"(admin)";
+/// The upstream is not ready if a `PING` takes longer than this.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// The client id of the connection that this task serves.
+    pub(super) static CLIENT_ID: u64;
+}
+
+pub(super) type AdminJob = Box<dyn FnOnce(Rc<Router>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
+
+/// Gives the HTTP handlers access to the proxy and the lock service.
+#[derive(Clone)]
+pub(super) struct AdminState {
+    pub handle: ProxyHandle,
+    pub jobs: mpsc::UnboundedSender<AdminJob>,
+    /// The `admin_benchmark` setting.
+    pub is_benchmark_enabled: bool,
+}
+
+impl AdminState {
+    /// Runs one `LOCK.*` command in `db` (default: the upstream URL's). Dropping the future cancels the call like a client disconnect.
+    pub async fn run_lock_command(&self, db: Option<Db>, args: Vec<Vec<u8>>) -> LockReply {
+        let (db, session) = (db.unwrap_or_else(|| self.handle.default_db()), CLIENT_ID.get());
+        let coordinator = self.handle.lock_service().clone();
+        let pending = self.run_on_admin_thread(async move |router: Rc<Router>| {
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            match LockCommand::parse(&args) {
+                Ok(command) => {
+                    let service = router.service_caller(db);
+                    let (caller, keepalives) = (service.clone(), Keepalives::default());
+                    let authorizer = Authorizer::Upstream;
+                    let context = RequestContext {
+                        db,
+                        session,
+                        user: ADMIN_USER.into(),
+                        caller,
+                        service,
+                        keepalives,
+                        authorizer,
+                    };
+                    coordinator.run(&context, command).await
+                }
+                Err(line) => LockReply::Error(line),
+            }
+        });
+        pending.await.unwrap_or_else(|| LockReply::Error(unavailable::SHUTTING_DOWN.into()))
+    }
+
+    /// Writes a wrong `admin_token` to the audit log.
+    pub fn audit_wrong_token(&self) {
+        let (coordinator, by) =
+            (self.handle.lock_service(), EventClient { session: CLIENT_ID.get(), user: ADMIN_USER.into() });
+        coordinator.events().emit_audit_event(&AuditEvent::AuthFailed, &by, coordinator.unix_ms());
+    }
+
+    /// Whether the upstream can grant locks, or why not.
+    pub async fn readiness(&self) -> Result<(), String> {
+        let coordinator = self.handle.lock_service();
+        if coordinator.has_several_masters() {
+            let report = coordinator.fresh_health_report().await;
+            let cause = report.reasons.into_iter().next().filter(|_| report.status == HealthStatus::Down);
+            return cause.map_or(Ok(()), |cause| Err(cause.message));
+        }
+        let is_reachable = self.ping_upstream().await;
+        match coordinator.unusable_reason() {
+            Some(reason) => Err(reason),
+            None if is_reachable => Ok(()),
+            None => Err("the upstream does not answer".to_owned()),
+        }
+    }
+
+    async fn ping_upstream(&self) -> bool {
+        let pending = self.run_on_admin_thread(async |router: Rc<Router>| {
+            let ping = router.service_caller(router.default_db()).call(b"*1\r\n$4\r\nPING\r\n".to_vec());
+            matches!(tokio::time::timeout(READINESS_TIMEOUT, ping).await, Ok(Ok(reply)) if reply == b"+PONG\r\n")
+        });
+        pending.await.unwrap_or(false)
+    }
+
+    async fn run_on_admin_thread<T: Send + 'static, F: Future<Output = T> + 'static>(
+        &self,
+        work: impl FnOnce(Rc<Router>) -> F + Send + 'static,
+    ) -> Option<T> {
+        let (mut result_tx, result_rx) = oneshot::channel();
+        let job: AdminJob = Box::new(move |router| {
+            Box::pin(async move {
+                let result = tokio::select! {
+                    biased;
+                    () = result_tx.closed() => return,
+                    result = work(router) => result,
+                };
+                // The caller may have been cancelled.
+                let _ = result_tx.send(result);
+            })
+        });
+        self.jobs.send(job).ok()?;
+        result_rx.await.ok()
+    }
+}
+
+/// The axum state of every route.
+pub(super) type SharedState = Arc<(AdminState, super::auth::AdminAuth)>;

@@ -1,0 +1,426 @@
+//! Turns the facts about an upstream server into findings. No I/O, so that every rule has a unit test.
+
+use std::time::Duration;
+
+/// The severity of a finding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Severity {
+    /// No change is needed.
+    Ok,
+    /// Informational.
+    Note,
+    /// Locks work, but with reduced reliability or performance.
+    Warning,
+    /// Locks do not work, or one lock can have two holders.
+    Blocker,
+}
+
+impl Severity {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Severity::Ok => "ok",
+            Severity::Note => "note",
+            Severity::Warning => "WARNING",
+            Severity::Blocker => "BLOCKER",
+        }
+    }
+}
+
+/// One line of the report.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Finding {
+    pub severity: Severity,
+    pub topic: &'static str,
+    pub message: String,
+    /// What to change and why. Empty if no change is needed.
+    pub advice: &'static str,
+}
+
+/// The settings and measurements of one server. A field is `None` if the server does not report it.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct ServerFacts {
+    pub is_valkey: bool,
+    /// Major, minor.
+    pub version: Option<(u32, u32)>,
+    pub is_replica: bool,
+    pub is_cluster: bool,
+    /// In bytes; 0 means no limit.
+    pub maxmemory: Option<u64>,
+    pub maxmemory_policy: Option<String>,
+    /// In bytes.
+    pub used_memory: Option<u64>,
+    pub has_aof: Option<bool>,
+    pub fsync: Option<String>,
+    /// The `save` setting is not empty.
+    pub has_rdb: Option<bool>,
+    pub replicas: Option<u32>,
+    pub min_replicas: Option<u32>,
+    /// The server closes connections that are idle for this many seconds; 0 disables that.
+    pub idle_timeout_s: Option<u64>,
+    pub clients: Option<u64>,
+    pub max_clients: Option<u64>,
+    /// How far the server's clock is ahead of this host's, in ms.
+    pub clock_ahead_ms: Option<i64>,
+    /// The error replies, if the server refuses scripts, `CLIENT TRACKING` or `SUBSCRIBE`.
+    pub script_error: Option<String>,
+    pub tracking_error: Option<String>,
+    pub subscribe_error: Option<String>,
+    pub is_config_get_refused: bool,
+    /// `PING` round-trip times, sorted.
+    pub round_trips: Vec<Duration>,
+    /// Locks without an expiry: a few sample keys, and the total count.
+    pub locks_without_expiry: (Vec<String>, usize),
+    /// The scan for locks without an expiry reached its time limit.
+    pub is_scan_truncated: bool,
+}
+
+/// Approximate upstream connections of a Lockgate with two workers: shared links in three lanes, plus some dedicated links.
+const EXPECTED_CONNECTIONS: u64 = 50;
+
+/// Evaluates all rules for one server.
+pub(super) fn evaluate(facts: &ServerFacts) -> Vec<Finding> {
+    let mut all = vec![version(facts)];
+    all.extend(check_role(facts));
+    all.extend([check_memory(facts), check_persistence(facts), replicas(facts), check_scripts(facts)]);
+    all.extend(check_notifications(facts));
+    all.extend(check_connections(facts));
+    all.push(check_clock(facts));
+    all.extend(check_latency(facts));
+    all.extend(check_expiry(facts));
+    if facts.is_config_get_refused {
+        all.push(finding(
+            Severity::Note,
+            "settings",
+            "CONFIG GET is refused".into(),
+            "appendfsync, save, min-replicas-to-write and timeout were not checked",
+        ));
+    }
+    all
+}
+
+fn finding(severity: Severity, topic: &'static str, message: String, advice: &'static str) -> Finding {
+    Finding { severity, topic, message, advice }
+}
+
+fn version(facts: &ServerFacts) -> Finding {
+    let name = if facts.is_valkey { "Valkey" } else { "Redis" };
+    let min_version = if facts.is_valkey { (7, 2) } else { (6, 2) };
+    match facts.version {
+        None => finding(
+            Severity::Note,
+            "version",
+            "not reported by the server".into(),
+            "Redis 6.2 and Valkey 7.2, and later, are supported",
+        ),
+        Some(version) if version < min_version => finding(
+            Severity::Blocker,
+            "version",
+            format!("{name} {}.{}", version.0, version.1),
+            "use Redis 6.2 or Valkey 7.2, or later: the scripts need commands that this server lacks",
+        ),
+        Some((major, minor)) => finding(Severity::Ok, "version", format!("{name} {major}.{minor}"), ""),
+    }
+}
+
+fn check_role(facts: &ServerFacts) -> Option<Finding> {
+    if facts.is_replica {
+        let advice = "use its master or Sentinels (redis-sentinel://): a replica accepts no writes";
+        return Some(finding(Severity::Blocker, "role", "a replica".into(), advice));
+    }
+    let advice = "use redis-cluster:// instead of redis://, or keys on other nodes are unreachable";
+    facts.is_cluster.then(|| finding(Severity::Blocker, "role", "a node of a cluster".into(), advice))
+}
+
+fn check_memory(facts: &ServerFacts) -> Finding {
+    const TOPIC: &str = "memory";
+    let (Some(max_bytes), Some(policy)) = (facts.maxmemory, &facts.maxmemory_policy) else {
+        return finding(
+            Severity::Note,
+            TOPIC,
+            "the server does not report its maxmemory-policy".into(),
+            "make sure it is noeviction: an evicted lock can be granted twice",
+        );
+    };
+    let evicts = policy != "noeviction";
+    if evicts && max_bytes > 0 {
+        let message = format!("maxmemory {max_bytes} with maxmemory-policy {policy}");
+        return finding(
+            Severity::Blocker,
+            TOPIC,
+            message,
+            "set maxmemory-policy noeviction, or give locks a server of their own: an evicted lock can be granted twice",
+        );
+    }
+    if evicts {
+        let message = format!("maxmemory-policy {policy}, without a maxmemory");
+        return finding(
+            Severity::Note,
+            TOPIC,
+            message,
+            "set noeviction before setting maxmemory: an evicted lock can be granted twice",
+        );
+    }
+    match facts.used_memory {
+        Some(used) if max_bytes > 0 && used > max_bytes / 5 * 4 => finding(
+            Severity::Warning,
+            TOPIC,
+            format!("{} % of maxmemory is used", used.saturating_mul(100) / max_bytes),
+            "raise maxmemory, or delete data: a full server refuses locks",
+        ),
+        _ => finding(Severity::Ok, TOPIC, "nothing is evicted".into(), ""),
+    }
+}
+
+fn check_persistence(facts: &ServerFacts) -> Finding {
+    const TOPIC: &str = "persistence";
+    match (facts.has_aof, facts.has_rdb, facts.fsync.as_deref()) {
+        (Some(true), _, Some("no")) => finding(
+            Severity::Warning,
+            TOPIC,
+            "appendonly yes, appendfsync no".into(),
+            "set appendfsync everysec: a power failure can lose the locks of the last 30 seconds",
+        ),
+        (Some(true), _, _) => finding(Severity::Ok, TOPIC, "appendonly yes".into(), ""),
+        (Some(false), Some(true), _) => finding(
+            Severity::Warning,
+            TOPIC,
+            "snapshots only".into(),
+            "set appendonly yes: a restart loses the locks granted since the last snapshot, so they can be granted twice",
+        ),
+        (Some(false), Some(false), _) => finding(
+            Severity::Warning,
+            TOPIC,
+            "none".into(),
+            "set appendonly yes: a restart frees every lock while the holders keep working",
+        ),
+        _ => finding(Severity::Note, TOPIC, "not reported by the server".into(), "make sure appendonly is yes"),
+    }
+}
+
+fn replicas(facts: &ServerFacts) -> Finding {
+    const TOPIC: &str = "replicas";
+    match (facts.replicas, facts.min_replicas) {
+        (Some(0), _) => {
+            finding(Severity::Note, TOPIC, "none".into(), "no other server can take over if this one fails")
+        }
+        (Some(count), Some(0)) => finding(
+            Severity::Warning,
+            TOPIC,
+            format!("{count}, with min-replicas-to-write 0"),
+            "set min-replicas-to-write 1 and min-replicas-max-lag 10: a partitioned master keeps granting locks that are lost in the failover",
+        ),
+        (Some(count), _) => finding(Severity::Ok, TOPIC, count.to_string(), ""),
+        (None, _) => finding(Severity::Note, TOPIC, "not reported by the server".into(), ""),
+    }
+}
+
+fn check_scripts(facts: &ServerFacts) -> Finding {
+    match &facts.script_error {
+        Some(line) => finding(
+            Severity::Blocker,
+            "scripts",
+            line.clone(),
+            "grant the URL's user the permissions listed in docs/operations.md: all lock operations are scripts",
+        ),
+        None => finding(Severity::Ok, "scripts", "allowed".into(), ""),
+    }
+}
+
+fn check_notifications(facts: &ServerFacts) -> Vec<Finding> {
+    let mut all = Vec::new();
+    if let Some(line) = &facts.tracking_error {
+        all.push(finding(
+            Severity::Warning,
+            "tracking",
+            line.clone(),
+            "allow CLIENT TRACKING: without it a lock that is released directly on the upstream is detected up to 500 ms later",
+        ));
+    }
+    if let Some(line) = &facts.subscribe_error {
+        all.push(finding(
+            Severity::Warning,
+            "pub/sub",
+            line.clone(),
+            "allow SUBSCRIBE and PUBLISH on lockgate:*: without them nodes cannot communicate",
+        ));
+    }
+    if all.is_empty() {
+        all.push(finding(Severity::Ok, "hints", "tracking and pub/sub are allowed".into(), ""));
+    }
+    all
+}
+
+fn check_connections(facts: &ServerFacts) -> Option<Finding> {
+    if let Some(seconds) = facts.idle_timeout_s.filter(|seconds| *seconds > 0) {
+        let message = format!("timeout {seconds}");
+        return Some(finding(
+            Severity::Warning,
+            "connections",
+            message,
+            "set timeout 0: the server closes idle connections, which forces Lockgate to reconnect",
+        ));
+    }
+    let (max_clients, connected) = (facts.max_clients?, facts.clients?);
+    let message = format!("{connected} of maxclients {max_clients}");
+    Some(if max_clients.saturating_sub(connected) < EXPECTED_CONNECTIONS {
+        finding(Severity::Warning, "connections", message, "raise maxclients: Lockgate needs a few dozen connections")
+    } else {
+        finding(Severity::Ok, "connections", message, "")
+    })
+}
+
+fn check_clock(facts: &ServerFacts) -> Finding {
+    match facts.clock_ahead_ms {
+        None => finding(Severity::Note, "clock", "not reported by the server".into(), ""),
+        Some(ahead) if ahead.abs() > 1000 => finding(
+            Severity::Warning,
+            "clock",
+            format!("{} s {} this machine's", ahead.abs() / 1000, if ahead > 0 { "ahead of" } else { "behind" }),
+            "run NTP on both: the skew affects PXAT, EXAT and log times (but not TTL leases)",
+        ),
+        Some(ahead) => {
+            finding(Severity::Ok, "clock", format!("within {} ms of this machine's", ahead.abs().max(1)), "")
+        }
+    }
+}
+
+fn check_latency(facts: &ServerFacts) -> Option<Finding> {
+    let (median, longest) = (facts.round_trips.get(facts.round_trips.len() / 2)?, facts.round_trips.last()?);
+    let message = format!(
+        "median {:.2} ms, longest of {} {:.2} ms",
+        to_millis(*median),
+        facts.round_trips.len(),
+        to_millis(*longest)
+    );
+    Some(if *median > Duration::from_millis(10) {
+        finding(
+            Severity::Warning,
+            "latency",
+            message,
+            "move Lockgate closer to its upstream: each lock takes at least one round trip",
+        )
+    } else {
+        finding(Severity::Ok, "latency", message, "")
+    })
+}
+
+fn to_millis(time: Duration) -> f64 {
+    time.as_secs_f64() * 1000.0
+}
+
+fn check_expiry(facts: &ServerFacts) -> Option<Finding> {
+    let (names, count) = &facts.locks_without_expiry;
+    let partial_note = if facts.is_scan_truncated { " (partial scan)" } else { "" };
+    if *count == 0 {
+        return (!partial_note.is_empty())
+            .then(|| finding(Severity::Note, "expiry", format!("no lock without an expiry{partial_note}"), ""));
+    }
+    let message = format!("{count} without expiry{partial_note}: {}", names.join(", "));
+    Some(finding(
+        Severity::Warning,
+        "expiry",
+        message,
+        "a crashed holder keeps such a lock forever: set default_ttl in its rule, and release it with 'lockgate locks force'",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn healthy_facts() -> ServerFacts {
+        ServerFacts {
+            version: Some((7, 0)),
+            maxmemory: Some(0),
+            maxmemory_policy: Some("noeviction".into()),
+            used_memory: Some(1_000_000),
+            has_aof: Some(true),
+            fsync: Some("everysec".into()),
+            has_rdb: Some(true),
+            replicas: Some(2),
+            min_replicas: Some(1),
+            idle_timeout_s: Some(0),
+            clients: Some(3),
+            max_clients: Some(10_000),
+            clock_ahead_ms: Some(-3),
+            round_trips: vec![Duration::from_micros(200); 9],
+            ..ServerFacts::default()
+        }
+    }
+
+    #[track_caller]
+    fn assert_severity(severity: Severity, topic: &str, facts: &ServerFacts) {
+        let all = evaluate(facts);
+        let found = all.iter().find(|finding| finding.topic == topic);
+        let found = found.unwrap_or_else(|| panic!("no finding about {topic}: {all:?}"));
+        assert_eq!(found.severity, severity, "{found:?}");
+        assert_eq!(found.advice.is_empty(), severity == Severity::Ok, "{found:?}");
+    }
+
+    #[test]
+    fn a_well_configured_server_has_no_warnings() {
+        for found in evaluate(&healthy_facts()) {
+            assert_eq!(found.severity, Severity::Ok, "{found:?}");
+        }
+    }
+
+    #[test]
+    fn unsafe_settings_are_blockers() {
+        assert_severity(Severity::Blocker, "version", &ServerFacts { version: Some((6, 0)), ..healthy_facts() });
+        assert_severity(Severity::Blocker, "version", &ServerFacts { is_valkey: true, ..healthy_facts() });
+        assert_severity(Severity::Blocker, "role", &ServerFacts { is_replica: true, ..healthy_facts() });
+        assert_severity(Severity::Blocker, "role", &ServerFacts { is_cluster: true, ..healthy_facts() });
+        assert_severity(
+            Severity::Blocker,
+            "memory",
+            &ServerFacts { maxmemory: Some(1), maxmemory_policy: Some("volatile-lru".into()), ..healthy_facts() },
+        );
+        assert_severity(
+            Severity::Blocker,
+            "scripts",
+            &ServerFacts { script_error: Some("NOPERM".into()), ..healthy_facts() },
+        );
+    }
+
+    #[test]
+    fn suboptimal_settings_are_warnings() {
+        assert_severity(
+            Severity::Note,
+            "memory",
+            &ServerFacts { maxmemory_policy: Some("allkeys-lru".into()), ..healthy_facts() },
+        );
+        assert_severity(Severity::Warning, "memory", &ServerFacts { maxmemory: Some(1_100_000), ..healthy_facts() });
+        assert_severity(Severity::Warning, "persistence", &ServerFacts { has_aof: Some(false), ..healthy_facts() });
+        assert_severity(
+            Severity::Warning,
+            "persistence",
+            &ServerFacts { has_aof: Some(false), has_rdb: Some(false), ..healthy_facts() },
+        );
+        assert_severity(Severity::Warning, "persistence", &ServerFacts { fsync: Some("no".into()), ..healthy_facts() });
+        assert_severity(Severity::Warning, "replicas", &ServerFacts { min_replicas: Some(0), ..healthy_facts() });
+        assert_severity(Severity::Note, "replicas", &ServerFacts { replicas: Some(0), ..healthy_facts() });
+        assert_severity(
+            Severity::Warning,
+            "tracking",
+            &ServerFacts { tracking_error: Some("ERR".into()), ..healthy_facts() },
+        );
+        assert_severity(
+            Severity::Warning,
+            "pub/sub",
+            &ServerFacts { subscribe_error: Some("NOPERM".into()), ..healthy_facts() },
+        );
+        assert_severity(Severity::Warning, "connections", &ServerFacts { idle_timeout_s: Some(30), ..healthy_facts() });
+        assert_severity(Severity::Warning, "connections", &ServerFacts { max_clients: Some(20), ..healthy_facts() });
+        assert_severity(Severity::Warning, "clock", &ServerFacts { clock_ahead_ms: Some(-2000), ..healthy_facts() });
+        assert_severity(
+            Severity::Warning,
+            "latency",
+            &ServerFacts { round_trips: vec![Duration::from_millis(20)], ..healthy_facts() },
+        );
+        assert_severity(
+            Severity::Warning,
+            "expiry",
+            &ServerFacts { locks_without_expiry: (vec!["k".into()], 1), ..healthy_facts() },
+        );
+    }
+}

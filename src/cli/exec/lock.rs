@@ -1,0 +1,335 @@
+//! Acquires the lock for `lockgate exec`, keeps it while Lockgate nodes are replaced, and releases it.
+
+use std::io::{self, IsTerminal, PipeReader, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use nix::unistd::gethostname;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{Shutdown, shutdown};
+
+use super::super::client::{BlockingClient, ServerTarget};
+use super::super::table::{escape_truncated, format_duration_ms};
+use super::{ExecOptions, escaped};
+use crate::config::units::parse_duration;
+use crate::domain::WallClock;
+use crate::protocol::frame::{Value, decode};
+use crate::upstream::url::{Address, Endpoint};
+
+/// Timeout for connecting, and for a reply beyond the call's own `WAIT`.
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// For a read that should only take what has already arrived.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_millis(1);
+/// Maximum characters of the holder's name in the progress line.
+const MAX_HOLDER_CHARS: usize = 40;
+/// How often the queue position is refreshed on a terminal.
+const POSITION_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before reconnecting. The server reserves a disconnected waiter's position for five seconds.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How long `exec` tries to reach a node again while the command runs.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why the lock was not acquired.
+pub(super) enum AcquireError {
+    TimedOut,
+    Refused(String),
+    /// The connection was lost or the node is shutting down. Another node, or its successor, may still have the queue position.
+    Disconnected(String),
+    /// The supervisor cancelled the wait. The lock may have been granted anyway.
+    Cancelled,
+}
+
+/// The lock to acquire, the server to ask, and the owner name.
+pub(super) struct LockTarget {
+    pub options: ExecOptions,
+    pub server: ServerTarget,
+    pub owner: String,
+}
+
+/// A lock that is renewed while its connection is open. It is `KEEPALIVE` and not `EPHEMERAL`, so that a broken connection leaves the rest
+/// of the lease for stopping the job.
+pub(super) struct ExecLock {
+    pub client: BlockingClient,
+    pub fence: i64,
+}
+
+/// The result of [`LockTarget::release`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReleaseOutcome {
+    Released,
+    /// The lock had already been lost.
+    NotHeld,
+    /// The lock may stay held until its lease ends.
+    Failed,
+}
+
+impl LockTarget {
+    /// Releases the lock, or ends the wait for it. Uses `client` if there is one, and retries on new connections until `deadline`.
+    /// With a `fence`, the event and the audit record of the release name it.
+    pub fn release(&self, mut client: Option<BlockingClient>, fence: Option<i64>, deadline: Instant) -> ReleaseOutcome {
+        let fence = fence.map(|fence| fence.to_string());
+        let mut args: Vec<&[u8]> = vec![b"LOCK.RELEASE", self.options.key.as_bytes(), self.owner.as_bytes()];
+        args.extend(fence.iter().flat_map(|fence| [b"FENCE", fence.as_bytes()]));
+        let mut is_retry = false;
+        loop {
+            let release = |mut client: BlockingClient| {
+                client.send(&args)?;
+                client.read_reply(deadline)
+            };
+            let reply = client.take().map_or_else(|| self.server.connect(RECONNECT_TIMEOUT), Ok).and_then(release);
+            match reply.as_deref().map(decode) {
+                // An earlier attempt may have succeeded without a reply.
+                Ok(Ok(Value::Integer(..=0))) if !is_retry => return ReleaseOutcome::NotHeld,
+                Ok(Ok(Value::Integer(_))) => return ReleaseOutcome::Released,
+                Ok(Ok(Value::Error(line))) if line.starts_with(b"NOPERM") => return self.release_by_disconnect(),
+                _ if Instant::now() + RETRY_DELAY >= deadline => return ReleaseOutcome::Failed,
+                _ => std::thread::sleep(RETRY_DELAY),
+            }
+            is_retry = true;
+        }
+    }
+
+    /// For a user who may not run `LOCK.RELEASE`: repeats the call as `EPHEMERAL`, and closes the connection.
+    fn release_by_disconnect(&self) -> ReleaseOutcome {
+        let repeat = |mut client: BlockingClient| {
+            client.send(&[b"LOCK.ACQUIRE", self.options.key.as_bytes(), self.owner.as_bytes(), b"EPHEMERAL"])?;
+            client.read_reply(Instant::now() + RECONNECT_TIMEOUT)
+        };
+        match self.server.connect(RECONNECT_TIMEOUT).and_then(repeat).as_deref().map(decode) {
+            Ok(Ok(Value::Integer(_))) => ReleaseOutcome::Released,
+            Ok(Ok(Value::Null)) => ReleaseOutcome::NotHeld,
+            _ => ReleaseOutcome::Failed,
+        }
+    }
+}
+
+/// A unique owner name that includes the host name and process ID.
+pub(super) fn owner() -> String {
+    let host = gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
+    format!("exec@{host}:{}:{:08x}", std::process::id(), fastrand::u32(..))
+}
+
+/// Waits until the lock is granted, the wait times out, or the other end of `cancel` is closed.
+pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLock, AcquireError> {
+    let deadline = Instant::now() + target.options.wait;
+    let mut client = target.server.connect(REPLY_TIMEOUT).map_err(|error| {
+        AcquireError::Refused(format!("{}: {}", target.server, target.server.diagnose_error(error)))
+    })?;
+    loop {
+        let sent_at = Instant::now();
+        let remaining = deadline.saturating_duration_since(sent_at);
+        let reason = match request_lock(target, client, remaining, REPLY_TIMEOUT, Some(cancel)) {
+            Err(AcquireError::Disconnected(reason)) => reason,
+            Err(AcquireError::TimedOut) if Instant::now() < deadline => {
+                let waited = sent_at.elapsed();
+                client = target.server.connect(REPLY_TIMEOUT).map_err(|_| AcquireError::TimedOut)?;
+                if !reached_max_wait(&mut client, waited) {
+                    return Err(AcquireError::TimedOut);
+                }
+                continue;
+            }
+            result => return result,
+        };
+        client = loop {
+            if Instant::now() + RETRY_DELAY > deadline {
+                return Err(AcquireError::Refused(reason));
+            }
+            std::thread::sleep(RETRY_DELAY);
+            if let Ok(client) = target.server.connect(REPLY_TIMEOUT) {
+                break client;
+            }
+        };
+    }
+}
+
+/// Whether a call that returned nil after `waited` was cut short by the server's `max_wait`.
+fn reached_max_wait(client: &mut BlockingClient, waited: Duration) -> bool {
+    let mut get_max_wait = || {
+        client.send(&[b"LOCK.CONFIG", b"GET", b"max_wait"])?;
+        client.read_reply(Instant::now() + REPLY_TIMEOUT)
+    };
+    let Ok(reply) = get_max_wait() else { return false };
+    let max_wait = decode(&reply).ok().and_then(|config| {
+        let text = std::str::from_utf8(config.get("max_wait")?.as_bytes()?).ok()?.to_owned();
+        parse_duration(text.trim_matches('"'))
+    });
+    max_wait.is_some_and(|max_wait| waited + Duration::from_millis(1) >= max_wait)
+}
+
+/// Sends one `LOCK.ACQUIRE`. The reply may take `reply_timeout` longer than `wait`.
+fn request_lock(
+    target: &LockTarget,
+    mut client: BlockingClient,
+    wait: Duration,
+    reply_timeout: Duration,
+    cancel: Option<&PipeReader>,
+) -> Result<ExecLock, AcquireError> {
+    let LockTarget { options: exec, owner, .. } = target;
+    let disconnected = |error: io::Error| AcquireError::Disconnected(format!("{}: {error}", target.server));
+    // Subscribes to `MOVING` pushes. Lockgate replies with an error, but still records the request (`proxy/session/moving.rs`).
+    client.send(&[b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"]).map_err(disconnected)?;
+    client.read_reply(Instant::now() + reply_timeout).map_err(disconnected)?;
+    let (ttl, wait_ms) = (exec.ttl.as_millis().to_string(), wait.as_millis().to_string());
+    let mut args: Vec<&[u8]> = vec![b"LOCK.ACQUIRE", exec.key.as_bytes(), owner.as_bytes(), b"TTL", ttl.as_bytes()];
+    args.extend([b"WAIT", wait_ms.as_bytes(), b"KEEPALIVE"]);
+    if let Some(priority) = &exec.priority {
+        args.extend([b"PRIORITY", priority.as_bytes()]);
+    }
+    client.send(&args).map_err(disconnected)?;
+    let progress = (!wait.is_zero() && io::stderr().is_terminal()).then(|| PositionDisplay::start(target));
+    let deadline = Instant::now() + wait + reply_timeout;
+    let reply = match cancel {
+        Some(cancel) => reply_unless_cancelled(&mut client, cancel, deadline)
+            .map_err(disconnected)?
+            .ok_or(AcquireError::Cancelled)?,
+        None => client.read_reply(deadline).map_err(disconnected)?,
+    };
+    drop(progress);
+    match decode(&reply) {
+        Ok(Value::Integer(fence)) => Ok(ExecLock { client, fence }),
+        Ok(Value::Null) => Err(AcquireError::TimedOut),
+        Ok(Value::Error(line)) if line.starts_with(b"UNAVAILABLE shutting down") => {
+            Err(AcquireError::Disconnected(String::from_utf8_lossy(line).into_owned()))
+        }
+        Ok(Value::Error(line)) => Err(AcquireError::Refused(String::from_utf8_lossy(line).into_owned())),
+        _ => Err(AcquireError::Refused("unexpected reply; is this a Lockgate server?".to_owned())),
+    }
+}
+
+/// `None` if it was cancelled. The node has then ended the call, so a release cannot overtake its grant.
+fn reply_unless_cancelled(
+    client: &mut BlockingClient,
+    cancel: &PipeReader,
+    deadline: Instant,
+) -> io::Result<Option<Vec<u8>>> {
+    loop {
+        let now = Instant::now();
+        match client.read_reply(now + READ_TIMEOUT) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && now < deadline => {}
+            reply => return reply.map(Some),
+        }
+        if !wait_for_input(client, cancel, Some(deadline)) {
+            let _ = shutdown(&*client, Shutdown::Write);
+            let _ = client.read_reply(Instant::now() + RECONNECT_TIMEOUT);
+            return Ok(None);
+        }
+    }
+}
+
+/// Waits until `client` has input or `deadline` has come. Returns `false` once the other end of `cancel` is closed. The client buffers
+/// input, so this must follow a read that has timed out.
+pub(super) fn wait_for_input(client: &BlockingClient, cancel: &PipeReader, deadline: Option<Instant>) -> bool {
+    let timeout =
+        deadline.and_then(|deadline| Timespec::try_from(deadline.saturating_duration_since(Instant::now())).ok());
+    let mut fds = [PollFd::new(cancel, PollFlags::IN), PollFd::new(client, PollFlags::IN)];
+    let _ = poll(&mut fds, timeout.as_ref());
+    fds[0].revents().is_empty()
+}
+
+/// Why a hold could not be continued on another connection.
+pub(super) enum ReconnectError {
+    NotHeld,
+    Unreachable,
+}
+
+impl ExecLock {
+    /// Continues the same hold on a new connection after the node has announced its shutdown or disconnected. Tries `replacement`
+    /// first, if the node named one.
+    pub(super) fn reconnect(&mut self, target: &LockTarget, replacement: Option<&str>) -> Result<(), ReconnectError> {
+        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+        let replacement_server =
+            replacement.and_then(|replacement| replacement.rsplit_once(':')).and_then(|(host, port)| {
+                let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+                let address = Address::Tcp { host, port: port.parse().ok()? };
+                Some(ServerTarget {
+                    endpoint: Endpoint { address, ..target.server.endpoint.clone() },
+                    tls: target.server.tls.clone(),
+                })
+            });
+        let servers: Vec<&ServerTarget> = replacement_server.iter().chain([&target.server]).collect();
+        while Instant::now() < deadline {
+            for server in &servers {
+                let Ok(client) = server.connect(RECONNECT_TIMEOUT) else { continue };
+                match request_lock(target, client, Duration::ZERO, RECONNECT_TIMEOUT, None) {
+                    Ok(reacquired) if reacquired.fence == self.fence => {
+                        *self = reacquired;
+                        return Ok(());
+                    }
+                    // The lock was free or held by another owner in between. A new grant is released like the old one, after the job.
+                    Ok(_) | Err(AcquireError::TimedOut) => return Err(ReconnectError::NotHeld),
+                    Err(_) => {}
+                }
+            }
+            std::thread::sleep(RETRY_DELAY.min(target.options.ttl / 8));
+        }
+        Err(ReconnectError::Unreachable)
+    }
+}
+
+/// Shows the queue position on the terminal until it is dropped.
+struct PositionDisplay(Arc<AtomicBool>, Option<std::thread::JoinHandle<()>>);
+
+impl PositionDisplay {
+    fn start(target: &LockTarget) -> PositionDisplay {
+        let LockTarget { options: exec, owner, .. } = target;
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let (stop_flag, server, key, owner) =
+            (should_stop.clone(), target.server.clone(), exec.key.clone(), owner.to_owned());
+        let thread = std::thread::spawn(move || {
+            let mut was_shown = false;
+            let Ok(mut client) = server.connect(REPLY_TIMEOUT) else { return };
+            while !stop_flag.load(Ordering::SeqCst) {
+                let mut call = |args: &[&[u8]]| {
+                    client.send(args)?;
+                    client.read_reply(Instant::now() + REPLY_TIMEOUT)
+                };
+                let Ok(reply) = call(&[b"LOCK.POSITION", key.as_bytes(), owner.as_bytes()]) else { break };
+                if let Ok(Value::Integer(position @ 1..)) = decode(&reply) {
+                    let Ok(info) = call(&[b"LOCK.INFO", key.as_bytes()]) else { break };
+                    let holder = describe_holder(&info, WallClock::default().unix_us() / 1000).unwrap_or_default();
+                    let line =
+                        format!("\r\x1b[Klockgate: waiting for '{}', position {position}{holder}", escaped(&key));
+                    let _ = io::stderr().write_all(line.as_bytes());
+                    was_shown = true;
+                }
+                std::thread::park_timeout(POSITION_REFRESH_INTERVAL);
+            }
+            if was_shown {
+                let _ = io::stderr().write_all(b"\r\x1b[K");
+            }
+        });
+        PositionDisplay(should_stop, Some(thread))
+    }
+}
+
+/// Describes the holder and its hold time at `now_ms`, from a `LOCK.INFO` reply.
+fn describe_holder(info: &[u8], now_ms: u64) -> Option<String> {
+    let info = decode(info).ok()?;
+    let owner = escape_truncated(info.get("owner")?.as_bytes()?, MAX_HOLDER_CHARS);
+    let since_ms = info.get("acquired_at").and_then(Value::as_integer).and_then(|at| u64::try_from(at).ok());
+    let held = since_ms.map(|at| format!(" for {}", format_duration_ms(now_ms.saturating_sub(at))));
+    Some(format!("; held by {owner}{}", held.unwrap_or_default()))
+}
+
+impl Drop for PositionDisplay {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+        if let Some(thread) = self.1.take() {
+            thread.thread().unpark();
+            let _ = thread.join();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_progress_line_names_the_holder() {
+        let info = b"%2\r\n$5\r\nowner\r\n$4\r\na\x1b[J\r\n$11\r\nacquired_at\r\n:1000\r\n";
+        assert_eq!(describe_holder(info, 62_000).as_deref(), Some("; held by a\\x1b[J for 1m01s"));
+        assert_eq!(describe_holder(b"%1\r\n$5\r\nowner\r\n_\r\n", 0), None, "a free lock has no holder");
+    }
+}

@@ -1,0 +1,498 @@
+//! Detects lock keys in observed traffic: keys that are set with NX, deleted again, and not used as data.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use super::monitor_line::MonitorLine;
+
+/// Maximum keys tracked. Further keys are ignored.
+const MAX_TRACKED_KEYS: usize = 200_000;
+/// A longer value is taken to be data rather than an owner name. In bytes.
+const MAX_OWNER_BYTES: usize = 256;
+/// Words besides "lock" that mark a key name as a lock.
+const LOCK_NAME_HINTS: [&str; 5] = ["mutex", "semaphore", "leader", "lease", "exclusive"];
+
+/// The observed operations on one key.
+#[derive(Debug, Default)]
+struct KeyStats {
+    /// `SET NX` attempts, successful or not.
+    attempts: u64,
+    acquired: u64,
+    /// Failed attempts whose value differs from the holder's.
+    contended_attempts: u64,
+    /// Deletes while the key was held.
+    releases: u64,
+    /// Deletes that first compared the value.
+    compare_and_deletes: u64,
+    /// Commands that used the key as data.
+    data_accesses: u64,
+    reads: u64,
+    values: HashSet<Vec<u8>>,
+    has_long_values: bool,
+    /// The estimated start and end of the current hold.
+    current_hold: Option<HoldSpan>,
+    /// The value written by the current holder.
+    holder: Vec<u8>,
+    hold_times_us: Vec<u64>,
+    /// The last operation was a read by a script or under `WATCH`, so a delete that follows is a compare-and-delete.
+    was_read: bool,
+    is_watched: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct HoldSpan {
+    since_us: u64,
+    until_us: u64,
+}
+
+/// Accumulates per-key statistics from `MONITOR` lines.
+#[derive(Debug, Default)]
+pub(super) struct TrafficAnalysis {
+    keys: HashMap<Vec<u8>, KeyStats>,
+    /// Keys that were passed to Lockgate's own scripts.
+    queued_keys: HashSet<Vec<u8>>,
+    /// The current script is one of Lockgate's.
+    is_lockgate_script: bool,
+    /// Keys that the current script has tested with `EXISTS` and not yet written.
+    script_exists_keys: Vec<Vec<u8>>,
+    /// Keys that the current script has read with `GET` and not yet written.
+    script_read_keys: Vec<Vec<u8>>,
+    pub command_count: u64,
+    first_us: Option<u64>,
+    last_us: u64,
+}
+
+/// Keys whose names differ only in IDs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct KeyGroup {
+    /// A glob that matches all keys of the group.
+    pub pattern: String,
+    /// One key of the group.
+    pub example: Vec<u8>,
+    pub keys: usize,
+    pub acquired: u64,
+    /// Attempts that found the lock held, which is the cost of polling.
+    pub failed_attempts: u64,
+    pub median_hold_us: Option<u64>,
+    /// Lockgate already queues requests for these keys.
+    pub is_queued: bool,
+}
+
+impl TrafficAnalysis {
+    /// Updates the statistics with one `MONITOR` line.
+    pub(super) fn observe(&mut self, line: &MonitorLine) {
+        self.command_count += 1;
+        self.first_us.get_or_insert(line.at_us);
+        self.last_us = self.last_us.max(line.at_us);
+        if !line.is_from_script {
+            self.finish_script(line);
+            let is_lockgate_key = |arg: &Vec<u8>| arg.starts_with(b"lockgate:fence") || arg.starts_with(b"lockgate:q:");
+            self.is_lockgate_script = line.args.iter().any(is_lockgate_key);
+            if self.is_lockgate_script && line.args[0].starts_with(b"EVAL") {
+                self.queued_keys.extend(line.args.get(3).cloned());
+            }
+        }
+        if self.is_lockgate_script {
+            return;
+        }
+        let args: Vec<&[u8]> = line.args.iter().map(Vec::as_slice).collect();
+        match args.as_slice() {
+            [b"SET", key, value, options @ ..] => self.record_set(line, key, value, options),
+            [b"SETNX", key, value] => self.record_attempt(line, key, value, u64::MAX),
+            [b"DEL" | b"UNLINK", keys @ ..] => keys.iter().for_each(|key| self.record_delete(line, key, false)),
+            [b"DELEX", key, _, ..] | [b"DELIFEQ", key, _] => self.record_delete(line, key, true),
+            [b"GETDEL", key] => self.record_delete(line, key, false),
+            [b"GET", key] => self.record_read(line, key),
+            [b"WATCH", keys @ ..] => keys.iter().for_each(|key| self.record_watch(key)),
+            [b"EXISTS", key] if line.is_from_script => self.script_exists_keys.push(key.to_vec()),
+            [b"PEXPIRE" | b"EXPIRE" | b"PEXPIREAT" | b"EXPIREAT" | b"PTTL" | b"TTL" | b"EXISTS", ..] => {}
+            [b"EVAL" | b"EVALSHA" | b"PUBLISH" | b"SUBSCRIBE" | b"PING" | b"CLIENT" | b"HELLO" | b"INFO", ..] => {}
+            [b"MGET", keys @ ..] => keys.iter().for_each(|key| self.record_data_access(key)),
+            [b"MSET", pairs @ ..] => pairs.iter().step_by(2).for_each(|key| self.record_data_access(key)),
+            [_, key, ..] => self.record_data_access(key),
+            _ => {}
+        }
+    }
+
+    fn key_stats(&mut self, name: &[u8]) -> Option<&mut KeyStats> {
+        if self.keys.len() >= MAX_TRACKED_KEYS && !self.keys.contains_key(name) {
+            return None;
+        }
+        Some(self.keys.entry(name.to_vec()).or_default())
+    }
+
+    fn record_set(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], options: &[&[u8]]) {
+        let has_option = |arg: &[u8]| options.iter().any(|option| option.eq_ignore_ascii_case(arg));
+        let option_value = |arg: &[u8]| {
+            let at = options.iter().position(|option| option.eq_ignore_ascii_case(arg))?;
+            std::str::from_utf8(options.get(at + 1)?).ok()?.parse::<u64>().ok()
+        };
+        if has_option(b"NX") {
+            let lease_us = option_value(b"PX").map(|ms| ms.saturating_mul(1000));
+            let lease_us = lease_us.or_else(|| option_value(b"EX").map(|s| s.saturating_mul(1_000_000)));
+            self.record_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
+        } else if has_option(b"XX")
+            || has_option(b"IFEQ")
+            || self.try_record_renewal(line, name, value, option_value(b"PX"))
+        {
+            // A renewal: only the lease changes.
+        } else if self.take_prior_check(name) {
+            let lease_us = option_value(b"PX").map_or(u64::MAX, |ms| ms.saturating_mul(1000));
+            self.record_attempt(line, name, value, lease_us);
+        } else {
+            self.record_data_access(name);
+        }
+    }
+
+    /// Returns whether the current script checked the key before setting it, and if so marks the key as free. npm's redlock and Spring's
+    /// lock registry do that instead of using NX.
+    fn take_prior_check(&mut self, name: &[u8]) -> bool {
+        let checked_keys = [&mut self.script_exists_keys, &mut self.script_read_keys];
+        let was_checked = checked_keys.into_iter().any(|checked_keys| {
+            let at = checked_keys.iter().position(|key| key == name);
+            at.map(|at| checked_keys.swap_remove(at)).is_some()
+        });
+        if was_checked && let Some(key) = self.keys.get_mut(name) {
+            key.current_hold = None;
+        }
+        was_checked
+    }
+
+    /// If a script rewrites the holder's own value, extends the hold and returns `true`.
+    fn try_record_renewal(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_ms: Option<u64>) -> bool {
+        let Some(key) = self.keys.get_mut(name) else { return false };
+        let Some(held) = key.current_hold.as_mut().filter(|_| line.is_from_script && key.holder == value) else {
+            return false;
+        };
+        held.until_us = lease_ms.map_or(u64::MAX, |ms| line.at_us.saturating_add(ms.saturating_mul(1000)));
+        true
+    }
+
+    /// Ends the current script. Each held key that it tested with `EXISTS` and did not set counts as a failed attempt.
+    fn finish_script(&mut self, line: &MonitorLine) {
+        self.script_read_keys.clear();
+        for name in std::mem::take(&mut self.script_exists_keys) {
+            if let Some(key) =
+                self.keys.get_mut(&name).filter(|key| key.current_hold.is_some_and(|held| held.until_us > line.at_us))
+            {
+                key.attempts += 1;
+            }
+        }
+    }
+
+    /// Records a `SET NX`. `MONITOR` shows no replies, so the attempt counts as granted if the key has no known holder.
+    fn record_attempt(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_us: u64) {
+        let Some(key) = self.key_stats(name) else { return };
+        key.attempts += 1;
+        key.was_read = false;
+        key.has_long_values |= value.len() > MAX_OWNER_BYTES;
+        if key.current_hold.is_some_and(|held| held.until_us > line.at_us) {
+            // A numeric value is probably a rate limiter's timestamp rather than an owner name.
+            key.contended_attempts += u64::from(key.holder != value && value.iter().any(u8::is_ascii_alphabetic));
+            return;
+        }
+        key.acquired += 1;
+        if key.values.len() < 1000 {
+            key.values.insert(value.to_vec());
+        }
+        key.current_hold = Some(HoldSpan { since_us: line.at_us, until_us: line.at_us.saturating_add(lease_us) });
+        key.holder = value.to_vec();
+    }
+
+    /// Records a delete. It is a compare-and-delete if a script or a transaction has just read the key.
+    fn record_delete(&mut self, line: &MonitorLine, name: &[u8], is_compared: bool) {
+        let Some(key) = self.keys.get_mut(name) else { return };
+        let was_read = std::mem::take(&mut key.was_read);
+        let Some(held) = key.current_hold.take() else { return };
+        key.releases += 1;
+        key.compare_and_deletes += u64::from(is_compared || was_read);
+        if held.until_us > line.at_us {
+            key.hold_times_us.push(line.at_us.saturating_sub(held.since_us));
+        }
+    }
+
+    fn record_read(&mut self, line: &MonitorLine, name: &[u8]) {
+        if let Some(key) = self.key_stats(name) {
+            // A read in a script or under `WATCH` is a comparison, and does not count as reading data.
+            key.was_read = line.is_from_script || std::mem::take(&mut key.is_watched);
+            key.reads += u64::from(!key.was_read);
+        }
+        if line.is_from_script {
+            self.script_read_keys.push(name.to_vec());
+        }
+    }
+
+    fn record_watch(&mut self, name: &[u8]) {
+        if let Some(key) = self.key_stats(name) {
+            key.is_watched = true;
+        }
+    }
+
+    fn record_data_access(&mut self, name: &[u8]) {
+        if let Some(key) = self.key_stats(name) {
+            key.data_accesses += 1;
+        }
+    }
+
+    /// Time between the first and the last line, in µs.
+    pub(super) fn duration_us(&self) -> u64 {
+        self.first_us.map_or(0, |first| self.last_us - first)
+    }
+
+    /// The key groups that are locks, ordered by failed attempts, highest first.
+    pub(super) fn lock_groups(&self) -> Vec<KeyGroup> {
+        let mut by_pattern: BTreeMap<String, Vec<(&Vec<u8>, &KeyStats)>> = BTreeMap::new();
+        for (name, key) in &self.keys {
+            by_pattern.entry(pattern(name)).or_default().push((name, key));
+        }
+        let mut groups: Vec<KeyGroup> = by_pattern
+            .into_iter()
+            .filter(|(pattern, keys)| is_lock(pattern, keys.iter().map(|(_, key)| *key)))
+            .map(|(pattern, keys)| self.summarize_group(pattern, &keys))
+            .collect();
+        let queued: HashSet<String> = self.queued_keys.iter().map(|name| self::pattern(name)).collect();
+        for pattern in queued
+            .into_iter()
+            .filter(|pattern| !groups.iter().any(|group| group.pattern == *pattern))
+            .collect::<Vec<_>>()
+        {
+            let names: Vec<&Vec<u8>> = self.queued_keys.iter().filter(|name| self::pattern(name) == pattern).collect();
+            groups.push(KeyGroup {
+                example: names.iter().min().map(|name| (*name).clone()).unwrap_or_default(),
+                keys: names.len(),
+                pattern,
+                acquired: 0,
+                failed_attempts: 0,
+                median_hold_us: None,
+                is_queued: true,
+            });
+        }
+        groups.sort_by(|one, other| {
+            (other.failed_attempts, other.acquired, &one.pattern).cmp(&(
+                one.failed_attempts,
+                one.acquired,
+                &other.pattern,
+            ))
+        });
+        groups
+    }
+
+    fn summarize_group(&self, pattern: String, keys: &[(&Vec<u8>, &KeyStats)]) -> KeyGroup {
+        let mut hold_times_us: Vec<u64> = keys.iter().flat_map(|(_, key)| key.hold_times_us.iter().copied()).collect();
+        hold_times_us.sort_unstable();
+        KeyGroup {
+            pattern,
+            example: keys.iter().map(|(name, _)| *name).min().cloned().unwrap_or_default(),
+            keys: keys.len(),
+            acquired: keys.iter().map(|(_, key)| key.acquired).sum(),
+            failed_attempts: keys.iter().map(|(_, key)| key.attempts - key.acquired).sum(),
+            median_hold_us: hold_times_us.get(hold_times_us.len() / 2).copied(),
+            is_queued: keys.iter().any(|(name, _)| self.queued_keys.contains(*name)),
+        }
+    }
+}
+
+/// Keys are locks if they are set with NX to an owner name, are released again, and are not used as data.
+fn is_lock<'a>(pattern: &str, keys: impl Iterator<Item = &'a KeyStats>) -> bool {
+    let (mut attempts, mut acquired, mut releases, mut compare_and_deletes, mut data_accesses, mut reads, mut values) =
+        (0, 0, 0, 0, 0, 0, 0);
+    let mut contended_attempts = 0;
+    let mut has_long_values = false;
+    for key in keys {
+        attempts += key.attempts;
+        contended_attempts += key.contended_attempts;
+        acquired += key.acquired;
+        releases += key.releases;
+        compare_and_deletes += key.compare_and_deletes;
+        data_accesses += key.data_accesses;
+        reads += key.reads;
+        values += key.values.len() as u64;
+        has_long_values |= key.has_long_values;
+    }
+    if attempts == 0 || data_accesses > 0 || has_long_values {
+        return false;
+    }
+    if compare_and_deletes > 0 {
+        return true;
+    }
+    // A key that is read more often than it is set is probably a cache entry.
+    let is_read = reads > acquired;
+    if has_lock_name(pattern) {
+        return !is_read || releases > 0 || attempts > acquired;
+    }
+    // A scheduled job's lock: the other hosts fail to set it, and it is never read or deleted.
+    if releases == 0 && reads == 0 && contended_attempts >= acquired {
+        return true;
+    }
+    // Locks have varying values, whereas "done" markers share one. Locks are nearly always deleted, markers only sometimes. An uncontended
+    // key that is read before its deletion may be a one-time token. A contended lock may have a constant value, as with `cache.add(name,
+    // true)`.
+    let has_holders =
+        values > 1 || values * 2 > acquired || (attempts > acquired && reads == 0 && releases * 4 >= acquired * 3);
+    !is_read && releases > 0 && releases * 2 >= acquired && has_holders && (attempts > acquired || reads == 0)
+}
+
+/// Whether the key name suggests a lock. "block", "clock" and "flock" do not count.
+fn has_lock_name(pattern: &str) -> bool {
+    let name = pattern.to_ascii_lowercase();
+    let is_word = |(at, _): (usize, &str)| !name[..at].ends_with(['b', 'c', 'f']);
+    name.match_indices("lock").any(is_word) || LOCK_NAME_HINTS.iter().any(|arg| name.contains(arg))
+}
+
+/// Turns a key name into a glob by replacing numbers and IDs with `*`.
+fn pattern(name: &[u8]) -> String {
+    let text = String::from_utf8_lossy(name);
+    let mut rest = &*text;
+    let mut out = String::new();
+    while let Some(letter) = rest.chars().next() {
+        let token_len = match starts_with_uuid(rest) {
+            true => UUID_GROUP_LENGTHS.iter().sum::<usize>() + UUID_GROUP_LENGTHS.len() - 1,
+            false => rest.find(|letter: char| !letter.is_alphanumeric()).unwrap_or(rest.len()),
+        };
+        let (part, after) = rest.split_at(token_len.max(letter.len_utf8()));
+        if is_id(part) {
+            out.push('*');
+        } else {
+            // Escapes glob metacharacters.
+            out.extend(
+                part.chars().flat_map(|letter| "*?[]\\".contains(letter).then_some('\\').into_iter().chain([letter])),
+            );
+        }
+        rest = after;
+    }
+    out
+}
+
+/// The number of hex digits in each group of a UUID.
+const UUID_GROUP_LENGTHS: [usize; 5] = [8, 4, 4, 4, 12];
+
+/// Whether `text` starts with a UUID.
+fn starts_with_uuid(text: &str) -> bool {
+    let mut parts = text.splitn(UUID_GROUP_LENGTHS.len(), '-');
+    UUID_GROUP_LENGTHS.iter().enumerate().all(|(at, length)| {
+        let part = parts.next().unwrap_or_default().as_bytes();
+        let fits = if at + 1 < UUID_GROUP_LENGTHS.len() { part.len() == *length } else { part.len() >= *length };
+        fits && part[..*length].iter().all(u8::is_ascii_hexdigit)
+    })
+}
+
+/// Whether `part` contains a digit or is a long hex string.
+fn is_id(part: &str) -> bool {
+    part.bytes().any(|byte| byte.is_ascii_digit())
+        || (part.len() >= 8 && part.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn analyze(transcript: &str) -> TrafficAnalysis {
+        let mut analysis = TrafficAnalysis::default();
+        for (at, line) in transcript.lines().map(str::trim).filter(|line| !line.is_empty()).enumerate() {
+            let (from, args) = line.split_once(": ").expect("a line of the form `source: command`");
+            let args: String = args.split(' ').map(|arg| format!(" \"{arg}\"")).collect();
+            let text = format!("{}.0 [0 {from}]{args}", at + 1);
+            analysis.observe(&MonitorLine::parse(text.as_bytes()).expect("a line"));
+        }
+        analysis
+    }
+
+    fn patterns(transcript: &str) -> Vec<String> {
+        analyze(transcript).lock_groups().into_iter().map(|group| group.pattern).collect()
+    }
+
+    #[test]
+    fn lock_library_traffic_is_detected() {
+        for transcript in [
+            // redis-py and ioredis' redlock: compare-and-delete in a script.
+            "a: SET orders:17 x1 NX PX 5000\n a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n lua: DEL orders:17",
+            // Redis 8.4 and Valkey 9.
+            "a: SET orders:17 x1 NX PX 5000\n a: DELEX orders:17 IFEQ x1",
+            "a: SET orders:17 x1 NX PX 5000\n a: DELIFEQ orders:17 x1",
+            // Hand-written locking.
+            "a: SETNX orders:17 host1\n b: SETNX orders:17 host2\n a: DEL orders:17",
+            "a: SET orders:17 x1 NX EX 5\n a: WATCH orders:17\n a: GET orders:17\n a: DEL orders:17",
+            // Polled with GET, then released by a script.
+            "a: SET orders:17 x1 NX PX 5000\n a: GET orders:17\n b: GET orders:17\n a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n \
+             lua: DEL orders:17",
+            // npm's redlock: EXISTS instead of NX, and renewal by rewriting the same value.
+            "a: EVALSHA f 1 orders:17 x1\n lua: EXISTS orders:17\n lua: SET orders:17 x1 PX 5000\n a: EVALSHA g 1 orders:17 x1\n \
+             lua: GET orders:17\n lua: SET orders:17 x1 PX 5000\n a: EVALSHA h 1 orders:17 x1\n lua: GET orders:17\n lua: DEL orders:17",
+            // A constant value, but contended and always released.
+            "a: SET orders:17 true NX PX 5000\n b: SET orders:17 true NX PX 5000\n a: DEL orders:17\n a: SET orders:17 true NX PX 5000\n \
+             a: DEL orders:17",
+            // Spring's lock registry: GET instead of NX.
+            "a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n lua: SET orders:17 x1 PX 5000\n b: EVALSHA f 1 orders:17 x2\n \
+             lua: GET orders:17\n a: EVALSHA g 1 orders:17 x1\n lua: GET orders:17\n lua: UNLINK orders:17",
+            // A job that one of several hosts runs. Its key is never deleted and only expires.
+            "a: SET orders:17 web-a NX EX 60\n b: SET orders:17 web-b NX EX 60",
+        ] {
+            assert_eq!(patterns(transcript), ["orders:*"], "{transcript}");
+        }
+        assert_eq!(
+            patterns("a: SET cron:lock h1 NX EX 60\n b: SET cron:lock h2 NX EX 60"),
+            ["cron:lock"],
+            "it only expires"
+        );
+    }
+
+    #[test]
+    fn caches_and_markers_are_not_locks() {
+        for transcript in [
+            "a: SET page:1 html EX 60\n a: GET page:1\n a: DEL page:1",
+            "a: SET page:1 html NX EX 60\n a: GET page:1\n b: GET page:1\n a: DEL page:1",
+            "a: SET seen:8f3a 1 NX EX 86400\n a: SET seen:8f3b 1 NX EX 86400",
+            "a: SETNX counter:1 0\n a: INCR counter:1\n a: DEL counter:1",
+            "a: GET k\n a: DEL k",
+            // One-time passwords, and "done" markers of which some are deleted.
+            "a: SET otp:1 123456 NX EX 60\n a: GET otp:1\n a: DEL otp:1\n a: SET otp:2 654321 NX EX 60\n a: GET otp:2\n a: DEL otp:2",
+            "a: SET done:1 a NX\n a: SET done:2 b NX\n a: SET done:3 c NX\n a: DEL done:3",
+            // A rate limiter, a cache that a script fills, and a key named "block".
+            "a: SET mail:1 1797950371 NX EX 60\n a: SET mail:1 1797950372 NX EX 60",
+            "a: EVALSHA f 1 page:1 html\n lua: GET page:1\n lua: SET page:1 html EX 60\n b: EVALSHA f 1 page:1 html\n lua: GET page:1",
+            "a: SET block:1 data NX\n a: GET block:1\n a: GET block:1",
+        ] {
+            assert_eq!(patterns(transcript), [""; 0], "{transcript}");
+        }
+    }
+
+    #[test]
+    fn failed_attempts_and_hold_times_are_counted() {
+        let transcript = "a: SET job:1:lock x NX PX 60000\n b: SET job:1:lock y NX PX 60000\n b: SET job:1:lock y NX PX 60000\n \
+                     a: EVALSHA f 1 job:1:lock x\n lua: GET job:1:lock\n lua: DEL job:1:lock\n b: SET job:1:lock y NX PX 60000";
+        let [group] = &analyze(transcript).lock_groups()[..] else { panic!("expected one key group") };
+        assert_eq!((group.acquired, group.failed_attempts, group.median_hold_us), (2, 2, Some(5_000_000)));
+        assert!(!group.is_queued);
+    }
+
+    #[test]
+    fn a_script_that_finds_the_lock_held_is_a_failed_attempt() {
+        let transcript = "a: EVALSHA f 1 k:1 x\n lua: exists k:1\n lua: set k:1 x PX 60000\n b: EVALSHA f 1 k:1 y\n lua: exists k:1\n \
+                     a: EVALSHA h 1 k:1 x\n lua: get k:1\n lua: del k:1";
+        let [group] = &analyze(transcript).lock_groups()[..] else { panic!("expected one key group") };
+        assert_eq!((group.acquired, group.failed_attempts, group.median_hold_us), (1, 1, Some(5_000_000)));
+    }
+
+    #[test]
+    fn keys_queued_by_lockgate_are_recognized() {
+        let transcript =
+            "a: EVALSHA f 3 job:1:lock lockgate:fence lockgate:q:job:1:lock w\n lua: SET job:1:lock w PX 5000";
+        let [group] = &analyze(transcript).lock_groups()[..] else { panic!("expected one key group") };
+        assert!(group.is_queued && group.pattern == "job:*:lock", "{group:?}");
+    }
+
+    #[test]
+    fn names_that_differ_only_in_ids_share_a_pattern() {
+        for (name, expected) in [
+            ("orders:17", "orders:*"),
+            ("lock:6f1c0d6e-1111-4222-8333-94f5d0a1b2c3:x", "lock:*:x"),
+            ("lock:abcdefab-cafe-beef-babe-deadbeefcafe", "lock:*"),
+            ("order-7-exclusive", "order-*-exclusive"),
+            ("über-7-ü", "über-*-ü"),
+            ("user_42.cart", "user_*.cart"),
+            ("deploy", "deploy"),
+            ("a[1]", "a\\[*\\]"),
+        ] {
+            assert_eq!(pattern(name.as_bytes()), expected);
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Parses one line of `MONITOR` output.
+
+/// A command that a client or a script ran.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct MonitorLine {
+    /// Unix time in µs.
+    pub at_us: u64,
+    pub db: u32,
+    /// The command was called from a Lua script.
+    pub is_from_script: bool,
+    /// The command name in upper case, followed by its arguments.
+    pub args: Vec<Vec<u8>>,
+}
+
+impl MonitorLine {
+    /// Reads `1700000000.123456 [0 127.0.0.1:5000] "SET" "k" "v"`; `None` for anything else.
+    pub(super) fn parse(text: &[u8]) -> Option<MonitorLine> {
+        let space = memchr::memchr(b' ', text)?;
+        let at_us = parse_timestamp_us(&text[..space])?;
+        let rest = text.get(space + 1..)?.strip_prefix(b"[")?;
+        // Searching for `]` alone would stop inside an IPv6 address.
+        let end = memchr::memmem::find(rest, b"] \"")?;
+        let mut head = std::str::from_utf8(&rest[..end]).ok()?.splitn(2, ' ');
+        let (db, source) = (head.next()?.parse().ok()?, head.next()?);
+        let mut args = parse_quoted_args(&rest[end + 1..])?;
+        args.first_mut()?.make_ascii_uppercase();
+        Some(MonitorLine { at_us, db, is_from_script: source == "lua", args })
+    }
+}
+
+fn parse_timestamp_us(text: &[u8]) -> Option<u64> {
+    let (secs, micros) = std::str::from_utf8(text).ok()?.split_once('.')?;
+    let micros = format!("{micros:0<6}");
+    secs.parse::<u64>().ok()?.checked_mul(1_000_000)?.checked_add(micros.get(..6)?.parse().ok()?)
+}
+
+/// Parses double-quoted arguments, with the escape sequences that `MONITOR` writes.
+fn parse_quoted_args(mut text: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let mut args = Vec::new();
+    loop {
+        text = text.trim_ascii_start();
+        if text.is_empty() {
+            return Some(args);
+        }
+        let mut rest = text.strip_prefix(b"\"")?;
+        let mut arg = Vec::new();
+        loop {
+            rest = match rest {
+                [b'"', rest @ ..] => {
+                    text = rest;
+                    break;
+                }
+                [b'\\', b'x', high, low, rest @ ..] => {
+                    let digits = [*high, *low];
+                    arg.push(u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?);
+                    rest
+                }
+                [b'\\', escaped, rest @ ..] => {
+                    arg.push(match escaped {
+                        b'n' => b'\n',
+                        b'r' => b'\r',
+                        b't' => b'\t',
+                        b'a' => 7,
+                        b'b' => 8,
+                        other => *other,
+                    });
+                    rest
+                }
+                [byte, rest @ ..] => {
+                    arg.push(*byte);
+                    rest
+                }
+                [] => return None,
+            };
+        }
+        args.push(arg);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_monitor_line_is_parsed_with_its_escapes() {
+        let line = MonitorLine::parse(br#"1700000000.12 [3 127.0.0.1:5000] "set" "k \"q\"" "\x00\xff\n" "NX""#);
+        let args = [&b"SET"[..], b"k \"q\"", b"\0\xff\n", b"NX"].map(<[u8]>::to_vec).to_vec();
+        assert_eq!(line, Some(MonitorLine { at_us: 1_700_000_000_120_000, db: 3, is_from_script: false, args }));
+        let script = MonitorLine::parse(br#"1.000001 [0 lua] "GET" "k""#).expect("a line");
+        assert!(script.is_from_script && script.at_us == 1_000_001);
+        assert!(MonitorLine::parse(br#"1.5 [0 [::1]:5000] "GET" "k""#).is_some(), "an IPv6 client");
+        for malformed in ["OK", "1.5 [0 lua]", "1.5 [x y] \"GET\"", "1.5 [0 a] \"GET", "1.5 [0 a] GET"] {
+            assert_eq!(MonitorLine::parse(malformed.as_bytes()), None, "{malformed}");
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Resolves the handling of commands for which it depends on the arguments.
+
+use super::handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand};
+
+/// Channels with this prefix are reserved for Lockgate.
+const RESERVED_CHANNEL_PREFIX: &[u8] = b"lockgate:";
+
+const SHARED: (Handling, ConnectionEffect) = (Handling::Shared, ConnectionEffect::None);
+
+const fn dedicated(reason: DedicatedReason) -> (Handling, ConnectionEffect) {
+    (Handling::Dedicated(reason), ConnectionEffect::None)
+}
+
+/// Determines the handling and effect of a command from its complete arguments, including the name. In case of doubt it chooses a dedicated
+/// link, which is slower but always correct.
+pub fn resolve(family: ArgDependent, args: &[&[u8]]) -> (Handling, ConnectionEffect) {
+    match family {
+        ArgDependent::Acl if subcommand_is(args, &["deluser"]) => {
+            (Handling::Local(LocalCommand::DeleteUsers), ConnectionEffect::None)
+        }
+        ArgDependent::Acl => SHARED,
+        ArgDependent::StreamRead if has_block_option(args) => dedicated(DedicatedReason::Blocking),
+        ArgDependent::StreamRead => SHARED,
+        ArgDependent::Script => resolve_script(args),
+        ArgDependent::Function if subcommand_is(args, &["kill"]) => dedicated(DedicatedReason::Kill),
+        ArgDependent::Function => SHARED,
+        ArgDependent::Flush if args.last().is_some_and(|last| last.eq_ignore_ascii_case(b"async")) => SHARED,
+        ArgDependent::Flush => dedicated(DedicatedReason::Blocking),
+        ArgDependent::Cluster => resolve_cluster(args),
+        // The fallback when no lock or routing rule applies. Sessions check those rules first.
+        ArgDependent::Set
+        | ArgDependent::SetNx
+        | ArgDependent::LockWrite
+        | ArgDependent::AnyMaster
+        | ArgDependent::HideAddresses => SHARED,
+        ArgDependent::Publish if args.get(1).is_some_and(|channel| is_reserved_channel(channel)) => {
+            (Handling::Local(LocalCommand::ReservedChannel), ConnectionEffect::None)
+        }
+        ArgDependent::Publish => SHARED,
+        ArgDependent::Info if args.iter().skip(1).any(|section| section.eq_ignore_ascii_case(b"lockgate")) => {
+            (Handling::Local(LocalCommand::Info), ConnectionEffect::None)
+        }
+        ArgDependent::Info => SHARED,
+        ArgDependent::Module if subcommand_is(args, &["list", "help"]) => SHARED,
+        // A lock script that is not intercepted runs like any other script.
+        ArgDependent::LockScript => (Handling::Script, ConnectionEffect::None),
+        ArgDependent::Module => dedicated(DedicatedReason::Admin),
+    }
+}
+
+/// Whether only Lockgate may publish to `channel`.
+pub fn is_reserved_channel(channel: &[u8]) -> bool {
+    channel.starts_with(RESERVED_CHANNEL_PREFIX)
+}
+
+/// The effect of a `CLIENT` command that a session forwards on a dedicated link.
+pub fn client_effect(args: &[&[u8]]) -> ConnectionEffect {
+    let word = |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
+    if word(1, "reply") {
+        return match args.get(2).map(|mode| mode.to_ascii_lowercase()).as_deref() {
+            Some(b"on") => ConnectionEffect::ReplyOn,
+            Some(b"off") => ConnectionEffect::ReplyOff,
+            Some(b"skip") => ConnectionEffect::ReplySkip,
+            _ => ConnectionEffect::None,
+        };
+    }
+    if word(1, "tracking") {
+        return if word(2, "off") { ConnectionEffect::TrackingOff } else { ConnectionEffect::TrackingOn };
+    }
+    if word(1, "caching") {
+        return ConnectionEffect::SetFlag;
+    }
+    let persistent_subcommands = ["no-evict", "no-touch", "capa", "import-source"];
+    if subcommand_is(args, &persistent_subcommands) { ConnectionEffect::PermanentState } else { ConnectionEffect::None }
+}
+
+fn resolve_script(args: &[&[u8]]) -> (Handling, ConnectionEffect) {
+    if subcommand_is(args, &["kill"]) {
+        dedicated(DedicatedReason::Kill)
+    } else if subcommand_is(args, &["debug"]) && args.get(2).is_some_and(|mode| mode.eq_ignore_ascii_case(b"no")) {
+        dedicated(DedicatedReason::ClientFlags)
+    } else if subcommand_is(args, &["debug"]) {
+        // The next `EVAL` on this connection switches to the script debugger's protocol.
+        (Handling::Dedicated(DedicatedReason::ClientFlags), ConnectionEffect::Replication)
+    } else {
+        SHARED
+    }
+}
+
+/// The read-only `CLUSTER` subcommands. Some others wait for replicas (`SETSLOT` on Valkey) or start a replication stream (`SYNCSLOTS`).
+const READ_ONLY_CLUSTER_SUBCOMMANDS: [&str; 16] = [
+    "count-failure-reports",
+    "countkeysinslot",
+    "getkeysinslot",
+    "getslotmigrations",
+    "help",
+    "info",
+    "keyslot",
+    "links",
+    "myid",
+    "myshardid",
+    "nodes",
+    "replicas",
+    "shards",
+    "slaves",
+    "slot-stats",
+    "slots",
+];
+
+fn resolve_cluster(args: &[&[u8]]) -> (Handling, ConnectionEffect) {
+    if subcommand_is(args, &["syncslots"]) {
+        (Handling::Dedicated(DedicatedReason::Replication), ConnectionEffect::Replication)
+    } else if subcommand_is(args, &READ_ONLY_CLUSTER_SUBCOMMANDS) {
+        SHARED
+    } else {
+        dedicated(DedicatedReason::Admin)
+    }
+}
+
+fn subcommand_is(args: &[&[u8]], names: &[&str]) -> bool {
+    args.get(1).is_some_and(|arg| names.iter().any(|name| arg.eq_ignore_ascii_case(name.as_bytes())))
+}
+
+/// Whether an `XREAD` or `XREADGROUP` has the `BLOCK` option. Skips option values, because a group or consumer may be named "block".
+fn has_block_option(args: &[&[u8]]) -> bool {
+    let mut rest = args.get(1..).unwrap_or_default();
+    while let Some(option) = rest.first() {
+        let option_len = match option.to_ascii_lowercase().as_slice() {
+            b"block" => return true,
+            b"streams" => return false,
+            b"group" => 3,
+            b"count" | b"claim" => 2,
+            _ => 1,
+        };
+        rest = rest.get(option_len..).unwrap_or_default();
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn handling_of(family: ArgDependent, line: &str) -> Handling {
+        let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        resolve(family, &args).0
+    }
+
+    #[test]
+    fn a_stream_read_needs_a_dedicated_link_only_if_it_may_block() {
+        let blocking = Handling::Dedicated(DedicatedReason::Blocking);
+        assert_eq!(handling_of(ArgDependent::StreamRead, "XREAD COUNT 2 STREAMS s 0"), Handling::Shared);
+        assert_eq!(handling_of(ArgDependent::StreamRead, "XREAD STREAMS block 0"), Handling::Shared);
+        assert_eq!(handling_of(ArgDependent::StreamRead, "XREADGROUP GROUP block block STREAMS s >"), Handling::Shared);
+        assert_eq!(handling_of(ArgDependent::StreamRead, "XREAD Count 2 bLOCK 0 STREAMS s $"), blocking);
+        assert_eq!(handling_of(ArgDependent::StreamRead, "XREADGROUP GROUP g c NOACK BLOCK 5 STREAMS s >"), blocking);
+        assert_eq!(handling_of(ArgDependent::StreamRead, "XREADGROUP GROUP g c CLAIM 9 BLOCK 5 STREAMS s >"), blocking);
+        assert_eq!(handling_of(ArgDependent::StreamRead, "XREAD"), Handling::Shared);
+    }
+
+    #[test]
+    fn killing_a_script_does_not_queue_behind_it() {
+        assert_eq!(handling_of(ArgDependent::Script, "script kill"), Handling::Dedicated(DedicatedReason::Kill));
+        assert_eq!(handling_of(ArgDependent::Function, "FUNCTION KILL"), Handling::Dedicated(DedicatedReason::Kill));
+        assert_eq!(handling_of(ArgDependent::Script, "SCRIPT LOAD x"), Handling::Shared);
+        assert_eq!(handling_of(ArgDependent::Function, "FUNCTION LIST"), Handling::Shared);
+    }
+
+    #[test]
+    fn the_script_debugger_makes_the_connection_raw() {
+        assert_eq!(
+            resolve(ArgDependent::Script, &[b"SCRIPT", b"DEBUG", b"YES"]),
+            (Handling::Dedicated(DedicatedReason::ClientFlags), ConnectionEffect::Replication)
+        );
+    }
+
+    #[test]
+    fn a_synchronous_flush_uses_a_dedicated_link() {
+        assert_eq!(handling_of(ArgDependent::Flush, "FLUSHALL ASYNC"), Handling::Shared);
+        assert_eq!(handling_of(ArgDependent::Flush, "FLUSHALL"), Handling::Dedicated(DedicatedReason::Blocking));
+        assert_eq!(handling_of(ArgDependent::Flush, "FLUSHDB SYNC"), Handling::Dedicated(DedicatedReason::Blocking));
+    }
+
+    #[test]
+    fn read_only_cluster_subcommands_are_shared() {
+        assert_eq!(handling_of(ArgDependent::Cluster, "CLUSTER SLOTS"), Handling::Shared);
+        assert_eq!(
+            handling_of(ArgDependent::Cluster, "CLUSTER SETSLOT 1 STABLE"),
+            Handling::Dedicated(DedicatedReason::Admin)
+        );
+        assert_eq!(
+            handling_of(ArgDependent::Cluster, "CLUSTER SYNCSLOTS X"),
+            Handling::Dedicated(DedicatedReason::Replication)
+        );
+        assert_eq!(handling_of(ArgDependent::Cluster, "CLUSTER"), Handling::Dedicated(DedicatedReason::Admin));
+        assert_eq!(handling_of(ArgDependent::Module, "MODULE LIST"), Handling::Shared);
+        assert_eq!(handling_of(ArgDependent::Module, "MODULE LOAD x"), Handling::Dedicated(DedicatedReason::Admin));
+    }
+
+    #[test]
+    fn clients_cannot_publish_to_reserved_channels() {
+        let refused = Handling::Local(LocalCommand::ReservedChannel);
+        for line in ["PUBLISH lockgate:nodes x", "SPUBLISH lockgate: x", "PUBLISH lockgate:events x"] {
+            assert_eq!(handling_of(ArgDependent::Publish, line), refused, "{line}");
+        }
+        for line in ["PUBLISH lockgate x", "PUBLISH a:lockgate: lockgate:", "PUBLISH Lockgate:nodes x", "PUBLISH"] {
+            assert_eq!(handling_of(ArgDependent::Publish, line), Handling::Shared, "{line}");
+        }
+    }
+
+    #[test]
+    fn info_is_local_if_the_lockgate_section_is_requested() {
+        assert_eq!(handling_of(ArgDependent::Info, "INFO"), Handling::Shared);
+        assert_eq!(handling_of(ArgDependent::Info, "INFO everything"), Handling::Shared);
+        assert_eq!(handling_of(ArgDependent::Info, "INFO Lockgate"), Handling::Local(LocalCommand::Info));
+        assert_eq!(handling_of(ArgDependent::Info, "INFO server lockgate"), Handling::Local(LocalCommand::Info));
+    }
+
+    #[test]
+    fn client_subcommands_report_their_connection_effect() {
+        assert_eq!(client_effect(&[b"CLIENT", b"REPLY", b"skip"]), ConnectionEffect::ReplySkip);
+        assert_eq!(client_effect(&[b"CLIENT", b"TRACKING", b"on"]), ConnectionEffect::TrackingOn);
+        assert_eq!(client_effect(&[b"CLIENT", b"TRACKING", b"OFF"]), ConnectionEffect::TrackingOff);
+        assert_eq!(client_effect(&[b"CLIENT", b"NO-EVICT", b"on"]), ConnectionEffect::PermanentState);
+        assert_eq!(client_effect(&[b"CLIENT", b"ID"]), ConnectionEffect::None);
+        assert_eq!(client_effect(&[b"CLIENT"]), ConnectionEffect::None);
+    }
+}

@@ -1,0 +1,218 @@
+//! Types that describe how a session handles a command, and how the command changes connection state.
+
+/// How a session handles a command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Handling {
+    /// Stateless and non-blocking, with exactly one reply. Uses a shared, pipelined link.
+    Shared,
+    /// Like [`Handling::Shared`], but on links reserved for scripts, because a runaway script blocks everything pipelined after it.
+    Script,
+    /// The handling depends on the arguments; see [`resolve`](super::resolve).
+    ByArgs(ArgDependent),
+    /// Needs a dedicated link for the given reason.
+    Dedicated(DedicatedReason),
+    /// Executed by Lockgate itself.
+    Local(LocalCommand),
+    /// `POST` and `Host:`. Like Redis, Lockgate treats them as an HTTP cross-protocol attack and closes the connection without a reply.
+    Disconnect,
+}
+
+/// The reason why a session uses a dedicated link. Also the label of the metric `sessions_own_link`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum DedicatedReason {
+    /// Between `MULTI` and `EXEC` or `DISCARD`.
+    Transaction,
+    /// The connection has watched keys.
+    Watch,
+    /// The connection has pub/sub subscriptions.
+    Subscribe,
+    /// The command may block, which would delay other sessions on a shared link.
+    Blocking,
+    /// `MONITOR` turns the connection into a stream.
+    Monitor,
+    /// `CLIENT TRACKING` is on, so the upstream tracks the keys that this connection reads.
+    Tracking,
+    /// `CLIENT REPLY OFF` or `SKIP`: replies no longer match commands.
+    ReplyMode,
+    /// A flag of the connection that shared links do not have: `CLIENT NO-EVICT`, `READONLY`, `ASKING`, `SCRIPT DEBUG`.
+    ClientFlags,
+    /// `WAIT` applies to the earlier writes of the same connection.
+    Wait,
+    /// `SYNC`, `PSYNC`, `REPLCONF`: the connection becomes a replication stream.
+    Replication,
+    /// `SCRIPT KILL`, `FUNCTION KILL` and `SHUTDOWN` must bypass the link that the running script blocks.
+    Kill,
+    /// The command closes connections, stalls the server or waits for replicas.
+    Admin,
+    /// A module command may reply from a background thread after any delay.
+    Module,
+    /// The command is unknown, so sharing a link may be unsafe.
+    Unknown,
+    /// The request is large enough to delay other sessions on a shared link.
+    BigRequest,
+    /// The reply is large enough to delay other sessions on a shared link.
+    BigReply,
+    /// The client reads replies more slowly than the upstream sends them.
+    SlowReader,
+}
+
+impl DedicatedReason {
+    /// All reasons, ordered by [`DedicatedReason::index`].
+    pub const ALL: [DedicatedReason; 17] = [
+        DedicatedReason::Transaction,
+        DedicatedReason::Watch,
+        DedicatedReason::Subscribe,
+        DedicatedReason::Blocking,
+        DedicatedReason::Monitor,
+        DedicatedReason::Tracking,
+        DedicatedReason::ReplyMode,
+        DedicatedReason::ClientFlags,
+        DedicatedReason::Wait,
+        DedicatedReason::Replication,
+        DedicatedReason::Kill,
+        DedicatedReason::Admin,
+        DedicatedReason::Module,
+        DedicatedReason::Unknown,
+        DedicatedReason::BigRequest,
+        DedicatedReason::BigReply,
+        DedicatedReason::SlowReader,
+    ];
+
+    /// The reason as a metric label.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            DedicatedReason::Transaction => "transaction",
+            DedicatedReason::Watch => "watch",
+            DedicatedReason::Subscribe => "subscribe",
+            DedicatedReason::Blocking => "blocking",
+            DedicatedReason::Monitor => "monitor",
+            DedicatedReason::Tracking => "tracking",
+            DedicatedReason::ReplyMode => "reply_mode",
+            DedicatedReason::ClientFlags => "client_flags",
+            DedicatedReason::Wait => "wait",
+            DedicatedReason::Replication => "replication",
+            DedicatedReason::Kill => "kill",
+            DedicatedReason::Admin => "admin",
+            DedicatedReason::Module => "module",
+            DedicatedReason::Unknown => "unknown",
+            DedicatedReason::BigRequest => "big_request",
+            DedicatedReason::BigReply => "big_reply",
+            DedicatedReason::SlowReader => "slow_reader",
+        }
+    }
+
+    /// The reason's index in [`DedicatedReason::ALL`], for counters stored in an array.
+    pub const fn index(self) -> usize {
+        self as usize
+    }
+}
+
+/// A command that Lockgate executes itself, because it concerns the client's connection or Lockgate rather than the upstream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LocalCommand {
+    Hello,
+    Auth,
+    Select,
+    Quit,
+    Reset,
+    /// `CLIENT` with any subcommand.
+    Client,
+    /// `COMMAND` with any subcommand.
+    Command,
+    /// Any `LOCK.*` command.
+    Lock,
+    /// `INFO` with the section `lockgate`.
+    Info,
+    /// `PUBLISH` or `SPUBLISH` to a channel reserved for Lockgate, which is rejected.
+    ReservedChannel,
+    /// `ACL DELUSER` for the upstream's users: the upstream runs it, and Lockgate disconnects their clients.
+    DeleteUsers,
+}
+
+/// A family of commands whose handling [`resolve`](super::resolve) determines from the arguments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ArgDependent {
+    /// `ACL`: `DELUSER` disconnects clients.
+    Acl,
+    /// `XREAD` and `XREADGROUP`: blocking with `BLOCK`.
+    StreamRead,
+    /// `SCRIPT`: `KILL` and `DEBUG` need a dedicated link.
+    Script,
+    /// `FUNCTION`: `KILL` needs a dedicated link.
+    Function,
+    /// `FLUSHALL` and `FLUSHDB`: without `ASYNC`, newer servers block the connection until a background thread has freed the memory.
+    Flush,
+    /// `CLUSTER`: only read-only subcommands use a shared link.
+    Cluster,
+    /// `MODULE`: only read-only subcommands use a shared link.
+    Module,
+    /// `SET`: with `NX` on a lock key, the call joins the wait queue.
+    Set,
+    /// `SETNX`: on a lock key, the call joins the wait queue.
+    SetNx,
+    /// `PUBLISH` and `SPUBLISH`: clients may not publish to Lockgate's reserved channels.
+    Publish,
+    /// `INFO`: Lockgate serves the `lockgate` section.
+    Info,
+    /// `EVAL` and `EVALSHA`: a lock library's acquire script on a lock key joins the wait queue.
+    LockScript,
+    /// A command on lock keys. On a quorum, it is routed according to which masters have the keys.
+    LockWrite,
+    /// `PING` and `ECHO`: on a quorum, any available master may reply.
+    AnyMaster,
+    /// `INFO` and `ROLE`: the addresses of upstream servers are hidden.
+    HideAddresses,
+}
+
+/// How a command changes the state of its connection. Sessions track this state on dedicated links.
+///
+/// Unless stated otherwise, an effect applies only if the reply is not an error. Inside a transaction, it applies at `EXEC`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ConnectionEffect {
+    None,
+    /// Opens a transaction.
+    Multi,
+    /// Ends the transaction and clears watches, even if the reply is `EXECABORT` or nil. Outside a transaction it fails and changes
+    /// nothing.
+    Exec,
+    /// Ends the transaction and clears watches. Outside a transaction it fails and changes nothing.
+    Discard,
+    Watch,
+    Unwatch,
+    /// The server sends one acknowledgement per channel, each with the current subscription count.
+    Subscribe(SubscriptionKind),
+    /// The server sends one acknowledgement per channel, each with the remaining subscription count. Without arguments it sends one per
+    /// subscribed channel, and at least one.
+    Unsubscribe(SubscriptionKind),
+    /// The server streams a line for every command that it runs, until `RESET`.
+    Monitor,
+    /// `SYNC`, `PSYNC`, `REPLCONF` and the script debugger: the connection becomes a raw byte stream, whatever the reply.
+    Replication,
+    /// Waits for the replication of this connection's earlier writes.
+    Wait,
+    /// Sets a connection flag that lasts until `RESET`. The session keeps its dedicated link.
+    SetFlag,
+    /// Leaves unknown state, or state that `RESET` does not clear. The session keeps its dedicated link, and the link is never reused.
+    PermanentState,
+    /// `CLIENT REPLY ON`: replies resume, starting with this command's.
+    ReplyOn,
+    /// `CLIENT REPLY OFF`: replies stop, starting with this command's.
+    ReplyOff,
+    /// `CLIENT REPLY SKIP`: neither this command nor the next one is answered.
+    ReplySkip,
+    /// `CLIENT TRACKING ON`: the upstream tracks the keys read and sends invalidations.
+    TrackingOn,
+    /// `CLIENT TRACKING OFF`: the upstream stops tracking keys.
+    TrackingOff,
+}
+
+/// A kind of pub/sub subscription. The server keeps a separate table for each kind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SubscriptionKind {
+    /// `SUBSCRIBE`
+    Plain,
+    /// `PSUBSCRIBE`
+    Pattern,
+    /// `SSUBSCRIBE`
+    Shard,
+}

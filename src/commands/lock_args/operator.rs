@@ -1,0 +1,103 @@
+//! Parses the arguments of the operator commands `LOCK.LIST`, `LOCK.SLOWLOG` and `LOCK.CONFIG`.
+
+use std::sync::Arc;
+
+use super::values::{parse_count, parse_unsigned, set_once, syntax_error, unknown_subcommand_error, wrong_arity_error};
+
+/// The arguments of `LOCK.LIST`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ListArgs {
+    /// The upstream `SCAN` cursor; 0 starts a new iteration.
+    pub cursor: u64,
+    /// Returns only keys that match this glob.
+    pub pattern: Option<Arc<[u8]>>,
+    /// The approximate number of keys to scan; `None` selects the default.
+    pub count: Option<u64>,
+    /// Returns only locks of this owner. Not an `OwnerId`, because the value of a `SET NX` lock can contain any byte.
+    pub owner: Option<Arc<[u8]>>,
+}
+
+impl ListArgs {
+    /// Parses `cursor [MATCH glob] [COUNT n] [OWNER owner]`.
+    pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
+        let cursor = parse_unsigned(args[0]).ok_or("ERR invalid cursor")?;
+        let (mut pattern, mut count_option, mut owner) = (None, None, None);
+        let mut remaining = args[1..].iter();
+        while let Some(keyword) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));
+            match keyword.to_ascii_lowercase().as_slice() {
+                b"match" => set_once(&mut pattern, keyword, Ok(value()?.into()))?,
+                b"count" => set_once(&mut count_option, keyword, parse_count(value()?))?,
+                b"owner" => set_once(&mut owner, keyword, Ok(value()?.into()))?,
+                _ => return Err(syntax_error(keyword)),
+            }
+        }
+        Ok(ListArgs { cursor, pattern, count: count_option, owner })
+    }
+}
+
+/// The subcommand of `LOCK.SLOWLOG`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SlowLogArgs {
+    /// `GET [count]` returns the `count` slowest entries; `None` for all.
+    Get(Option<u64>),
+    Reset,
+    Len,
+}
+
+/// The default count for `LOCK.SLOWLOG GET`, the same as for `SLOWLOG GET`.
+const SLOWLOG_DEFAULT_COUNT: u64 = 10;
+
+impl SlowLogArgs {
+    /// Parses the subcommand and its arguments.
+    pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
+        match (args[0].to_ascii_lowercase().as_slice(), &args[1..]) {
+            (b"get", []) => Ok(SlowLogArgs::Get(Some(SLOWLOG_DEFAULT_COUNT))),
+            (b"get", [all]) if *all == b"-1" => Ok(SlowLogArgs::Get(None)),
+            (b"get", [max_entries]) => {
+                let max_entries =
+                    parse_unsigned(max_entries).ok_or("ERR count should be greater than or equal to -1")?;
+                Ok(SlowLogArgs::Get(Some(max_entries)))
+            }
+            (b"reset", []) => Ok(SlowLogArgs::Reset),
+            (b"len", []) => Ok(SlowLogArgs::Len),
+            (keyword @ (b"get" | b"reset" | b"len"), _) => {
+                Err(wrong_arity_error(&[b"lock.slowlog|", keyword].concat()))
+            }
+            _ => Err(unknown_subcommand_error(args[0])),
+        }
+    }
+}
+
+/// The subcommand of `LOCK.CONFIG`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ConfigArgs {
+    /// `GET glob [glob …]`
+    Get(Vec<Vec<u8>>),
+    /// `SET name value [name value …]`
+    Set(Vec<(String, String)>),
+    /// `SETALL name value [name value …]`, which applies to all nodes.
+    SetAll(Vec<(String, String)>),
+}
+
+impl ConfigArgs {
+    /// Parses the subcommand and its arguments.
+    pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
+        match (args[0].to_ascii_lowercase().as_slice(), &args[1..]) {
+            (b"get", globs) if !globs.is_empty() => {
+                Ok(ConfigArgs::Get(globs.iter().map(|glob| glob.to_ascii_lowercase()).collect()))
+            }
+            (keyword @ (b"set" | b"setall"), pairs) if !pairs.is_empty() && pairs.len() % 2 == 0 => {
+                let text =
+                    |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "ERR the argument is not valid UTF-8");
+                let pair = |pair: &[&[u8]]| Ok((text(pair[0])?.to_ascii_lowercase(), text(pair[1])?));
+                let pairs = pairs.chunks_exact(2).map(pair).collect::<Result<_, String>>()?;
+                Ok(if keyword == b"set" { ConfigArgs::Set(pairs) } else { ConfigArgs::SetAll(pairs) })
+            }
+            (keyword @ (b"get" | b"set" | b"setall"), _) => {
+                Err(wrong_arity_error(&[b"lock.config|", keyword].concat()))
+            }
+            _ => Err(unknown_subcommand_error(args[0])),
+        }
+    }
+}

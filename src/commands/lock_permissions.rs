@@ -1,0 +1,101 @@
+//! Permissions for administrative `LOCK.*` commands when Lockgate has no users of its own. The upstream decides: Lockgate sends it a
+//! comparable Redis command as a probe, under the client's identity.
+
+use super::lock_args::{ConfigArgs, LockCommand, LockRequest, SlowLogArgs};
+
+/// An upstream permission that a client needs in order to run a `LOCK.*` command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RequiredPermission {
+    /// The command name as written in an ACL rule.
+    pub permission: &'static str,
+    /// The command sent upstream to test the permission.
+    pub probe: &'static [&'static str],
+    /// Whether the probe has a side effect, so that it must only be queued in a transaction that is then discarded.
+    pub has_effect: bool,
+}
+
+const fn permission_with_probe(permission: &'static str, probe: &'static [&'static str]) -> RequiredPermission {
+    RequiredPermission { permission, probe, has_effect: false }
+}
+
+const INFO: RequiredPermission = permission_with_probe("info", &["INFO", "lockgate"]);
+const SLOWLOG_GET: RequiredPermission = permission_with_probe("slowlog|get", &["SLOWLOG", "GET", "0"]);
+const SLOWLOG_LEN: RequiredPermission = permission_with_probe("slowlog|len", &["SLOWLOG", "LEN"]);
+const SLOWLOG_RESET: RequiredPermission =
+    RequiredPermission { has_effect: true, ..permission_with_probe("slowlog|reset", &["SLOWLOG", "RESET"]) };
+const CONFIG_GET: RequiredPermission = permission_with_probe("config|get", &["CONFIG", "GET", "lockgate"]);
+// No server has a `lockgate` parameter, so this probe changes nothing.
+const CONFIG_SET: RequiredPermission = permission_with_probe("config|set", &["CONFIG", "SET", "lockgate", ""]);
+
+/// The upstream permission that `request` needs. `None` if the upstream already checks its keys, or it reveals nothing.
+pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> {
+    let command = match request {
+        LockRequest::Config(ConfigArgs::Get(_)) => return Some(CONFIG_GET),
+        LockRequest::Config(ConfigArgs::Set(_) | ConfigArgs::SetAll(_)) => return Some(CONFIG_SET),
+        LockRequest::Guard(_) | LockRequest::Help => return None,
+        LockRequest::Engine(command) => command,
+    };
+    match command {
+        LockCommand::Force { .. } | LockCommand::Cleanup => Some(CONFIG_SET),
+        LockCommand::Stats | LockCommand::Health | LockCommand::Nodes => Some(INFO),
+        LockCommand::Graph | LockCommand::Deadlocks { .. } => Some(SLOWLOG_GET),
+        LockCommand::SlowLog(SlowLogArgs::Get(_)) => Some(SLOWLOG_GET),
+        LockCommand::SlowLog(SlowLogArgs::Len) => Some(SLOWLOG_LEN),
+        LockCommand::SlowLog(SlowLogArgs::Reset) => Some(SLOWLOG_RESET),
+        LockCommand::Acquire(_)
+        | LockCommand::Release { .. }
+        | LockCommand::Extend { .. }
+        | LockCommand::Transfer(_)
+        | LockCommand::Info { .. }
+        | LockCommand::Position { .. }
+        | LockCommand::Cancel { .. }
+        | LockCommand::Promote { .. }
+        | LockCommand::Queue { .. }
+        | LockCommand::List(_)
+        | LockCommand::AcquireAll(_)
+        | LockCommand::ReleaseAll { .. } => None,
+    }
+}
+
+impl RequiredPermission {
+    /// Whether this is the `INFO` permission, which covers read-only status commands.
+    pub fn is_info_permission(&self) -> bool {
+        self.permission == INFO.permission
+    }
+
+    /// Interprets the upstream's reply to the probe. Returns the error text for the client, without `-`, or `None` if the command is
+    /// permitted.
+    pub fn denial_error(&self, name: &[u8], probe_reply: &[u8]) -> Option<Vec<u8>> {
+        let line = probe_reply.strip_prefix(b"-")?;
+        if line.starts_with(b"NOPERM") {
+            let RequiredPermission { permission, .. } = self;
+            let name = String::from_utf8_lossy(name).to_ascii_uppercase();
+            let message = format!(
+                "NOPERM {name} needs the permission to run '{permission}' on the upstream; grant it to this user there (ACL SETUSER \
+                 user +{permission})"
+            );
+            return Some(message.into_bytes());
+        }
+        // `ERR` counts as permitted: the probe's parameter is unknown, or the command is disabled for everyone and so has no ACL to apply.
+        (!line.starts_with(b"ERR ")).then(|| line.trim_ascii_end().to_vec())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_denial_names_the_command_and_the_missing_permission() {
+        let message = CONFIG_SET.denial_error(b"lock.force", b"-NOPERM no\r\n").expect("refused");
+        let message = String::from_utf8(message).expect("text");
+        assert!(
+            message.starts_with("NOPERM LOCK.FORCE needs the permission to run 'config|set' on the upstream"),
+            "{message}"
+        );
+        assert_eq!(CONFIG_SET.denial_error(b"lock.force", b"-ERR Unknown option\r\n"), None);
+        assert_eq!(INFO.denial_error(b"lock.stats", b"$0\r\n\r\n"), None);
+        assert_eq!(INFO.denial_error(b"lock.stats", b"-BUSY a script\r\n"), Some(b"BUSY a script".to_vec()));
+        assert_eq!(INFO.denial_error(b"lock.stats", b"-NOAUTH no\r\n"), Some(b"NOAUTH no".to_vec()));
+    }
+}

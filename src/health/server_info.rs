@@ -1,0 +1,127 @@
+//! Parses the health-related fields of a server's `INFO` reply.
+
+/// A replica whose last acknowledgement is this many seconds old counts as lagging: a failover to it would lose writes.
+const LAG_MAX_S: u64 = 10;
+
+/// The `INFO` fields that affect the health score.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServerInfo {
+    /// The server's product name and version.
+    pub server: String,
+    /// Memory in use, in bytes.
+    pub memory_used_bytes: u64,
+    /// `maxmemory` in bytes; 0 means no limit.
+    pub memory_max_bytes: u64,
+    /// `maxmemory-policy`
+    pub eviction_policy: String,
+    /// `master` or `slave`.
+    pub role: String,
+    /// Connected replicas.
+    pub replicas: u64,
+    /// Connected replicas that are lagging or still synchronizing.
+    pub replicas_behind: u64,
+    /// The server is still loading its data.
+    pub loading: bool,
+    /// The last snapshot succeeded, or none was attempted.
+    pub snapshot_ok: bool,
+    /// Changes since the last snapshot.
+    pub unsaved_changes: u64,
+    /// The append-only file is enabled.
+    pub aof_enabled: bool,
+    /// The last write to the append-only file succeeded.
+    pub aof_write_ok: bool,
+    /// Connected clients.
+    pub clients: u64,
+    /// `maxclients`; 0 if the server does not report it.
+    pub max_clients: u64,
+}
+
+impl ServerInfo {
+    /// Parses the reply to `INFO`.
+    pub fn parse(info: &str) -> Self {
+        let mut parsed = ServerInfo { snapshot_ok: true, aof_write_ok: true, ..ServerInfo::default() };
+        let (mut product, mut version, mut backups) = ("Redis", "", 0);
+        for (name, value) in info.lines().filter_map(|line| line.trim_end().split_once(':')) {
+            let number = || value.parse().unwrap_or(0);
+            match name {
+                "redis_version" if version.is_empty() => version = value,
+                "valkey_version" => (product, version) = ("Valkey", value),
+                "used_memory" => parsed.memory_used_bytes = number(),
+                "maxmemory" => parsed.memory_max_bytes = number(),
+                "maxmemory_policy" => value.clone_into(&mut parsed.eviction_policy),
+                "role" => value.clone_into(&mut parsed.role),
+                "connected_slaves" => parsed.replicas = number(),
+                _ if is_backup(name, value) => backups += 1,
+                _ if is_replica_behind(name, value) => parsed.replicas_behind += 1,
+                "loading" => parsed.loading = value == "1",
+                "rdb_last_bgsave_status" => parsed.snapshot_ok = value == "ok",
+                "rdb_changes_since_last_save" => parsed.unsaved_changes = number(),
+                "aof_enabled" => parsed.aof_enabled = value == "1",
+                "aof_last_write_status" => parsed.aof_write_ok = value == "ok",
+                "connected_clients" => parsed.clients = number(),
+                "maxclients" => parsed.max_clients = number(),
+                _ => {}
+            }
+        }
+        parsed.replicas = parsed.replicas.saturating_sub(backups);
+        if !version.is_empty() {
+            parsed.server = format!("{product} {version}");
+        }
+        parsed
+    }
+
+    /// The state of the append-only file: `ok`, `failing` or `off`.
+    pub fn aof_status(&self) -> &'static str {
+        match (self.aof_enabled, self.aof_write_ok) {
+            (_, false) => "failing",
+            (true, true) => "ok",
+            (false, true) => "off",
+        }
+    }
+
+    /// The state of snapshots: `ok` or `failing`.
+    pub fn snapshot_status(&self) -> &'static str {
+        if self.snapshot_ok { "ok" } else { "failing" }
+    }
+
+    /// The fraction of `maxmemory` in use; `None` if there is no limit.
+    pub fn memory_fraction(&self) -> Option<f64> {
+        (self.memory_max_bytes > 0).then(|| self.memory_used_bytes as f64 / self.memory_max_bytes as f64)
+    }
+}
+
+/// The server lists `redis-cli --rdb` as a replica with port 0. Counting it would report a lost replica after every backup.
+fn is_backup(name: &str, value: &str) -> bool {
+    name.starts_with("slave") && value.split(',').any(|field| field == "port=0")
+}
+
+/// Whether an `INFO` line like `slave0:ip=…,port=…,state=online,offset=…,lag=0` shows a replica that is in a full sync or lagging.
+fn is_replica_behind(name: &str, value: &str) -> bool {
+    let is_replica = name.strip_prefix("slave").is_some_and(|number| number.parse::<u32>().is_ok());
+    let field = |wanted: &str| value.split(',').find_map(|field| field.strip_prefix(wanted)?.strip_prefix('='));
+    let is_lagging = || field("lag").and_then(|lag| lag.parse().ok()).is_some_and(|lag: u64| lag >= LAG_MAX_S);
+    is_replica && (field("state").is_some_and(|state| state != "online") || is_lagging())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn health_fields_are_parsed_from_info() {
+        let parsed = ServerInfo::parse(
+            "# Server\r\nredis_version:7.2.4\r\nvalkey_version:9.1.0\r\n# Clients\r\nconnected_clients:7\r\nmaxclients:10000\r\n\
+             used_memory:900\r\nmaxmemory:1000\r\nmaxmemory_policy:allkeys-lru\r\nloading:0\r\nrdb_last_bgsave_status:err\r\n\
+             aof_enabled:1\r\naof_last_write_status:ok\r\nrole:master\r\nconnected_slaves:4\r\n\
+             slave0:ip=10.0.0.2,port=6379,state=online,offset=7,lag=1\r\nslave1:ip=10.0.0.3,port=6379,state=online,offset=2,lag=47\r\n\
+             slave2:ip=10.0.0.4,port=6379,state=wait_bgsave,offset=0,lag=0\r\nslave_repl_offset:9\r\n",
+        );
+        assert_eq!((parsed.server.as_str(), parsed.role.as_str(), parsed.replicas), ("Valkey 9.1.0", "master", 4));
+        assert_eq!(parsed.replicas_behind, 2);
+        assert_eq!(
+            (parsed.memory_fraction(), parsed.snapshot_ok, parsed.aof_write_ok, parsed.aof_enabled),
+            (Some(0.9), false, true, true)
+        );
+        assert_eq!(ServerInfo::parse("").memory_fraction(), None);
+    }
+}

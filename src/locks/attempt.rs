@@ -1,0 +1,294 @@
+//! Sends a call's attempt (its acquire script) and handles the reply, which grants, queues or ends the call.
+
+use std::sync::Arc;
+
+use super::event::{
+    AcquireRequest, AcquireResult, Action, Actor, AttemptOutcome, Grant, LocalCallRef, RankInput, SentScript,
+};
+use super::rank::QueuePosition;
+use super::state::{Call, QueuedState, Stage, WaitState, backoff_ms};
+use super::wait_queue::WaitQueue;
+use crate::domain::{CallId, MonotonicTime};
+use crate::testing::injected_bug;
+
+/// Maximum attempts of a non-waiting call whose replies are lost. Each attempt can take the whole reply timeout.
+pub(super) const MAX_LOST_ATTEMPTS: u32 = 2;
+
+impl WaitQueue {
+    /// A new call replaces the actor's older ones only after its attempt has returned, because its client may lack access to the key.
+    pub(super) fn on_acquire(&mut self, request: AcquireRequest, now: MonotonicTime, actions: &mut Vec<Action>) {
+        let id = request.call;
+        self.calls.insert(request, now);
+        if !self.calls[id].is_deferred() {
+            self.send_attempt(id, now, actions);
+        }
+    }
+
+    pub(super) fn on_retry(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+        let Some(call) = self.calls.get(id).filter(|call| !call.has_attempt_in_flight()) else { return };
+        if matches!(call.stage, Stage::Attempting { .. } | Stage::Waiting(QueuedState { must_repeat: true, .. })) {
+            self.send_attempt(id, now, actions);
+        }
+    }
+
+    fn send_attempt(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+        if !self.calls.begin_attempt(id, self.key.free_count(), now) {
+            return;
+        }
+        let call = &self.calls[id];
+        let actor = call.request.actor.clone();
+        // If there is no position to inherit, the script takes the arrival time from the upstream's clock.
+        let position =
+            self.queued_position(&actor).or_else(|| self.reserved_positions.get(&actor, now)).or(call.request.position);
+        let rank_input = RankInput {
+            first_call: position.map_or(id, |position| position.first_call),
+            arrival_us: position.map(|position| position.arrival_us),
+            promote_after_us: self.settings.promote_after_us,
+            may_queue: call.may_queue(),
+            claim_ms: call.claim_ms(&self.settings),
+        };
+        let grant_step = self.grant_step_excluding(Some(&actor), now);
+        if rank_input.may_queue {
+            self.registration.on_attempt_sent(id, now);
+        }
+        actions.push(Action::SendAttempt { call: id, rank_input, grant_step });
+    }
+
+    pub(super) fn on_attempt_reply(
+        &mut self,
+        id: CallId,
+        sent: SentScript,
+        outcome: AttemptOutcome,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
+        let (sent_at, free_count_at_send) = self.calls.end_attempt(id);
+        let would_register = self.registration.on_attempt_returned(id, sent_at);
+        let actor = self.calls[id].request.actor.clone();
+        match outcome {
+            AttemptOutcome::Granted { grant, registered } => {
+                if let Some(registered) = registered {
+                    self.record_registration(registered, &sent);
+                }
+                self.on_attempt_granted(id, grant, true, now, actions);
+            }
+            // This call's client has disconnected, and the call repeated a grant to the owner's older call, which is still waiting for the
+            // reply that reports it. The new value belongs to that older call.
+            AttemptOutcome::Repeated { grant, local_call: Some(local_call), .. }
+                if !self.calls[id].is_pending() && local_call.call != id && self.is_blocked(local_call.call) =>
+            {
+                // The value names this call, so mark the call as granted for the value to count as reported.
+                self.calls[id].stage = Stage::Granted(grant.fence);
+                self.grant_to_waiter(local_call.call, grant, !local_call.is_repeat, now, actions);
+            }
+            AttemptOutcome::Repeated { grant, previous_value, was_claim, local_call } => {
+                let is_new = was_claim
+                    || self.calls[id].unreported.matches_value(&previous_value)
+                    || local_call.is_some_and(|local_call| self.is_unreported(local_call))
+                    || self.is_undoing(&previous_value);
+                self.on_attempt_granted(id, grant, is_new, now, actions);
+            }
+            AttemptOutcome::HandedOver { recipient, registered, arrival_us } => {
+                self.record_registration(registered, &sent);
+                self.record_hand_over(recipient, now, actions);
+                self.on_attempt_refused(id, arrival_us, free_count_at_send, now, actions);
+            }
+            AttemptOutcome::Refused { observed_lock, registered, arrival_us } => {
+                // A refused attempt registers only its own call. Another call's entry, and its rank, is reported by that call's script.
+                let is_other_call = |call: CallId| call != id && self.calls.get(call).is_some();
+                if let Some(registered) = registered.filter(|registered| !registered.is_some_and(is_other_call)) {
+                    self.record_registration(registered, &sent);
+                }
+                self.key.record_lease_from_attempt(observed_lock.remaining_ms, now);
+                self.record_holder(&observed_lock, now, actions);
+                self.on_attempt_refused(id, arrival_us, free_count_at_send, now, actions);
+            }
+            AttemptOutcome::NotSet => self.reject(id, AcquireResult::NotGranted, now, actions),
+            AttemptOutcome::Failed { error, is_temporary } if is_temporary && self.calls[id].request.may_wait => {
+                self.on_attempt_failed(id, false, error, now, actions);
+            }
+            AttemptOutcome::Failed { error, .. } => self.reject(id, AcquireResult::Failed(error), now, actions),
+            AttemptOutcome::NotSent(reason) => self.on_attempt_failed(id, false, reason, now, actions),
+            AttemptOutcome::ReplyLost(reason) => {
+                // The call may have timed out since, so use the flag from when the attempt was sent.
+                if would_register {
+                    self.registration.invalidate();
+                }
+                self.record_lost_reply(&sent, now);
+                self.on_attempt_failed(id, true, reason, now, actions);
+            }
+        }
+        self.calls.unpin(sent.offered);
+        actions.extend(self.calls.find(&actor, Call::is_deferred).map(Action::ResumeAttempt));
+        self.calls.remove_if_finished(id);
+    }
+
+    /// Handles an attempt that found the key free, or held by the same owner.
+    fn on_attempt_granted(
+        &mut self,
+        id: CallId,
+        grant: Grant,
+        is_new: bool,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
+        self.calls[id].unreported.take_pending();
+        let call = &self.calls[id];
+        self.key.record_grant(call.request.value_spec.lease_ms(), now);
+        if call.is_pending() {
+            self.supersede_older(id, now, actions);
+            self.end_call(id, Stage::Granted(grant.fence), now);
+            actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
+            return;
+        }
+        // A check of the key may have answered a queued call while its attempt was in flight.
+        let is_reported = matches!(call.stage, Stage::Granted(fence) if fence == grant.fence);
+        if !is_new || is_reported || call.is_set_nx() {
+            return;
+        }
+        // No client knows of this grant. It goes to the owner's newer call if there is one, otherwise to the next waiter.
+        match self.calls.find(&call.request.actor, Call::is_attempting) {
+            Some(newer) => self.calls[newer].unreported.inherit(grant),
+            None => self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now),
+        }
+    }
+
+    fn on_attempt_refused(
+        &mut self,
+        id: CallId,
+        arrival_us: u64,
+        free_count_at_send: u64,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
+        // The call has been removed if it was queued and the same reply showed its grant.
+        let Some(call) = self.calls.get_mut(id) else { return };
+        call.unreported.clear_on_refusal();
+        let was_released = call.arrival.record_refusal(arrival_us);
+        let own_position = call.request.position.unwrap_or(QueuePosition { arrival_us, first_call: id });
+        match &mut call.stage {
+            Stage::Ended { reserves_position: true } if call.request.may_wait && !was_released => {
+                let actor = call.request.actor.clone();
+                if self.calls.queued(&actor).is_none() {
+                    let position = self.reserved_positions.take(&actor, now).unwrap_or(own_position);
+                    self.reserved_positions.reserve(actor, position, &self.settings, now);
+                }
+            }
+            Stage::Granted(_) if injected_bug("requeue-granted-call") => {
+                self.join_queue(id, own_position, free_count_at_send, now, actions)
+            }
+            Stage::Ended { .. } | Stage::Granted(_) => {}
+            // The hold that the call tried to repeat has ended. The call keeps its position.
+            Stage::Waiting(_) => self.end_wait_if_overdue(id, now, actions),
+            Stage::Attempting { .. } if was_released => self.reject(id, AcquireResult::NotGranted, now, actions),
+            Stage::Attempting { owner_was_granted, .. } if *owner_was_granted => {
+                *owner_was_granted = false;
+                actions.push(Action::RetryLater { call: id, after_ms: 0 });
+            }
+            Stage::Attempting { .. } => self.join_queue(id, own_position, free_count_at_send, now, actions),
+        }
+    }
+
+    /// Queues a refused call if it may wait and there is room; otherwise answers it.
+    fn join_queue(
+        &mut self,
+        id: CallId,
+        own_position: QueuePosition,
+        free_count_at_send: u64,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
+        let AcquireRequest { may_wait, max_waiters_override, .. } = self.calls[id].request;
+        let actor = self.calls[id].request.actor.clone();
+        let reserved = self.calls.queued(&actor).and_then(|older| self.calls[older].take_reserved_claim());
+        let inherited = self.supersede_older(id, now, actions).or_else(|| self.reserved_positions.take(&actor, now));
+        let waiting = self.ranked_waiters.len();
+        if !self.calls[id].may_queue() {
+            self.reject(id, AcquireResult::NotGranted, now, actions);
+            if let Some(position) = inherited {
+                // A call without a wait does not cost the owner its position.
+                self.reserved_positions.reserve(actor, position, &self.settings, now);
+            }
+        } else if waiting
+            >= max_waiters_override.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(self.settings.max_waiters)
+        {
+            self.reject(
+                id,
+                if may_wait { AcquireResult::QueueFull { waiting } } else { AcquireResult::NotGranted },
+                now,
+                actions,
+            );
+        } else {
+            let position = inherited.unwrap_or(own_position);
+            self.calls[id].stage =
+                Stage::Waiting(QueuedState { position, state: WaitState::Blocked, must_repeat: false });
+            self.enqueue(id);
+            if free_count_at_send != self.key.free_count() {
+                self.pacing.request_check();
+            }
+            match reserved {
+                Some(value) => self.jobs.schedule_confirmation(id, value),
+                None if !may_wait => self.issue_ticket(id, now, actions),
+                None => {}
+            }
+        }
+    }
+
+    /// Answers the actor's older calls with nil and returns their queue position.
+    fn supersede_older(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) -> Option<QueuePosition> {
+        let actor = &self.calls[id].request.actor;
+        let position = self.queued_position(actor);
+        for older in self.calls.pending(actor).into_iter().take_while(|older| *older != id) {
+            self.reject(older, AcquireResult::NotGranted, now, actions);
+        }
+        position
+    }
+
+    /// Handles an attempt that was neither granted nor refused. A call that may wait retries until its deadline. Any other call retries
+    /// only to learn the outcome of a lost attempt.
+    fn on_attempt_failed(
+        &mut self,
+        id: CallId,
+        was_lost: bool,
+        reason: Arc<str>,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
+        let call = &mut self.calls[id];
+        if was_lost {
+            call.unreported.mark_reply_lost();
+        }
+        match call.stage {
+            Stage::Granted(_) | Stage::Ended { .. } => self.clean_up_after(id, now),
+            Stage::Waiting(_) => {
+                // The call stays queued. A check will show whether it has repeated its owner's hold.
+                self.pacing.request_check();
+                self.end_wait_if_overdue(id, now, actions);
+            }
+            Stage::Attempting { attempts, ref mut last_error, .. } => {
+                *last_error = Some(reason.clone());
+                // The value of a SET NX does not name its call, so a retry cannot reveal the outcome.
+                let is_unknowable = was_lost && call.is_set_nx();
+                let wants_retry =
+                    call.request.may_wait || (call.unreported.is_reply_lost() && attempts < MAX_LOST_ATTEMPTS);
+                if wants_retry && !is_unknowable {
+                    actions.push(Action::RetryLater { call: id, after_ms: backoff_ms(&self.settings, attempts, id.0) });
+                } else {
+                    let answer = call.no_reply_result(reason);
+                    self.reject(id, answer, now, actions);
+                }
+            }
+        }
+    }
+
+    fn queued_position(&self, actor: &Actor) -> Option<QueuePosition> {
+        self.calls[self.calls.queued(actor)?].position()
+    }
+
+    /// Whether no client has received the fence of the value that names this call.
+    fn is_unreported(&self, named: LocalCallRef) -> bool {
+        let call = self.calls.get(named.call);
+        !named.is_repeat
+            && call.is_some_and(|call| !matches!(call.stage, Stage::Granted(fence) if fence == named.fence))
+    }
+}

@@ -1,0 +1,160 @@
+//! The ways in which a call ends without the lock, and the cleanup after any call.
+
+use std::sync::Arc;
+
+use super::event::{AcquireResult, Action, Actor};
+use super::state::{Call, ReservedPositions, Stage, WaitState};
+use super::wait_queue::WaitQueue;
+use crate::domain::{CallId, MonotonicTime, OwnerId};
+use crate::testing::injected_bug;
+
+impl WaitQueue {
+    /// If a script is in flight for the call, its reply decides the result. A wait shorter than a round trip therefore acts like no wait.
+    pub(super) fn on_timeout(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+        let awaits_confirmation = self.awaits_confirmation(id);
+        let Some(call) = self.calls.get_mut(id) else { return };
+        let (has_attempt_in_flight, is_deferred) = (call.has_attempt_in_flight(), call.is_deferred());
+        match &mut call.stage {
+            Stage::Waiting(in_queue) if awaits_confirmation || has_attempt_in_flight => {
+                if matches!(in_queue.state, WaitState::Blocked) {
+                    in_queue.state = WaitState::Overdue;
+                }
+            }
+            Stage::Attempting { .. } if has_attempt_in_flight => call.request.may_wait = false,
+            Stage::Attempting { last_error, .. } if !is_deferred => {
+                let reason = last_error.take().unwrap_or_else(|| "it did not answer while the call waited".into());
+                let answer = call.no_reply_result(reason);
+                self.reject(id, answer, now, actions);
+            }
+            _ => self.end_wait(id, now, actions),
+        }
+    }
+
+    /// Answers nil to a call whose wait is over. A queued poller keeps its position with a ticket.
+    fn end_wait(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+        if self.is_blocked(id) && self.calls[id].request.ticket_ms > 0 {
+            self.calls[id].request.may_wait = false;
+            self.issue_ticket(id, now, actions);
+        } else {
+            self.reject(id, AcquireResult::NotGranted, now, actions);
+        }
+    }
+
+    /// Answers a queued call that was only waiting for the outcome of a script, unless another confirmation is pending for it.
+    pub(super) fn end_wait_if_overdue(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+        let call = &self.calls[id];
+        if self.is_blocked(id) && (call.is_overdue() || !call.request.may_wait) && !self.jobs.is_confirming(id) {
+            self.end_wait(id, now, actions);
+        }
+    }
+
+    pub(super) fn on_disconnect(&mut self, id: CallId, now: MonotonicTime) {
+        let Some(call) = self.calls.get(id).filter(|call| call.is_pending()) else { return };
+        if let Some(position) = call.position().or(call.request.position).filter(|_| call.request.may_wait) {
+            self.reserved_positions.reserve(call.request.actor.clone(), position, &self.settings, now);
+        }
+        self.end_call(id, Stage::Ended { reserves_position: true }, now);
+    }
+
+    /// Aborts a deadlock victim, unless it is about to get the lock. A `SET NX` only ends its wait early, because a ticket blocks no
+    /// client.
+    pub(super) fn on_abort(&mut self, id: CallId, error: Arc<str>, now: MonotonicTime, actions: &mut Vec<Action>) {
+        if !self.is_waiting(id) {
+            return;
+        }
+        if self.calls[id].is_set_nx() {
+            self.end_wait(id, now, actions);
+        } else {
+            self.reject(id, AcquireResult::Failed(error), now, actions);
+        }
+    }
+
+    pub(super) fn on_cancel(&mut self, owner: &[u8], now: MonotonicTime, actions: &mut Vec<Action>) {
+        if let Some(actor) = OwnerId::new(owner).map(Actor::Owner).filter(|actor| self.calls.has_actor(actor)) {
+            return self.end_calls_of(&actor, now, actions);
+        }
+        // The confirmation of a SET NX cannot be undone.
+        if let Some(id) = self.find_waiter(owner).filter(|id| !self.jobs.is_confirming(*id)) {
+            self.reject(id, AcquireResult::NotGranted, now, actions);
+        }
+    }
+
+    /// Ends the owner's calls that arrived before the release, by the upstream's clock.
+    pub(super) fn on_release_elsewhere(
+        &mut self,
+        owner: OwnerId,
+        at_us: u64,
+        now: MonotonicTime,
+        actions: &mut Vec<Action>,
+    ) {
+        let actor = Actor::Owner(owner);
+        self.reserved_positions.remove_up_to(&actor, at_us);
+        for id in self.calls.pending(&actor) {
+            if self.calls[id].arrival.record_release(at_us) {
+                self.reject(id, AcquireResult::NotGranted, now, actions);
+            }
+        }
+    }
+
+    pub(super) fn on_shutdown(&mut self, now: MonotonicTime, actions: &mut Vec<Action>) {
+        let is_waiter = |call: &&Call| call.is_pending() && (call.request.may_wait || call.has_ticket());
+        let mut waiting: Vec<CallId> = self.calls.iter().filter(is_waiter).map(|call| call.request.call).collect();
+        waiting.sort_unstable();
+        for id in waiting {
+            let call = &self.calls[id];
+            // The write of a SET NX cannot be undone, so the script in flight decides the result.
+            if call.is_set_nx() && !call.has_ticket() && (call.has_attempt_in_flight() || self.awaits_confirmation(id))
+            {
+                self.calls[id].request.ticket_ms = 0;
+                self.on_timeout(id, now, actions);
+            } else {
+                self.reject(id, AcquireResult::ShuttingDown, now, actions);
+            }
+        }
+        self.reserved_positions = ReservedPositions::default();
+    }
+
+    pub(super) fn end_calls_of(&mut self, actor: &Actor, now: MonotonicTime, actions: &mut Vec<Action>) {
+        self.reserved_positions.remove(actor);
+        for id in self.calls.pending(actor) {
+            self.reject(id, AcquireResult::NotGranted, now, actions);
+        }
+    }
+
+    /// Ends a pending call without the lock. Does nothing if the call has already ended.
+    pub(super) fn reject(&mut self, id: CallId, answer: AcquireResult, now: MonotonicTime, actions: &mut Vec<Action>) {
+        let Some(call) = self.calls.get(id).filter(|call| call.is_pending()) else { return };
+        // A poller was answered when it got its ticket.
+        if !call.has_ticket() || injected_bug("answer-poller-twice") {
+            actions.push(Action::Reply { call: id, answer });
+        }
+        self.end_call(id, Stage::Ended { reserves_position: false }, now);
+    }
+
+    /// Moves a pending call to its final stage.
+    pub(super) fn end_call(&mut self, id: CallId, stage: Stage, now: MonotonicTime) {
+        self.dequeue(id);
+        self.lost_replies.remove_unconfirmed(id);
+        let call = &mut self.calls[id];
+        if let Some(reserved) = call.take_reserved_claim() {
+            self.jobs.schedule_undo(reserved, call.claim_ms(&self.settings), now);
+        }
+        if !call.has_attempt_in_flight() {
+            self.clean_up_after(id, now);
+        }
+        self.calls.end(id, stage);
+        self.calls.remove_if_finished(id);
+    }
+
+    /// Undoes a grant that the call inherited, and schedules a check if one of its replies was lost.
+    pub(super) fn clean_up_after(&mut self, id: CallId, now: MonotonicTime) {
+        let call = &mut self.calls[id];
+        let (inherited, is_reply_lost) = call.unreported.take_pending();
+        if let Some(value) = inherited {
+            self.jobs.schedule_undo(value, call.undo_window_ms(&self.settings), now);
+        }
+        if is_reply_lost {
+            self.mark_unverified(id, now);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The fast path for a non-waiting call on a key that has no other calls on this node. The call's attempt decides the result, and no
+//! `WaitQueue` is created. As soon as another call is involved, the state is converted into an equivalent queue.
+
+use super::event::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantStep, RankInput};
+use super::wait_queue::{QueueSettings, WaitQueue};
+use crate::domain::{CallId, MonotonicTime};
+
+/// A fast-path call whose attempt is in flight.
+#[derive(Debug)]
+pub struct FastPathCall {
+    request: AcquireRequest,
+    started_at: MonotonicTime,
+    /// The ID that the queue gets if the call is converted into one.
+    queue_id: u64,
+}
+
+impl FastPathCall {
+    /// Returns `None` for a call that may have to be queued.
+    pub fn new(request: &AcquireRequest, queue_id: u64, now: MonotonicTime) -> Option<FastPathCall> {
+        let may_queue = request.may_wait || request.ticket_ms > 0 || request.position.is_some();
+        (!may_queue).then(|| FastPathCall { request: request.clone(), started_at: now, queue_id })
+    }
+
+    pub fn call(&self) -> CallId {
+        self.request.call
+    }
+
+    /// The arguments for the call's acquire script.
+    pub fn attempt_args(&self, settings: &QueueSettings) -> (RankInput, GrantStep) {
+        let rank_input = RankInput {
+            first_call: self.request.call,
+            arrival_us: None,
+            promote_after_us: settings.promote_after_us,
+            may_queue: false,
+            claim_ms: settings.claim_ms,
+        };
+        (
+            rank_input,
+            GrantStep {
+                sent_at: self.started_at,
+                attempts_known_until: self.started_at,
+                queue_id: self.queue_id,
+                ..GrantStep::default()
+            },
+        )
+    }
+
+    /// Converts the call into a queue in which its attempt is in flight. Used when another call touches the key.
+    pub fn into_queue(self, settings: QueueSettings) -> WaitQueue {
+        let mut queue = WaitQueue::with_id(settings, self.queue_id, self.started_at);
+        queue.step(Event::Acquire(self.request), self.started_at);
+        queue
+    }
+}
+
+impl AttemptOutcome {
+    /// The result of a fast-path call, if this outcome affects no other call. Otherwise returns the outcome, which a queue must handle.
+    pub fn into_fast_path_result(self) -> Result<AcquireResult, AttemptOutcome> {
+        match self {
+            AttemptOutcome::Granted { grant, registered: None } => Ok(AcquireResult::Granted { grant, is_new: true }),
+            AttemptOutcome::Refused { observed_lock, registered: None, .. } if observed_lock.local_call.is_none() => {
+                Ok(AcquireResult::NotGranted)
+            }
+            AttemptOutcome::NotSet => Ok(AcquireResult::NotGranted),
+            AttemptOutcome::Failed { error, .. } => Ok(AcquireResult::Failed(error)),
+            needs_queue => Err(needs_queue),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::{Fence, OwnerId, PriorityLevel};
+    use crate::locks::{Action, Actor, Grant, LocalCallRef, ObservedLock, ValueSpec};
+
+    const SETTINGS: QueueSettings = QueueSettings {
+        promote_after_us: 7,
+        max_waiters: 10,
+        position_reserved_ms: 5000,
+        poll_interval_ms: 1000,
+        retry_base_ms: 50,
+        retry_max_ms: 2000,
+        claim_ms: 900,
+        queue_key_ttl_ms: 1000,
+    };
+    const NOW: MonotonicTime = MonotonicTime(5_000_000);
+
+    fn request() -> AcquireRequest {
+        let owner = OwnerId::new(b"ann").expect("a plain name");
+        AcquireRequest {
+            call: CallId(3),
+            actor: Actor::Owner(owner.clone()),
+            value_spec: ValueSpec::Lock { owner, lease_ms: 1000, meta: b""[..].into() },
+            level: PriorityLevel::High,
+            may_wait: false,
+            ticket_ms: 0,
+            max_waiters_override: None,
+            position: None,
+            deadline: None,
+        }
+    }
+
+    fn observed_lock(local_call: Option<LocalCallRef>) -> ObservedLock {
+        ObservedLock { value: b"bob"[..].into(), remaining_ms: Some(9000), local_call, owner: None }
+    }
+
+    #[test]
+    fn fast_path_matches_a_queue_with_one_call() {
+        let grant = Grant { fence: Fence(7), value: b"ann\x1f7"[..].into() };
+        let outcomes = [
+            AttemptOutcome::Granted { grant, registered: None },
+            AttemptOutcome::Refused { observed_lock: observed_lock(None), registered: None, arrival_us: 1 },
+            AttemptOutcome::NotSet,
+            AttemptOutcome::Failed { error: "LOADING".into(), is_temporary: true },
+        ];
+        for outcome in outcomes {
+            let mut queue = WaitQueue::with_id(SETTINGS, 4, NOW);
+            let Some(Action::SendAttempt { rank_input, grant_step, .. }) =
+                queue.step(Event::Acquire(request()), NOW).pop()
+            else {
+                panic!("no attempt was sent");
+            };
+            let fast_call = FastPathCall::new(&request(), 4, NOW).expect("it does not wait");
+            assert_eq!(format!("{:?}", fast_call.attempt_args(&SETTINGS)), format!("{:?}", (rank_input, &grant_step)));
+            let event =
+                Event::AttemptReply { call: CallId(3), sent: grant_step.sent_script(), outcome: outcome.clone() };
+            let mut actions = queue.step(event, NOW.plus_ms(1));
+            let Some(Action::Reply { answer, .. }) = actions.pop() else { panic!("the call was not answered") };
+            assert!(actions.is_empty() && queue.is_idle() && !queue.needs_timer(), "nothing is left: {queue:?}");
+            assert_eq!(outcome.into_fast_path_result().ok(), Some(answer));
+        }
+    }
+
+    #[test]
+    fn outcomes_that_affect_other_calls_need_a_queue() {
+        let named = LocalCallRef { call: CallId(1), fence: Fence(7), is_repeat: false, is_claim: true };
+        for outcome in [
+            AttemptOutcome::Refused { observed_lock: observed_lock(Some(named)), registered: None, arrival_us: 1 },
+            AttemptOutcome::Refused { observed_lock: observed_lock(None), registered: Some(None), arrival_us: 1 },
+            AttemptOutcome::ReplyLost("it broke".into()),
+            AttemptOutcome::NotSent("it is away".into()),
+        ] {
+            assert!(outcome.into_fast_path_result().is_err());
+        }
+        let waiting_request = AcquireRequest { may_wait: true, ..request() };
+        assert!(FastPathCall::new(&waiting_request, 4, NOW).is_none());
+    }
+
+    #[test]
+    fn a_fast_path_call_converted_to_a_queue_is_answered_by_the_queue() {
+        let fast_call = FastPathCall::new(&request(), 4, NOW).expect("it does not wait");
+        let (_, grant_step) = fast_call.attempt_args(&SETTINGS);
+        let mut queue = fast_call.into_queue(SETTINGS);
+        assert_eq!(queue.id(), 4);
+        let actions = queue.step(
+            Event::AttemptReply { call: CallId(3), sent: grant_step.sent_script(), outcome: AttemptOutcome::NotSet },
+            NOW,
+        );
+        assert!(
+            matches!(actions[..], [Action::Reply { call: CallId(3), answer: AcquireResult::NotGranted }]),
+            "{actions:?}"
+        );
+    }
+}

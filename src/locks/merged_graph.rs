@@ -1,0 +1,180 @@
+//! Merges the waits reported by several nodes and finds cycles in them.
+
+use std::sync::Arc;
+
+use super::victim::{VictimCandidate, VictimPolicy, choose_victim};
+use super::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitId, WaitReport};
+use crate::domain::{FastMap, FastSet};
+use crate::text::escape;
+
+/// Names in a cycle's description are truncated to this many bytes.
+const MAX_NAME_BYTES: usize = 128;
+/// Maximum number of parties listed in a cycle's description.
+const MAX_LISTED_PARTIES: usize = 64;
+
+/// One step of a cycle: a wait, the hold that it waits for, and how that hold depends on the next wait.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CycleStep {
+    pub wait: Wait,
+    /// The holder of the awaited key.
+    pub holder: HeldBy,
+    /// Why the hold cannot end before the next wait does.
+    pub dependency: DependencyKind,
+}
+
+/// A cycle of waits. Two cycles are equal if all their edges are equal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cycle {
+    steps: Vec<CycleStep>,
+}
+
+/// The wait-for edges reported by all nodes.
+#[derive(Debug, Default)]
+pub struct MergedWaitGraph {
+    edges: FastMap<Hold, Vec<WaitEdge>>,
+    /// For each hold, the `(node, connection)` pairs that report having taken it.
+    taking_connections: FastMap<Hold, FastSet<(Arc<str>, u64)>>,
+}
+
+impl MergedWaitGraph {
+    /// Adds a node's report. If a wait is reported twice, the first report counts.
+    pub fn add_edges(&mut self, edges: Vec<WaitEdge>) {
+        for edge in edges {
+            let known = self.edges.entry(edge.hold.clone()).or_default();
+            if !known.iter().any(|other| (other.dependency, &other.to.wait.id) == (edge.dependency, &edge.to.wait.id)) {
+                known.push(edge);
+            }
+        }
+    }
+
+    /// Records that `connection` of `node` took a lock with the value of `hold` at some time.
+    pub fn record_taking_connection(&mut self, hold: Hold, node: Arc<str>, connection: u64) {
+        self.taking_connections.entry(hold).or_default().insert((node, connection));
+    }
+
+    /// The holds that the reported waits are waiting for.
+    pub fn holds(&self) -> FastSet<Hold> {
+        self.edges.values().flatten().filter_map(|edge| edge.to.awaited_hold()).collect()
+    }
+
+    /// The waits that some hold depends on. No other wait can be on a cycle.
+    pub fn waits(&self) -> FastSet<&WaitId> {
+        self.edges.values().flatten().map(|edge| &edge.to.wait.id).collect()
+    }
+
+    /// The edges from `hold` to the waits that it depends on. If connections on several nodes have written the same value, the current
+    /// holder is unknown and none of them counts.
+    fn edges_from<'a>(&'a self, hold: &Hold, waiter: &'a Wait) -> impl Iterator<Item = &'a WaitEdge> {
+        let edges = self.edges.get(hold).map(Vec::as_slice).unwrap_or_default();
+        let taker_count = self.taking_connections.get(hold).map_or(0, FastSet::len);
+        edges.iter().filter(move |edge| match edge.dependency {
+            // An owner does not wait for itself: its next call repeats the hold.
+            DependencyKind::OwnerWaits => waiter.owner.is_none() || waiter.owner != edge.to.wait.owner,
+            DependencyKind::SetNxConnection | DependencyKind::GrantConnection => taker_count == 1,
+            DependencyKind::PipelinedRelease => true,
+        })
+    }
+
+    /// A cycle through the wait `start`.
+    pub fn find_cycle(&self, start: &WaitReport) -> Option<Cycle> {
+        let mut visited: FastMap<&WaitId, (&WaitReport, &WaitReport, DependencyKind)> = FastMap::default();
+        let mut pending: Vec<&WaitReport> = vec![start];
+        while let Some(at) = pending.pop() {
+            let Some(hold) = at.awaited_hold() else { continue };
+            for edge in self.edges_from(&hold, &at.wait) {
+                if edge.to.wait.id == start.wait.id {
+                    return build_cycle(start, at, edge.dependency, &visited);
+                }
+                if !visited.contains_key(&edge.to.wait.id) {
+                    visited.insert(&edge.to.wait.id, (&edge.to, at, edge.dependency));
+                    pending.push(&edge.to);
+                }
+            }
+        }
+        None
+    }
+}
+
+/// Builds the cycle from the search path between `start` and `last`, whose awaited hold depends on `start`.
+fn build_cycle(
+    start: &WaitReport,
+    last: &WaitReport,
+    dependency: DependencyKind,
+    visited: &FastMap<&WaitId, (&WaitReport, &WaitReport, DependencyKind)>,
+) -> Option<Cycle> {
+    let (mut at, mut dependency) = (last, dependency);
+    let mut steps = Vec::new();
+    loop {
+        steps.push(CycleStep { wait: at.wait.clone(), holder: at.holder.clone()?, dependency });
+        if at.wait.id == start.wait.id {
+            break;
+        }
+        let (_, before, previous_dependency) = visited.get(&at.wait.id)?;
+        (at, dependency) = (before, *previous_dependency);
+    }
+    steps.reverse();
+    Some(Cycle::new(steps))
+}
+
+impl Cycle {
+    /// Normalizes the cycle, so that its starting point does not matter.
+    fn new(mut steps: Vec<CycleStep>) -> Self {
+        let first = steps.iter().enumerate().min_by_key(|(_, step)| step.wait.id.clone()).map_or(0, |(index, _)| index);
+        steps.rotate_left(first);
+        Cycle { steps }
+    }
+
+    pub fn steps(&self) -> &[CycleStep] {
+        &self.steps
+    }
+
+    /// The wait to abort. `locks` returns how many locks a party holds.
+    pub fn victim(&self, policy: VictimPolicy, locks: impl Fn(&Wait) -> u64) -> Option<&Wait> {
+        let before = self.steps.iter().cycle().skip(self.steps.len().saturating_sub(1));
+        let candidates = self.steps.iter().zip(before).map(|(step, before)| VictimCandidate {
+            id: step.wait.id.clone(),
+            is_set_nx: step.wait.owner.is_none(),
+            level: step.wait.level,
+            since_us: step.wait.since_us,
+            holds_since_ms: match &before.holder {
+                HeldBy::Owner { since_ms, .. } if before.dependency == DependencyKind::OwnerWaits => Some(*since_ms),
+                _ => None,
+            },
+            lock_count: locks(&step.wait),
+        });
+        let candidates: Vec<VictimCandidate> = candidates.collect();
+        choose_victim(&candidates, policy).map(|index| &self.steps[index].wait)
+    }
+
+    /// Describes the cycle, starting at the wait `first`: `a -> orders:1 -> b -> orders:2 -> a`. A connection is listed if a hold cannot
+    /// end because of the call that blocks that connection.
+    pub fn describe(&self, first: &WaitId) -> String {
+        let at = self.steps.iter().position(|step| step.wait.id == *first).unwrap_or(0);
+        let (until, from) = self.steps.split_at(at);
+        let mut parts: Vec<Arc<str>> = Vec::new();
+        let steps: Vec<&CycleStep> = from.iter().chain(until).collect();
+        for (index, step) in steps.iter().enumerate().take(MAX_LISTED_PARTIES) {
+            let next = &steps[(index + 1) % steps.len()].wait;
+            if index == 0 {
+                parts.push(display_name(&step.wait.display_name));
+            }
+            parts.push(display_name(&step.wait.key.name));
+            parts.push(display_name(step.holder.display_name()));
+            if step.dependency != DependencyKind::OwnerWaits {
+                parts.push(format!("connection {} of {}", next.connection, next.id.node).into());
+                parts.push(display_name(&next.display_name));
+            }
+        }
+        if steps.len() > MAX_LISTED_PARTIES {
+            parts.push(format!("({} more)", steps.len() - MAX_LISTED_PARTIES).into());
+            parts.push(display_name(&steps[0].wait.display_name));
+        }
+        parts.join(" -> ")
+    }
+}
+
+fn display_name(bytes: &[u8]) -> Arc<str> {
+    let truncated = &bytes[..bytes.len().min(MAX_NAME_BYTES)];
+    let ellipsis = if truncated.len() < bytes.len() { "…" } else { "" };
+    format!("{}{ellipsis}", escape(truncated)).into()
+}

@@ -1,0 +1,86 @@
+//! Queue positions: enqueueing, dequeueing, promotion, poll tickets, and the waiters that are offered to scripts.
+
+use std::sync::Arc;
+
+use super::event::{AcquireResult, Action, Actor, GrantStep, ValueSpec};
+use super::rank::QueuePosition;
+use super::state::Call;
+use super::wait_queue::WaitQueue;
+use crate::domain::{CallId, MonotonicTime, PriorityLevel};
+use crate::testing::injected_bug;
+
+/// Minimum length at which a `SET NX` value identifies its client on any connection. Many clients may share a shorter one ("1", "locked").
+pub const MIN_UNIQUE_VALUE_BYTES: usize = 16;
+
+/// An expiring ticket is extended by this much while its next poll is in flight, in ms.
+const TICKET_EXTENSION_MS: u64 = 100;
+
+impl WaitQueue {
+    /// The names and positions of the waiters that another node could recognize.
+    pub fn named_positions(&self) -> Vec<(Arc<[u8]>, QueuePosition)> {
+        let position = |call: &Call| match &call.request.value_spec {
+            ValueSpec::Lock { owner, .. } => Some((owner.as_bytes().into(), call.position()?)),
+            ValueSpec::SetNx { value, .. } if value.len() >= MIN_UNIQUE_VALUE_BYTES => {
+                Some((value.clone(), call.position()?))
+            }
+            ValueSpec::SetNx { .. } => None,
+        };
+        self.calls.iter().filter_map(position).collect()
+    }
+
+    /// The best-ranked waiter.
+    pub(super) fn best_waiter(&self) -> Option<CallId> {
+        self.ranked_waiters.nth(0).map(|(_, id)| id)
+    }
+
+    /// Offers a script the two best waiters other than `actor`. They stay pinned until its reply.
+    pub(super) fn grant_step_excluding(&mut self, actor: Option<&Actor>, now: MonotonicTime) -> GrantStep {
+        let offers = (0..).map_while(|before| self.ranked_waiters.nth(before)).filter_map(|(_, id)| {
+            let call = &mut self.calls[id];
+            if Some(&call.request.actor) == actor { None } else { call.pin_and_offer(&self.settings) }
+        });
+        self.registration.grant_step(offers.take(2).collect(), self.id, now)
+    }
+
+    pub(super) fn enqueue(&mut self, id: CallId) {
+        let rank = self.calls[id].rank(self.settings.promote_after_us).expect("only a waiting call is queued");
+        self.registration.on_queue_changed();
+        self.ranked_waiters.insert(rank, id);
+    }
+
+    /// Does nothing if the call is not queued.
+    pub(super) fn dequeue(&mut self, id: CallId) {
+        if let Some(rank) = self.calls[id].rank(self.settings.promote_after_us) {
+            self.registration.on_queue_changed();
+            let was_queued = self.ranked_waiters.remove(rank);
+            assert!(was_queued, "a queued call is missing from the rank tree");
+        }
+    }
+
+    pub(super) fn on_promote(&mut self, owner: &[u8], level: PriorityLevel) {
+        let Some(id) = self.find_waiter(owner) else { return };
+        self.dequeue(id);
+        self.calls[id].request.level = level;
+        self.enqueue(id);
+        // The upstream registration may name the right call with its old rank.
+        if !injected_bug("promotion-keeps-old-registration") {
+            self.registration.invalidate();
+        }
+        self.calls[id].rank_epoch = self.registration.epoch();
+    }
+
+    /// Refuses a queued poller and reserves its position for the next poll.
+    pub(super) fn issue_ticket(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+        self.calls.set_ticket(id, now.plus_ms(self.calls[id].request.ticket_ms));
+        actions.push(Action::Reply { call: id, answer: AcquireResult::NotGranted });
+    }
+
+    pub(super) fn expire_tickets(&mut self, now: MonotonicTime, actions: &mut Vec<Action>) {
+        while let Some((_, id)) = self.calls.next_ticket().filter(|(until, _)| *until <= now) {
+            match self.calls.find(&self.calls[id].request.actor, Call::is_attempting) {
+                Some(_) => self.calls.set_ticket(id, now.plus_ms(TICKET_EXTENSION_MS)),
+                None => self.reject(id, AcquireResult::NotGranted, now, actions),
+            }
+        }
+    }
+}

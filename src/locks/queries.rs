@@ -1,0 +1,185 @@
+//! Read-only queries on a wait queue.
+
+use std::sync::Arc;
+
+use super::event::Actor;
+use super::rank::Rank;
+use super::wait_queue::WaitQueue;
+use crate::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel};
+
+/// A waiter as listings show it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Waiter {
+    /// The rank among the waiters of all nodes.
+    pub rank: Rank,
+    /// The owner, or the value of a `SET NX`.
+    pub owner: Arc<[u8]>,
+    pub level: PriorityLevel,
+    pub waited_ms: u64,
+    /// The time until the waiter's deadline in ms, if it has one.
+    pub remaining_ms: Option<u64>,
+    pub meta: Arc<[u8]>,
+}
+
+impl WaitQueue {
+    /// The first `count` waiters, best first.
+    pub fn waiters(&self, count: usize, now: MonotonicTime) -> Vec<Waiter> {
+        let queued = (0..count).map_while(|before| self.ranked_waiters.nth(before));
+        let waiters = queued.map(|(rank, id)| {
+            let call = &self.calls[id];
+            let until = call.ticket_expiry().or(call.request.deadline);
+            Waiter {
+                rank,
+                owner: call.request.value_spec.display_owner().into(),
+                level: call.request.level,
+                waited_ms: now.since_us(call.requested_at) / 1000,
+                remaining_ms: until.map(|until| until.since_us(now) / 1000),
+                meta: call.request.value_spec.display_meta().into(),
+            }
+        });
+        waiters.collect()
+    }
+
+    pub fn waiter_count(&self) -> usize {
+        self.ranked_waiters.len()
+    }
+
+    /// The number of calls and reserved positions, and their size in bytes without the key.
+    pub fn memory_usage(&self) -> (usize, usize) {
+        (self.calls.count() + self.reserved_positions.count(), self.calls.bytes() + self.reserved_positions.bytes())
+    }
+
+    /// The queued call with this owner or `SET NX` value; the best-ranked one if several `SET NX` calls write the same value.
+    pub fn find_waiter(&self, owner: &[u8]) -> Option<CallId> {
+        OwnerId::new(owner).and_then(|owner| self.calls.queued(&Actor::Owner(owner))).or_else(|| {
+            let calls =
+                self.calls.iter().filter(|call| call.is_set_nx() && call.request.value_spec.display_owner() == owner);
+            let ranked = calls.filter_map(|call| Some((call.rank(self.settings.promote_after_us)?, call.request.call)));
+            ranked.min().map(|(_, id)| id)
+        })
+    }
+
+    /// Whether this owner has a wait that can still be cancelled.
+    pub fn has_cancellable_wait(&self, owner: &[u8]) -> bool {
+        let may_wait = |owner| self.calls.find(&Actor::Owner(owner), |call| call.request.may_wait).is_some();
+        let is_cancellable = |id: CallId| !self.calls[id].is_set_nx() || !self.jobs.is_confirming(id);
+        OwnerId::new(owner).is_some_and(may_wait) || self.find_waiter(owner).is_some_and(is_cancellable)
+    }
+
+    /// Whether this owner has a call or a reserved position.
+    pub fn has_owner(&self, owner: &OwnerId) -> bool {
+        let actor = Actor::Owner(owner.clone());
+        self.calls.has_actor(&actor) || self.reserved_positions.has_actor(&actor)
+    }
+
+    /// The rank of the queued call with this owner or `SET NX` value.
+    pub fn rank_of(&self, owner: &[u8]) -> Option<Rank> {
+        self.calls[self.find_waiter(owner)?].rank(self.settings.promote_after_us)
+    }
+
+    /// How many of this node's waiters are ahead of `rank`.
+    pub fn count_before(&self, rank: Rank) -> usize {
+        self.ranked_waiters.count_before(rank)
+    }
+
+    /// The owner's position among this node's waiters, from 1.
+    pub fn position(&self, owner: &[u8]) -> Option<usize> {
+        Some(self.ranked_waiters.count_before(self.rank_of(owner)?) + 1)
+    }
+
+    /// The level of a waiting call, and how long it has waited in ms.
+    pub fn level_and_wait_ms(&self, id: CallId, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
+        let call = self.calls.get(id).filter(|_| self.is_waiting(id))?;
+        Some((call.request.level, now.since_us(call.requested_at) / 1000))
+    }
+
+    /// Whether a matching value is about to be removed from the key.
+    pub fn is_undoing_matching(&self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
+        self.jobs.is_undoing(matches_value)
+    }
+
+    /// Whether exactly this value is about to be removed from the key.
+    pub fn is_undoing(&self, value: &[u8]) -> bool {
+        self.is_undoing_matching(|other| other == value)
+    }
+
+    /// Whether the call is queued, unanswered, and not about to get the lock.
+    pub fn is_waiting(&self, id: CallId) -> bool {
+        self.is_blocked(id) && !self.awaits_confirmation(id)
+    }
+
+    /// Whether the call is queued and unanswered.
+    pub(super) fn is_blocked(&self, id: CallId) -> bool {
+        self.calls.get(id).is_some_and(|call| call.in_queue().is_some() && !call.has_ticket())
+    }
+
+    /// Whether the watch link reports changes of the key, so that the queue need not poll.
+    pub fn is_watched(&self) -> bool {
+        self.key.is_watched()
+    }
+
+    /// The last value that the watch link read.
+    pub fn last_observed(&self) -> Option<&Arc<[u8]>> {
+        self.key.last_observed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::locks::{AcquireRequest, AttemptOutcome, Event, ObservedLock, QueueSettings, SentScript, ValueSpec};
+
+    const SETTINGS: QueueSettings = QueueSettings {
+        promote_after_us: 0,
+        max_waiters: 10,
+        position_reserved_ms: 5000,
+        poll_interval_ms: 1000,
+        retry_base_ms: 50,
+        retry_max_ms: 2000,
+        claim_ms: 1000,
+        queue_key_ttl_ms: 1000,
+    };
+
+    fn enqueue_waiter(queue: &mut WaitQueue, number: u64, name: &str, level: PriorityLevel) {
+        let (call, now) = (CallId(number), MonotonicTime::default().plus_ms(number));
+        let owner = OwnerId::new(name.as_bytes()).expect("a plain name");
+        let value_spec =
+            ValueSpec::Lock { owner: owner.clone(), lease_ms: 1000, meta: format!("of {name}").into_bytes().into() };
+        let (actor, deadline) = (Actor::Owner(owner), Some(now.plus_ms(500)));
+        let (may_wait, ticket_ms, max_waiters_override, position) = (true, 0, None, None);
+        let request = AcquireRequest {
+            call,
+            actor,
+            value_spec,
+            level,
+            may_wait,
+            ticket_ms,
+            max_waiters_override,
+            position,
+            deadline,
+        };
+        queue.step(Event::Acquire(request), now);
+        let observed_lock =
+            ObservedLock { value: b"stranger"[..].into(), remaining_ms: None, local_call: None, owner: None };
+        let outcome = AttemptOutcome::Refused { observed_lock, registered: None, arrival_us: number };
+        queue.step(Event::AttemptReply { call, sent: SentScript::default(), outcome }, now);
+    }
+
+    #[test]
+    fn waiters_are_listed_in_order_with_their_times() {
+        let mut queue = WaitQueue::new(SETTINGS, MonotonicTime::default());
+        enqueue_waiter(&mut queue, 1, "ann", PriorityLevel::Normal);
+        enqueue_waiter(&mut queue, 2, "bob", PriorityLevel::Normal);
+        enqueue_waiter(&mut queue, 3, "cat", PriorityLevel::High);
+        let now = MonotonicTime::default().plus_ms(103);
+        let listed = queue.waiters(2, now);
+        let summary: Vec<_> =
+            listed.iter().map(|waiter| (&*waiter.owner, waiter.level, waiter.waited_ms, waiter.remaining_ms)).collect();
+        assert_eq!(
+            summary,
+            [(&b"cat"[..], PriorityLevel::High, 100, Some(400)), (b"ann", PriorityLevel::Normal, 102, Some(398))]
+        );
+        assert_eq!(&*listed[0].meta, b"of cat");
+        assert_eq!(queue.waiters(usize::MAX, now).len(), 3);
+    }
+}

@@ -1,0 +1,234 @@
+//! The waiters of one key in rank order. Insertion, removal and position all take O(log n).
+//! This is a treap in an arena, where each node stores the size of its subtree.
+
+use std::cmp::Ordering;
+
+use super::rank::Rank;
+use crate::domain::CallId;
+
+/// The index that stands for a missing node.
+const NIL: u32 = u32::MAX;
+
+#[derive(Debug)]
+struct RankNode {
+    rank: Rank,
+    call: CallId,
+    /// The treap priority: pseudo-random to keep the tree balanced, and the same in every run.
+    weight: u64,
+    count: u32,
+    left: u32,
+    right: u32,
+}
+
+/// The waiting calls, ordered by rank.
+#[derive(Debug)]
+pub struct RankTree {
+    nodes: Vec<RankNode>,
+    free_indexes: Vec<u32>,
+    root: u32,
+    seed: u64,
+}
+
+impl Default for RankTree {
+    fn default() -> Self {
+        RankTree { nodes: Vec::new(), free_indexes: Vec::new(), root: NIL, seed: 0 }
+    }
+}
+
+impl RankTree {
+    pub fn len(&self) -> usize {
+        self.count(self.root) as usize
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.root == NIL
+    }
+
+    /// Adds a waiter. Ranks are unique.
+    pub fn insert(&mut self, rank: Rank, call: CallId) {
+        let (before, after) = self.split(self.root, rank, false);
+        let new = self.new_node(rank, call);
+        let left = self.merge(before, new);
+        self.root = self.merge(left, after);
+    }
+
+    /// Removes a waiter; `false` if none has that rank.
+    pub fn remove(&mut self, rank: Rank) -> bool {
+        let (before, rest) = self.split(self.root, rank, false);
+        let (found, after) = self.split(rest, rank, true);
+        self.root = self.merge(before, after);
+        let was_present = found != NIL;
+        if was_present {
+            self.free_indexes.push(found);
+        }
+        if self.root == NIL {
+            // Free the arena once the queue is empty, because it may have grown large.
+            *self = RankTree::default();
+        }
+        was_present
+    }
+
+    /// The waiter that has `before` others ahead of it.
+    pub fn nth(&self, before: usize) -> Option<(Rank, CallId)> {
+        let (mut at, mut before) = (self.node(self.root)?, before);
+        loop {
+            let left = self.count(at.left) as usize;
+            at = match before.cmp(&left) {
+                Ordering::Less => self.node(at.left)?,
+                Ordering::Equal => return Some((at.rank, at.call)),
+                Ordering::Greater => {
+                    before -= left + 1;
+                    self.node(at.right)?
+                }
+            };
+        }
+    }
+
+    /// How many waiters are ahead of `rank`.
+    pub fn count_before(&self, rank: Rank) -> usize {
+        let (mut at, mut before) = (self.root, 0);
+        while let Some(node) = self.node(at) {
+            if node.rank < rank {
+                before += 1 + self.count(node.left) as usize;
+                at = node.right;
+            } else {
+                at = node.left;
+            }
+        }
+        before
+    }
+
+    /// All waiters, best first.
+    pub fn in_order(&self) -> Vec<CallId> {
+        let mut calls = Vec::with_capacity(self.len());
+        let (mut at, mut ancestors) = (self.root, Vec::new());
+        loop {
+            while let Some(node) = self.node(at) {
+                ancestors.push(at);
+                at = node.left;
+            }
+            let Some(node) = ancestors.pop().and_then(|top| self.node(top)) else { return calls };
+            calls.push(node.call);
+            at = node.right;
+        }
+    }
+
+    fn node(&self, at: u32) -> Option<&RankNode> {
+        self.nodes.get(at as usize)
+    }
+
+    fn count(&self, at: u32) -> u32 {
+        self.node(at).map_or(0, |node| node.count)
+    }
+
+    fn update_count(&mut self, at: u32) {
+        let count = 1 + self.count(self.nodes[at as usize].left) + self.count(self.nodes[at as usize].right);
+        self.nodes[at as usize].count = count;
+    }
+
+    fn new_node(&mut self, rank: Rank, call: CallId) -> u32 {
+        // splitmix64
+        self.seed = self.seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut weight = self.seed;
+        weight = (weight ^ (weight >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        weight = (weight ^ (weight >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        let node = RankNode { rank, call, weight: weight ^ (weight >> 31), count: 1, left: NIL, right: NIL };
+        match self.free_indexes.pop() {
+            Some(at) => {
+                self.nodes[at as usize] = node;
+                at
+            }
+            None => {
+                self.nodes.push(node);
+                (self.nodes.len() - 1) as u32
+            }
+        }
+    }
+
+    /// Splits a subtree into the nodes before `rank` and the rest. With `inclusive`, `rank` itself goes into the first part.
+    fn split(&mut self, at: u32, rank: Rank, inclusive: bool) -> (u32, u32) {
+        let Some(node) = self.node(at) else { return (NIL, NIL) };
+        if node.rank < rank || (inclusive && node.rank == rank) {
+            let (middle, after) = self.split(node.right, rank, inclusive);
+            self.nodes[at as usize].right = middle;
+            self.update_count(at);
+            (at, after)
+        } else {
+            let (before, middle) = self.split(node.left, rank, inclusive);
+            self.nodes[at as usize].left = middle;
+            self.update_count(at);
+            (before, at)
+        }
+    }
+
+    fn merge(&mut self, before: u32, after: u32) -> u32 {
+        let (Some(left), Some(right)) = (self.node(before), self.node(after)) else {
+            return if before == NIL { after } else { before };
+        };
+        if left.weight > right.weight {
+            let middle = self.merge(left.right, after);
+            self.nodes[before as usize].right = middle;
+            self.update_count(before);
+            before
+        } else {
+            let middle = self.merge(before, right.left);
+            self.nodes[after as usize].left = middle;
+            self.update_count(after);
+            after
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::PriorityLevel;
+    use crate::locks::rank::QueuePosition;
+
+    fn rank(number: u64) -> Rank {
+        Rank::new(PriorityLevel::Normal, QueuePosition { arrival_us: number, first_call: CallId(number) }, 0)
+    }
+
+    #[test]
+    fn keeps_order_and_counts_like_a_sorted_list() {
+        let (mut tree, mut list) = (RankTree::default(), Vec::<u64>::new());
+        let mut rng = 7u64;
+        for _ in 0..4000 {
+            rng = rng.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            let number = (rng >> 33) % 500;
+            match list.binary_search(&number) {
+                Ok(at) => {
+                    assert_eq!(tree.count_before(rank(number)), at);
+                    assert!(tree.remove(rank(number)));
+                    list.remove(at);
+                }
+                Err(at) => {
+                    assert!(!tree.remove(rank(number)));
+                    tree.insert(rank(number), CallId(number));
+                    list.insert(at, number);
+                }
+            }
+            assert_eq!(tree.len(), list.len());
+            for before in [0, 1, list.len() / 2, list.len()] {
+                assert_eq!(tree.nth(before).map(|(_, call)| call.0), list.get(before).copied());
+            }
+        }
+        assert_eq!(tree.in_order().iter().map(|call| call.0).collect::<Vec<_>>(), list);
+    }
+
+    #[test]
+    fn sorted_insertions_keep_the_tree_shallow() {
+        let mut tree = RankTree::default();
+        for number in 0..10_000 {
+            tree.insert(rank(number), CallId(number));
+        }
+        fn depth(tree: &RankTree, at: u32) -> usize {
+            tree.node(at).map_or(0, |node| 1 + depth(tree, node.left).max(depth(tree, node.right)))
+        }
+        assert!(depth(&tree, tree.root) < 50, "{}", depth(&tree, tree.root));
+        for number in 0..10_000 {
+            assert!(tree.remove(rank(number)));
+        }
+        assert!(tree.is_empty() && tree.nodes.capacity() == 0, "an empty tree holds no memory");
+    }
+}

@@ -1,0 +1,91 @@
+//! Queue positions of disconnected waiters, reserved for a short time in case they retry.
+
+use std::collections::VecDeque;
+
+use crate::domain::{FastMap, MonotonicTime};
+use crate::locks::event::Actor;
+use crate::locks::rank::QueuePosition;
+use crate::locks::wait_queue::QueueSettings;
+
+/// Holds at most one position per actor, and no more positions than the queue limit.
+#[derive(Debug, Default)]
+pub struct ReservedPositions {
+    by_actor: FastMap<Actor, (QueuePosition, MonotonicTime)>,
+    /// May contain entries whose position has since been taken or replaced.
+    by_expiry: VecDeque<(MonotonicTime, Actor)>,
+    bytes: usize,
+}
+
+impl ReservedPositions {
+    pub fn reserve(&mut self, actor: Actor, position: QueuePosition, settings: &QueueSettings, now: MonotonicTime) {
+        // An anonymous call cannot be recognized when its client retries.
+        if matches!(actor, Actor::Call(_)) {
+            return;
+        }
+        let until = now.plus_ms(settings.position_reserved_ms);
+        if self.by_actor.insert(actor.clone(), (position, until)).is_none() {
+            self.bytes += actor.size_bytes();
+        }
+        self.by_expiry.push_back((until, actor));
+        while self.by_expiry.len() > settings.max_waiters.max(1) {
+            self.remove_oldest();
+        }
+    }
+
+    pub fn get(&self, actor: &Actor, now: MonotonicTime) -> Option<QueuePosition> {
+        self.by_actor.get(actor).filter(|(_, until)| *until > now).map(|(position, _)| *position)
+    }
+
+    pub fn take(&mut self, actor: &Actor, now: MonotonicTime) -> Option<QueuePosition> {
+        let position = self.get(actor, now);
+        self.remove(actor);
+        position
+    }
+
+    pub fn remove(&mut self, actor: &Actor) {
+        if self.by_actor.remove(actor).is_some() {
+            self.bytes -= actor.size_bytes();
+        }
+    }
+
+    /// Removes the actor's position if it dates from `at_us` or earlier, by the upstream's clock.
+    pub fn remove_up_to(&mut self, actor: &Actor, at_us: u64) {
+        if self.by_actor.get(actor).is_some_and(|(position, _)| position.arrival_us <= at_us) {
+            self.remove(actor);
+        }
+    }
+
+    pub fn drop_expired(&mut self, now: MonotonicTime) {
+        while self.next_expiry().is_some_and(|until| until <= now) {
+            self.remove_oldest();
+        }
+    }
+
+    pub fn next_expiry(&self) -> Option<MonotonicTime> {
+        self.by_expiry.front().map(|(until, _)| *until)
+    }
+
+    pub fn has_actor(&self, actor: &Actor) -> bool {
+        self.by_actor.contains_key(actor)
+    }
+
+    pub fn count(&self) -> usize {
+        self.by_actor.len()
+    }
+
+    /// The total size of the actors' names, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn assert_invariants(&self) {
+        assert_eq!(self.bytes, self.by_actor.keys().map(Actor::size_bytes).sum::<usize>(), "the byte count is wrong");
+    }
+
+    fn remove_oldest(&mut self) {
+        let Some((until, actor)) = self.by_expiry.pop_front() else { return };
+        if self.by_actor.get(&actor).is_some_and(|(_, reserved_until)| *reserved_until == until) {
+            self.remove(&actor);
+        }
+    }
+}

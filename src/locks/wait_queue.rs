@@ -1,0 +1,198 @@
+//! The wait queue of one lock: the only place that decides between grant, timeout, cancellation and disconnect. A queue exists while there
+//! is a waiter, a reserved position or a script in flight. A lock that is only held needs none.
+
+use super::event::{Action, Actor, Event};
+use super::rank_tree::RankTree;
+use super::state::{CallTable, CheckPacing, KeyView, LostReplies, NodeRegistration, QueueJobs, ReservedPositions};
+use crate::domain::MonotonicTime;
+use crate::testing::injected_bug;
+
+/// The settings of a wait queue.
+#[derive(Debug, Clone, Copy)]
+pub struct QueueSettings {
+    /// The waiting time that is worth one priority level, in µs; 0 for strict levels.
+    pub promote_after_us: u64,
+    /// Maximum number of waiters per key.
+    pub max_waiters: usize,
+    /// How long the position of a disconnected client is reserved, in ms.
+    pub position_reserved_ms: u64,
+    /// The polling interval for a key without change notifications, in ms; 0 disables polling.
+    pub poll_interval_ms: u64,
+    /// The pause before the first retry, in ms; it doubles each time.
+    pub retry_base_ms: u64,
+    /// The longest pause before a retry, in ms.
+    pub retry_max_ms: u64,
+    /// The lease of an unconfirmed claim, in ms.
+    pub claim_ms: u64,
+    /// How long the upstream queue key outlives its last change, in ms.
+    pub queue_key_ttl_ms: u64,
+}
+
+/// The state machine for the calls on one lock key. It does no I/O; see [`WaitQueue::step`].
+#[derive(Debug)]
+pub struct WaitQueue {
+    pub(super) settings: QueueSettings,
+    pub(super) id: u64,
+    pub(super) calls: CallTable,
+    /// Exactly the calls whose stage is `Waiting`.
+    pub(super) ranked_waiters: RankTree,
+    pub(super) reserved_positions: ReservedPositions,
+    pub(super) key: KeyView,
+    pub(super) registration: NodeRegistration,
+    pub(super) lost_replies: LostReplies,
+    pub(super) jobs: QueueJobs,
+    pub(super) pacing: CheckPacing,
+}
+
+impl WaitQueue {
+    pub fn new(settings: QueueSettings, now: MonotonicTime) -> Self {
+        WaitQueue::with_id(settings, 0, now)
+    }
+
+    /// Creates an empty queue whose `id` distinguishes it from earlier queues of the same key.
+    pub fn with_id(settings: QueueSettings, id: u64, now: MonotonicTime) -> Self {
+        WaitQueue {
+            settings,
+            id,
+            calls: CallTable::default(),
+            ranked_waiters: RankTree::default(),
+            reserved_positions: ReservedPositions::default(),
+            key: KeyView::new(now),
+            registration: NodeRegistration::default(),
+            lost_replies: LostReplies::default(),
+            jobs: QueueJobs::default(),
+            pacing: CheckPacing::default(),
+        }
+    }
+
+    /// See [`WaitQueue::with_id`].
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Applies `event` and returns what the caller must do.
+    ///
+    /// Change notifications, other watch link events and [`Event::Shutdown`] send no script, because their caller may have no link.
+    /// [`WaitQueue::wake_at`] then requests an immediate tick, which sends it.
+    pub fn step(&mut self, event: Event, now: MonotonicTime) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let may_send = may_send_after(&event);
+        if is_progress(&event) {
+            self.pacing.record_progress();
+        }
+        match event {
+            Event::Acquire(request) => self.on_acquire(request, now, &mut actions),
+            Event::Retry(call) => self.on_retry(call, now, &mut actions),
+            Event::AttemptReply { call, sent, outcome } => {
+                self.on_attempt_reply(call, sent, outcome, now, &mut actions)
+            }
+            Event::Disconnect(call) => self.on_disconnect(call, now),
+            Event::Timeout(call) => self.on_timeout(call, now, &mut actions),
+            Event::Abort { call, error } => self.on_abort(call, error, now, &mut actions),
+            Event::Cancel(owner) => self.on_cancel(&owner, now, &mut actions),
+            Event::Promote { owner, level } => self.on_promote(&owner, level),
+            Event::Release { owner } => {
+                let grant_step = self.grant_step_excluding(owner.map(Actor::Owner).as_ref(), now);
+                actions.push(Action::SendRelease(grant_step));
+            }
+            Event::ReleaseReply { ends_calls_of, sent, outcome } => {
+                if let Some(owner) = ends_calls_of {
+                    self.end_calls_of(&Actor::Owner(owner), now, &mut actions);
+                }
+                self.on_release_reply(sent, outcome, now, &mut actions);
+            }
+            Event::ReleasedElsewhere { owner, at_us } => self.on_release_elsewhere(owner, at_us, now, &mut actions),
+            Event::UndoGrant { value, lease_ms } => self.jobs.schedule_undo(value, lease_ms, now),
+            Event::Extended { lease_ms } => self.key.record_extension(lease_ms, now),
+            Event::HandOverReply { sent, outcome } => self.on_job_reply(sent, outcome, now, &mut actions),
+            Event::Observed { observed_lock, registered } => {
+                self.on_observed(observed_lock, registered, now, &mut actions)
+            }
+            Event::Watched => self.key.watch(),
+            Event::Unwatched if injected_bug("ignore-lost-watch-link") => {}
+            Event::Unwatched => {
+                self.key.unwatch();
+                self.pacing.request_check();
+            }
+            Event::KeyChanged => self.pacing.request_check(),
+            Event::Tick => {
+                self.reserved_positions.drop_expired(now);
+                self.expire_tickets(now, &mut actions);
+            }
+            Event::Shutdown => self.on_shutdown(now, &mut actions),
+        }
+        if may_send {
+            self.send_due_job(now, &mut actions);
+        }
+        self.assert_invariants();
+        actions
+    }
+
+    /// Changes the queue limit. Current waiters stay.
+    pub fn set_max_waiters(&mut self, max_waiters: usize) {
+        self.settings.max_waiters = max_waiters;
+    }
+
+    /// Whether the queue has no calls, reserved positions or work, and can be dropped.
+    pub fn is_idle(&self) -> bool {
+        self.calls.count() == 0
+            && self.reserved_positions.count() == 0
+            && !self.jobs.is_in_flight()
+            && !self.has_pending_writes()
+    }
+
+    /// Whether the queue needs a timer; see [`WaitQueue::wake_at`].
+    pub fn needs_timer(&self) -> bool {
+        !self.ranked_waiters.is_empty()
+            || self.reserved_positions.count() > 0
+            || self.lost_replies.needs_check()
+            || self.has_pending_writes()
+    }
+
+    /// When the next [`Event::Tick`] is due, unless another event comes first.
+    pub fn wake_at(&self) -> Option<MonotonicTime> {
+        let job_at = if self.jobs.is_in_flight() { None } else { self.next_job_at() };
+        let ticket_at = self.calls.next_ticket().map(|(until, _)| until);
+        self.reserved_positions.next_expiry().into_iter().chain(job_at).chain(ticket_at).min()
+    }
+
+    /// Whether an undo, confirmation or registration is pending and the last job did not fail.
+    pub fn has_urgent_work(&self) -> bool {
+        self.has_pending_writes() && !self.pacing.is_failing()
+    }
+
+    fn has_pending_writes(&self) -> bool {
+        self.jobs.has_backlog() || self.registration.is_stale(self.best_waiter())
+    }
+
+    fn assert_invariants(&self) {
+        assert!(
+            self.ranked_waiters.is_empty()
+                || self.jobs.is_in_flight()
+                || self.wake_at().is_some()
+                || self.key.is_watched()
+                || self.settings.poll_interval_ms == 0,
+            "a call is waiting and nothing will wake it"
+        );
+        // These checks take linear time.
+        if cfg!(debug_assertions) && self.calls.count() <= 64 {
+            self.calls.assert_invariants();
+            self.reserved_positions.assert_invariants();
+            let queued = self.calls.iter().filter(|call| call.in_queue().is_some());
+            assert_eq!(queued.count(), self.ranked_waiters.len(), "the queue and the calls disagree");
+        }
+    }
+}
+
+/// Whether the event gives a new reason to check the key. The queue's own jobs cannot cause such an event.
+fn is_progress(event: &Event) -> bool {
+    match event {
+        Event::HandOverReply { .. } | Event::KeyChanged | Event::Watched | Event::Unwatched | Event::Tick => false,
+        Event::Observed { observed_lock, .. } => observed_lock.is_none(),
+        _ => true,
+    }
+}
+
+fn may_send_after(event: &Event) -> bool {
+    !matches!(event, Event::KeyChanged | Event::Observed { .. } | Event::Watched | Event::Unwatched | Event::Shutdown)
+}

@@ -1,0 +1,296 @@
+//! Tracks the clients' acquire calls, release intents and their results.
+
+use super::holds::{Hold, HoldId};
+use super::{AcquireRequest, Call, Checker, ClientId, EndedCall, Key, RECOVERY_US, ReleaseIntent, format_keys};
+
+/// A deadlock victim must have been in a cycle within this time.
+const VICTIM_CYCLE_WINDOW_US: u64 = 1_000_000;
+/// How long the queue position of a disconnected client is reserved.
+const POSITION_RETENTION_US: u64 = 5_100_000;
+
+impl Checker {
+    pub fn on_connect(&mut self, client_id: ClientId, connection: u64) {
+        self.connections.insert(client_id, connection);
+    }
+
+    pub fn on_disconnect(&mut self, client_id: ClientId) {
+        self.connections.remove(&client_id);
+    }
+
+    /// Records the start of an acquire call and returns its ID.
+    pub fn on_acquire(&mut self, request: AcquireRequest) -> u64 {
+        self.last_id += 1;
+        self.counts.calls += 1;
+        self.trace(|| {
+            let kind = if request.value.is_some() { ", by SET NX" } else { "" };
+            let (client_id, level, ms) = (request.client_id, request.level, request.wait_us / 1000);
+            format!(
+                "person {client_id} asks for {:?} at level {level}, waits {ms} ms{kind}",
+                format_keys(&request.keys)
+            )
+        });
+        self.mark_calls_may_end(&request.keys, &request.owner);
+        let kept = self.inherited_arrival_us(&request);
+        let (levels, may_end) = self.in_flight_effects(&request);
+        let call = Call {
+            sent_us: self.now_us,
+            arrival_us: kept.unwrap_or(self.now_us),
+            level_range: levels,
+            promoted: None,
+            may_end,
+            request,
+            last_in_cycle_us: None,
+            is_in_cycle: false,
+            in_cycle_since_us: None,
+        };
+        self.calls.insert(self.last_id, call);
+        self.update_cycles();
+        self.last_id
+    }
+
+    /// The earliest queue position that this call may inherit from another call of the same owner: one whose client disconnected, or one
+    /// that is still waiting and gets nil when this call supersedes it. If clients share an owner, refused calls count too, because the
+    /// call that superseded them may have ended and left its position reserved.
+    fn inherited_arrival_us(&self, request: &AcquireRequest) -> Option<u64> {
+        if request.value.is_some() {
+            return None;
+        }
+        let is_shared = |keys: &[Key]| keys.iter().any(|key| request.has_key(key));
+        let is_shared_owner = self.plan.shared_owner_count > 0;
+        let is_kept = |ended: &&EndedCall| {
+            (ended.keeps_position || is_shared_owner) && self.now_us < ended.at_us + POSITION_RETENTION_US
+        };
+        let ended = self.ended_calls.iter().filter(|((keys, owner), _)| *owner == request.owner && is_shared(keys));
+        let kept = ended.flat_map(|(_, all)| all).filter(is_kept).map(|ended| ended.arrival_us);
+        let is_same_owner = |call: &&Call| {
+            call.request.owner == request.owner && call.request.value.is_none() && is_shared(&call.request.keys)
+        };
+        kept.chain(self.calls.values().filter(is_same_owner).map(|call| call.arrival_us)).min()
+    }
+
+    /// Records that a disconnect may release this owner's ephemeral hold.
+    pub fn add_disconnect_intent(&mut self, key: &[u8], owner: &[u8]) {
+        let intent = self.add_release_intent(key, owner, None);
+        self.release_intents
+            .iter_mut()
+            .filter(|known| known.id == intent)
+            .for_each(|known| known.is_from_disconnect = true);
+    }
+
+    /// Records that a client is about to end a hold, and returns the intent's ID.
+    pub fn add_release_intent(&mut self, key: &[u8], owner: &[u8], fence: Option<u64>) -> u64 {
+        self.last_id += 1;
+        self.trace(|| format!("{} wishes to end its hold of {} ({fence:?})", owner.escape_ascii(), key.escape_ascii()));
+        self.mark_calls_may_end(&[key.to_vec()], owner);
+        self.release_intents.push(ReleaseIntent {
+            key: key.to_vec(),
+            owner: owner.to_vec(),
+            id: self.last_id,
+            fence,
+            is_from_disconnect: false,
+        });
+        self.last_id
+    }
+
+    /// Records a release intent with a stale fence. The hold may still exist, because its release is in flight or data loss restored it.
+    /// Otherwise the intent does not affect the owner's pending calls.
+    pub fn add_stale_release_intent(&mut self, key: &[u8], owner: &[u8], fence: u64) -> u64 {
+        let hold_id = HoldId::Fenced(owner.to_vec(), fence);
+        if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(|hold| hold.hold_id == hold_id) {
+            return self.add_release_intent(key, owner, Some(fence));
+        }
+        self.last_id += 1;
+        let (key, owner, fence) = (key.to_vec(), owner.to_vec(), Some(fence));
+        self.release_intents.push(ReleaseIntent { key, owner, id: self.last_id, fence, is_from_disconnect: false });
+        self.last_id
+    }
+
+    /// Retires a release intent whose command was answered, so that it cannot justify a later release.
+    pub fn finish_release_intent(&mut self, intent: u64, did_release: bool) {
+        let Some(at) = self.release_intents.iter().position(|known| known.id == intent) else {
+            self.consumed_intents.retain(|known| known.id != intent);
+            return;
+        };
+        let finished = self.release_intents.remove(at);
+        // If this command released the hold but a similar intent was consumed for it, restore that intent: its command may still run.
+        let is_similar = |known: &ReleaseIntent| known.key == finished.key && known.owner == finished.owner;
+        // Prefer the same fence. An unanswered intent with another fence stays consumed forever and is the wrong one to restore.
+        let with_same_fence =
+            self.consumed_intents.iter().position(|known| is_similar(known) && known.fence == finished.fence);
+        let taken = with_same_fence.or_else(|| self.consumed_intents.iter().position(is_similar));
+        if let (true, Some(at)) = (did_release, taken) {
+            self.release_intents.push(self.consumed_intents.remove(at));
+        }
+    }
+
+    /// Checks and records a grant. `fences` is in key order, and is 0 for SET NX.
+    pub fn on_granted(&mut self, call: u64, fences: &[u64]) {
+        let Some(call) = self.calls.remove(&call) else { return };
+        self.counts.grants += 1;
+        self.remove_ticket(&call.request);
+        if self.was_already_expired(&call) {
+            return self.update_cycles();
+        }
+        self.check_grant_options(&call, fences);
+        let Call { request, sent_us: since_us, .. } = call;
+        self.counts.waits += u64::from(self.now_us > since_us + 30_000 && request.wait_us > 0);
+        for (key, fence) in request.keys.iter().zip(fences) {
+            let hold_id = match &request.value {
+                Some(value) => HoldId::SetNx(value.clone()),
+                None => HoldId::Fenced(request.owner.clone(), *fence),
+            };
+            self.on_hold_reported(key, &hold_id, Some(request.client_id));
+        }
+        self.update_cycles();
+    }
+
+    /// Whether this is a SET NX on a free key with an absolute expiry in the past. As on Redis, it returns OK and the key stays free.
+    fn was_already_expired(&self, call: &Call) -> bool {
+        let Call { request, sent_us: since_us, .. } = call;
+        if request.expires_at_ms.is_none_or(|expires_at_ms| expires_at_ms.saturating_mul(1000) > self.now_us) {
+            return false;
+        }
+        let key = &request.keys[0];
+        let was_written = self.was_ever(key, *since_us, |state| state.value == request.value);
+        !was_written && self.was_ever(key, *since_us, |state| state.value.is_none())
+    }
+
+    /// Checks and records that a hold was reported to a client.
+    pub fn on_hold_reported(&mut self, key: &[u8], hold_id: &HoldId, client_id: Option<ClientId>) {
+        self.trace(|| format!("told: {hold_id} holds {}", key.escape_ascii()));
+        let lock = self.locks.entry(key.to_vec()).or_default();
+        let present = lock.hold.as_mut().filter(|hold| hold.hold_id == *hold_id);
+        let Some(hold) = present.or_else(|| lock.past_holds.iter_mut().rev().find(|hold| hold.hold_id == *hold_id))
+        else {
+            self.fail(format!("{hold_id} was told of {} and never held it", key.escape_ascii()));
+        };
+        let connection = client_id.and_then(|client_id| self.connections.get(&client_id).copied());
+        hold.is_shared |= hold.reported_on.is_some() && hold.reported_on != connection;
+        hold.reported_on = connection;
+        let (was_reported, hold_copy) = (std::mem::replace(&mut hold.is_reported, true), hold.clone());
+        if hold_copy.is_claim {
+            self.fail(format!("{hold_id} was told of {} and it was but a claim", key.escape_ascii()));
+        }
+        if let Some(at_us) = hold_copy.undone_us {
+            let ms = (self.now_us - at_us) / 1000;
+            self.fail(format!("{hold_id} was told of {} {ms} ms after it was taken back", key.escape_ascii()));
+        }
+        if let (HoldId::Fenced(_, fence), false) = (hold_id, was_reported) {
+            if !self.returned_fences.insert(*fence) {
+                self.fail(format!("{hold_id} was told of {}, and that fence had been told before", key.escape_ascii()));
+            }
+            self.max_returned_fence = self.max_returned_fence.max(*fence);
+        }
+    }
+
+    /// Checks and records a call that ended without a lock.
+    pub fn on_refused(&mut self, call: u64, refusal: &str) {
+        let Some(call) = self.calls.remove(&call) else { return };
+        self.record_ended_call(&call, false);
+        if call.request.wait_us == 0 && call.arrival_us < call.sent_us {
+            // A call without WAIT preserves the queue position that it inherited from an earlier call.
+            let latest = self.ended_calls.get_mut(&(call.request.keys.clone(), call.request.owner.clone()));
+            if let Some(latest) = latest.and_then(|all| all.last_mut()) {
+                latest.keeps_position = true;
+            }
+        }
+        self.update_ticket(&call, refusal);
+        let Call { request, last_in_cycle_us, is_in_cycle, sent_us: since_us, may_end, .. } = call;
+        self.trace(|| format!("person {} is refused: {refusal}", request.client_id));
+        if refusal.starts_with("DEADLOCK") {
+            self.counts.victims += 1;
+            let was_in_cycle =
+                is_in_cycle || last_in_cycle_us.is_some_and(|at| self.now_us <= at + VICTIM_CYCLE_WINDOW_US);
+            if !was_in_cycle && !self.had_fault_since(since_us) {
+                self.fail(format!("person {} was ended for a deadlock that was none: {refusal}", request.client_id));
+            }
+        }
+        if refusal.starts_with("UNAVAILABLE") {
+            self.mark_request_unknown(&request);
+        }
+        self.check_refusal_cause(&request, since_us, refusal, last_in_cycle_us.is_some() || is_in_cycle || may_end);
+        self.update_cycles();
+    }
+
+    /// Records that a client disconnected without waiting for the call's reply.
+    pub fn on_call_abandoned(&mut self, call: u64) {
+        if let Some(call) = self.calls.remove(&call) {
+            self.record_ended_call(&call, true);
+            let request = call.request;
+            self.trace(|| format!("person {} leaves", request.client_id));
+            // A client that half-closes after a call without WAIT may still read the reply, so a grant stays until its lease expires.
+            if request.wait_us == 0 || self.had_fault_since(self.now_us.saturating_sub(1)) {
+                self.mark_request_unknown(&request);
+            }
+        }
+        self.update_cycles();
+    }
+
+    /// Records that the connection was lost, so the call's outcome is unknown.
+    pub fn on_connection_lost(&mut self, call: u64) {
+        if let Some(call) = self.calls.remove(&call) {
+            self.record_ended_call(&call, true);
+            self.trace(|| format!("person {} lost the connection", call.request.client_id));
+            self.mark_request_unknown(&call.request);
+        }
+        self.update_cycles();
+    }
+
+    fn record_ended_call(&mut self, call: &Call, keeps_position: bool) {
+        if keeps_position {
+            self.remove_ticket(&call.request);
+        }
+        let Call { request, arrival_us, .. } = call;
+        // If this owner holds the lock, the node may have reported the hold on this connection too, without the client reading it.
+        for key in &request.keys {
+            if let Some(hold) = self.locks.get_mut(key).and_then(|lock| lock.hold.as_mut()) {
+                hold.is_shared |= hold.hold_id.owner() == request.owner;
+            }
+        }
+        let ended = EndedCall { at_us: self.now_us, arrival_us: *arrival_us, level: request.level, keeps_position };
+        let is_recent = |ended: &EndedCall| self.now_us < ended.at_us + POSITION_RETENTION_US;
+        let has_left_before = self.ended_calls.iter().any(|((keys, owner), all)| {
+            let is_same = *owner == request.owner && keys.iter().any(|key| request.keys.contains(key));
+            is_same && keeps_position && all.iter().any(|ended| ended.keeps_position && is_recent(ended))
+        });
+        let all = self.ended_calls.entry((request.keys.clone(), request.owner.clone())).or_default();
+        all.retain(is_recent);
+        all.push(ended);
+        // If an owner abandons a call on one node and its retry on another, neither node knows whether the other delivered the grant.
+        if has_left_before {
+            self.mark_request_unknown(&call.request);
+        }
+    }
+
+    pub(super) fn mark_request_unknown(&mut self, request: &AcquireRequest) {
+        for key in &request.keys {
+            self.unknown_outcomes.insert((key.clone(), request.owner.clone()));
+        }
+    }
+
+    /// Records that this owner may have received the lock without knowing it.
+    pub fn mark_outcome_unknown(&mut self, key: &[u8], owner: &[u8]) {
+        self.unknown_outcomes.insert((key.to_vec(), owner.to_vec()));
+    }
+
+    /// Checks that the hold no longer exists after RELEASE returned 1.
+    pub fn check_hold_ended(&mut self, key: &[u8], owner: &[u8], fence: u64) {
+        let hold_id = HoldId::Fenced(owner.to_vec(), fence);
+        if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(|hold| hold.hold_id == hold_id) {
+            self.fail(format!("{hold_id} was told that {} is released, and still holds it", key.escape_ascii()));
+        }
+    }
+
+    /// Checks a reply that says the owner does not hold the lock with this fence.
+    pub fn check_not_holder(&mut self, key: &[u8], owner: &[u8], fence: u64) {
+        let hold_id = HoldId::Fenced(owner.to_vec(), fence);
+        let holds = |hold: &Hold| hold.hold_id == hold_id && hold.is_reported;
+        if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(holds) {
+            self.fail(format!("{hold_id} holds {} and was told that it does not", key.escape_ascii()));
+        }
+    }
+
+    pub(super) fn had_fault_since(&self, us: u64) -> bool {
+        self.is_fault_active || self.last_fault_us + RECOVERY_US > us
+    }
+}

@@ -1,0 +1,43 @@
+//! Statistics that show how much a simulation run exercised.
+
+/// Event counts of one or more runs.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct RunStats {
+    /// Acquire calls sent.
+    pub calls: u64,
+    /// Grants received by clients.
+    pub grants: u64,
+    /// Grants received after waiting.
+    pub waits: u64,
+    /// Calls that ended as deadlock victims.
+    pub victims: u64,
+    /// Writes through `LOCK.GUARD`.
+    pub writes: u64,
+    /// Changes to locks on the upstream.
+    pub changes: u64,
+    /// EXTEND commands that returned 1.
+    pub extensions: u64,
+    /// Locks released by RELEASE or RELEASEALL.
+    pub releases: u64,
+    /// Query replies that were compared with the upstream's state.
+    pub queries: u64,
+    /// Replies in pipelines that were checked.
+    pub pipelined: u64,
+    pub faults: u64,
+}
+
+impl RunStats {
+    pub fn merge(&mut self, other: RunStats) {
+        self.calls += other.calls;
+        self.grants += other.grants;
+        self.waits += other.waits;
+        self.victims += other.victims;
+        self.writes += other.writes;
+        self.changes += other.changes;
+        self.faults += other.faults;
+        self.extensions += other.extensions;
+        self.releases += other.releases;
+        self.pipelined += other.pipelined;
+        self.queries += other.queries;
+    }
+}

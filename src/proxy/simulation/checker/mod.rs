@@ -1,0 +1,263 @@
+//! The checker observes every upstream change, request and reply as it happens, and fails the run at the first violation.
+
+mod calls;
+mod changes;
+mod counts;
+mod holds;
+mod key_state;
+mod liveness;
+mod order;
+mod positions;
+mod replies;
+mod waiter_updates;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use counts::RunStats;
+pub use holds::HoldId;
+use holds::LockRecord;
+use order::Ticket;
+
+use super::plan::Plan;
+
+/// The index of a simulated client.
+pub type ClientId = usize;
+
+/// A key name. Runs use a single database.
+pub type Key = Vec<u8>;
+
+/// The time allowed after a fault for links to reconnect and nodes to rediscover each other. Strict checks resume afterwards.
+const RECOVERY_US: u64 = 5_000_000;
+
+/// The parameters of an acquire call.
+#[derive(Debug, Clone)]
+pub struct AcquireRequest {
+    pub client_id: ClientId,
+    pub connection_id: u64,
+    pub keys: Vec<Key>,
+    pub owner: Vec<u8>,
+    /// The value of a `SET NX`; `None` for `LOCK.*`.
+    pub value: Option<Vec<u8>>,
+    /// The priority, from 0 to 3.
+    pub level: u8,
+    /// The leases that the call may get under its rules.
+    pub leases: Vec<Lease>,
+    /// The META argument.
+    pub meta: Vec<u8>,
+    pub wait_us: u64,
+    /// How long a refused `SET NX` keeps its queue position.
+    pub ticket_us: u64,
+    /// The absolute expiry of a `SET NX` with `PXAT` or `EXAT`, in Unix ms.
+    pub expires_at_ms: Option<u64>,
+}
+
+/// A relative or absolute lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lease {
+    /// A duration from the time of the grant.
+    Ms(u64),
+    /// An expiry time in Unix ms.
+    UntilMs(u64),
+}
+
+impl AcquireRequest {
+    /// When the wait ends for a call sent at `since_us`.
+    fn deadline_us(&self, since_us: u64) -> u64 {
+        (since_us + self.wait_us)
+            .min(self.expires_at_ms.map_or(u64::MAX, |expires_at_ms| expires_at_ms.saturating_mul(1000)))
+    }
+
+    fn has_key(&self, key: &[u8]) -> bool {
+        self.keys.iter().any(|known| known == key)
+    }
+}
+
+#[derive(Debug)]
+struct Call {
+    request: AcquireRequest,
+    sent_us: u64,
+    /// The earliest arrival time that the call may have, counting a position inherited from an earlier call.
+    arrival_us: u64,
+    /// The lowest and highest priority that the call may have after PROMOTE.
+    level_range: (u8, u8),
+    /// The time from which the call's priority is certain, and that priority.
+    promoted: Option<(u64, u8)>,
+    /// A CANCEL, release or newer call of the same owner may end this call early.
+    may_end: bool,
+    /// When the call was last in a wait-for cycle.
+    last_in_cycle_us: Option<u64>,
+    /// The call is in a cycle if every key that it needs counts as an edge.
+    is_in_cycle: bool,
+    /// Since when the call has been in a cycle that Lockgate is certain to see.
+    in_cycle_since_us: Option<u64>,
+}
+
+/// A call that ended without a lock.
+#[derive(Debug, Clone, Copy)]
+struct EndedCall {
+    at_us: u64,
+    arrival_us: u64,
+    level: u8,
+    /// The queue position stays reserved, usually because the client disconnected.
+    keeps_position: bool,
+}
+
+/// A client action that may end a hold. Every release of a reported hold must match one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ReleaseIntent {
+    key: Key,
+    owner: Vec<u8>,
+    /// The intent lasts until its command is answered, or forever if the outcome is unknown.
+    id: u64,
+    /// If set, the intent applies only to the hold with this fence.
+    fence: Option<u64>,
+    /// The intent comes from a disconnect, after which the node releases the ephemeral lock.
+    is_from_disconnect: bool,
+}
+
+/// Checks the lock invariants throughout one simulation run.
+pub struct Checker {
+    seed: u64,
+    now_us: u64,
+    /// Print a trace of the run.
+    is_tracing: bool,
+    locks: BTreeMap<Key, LockRecord>,
+    calls: BTreeMap<u64, Call>,
+    release_intents: Vec<ReleaseIntent>,
+    /// Release intents that have been matched to the end of a hold.
+    consumed_intents: Vec<ReleaseIntent>,
+    last_id: u64,
+    /// The highest fence returned to any client.
+    max_returned_fence: u64,
+    returned_fences: BTreeSet<u64>,
+    /// Every fence written upstream, whether or not it was returned to a client.
+    written_fences: BTreeSet<u64>,
+    last_fault_us: u64,
+    is_fault_active: bool,
+    plan: Plan,
+    /// The upstream may have lost data in this run.
+    pub had_data_loss: bool,
+    /// The upstream's script cache was flushed while links stayed open.
+    pub has_lost_scripts: bool,
+    /// Every CANCEL and PROMOTE of the run.
+    waiter_updates: Vec<waiter_updates::WaiterUpdate>,
+    /// The keys and owners with a call whose outcome is unknown.
+    unknown_outcomes: BTreeSet<(Key, Vec<u8>)>,
+    /// Recent calls that ended without a lock, by keys and owner. There can be several, because each node reserves positions separately.
+    ended_calls: BTreeMap<(Vec<Key>, Vec<u8>), Vec<EndedCall>>,
+    /// Pollers that were refused and have not given up, by key and value.
+    tickets: BTreeMap<(Key, Vec<u8>), Ticket>,
+    /// The open connection of each client.
+    connections: BTreeMap<ClientId, u64>,
+    violation: RefCell<Option<String>>,
+    pub counts: RunStats,
+}
+impl Checker {
+    pub fn new(seed: u64, is_tracing: bool, plan: Plan) -> Self {
+        Checker {
+            seed,
+            now_us: 0,
+            is_tracing,
+            locks: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            release_intents: Vec::new(),
+            consumed_intents: Vec::new(),
+            last_id: 0,
+            max_returned_fence: 0,
+            returned_fences: BTreeSet::new(),
+            written_fences: BTreeSet::new(),
+            last_fault_us: 0,
+            is_fault_active: false,
+            plan,
+            had_data_loss: false,
+            has_lost_scripts: false,
+            waiter_updates: Vec::new(),
+            unknown_outcomes: BTreeSet::new(),
+            ended_calls: BTreeMap::new(),
+            tickets: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            violation: RefCell::default(),
+            counts: RunStats::default(),
+        }
+    }
+
+    /// Sets the time and runs the liveness checks.
+    pub fn check_liveness(&mut self, now_us: u64) {
+        self.now_us = now_us;
+        self.check_no_waiter_on_free_key();
+        self.check_no_lasting_deadlock();
+        self.check_no_orphaned_holds();
+        self.check_no_overdue_replies();
+    }
+
+    /// Advances the checker's time, which never goes backwards.
+    pub fn advance_to(&mut self, now_us: u64) {
+        self.now_us = self.now_us.max(now_us);
+    }
+
+    /// Prints a line if tracing is enabled.
+    pub fn trace(&self, text: impl FnOnce() -> String) {
+        if self.is_tracing {
+            eprintln!("{:>10} {}", self.now_us % 1_000_000_000, text());
+        }
+    }
+
+    pub(super) fn fail(&self, message: String) -> ! {
+        let mut violation = self.violation.borrow_mut();
+        violation.get_or_insert_with(|| format!("seed {}: at {}: {message}", self.seed, self.now_us % 1_000_000_000));
+        drop(violation);
+        // Unwind the current task. `World::advance` reports the stored violation.
+        std::panic::resume_unwind(Box::new("checker violation"));
+    }
+
+    /// Whether each client has its own owner name, which makes the wait-for graph unambiguous.
+    fn has_distinct_owners(&self) -> bool {
+        self.plan.shared_owner_count == 0
+    }
+
+    /// The first violation, if any.
+    pub fn violation(&self) -> Option<String> {
+        self.violation.borrow().clone()
+    }
+
+    /// Records the start or end of a fault in the network, a node or the server.
+    pub fn set_fault_active(&mut self, is_fault_active: bool, message: &str) {
+        self.trace(|| format!("---- {message}"));
+        self.counts.faults += u64::from(is_fault_active);
+        self.is_fault_active = is_fault_active;
+        self.last_fault_us = self.now_us;
+    }
+
+    /// Lowers the required fence to the current time. Called when neither a node nor the server remembers how far a failover moved fences
+    /// ahead of the clock (see `docs/locks.md`).
+    pub fn lower_fence_floor_to_clock(&mut self) {
+        self.max_returned_fence = self.max_returned_fence.min(self.now_us);
+    }
+
+    pub(super) fn is_fault_free_for(&self, us: u64) -> bool {
+        !self.is_fault_active && self.now_us >= self.last_fault_us + RECOVERY_US + us
+    }
+
+    /// Whether a pipeline sent at `sent_us` must have taken effect in order. A retry after a lost link, or after the upstream has
+    /// lost its scripts, runs behind the commands that followed it.
+    pub fn keeps_pipeline_order(&self, sent_us: u64) -> bool {
+        !self.had_fault_since(sent_us) && !self.has_lost_scripts
+    }
+
+    /// Checks that no call is unanswered at the end of the run.
+    pub fn check_no_pending_calls(&self) {
+        if let Some((call, open)) = self.calls.first_key_value() {
+            self.fail(format!("call {call} of person {} has no answer", open.request.client_id));
+        }
+    }
+}
+
+/// The client that uses this owner name, in runs where each client has its own.
+fn client_of_owner(owner: &[u8]) -> Option<ClientId> {
+    std::str::from_utf8(owner.strip_prefix(b"p")?).ok()?.parse().ok()
+}
+
+fn format_keys(keys: &[Key]) -> Vec<String> {
+    keys.iter().map(|key| key.escape_ascii().to_string()).collect()
+}
