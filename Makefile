@@ -88,7 +88,7 @@ lint: ## rustfmt and clippy, warnings as errors; ruff, mypy, ESLint and luacheck
 	@scripts/setup-rust.sh
 	@scripts/lint-scripts.sh
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --locked --all-targets -- -D warnings
+	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 
 audit: ## Check dependencies with cargo-deny: advisories, banned crates, sources
 	@scripts/check-dependencies.sh

@@ -8,7 +8,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Instant;
 
-use lockgate::access::{Catalog, CommandLookup, Dialect, Request, User, Users, authorize};
+use lockgate_acl::{Catalog, CommandLookup, Dialect, Request, User, Users, authorize};
 
 thread_local!(static ALLOCATED: Cell<u64> = const { Cell::new(0) });
 

@@ -6,10 +6,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use lockgate::admin::{self, AdminServer};
-use lockgate::config::{CliFlags, ConfigSources, LiveConfig, load};
-use lockgate::proxy::{self, Inheritance, RunningProxy};
-use lockgate::upstream::embedded::{self, Embedded, EmbeddedOptions};
-use lockgate::upstream::topology::MasterSource;
+use lockgate_config::{CliFlags, ConfigSources, LiveConfig, load};
+use lockgate_proxy as proxy;
+use lockgate_proxy::{Inheritance, RunningProxy};
+use lockgate_upstream::embedded::{self, Embedded, EmbeddedOptions};
+use lockgate_upstream::topology::MasterSource;
 
 /// An answer takes less, and many requests have none.
 const PATIENCE: Duration = Duration::from_millis(20);

@@ -3,10 +3,10 @@
 use std::io::Write;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
-use lockgate::access::{Catalog, CommandLookup, Dialect, Request, Users, authorize};
-use lockgate::commands::lock_args::{LockArgLimits, LockRequest};
-use lockgate::commands::set_nx::SetNxArgs;
-use lockgate::config::{CliFlags, ConfigSources, dump, load};
+use lockgate_acl::{Catalog, CommandLookup, Dialect, Request, Users, authorize};
+use lockgate_config::{CliFlags, ConfigSources, dump, load};
+use lockgate_resp::commands::lock_args::{LockArgLimits, LockRequest};
+use lockgate_resp::commands::set_nx::SetNxArgs;
 
 /// The arguments of `LOCK.*` commands and of `SET`, a line each.
 pub fn lock_arguments(data: &[u8]) {

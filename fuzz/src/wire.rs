@@ -1,11 +1,11 @@
 //! The protocols: a stream means the same however it is cut.
 
-use lockgate::protocol::args::args;
-use lockgate::protocol::frame;
-use lockgate::protocol::inline;
-use lockgate::protocol::proxy_header::{self, Header};
-use lockgate::protocol::reply::ReplyScanner;
-use lockgate::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
+use lockgate_resp::protocol::args::args;
+use lockgate_resp::protocol::frame;
+use lockgate_resp::protocol::inline;
+use lockgate_resp::protocol::proxy_header::{self, Header};
+use lockgate_resp::protocol::reply::ReplyScanner;
+use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
 /// The first byte says how long the pieces are in which the others come.
 fn cut(data: &[u8]) -> Option<(usize, &[u8])> {
@@ -81,7 +81,7 @@ pub fn replies(data: &[u8]) {
     let mut from = 0;
     for end in whole.0 {
         let _ = frame::decode(&stream[from..end]);
-        let _ = lockgate::access::Catalog::from_command_reply(&stream[from..end]);
+        let _ = lockgate_acl::Catalog::from_command_reply(&stream[from..end]);
         from = end;
     }
 }

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::query::Query;
 use super::state::SharedState;
 use super::{error_response, json as as_json, reply_response};
-use crate::config::units::parse_duration;
-use crate::coordinator::LockReply;
+use lockgate_config::units::parse_duration;
+use lockgate_engine::LockReply;
 
 /// The lock that the benchmark acquires and releases.
 const BENCHMARK_KEY: &str = "lockgate-benchmark";

@@ -15,10 +15,10 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::error_response;
 use super::state::{AdminJob, SharedState};
-use crate::coordinator::LockService;
-use crate::events::{SubscriptionGuard, SystemEvent, system_event_json};
-use crate::upstream::links::Links;
-use crate::upstream::watch::{WatchEvent, WatchLink};
+use lockgate_engine::LockService;
+use lockgate_telemetry::events::{SubscriptionGuard, SystemEvent, system_event_json};
+use lockgate_upstream::links::Links;
+use lockgate_upstream::watch::{WatchEvent, WatchLink};
 
 /// Maximum concurrent streams. Each uses a dedicated upstream link.
 const MAX_STREAMS: usize = 64;

@@ -8,9 +8,9 @@ use serde_json::{Map, Value, json};
 
 use super::state::SharedState;
 use super::stats::pool_stats_json;
-use crate::health::webhook::reason;
-use crate::health::{HealthReport, HealthStatus, ServerInfo};
-use crate::upstream::servers::ServerStatus;
+use lockgate_health::webhook::reason;
+use lockgate_health::{HealthReport, HealthStatus, ServerInfo};
+use lockgate_upstream::servers::ServerStatus;
 
 /// Whether Lockgate can grant locks.
 pub(super) async fn readyz(State(shared): State<SharedState>) -> Response {

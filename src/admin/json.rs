@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::coordinator::LockReply;
-use crate::events::bytes_to_json;
+use lockgate_engine::LockReply;
+use lockgate_telemetry::events::bytes_to_json;
 
 pub(super) fn from_reply(reply: &LockReply) -> Value {
     match reply {

@@ -9,8 +9,8 @@ use serde_json::json;
 use super::query::Query;
 use super::state::SharedState;
 use super::{json as as_json, reply_response};
-use crate::coordinator::LockReply;
-use crate::domain::Db;
+use lockgate_core::domain::Db;
+use lockgate_engine::LockReply;
 
 /// The page size if `count` is not given, and its upper bound.
 const DEFAULT_PAGE_SIZE: usize = 100;

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use super::query::Query;
 use super::state::SharedState;
 use super::{error_response, json as as_json, reply_response};
-use crate::config::units::parse_duration;
-use crate::coordinator::LockReply;
-use crate::domain::Db;
+use lockgate_config::units::parse_duration;
+use lockgate_core::domain::Db;
+use lockgate_engine::LockReply;
 
 const LOCKS_PREFIX: &str = "/api/locks/";
 const TERRAFORM_PREFIX: &str = "/api/terraform/";

@@ -12,10 +12,10 @@ use prometheus_client::registry::Registry;
 
 use super::tls_metrics::TlsMetrics;
 use super::upstream_metrics::UpstreamMetrics;
-use crate::coordinator::{Buckets, Metrics};
-use crate::health::HealthReport;
-use crate::upstream::breaker::BreakerState;
-use crate::upstream::servers::ServerStatus;
+use lockgate_engine::{Buckets, Metrics};
+use lockgate_health::HealthReport;
+use lockgate_upstream::breaker::BreakerState;
+use lockgate_upstream::servers::ServerStatus;
 
 /// The values reported by one scrape.
 #[derive(Debug)]

@@ -35,9 +35,9 @@ use tokio::task::LocalSet;
 
 use self::auth::AdminAuth;
 use self::state::{AdminJob, AdminState, SharedState};
-use crate::coordinator::LockReply;
-use crate::proxy::ProxyHandle;
-use crate::upstream::url::Address;
+use lockgate_config::url::Address;
+use lockgate_engine::LockReply;
+use lockgate_proxy::ProxyHandle;
 
 /// The admin server could not start.
 #[derive(Debug, thiserror::Error)]

@@ -11,9 +11,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 use super::state::CLIENT_ID;
-use crate::observe::rate_limit::LogRateLimiter;
-use crate::proxy::ProxyHandle;
-use crate::upstream::socket::keep_alive;
+use lockgate_proxy::ProxyHandle;
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+use lockgate_upstream::socket::keep_alive;
 
 /// Maximum concurrent connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 256;

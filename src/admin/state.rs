@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::access::Authorizer;
-use crate::commands::lock_args::LockCommand;
-use crate::coordinator::{Keepalives, LockReply, RequestContext};
-use crate::domain::Db;
-use crate::events::{AuditEvent, EventClient};
-use crate::health::HealthStatus;
-use crate::protocol::unavailable;
-use crate::proxy::ProxyHandle;
-use crate::upstream::call::Caller;
-use crate::upstream::router::Router;
+use lockgate_acl::Authorizer;
+use lockgate_core::domain::Db;
+use lockgate_engine::{Keepalives, LockReply, RequestContext};
+use lockgate_health::HealthStatus;
+use lockgate_proxy::ProxyHandle;
+use lockgate_resp::commands::lock_args::LockCommand;
+use lockgate_resp::protocol::unavailable;
+use lockgate_telemetry::events::{AuditEvent, EventClient};
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::router::Router;
 
 /// The user name of admin requests, for logging and lock rules.
 const ADMIN_USER: &[u8] = b"(admin)";

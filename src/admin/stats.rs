@@ -11,8 +11,8 @@ use super::query::Query;
 use super::state::SharedState;
 use super::tls_metrics::TlsMetrics;
 use super::{error_response, json as as_json, metrics};
-use crate::coordinator::{Buckets, LockReply};
-use crate::events::bytes_to_json;
+use lockgate_engine::{Buckets, LockReply};
+use lockgate_telemetry::events::bytes_to_json;
 
 /// Maximum queues in one response.
 const MAX_QUEUES: usize = 10_000;

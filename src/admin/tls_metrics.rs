@@ -7,7 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use crate::tls::{TlsRole, ValidityPeriod, deciding_periods};
+use lockgate_tls::{TlsRole, ValidityPeriod, deciding_periods};
 
 /// The TLS files in use at the time of a scrape.
 #[derive(Debug)]

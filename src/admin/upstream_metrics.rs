@@ -7,7 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use crate::health::{HealthReport, HealthStatus, ServerInfo};
+use lockgate_health::{HealthReport, HealthStatus, ServerInfo};
 
 /// Name, help text, and how to read the value.
 type GaugeSpec<T, V> = (&'static str, &'static str, fn(&T) -> V);

@@ -2,8 +2,8 @@
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use crate::config::Config;
-use crate::upstream::pools::Lane;
+use lockgate_config::Config;
+use lockgate_upstream::pools::Lane;
 
 /// File descriptors for everything but connections: listeners, logs and the runtime.
 const RESERVED_FDS: usize = 128;

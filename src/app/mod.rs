@@ -13,12 +13,14 @@ use std::time::{Duration, Instant};
 use thiserror::Error;
 
 use crate::admin::{self, AdminError, AdminServer};
-use crate::config::{self, Config, ConfigProblem, ConfigSources, LiveConfig};
-use crate::observe::log;
-use crate::proxy::{self, Inheritance, ProxyHandle, StartError};
-use crate::upstream::embedded::{self, Embedded, EmbeddedError, EmbeddedOptions};
-use crate::upstream::topology::MasterSource;
-use crate::upstream::url::Upstream;
+use lockgate_config as config;
+use lockgate_config::url::Upstream;
+use lockgate_config::{Config, ConfigProblem, ConfigSources, LiveConfig};
+use lockgate_proxy as proxy;
+use lockgate_proxy::{Inheritance, ProxyHandle, StartError};
+use lockgate_telemetry::log;
+use lockgate_upstream::embedded::{self, Embedded, EmbeddedError, EmbeddedOptions};
+use lockgate_upstream::topology::MasterSource;
 use signals::{OperatorEvent, SignalEvents};
 use take_over::{PendingTakeOver, SocketOffer};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 
 use super::exec::TRAMPOLINE;
-use crate::config::{CliFlags, units};
+use lockgate_config::{CliFlags, units};
 
 /// The `--version` text. `build.rs` supplies the commit.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"), ")");

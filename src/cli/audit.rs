@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use super::{EXIT_FAILURE, print};
-use crate::audit::{self, ChainStatus};
-use crate::text::print_error;
+use lockgate_telemetry::audit::{self, ChainStatus};
+use lockgate_telemetry::log::print_error;
 
 pub(super) fn verify(files: &[PathBuf]) -> ExitCode {
     match audit::verify(files) {

@@ -13,8 +13,8 @@ use serde_json::json;
 use super::client::{BlockingClient, ServerTarget};
 use super::table::format_table;
 use super::{EXIT_FAILURE, print};
-use crate::protocol::frame::{Value, decode};
-use crate::text::print_error;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_telemetry::log::print_error;
 
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);

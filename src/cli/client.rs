@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use rustls::{ClientConnection, StreamOwned};
 
-use crate::protocol::args::encode_command;
-use crate::protocol::reply::ReplyScanner;
-use crate::text::escape;
-use crate::tls::ClientTls;
-use crate::upstream::url::{Address, Endpoint};
+use lockgate_config::url::{Address, Endpoint};
+use lockgate_core::text::escape;
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::reply::ReplyScanner;
+use lockgate_tls::ClientTls;
 
 /// Size of the read buffer, in bytes.
 const READ_BUFFER_BYTES: usize = 16_384;

@@ -7,13 +7,15 @@ use std::process::ExitCode;
 use nix::unistd::{AccessFlags, access};
 
 use super::{print, report_config_problems};
-use crate::audit::check_writable;
-use crate::config::{self, ConfigProblem, ConfigSources, LoadedConfig};
-use crate::domain::WallClock;
-use crate::text::{escape, print_error};
-use crate::tls::{TlsFindings, check_files};
-use crate::upstream::embedded;
-use crate::url::Upstream;
+use lockgate_config as config;
+use lockgate_config::url::Upstream;
+use lockgate_config::{ConfigProblem, ConfigSources, LoadedConfig};
+use lockgate_core::domain::WallClock;
+use lockgate_core::text::escape;
+use lockgate_telemetry::audit::check_writable;
+use lockgate_telemetry::log::print_error;
+use lockgate_tls::{TlsFindings, check_files};
+use lockgate_upstream::embedded;
 
 /// The file name that users may wrongly expect to be read without `--config`.
 const CONVENTIONAL_FILE_NAME: &str = "lockgate.toml";

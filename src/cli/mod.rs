@@ -24,13 +24,14 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use crate::app::{self, ServeError, ServeOptions};
-use crate::config::{CONNECT_VARIABLE, Config, ConfigProblem, ConfigSources, Origin, UpstreamTlsConfig};
-use crate::coordinator::Rules;
-use crate::text::{escape_lines, print_error};
-use crate::tls::ClientTls;
-use crate::upstream::url::{Endpoint, Upstream};
 use args::{Arguments, AuditCommand, CliCommand, ConfigCommand, ConnectArgs, LocksCommand};
 use client::ServerTarget;
+use lockgate_config::url::{Endpoint, Upstream};
+use lockgate_config::{CONNECT_VARIABLE, Config, ConfigProblem, ConfigSources, Origin, UpstreamTlsConfig};
+use lockgate_core::text::escape_lines;
+use lockgate_engine::Rules;
+use lockgate_telemetry::log::print_error;
+use lockgate_tls::ClientTls;
 
 /// Exit code for a failure, or for a blocker found by `lockgate check`.
 const EXIT_FAILURE: u8 = 1;
@@ -64,7 +65,7 @@ pub fn run() -> ExitCode {
         },
         CliCommand::Learn { duration, json, connect } => {
             // Falls back to the default lock rules if the configuration cannot be loaded.
-            let config = crate::config::load(&sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
+            let config = lockgate_config::load(&sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
             match resolve_lockgate(&sources, connect) {
                 Ok(server) => learn::learn(&server, duration, &Rules::of(&config.lock_keys), json),
                 Err(code) => code,
@@ -128,7 +129,7 @@ fn resolve_lockgate(sources: &ConfigSources, connect: ConnectArgs) -> Result<Ser
                 Err(ExitCode::from(EXIT_USAGE))
             }
         },
-        None => match crate::config::load(sources) {
+        None => match lockgate_config::load(sources) {
             Ok(loaded) => with_tls(Endpoint::at(ping::connect_address(loaded.config.listen)), None),
             Err(problems) => Err(report_config_problems(&problems)),
         },

@@ -11,15 +11,16 @@ use futures_util::stream::FuturesUnordered;
 use super::client::{BlockingClient, ServerTarget};
 use super::outage::{UPSTREAM_DOWN_MESSAGE, is_unanswered};
 use super::{EXIT_FAILURE, print, report_config_problems};
-use crate::config::{self, ConfigSources};
-use crate::protocol::frame::{Value, decode};
-use crate::text::print_error;
-use crate::tls::ClientTls;
-use crate::upstream::cluster::ClusterSeeds;
-use crate::upstream::connect::Connector;
-use crate::upstream::incompatibility::{Incompatibility, check_cluster_node, check_compatibility};
-use crate::upstream::sentinel;
-use crate::upstream::url::{Address, Endpoint, Upstream};
+use lockgate_config as config;
+use lockgate_config::ConfigSources;
+use lockgate_config::url::{Address, Endpoint, Upstream};
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_telemetry::log::print_error;
+use lockgate_tls::ClientTls;
+use lockgate_upstream::cluster::ClusterSeeds;
+use lockgate_upstream::connect::Connector;
+use lockgate_upstream::incompatibility::{Incompatibility, check_cluster_node, check_compatibility};
+use lockgate_upstream::sentinel;
 
 /// How long after a failed `PING` the node may take to give the reason. Probes allow a second more than `--timeout`.
 const HEALTH_QUERY_TIMEOUT: Duration = Duration::from_millis(300);

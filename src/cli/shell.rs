@@ -8,7 +8,7 @@ use clap_complete::Shell;
 
 use super::args::Arguments;
 use super::{EXIT_FAILURE, print};
-use crate::text::print_error;
+use lockgate_telemetry::log::print_error;
 
 pub(super) fn print_completions(shell: Shell) -> ExitCode {
     let mut script = Vec::new();

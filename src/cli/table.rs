@@ -1,6 +1,6 @@
 //! Formats tables, durations and untrusted text for a terminal.
 
-use crate::text::escape;
+use lockgate_core::text::escape;
 
 /// Formats a table whose columns fit their widest cell. The columns listed in `right_aligned` are aligned to the right.
 pub(super) fn format_table(headers: &[&str], right_aligned: &[usize], rows: &[Vec<String>]) -> String {

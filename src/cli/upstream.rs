@@ -10,20 +10,21 @@ use std::time::{Duration, Instant};
 
 use super::client::{BlockingClient, ServerTarget};
 use super::{EXIT_FAILURE, report_config_problems};
-use crate::config::{self, Config, ConfigSources};
-use crate::domain::Db;
-use crate::protocol::frame::{Value, decode};
-use crate::store::companion::KeyLayout;
-use crate::text::print_error;
-use crate::tls::ClientTls;
-use crate::upstream::call::{CallError, Caller};
-use crate::upstream::cluster::ClusterSeeds;
-use crate::upstream::cluster::identity::ClusterIdentity;
-use crate::upstream::cluster::map::{ClusterView, SlotMap};
-use crate::upstream::cluster::slot::Slot;
-use crate::upstream::connect::Connector;
-use crate::upstream::url::{Address, Endpoint, Upstream};
-use crate::upstream::{embedded, sentinel};
+use lockgate_config as config;
+use lockgate_config::url::{Address, Endpoint, Upstream};
+use lockgate_config::{Config, ConfigSources};
+use lockgate_core::domain::Db;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_store::companion::KeyLayout;
+use lockgate_telemetry::log::print_error;
+use lockgate_tls::ClientTls;
+use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::cluster::ClusterSeeds;
+use lockgate_upstream::cluster::identity::ClusterIdentity;
+use lockgate_upstream::cluster::map::{ClusterView, SlotMap};
+use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::connect::Connector;
+use lockgate_upstream::{embedded, sentinel};
 
 /// Timeout for connecting and for each reply.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,7 +2,7 @@
 
 use clap::error::{ContextKind, ContextValue};
 
-use crate::text::escape;
+use lockgate_core::text::escape;
 
 /// Escapes the argument that `error` quotes, and hides it if it may be part of a password, as after an unquoted space in a URL.
 pub(super) fn sanitize(mut error: clap::Error, arguments: &[String]) -> clap::Error {

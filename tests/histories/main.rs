@@ -5,10 +5,8 @@
 //! `LOCKGATE_HISTORY_SEED=n` runs one seed, `LOCKGATE_HISTORY_MINUTES=n` runs seeds for that long (from that one, where both are
 //! set), `LOCKGATE_HISTORY_FILE=path` checks a recording once more.
 
-#![allow(missing_docs, clippy::unwrap_used)]
+#![allow(clippy::unwrap_used)]
 
-#[path = "../common/mod.rs"]
-mod common;
 mod history;
 
 use history::check::{Count, check};

@@ -1,8 +1,8 @@
 //! Unmodified clients and lock libraries that use `SET NX`, through two Lockgate nodes on one server: with a `wait` they are
 //! queued and never poll, without one they poll as ever. The scripts are in `tests/clients/`.
 
-use crate::common::relay::Relay;
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools, within};
+use lockgate_testkit::relay::Relay;
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools, within};
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! Nodes that are killed, stopped or replaced in every moment of a hand-over: whoever waits on a living node waits no longer than the
 //! node timeout for it, nothing is lost, and nothing stays behind.
 
-use crate::common;
-use crate::common::holder::{Hold, Holder};
-use crate::common::{Circle, PATIENCE, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::holder::{Hold, Holder};
+use lockgate_testkit::{Circle, PATIENCE, RedisServer, Reply, ServerKind, Wire, eventually};
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -419,7 +418,7 @@ impl Wanderer<'_> {
         };
         client.ask_line(line);
         let reply = client.try_frame(4 * PATIENCE);
-        if matches!(reply, Err(common::wire::Silence::TooLong(_))) {
+        if matches!(reply, Err(lockgate_testkit::wire::Silence::TooLong(_))) {
             panic!("{}: nobody answers '{line}'", self.owner);
         }
         let reply = reply.ok().map(|frame| Reply::parse(&frame));

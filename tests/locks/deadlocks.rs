@@ -1,7 +1,6 @@
 //! Deadlocks (SPEC 5): found wherever they close, one call of each ended, and never one where there is none.
 
-use crate::common;
-use crate::common::{Lockgate, RedisServer, Reply, Stage, Wire, eventually, within};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, Stage, Wire, eventually, within};
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
@@ -428,12 +427,12 @@ fn fewest_locks_are_counted_over_all_nodes_or_not_yet() {
     let [x, y, z] = &all;
     let (mut a, mut b) = (holding(x, "a", &["k1"]), holding(y, "b", &["k2"]));
     let _more_of_his = holding(z, "a", &["a2", "a3"]);
-    common::tools::signal(z.pid(), Signal::SIGSTOP);
+    lockgate_testkit::tools::signal(z.pid(), Signal::SIGSTOP);
     b.ask_line("LOCK.ACQUIRE k1 b WAIT 60000");
     await_waiters(x, "k1", 1);
     a.ask_line("LOCK.ACQUIRE k2 a WAIT 60000 PRIORITY low");
     all_is_quiet(x, &mut [&mut a, &mut b]);
-    common::tools::signal(z.pid(), Signal::SIGCONT);
+    lockgate_testkit::tools::signal(z.pid(), Signal::SIGCONT);
     assert_eq!(first_told(&mut [&mut a, &mut b]).0, 1, "b holds one lock, and a three");
 }
 

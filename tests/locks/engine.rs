@@ -1,7 +1,6 @@
 //! The lock engine on a real server: the coordinator, its scripts and its timers, with clients that are futures and links that can
 //! be made to fail.
 
-use crate::common;
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::future::Future;
@@ -9,13 +8,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::common::reply::frame_len;
-use crate::common::{PATIENCE, RedisServer, ServerKind};
-use lockgate::access::Authorizer;
-use lockgate::commands::lock_args::LockCommand;
-use lockgate::coordinator::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
-use lockgate::domain::Resp;
-use lockgate::upstream::call::{CallError, Caller};
+use lockgate_acl::Authorizer;
+use lockgate_core::domain::Resp;
+use lockgate_engine::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
+use lockgate_resp::commands::lock_args::LockCommand;
+use lockgate_testkit::reply::frame_len;
+use lockgate_testkit::{PATIENCE, RedisServer, ServerKind};
+use lockgate_upstream::call::{CallError, Caller};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
@@ -47,7 +46,7 @@ struct Link {
 
 impl Link {
     fn new(server: &RedisServer, db: u32) -> Self {
-        Link::after(server, common::command(&["SELECT", &db.to_string()]))
+        Link::after(server, lockgate_testkit::command(&["SELECT", &db.to_string()]))
     }
 
     /// A link whose connections begin with that command.
@@ -492,7 +491,7 @@ fn the_smallest_acl_suffices_and_without_it_nobody_elses_wait_is_touched() {
             "+evalsha +eval +exists +get +set +del +pexpire +pttl +time +hget +hset +hdel +hgetall ~lock:* ~lockgate:*";
         side.run(&format!("ACL SETUSER some on >pw {least}"));
         let full = Node::new(server);
-        let link = Link::after(server, common::command(&["AUTH", "some", "pw"]));
+        let link = Link::after(server, lockgate_testkit::command(&["AUTH", "some", "pw"]));
         let node = Node { caller: link.clone(), service: link, ..full.clone() };
         node.fence("LOCK.ACQUIRE lock:a holder TTL 60000").await;
         assert_eq!(node.run("LOCK.EXTEND lock:a holder 60000").await, ONE);
@@ -605,7 +604,7 @@ fn a_key_deleted_around_us_is_found_by_a_hint_or_by_looking() {
         let quiet = Node::new(server);
         let bob = quiet.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
         server.side_wire().run("DEL k");
-        quiet.engine.recheck_key(&lockgate::domain::LockKey::new(0, b"k"));
+        quiet.engine.recheck_key(&lockgate_core::domain::LockKey::new(0, b"k"));
         fence(bob.await.unwrap());
         node
     });
@@ -1108,9 +1107,9 @@ async fn count(node: Node, data: Link, owner: String) {
     let client = node.client();
     for _ in 0..50 {
         fence(client.run(&format!("LOCK.ACQUIRE k {owner} WAIT 60000")).await);
-        let read = data.call(common::command(&["GET", "counter"])).await.unwrap();
-        let number = common::Reply::parse(&read).text().parse::<u64>().unwrap();
-        data.call(common::command(&["SET", "counter", &(number + 1).to_string()])).await.unwrap();
+        let read = data.call(lockgate_testkit::command(&["GET", "counter"])).await.unwrap();
+        let number = lockgate_testkit::Reply::parse(&read).text().parse::<u64>().unwrap();
+        data.call(lockgate_testkit::command(&["SET", "counter", &(number + 1).to_string()])).await.unwrap();
         assert_eq!(client.run(&format!("LOCK.RELEASE k {owner}")).await, ONE);
     }
 }
@@ -1290,7 +1289,7 @@ trait TextItems {
     fn text_items(&self) -> Vec<String>;
 }
 
-impl TextItems for common::Reply {
+impl TextItems for lockgate_testkit::Reply {
     fn text_items(&self) -> Vec<String> {
         self.items().iter().map(|item| item.text()).collect()
     }

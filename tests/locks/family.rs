@@ -1,8 +1,7 @@
 //! The lock commands beside acquire and release: each promise of theirs, through the binary.
 
-use crate::common;
-use crate::common::{Circle, Reply, ServerKind, Stage, Wire, command, eventually};
-use lockgate::commands::LOCK_COMMANDS;
+use lockgate_resp::commands::LOCK_COMMANDS;
+use lockgate_testkit::{Circle, Reply, ServerKind, Stage, Wire, command, eventually};
 
 const FENCED: &str = "FENCED ";
 
@@ -770,9 +769,9 @@ fn the_configuration_is_told_without_secrets() {
 
 #[test]
 fn a_password_never_shows_in_the_configuration() {
-    let server = common::RedisServer::start_with(ServerKind::Redis70, &["--requirepass", "hush-hush"]);
+    let server = lockgate_testkit::RedisServer::start_with(ServerKind::Redis70, &["--requirepass", "hush-hush"]);
     let url = format!("redis://:hush-hush@{}", server.addr());
-    let lockgate = common::Lockgate::serve(&["--upstream", &url], None);
+    let lockgate = lockgate_testkit::Lockgate::serve(&["--upstream", &url], None);
     let mut client = lockgate.wire();
     assert!(client.run("LOCK.CONFIG GET *").is_error("NOAUTH"));
     client.run("AUTH hush-hush");
@@ -1036,7 +1035,7 @@ fn a_loss_is_told_between_replies_never_within_one() {
     let mut replies = 0;
     let began = std::time::Instant::now();
     while lost == 0 {
-        assert!(began.elapsed() < common::PATIENCE, "told of nothing");
+        assert!(began.elapsed() < lockgate_testkit::PATIENCE, "told of nothing");
         match ann.reply() {
             Reply::Push(parts) => {
                 assert_eq!(parts[0], Reply::bulk("lock.lost"));

@@ -1,7 +1,6 @@
 //! Who gets a lock, what the key then says, and what the fence does.
 
-use crate::common;
-use crate::common::{Lockgate, RedisServer, Reply, Stage, command, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, Stage, command, eventually};
 
 #[test]
 fn a_free_lock_is_granted_with_a_fence_and_a_held_one_is_not() {
@@ -355,7 +354,8 @@ fn eight_connections_that_try_at_once_make_one_holder() {
         for (number, client) in clients.iter_mut().enumerate() {
             client.ask(&["LOCK.ACQUIRE", &key, &format!("worker-{number}")]);
         }
-        let granted = clients.iter_mut().map(common::Wire::reply).filter(|reply| *reply != Reply::Nil).count();
+        let granted =
+            clients.iter_mut().map(lockgate_testkit::Wire::reply).filter(|reply| *reply != Reply::Nil).count();
         assert_eq!(granted, 1);
     }
 }
@@ -388,7 +388,9 @@ fn fences_jump_on_a_new_master_even_if_another_command_has_opened_the_link() {
         bypass.run("REPLICAOF 127.0.0.1 1");
         bypass.run("REPLICAOF NO ONE");
         bypass.run("CLIENT KILL USER ann");
-        common::eventually("a new link is open", || (!ann.run("LOCK.INFO orders:1").is_error("")).then_some(()));
+        lockgate_testkit::eventually("a new link is open", || {
+            (!ann.run("LOCK.INFO orders:1").is_error("")).then_some(())
+        });
         // Unlike a single lock, this does not take its place on the link for plain commands.
         let after = ann.run("LOCK.ACQUIREALL 1 orders:2 ann").items()[0].int();
         assert!(after - before > 1 << 31, "{rights}: {after} follows {before}");
@@ -397,7 +399,7 @@ fn fences_jump_on_a_new_master_even_if_another_command_has_opened_the_link() {
 
 #[test]
 fn who_may_not_touch_the_key_may_not_lock_it() {
-    let server = RedisServer::start_with(common::ServerKind::Redis70, &["--requirepass", "secret"]);
+    let server = RedisServer::start_with(lockgate_testkit::ServerKind::Redis70, &["--requirepass", "secret"]);
     let lockgate = Lockgate::before(&server);
     let mut client = lockgate.wire();
     for line in ["LOCK.ACQUIRE orders:1 ann", "LOCK.ACQUIRE orders:1 ann WAIT 60000", "LOCK.RELEASE orders:1 ann"] {

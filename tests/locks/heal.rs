@@ -1,9 +1,9 @@
 //! Whatever somebody does to the keys that Lockgate keeps beside locks: no call fails for it, fences grow, and what is rubbish goes.
 
-use crate::common::node::never_looking;
-use crate::common::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, command, eventually};
-use lockgate::coordinator::{LockReply, LockSettings};
-use lockgate::domain::WallClock;
+use lockgate_core::domain::WallClock;
+use lockgate_engine::{LockReply, LockSettings};
+use lockgate_testkit::node::never_looking;
+use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, command, eventually};
 use std::time::{Duration, Instant, SystemTime};
 
 const COUNTER: &str = "lockgate:fence";

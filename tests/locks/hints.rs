@@ -1,9 +1,9 @@
 //! However a lock comes free, the next waiter is told, and nobody asks again and again. The waiters here are on a node that never
 //! looks at a key by itself, and leases are long: who is granted, was granted because the upstream told of the change.
 
-use crate::common::node::{Call, never_looking};
-use crate::common::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, eventually};
-use lockgate::coordinator::{LockReply, LockSettings};
+use lockgate_engine::{LockReply, LockSettings};
+use lockgate_testkit::node::{Call, never_looking};
+use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, eventually};
 
 /// A server, a node whose waiters hear of changes, and another Lockgate for those who go through one.
 struct Scene {

@@ -1,6 +1,6 @@
 //! Acquire scripts of lock libraries are the `SET NX` that they stand for.
 
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 
 const REDLOCK_5: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
 const REDISLOCK: &str = "eb0c00d98f6f33b4262419a509002884540f30be";

@@ -1,9 +1,6 @@
 //! Lock behaviour through real nodes and servers: `LOCK.*`, `SET NX`, queues, deadlocks and lock libraries.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
-#[path = "../common/mod.rs"]
-mod common;
+#![allow(clippy::unwrap_used)]
 
 mod clients_queued;
 mod crash;

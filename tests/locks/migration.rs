@@ -1,8 +1,7 @@
 //! docs/migration.md, phase by phase and back again: programs that speak to Redis itself and programs that speak to Lockgate work on one
 //! counter all the while, under one lock.
 
-use crate::common;
-use crate::common::{Lockgate, RedisServer, Reply, Wire, eventually, tools, within};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, eventually, tools, within};
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -100,7 +99,7 @@ fn old_and_new_programs_exclude_one_another_in_every_phase_and_on_the_way_back()
                 (lockgate.wrote().matches("reloaded the configuration").count() > number).then_some(())
             });
             let before = look.run("GET count");
-            let goes_on = within(common::PATIENCE, || (look.run("GET count") != before).then_some(()));
+            let goes_on = within(lockgate_testkit::PATIENCE, || (look.run("GET count") != before).then_some(()));
             assert!(goes_on.is_some(), "nobody gets a lock in phase '{name}'");
         }
         is_over.store(true, Ordering::Relaxed);

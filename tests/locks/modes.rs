@@ -1,7 +1,6 @@
 //! `mode = on | shadow | off`: what each does to those who wait, hold, come and poll; switched while clients work, on one node and on all.
 
-use crate::common;
-use crate::common::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually, tools};
+use lockgate_testkit::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually, tools};
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -207,7 +206,9 @@ fn switching_back_and_forth_under_load_refuses_nobody_and_loses_no_update() {
             let mode = ["shadow", "on", "off", "on"][round % 4];
             assert_eq!(operator.run(&format!("LOCK.CONFIG SET mode {mode}")), ok());
             let before = operator.run("GET count");
-            let moves = common::within(Duration::from_secs(10), || (operator.run("GET count") != before).then_some(()));
+            let moves = lockgate_testkit::within(Duration::from_secs(10), || {
+                (operator.run("GET count") != before).then_some(())
+            });
             assert!(moves.is_some(), "nothing goes on in mode {mode}");
         }
         is_over.store(true, Ordering::Relaxed);

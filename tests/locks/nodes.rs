@@ -1,10 +1,9 @@
 //! Several nodes on one upstream: they see one another, answer for one another, and clean up after one another.
 
-use crate::common;
-use crate::common::holder::{Hold, Holder};
-use crate::common::node::{Call, field, never_looking, text};
-use crate::common::{Lockgate, Node, RedisServer, Reply, Speaker, Wire, eventually};
-use lockgate::coordinator::{LockReply, LockSettings};
+use lockgate_engine::{LockReply, LockSettings};
+use lockgate_testkit::holder::{Hold, Holder};
+use lockgate_testkit::node::{Call, field, never_looking, text};
+use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, Speaker, Wire, eventually};
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
@@ -43,7 +42,7 @@ fn queue(node: &Node, key: &str) -> Vec<(String, String)> {
 fn await_queue(node: &Node, key: &str, expected: &[(&str, &str)]) {
     let expected: Vec<_> = expected.iter().map(|(owner, on)| (owner.to_string(), on.to_string())).collect();
     let mut last = Vec::new();
-    let found = common::within(common::PATIENCE, || {
+    let found = lockgate_testkit::within(lockgate_testkit::PATIENCE, || {
         last = queue(node, key);
         (last == expected).then_some(())
     });
@@ -52,7 +51,7 @@ fn await_queue(node: &Node, key: &str, expected: &[(&str, &str)]) {
 
 /// Stops a process where it stands; no thread of it moves when this returns.
 fn stop(lockgate: &Lockgate) {
-    common::tools::signal(lockgate.pid(), Signal::SIGSTOP);
+    lockgate_testkit::tools::signal(lockgate.pid(), Signal::SIGSTOP);
     eventually("all of it stands still", || {
         let threads = std::fs::read_dir(format!("/proc/{}/task", lockgate.pid())).unwrap();
         let stands = |thread: std::fs::DirEntry| {
@@ -157,7 +156,7 @@ fn a_node_says_goodbye_even_if_its_introduction_was_not_answered_yet() {
     let mut a = lockgate(&server, "a");
     await_word("alive");
     a.kill();
-    common::tools::signal(b.pid(), Signal::SIGCONT);
+    lockgate_testkit::tools::signal(b.pid(), Signal::SIGCONT);
     await_word("meet");
     b.terminate();
     assert!(b.exit().success());
@@ -260,7 +259,7 @@ fn a_node_that_does_not_answer_is_named_and_holds_nobody_up() {
         assert!(matches!(&reply, LockReply::Error(line) if line.starts_with("UNAVAILABLE node 'b'")), "{reply:?}");
     }
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?} for five answers", begun.elapsed());
-    common::tools::signal(b.pid(), Signal::SIGCONT);
+    lockgate_testkit::tools::signal(b.pid(), Signal::SIGCONT);
     await_queue(&a, "k", &[("bob", "b"), ("ann", "a")]);
     ann.still_waits();
     bob.still_waits();
@@ -419,7 +418,7 @@ fn nonsense_on_the_nodes_channels_changes_nothing() {
     let (a, b) = (node(&server, "a"), lockgate(&server, "b"));
     await_names(&a, &["a", "b"]);
     let mut side = server.wire();
-    let ask = |words: &[&str]| String::from_utf8(common::command(words)).unwrap();
+    let ask = |words: &[&str]| String::from_utf8(lockgate_testkit::command(words)).unwrap();
     // What a version without MACs would have heeded, and what none would.
     let odd = [
         String::new(),
@@ -612,7 +611,7 @@ fn nodes_find_each_other_however_they_lost_each_other() {
     assert!(side.run("CLIENT KILL TYPE pubsub").int() > 0);
     let b = lockgate(&server, "b");
     eventually("it listens", || (side.run("PUBSUB NUMSUB lockgate:node:b").items()[1] == Reply::Int(1)).then_some(()));
-    common::tools::signal(a.pid(), Signal::SIGCONT);
+    lockgate_testkit::tools::signal(a.pid(), Signal::SIGCONT);
     await_both(&a);
     await_both(&b);
     // Both stand still for longer than the timeout.
@@ -620,7 +619,7 @@ fn nodes_find_each_other_however_they_lost_each_other() {
     stop(&b);
     std::thread::sleep(Duration::from_millis(1500));
     for lockgate in [&a, &b] {
-        common::tools::signal(lockgate.pid(), Signal::SIGCONT);
+        lockgate_testkit::tools::signal(lockgate.pid(), Signal::SIGCONT);
     }
     await_both(&a);
     await_both(&b);
@@ -657,7 +656,7 @@ const SMALLEST_ACL: &str = "~locks:* ~lockgate:* &lockgate:* +@connection +evals
 #[test]
 fn the_smallest_acl_line_that_the_docs_give_is_enough() {
     let words: String = SMALLEST_ACL.split_whitespace().filter(|word| word.starts_with('+')).collect();
-    let docs = std::fs::read_to_string(common::tools::source_dir().join("docs/operations.md")).unwrap();
+    let docs = std::fs::read_to_string(lockgate_testkit::tools::source_dir().join("docs/operations.md")).unwrap();
     let block = docs.split("```").find(|block| block.contains("+evalsha")).expect("the docs give it");
     assert_eq!(words, block.split_whitespace().filter(|word| word.starts_with('+')).collect::<String>());
 

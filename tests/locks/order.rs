@@ -1,8 +1,7 @@
 //! One order over all nodes: priority, then arrival, handed over in the releasing step, whichever node a waiter came by and whichever
 //! releases.
 
-use crate::common;
-use crate::common::{Circle, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{Circle, Reply, ServerKind, Wire, eventually};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -48,7 +47,11 @@ impl Drop for Over<'_> {
     }
 }
 
-impl Reply {
+trait ReplyExt {
+    fn text_or_number(&self) -> String;
+}
+
+impl ReplyExt for Reply {
     fn text_or_number(&self) -> String {
         match self {
             Reply::Int(number) => number.to_string(),
@@ -319,7 +322,7 @@ fn a_node_of_another_form_is_reported_and_order_goes_on() {
     std::thread::scope(|scope| {
         let _over = Over(&is_over);
         scope.spawn(|| {
-            let mut new = common::Speaker::named(&circle.server, "new", 2);
+            let mut new = lockgate_testkit::Speaker::named(&circle.server, "new", 2);
             while !is_over.load(Ordering::SeqCst) {
                 new.speaks();
             }

@@ -3,8 +3,7 @@
 
 mod missing_scripts;
 
-use crate::common;
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
 
@@ -127,7 +126,7 @@ fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
         await_unbound(&one);
         await_unbound(&other);
         let mut last = (Vec::new(), Vec::new());
-        let are_alike = common::within(common::PATIENCE, || {
+        let are_alike = lockgate_testkit::within(lockgate_testkit::PATIENCE, || {
             last = (left(&one), left(&other));
             (last.0 == last.1).then_some(())
         });
@@ -159,7 +158,7 @@ fn locks_do_not_stop_the_pipeline() {
     }
     client.send(&pipeline);
     // The first script is held back there, and what is behind it lies in its connection.
-    common::eventually("all of it is sent", || {
+    lockgate_testkit::eventually("all of it is sent", || {
         let list = direct.run("CLIENT LIST").text();
         let buffered: usize = list
             .lines()
@@ -265,7 +264,7 @@ fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
     server.await_blocked(1);
     // RESP3 has links of its own, which the paused script does not block.
     assert_eq!(lockgate.wire3().run(&format!("CLIENT KILL ID {id}")).int(), 1);
-    assert_eq!(client.until_closed(common::PATIENCE), Ok(Vec::new()));
+    assert_eq!(client.until_closed(lockgate_testkit::PATIENCE), Ok(Vec::new()));
     direct.run("CLIENT UNPAUSE");
     eventually("the batch has run", || (direct.run("EXISTS lockgate:fence").int() == 1).then_some(()));
     eventually("its locks are free", || (direct.run("EXISTS a b c").int() == 0).then_some(()));

@@ -1,6 +1,6 @@
 //! How LOCK.* commands speak: options and their errors, places in a pipeline, maps, transactions, COMMAND.
 
-use crate::common::{Reply, Stage, command};
+use lockgate_testkit::{Reply, Stage, command};
 
 #[test]
 fn options_come_in_any_order_and_any_case() {

@@ -1,7 +1,6 @@
 //! Who waits, in which order they are served, and what becomes of those who leave.
 
-use crate::common;
-use crate::common::{Reply, Stage, Wire, command, eventually};
+use lockgate_testkit::{Reply, Stage, Wire, command, eventually};
 use std::time::{Duration, Instant};
 
 /// Clients that stand in line for `key`, each in its place before the next one comes.
@@ -307,7 +306,7 @@ fn client_kill_takes_a_waiter_out_of_the_line() {
     bob.waits_for("orders:1", "bob");
     stage.await_waiters("orders:1", 1);
     assert_eq!(ann.run(&format!("CLIENT KILL ID {id}")), Reply::Int(1));
-    assert!(bob.until_closed(common::PATIENCE).is_ok_and(|rest| rest.is_empty()));
+    assert!(bob.until_closed(lockgate_testkit::PATIENCE).is_ok_and(|rest| rest.is_empty()));
     stage.await_waiters("orders:1", 0);
     ann.releases("orders:1", "ann");
     assert_eq!(stage.holder("orders:1"), None);

@@ -1,7 +1,6 @@
 //! How a lock ends and how it is lengthened.
 
-use crate::common;
-use crate::common::{Reply, Stage, eventually};
+use lockgate_testkit::{Reply, Stage, eventually};
 
 #[test]
 fn a_release_says_whether_it_released_another_holds_or_nobody_does() {
@@ -103,7 +102,13 @@ fn a_release_hands_the_lock_on_in_the_same_step() {
     bob.waits_for("orders:1", "bob");
     stage.await_waiters("orders:1", 1);
     // The release and a look right behind it, in one pipeline: the key is never free between.
-    ann.send(&[common::command(&["LOCK.RELEASE", "orders:1", "ann"]), common::command(&["GET", "orders:1"])].concat());
+    ann.send(
+        &[
+            lockgate_testkit::command(&["LOCK.RELEASE", "orders:1", "ann"]),
+            lockgate_testkit::command(&["GET", "orders:1"]),
+        ]
+        .concat(),
+    );
     assert_eq!(ann.reply(), Reply::Int(1));
     assert!(ann.reply().text().starts_with("bob\x1f"));
     assert!(bob.is_granted() > first);

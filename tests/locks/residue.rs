@@ -1,7 +1,6 @@
 //! Nothing stays behind for a lock that is neither held nor waited for: not upstream, but for one counter, and not in the proxy.
 
-use crate::common;
-use crate::common::{Circle, Reply, ServerKind, Wire, command, eventually, within};
+use lockgate_testkit::{Circle, Reply, ServerKind, Wire, command, eventually, within};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -117,7 +116,7 @@ fn used_memory(side: &mut Wire) -> u64 {
 
 fn weigh(circle: &Circle) -> Weight {
     let mut side = circle.server.wire();
-    let proxies = circle.nodes.iter().map(|node| common::tools::resident_bytes(node.pid())).collect();
+    let proxies = circle.nodes.iter().map(|node| lockgate_testkit::tools::resident_bytes(node.pid())).collect();
     Weight { keys: side.run("DBSIZE").int(), server: used_memory(&mut side), proxies }
 }
 
@@ -127,7 +126,7 @@ fn assert_idle(circle: &Circle) {
     for node in &circle.nodes {
         let mut client = node.wire();
         let mut last = Reply::Nil;
-        let found = within(common::PATIENCE, || {
+        let found = within(lockgate_testkit::PATIENCE, || {
             last = client.run("LOCK.STATS");
             ["queue_depth", "bound_locks"]
                 .iter()
@@ -164,13 +163,13 @@ fn a_great_many_locks_leave_one_counter_behind() {
     storm(pairs(), 40);
     circle.assert_nothing_stays();
     let mut last = 0;
-    let same = within(common::PATIENCE, || {
+    let same = within(lockgate_testkit::PATIENCE, || {
         last = weigh(&circle).keys;
         (last == before.keys).then_some(())
     });
     assert!(same.is_some(), "{last} keys instead of {}: {:?}", before.keys, circle.companions());
     let mut grown = 0;
-    let settled = within(common::PATIENCE, || {
+    let settled = within(lockgate_testkit::PATIENCE, || {
         grown = weigh(&circle).server.saturating_sub(before.server);
         // What the connections' buffers come to; a byte or two for each lock would be more.
         (grown < 400_000).then_some(())

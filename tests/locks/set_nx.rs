@@ -1,12 +1,18 @@
 //! `SET … NX` and `SETNX` on lock keys, and the rules that say which keys those are. How calls queue is in `set_nx_queue.rs`.
 
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually, tools};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually, tools};
 use nix::sys::signal::Signal;
 
 /// A rule that shows where it acts: what it takes in hand without an expiry gets one of a minute.
 const MARKED: &str = "[[lock_keys]]\nmatch = 'lock:*'\ndefault_ttl = '60s'\n";
 
-impl Wire {
+trait WireExt {
+    fn is_taken_in_hand(&mut self, key: &str) -> bool;
+    fn has_lease(&mut self, key: &str) -> bool;
+    fn left_ms(&mut self, key: &str) -> i64;
+}
+
+impl WireExt for Wire {
     /// Takes the free lock `key` by a `SET NX` without expiry; `true` where a rule gave it one.
     #[track_caller]
     fn is_taken_in_hand(&mut self, key: &str) -> bool {

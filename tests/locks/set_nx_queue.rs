@@ -1,6 +1,6 @@
 //! `SET … NX` and `SETNX` on lock keys whose rule has a `wait`: how they queue, how they are woken, and when they must not wait.
 
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, command, eventually};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,14 @@ fn ok() -> Reply {
 }
 
 /// What a client does who has never heard of queues.
-impl Wire {
+trait WireExt {
+    fn takes(&mut self, key: &str, value: &str);
+    fn asks_for(&mut self, key: &str, value: &str);
+    fn has_it(&mut self);
+    fn is_told_no_at_once(&mut self, key: &str);
+}
+
+impl WireExt for Wire {
     #[track_caller]
     fn takes(&mut self, key: &str, value: &str) {
         assert_eq!(self.run(&format!("SET {key} {value} NX PX 60000")), ok(), "{key} is free");

@@ -1,6 +1,6 @@
 //! The lock commands mean the same on a cluster and on a quorum as on one server, although a call for several keys takes several steps there.
 
-use crate::common::{Cluster, Lockgate, Quorum, Reply, ServerKind, Stage, Wire, eventually};
+use lockgate_testkit::{Cluster, Lockgate, Quorum, Reply, ServerKind, Stage, Wire, eventually};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 

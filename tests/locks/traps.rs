@@ -1,8 +1,7 @@
 //! What LOCK.* takes for a lock and what it leaves alone; that a lock which somebody waits for is never free in between; that an owner does
 //! not wait for himself; what the statistics count.
 
-use crate::common;
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 
 // ---- What is a lock.
 
@@ -227,11 +226,11 @@ fn a_grant_that_meets_nobody_goes_to_the_next_in_one_step() {
         ann.ask_line("LOCK.RELEASE k ann");
         bob.finish();
         assert_eq!(ann.reply(), Reply::Int(1));
-        if bob.try_frame(common::PATIENCE).is_ok_and(|frame| frame.starts_with(b":")) {
+        if bob.try_frame(lockgate_testkit::PATIENCE).is_ok_and(|frame| frame.starts_with(b":")) {
             // The grant was there before he had left: the lock is his.
             assert_eq!(ann.run("LOCK.RELEASE k bob"), Reply::Int(1), "round {round}");
         }
-        let is_granted = cat.try_frame(common::PATIENCE);
+        let is_granted = cat.try_frame(lockgate_testkit::PATIENCE);
         assert!(is_granted.is_ok(), "round {round}");
         let events = happened(&stage, &mut ear);
         assert!(!events.iter().any(|event| event == "del"), "round {round}: {events:?}");

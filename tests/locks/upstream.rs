@@ -2,7 +2,7 @@
 
 mod lease_loss;
 
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, eventually, within};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, eventually, within};
 use std::time::{Duration, Instant};
 
 trait TryReply {

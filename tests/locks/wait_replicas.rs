@@ -1,6 +1,6 @@
 //! A grant is told only when replicas have it (`wait_replicas`): on a real master with two replicas, of which some stop or go.
 
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 
 /// A master and two replicas that follow it.
 struct Group {

@@ -1,7 +1,6 @@
 //! The admin HTTP server, asked as a browser, Prometheus, a probe and Terraform ask it.
 
-use crate::common;
-use crate::common::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
+use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
 use serde_json::{Value, json};
 use std::io::BufRead;
 use std::net::SocketAddr;
@@ -43,7 +42,7 @@ fn probes_tell_life_and_readiness() {
 fn an_upstream_of_no_use_is_named_by_readyz() {
     let master = RedisServer::start();
     let of_master = format!("127.0.0.1 {}", master.port());
-    let replica = RedisServer::start_with(common::ServerKind::Redis70, &["--replicaof", &of_master]);
+    let replica = RedisServer::start_with(lockgate_testkit::ServerKind::Redis70, &["--replicaof", &of_master]);
     let lockgate = Lockgate::serve(&["--upstream", &replica.url(), "--admin", "127.0.0.1:0"], None);
     let admin = Admin::of(&lockgate);
     eventually("it says so", || {
@@ -165,7 +164,7 @@ fn strict_parsers_accept_both_forms_of_the_metrics() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let socket = folder.path().join("a\"b\\c");
     std::os::unix::fs::symlink(server.socket(), &socket).unwrap();
-    let config = common::Certificates::make(&[]);
+    let config = lockgate_testkit::Certificates::make(&[]);
     let lockgate = Lockgate::serve(
         &["--upstream", &format!("unix://{}", socket.display()), "--admin", "127.0.0.1:0"],
         Some(&config.tls_table("")),
@@ -178,7 +177,7 @@ fn strict_parsers_accept_both_forms_of_the_metrics() {
 
     let open = admin.ask_with("GET", "/metrics", &[("accept", "application/openmetrics-text")], "").body;
     assert!(open.contains("lockgate_lock_wait_seconds_bucket{le=\"+Inf\"} 1\n"), "{open}");
-    let python = common::tools::target_dir().join("test-venv/bin/python");
+    let python = lockgate_testkit::tools::target_dir().join("test-venv/bin/python");
     let upstreams = feed(std::process::Command::new(python).args(["-c", READ]), &open);
     assert!(upstreams.contains(socket.to_str().unwrap()), "{upstreams}");
     feed(std::process::Command::new("promtool").args(["check", "metrics"]), &admin.ask("GET", "/metrics").body);

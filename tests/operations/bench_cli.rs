@@ -1,7 +1,6 @@
 //! `lockgate bench`, `lockgate learn` and `lockgate top`: what is measured, what is made of what clients do, what is shown.
 
-use crate::common;
-use crate::common::{Stage, eventually, tools};
+use lockgate_testkit::{Stage, eventually, tools};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -43,14 +42,14 @@ fn bench_measures_three_parts_and_leaves_nothing_behind() {
 
 #[test]
 fn bench_needs_a_lockgate() {
-    let server = common::server::RedisServer::start();
+    let server = lockgate_testkit::server::RedisServer::start();
     let output = lockgate(&["bench", "--duration", "100ms", "--connect", &server.url()]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("unknown command"), "it says why");
 }
 
 /// Begins to watch that server; returns when it does.
-fn watching(addr: SocketAddr, side: &mut common::wire::Wire, arguments: &[&str]) -> Child {
+fn watching(addr: SocketAddr, side: &mut lockgate_testkit::wire::Wire, arguments: &[&str]) -> Child {
     let url = format!("redis://{addr}");
     let child = lockgate(&[&["learn", "--duration", "3s", "--connect", &url], arguments].concat()).spawn().unwrap();
     eventually("it watches", || side.run("CLIENT LIST").text().contains("cmd=monitor").then_some(()));
@@ -68,7 +67,7 @@ fn client(program: &std::path::Path, script: &str, arguments: &[&str]) -> String
 
 #[test]
 fn learn_tells_the_locks_of_all_libraries_from_a_cache_and_other_data() {
-    let server = common::server::RedisServer::start();
+    let server = lockgate_testkit::server::RedisServer::start();
     let mut side = server.wire();
     let url = format!("redis://{}", server.addr());
     let child = lockgate(&["learn", "--duration", "1m", "--json", "--connect", &url]).spawn().unwrap();

@@ -2,7 +2,7 @@
 
 mod input;
 
-use crate::common::server::{RedisServer, ServerKind};
+use lockgate_testkit::server::{RedisServer, ServerKind};
 use std::process::{Command, Output, Stdio};
 
 fn lockgate(arguments: &[&str]) -> Output {

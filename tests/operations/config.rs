@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use lockgate::config::{
-    self, ByteSize, CliFlags, Config, ConfigSources, FileMode, KEYS, LoadedConfig, LogFormat, LogLevel, Mode,
-    RULE_KEYS, UnavailablePolicy,
+use lockgate_config as config;
+use lockgate_config::url::{Address, Upstream};
+use lockgate_config::{
+    ByteSize, CliFlags, Config, ConfigSources, FileMode, KEYS, LoadedConfig, LogFormat, LogLevel, Mode, RULE_KEYS,
+    UnavailablePolicy,
 };
-use lockgate::domain::{PriorityLevel, ReplicaRequirement};
-use lockgate::upstream::url::{Address, Upstream};
+use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 
 /// A file, variables and flags.
 struct Said {

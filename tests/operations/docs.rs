@@ -1,7 +1,6 @@
 //! The pages: they are all in the book, their links lead somewhere, and what they tell a reader to type works.
 
-use crate::common;
-use crate::common::{Admin, Lockgate, RedisServer, tools};
+use lockgate_testkit::{Admin, Lockgate, RedisServer, tools};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -344,7 +343,9 @@ fn the_examples_of_the_readme_work_on_a_held_lock() {
         String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap().trim().parse().unwrap()
     };
     let (ann, bob) = (number(start(&lines[0])), start(&lines[1]));
-    common::eventually("bob waits", || (wire.run("LOCK.POSITION orders:1 bob") == common::Reply::Int(1)).then_some(()));
+    lockgate_testkit::eventually("bob waits", || {
+        (wire.run("LOCK.POSITION orders:1 bob") == lockgate_testkit::Reply::Int(1)).then_some(())
+    });
     assert_eq!(number(start(&lines[2])), 1);
     assert!(number(bob) > ann);
 }

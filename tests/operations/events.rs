@@ -1,7 +1,7 @@
 //! What happens to locks, told to whoever subscribes to `lockgate:events`, on whichever node.
 
-use crate::common::relay::Relay;
-use crate::common::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
+use lockgate_testkit::relay::Relay;
+use lockgate_testkit::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 

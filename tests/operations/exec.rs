@@ -4,8 +4,7 @@ mod leases;
 mod processes;
 mod terminal;
 
-use crate::common;
-use crate::common::{Reply, Stage, eventually, tools, within};
+use lockgate_testkit::{Reply, Stage, eventually, tools, within};
 use nix::sys::signal::Signal;
 use std::io::Read;
 use std::os::unix::process::CommandExt;
@@ -253,7 +252,7 @@ fn what_cannot_be_done_is_told() {
     let (code, _) = ends(exec(&stage, &["--wait", "soon"], &["true"]).spawn().unwrap());
     assert_eq!(code, Some(2));
     let mut nobody = exec(&stage, &[], &["true"]);
-    nobody.env("LOCKGATE_CONNECT", format!("redis://127.0.0.1:{}", common::server::free_port()));
+    nobody.env("LOCKGATE_CONNECT", format!("redis://127.0.0.1:{}", lockgate_testkit::server::free_port()));
     let (code, wrote) = ends(nobody.spawn().unwrap());
     assert_eq!(code, Some(1), "{wrote}");
     assert!(wrote.contains("127.0.0.1:"), "{wrote}");

@@ -3,8 +3,7 @@
 mod certificates;
 mod ping;
 
-use crate::common;
-use crate::common::{Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
@@ -19,7 +18,7 @@ fn health(wire: &mut Wire) -> (String, i64, Vec<String>) {
 #[track_caller]
 fn comes_to(wire: &mut Wire, status: &str, reasons: &[&str]) -> i64 {
     let mut last = None;
-    let score = common::within(std::time::Duration::from_secs(20), || {
+    let score = lockgate_testkit::within(std::time::Duration::from_secs(20), || {
         let (is, score, codes) = health(wire);
         let fits = is == status && codes == reasons;
         last = Some((is, score, codes));
@@ -407,7 +406,7 @@ fn the_events_webhook_gets_every_event_in_order_or_a_count_of_dropped_ones() {
     // The webhook rejects the first request, so that batch must come again.
     let mut next = 0;
     while next < LOCKS {
-        for event in batches.recv_timeout(common::PATIENCE).unwrap().as_array().unwrap() {
+        for event in batches.recv_timeout(lockgate_testkit::PATIENCE).unwrap().as_array().unwrap() {
             assert!(event["event"] == "dropped" || event["key"] == format!("k{next}"), "{event} in place of k{next}");
             next += event["count"].as_u64().unwrap_or(1);
         }

@@ -3,8 +3,7 @@
 mod dashboards;
 mod node_alerts;
 
-use crate::common;
-use crate::common::{Admin, Certificates, Lockgate, RedisServer, eventually, tools};
+use lockgate_testkit::{Admin, Certificates, Lockgate, RedisServer, eventually, tools};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -227,12 +226,12 @@ fn alerts_and_dashboards_ask_for_figures_that_there_are() {
 fn redis_with_the_settings_for_tls_serves_lockgate() {
     let certificates = Certificates::make(&["lockgate"]);
     let folder = certificates.folder().display().to_string();
-    let port = common::server::free_port().to_string();
+    let port = lockgate_testkit::server::free_port().to_string();
     let settings = std::fs::read_to_string(configs().join("redis/tls.conf")).unwrap();
     let settings = settings.replace("/etc/redis/tls", &folder).replace("tls-port 6379", &format!("tls-port {port}"));
     std::fs::write(certificates.path("tls.conf"), settings).unwrap();
     let include = certificates.path("tls.conf").display().to_string();
-    let _server = RedisServer::start_with(common::ServerKind::Redis70, &["--include", &include]);
+    let _server = RedisServer::start_with(lockgate_testkit::ServerKind::Redis70, &["--include", &include]);
     let config = format!(
         "[upstream_tls]\nca = '{folder}/ca.crt'\ncert = '{folder}/lockgate.crt'\nkey = '{folder}/lockgate.key'\n"
     );
@@ -279,7 +278,7 @@ impl Drop for Bucket {
 
 #[test]
 fn backups_are_kept_encrypted_sent_away_and_come_back() {
-    let server = RedisServer::start_with(common::ServerKind::Redis70, &["--repl-diskless-sync-delay", "0"]);
+    let server = RedisServer::start_with(lockgate_testkit::ServerKind::Redis70, &["--repl-diskless-sync-delay", "0"]);
     server.wire().run("SET fruit apple");
     server.wire().run("SET lock:1 ann PX 600000");
     let folder = tempfile::tempdir().unwrap();
@@ -318,8 +317,10 @@ fn backups_are_kept_encrypted_sent_away_and_come_back() {
     // With and without an append-only file the server finds them.
     for appendonly in ["yes", "no"] {
         let data = at("data").display().to_string();
-        let server =
-            RedisServer::start_with(common::ServerKind::Redis70, &["--dir", &data, "--appendonly", appendonly]);
+        let server = RedisServer::start_with(
+            lockgate_testkit::ServerKind::Redis70,
+            &["--dir", &data, "--appendonly", appendonly],
+        );
         assert_eq!(server.wire().run("GET fruit").text(), "apple", "appendonly {appendonly}");
         let refused = backup("secret").arg("restore").arg(at("data")).output().unwrap();
         assert!(String::from_utf8_lossy(&refused.stderr).contains("stop it first"), "{refused:?}");

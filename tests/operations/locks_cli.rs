@@ -1,6 +1,6 @@
 //! `lockgate locks`: the locks upstream, without a running Lockgate in between.
 
-use crate::common::{Reply, Stage};
+use lockgate_testkit::{Reply, Stage};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 

@@ -1,9 +1,6 @@
 //! The command line, configuration, monitoring, the deployment kit and the docs.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
-#[path = "../common/mod.rs"]
-mod common;
+#![allow(clippy::unwrap_used)]
 
 mod admin;
 mod bench_cli;

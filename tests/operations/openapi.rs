@@ -1,7 +1,7 @@
 //! `docs/openapi.json` against the running server: each operation is asked, and its answer is one that the file declares, field by field.
 
-use crate::common::admin::Answer;
-use crate::common::{Admin, Lockgate, RedisServer, Reply, Wire, eventually, tools};
+use lockgate_testkit::admin::Answer;
+use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually, tools};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

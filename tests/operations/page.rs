@@ -1,7 +1,6 @@
 //! The page of the admin server in headless Chromium; the stories are in `tests/clients/node/page.mjs`.
 
-use crate::common;
-use crate::common::{Admin, Lockgate, RedisServer, tools};
+use lockgate_testkit::{Admin, Lockgate, RedisServer, tools};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ fn plays(story: &str) {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let ended = common::within(Duration::from_secs(180), || child.try_wait().unwrap());
+    let ended = lockgate_testkit::within(Duration::from_secs(180), || child.try_wait().unwrap());
     if ended.is_none() {
         let _ = child.kill();
     }

@@ -1,7 +1,7 @@
 //! A node is replaced by another process while clients work: sockets, places in line, the audit and clients that want to be told go over to it.
 
-use crate::common::program::Program;
-use crate::common::{Circle, Lockgate, PATIENCE, RedisServer, Reply, Wire, eventually, tools};
+use lockgate_testkit::program::Program;
+use lockgate_testkit::{Circle, Lockgate, PATIENCE, RedisServer, Reply, Wire, eventually, tools};
 use nix::fcntl::{FcntlArg, fcntl};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsRawFd;

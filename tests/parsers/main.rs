@@ -1,6 +1,6 @@
 //! The RESP scanners, and malformed input to every parser.
 
-#![allow(missing_docs, clippy::unwrap_used)]
+#![allow(clippy::unwrap_used)]
 
 mod fuzz;
 mod scanner;

@@ -3,12 +3,12 @@
 // In a test a panic is the way to tell.
 
 use crate::scanner_common::{Dice, rounds};
-use lockgate::protocol::args::{args, encode_command};
-use lockgate::protocol::error::{ProtocolError, ReplyError};
-use lockgate::protocol::frame::{self, Value};
-use lockgate::protocol::inline;
-use lockgate::protocol::reply::{FrameHead, ReplyScanner, ScanProgress};
-use lockgate::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
+use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_resp::protocol::error::{ProtocolError, ReplyError};
+use lockgate_resp::protocol::frame::{self, Value};
+use lockgate_resp::protocol::inline;
+use lockgate_resp::protocol::reply::{FrameHead, ReplyScanner, ScanProgress};
+use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 use proptest::collection::vec;
 use proptest::prelude::*;
 

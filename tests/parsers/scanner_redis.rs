@@ -11,12 +11,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::scanner_common::{Dice, rounds};
-use lockgate::protocol::args::encode_command;
-use lockgate::protocol::error::ProtocolError;
-use lockgate::protocol::frame;
-use lockgate::protocol::inline;
-use lockgate::protocol::reply::ReplyScanner;
-use lockgate::protocol::request::{RequestLimits, RequestScanner};
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::error::ProtocolError;
+use lockgate_resp::protocol::frame;
+use lockgate_resp::protocol::inline;
+use lockgate_resp::protocol::reply::ReplyScanner;
+use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
 
 const LIMITS: RequestLimits = RequestLimits { args_max: i32::MAX as u64, bulk_max: 512 << 20, unauthenticated: false };
 const STRANGER: RequestLimits = RequestLimits { args_max: 10, bulk_max: 16_384, unauthenticated: true };

@@ -1,7 +1,7 @@
 //! Who may do something without credentials, the upstream says: as of the moment at which a client comes, through whatever link it
 //! would go on.
 
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, Wire};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire};
 
 /// What a client without credentials sends that would show or change something, over shared links and over one of its own.
 const ATTEMPTS: [&str; 8] = [

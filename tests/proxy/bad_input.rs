@@ -2,8 +2,7 @@
 //! What Redis answers to broken requests in its own words is compared in `recorder/talks/protocol.talk`; here is what is
 //! too large, too much or too odd for a conversation.
 
-use crate::common;
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, tools};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, tools};
 use std::time::Duration;
 
 /// What a client sees that sends `bytes` and then says that it is done.
@@ -38,7 +37,7 @@ impl Neighbour {
             self.1 += 1;
             let pipeline = [command(&["INCR", "neighbour"]), command(&["ECHO", &self.1.to_string()])].concat();
             self.0.send(&pipeline);
-            let replies = [self.0.try_frame(common::PATIENCE), self.0.try_frame(common::PATIENCE)];
+            let replies = [self.0.try_frame(lockgate_testkit::PATIENCE), self.0.try_frame(lockgate_testkit::PATIENCE)];
             let texts = replies.map(|reply| match reply {
                 Ok(frame) => String::from_utf8_lossy(&frame).into_owned(),
                 Err(silence) => silence.describe(),

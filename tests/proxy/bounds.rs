@@ -1,7 +1,7 @@
 //! Everything that a client can make Lockgate keep has a number, and what lies beyond it is refused in words that say what to do, or
 //! given up, while everybody else goes on. The table is in docs/architecture.md, "Bounds".
 
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, Wire, command, eventually, tools};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, Wire, command, eventually, tools};
 use std::time::Duration;
 
 const KEY: &str = "orders:1";

@@ -1,8 +1,7 @@
 //! Unmodified clients and lock libraries against a running Lockgate: each with eight workers on one lock and a counter
 //! that must lose no update. The scripts are in `tests/clients/`.
 
-use crate::common;
-use crate::common::{Lockgate, RedisServer, ServerKind, eventually, tools};
+use lockgate_testkit::{Lockgate, RedisServer, ServerKind, eventually, tools};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -83,7 +82,7 @@ fn finish(mut command: Command, input: &[u8]) -> (Output, String) {
     };
     let out = reader(Box::new(child.stdout.take().unwrap()));
     let err = reader(Box::new(child.stderr.take().unwrap()));
-    let status = common::within(Duration::from_secs(60), || child.try_wait().unwrap());
+    let status = lockgate_testkit::within(Duration::from_secs(60), || child.try_wait().unwrap());
     if status.is_none() {
         let _ = child.kill();
     }
@@ -237,7 +236,7 @@ on_every_server! {
         let lockgate = Lockgate::before(&server);
         let mut input = Vec::new();
         for i in 0..20_000 {
-            input.extend(common::command(&["SET", &format!("key:{i}"), "value"]));
+            input.extend(lockgate_testkit::command(&["SET", &format!("key:{i}"), "value"]));
         }
         let (output, written) = finish(redis_cli(lockgate.addr(), &["--pipe"]), &input);
         assert!(output.status.success(), "{written}");

@@ -1,8 +1,10 @@
 //! The command table and the merged `COMMAND` replies against what real servers say of themselves.
 
-use crate::common::{RedisServer, Reply, ServerKind, Wire};
-use lockgate::commands::{CommandTable, DedicatedReason, Handling, IntrospectionPlan, KeyLayout, LOCK_COMMANDS, plan};
-use lockgate::domain::Resp;
+use lockgate_core::domain::Resp;
+use lockgate_resp::commands::{
+    CommandTable, DedicatedReason, Handling, IntrospectionPlan, KeyLayout, LOCK_COMMANDS, plan,
+};
+use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
 
 /// The server's connection after `HELLO` with that version.
 fn speaking(server: &RedisServer, resp: Resp) -> Wire {

@@ -1,7 +1,6 @@
 //! What a client leaves on a connection to the upstream that another client gets after it: nothing.
 
-use crate::common;
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
 /// One worker, so that every client is lent the links of the one before.
 const ONE_WORKER: &str = "workers = 1\n";
@@ -237,7 +236,7 @@ fn a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here
         let replies = run(&mut killer, &["MULTI", "CLIENT ID", &kill, "CLIENT KILL ID 999999", "EXEC"]);
         assert_eq!(replies[4], Reply::Array(vec![Reply::Int(mine), Reply::Int(1), Reply::Int(0)]), "{}", kind.name());
         let mut victim = bystanders.remove(2);
-        assert!(victim.until_closed(common::PATIENCE).is_ok(), "it is closed");
+        assert!(victim.until_closed(lockgate_testkit::PATIENCE).is_ok(), "it is closed");
         for wire in &mut bystanders {
             assert_eq!(wire.run("PING"), Reply::Simple("PONG".into()));
         }

@@ -12,7 +12,6 @@ mod shrink;
 mod side;
 mod vocabulary;
 
-use crate::common;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -20,7 +19,7 @@ use self::conversation::Conversation;
 use self::judge::{Finding, Judge};
 use self::player::Difference;
 use self::vocabulary::Topic;
-use crate::common::{ServerKind, tools};
+use lockgate_testkit::{ServerKind, tools};
 
 /// How many conversations the short form plays on each kind of server.
 const SHORT: u64 = 60;
@@ -149,7 +148,7 @@ fn conversations_that_differed_once_are_the_same() {
             if !case.is_for(kind.name()) {
                 continue;
             }
-            if let Some(found) = judge.play_fresh(&case, common::PATIENCE) {
+            if let Some(found) = judge.play_fresh(&case, lockgate_testkit::PATIENCE) {
                 let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 wrong.push(format!("{name} on {}, step {}: {}\n{case}", kind.name(), found.step + 1, found.says));
             }

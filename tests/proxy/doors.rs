@@ -1,7 +1,6 @@
 //! Who is let in, from where, and for how long: load balancers, limits by address, idle clients, wrong passwords.
 
-use crate::common;
-use crate::common::{Certificates, Lockgate, PATIENCE, RedisServer, TlsWire, Wire, command, eventually};
+use lockgate_testkit::{Certificates, Lockgate, PATIENCE, RedisServer, TlsWire, Wire, command, eventually};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -140,7 +139,7 @@ fn who_sends_nothing_is_closed_but_not_who_waits_listens_or_holds() {
 
 #[test]
 fn wrong_passwords_slow_down_their_address_and_nobody_else() {
-    let server = RedisServer::start_with(common::ServerKind::Redis70, &["--requirepass", "right"]);
+    let server = RedisServer::start_with(lockgate_testkit::ServerKind::Redis70, &["--requirepass", "right"]);
     let lockgate = Lockgate::before_with(&server, FROM_HERE);
     let come = |from: &str| {
         let mut wire = lockgate.wire();
@@ -199,7 +198,7 @@ fn who_has_a_link_of_its_own_guesses_no_faster() {
 
 #[test]
 fn many_wrong_passwords_at_once_are_refused_and_the_others_are_served() {
-    let server = RedisServer::start_with(common::ServerKind::Redis70, &["--requirepass", "right"]);
+    let server = RedisServer::start_with(lockgate_testkit::ServerKind::Redis70, &["--requirepass", "right"]);
     let lockgate = Lockgate::before_with(&server, FROM_HERE);
     let header = b"PROXY TCP4 192.0.2.7 10.0.0.1 40001 7379\r\n";
     let mut guessing: Vec<TcpStream> = (0..60).map(|_| TcpStream::connect(lockgate.addr()).unwrap()).collect();

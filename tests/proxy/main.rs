@@ -1,9 +1,6 @@
 //! Forwarding, compared with direct connections, and the limits on what clients can do.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
-#[path = "../common/mod.rs"]
-mod common;
+#![allow(clippy::unwrap_used)]
 
 mod admission;
 mod bad_input;

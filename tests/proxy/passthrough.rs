@@ -1,6 +1,6 @@
 //! What passes through Lockgate in bulk: long pipelines, large values, many connections, links that break.
 
-use crate::common::{
+use lockgate_testkit::{
     Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually, tools, within,
 };
 use std::io::{Read, Write};

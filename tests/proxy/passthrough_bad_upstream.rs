@@ -1,9 +1,8 @@
 //! A server that answers nonsense: whatever it sends, the client who asked gets a clear error, the bytes themselves or a
 //! close, nobody else notices, and Lockgate stands.
 
-use crate::common;
-use crate::common::meddler::Meddler;
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, eventually};
+use lockgate_testkit::meddler::Meddler;
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, eventually};
 use std::time::Duration;
 
 /// Asks a question that is answered with `answer` instead; then everybody else must be served rightly.
@@ -28,7 +27,7 @@ fn nonsense_is_survived(answer: &[u8], close: bool) -> Vec<u8> {
     // One frame, a close, or in the end the client's own patience.
     let seen = match client.try_frame(Duration::from_secs(3)) {
         Ok(frame) => frame,
-        Err(common::wire::Silence::Closed(part) | common::wire::Silence::TooLong(part)) => part,
+        Err(lockgate_testkit::wire::Silence::Closed(part) | lockgate_testkit::wire::Silence::TooLong(part)) => part,
     };
     drop(client);
 

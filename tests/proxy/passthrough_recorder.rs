@@ -1,8 +1,8 @@
 //! The same conversations straight to a server and through Lockgate: every client must see the same bytes.
 
-use crate::common::ServerKind;
 use crate::recorder::chopper::Pieces;
 use crate::recorder::{Path, compare};
+use lockgate_testkit::ServerKind;
 
 /// A seed for the random cuts: `CUT_SEED` repeats a run, otherwise the clock gives one, and a failure names it.
 fn cut_seed() -> u64 {

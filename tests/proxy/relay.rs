@@ -1,8 +1,7 @@
 //! `links.shared = 0`: every client has a connection to the upstream of its own from its first command to its last, and all but locks
 //! goes there as it came.
 
-use crate::common;
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 use std::time::{Duration, Instant};
 
 const RELAY: &str = "workers = 1\nlinks.shared = 0\n";
@@ -185,7 +184,7 @@ fn what_is_said_through_it_is_what_is_said_directly() {
                 let id = wire.run("CLIENT ID").int();
                 wire.send(&pipeline(lines));
                 if lines.iter().any(|line| line.starts_with("QUIT")) {
-                    return wire.until_closed(common::PATIENCE).unwrap();
+                    return wire.until_closed(lockgate_testkit::PATIENCE).unwrap();
                 }
                 wire.send(&pipeline(&["ECHO end"]));
                 let mut all = Vec::new();
@@ -244,18 +243,18 @@ fn a_client_that_the_upstream_ends_is_ended_and_one_that_comes_while_it_is_away_
     let (mut killer, mut killed) = (stage.client(), stage.client());
     let id = killed.run("CLIENT ID").int();
     assert_eq!(killer.run(&format!("CLIENT KILL ID {id}")), Reply::Int(1));
-    killed.until_closed(common::PATIENCE).unwrap();
+    killed.until_closed(lockgate_testkit::PATIENCE).unwrap();
     stage.server.kill();
-    killer.until_closed(common::PATIENCE).unwrap();
+    killer.until_closed(lockgate_testkit::PATIENCE).unwrap();
     let mut held = stage.client();
     held.ask_line("PING");
     stage.server.restart();
     assert_eq!(held.reply(), Reply::Simple("PONG".into()));
     stage.server.kill();
-    held.until_closed(common::PATIENCE).unwrap();
+    held.until_closed(lockgate_testkit::PATIENCE).unwrap();
     let mut given_up = stage.client();
     given_up.ask_line("PING");
-    let said = given_up.until_closed(common::PATIENCE).unwrap();
+    let said = given_up.until_closed(lockgate_testkit::PATIENCE).unwrap();
     assert_eq!(said, b"", "the connection ends as with a Redis that is away");
 }
 

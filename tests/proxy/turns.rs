@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Lockgate, RedisServer, Wire, command, eventually, tools};
+use lockgate_testkit::{Lockgate, RedisServer, Wire, command, eventually, tools};
 use nix::sys::signal::Signal;
 
 /// The most that may pass before the neighbour is served: four turns.

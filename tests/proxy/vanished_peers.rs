@@ -1,9 +1,8 @@
 //! A host that vanishes says nothing. Its connections are given up within `client_timeout` also while data is under way to it, which
 //! keepalive probes do not notice; a client that lives and does not read is let alone.
 
-use crate::common;
-use crate::common::network::{HERE, THERE, on_the_other_machine, plug_in, pull_out, with_a_network};
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::network::{HERE, THERE, on_the_other_machine, plug_in, pull_out, with_a_network};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, eventually};
 use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -78,8 +77,8 @@ fn what_is_asked_of_an_upstream_whose_host_vanishes_ends_within_the_keepalive() 
         assert!(answer.is_empty(), "nothing is known yet: {}", String::from_utf8_lossy(&answer));
         let ended_well = |wire: &mut Wire| match wire.try_frame(PATIENCE) {
             Ok(reply) => reply.starts_with(b"-UNAVAILABLE"),
-            Err(common::wire::Silence::Closed(_)) => true,
-            Err(common::wire::Silence::TooLong(_)) => false,
+            Err(lockgate_testkit::wire::Silence::Closed(_)) => true,
+            Err(lockgate_testkit::wire::Silence::TooLong(_)) => false,
         };
         assert!(ended_well(&mut shared) && ended_well(&mut own));
         assert!(since.elapsed() < Duration::from_secs(2) + SLACK, "after {:?}", since.elapsed());

@@ -1,6 +1,6 @@
 //! Today's binary and the released one.
 
-use crate::common::{Lockgate, Reply, eventually};
+use lockgate_testkit::{Lockgate, Reply, eventually};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};

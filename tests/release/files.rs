@@ -1,9 +1,9 @@
 //! The files that users keep: configuration, saved ACL file, audit log, export and the embedded server's data folder.
 
 use crate::builds::{Build, stdout, stop};
-use crate::common::{Lockgate, RedisServer, Reply, tools};
 use crate::fixtures::{self, copy_folder, includes};
 use crate::keyspace::{self, CENTURY};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, tools};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -118,7 +118,7 @@ fn write_audit(build: &Build, folder: &Path) {
     let node = build.serve(&server.url(), &config);
     let mut wire = node.wire();
     let rounds = std::fs::read_dir(folder).unwrap().count();
-    crate::common::eventually("the audit log is rotated", || {
+    lockgate_testkit::eventually("the audit log is rotated", || {
         for line in [
             "LOCK.ACQUIRE a ann",
             "LOCK.TRANSFER a ann bob",
@@ -166,7 +166,7 @@ fn record_data_folder_and_export(released: &Build) {
     // The rewrite moves the keys so far into the snapshot. The rest is in the incremental file.
     let mut wire = node.wire();
     wire.run("BGREWRITEAOF");
-    crate::common::eventually("the rewrite ends", || {
+    lockgate_testkit::eventually("the rewrite ends", || {
         let info = wire.run("INFO persistence").text();
         (info.contains("aof_rewrites:1") && info.contains("aof_rewrite_in_progress:0")).then_some(())
     });

@@ -1,6 +1,6 @@
 //! Reads and writes the fixtures, and compares what differs from run to run only in its numbers.
 
-use crate::common::{Reply, tools};
+use lockgate_testkit::{Reply, tools};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 

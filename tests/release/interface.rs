@@ -1,8 +1,8 @@
 //! Everything that a program can rely on, as one line per fact. Today's build must have every line that the released one had.
 
 use crate::builds::{Build, await_nodes, await_waiters, stop};
-use crate::common::{Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use crate::fixtures::{self, to_json};
+use lockgate_testkit::{Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -262,7 +262,7 @@ fn quorum_metrics(facts: &mut Facts, build: &Build) {
 }
 
 fn command_line(facts: &mut Facts, build: &Build, node: &Lockgate, server: &RedisServer) {
-    let nobody = format!("redis://127.0.0.1:{}", crate::common::server::free_port());
+    let nobody = format!("redis://127.0.0.1:{}", lockgate_testkit::server::free_port());
     #[rustfmt::skip]
     let lines = [
         "--version", "--no-such-flag", "config check", "config check --upstream nonsense://", "completions bash",

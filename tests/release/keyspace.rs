@@ -1,8 +1,8 @@
 //! What Lockgate stores on the upstream, on one server, a cluster and a quorum: lock values, queue entries and counters.
 
 use crate::builds::{Build, await_waiters, format_of};
-use crate::common::{Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use crate::fixtures::{self, bytes, includes, latin1, mask_ids, to_json};
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

@@ -3,11 +3,9 @@
 //! The files in `release/format-1/` were written by that commit and must never be edited. These tests use only the binary, so that no
 //! change of the code can adjust them by accident. See `docs/testing/release.md`.
 
-#![allow(missing_docs, clippy::unwrap_used)]
+#![allow(clippy::unwrap_used)]
 
 mod builds;
-#[path = "../common/mod.rs"]
-mod common;
 mod files;
 mod fixtures;
 mod interface;

@@ -2,9 +2,9 @@
 //! its own copy of the released envelope, checks it against the recording, and sends the recorded bodies in new envelopes.
 
 use crate::builds::{Build, await_nodes, format_of};
-use crate::common::{Lockgate, RedisServer, Reply, Wire, command};
 use crate::fixtures::{self, bytes, latin1};
 use crate::two_nodes::{SECRET, await_reply, config, cooperate, enqueue, owners};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, command};
 use ring::{hmac, pbkdf2};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;

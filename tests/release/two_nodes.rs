@@ -1,8 +1,8 @@
 //! Two nodes of any builds on one upstream. The scenario makes them exchange every kind of message.
 
 use crate::builds::{Build, await_nodes, await_waiters, stop};
-use crate::common::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
 use crate::keyspace::{TOPOLOGIES, Topology};
+use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
 
 pub const SECRET: &str = "the secret of the release test";
 
@@ -168,7 +168,7 @@ fn a_released_node_and_todays_exclude_each_other_under_load() {
 fn either_build_takes_over_from_the_other_and_serves_its_exec() {
     for (old, new) in both_orders() {
         let server = RedisServer::start();
-        let listen = format!("127.0.0.1:{}", crate::common::server::free_port());
+        let listen = format!("127.0.0.1:{}", lockgate_testkit::server::free_port());
         let arguments = ["--upstream", &server.url(), "--take-over"];
         let mut before = old.serve_at(&listen, &arguments, "");
         let fence = before.wire().run("LOCK.ACQUIRE held ann TTL 600000").int();

@@ -4,16 +4,15 @@
 
 pub mod draw;
 
-use crate::common;
 use std::sync::Arc;
 
-use crate::common::{RedisServer, Reply, ServerKind, Wire};
 use draw::Draw;
-use lockgate::access::{
+use lockgate_acl::{
     AclCaller, AclCommandResult, AclLog, Catalog, CommandId, CommandLookup, Context, Denial, Dialect, KeyPermission,
     Product, Request, Users, authorize, execute_acl, execute_auth,
 };
-use lockgate::domain::Resp;
+use lockgate_core::domain::Resp;
+use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
 
 /// As many as the servers have.
 const DATABASES: u32 = 16;
@@ -217,7 +216,7 @@ impl Pair {
         for (_, command) in catalog.iter() {
             let args = self.draw.arguments(command);
             let words = [&[&b"ACL"[..], b"DRYRUN", name], bytes(&args).as_slice()].concat();
-            sent.extend(common::command(&words));
+            sent.extend(lockgate_testkit::command(&words));
             asked.push(args);
         }
         self.wire.send(&sent);

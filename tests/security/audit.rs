@@ -1,6 +1,6 @@
 //! The audit: what it holds, how it is kept whole, and what happens where it cannot be written.
 
-use crate::common::{Admin, Lockgate, RedisServer, eventually};
+use lockgate_testkit::{Admin, Lockgate, RedisServer, eventually};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

@@ -1,9 +1,6 @@
 //! Users, permissions, TLS and the audit log.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
-#[path = "../common/mod.rs"]
-mod common;
+#![allow(clippy::unwrap_used)]
 
 mod access_oracle;
 mod audit;

@@ -1,8 +1,7 @@
 //! Who may: users with differing rights on every server. What the upstream refuses somebody has no effect through Lockgate either, and
 //! the refusal is the upstream's own.
 
-use crate::common;
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,11 @@ fn stages() -> impl Iterator<Item = Stage> {
     ServerKind::ALL.into_iter().map(Stage::on)
 }
 
-impl Wire {
+trait WireExt {
+    fn acting_as(self, name: &str) -> Self;
+}
+
+impl WireExt for Wire {
     /// Becomes the user `name`, whose password is its name.
     #[track_caller]
     fn acting_as(mut self, name: &str) -> Self {
@@ -20,7 +23,11 @@ impl Wire {
     }
 }
 
-impl Stage {
+trait StageExt {
+    fn user(&self, name: &str, rights: &str);
+}
+
+impl StageExt for Stage {
     /// Makes `name` a user with these rights alone, and its password its name.
     #[track_caller]
     fn user(&self, name: &str, rights: &str) {
@@ -86,7 +93,9 @@ fn deleting_a_user_disconnects_its_clients_and_nobody_else() {
             assert!(stage.client().run("ACL DELUSER default").is_error("ERR"));
             assert_eq!(ann.run("GET k"), Reply::Nil, "a refused deletion has no effect");
             let mut admin = stage.client();
-            admin.send(&lines.iter().flat_map(|line| command(&common::words::words(line))).collect::<Vec<u8>>());
+            admin.send(
+                &lines.iter().flat_map(|line| command(&lockgate_testkit::words::words(line))).collect::<Vec<u8>>(),
+            );
             admin.frames(lines.len());
             assert_eq!(ann.until_closed(PATIENCE), Ok(Vec::new()), "{lines:?}");
             assert_eq!(bob.run("GET k"), Reply::Nil);

@@ -1,7 +1,6 @@
 //! TLS for clients: real ones, and what no client does.
 
-use crate::common;
-use crate::common::{
+use lockgate_testkit::{
     Certificates, Lockgate, PATIENCE, RedisServer, ServerKind, TlsWire, Wire, command, eventually, tools,
 };
 use nix::sys::signal::Signal;
@@ -366,7 +365,7 @@ fn upstream_table(certificates: &Certificates, user: &str) -> String {
 #[test]
 fn the_upstream_is_reached_over_tls() {
     let certificates = Certificates::make(&["gate"]);
-    let port = common::server::free_port();
+    let port = lockgate_testkit::server::free_port();
     let server = redis_with_tls(&certificates, ServerKind::Redis70, port);
     let url = format!("rediss://localhost:{port}");
     let lockgate = Lockgate::serve(&["--upstream", &url], Some(&upstream_table(&certificates, "gate")));
@@ -406,7 +405,7 @@ fn the_upstream_is_reached_over_tls() {
 #[test]
 fn an_upstream_that_nobody_vouches_for_is_not_used() {
     let (certificates, others) = (Certificates::make(&["gate"]), Certificates::make(&["gate"]));
-    let port = common::server::free_port();
+    let port = lockgate_testkit::server::free_port();
     let _server = redis_with_tls(&certificates, ServerKind::Redis70, port);
     let table = upstream_table(&others, "gate");
     for (url, table, why) in [
@@ -434,7 +433,7 @@ fn an_upstream_that_nobody_vouches_for_is_not_used() {
 #[test]
 fn a_lost_link_over_tls_is_dialled_again() {
     let certificates = Certificates::make(&["gate"]);
-    let port = common::server::free_port();
+    let port = lockgate_testkit::server::free_port();
     let server = redis_with_tls(&certificates, ServerKind::Redis70, port);
     let url = format!("rediss://localhost:{port}");
     let lockgate = Lockgate::serve(&["--upstream", &url], Some(&upstream_table(&certificates, "gate")));

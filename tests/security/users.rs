@@ -1,13 +1,12 @@
 //! Users of Lockgate's own: who comes in, what each may do on every path, and what the upstream sees of it. A plain Redis with the same users is
 //! the oracle.
 
-use crate::common;
 use std::io::Write;
 
 use crate::access_oracle::draw::Draw;
-use lockgate::access::Catalog;
+use lockgate_acl::Catalog;
 
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
 /// The roles that come with Lockgate.
 const ROLES: &str = include_str!("../../configs/users.acl");
@@ -550,7 +549,7 @@ fn users_are_loaded_and_saved_and_no_password_is_told() {
     assert!(admin.run("ACL LOAD").text().contains("Unknown command or category name in ACL"));
     let mut new = login(lockgate.wire(), "new");
     std::fs::write(file.path(), "user default reset off\nuser admin on >change-me-admin ~* &* +@all\n").unwrap();
-    common::tools::signal(lockgate.pid(), nix::sys::signal::Signal::SIGHUP);
+    lockgate_testkit::tools::signal(lockgate.pid(), nix::sys::signal::Signal::SIGHUP);
     assert_eq!(new.until_closed(PATIENCE), Ok(Vec::new()));
     lockgate.wire().call(&["AUTH", "admin", "change-me-wrong"]);
     assert_eq!(admin.run("ACL LOG").items()[0].field("reason"), Reply::bulk("auth"));

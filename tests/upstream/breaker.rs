@@ -1,6 +1,6 @@
 //! What Lockgate knows of the servers behind it: the breaker of each, who is told of it, and how much time a slow one gets.
 
-use crate::common::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
+use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,8 +1,7 @@
 //! A server that is busy with a script, or paused: calls wait for their answer as they do directly, refusals come as they are, what
 //! ends the script gets through, and nobody stands behind what is long in coming.
 
-use crate::common;
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 use std::time::{Duration, Instant};
 
 /// Looks soon whether the server is there, and believes in it for longer than a test takes. All clients share their links.
@@ -216,10 +215,10 @@ fn scripts_and_plain_commands_of_one_pipeline_run_in_order() {
     let mut next = 0;
     for run in [1, 3, 1, 1, 40, 2, 500] {
         for _ in 0..run {
-            pipeline.extend(common::command(&["INCR", "n"]));
+            pipeline.extend(lockgate_testkit::command(&["INCR", "n"]));
             next += 1;
         }
-        pipeline.extend(common::command(&["EVAL", script, "1", "n"]));
+        pipeline.extend(lockgate_testkit::command(&["EVAL", script, "1", "n"]));
         pipeline.extend(b"EVAL \"return redis.call('INCR', KEYS[1])\" 1 n\r\n");
         next += 2;
     }

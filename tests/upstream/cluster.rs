@@ -3,8 +3,7 @@
 mod shards;
 mod traps;
 
-use crate::common;
-use crate::common::{Cluster, Lockgate, PATIENCE, Reply, ServerKind, eventually};
+use lockgate_testkit::{Cluster, Lockgate, PATIENCE, Reply, ServerKind, eventually};
 use std::time::{Duration, Instant};
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
@@ -222,7 +221,8 @@ fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()
                     while !is_over.load(std::sync::atomic::Ordering::Relaxed) {
                         count += 1;
                         // In one write, and each answer is looked at.
-                        let all: Vec<u8> = keys.iter().flat_map(|key| common::command(&["INCR", key])).collect();
+                        let all: Vec<u8> =
+                            keys.iter().flat_map(|key| lockgate_testkit::command(&["INCR", key])).collect();
                         wire.send(&all);
                         for key in keys {
                             assert_eq!(wire.reply(), Reply::Int(count), "{key}");
@@ -236,7 +236,7 @@ fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()
             })
             .collect();
         {
-            let _ends = common::SetAtEnd(&is_over);
+            let _ends = lockgate_testkit::SetAtEnd(&is_over);
             meanwhile();
         }
         for writer in writers {
@@ -351,7 +351,7 @@ fn a_master_dies_and_its_replica_takes_over() {
 const FAILOVER_LASTS: Duration = Duration::from_secs(6);
 
 /// Runs a manual failover to the replica `heir`.
-fn promote(heir: &common::RedisServer) {
+fn promote(heir: &lockgate_testkit::RedisServer) {
     let mut asked = Instant::now() - FAILOVER_LASTS;
     eventually("it is master now", || {
         let mut wire = heir.side_wire();

@@ -1,6 +1,6 @@
 //! Clients that know clusters, pointed at Lockgate: they stay with it, whatever is behind it; and the command line before a cluster.
 
-use crate::common::{Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, eventually, tools};
+use lockgate_testkit::{Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, eventually, tools};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 

@@ -1,7 +1,7 @@
 //! Links that are lost with something unanswered on them: what was sent there must not run when everybody has given it up.
 
-use crate::common::holder::{Hold, Holder};
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::holder::{Hold, Holder};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
 /// Requests with this in them are kept.
 const WORD: &str = "orders:late";

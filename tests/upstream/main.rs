@@ -1,9 +1,6 @@
 //! Sentinel, Cluster and quorum upstreams, and upstreams that are down, busy or misconfigured.
 
-#![allow(missing_docs, clippy::unwrap_used)]
-
-#[path = "../common/mod.rs"]
-mod common;
+#![allow(clippy::unwrap_used)]
 
 mod breaker;
 mod busy_upstream;

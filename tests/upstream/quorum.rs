@@ -5,8 +5,7 @@ mod health;
 mod objections;
 mod traps;
 
-use crate::common;
-use crate::common::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, tools, within};
+use lockgate_testkit::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, tools, within};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -336,7 +335,7 @@ fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
         ]
     };
     let server = RedisServer::start();
-    let single = common::Lockgate::before(&server);
+    let single = lockgate_testkit::Lockgate::before(&server);
     let mut wire = single.wire();
     // The first call also loads its script.
     costs(&server, &mut wire);

@@ -1,8 +1,7 @@
 //! A master that Sentinels name, and who takes its place when it has gone.
 
-use crate::common;
-use crate::common::sentinels::{NAME, Passwords, Sentinel};
-use crate::common::{Certificates, Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Watched, Wire, eventually};
+use lockgate_testkit::sentinels::{NAME, Passwords, Sentinel};
+use lockgate_testkit::{Certificates, Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Watched, Wire, eventually};
 use std::process::Command;
 use std::time::Instant;
 
@@ -137,7 +136,8 @@ fn a_master_that_was_frozen_and_comes_back_is_written_to_no_more() {
 fn sentinels_that_are_gone_or_unknown_to_the_url_do_not_matter() {
     let mut watched = Watched::start(ServerKind::Redis70);
     // The first place of the URL is empty, and the third Sentinel is in none.
-    let places = format!("127.0.0.1:{},127.0.0.1:{}", common::server::free_port(), watched.sentinels[1].port());
+    let places =
+        format!("127.0.0.1:{},127.0.0.1:{}", lockgate_testkit::server::free_port(), watched.sentinels[1].port());
     let lockgate = Lockgate::serve(&["--upstream", &watched.url_of(&places)], None);
     assert_eq!(lockgate.wire().run("SET k v"), OK());
     // Those that the URL names are gone; the one that they knew tells of the failover.
@@ -167,7 +167,7 @@ fn passwords_of_servers_and_sentinels() {
 fn without_a_master_it_starts_says_so_and_begins_when_there_is_one() {
     let mut watched = Watched::start(ServerKind::Redis70);
     let url = watched.url();
-    watched.sentinels.iter_mut().for_each(common::sentinels::Sentinel::kill);
+    watched.sentinels.iter_mut().for_each(lockgate_testkit::sentinels::Sentinel::kill);
     let lockgate = Lockgate::serve(&["--upstream", &url], None);
     let line = eventually("it has tried the Sentinels", || match lockgate.wire().run("LOCK.ACQUIRE lock:1 ann") {
         Reply::Error(line) => Some(line).filter(|line| !line.contains("'main' yet")),
@@ -189,7 +189,7 @@ fn without_a_master_it_starts_says_so_and_begins_when_there_is_one() {
     assert_eq!(pinged.status.code(), Some(1), "{pinged:?}");
     let said = String::from_utf8_lossy(&pinged.stderr).into_owned();
     assert!(said.contains("no Sentinel reports the master 'main'"), "{said}");
-    watched.sentinels.iter_mut().for_each(common::sentinels::Sentinel::restart);
+    watched.sentinels.iter_mut().for_each(lockgate_testkit::sentinels::Sentinel::restart);
     eventually("it has found the master", || {
         matches!(tried(&lockgate, "LOCK.ACQUIRE lock:1 ann"), Some(Reply::Int(_))).then_some(())
     });
@@ -219,7 +219,7 @@ fn readonly_from_a_demoted_master_reaches_no_client() {
     // Unlike Sentinel, this closes no connection.
     demote(&old);
     for wire in [&mut shared, &mut own] {
-        wire.send(&[common::command(&["GET", "k"]), common::command(&["INCR", "k"])].concat());
+        wire.send(&[lockgate_testkit::command(&["GET", "k"]), lockgate_testkit::command(&["INCR", "k"])].concat());
         assert_eq!(wire.until_closed(PATIENCE), Ok(b"$1\r\n1\r\n".to_vec()));
     }
     let mut again = lockgate.wire();
@@ -261,7 +261,7 @@ fn a_link_that_is_connecting_during_a_failover_goes_to_the_new_master() {
 fn sentinel_and_master_are_reached_over_tls() {
     let certificates = Certificates::make(&["gate"]);
     let folder = certificates.folder().display();
-    let [of_master, of_sentinel] = [(); 2].map(|()| common::server::free_port());
+    let [of_master, of_sentinel] = [(); 2].map(|()| lockgate_testkit::server::free_port());
     let files = format!(
         "tls-ca-cert-file {folder}/ca.crt\ntls-cert-file {folder}/server.crt\ntls-key-file {folder}/server.key"
     );
@@ -318,7 +318,7 @@ fn foreign_deployment(port: u16) -> (RedisServer, [Sentinel; 3]) {
 #[test]
 fn a_sentinel_of_another_deployment_at_a_listed_address_is_ignored() {
     let mut watched = Watched::start(ServerKind::Redis70);
-    let reused = common::server::free_port();
+    let reused = lockgate_testkit::server::free_port();
     let places = [reused, watched.sentinels[0].port(), watched.sentinels[1].port()];
     let url = watched.url_of(&places.map(|port| format!("127.0.0.1:{port}")).join(","));
     let running = Lockgate::serve(&["--upstream", &url], None);

@@ -1,7 +1,6 @@
 //! Clients that ask Sentinels for their master, pointed at Lockgate: they stay with it, and hear of no server behind it.
 
-use crate::common;
-use crate::common::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools};
 use std::process::Command;
 
 /// The script's output; it has to end well.
@@ -64,7 +63,7 @@ fn no_address_of_the_upstream_is_told() {
             assert!(!told.contains(&port) && !format!("{role:?}").contains(&port), "{kind:?}: {role:?}");
             wire.send(
                 &[&["MULTI"][..], &["ROLE"], &["INFO"], &["INFO", "all", "lockgate"], &["EXEC"]]
-                    .map(common::command)
+                    .map(lockgate_testkit::command)
                     .concat(),
             );
             wire.frames(4);

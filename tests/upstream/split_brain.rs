@@ -3,8 +3,8 @@
 
 mod refused_writes;
 
-use crate::common::network::{HERE, THERE, on_the_other_machine, plug_in, plug_in_again, pull_out, with_a_network};
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, eventually};
+use lockgate_testkit::network::{HERE, THERE, on_the_other_machine, plug_in, plug_in_again, pull_out, with_a_network};
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, eventually};
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::channel;

@@ -1,12 +1,11 @@
 //! The upstream goes away and comes back: what was not sent is held, what was sent ends its connection as a Redis that restarts
 //! ends it, and `LOCK.*` is told at once.
 
-use crate::common;
-use crate::common::program::Program;
-use crate::common::relay::Relay;
-use crate::common::server::ServerKind;
-use crate::common::wire::Silence;
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, eventually, tools};
+use lockgate_testkit::program::Program;
+use lockgate_testkit::relay::Relay;
+use lockgate_testkit::server::ServerKind;
+use lockgate_testkit::wire::Silence;
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, eventually, tools};
 use std::time::{Duration, Instant};
 
 /// Held for longer than any test takes.
@@ -205,7 +204,7 @@ fn what_is_held_for_many_stays_small() {
     let stage = deserted(HELD);
     let before = tools::resident_bytes(stage.lockgate.pid());
     let mut crowd: Vec<Wire> = (0..50).map(|_| stage.client()).collect();
-    let some = common::command(&["SET", "k", &"x".repeat(10_000)]).repeat(1000);
+    let some = lockgate_testkit::command(&["SET", "k", &"x".repeat(10_000)]).repeat(1000);
     for wire in &mut crowd {
         // It takes a part, and then no more.
         let taken = wire.send_for(&some, Duration::from_millis(100));
@@ -277,7 +276,7 @@ fn a_first_retry_delay_above_the_longest_pause_causes_no_panic() {
     client.acquires("k", "ann");
     // A lock command that is unanswered when its link breaks makes Lockgate look for that link.
     stage.server.side_wire().run("CLIENT PAUSE 60000 WRITE");
-    client.send(&common::command(&["LOCK.ACQUIRE", "other", "ann"]));
+    client.send(&lockgate_testkit::command(&["LOCK.ACQUIRE", "other", "ann"]));
     stage.server.await_blocked(1);
     stage.server.kill();
     stage.server.restart();

@@ -1,7 +1,7 @@
 //! An upstream that answers and is of no use all the same: named once in the log, by `lockgate ping`, and to those who would wait.
 
-use crate::common::server::ServerKind;
-use crate::common::{Lockgate, PATIENCE, RedisServer, Reply, eventually};
+use lockgate_testkit::server::ServerKind;
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, eventually};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Command, Output};

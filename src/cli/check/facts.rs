@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use super::findings::ServerFacts;
 use crate::cli::table::escape_truncated;
 use crate::cli::upstream::DirectConnection;
-use crate::coordinator::Rules;
-use crate::domain::WallClock;
-use crate::protocol::frame::{Value, decode};
-use crate::store::companion;
-use crate::store::value::LockValue;
-use crate::upstream::incompatibility::{is_cluster, script_probe_command};
+use lockgate_core::domain::WallClock;
+use lockgate_engine::Rules;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_store::companion;
+use lockgate_store::value::LockValue;
+use lockgate_upstream::incompatibility::{is_cluster, script_probe_command};
 
 /// Number of round trips to measure.
 const PING_COUNT: usize = 100;

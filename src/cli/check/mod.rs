@@ -13,15 +13,16 @@ use serde_json::json;
 use super::client::ServerTarget;
 use super::upstream::{DirectConnection, cluster_masters, fetch_slot_map, load_upstream_tls, resolve_master};
 use super::{EXIT_FAILURE, print, report_config_problems};
-use crate::config::{self, Config, ConfigSources};
-use crate::coordinator::Rules;
-use crate::protocol::frame::{Value, decode};
-use crate::text::{escape, escape_json};
-use crate::tls::ClientTls;
-use crate::upstream::cluster::ClusterSeeds;
-use crate::upstream::cluster::map::SlotMap;
-use crate::upstream::url::{Sentinels, Upstream};
 use findings::{Finding, Severity, evaluate};
+use lockgate_config as config;
+use lockgate_config::url::{Sentinels, Upstream};
+use lockgate_config::{Config, ConfigSources};
+use lockgate_core::text::{escape, escape_json};
+use lockgate_engine::Rules;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_tls::ClientTls;
+use lockgate_upstream::cluster::ClusterSeeds;
+use lockgate_upstream::cluster::map::SlotMap;
 
 /// Timeout for connecting to a server or a Sentinel.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

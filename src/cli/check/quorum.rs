@@ -7,9 +7,9 @@ use super::CONNECT_TIMEOUT;
 use super::findings::{Finding, Severity};
 use crate::cli::client::ServerTarget;
 use crate::cli::upstream::DirectConnection;
-use crate::protocol::frame::{Value, decode};
-use crate::store::companion;
-use crate::upstream::incompatibility::{Incompatibility, script_probe_command};
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_store::companion;
+use lockgate_upstream::incompatibility::{Incompatibility, script_probe_command};
 
 /// The state of a quorum master that determines whether its vote counts.
 #[derive(Debug, Default)]

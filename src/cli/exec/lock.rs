@@ -12,10 +12,10 @@ use rustix::net::{Shutdown, shutdown};
 use super::super::client::{BlockingClient, ServerTarget};
 use super::super::table::{escape_truncated, format_duration_ms};
 use super::{ExecOptions, escaped};
-use crate::config::units::parse_duration;
-use crate::domain::WallClock;
-use crate::protocol::frame::{Value, decode};
-use crate::upstream::url::{Address, Endpoint};
+use lockgate_config::units::parse_duration;
+use lockgate_config::url::{Address, Endpoint};
+use lockgate_core::domain::WallClock;
+use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Timeout for connecting, and for a reply beyond the call's own `WAIT`.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::lease::{ConfirmedLease, LockLoss};
 use super::lock::{self, AcquireError, ExecLock, LockTarget, READ_TIMEOUT, REPLY_TIMEOUT, ReconnectError};
 use super::supervisor::SupervisorEvent;
-use crate::protocol::frame::{Value, decode};
+use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Maximum interval between checks that the lock is still held. It bounds how long a command runs without the lock.
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_millis(500);

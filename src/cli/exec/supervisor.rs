@@ -20,7 +20,7 @@ use super::wrapper::{Handoff, SUPERVISOR_NAME};
 use super::{ExecOptions, escaped, monitor, print_diagnostic, process_tree, report_failure};
 use crate::cli::EXIT_FAILURE;
 use crate::cli::client::ServerTarget;
-use crate::config::units::format_duration;
+use lockgate_config::units::format_duration;
 
 /// Exit code for a wait that timed out: `EX_TEMPFAIL` from `sysexits.h`.
 const EXIT_WAIT_TIMED_OUT: u8 = 75;

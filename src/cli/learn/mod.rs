@@ -15,10 +15,11 @@ use serde_json::json;
 use super::client::ServerTarget;
 use super::table::{escape_truncated, format_duration_ms, format_table};
 use super::{EXIT_FAILURE, print};
-use crate::coordinator::Rules;
-use crate::events::bytes_to_json;
-use crate::text::{escape_json, print_error};
 use analysis::{KeyGroup, TrafficAnalysis};
+use lockgate_core::text::escape_json;
+use lockgate_engine::Rules;
+use lockgate_telemetry::events::bytes_to_json;
+use lockgate_telemetry::log::print_error;
 use monitor_line::MonitorLine;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

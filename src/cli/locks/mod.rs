@@ -11,15 +11,17 @@ use std::sync::Arc;
 use super::table::{escape_truncated, format_duration_ms, format_table};
 use super::upstream::{DirectConnection, LockMasters, block_on};
 use super::{EXIT_FAILURE, print};
-use crate::commands::glob;
-use crate::config::{Config, ConfigSources};
-use crate::coordinator::Rules;
-use crate::domain::{LockKey, OwnerId, WallClock};
-use crate::protocol::frame::{Value, decode};
-use crate::store::import::{ImportOutcome, ImportedLock};
-use crate::store::{HoldOutcome, ScriptContext, Store, companion};
-use crate::text::{self, escape, escape_json, print_error};
-use crate::upstream::url::Upstream;
+use lockgate_config::text_file;
+use lockgate_config::url::Upstream;
+use lockgate_config::{Config, ConfigSources};
+use lockgate_core::domain::{LockKey, OwnerId, WallClock};
+use lockgate_core::text::{self, escape, escape_json};
+use lockgate_engine::Rules;
+use lockgate_resp::commands::glob;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_store::import::{ImportOutcome, ImportedLock};
+use lockgate_store::{HoldOutcome, ScriptContext, Store, companion};
+use lockgate_telemetry::log::print_error;
 use record::{LockKind, LockRecord};
 
 /// The `COUNT` of each `SCAN` call.
@@ -98,7 +100,7 @@ pub(super) fn import(sources: &ConfigSources) -> ExitCode {
     };
     let store = store(&masters);
     let (mut written, mut skipped, mut failed_count) = (0, 0, 0);
-    let input = match text::decode(io::stdin().lock()) {
+    let input = match text_file::decode(io::stdin().lock()) {
         Ok(input) => input,
         Err(error) => return report_io_error(&io::Error::other(format!("cannot read standard input: {error}"))),
     };

@@ -13,9 +13,10 @@ use serde_json::json;
 use super::client::{BlockingClient, ServerTarget};
 use super::table::format_table;
 use super::{EXIT_FAILURE, print};
-use crate::domain::WallClock;
-use crate::events::bytes_to_json;
-use crate::text::{escape_json, print_error};
+use lockgate_core::domain::WallClock;
+use lockgate_core::text::escape_json;
+use lockgate_telemetry::events::bytes_to_json;
+use lockgate_telemetry::log::print_error;
 use snapshot::{LockRow, Snapshot, fetch_snapshot};
 use view::{KeyPress, LOCK_HEADERS, TopView, lock_cells};
 

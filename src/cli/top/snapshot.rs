@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::cli::client::BlockingClient;
 use crate::cli::ping::health_problem;
-use crate::protocol::frame::{Value, decode};
-use crate::text::escape;
+use lockgate_core::text::escape;
+use lockgate_resp::protocol::frame::{Value, decode};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum locks listed.

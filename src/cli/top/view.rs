@@ -8,7 +8,7 @@ use ratatui::widgets::{Block, Cell, Paragraph, Row, Table, TableState};
 
 use super::snapshot::{LockRow, Snapshot, WaitEdge};
 use crate::cli::table::{escape_truncated, format_duration_ms};
-use crate::text::escape;
+use lockgate_core::text::escape;
 
 /// The sort order of the lock table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

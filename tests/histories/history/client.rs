@@ -1,8 +1,8 @@
 //! A client that writes down what it does: one connection at a time, through one node or another.
 
 use super::record::{Bond, Call, Closed, Op, Outcome, Record, Recorder, Stray};
-use crate::common::wire::Silence;
-use crate::common::{Reply, Wire};
+use lockgate_testkit::wire::Silence;
+use lockgate_testkit::{Reply, Wire};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

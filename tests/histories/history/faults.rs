@@ -3,8 +3,8 @@
 use super::gate::{Flow, Gate, Way};
 use super::record::{Fault, Loss, Record, Recorder};
 use super::servers::{Keeps, Servers, Side};
-use crate::common::{Lockgate, Reply, tools};
 use fastrand::Rng;
+use lockgate_testkit::{Lockgate, Reply, tools};
 use nix::sys::signal::Signal;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

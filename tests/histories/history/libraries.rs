@@ -2,7 +2,7 @@
 //! the times of the clock that all processes of the machine share.
 
 use super::record::{Call, Record, Recorder};
-use crate::common::tools;
+use lockgate_testkit::tools;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};

@@ -3,8 +3,8 @@
 use super::client::Client;
 use super::record::{Bond, Call, Op, Outcome, Record, Recorder, Topology, Write};
 use super::servers::Side;
-use crate::common::{Reply, Wire};
 use fastrand::Rng;
+use lockgate_testkit::{Reply, Wire};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -450,9 +450,13 @@ pub fn guarded_key(key: &str) -> String {
     format!("data:guarded:{{{key}}}")
 }
 
-impl Wire {
+pub trait WireExt {
+    fn call_reply<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Reply;
+}
+
+impl WireExt for Wire {
     /// Sends a command and understands its reply, however long a server that is stopped takes for it.
-    pub fn call_reply<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Reply {
+    fn call_reply<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Reply {
         self.ask(words);
         match self.try_frame(Duration::from_secs(60)) {
             Ok(frame) => Reply::parse(&frame),

@@ -281,7 +281,7 @@ fn monotonic_us() -> u64 {
 
 /// Where recordings and the nodes' logs of a run go.
 pub fn folder() -> PathBuf {
-    let folder = crate::common::tools::target_dir().join("histories");
+    let folder = lockgate_testkit::tools::target_dir().join("histories");
     std::fs::create_dir_all(&folder).unwrap();
     folder
 }

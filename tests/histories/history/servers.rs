@@ -1,7 +1,7 @@
 //! The server behind the nodes: how it goes down and comes back, with its data, without, or as another that had been its replica.
 
 use super::gate::{Flow, Gate, Way};
-use crate::common::{RedisServer, Reply, ServerKind, Wire, eventually, within};
+use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire, eventually, within};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

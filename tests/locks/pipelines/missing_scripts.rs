@@ -1,7 +1,7 @@
 //! The upstream may lose a script at any moment. Commands still run in the order of their pipeline.
 
 use super::{await_batching, numbered, pipelined};
-use crate::common::{Cluster, Quorum, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::{Cluster, Quorum, Reply, ServerKind, Stage, Wire, command, eventually};
 
 /// Makes a server that keeps 500 scripts of `EVAL` drop all that it has.
 pub fn evict_scripts(direct: &mut Wire) {

@@ -1,6 +1,6 @@
 //! `lock.lost` does not wait for the upstream. `src/proxy/simulation/lease_loss.rs` checks its timing to the millisecond.
 
-use crate::common::{
+use lockgate_testkit::{
     Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, Stage, Watched, Wire, command, eventually,
 };
 
@@ -91,9 +91,9 @@ fn a_holder_of_thousands_of_locks_is_told_of_each() {
     assert!((0..LOCKS).all(|_| ann.reply().int() > 0));
     stage.server.kill();
     // All deadlines pass while the node cannot push anything.
-    crate::common::tools::signal(stage.lockgate.pid(), nix::sys::signal::Signal::SIGSTOP);
+    lockgate_testkit::tools::signal(stage.lockgate.pid(), nix::sys::signal::Signal::SIGSTOP);
     assert!(ann.try_frame(std::time::Duration::from_secs(8)).is_err());
-    crate::common::tools::signal(stage.lockgate.pid(), nix::sys::signal::Signal::SIGCONT);
+    lockgate_testkit::tools::signal(stage.lockgate.pid(), nix::sys::signal::Signal::SIGCONT);
     let keys: std::collections::HashSet<String> = (0..LOCKS).map(|_| ann.reply().items()[1].text()).collect();
     assert_eq!(keys.len(), LOCKS);
 }

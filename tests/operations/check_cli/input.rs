@@ -8,8 +8,10 @@ use std::process::{Command, Stdio};
 
 use nix::sys::signal::Signal;
 
-use crate::common::sentinels::Sentinel;
-use crate::common::{Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Stage, TlsWire, eventually, tools};
+use lockgate_testkit::sentinels::Sentinel;
+use lockgate_testkit::{
+    Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Stage, TlsWire, eventually, tools,
+};
 
 /// The exit code, and standard output and error together.
 fn run_in(folder: &Path, arguments: &[&str], input: &[u8]) -> (i32, String) {

@@ -2,8 +2,8 @@
 
 use nix::sys::signal::Signal;
 
-use crate::common::{Lockgate, Reply, Stage, eventually, tools};
 use crate::exec::{JobFolder, ends, exec, exec_at, state};
+use lockgate_testkit::{Lockgate, Reply, Stage, eventually, tools};
 
 /// Runs a job that ignores SIGTERM, applies `fault`, and checks that a waiter on another node is granted only after the job's death.
 fn assert_killed_before_the_next_grant(url: impl FnOnce(&Stage) -> String, fault: impl FnOnce(&Stage)) {

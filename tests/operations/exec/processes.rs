@@ -6,8 +6,8 @@ use std::process::Command;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-use crate::common::{Reply, Stage, eventually, tools};
 use crate::exec::{JobFolder, binary, ends, exec, state};
+use lockgate_testkit::{Reply, Stage, eventually, tools};
 
 const NAMES: [&str; 4] = ["child", "daemon", "stubborn", "stopped"];
 /// Starts one process for each of [`NAMES`], and exits with 7 once the file `finish` exists.
@@ -83,7 +83,7 @@ fn the_job_is_supervised_while_exec_is_stopped() {
     let job = folder.pid("job");
     tools::signal(wrapper.id(), Signal::SIGSTOP);
     assert_eq!(stage.client().run("LOCK.FORCE deploy"), Reply::Int(1));
-    let stopped = crate::exec::within(crate::common::PATIENCE, || state(job).is_none().then_some(()));
+    let stopped = crate::exec::within(lockgate_testkit::PATIENCE, || state(job).is_none().then_some(()));
     tools::signal(wrapper.id(), Signal::SIGCONT);
     assert!(stopped.is_some(), "the job runs without its lock");
     assert_eq!(ends(wrapper).0, Some(143));

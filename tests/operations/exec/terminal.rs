@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
-use crate::common::{PATIENCE, Stage, eventually, within};
 use crate::exec::{JobFolder, binary, state};
+use lockgate_testkit::{PATIENCE, Stage, eventually, within};
 
 /// `bash -i` on a terminal. `$X` is `lockgate exec deploy --`.
 struct Terminal {

@@ -1,7 +1,7 @@
 //! What `lockgate ping` and the other subcommands report while the upstream is down.
 
-use crate::common::sentinels::Sentinel;
-use crate::common::{Cluster, Lockgate, PATIENCE, RedisServer, ServerKind, eventually, tools, within};
+use lockgate_testkit::sentinels::Sentinel;
+use lockgate_testkit::{Cluster, Lockgate, PATIENCE, RedisServer, ServerKind, eventually, tools, within};
 use nix::sys::signal::Signal;
 use std::process::Command;
 

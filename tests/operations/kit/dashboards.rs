@@ -1,8 +1,8 @@
 //! Every query of every Grafana dashboard, and every alert expression, against a real Prometheus after a known load.
 
-use crate::common::server::free_port;
-use crate::common::{Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, eventually};
 use crate::kit::{configs, files, python, run};
+use lockgate_testkit::server::free_port;
+use lockgate_testkit::{Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, eventually};
 use serde_json::{Value, json};
 use std::ops::RangeInclusive;
 use std::path::Path;

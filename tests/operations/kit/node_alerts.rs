@@ -1,7 +1,7 @@
 //! The alerts during rolling updates and crashes. Real nodes are scraped, and promtool replays the scrapes over an hour.
 
-use crate::common::{Admin, Lockgate, RedisServer, eventually};
 use crate::kit::{configs, run};
+use lockgate_testkit::{Admin, Lockgate, RedisServer, eventually};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::process::Command;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::getsockopt;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::common::reply::frame_len;
-use crate::common::wire::{Wire, read_some};
-use crate::common::{PATIENCE, within};
+use lockgate_testkit::reply::frame_len;
+use lockgate_testkit::wire::{Wire, read_some};
+use lockgate_testkit::{PATIENCE, within};
 
 /// Asks the kernel for `tcp_info`.
 #[derive(Clone, Copy, Debug)]
@@ -153,7 +153,7 @@ impl Control {
     /// The words of a line; an error is a mistake of the test.
     #[track_caller]
     pub fn run(&mut self, line: &str) -> Vec<u8> {
-        let reply = self.call(&crate::common::words::words(line)).expect("the server answers");
+        let reply = self.call(&lockgate_testkit::words::words(line)).expect("the server answers");
         assert!(reply[0] != b'-', "{line}: {}", String::from_utf8_lossy(&reply));
         reply
     }

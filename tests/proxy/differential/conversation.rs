@@ -14,7 +14,7 @@
 
 use std::fmt;
 
-use crate::common::words::{self, quoted};
+use lockgate_testkit::words::{self, quoted};
 
 /// The name of who speaks straight to the server.
 pub const BOSS: &str = "boss";

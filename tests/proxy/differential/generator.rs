@@ -6,7 +6,7 @@ use fastrand::Rng;
 
 use super::conversation::{Act, BOSS, Command, Conversation, Step};
 use super::vocabulary::{CHANNELS, DATABASES, KEYS, LISTS, LOCK_KEY_NAMES, NAMES, Topic, USERS};
-use crate::common::{ServerKind, words};
+use lockgate_testkit::{ServerKind, words};
 
 const SESSIONS: [&str; 5] = ["a", "b", "c", "d", "e"];
 

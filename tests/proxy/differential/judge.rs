@@ -7,7 +7,7 @@ use super::player::{self, Difference};
 use super::shrink;
 use super::side::Side;
 use super::vocabulary::USERS;
-use crate::common::ServerKind;
+use lockgate_testkit::ServerKind;
 
 /// How long the other side may take for what has come at once on this one.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::connection::field;
 use super::side::Side;
-use crate::common::within;
+use lockgate_testkit::within;
 
 /// What a link at rest looks like in the upstream's `CLIENT LIST`.
 const AT_REST: [(&str, &str); 7] =

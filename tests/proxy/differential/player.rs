@@ -8,7 +8,7 @@ use super::conversation::{Act, BOSS, Command, Conversation, Step};
 use super::links;
 use super::mask::{self, Ids};
 use super::side::Side;
-use crate::common::command;
+use lockgate_testkit::command;
 
 /// How long `BRPOP … 0.01` takes to end by its time, for a server that looks every 2 ms.
 const TIMED: Duration = Duration::from_millis(12);

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use super::connection::{Control, NoAnswer, field};
-use crate::common::wire::Wire;
-use crate::common::{Lockgate, PATIENCE, RedisServer, ServerKind, within};
+use lockgate_testkit::wire::Wire;
+use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, ServerKind, within};
 
 /// Who minds the servers, and as whom Lockgate itself speaks to its upstream.
 const BOSS: (&str, &str) = ("boss", "boss-password");

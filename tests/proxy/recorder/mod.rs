@@ -8,8 +8,8 @@ pub mod mask;
 pub mod play;
 pub mod talk;
 
-use crate::common::{Lockgate, RedisServer, ServerKind};
 use chopper::{Chopper, Pieces};
+use lockgate_testkit::{Lockgate, RedisServer, ServerKind};
 use play::Transcript;
 use talk::Talk;
 
@@ -67,7 +67,7 @@ fn has_announced_itself(server: &RedisServer, talk: &Talk) {
     if talk.server_arguments.is_empty() {
         let mut wire = server.wire();
         let says = |text: String| text.contains("cmdstat_publish:").then_some(());
-        crate::common::eventually("the node has announced itself", || says(wire.run("INFO commandstats").text()));
+        lockgate_testkit::eventually("the node has announced itself", || says(wire.run("INFO commandstats").text()));
     }
 }
 

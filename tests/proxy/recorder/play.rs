@@ -2,8 +2,8 @@
 
 use super::mask::{self, Mask};
 use super::talk::{Step, Talk};
-use crate::common::wire::Silence;
-use crate::common::{RedisServer, Wire, command, within};
+use lockgate_testkit::wire::Silence;
+use lockgate_testkit::{RedisServer, Wire, command, within};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;

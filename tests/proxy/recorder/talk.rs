@@ -26,8 +26,8 @@
 //! Words are those of redis-cli (`common/words.rs`).
 
 use super::mask::Mask;
-use crate::common::ServerKind;
-use crate::common::words::{commands, words};
+use lockgate_testkit::ServerKind;
+use lockgate_testkit::words::{commands, words};
 
 pub struct Talk {
     pub title: String,

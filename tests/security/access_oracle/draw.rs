@@ -1,6 +1,6 @@
 //! Random rules, files and arguments, from a seed.
 
-use lockgate::access::{Catalog, Command, Dialect};
+use lockgate_acl::{Catalog, Command, Dialect};
 
 pub struct Draw {
     dice: fastrand::Rng,

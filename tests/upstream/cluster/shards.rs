@@ -1,7 +1,7 @@
 //! What has to work on each master, and while another one hangs or is down.
 
 use super::OK;
-use crate::common::{Admin, Cluster, Lockgate, Reply, ServerKind, command, eventually};
+use lockgate_testkit::{Admin, Cluster, Lockgate, Reply, ServerKind, command, eventually};
 
 /// The cluster itself notices no failure while a test runs.
 const NO_FAILOVER: [&str; 2] = ["--cluster-node-timeout", "600000"];
@@ -44,7 +44,7 @@ fn a_lock_command_gives_up_on_a_master_that_hangs_and_each_master_has_its_breake
         let line = |at: usize| format!("lockgate_upstream_breaker{{upstream=\"{}\"}} {}\n", addresses[at], states[at]);
         (0..2).all(|at| metrics.contains(&line(at))).then_some(())
     };
-    let grants = |wire: &mut crate::common::Wire| lines.iter().all(|line| matches!(wire.run(line), Reply::Int(_)));
+    let grants = |wire: &mut lockgate_testkit::Wire| lines.iter().all(|line| matches!(wire.run(line), Reply::Int(_)));
     eventually("both masters grant", || grants(&mut ann).then_some(()));
     cluster.servers[0].freeze();
     let silent = ann.run(&lines[0]);

@@ -1,7 +1,7 @@
 //! Faults that other cluster proxies have had. `tests/bite/bites.toml` puts each of them back.
 
 use super::OK;
-use crate::common::{Cluster, Lockgate, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Cluster, Lockgate, Reply, ServerKind, Wire, command, eventually};
 use std::collections::BTreeSet;
 
 /// Two masters, and a client of a Lockgate that has seen both.
@@ -116,7 +116,7 @@ fn a_subscriber_whose_node_has_left_is_disconnected() {
     let has_it = |at: &usize| cluster.servers[*at].side_wire().run("PUBLISH news x") == Reply::Int(1);
     let at = (0..2).find(has_it).unwrap();
     cluster.servers[at].kill();
-    assert!(ann.until_closed(crate::common::PATIENCE).is_ok(), "the client learns that it may miss messages");
+    assert!(ann.until_closed(lockgate_testkit::PATIENCE).is_ok(), "the client learns that it may miss messages");
     let mut ann = lockgate.wire();
     ann.run("SUBSCRIBE news");
     assert_eq!(cluster.servers[1 - at].side_wire().run("PUBLISH news again"), Reply::Int(1));

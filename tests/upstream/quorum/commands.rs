@@ -34,7 +34,12 @@ fn run_client(quorum: &Quorum, interpreter: impl AsRef<std::ffi::OsStr>, file: &
 
 /// Sends `lines` in one write, and returns the last reply.
 fn pipeline(wire: &mut Wire, lines: &[&str]) -> Reply {
-    wire.send(&lines.iter().flat_map(|line| common::command(&line.split(' ').collect::<Vec<_>>())).collect::<Vec<_>>());
+    wire.send(
+        &lines
+            .iter()
+            .flat_map(|line| lockgate_testkit::command(&line.split(' ').collect::<Vec<_>>()))
+            .collect::<Vec<_>>(),
+    );
     lines.iter().map(|_| wire.reply()).last().unwrap()
 }
 

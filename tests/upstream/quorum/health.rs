@@ -1,7 +1,7 @@
 //! Health is `down` whenever no lock can be granted, and says why.
 
 use super::*;
-use common::Admin;
+use lockgate_testkit::Admin;
 
 fn url(quorum: &Quorum) -> String {
     let addresses: Vec<String> = quorum.masters.iter().map(|master| master.addr().to_string()).collect();
@@ -10,7 +10,7 @@ fn url(quorum: &Quorum) -> String {
 
 fn with_admin() -> Quorum {
     let mut quorum = Quorum::start();
-    quorum.lockgate = common::Lockgate::serve(&["--upstream", &url(&quorum), "--admin", "127.0.0.1:0"], None);
+    quorum.lockgate = lockgate_testkit::Lockgate::serve(&["--upstream", &url(&quorum), "--admin", "127.0.0.1:0"], None);
     quorum
 }
 

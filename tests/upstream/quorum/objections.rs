@@ -1,7 +1,7 @@
 //! The classical objections to Redlock. Each scene ends with two clients that both believe they hold the lock. Only the fence tells them apart.
 
 use super::*;
-use common::Lockgate;
+use lockgate_testkit::Lockgate;
 
 /// A storage that refuses a fence below the highest that it has seen.
 struct Storage(RedisServer);

@@ -23,9 +23,9 @@ fn a_majority_that_answers_after_the_lease_grants_nothing() {
 #[test]
 fn a_lease_that_ends_between_two_rounds_is_named_as_the_reason() {
     let masters = [(); 3].map(|()| RedisServer::start());
-    let relays = masters.each_ref().map(|master| crate::common::relay::Relay::before(vec![master.addr()]));
+    let relays = masters.each_ref().map(|master| lockgate_testkit::relay::Relay::before(vec![master.addr()]));
     let url = format!("redis-quorum://{}", relays.each_ref().map(|relay| relay.addr().to_string()).join(","));
-    let lockgate = crate::common::Lockgate::serve(&["--upstream", &url], Some("workers = 1"));
+    let lockgate = lockgate_testkit::Lockgate::serve(&["--upstream", &url], Some("workers = 1"));
     let mut ann = lockgate.wire();
     ann.acquires("warm", "ann");
     // A master without its counter asks for a higher fence, which takes a second round.

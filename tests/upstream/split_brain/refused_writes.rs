@@ -5,8 +5,8 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::common::sentinels::{NAME, Sentinel};
-use crate::common::{Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::sentinels::{NAME, Sentinel};
+use lockgate_testkit::{Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 
 /// The digest of the acquire script of npm's `redlock` 5.
 const REDLOCK: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
@@ -141,7 +141,7 @@ fn redis_62_masters_of_a_quorum_without_enough_replicas_do_not_vote() {
         // A SET NX without a majority may close its connection.
         let mut client = quorum.lockgate.wire();
         client.ask_line(line);
-        let reply = client.try_frame(crate::common::PATIENCE).ok();
+        let reply = client.try_frame(lockgate_testkit::PATIENCE).ok();
         assert!(reply.as_ref().is_none_or(|reply| reply.starts_with(b"-")), "{line}: {reply:?}");
     }
     quorum.masters[1..].iter().for_each(assert_unchanged);

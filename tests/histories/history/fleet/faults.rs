@@ -1,11 +1,11 @@
 //! The faults of a fleet. Each run plays all of them, in an order drawn from the seed. Every error is a real server's own.
 
 use super::{Fleet, HASTY_MS, until};
-use crate::common::{RedisServer, Reply, within};
 use crate::history::faults::Parts;
 use crate::history::gate::{Flow, Gate, Way};
 use crate::history::record::{Fault, Loss, Record, Topology};
 use fastrand::Rng;
+use lockgate_testkit::{RedisServer, Reply, within};
 use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::thread::sleep;

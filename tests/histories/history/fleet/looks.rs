@@ -1,8 +1,8 @@
 //! Reads keys on the servers themselves, bypassing Lockgate.
 
 use super::{Fleet, POLL_EVERY, until};
-use crate::common::{PATIENCE, Reply, Wire};
 use crate::history::record::Topology;
+use lockgate_testkit::{PATIENCE, Reply, Wire};
 use std::sync::atomic::Ordering;
 
 /// Keeps a connection to each server.

@@ -11,7 +11,7 @@ pub use looks::Looker;
 use super::gate::Gate;
 use super::record::Topology;
 use super::tap::Tap;
-use crate::common::{Cluster, PATIENCE, RedisServer, Reply, ServerKind, Watched, Wire, sentinels, within};
+use lockgate_testkit::{Cluster, PATIENCE, RedisServer, Reply, ServerKind, Watched, Wire, sentinels, within};
 use nix::sys::signal::{SigSet, Signal};
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! The restart guard with nodes that have missed a restart, in several databases, and when an operator ends it.
 
 use super::*;
-use common::Lockgate;
+use lockgate_testkit::Lockgate;
 
 /// One worker, so that the request before a restart and the one after it share their links.
 const SHORT_GUARD: &str = "workers = 1\nmax_ttl = \"2s\"\ndefault_ttl = \"2s\"";

@@ -1,0 +1,90 @@
+//! The authorization gate for all client commands. Only this file can construct a [`Permitted`], and code that executes or forwards a
+//! command requires one, so no command can bypass the check.
+
+use std::ops::Deref;
+use std::rc::Rc;
+
+use super::permissions::{ClientPermissions, PrefixDecision, Refusal};
+use lockgate_core::domain::Db;
+use lockgate_resp::protocol::request::RequestFrame;
+
+/// Proof that a complete command was authorized, or that its authorization is left to the upstream.
+#[derive(Clone, Debug)]
+pub struct Permitted(RequestFrame);
+
+impl Deref for Permitted {
+    type Target = RequestFrame;
+
+    fn deref(&self) -> &RequestFrame {
+        &self.0
+    }
+}
+
+impl Permitted {
+    /// Transfers the authorization to a re-encoded form of the same command.
+    #[must_use]
+    pub fn with_frame(&self, frame: RequestFrame) -> Permitted {
+        Permitted(frame)
+    }
+
+    /// Discards the authorization, so that the command must be authorized again before it runs.
+    pub fn into_frame(self) -> RequestFrame {
+        self.0
+    }
+}
+
+/// Like [`Permitted`], for a partially received command.
+#[derive(Debug)]
+pub struct PermittedPrefix(());
+
+/// Decides which commands a client may run.
+#[derive(Clone)]
+pub enum Authorizer {
+    /// The upstream's ACL decides, under the client's own identity.
+    Upstream,
+    /// Lockgate's own users decide.
+    Local(Rc<ClientPermissions>),
+}
+
+impl Authorizer {
+    /// Authorizes the complete multibulk command `command`, described by `frame`, in the database `db`.
+    #[inline]
+    pub fn authorize(&self, command: &[u8], frame: RequestFrame, db: Db) -> Result<Permitted, Box<Refusal>> {
+        match self {
+            Authorizer::Upstream => Ok(Permitted(frame)),
+            Authorizer::Local(permissions) => permissions.authorize(command, db).map(|()| Permitted(frame)),
+        }
+    }
+
+    /// Authorizes a partially received command. `bytes` is the part received so far, and `count` is the declared number of arguments.
+    pub fn authorize_prefix(&self, bytes: &[u8], count: u32, db: Db) -> PrefixDecision<PermittedPrefix> {
+        match self {
+            Authorizer::Upstream => PrefixDecision::Permitted(PermittedPrefix(())),
+            Authorizer::Local(permissions) => {
+                permissions.authorize_prefix(bytes, count as usize, db).map(|()| PermittedPrefix(()))
+            }
+        }
+    }
+
+    /// Whether the client may read `key` in the database `db`. Always `true` for `Upstream`, which checks reads under the client's
+    /// identity.
+    pub fn can_read_key(&self, key: &[u8], db: Db) -> bool {
+        match self {
+            Authorizer::Upstream => true,
+            Authorizer::Local(permissions) => permissions.user().can_read_key(key, db),
+        }
+    }
+
+    /// Whether the upstream checks this command's accesses, under the client's upstream identity.
+    pub fn is_checked_upstream(&self, command: &[u8]) -> bool {
+        match self {
+            Authorizer::Upstream => true,
+            Authorizer::Local(permissions) => permissions.runs_script(command),
+        }
+    }
+
+    /// Whether Lockgate's own users are in effect.
+    pub fn is_local(&self) -> bool {
+        matches!(self, Authorizer::Local(_))
+    }
+}

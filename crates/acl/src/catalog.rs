@@ -1,0 +1,339 @@
+//! The command catalog for ACL checks. Each subcommand is a separate entry with its own categories and keys.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
+
+use super::builtin;
+use super::category::{Categories, CategoryNames};
+use super::channels::ChannelUsage;
+use super::command_info::{self, CommandInfo};
+use super::command_reply;
+use super::databases::DatabaseScope;
+use super::keys::{KeyFinder, KeyRefs};
+use lockgate_resp::commands::CommandTableError;
+
+/// The index of a command in its [`Catalog`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct CommandId(u16);
+
+impl CommandId {
+    pub(super) fn index(self) -> usize {
+        usize::from(self.0)
+    }
+}
+
+/// The ACL metadata of a command or subcommand.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Command {
+    /// The name as it appears in errors, such as `config|get`.
+    pub name: Box<str>,
+    /// The number of arguments, including the name. A negative value means at least that many.
+    pub arity: i32,
+    pub categories: Categories,
+    /// Whether the command needs no permission and is allowed before `AUTH`.
+    pub is_no_auth: bool,
+    pub(super) is_module: bool,
+    /// Whether only the command's module can locate its keys.
+    pub(super) has_opaque_keys: bool,
+    pub(super) parent: Option<CommandId>,
+    pub(super) subcommands: Vec<CommandId>,
+    /// Lockgate commands that a rule for this command also allows or denies.
+    pub(super) inheriting_commands: Vec<CommandId>,
+    pub(super) keys: KeyFinder,
+    pub(super) channels: Option<ChannelUsage>,
+    pub(super) database_scope: DatabaseScope,
+    /// The argument index of a nested command (`LOCK.GUARD`), which is authorized as well.
+    pub(super) nested_command_index: Option<usize>,
+    pub(super) implicit_access: ImplicitAccess,
+}
+
+/// Data that a command can access without naming it in its arguments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum ImplicitAccess {
+    #[default]
+    None,
+    /// Keys selected by a pattern: `SORT … BY` and `SORT … GET`.
+    KeysByPattern,
+    /// Anything that the command's script or function accesses.
+    Script,
+}
+
+impl ImplicitAccess {
+    /// Classifies a lowercase command name.
+    fn for_command(name: &str) -> ImplicitAccess {
+        match name {
+            "sort" | "sort_ro" => ImplicitAccess::KeysByPattern,
+            "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "fcall" | "fcall_ro" => ImplicitAccess::Script,
+            _ => ImplicitAccess::None,
+        }
+    }
+}
+
+impl Command {
+    /// Finds the keys in `args`, which includes the command name.
+    pub fn keys(&self, args: &[&[u8]]) -> KeyRefs {
+        self.keys.find(args)
+    }
+
+    /// Whether Redis accepts `args` arguments for this command, including its name.
+    pub fn accepts_arg_count(&self, args: usize) -> bool {
+        let min_args = self.arity.unsigned_abs() as usize;
+        if self.arity < 0 { args >= min_args } else { args == min_args }
+    }
+}
+
+/// The result of looking up a command in a [`Catalog`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CommandLookup {
+    /// A command or subcommand.
+    Command(CommandId),
+    /// The command exists, but the given subcommand does not.
+    UnknownSubcommand(CommandId),
+    /// The command is not in the catalog.
+    UnknownCommand,
+}
+
+/// All commands of an upstream, plus Lockgate's own.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Catalog {
+    commands: Vec<Command>,
+    by_name: HashMap<Box<[u8]>, CommandId, BuildHasherDefault<NameHasher>>,
+    categories: CategoryNames,
+    /// Whether this is the built-in catalog, which lacks the commands of the upstream's modules.
+    is_builtin: bool,
+}
+
+/// The categories added by the modules bundled with Redis 8.
+const MODULE_CATEGORIES: [&str; 9] =
+    ["search", "json", "timeseries", "bloom", "cuckoo", "cms", "topk", "tdigest", "vectorset"];
+
+/// Upper bound on the length of a command name on any server.
+const NAME_MAX_BYTES: usize = 64;
+
+impl Catalog {
+    /// The catalog of Redis 8.2 and Valkey 9.1, used until the upstream's `COMMAND` reply is known.
+    pub fn builtin() -> Catalog {
+        Catalog { is_builtin: true, ..Catalog::with_lockgate_commands(builtin::commands()) }
+    }
+
+    /// Builds a catalog from the upstream's `COMMAND` reply (RESP2 or RESP3), and adds Lockgate's commands.
+    pub fn from_command_reply(reply: &[u8]) -> Result<Catalog, CommandTableError> {
+        Ok(Catalog::with_lockgate_commands(command_reply::parse_commands(reply)?))
+    }
+
+    /// Like [`Catalog::from_command_reply`], but without Lockgate's commands, so that it matches the upstream's own ACL checks.
+    pub fn upstream_only(reply: &[u8]) -> Result<Catalog, CommandTableError> {
+        Ok(Catalog::from_infos(command_reply::parse_commands(reply)?.into_iter()))
+    }
+
+    fn with_lockgate_commands(info: Vec<CommandInfo>) -> Catalog {
+        let mut catalog = Catalog::from_infos(info.into_iter().chain(command_info::lockgate_commands()));
+        catalog.apply_inherited_permissions();
+        catalog
+    }
+
+    fn from_infos(info: impl Iterator<Item = CommandInfo>) -> Catalog {
+        let mut catalog = Catalog {
+            commands: Vec::new(),
+            by_name: HashMap::default(),
+            categories: CategoryNames::default(),
+            is_builtin: false,
+        };
+        info.for_each(|command| catalog.add(command));
+        catalog
+    }
+
+    fn add(&mut self, info: CommandInfo) {
+        let CommandInfo { subcommands, .. } = &info;
+        let subcommands = subcommands.clone();
+        let Some(parent) = self.add_entry(info, None) else { return };
+        for subcommand in subcommands {
+            if let Some(id) = self.add_entry(subcommand, Some(parent)) {
+                self.commands[parent.index()].subcommands.push(id);
+            }
+        }
+    }
+
+    /// Adds one entry. Returns `None` if the name is a duplicate or too long, or the catalog is full.
+    fn add_entry(&mut self, info: CommandInfo, parent: Option<CommandId>) -> Option<CommandId> {
+        let lower = info.name.to_ascii_lowercase();
+        if lower.len() > NAME_MAX_BYTES || self.by_name.contains_key(lower.as_bytes()) {
+            return None;
+        }
+        let id = CommandId(u16::try_from(self.commands.len()).ok()?);
+        let categories = info
+            .categories
+            .iter()
+            .fold(Categories::NONE, |all, name| all.union(self.categories.find_or_add(name.as_bytes())));
+        let keys = KeyFinder::new(&lower, info.specs);
+        let database_scope = DatabaseScope::for_command(&lower, categories, keys.has_keys());
+        self.commands.push(Command {
+            name: info.name,
+            arity: info.arity,
+            categories,
+            is_no_auth: info.is_no_auth,
+            is_module: info.is_module,
+            has_opaque_keys: info.has_opaque_keys,
+            parent,
+            subcommands: Vec::new(),
+            inheriting_commands: Vec::new(),
+            keys,
+            channels: ChannelUsage::for_command(&lower),
+            database_scope,
+            nested_command_index: info.nested_command_index,
+            implicit_access: ImplicitAccess::for_command(&lower),
+        });
+        self.by_name.insert(lower.into_bytes().into(), id);
+        Some(id)
+    }
+
+    /// Makes some Lockgate commands inherit the categories and rules of an upstream command, as `LOCK.STATS` does from `INFO`.
+    fn apply_inherited_permissions(&mut self) {
+        for (source, inheritor) in command_info::INHERITED_PERMISSIONS {
+            let (Some(source), Some(inheritor)) =
+                (self.find_by_name(source.as_bytes()), self.find_by_name(inheritor.as_bytes()))
+            else {
+                continue;
+            };
+            self.commands[inheritor.index()].categories = self.commands[source.index()].categories;
+            self.commands[source.index()].inheriting_commands.push(inheritor);
+        }
+    }
+
+    /// Returns the command for `id`, which must come from this catalog.
+    pub fn command(&self, id: CommandId) -> &Command {
+        &self.commands[id.index()]
+    }
+
+    /// Iterates over all commands. Subcommands follow their parent.
+    pub fn iter(&self) -> impl Iterator<Item = (CommandId, &Command)> {
+        (0..).map(CommandId).zip(&self.commands)
+    }
+
+    pub fn len(&self) -> usize {
+        self.commands.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.commands.is_empty()
+    }
+
+    /// Whether a rule may use this unknown name, because it could belong to a module of an upstream that has not been queried yet.
+    pub(super) fn may_belong_to_module(&self, name: &[u8]) -> bool {
+        self.is_builtin
+            && match name.strip_prefix(b"@") {
+                Some(category) => MODULE_CATEGORIES.iter().any(|known| category.eq_ignore_ascii_case(known.as_bytes())),
+                None => name.contains(&b'.'),
+            }
+    }
+
+    pub fn categories(&self) -> &CategoryNames {
+        &self.categories
+    }
+
+    /// Looks up a name as written in a rule, such as `get` or `config|get`, ignoring case.
+    pub fn find_by_name(&self, name: &[u8]) -> Option<CommandId> {
+        let mut lower = [0; NAME_MAX_BYTES];
+        let lower = lower.get_mut(..name.len())?;
+        lower.copy_from_slice(name);
+        lower.make_ascii_lowercase();
+        self.by_name.get(&*lower).copied()
+    }
+
+    /// Looks up the command or subcommand that `args` invokes, as Redis does. Never allocates.
+    pub fn find(&self, args: &[&[u8]]) -> CommandLookup {
+        let Some((name, rest)) = args.split_first() else { return CommandLookup::UnknownCommand };
+        let Some(id) = self.find_by_name(name).filter(|id| self.command(*id).parent.is_none()) else {
+            return CommandLookup::UnknownCommand;
+        };
+        let command = self.command(id);
+        let Some(subcommand) = rest.first().filter(|_| !command.subcommands.is_empty()) else {
+            return CommandLookup::Command(id);
+        };
+        let is_requested = |sub: &&CommandId| {
+            let name = self.command(**sub).name.as_bytes();
+            name.len() == command.name.len() + 1 + subcommand.len()
+                && name[command.name.len() + 1..].eq_ignore_ascii_case(subcommand)
+        };
+        match command.subcommands.iter().find(is_requested) {
+            Some(sub) => CommandLookup::Command(*sub),
+            None => CommandLookup::UnknownSubcommand(id),
+        }
+    }
+}
+
+/// An FNV-1a hasher. It is sufficient because names are short and only the upstream chooses the table's keys.
+#[derive(Clone, Copy)]
+struct NameHasher(u64);
+
+impl Default for NameHasher {
+    fn default() -> Self {
+        NameHasher(0xcbf2_9ce4_8422_2325)
+    }
+}
+
+impl Hasher for NameHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        for byte in bytes {
+            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+        }
+    }
+
+    fn write_usize(&mut self, number: usize) {
+        self.0 ^= number as u64;
+    }
+
+    fn finish(&self) -> u64 {
+        // The hash table uses the upper bits, which FNV mixes poorly.
+        self.0 ^ self.0.rotate_left(32)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lookup(catalog: &Catalog, line: &str) -> String {
+        let args: Vec<&[u8]> = line.split_whitespace().map(str::as_bytes).collect();
+        match catalog.find(&args) {
+            CommandLookup::Command(id) => catalog.command(id).name.to_string(),
+            CommandLookup::UnknownSubcommand(id) => format!("{}?", catalog.command(id).name),
+            CommandLookup::UnknownCommand => "?".into(),
+        }
+    }
+
+    #[test]
+    fn commands_and_subcommands_are_found_in_any_case() {
+        let catalog = Catalog::builtin();
+        for (line, name) in [
+            ("GET k", "get"),
+            ("Config GET x", "config|get"),
+            ("CONFIG", "config"),
+            ("config nosuch", "config?"),
+            ("config|get x", "?"),
+            ("nosuch", "?"),
+            ("", "?"),
+            ("LOCK.Acquire k o", "lock.acquire"),
+            ("lock.slowlog RESET", "lock.slowlog|reset"),
+        ] {
+            assert_eq!(lookup(&catalog, line), name, "{line}");
+        }
+        assert_eq!(lookup(&catalog, &"x".repeat(1000)), "?");
+    }
+
+    #[test]
+    fn lock_status_commands_inherit_upstream_categories() {
+        let catalog = Catalog::builtin();
+        let categories = |name: &str| catalog.find_by_name(name.as_bytes()).map(|id| catalog.command(id).categories);
+        assert_eq!(categories("lock.stats"), categories("info"));
+        assert_eq!(categories("lock.graph"), categories("slowlog|get"));
+        assert_eq!(categories("lock.slowlog|reset"), categories("slowlog|reset"));
+        let lock = catalog.categories().find(b"lock").expect("ours");
+        for name in ["lock.force", "lock.config", "lock.config|set", "lock.cleanup", "lock.stats"] {
+            assert!(!categories(name).expect("ours").intersects(lock), "{name}");
+        }
+        for name in ["lock.acquire", "lock.info", "lock.guard", "lock.help"] {
+            assert!(categories(name).expect("ours").intersects(lock), "{name}");
+        }
+    }
+}

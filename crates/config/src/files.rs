@@ -1,0 +1,39 @@
+//! The files that a configuration consists of: the TOML file, the password file and the ACL file.
+
+use std::path::Path;
+
+use crate::text_file;
+use crate::text_file::TextFileError;
+use lockgate_acl::normalize_acl;
+use lockgate_core::text;
+
+const CONFIG_MAX_MB: u64 = 4;
+/// The limit is high because `ACL SAVE` can write large files.
+const ACL_MAX_MB: u64 = 256;
+
+pub(super) fn read_toml(path: &Path) -> Result<String, TextFileError> {
+    text_file::to_utf8(path, text::convert_cr_line_endings(text_file::read(path, CONFIG_MAX_MB)?))
+}
+
+/// The password in a file, without the blank lines around it. Spaces on its own line are part of it.
+pub(super) fn read_password(path: &Path) -> Result<String, String> {
+    let text = text_file::read_utf8(path, CONFIG_MAX_MB).map_err(|error| error.to_string())?;
+    let line_breaks = ['\r', '\n'];
+    let (content_start, content_end) = (text.len() - text.trim_start().len(), text.trim_end().len());
+    let start = text[..content_start].rfind(line_breaks).map_or(0, |at| at + 1);
+    let end = text[content_end..].find(line_breaks).map_or(text.len(), |at| content_end + at);
+    match text.get(start..end).unwrap_or_default() {
+        "" => Err(format!("{} is empty; write the password into it", path.display())),
+        password => Ok(password.to_owned()),
+    }
+}
+
+/// Reads the ACL file verbatim, including comments.
+pub fn read_acl_source(path: &Path) -> Result<Vec<u8>, TextFileError> {
+    text_file::read(path, ACL_MAX_MB)
+}
+
+/// Reads the ACL file and normalizes it to Redis syntax.
+pub fn read_acl(path: &Path) -> Result<Vec<u8>, TextFileError> {
+    Ok(normalize_acl(&read_acl_source(path)?))
+}

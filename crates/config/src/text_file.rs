@@ -1,0 +1,115 @@
+//! Reads text as editors and shells save it: UTF-8 with or without a byte-order mark, or UTF-16 as Windows PowerShell writes it.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::path::{Path, PathBuf};
+
+use lockgate_core::text::strip_bom;
+
+/// UTF-16 input is converted in memory, so it has a limit even where UTF-8 is streamed.
+const UTF16_MAX_BYTES: u64 = 1 << 30;
+
+/// Why a text file could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum TextFileError {
+    #[error("cannot read {} ({}); check the path and its permissions", .0.display(), .1)]
+    Open(PathBuf, io::Error),
+    /// The file was opened but could not be read, for example because it is a directory.
+    #[error("cannot read {} ({}); check that it is a file", .0.display(), .1)]
+    Read(PathBuf, io::Error),
+    /// The file exceeds the caller's size limit, given in MB.
+    #[error("{} is over {}mb, too large for a configuration file; check the path", .0.display(), .1)]
+    TooLarge(PathBuf, u64),
+    /// The file is not valid UTF-8. The number is the first invalid line.
+    #[error("{} is not valid UTF-8 (line {}); save it as UTF-8", .0.display(), .1)]
+    NotUtf8(PathBuf, usize),
+    /// The file's encoding is unsupported, or the content does not match its byte-order mark.
+    #[error("{} is {}", .0.display(), .1)]
+    Encoding(PathBuf, io::Error),
+}
+
+/// Reads `path` and converts it with [`decode`]. The size limit keeps a wrong path, such as a device, from exhausting memory.
+pub fn read(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError> {
+    let file = File::open(path).map_err(|error| TextFileError::Open(path.to_owned(), error))?;
+    let (max_bytes, mut raw, mut text) = (max_mb << 20, Vec::new(), Vec::new());
+    file.take(max_bytes + 1).read_to_end(&mut raw).map_err(|error| TextFileError::Read(path.to_owned(), error))?;
+    if raw.len() as u64 > max_bytes {
+        return Err(TextFileError::TooLarge(path.to_owned(), max_mb));
+    }
+    let decoded = decode(raw.as_slice()).and_then(|mut reader| reader.read_to_end(&mut text));
+    decoded.map_err(|error| TextFileError::Encoding(path.to_owned(), error))?;
+    Ok(text)
+}
+
+/// [`read`] for formats that require Unicode.
+pub fn read_utf8(path: &Path, max_mb: u64) -> Result<String, TextFileError> {
+    to_utf8(path, read(path, max_mb)?)
+}
+
+/// Converts the content of the file `path` to a string. The error names the first invalid line.
+pub fn to_utf8(path: &Path, bytes: Vec<u8>) -> Result<String, TextFileError> {
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        TextFileError::NotUtf8(path.to_owned(), valid.split(|byte| *byte == b'\n').count())
+    })
+}
+
+/// Strips a byte-order mark from `input` and converts UTF-16 to UTF-8. Other input passes through unchanged.
+pub fn decode<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
+    let mut head = Vec::new();
+    input.by_ref().take(4).read_to_end(&mut head)?;
+    let to_unit = match head[..] {
+        [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => return Err(unsupported("UTF-32")),
+        // Without a byte-order mark, the zero bytes of the first two characters identify UTF-16.
+        [0xff, 0xfe, ..] | [1..=0x7f, 0, 1..=0x7f, 0] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, 1..=0x7f] => u16::from_be_bytes,
+        _ => return Ok(Box::new(BufReader::new(Cursor::new(strip_bom(&head).to_vec()).chain(input)))),
+    };
+    let mut bytes = head;
+    input.take(UTF16_MAX_BYTES).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > UTF16_MAX_BYTES {
+        return Err(unsupported("over 1gb of UTF-16"));
+    }
+    let (pairs, odd_byte) = bytes.as_chunks::<2>();
+    match char::decode_utf16(pairs.iter().copied().map(to_unit)).collect::<Result<String, _>>() {
+        Ok(text) if odd_byte.is_empty() => Ok(Box::new(Cursor::new(strip_bom(text.as_bytes()).to_vec()))),
+        _ => Err(unsupported("incomplete or invalid UTF-16")),
+    }
+}
+
+fn unsupported(encoding: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{encoding}; save it as UTF-8"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decoded(bytes: &[u8]) -> io::Result<Vec<u8>> {
+        let mut text = Vec::new();
+        decode(bytes)?.read_to_end(&mut text)?;
+        Ok(text)
+    }
+
+    #[test]
+    fn unicode_encodings_give_the_same_text() {
+        let text = "pw é🔒\r\n";
+        for marked in [text.to_owned(), format!("\u{feff}{text}")] {
+            let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [marked.as_bytes(), &little, &big] {
+                assert_eq!(decoded(bytes).unwrap(), text.as_bytes());
+            }
+        }
+        for unchanged in [&b""[..], b"a", b"\x30\x82\x01\x00\xff"] {
+            assert_eq!(decoded(unchanged).unwrap(), unchanged);
+        }
+    }
+
+    #[test]
+    fn damaged_utf16_is_an_error_and_not_a_different_text() {
+        for bytes in [&b"\xff\xfea\0\n"[..], b"\xff\xfe\x00\xd8a\0", b"\xff\xfe\0\0a\0\0\0"] {
+            assert!(decoded(bytes).unwrap_err().to_string().contains("save it as UTF-8"));
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Parses the webhook URLs for alerts and events.
+
+use base64::Engine;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+use super::credentials::{self, UrlPassword, decode};
+use super::{Secret, strip_prefix_ignoring_case, without_quotes};
+
+/// The expected URL format, for error messages.
+const EXPECTED_FORMAT: &str = "http:// or https://host[:port]/path, optionally with user:password@ before the host";
+/// Characters that are percent-encoded in a path, in addition to all non-ASCII ones.
+const PATH_ESCAPES: &AsciiSet = &CONTROLS.add(b' ');
+
+/// A webhook URL: `http://host[:port]/path` or `https://…`.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Webhook {
+    /// The complete URL.
+    pub url: String,
+    pub is_tls: bool,
+    /// A host name, or an IP address without brackets.
+    pub host: String,
+    pub port: u16,
+    /// `host[:port]` as written in the URL.
+    pub authority: String,
+    /// The path and query, starting with a slash.
+    pub path: String,
+    /// The value of the `Authorization` header, if the URL has credentials.
+    pub authorization: Option<Secret>,
+    /// Why the password may not be the intended one, should the server reject it.
+    pub rejection_hint: Option<&'static str>,
+}
+
+impl std::fmt::Debug for Webhook {
+    /// Omits the credentials and the path, which often contains a token.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Webhook({})", self.authority)
+    }
+}
+
+impl Webhook {
+    /// The HTTP request that posts `body` to this webhook.
+    pub fn request(&self, body: &str) -> Vec<u8> {
+        let Webhook { authority, path, .. } = self;
+        let authorization = self.authorization.as_ref().map(|value| format!("authorization: {}\r\n", value.0));
+        let authorization = authorization.unwrap_or_default();
+        let request = format!(
+            "POST {path} HTTP/1.1\r\nhost: {authority}\r\ncontent-type: application/json\r\nuser-agent: lockgate/{}\r\n\
+             {authorization}content-length: {}\r\nconnection: close\r\n\r\n{body}",
+            env!("CARGO_PKG_VERSION"),
+            body.len(),
+        );
+        request.into_bytes()
+    }
+
+    /// Parses a URL. The error describes the expected form.
+    pub fn parse(url: &str) -> Result<Webhook, &'static str> {
+        let url = without_quotes(url.trim());
+        let https = strip_prefix_ignoring_case(url, "https://");
+        let rest = https.or_else(|| strip_prefix_ignoring_case(url, "http://")).ok_or(EXPECTED_FORMAT)?;
+        let mut candidates = credentials::candidate_splits(rest).filter_map(|(credentials, location)| {
+            Some((credentials, Webhook::from_location(url, https.is_some(), location).ok()?))
+        });
+        match (candidates.next().ok_or(EXPECTED_FORMAT)?, candidates.next()) {
+            ((None, webhook), _) => Ok(webhook),
+            ((Some(credentials), webhook), None) => Ok(webhook.with_credentials(credentials)),
+            // A second '@' may end the password or be part of the path. A wrong guess would post to another host.
+            (_, Some(_)) => Err("%40 for each @ in the password or the path"),
+        }
+    }
+
+    fn with_credentials(self, credentials: &str) -> Webhook {
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        let UrlPassword { text, was_decoded } = UrlPassword::decode(password);
+        let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{}:{text}", decode(user)));
+        let rejection_hint = credentials::rejection_hint(&text, was_decoded);
+        Webhook { authorization: Some(Secret(format!("Basic {encoded}"))), rejection_hint, ..self }
+    }
+
+    /// Reads `host[:port][/path]`.
+    fn from_location(url: &str, is_tls: bool, location: &str) -> Result<Webhook, &'static str> {
+        let (authority, path) = location.split_at(location.find(['/', '?']).unwrap_or(location.len()));
+        let slash = if path.starts_with('/') { "" } else { "/" };
+        let path = format!("{slash}{}", utf8_percent_encode(path, PATH_ESCAPES));
+        let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
+        let (host, port) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().map_err(|_| EXPECTED_FORMAT)?),
+            None => (authority, if is_tls { 443 } else { 80 }),
+        };
+        if host.is_empty() || authority.contains('@') || !is_plain(authority) || location.contains(char::is_control) {
+            return Err(EXPECTED_FORMAT);
+        }
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        Ok(Webhook {
+            url: url.to_owned(),
+            is_tls,
+            host,
+            port,
+            authority: authority.to_owned(),
+            path,
+            authorization: None,
+            rejection_hint: None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_urls_parse_and_unsafe_ones_are_rejected() {
+        let webhook = Webhook::parse("http://alerts.example:8080/hook?x=1").expect("an address");
+        assert_eq!((webhook.authority.as_str(), webhook.path.as_str()), ("alerts.example:8080", "/hook?x=1"));
+        for (url, is_tls, host, port, path) in [
+            ("http://alerts.example", false, "alerts.example", 80, "/"),
+            ("https://alerts.example?x=a:b", true, "alerts.example", 443, "/?x=a:b"),
+            (" HTTP://u:a/b?c@x/ä b\n", false, "x", 80, "/%C3%A4%20b"),
+            ("https://x:1/a@b/c@d", true, "x", 1, "/a@b/c@d"),
+            ("https://[::1]/x", true, "::1", 443, "/x"),
+            ("http://[::1]:8080", false, "::1", 8080, "/"),
+        ] {
+            let webhook = Webhook::parse(url).expect("an address");
+            assert_eq!((webhook.is_tls, &*webhook.host, webhook.port, &*webhook.path), (is_tls, host, port, path));
+        }
+        for invalid in
+            ["", "ftp://x/", "http://", "https:///x", "http://u:p@ss/word@x/", "http://x:y/", "http://x/\r\nhost: y"]
+        {
+            assert!(Webhook::parse(invalid).is_err(), "{invalid:?}");
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Warnings about settings that are probably mistakes: unreachable rules, capped durations and keys without effect. Each warning has a
+//! source location. None prevents startup.
+
+use std::collections::HashMap;
+
+use super::keys::KEYS;
+use super::tree::{ConfigProblem, Origin};
+use super::{Config, DeadlockModeConfig, Mode, RuleConfig, units};
+use crate::url::Upstream;
+
+/// Detects a key that is set but has no effect because of another setting.
+struct IneffectiveKey {
+    key: &'static str,
+    is_ineffective: fn(&Config) -> bool,
+    message: &'static str,
+}
+
+const INEFFECTIVE_KEYS: &[IneffectiveKey] = &[
+    IneffectiveKey {
+        key: "admin_token",
+        is_ineffective: |config| config.admin.is_none(),
+        message: "has no effect because admin is \"off\"; give admin an address, or remove this key",
+    },
+    IneffectiveKey {
+        key: "admin_benchmark",
+        is_ineffective: |config| config.admin.is_none(),
+        message: "has no effect because admin is \"off\"; give admin an address, or remove this key",
+    },
+    IneffectiveKey {
+        key: "data_dir",
+        is_ineffective: |config| config.upstream != Upstream::Embedded,
+        message: "has no effect because upstream is set; only the embedded server uses it",
+    },
+    IneffectiveKey {
+        key: "deadlock.victim",
+        is_ineffective: |config| config.deadlock.mode != DeadlockModeConfig::Detect,
+        message: "has no effect because deadlock.mode is not \"detect\"; change the mode, or remove this key",
+    },
+    IneffectiveKey {
+        key: "limits.proxy_trusted",
+        is_ineffective: |config| !config.limits.proxy_protocol && !config.limits.proxy_trusted.is_empty(),
+        message: "has no effect because limits.proxy_protocol is false; enable it, or remove this key",
+    },
+    IneffectiveKey {
+        key: "tls.client_crl",
+        is_ineffective: |config| config.tls.client_ca.is_none(),
+        message: "has no effect because tls.client_ca is not set; set it, or remove this key",
+    },
+    IneffectiveKey {
+        key: "audit.max_size",
+        is_ineffective: |config| config.audit.file.is_none(),
+        message: "has no effect because audit.file is not set; set it, or remove this key",
+    },
+    IneffectiveKey {
+        key: "audit.keep",
+        is_ineffective: |config| config.audit.file.is_none(),
+        message: "has no effect because audit.file is not set; set it, or remove this key",
+    },
+    IneffectiveKey {
+        key: "audit.on_failure",
+        is_ineffective: |config| config.audit.file.is_none(),
+        message: "has no effect because audit.file is not set; set it, or remove this key",
+    },
+];
+
+/// Returns all warnings. `rule_origins` has the source location of each `lock_keys` rule, in order.
+pub(super) fn collect_warnings(
+    config: &Config,
+    origins: &HashMap<&'static str, Origin>,
+    rule_origins: &[Origin],
+) -> Vec<ConfigProblem> {
+    let (mut warnings, default): (Vec<ConfigProblem>, _) = (Vec::new(), Config::default());
+    for IneffectiveKey { key, is_ineffective, message } in INEFFECTIVE_KEYS {
+        // A key set to its default is not reported: `config dump --defaults` produces a file that sets every key.
+        let is_default =
+            KEYS.iter().find(|known| known.name == *key).is_none_or(|key| (key.is_equal)(config, &default));
+        // The systemd unit and container images set `data_dir` through the environment, whatever the upstream is.
+        let is_set_by_deployment = |origin: &Origin| *key == "data_dir" && matches!(origin, Origin::Environment(_));
+        let should_warn = |origin: &&Origin| !is_default && is_ineffective(config) && !is_set_by_deployment(origin);
+        if let Some(origin) = origins.get(key).filter(should_warn) {
+            warnings.push(ConfigProblem {
+                origin: origin.clone(),
+                key: Some((*key).to_owned()),
+                message: (*message).to_owned(),
+            });
+        }
+    }
+    for (index, rule) in config.lock_keys.iter().enumerate() {
+        let origin = rule_origins.get(index).cloned().unwrap_or(Origin::Default);
+        let mut warn = |key: &str, message: String| {
+            warnings.push(ConfigProblem { origin: origin.clone(), key: Some(format!("lock_keys.{key}")), message });
+        };
+        if let Some(earlier) = config.lock_keys[..index].iter().position(|earlier| shadows(earlier, rule)) {
+            warn(
+                "match",
+                unreachable_rule_message(rule, &config.lock_keys[earlier], earlier, rule_origins.get(earlier)),
+            );
+        }
+        if let Some(wait) = rule.wait.filter(|wait| *wait > config.max_wait) {
+            let (wait, max_wait) = (units::format_duration(wait), units::format_duration(config.max_wait));
+            warn("wait", format!("is {wait}, but is capped at max_wait ({max_wait}); lower it, or raise max_wait"));
+        }
+        if let Some((key, message)) = ineffective_rule_key(rule) {
+            warn(key, message.to_owned());
+        }
+    }
+    warnings
+}
+
+/// Finds a key of the rule that another of its keys makes ineffective. Returns the key and the warning.
+fn ineffective_rule_key(rule: &RuleConfig) -> Option<(&'static str, &'static str)> {
+    let waits = rule.wait.is_some();
+    if rule.barge && (waits || rule.poll_ticket.is_some()) {
+        let key = if waits { "wait" } else { "poll_ticket" };
+        return Some((key, "has no effect because barge forwards SET NX as a plain command; keep one of them"));
+    }
+    if rule.mode == Mode::Off && waits {
+        return Some(("wait", "has no effect because the rule's mode is \"off\""));
+    }
+    if rule.percent == 0 && waits {
+        return Some(("wait", "has no effect because percent is 0, so the rule applies to no key"));
+    }
+    if !waits && rule.wait_while_holding {
+        return Some(("wait_while_holding", "has no effect without a wait; set one, or remove this key"));
+    }
+    if !waits && !rule.yields {
+        return Some(("yield", "has no effect without a wait; set one, or remove this key"));
+    }
+    None
+}
+
+fn unreachable_rule_message(rule: &RuleConfig, earlier: &RuleConfig, index: usize, origin: Option<&Origin>) -> String {
+    let earlier_label = match origin {
+        Some(Origin::File { line, .. }) => format!("the rule in line {line}"),
+        _ => format!("rule {}", index + 1),
+    };
+    if rule.pattern == earlier.pattern {
+        return format!(
+            "'{}' is unreachable: {earlier_label} matches the same keys first; keep one of them",
+            rule.pattern
+        );
+    }
+    format!(
+        "'{}' is unreachable: {earlier_label} ('{}') matches all its keys first; put this one before it",
+        rule.pattern, earlier.pattern
+    )
+}
+
+/// Whether `later` is unreachable, because `earlier` matches all of its keys and users first.
+fn shadows(earlier: &RuleConfig, later: &RuleConfig) -> bool {
+    let has_all_users = earlier.users.is_empty()
+        || (!later.users.is_empty() && later.users.iter().all(|user| earlier.users.contains(user)));
+    has_all_users && glob_covers(&tokens(earlier.pattern.as_bytes()), &tokens(later.pattern.as_bytes()))
+}
+
+/// One element of a glob pattern.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum GlobToken<'a> {
+    /// `*`: any sequence of bytes.
+    Star,
+    /// `?`: any single byte.
+    AnyByte,
+    /// A literal byte.
+    Byte(u8),
+    /// `[…]`: a character class, unparsed.
+    Class(&'a [u8]),
+}
+
+fn tokens(glob: &[u8]) -> Vec<GlobToken<'_>> {
+    let (mut tokens, mut rest) = (Vec::new(), glob);
+    while let Some((first, tail)) = rest.split_first() {
+        let (token, after) = match (first, tail) {
+            (b'*', _) => (GlobToken::Star, tail),
+            (b'?', _) => (GlobToken::AnyByte, tail),
+            (b'\\', [escaped, after @ ..]) => (GlobToken::Byte(*escaped), after),
+            (b'[', _) => {
+                let end = tail.iter().position(|byte| *byte == b']').map_or(tail.len(), |at| at + 1);
+                (GlobToken::Class(&tail[..end]), &tail[end..])
+            }
+            (byte, _) => (GlobToken::Byte(*byte), tail),
+        };
+        if token != GlobToken::Star || tokens.last() != Some(&GlobToken::Star) {
+            tokens.push(token);
+        }
+        rest = after;
+    }
+    tokens
+}
+
+/// Whether `outer` matches everything that `inner` matches. Conservative: returns `false` in cases that are hard to decide.
+fn glob_covers(outer: &[GlobToken<'_>], inner: &[GlobToken<'_>]) -> bool {
+    // `reached[i]`: the part of `outer` read so far covers the first i tokens of `inner`.
+    let mut reached = vec![false; inner.len() + 1];
+    reached[0] = true;
+    for token in outer {
+        let before = reached.clone();
+        reached[0] = *token == GlobToken::Star && before[0];
+        for (at, other) in inner.iter().enumerate() {
+            reached[at + 1] = match token {
+                GlobToken::Star => before[at + 1] || reached[at],
+                GlobToken::AnyByte => before[at] && *other != GlobToken::Star,
+                _ => before[at] && token == other,
+            };
+        }
+    }
+    reached[inner.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lockgate_resp::commands::glob;
+    use proptest::prelude::*;
+
+    fn covers_all(outer: &str, inner: &str) -> bool {
+        glob_covers(&tokens(outer.as_bytes()), &tokens(inner.as_bytes()))
+    }
+
+    #[test]
+    fn a_wider_glob_covers_a_narrower_one() {
+        for (outer, inner) in
+            [("*", "lock:*"), ("lock:*", "lock:orders:*"), ("a*c", "ab*bc"), ("a?c", "abc"), ("[ab]", "[ab]"), ("", "")]
+        {
+            assert!(covers_all(outer, inner), "{outer} {inner}");
+        }
+        for (outer, inner) in
+            [("lock:*", "*"), ("lock:*", "*:lock"), ("a?c", "a*c"), ("a", "b"), ("a*", ""), ("?", "*")]
+        {
+            assert!(!covers_all(outer, inner), "{outer} {inner}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_covering_glob_matches_everything_that_the_covered_one_does(
+            outer in "[ab*?]{0,5}",
+            inner in "[ab*?]{0,5}",
+            names in proptest::collection::vec("[abc]{0,6}", 40),
+        ) {
+            if covers_all(&outer, &inner) {
+                for name in names {
+                    let matches = |glob: &str| glob::matches(glob.as_bytes(), name.as_bytes());
+                    prop_assert!(!matches(&inner) || matches(&outer), "{outer} {inner} {name}");
+                }
+            }
+        }
+    }
+}

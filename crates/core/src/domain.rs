@@ -1,0 +1,282 @@
+//! Core domain types: lock keys, owners, fences, priority levels and clocks. Raw bytes are parsed into these once, at the boundary.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::hash::{BuildHasher, Hash, Hasher};
+use std::sync::{Arc, LazyLock};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+#[cfg(feature = "testing")]
+use foldhash::quality::FixedState as Seeded;
+#[cfg(not(feature = "testing"))]
+use foldhash::quality::RandomState as Seeded;
+
+/// A Redis logical database, as `SELECT` numbers it.
+pub type Db = u32;
+
+/// The hasher for client-supplied names on hot paths. It is several times faster than the standard one, and still randomly seeded per
+/// process. Unit tests use a fixed seed, so that map iteration is deterministic and a simulation run can be replayed.
+pub type FastHasher = Seeded;
+/// A map for hot paths, or for cases where iteration order affects behaviour.
+pub type FastMap<K, V> = HashMap<K, V, FastHasher>;
+/// The set counterpart of [`FastMap`].
+pub type FastSet<K> = HashSet<K, FastHasher>;
+
+/// Identifies a lock: a Redis key in one logical database. The name is binary-safe and may be empty.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LockKey {
+    pub db: Db,
+    pub name: Arc<[u8]>,
+    /// Cached, because one lock command looks the key up in about a dozen maps.
+    hash: u64,
+}
+
+impl LockKey {
+    pub fn new(db: Db, name: &[u8]) -> Self {
+        LockKey::from_shared_name(db, name.into())
+    }
+
+    /// Like [`LockKey::new`], without copying the name.
+    pub fn from_shared_name(db: Db, name: Arc<[u8]>) -> Self {
+        static HASHER: LazyLock<FastHasher> = LazyLock::new(FastHasher::default);
+        let hash = HASHER.hash_one((db, &*name));
+        LockKey { db, name, hash }
+    }
+
+    /// The hash computed when the key was made. It differs between processes.
+    pub fn cached_hash(&self) -> u64 {
+        self.hash
+    }
+}
+
+impl Hash for LockKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.hash);
+    }
+}
+
+impl fmt::Debug for LockKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.db, self.name.escape_ascii())
+    }
+}
+
+impl fmt::Display for LockKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.name.escape_ascii())
+    }
+}
+
+/// Identifies a lock owner. It may contain any byte except 0x1F, which separates the fields of a lock's value.
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct OwnerId(Arc<[u8]>);
+
+/// The byte between the fields of a lock's value.
+pub const FIELD_SEPARATOR: u8 = 0x1F;
+
+impl OwnerId {
+    /// Returns `None` if `bytes` contains 0x1F.
+    pub fn new(bytes: &[u8]) -> Option<Self> {
+        (!bytes.contains(&FIELD_SEPARATOR)).then(|| OwnerId(bytes.into()))
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl fmt::Debug for OwnerId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0.escape_ascii())
+    }
+}
+
+impl fmt::Display for OwnerId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0.escape_ascii())
+    }
+}
+
+/// How many replicas must acknowledge a grant before the client gets its reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ReplicaRequirement {
+    #[default]
+    NotRequired,
+    /// A fixed number of replicas, at least one.
+    AtLeast(u32),
+    /// Enough replicas to form a majority of all servers together with the master.
+    Majority,
+}
+
+impl ReplicaRequirement {
+    /// The number of acknowledgements required. `max_replicas_seen` is the most replicas that the master has had, so a lost replica does
+    /// not shrink the majority.
+    pub fn required_acks(self, max_replicas_seen: u64) -> u64 {
+        match self {
+            ReplicaRequirement::NotRequired => 0,
+            ReplicaRequirement::AtLeast(count) => u64::from(count),
+            ReplicaRequirement::Majority => max_replicas_seen.div_ceil(2).max(1),
+        }
+    }
+}
+
+/// A fencing token. It increases with every change of holder, so that storage can reject a stale holder. Always below 2^53.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+pub struct Fence(pub u64);
+
+/// The expiry requested by a `SET NX`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum SetNxExpiry {
+    /// Expires this many milliseconds after the grant.
+    AfterMs(u64),
+    /// Expires at this Unix time in milliseconds.
+    AtUnixMs(u64),
+    /// Never expires.
+    Never,
+}
+
+/// The priority of a lock request. Higher levels are granted first.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
+pub enum PriorityLevel {
+    Low,
+    /// The default for a request without `PRIORITY`.
+    #[default]
+    Normal,
+    High,
+    Critical,
+}
+
+impl PriorityLevel {
+    /// Parses `low`, `normal`, `high` or `critical` (case-insensitive), or a number from 0 to 3.
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        match text.to_ascii_lowercase().as_slice() {
+            b"low" | b"0" => Some(PriorityLevel::Low),
+            b"normal" | b"1" => Some(PriorityLevel::Normal),
+            b"high" | b"2" => Some(PriorityLevel::High),
+            b"critical" | b"3" => Some(PriorityLevel::Critical),
+            _ => None,
+        }
+    }
+
+    /// The numeric level (0 to 3), as stored in a lock's value.
+    pub fn number(self) -> u8 {
+        self as u8
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            PriorityLevel::Low => "low",
+            PriorityLevel::Normal => "normal",
+            PriorityLevel::High => "high",
+            PriorityLevel::Critical => "critical",
+        }
+    }
+}
+
+/// The RESP protocol version of a session or link.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum Resp {
+    /// RESP2, the default for a new connection.
+    #[default]
+    V2,
+    /// RESP3, after `HELLO 3`.
+    V3,
+}
+
+/// A source of Unix time in µs. Defaults to the system clock; tests can inject another.
+#[derive(Clone, Default)]
+pub struct WallClock(Option<Arc<dyn Fn() -> u64 + Send + Sync>>);
+
+impl WallClock {
+    /// Creates a clock that reads the time from `now_us`.
+    pub fn new(now_us: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+        WallClock(Some(Arc::new(now_us)))
+    }
+
+    /// The current Unix time in µs. It is not monotonic.
+    pub fn unix_us(&self) -> u64 {
+        match &self.0 {
+            Some(now_us) => now_us(),
+            None => {
+                let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+                u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+            }
+        }
+    }
+}
+
+impl fmt::Debug for WallClock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", if self.0.is_some() { "a clock of its own" } else { "the system's clock" })
+    }
+}
+
+/// A point on this node's monotonic clock, in µs since the node started. It is meaningless on other nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
+pub struct MonotonicTime(pub u64);
+
+impl MonotonicTime {
+    pub fn plus_ms(self, ms: u64) -> Self {
+        MonotonicTime(self.0.saturating_add(ms.saturating_mul(1000)))
+    }
+
+    /// Microseconds elapsed since `earlier`, saturating at 0.
+    pub fn since_us(self, earlier: MonotonicTime) -> u64 {
+        self.0.saturating_sub(earlier.0)
+    }
+}
+
+/// Identifies one `LOCK.ACQUIRE` call on this node. IDs are never reused, even after a restart: they start at the Unix time in µs, and a
+/// node serves fewer than a million calls per second. They are encoded in base 36 to keep lock values short.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+pub struct CallId(pub u64);
+
+impl CallId {
+    /// Parses the base-36 form used in a lock's value.
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        let is_canonical = !text.is_empty() && text.iter().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase());
+        let number = u64::from_str_radix(std::str::from_utf8(text).ok()?, 36).ok()?;
+        is_canonical.then_some(CallId(number))
+    }
+}
+
+impl CallId {
+    /// Appends the base-36 form used in a lock's value.
+    pub fn push(self, out: &mut Vec<u8>) {
+        let mut digits = [0u8; 13];
+        out.extend_from_slice(self.to_base36(&mut digits));
+    }
+
+    fn to_base36(self, digits: &mut [u8; 13]) -> &[u8] {
+        let (mut at, mut rest) = (digits.len(), self.0);
+        loop {
+            at -= 1;
+            digits[at] = b"0123456789abcdefghijklmnopqrstuvwxyz"[(rest % 36) as usize];
+            rest /= 36;
+            if rest == 0 {
+                return &digits[at..];
+            }
+        }
+    }
+}
+
+impl fmt::Display for CallId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(std::str::from_utf8(self.to_base36(&mut [0; 13])).unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn call_ids_round_trip() {
+        for number in [0, 35, 36, 1_763_740_000_000_000, u64::MAX] {
+            assert_eq!(CallId::parse(CallId(number).to_string().as_bytes()), Some(CallId(number)));
+        }
+        for text in ["", "+1", "A", "1 ", "zzzzzzzzzzzzzzzz"] {
+            assert_eq!(CallId::parse(text.as_bytes()), None, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! Finds wait cycles across nodes and aborts one call in each.
+//!
+//! A search starts from a wait that may have closed a cycle, and queries the nodes in rounds. Each node reports the waits that block a
+//! hold's release, as far as it can follow them locally, so a cycle takes one round per node crossing. Only waits of lock holders are
+//! reported. Then every key of the cycle is read. The whole pass runs twice: if both passes agree, all edges existed together between them.
+//!
+//! The victim is a function of the cycle. Only its own node aborts it; other nodes ask that node to verify the cycle.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::super::LockService;
+use super::super::acquire_all::join_all;
+use super::super::rpc::RpcRequest;
+use super::super::shards::Effects;
+use super::codec::{BlockingWaits, count_fitting_request, read_keys};
+use super::report::no_key;
+use super::{Suspect, held_by};
+use lockgate_core::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
+use lockgate_core::locks::Event;
+use lockgate_core::locks::merged_graph::{Cycle, MergedWaitGraph};
+use lockgate_core::locks::victim::VictimPolicy;
+use lockgate_core::locks::wait::{HeldBy, Hold, Wait, WaitEdge, WaitReport};
+use lockgate_core::testing::injected_bug;
+use lockgate_upstream::router::Router;
+
+/// The interval between periodic searches from new waits, in ms. They find cycles whose parts are on different nodes.
+const SEARCH_INTERVAL_MS: u64 = 200;
+/// Every nth periodic search starts from all waits.
+const FULL_SEARCH_EVERY: u64 = 25;
+/// The pause between the two passes, in ms, which lets an imminent release complete.
+const CONFIRM_AFTER_MS: u64 = 40;
+/// Most RPC rounds per pass. A cycle that crosses nodes more often is not found.
+const ROUNDS_MAX: usize = 64;
+/// Most cycles per pass. The rest are left to the next search.
+const CYCLES_MAX: usize = 64;
+/// Most keys read concurrently.
+const READ_BATCH_SIZE: usize = 64;
+
+/// The result of one search pass.
+#[derive(Default)]
+struct SearchPass {
+    cycles: Vec<Cycle>,
+    /// A node did not respond or a key could not be read, so there may be more cycles.
+    is_partial: bool,
+}
+
+impl LockService {
+    /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker.
+    pub(in super::super) async fn search_for_deadlocks(self: Arc<Self>, router: Rc<Router>) {
+        if self.deadlocks.is_off() {
+            return;
+        }
+        let (mut next_round, mut rounds) = (self.now(), 0u64);
+        loop {
+            let is_empty = self.deadlocks.graph().is_empty();
+            tokio::select! {
+                biased;
+                () = self.deadlocks.notify.notified() => {}
+                () = self.sleep_until(next_round), if !is_empty => {}
+            }
+            let mut starts = std::mem::take(&mut *self.deadlocks.suspects());
+            if self.now() >= next_round {
+                next_round = self.now().plus_ms(SEARCH_INTERVAL_MS);
+                rounds += 1;
+                starts.extend(self.deadlocks.graph().take_changed_waits(rounds.is_multiple_of(FULL_SEARCH_EVERY)));
+            }
+            if !starts.is_empty() {
+                let starts: Vec<CallId> = starts.into_iter().collect();
+                self.search(&router, &starts).await;
+            }
+        }
+    }
+
+    async fn search(self: &Arc<Self>, router: &Rc<Router>, starts: &[CallId]) {
+        let first = self.run_search_pass(router, starts).await;
+        if first.is_partial {
+            self.reschedule_search(starts);
+        }
+        if first.cycles.is_empty() {
+            return;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(CONFIRM_AFTER_MS)).await;
+        let local_calls = |cycle: &Cycle| -> Vec<CallId> {
+            let waits = cycle.steps().iter().map(|step| &step.wait.id);
+            waits.filter(|id| id.node == self.nodes.me.id).map(|id| id.call).collect()
+        };
+        let starts: FastSet<CallId> = first.cycles.iter().flat_map(local_calls).collect();
+        let starts: Vec<CallId> = starts.into_iter().collect();
+        let second = self.run_search_pass(router, &starts).await;
+        let mut aborted: FastSet<CallId> = FastSet::default();
+        for cycle in first
+            .cycles
+            .iter()
+            .filter(|cycle| second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation"))
+        {
+            // One victim may break several cycles.
+            if !local_calls(cycle).iter().any(|call| aborted.contains(call)) {
+                aborted.extend(self.abort_victim(router, cycle).await);
+            }
+        }
+        self.reschedule_search(&starts);
+    }
+
+    /// Includes these waits in the next periodic search.
+    fn reschedule_search(&self, starts: &[CallId]) {
+        let mut graph = self.deadlocks.graph();
+        starts.iter().for_each(|call| graph.mark_changed(*call));
+    }
+
+    /// Finds the cycles through the local waits `starts`, from freshly queried state.
+    async fn run_search_pass(self: &Arc<Self>, router: &Rc<Router>, starts: &[CallId]) -> SearchPass {
+        let is_alone = self.nodes.is_alone();
+        let starts: Vec<WaitReport> = {
+            let mut graph = self.deadlocks.graph();
+            let mut may_be_in_cycle =
+                |call: &CallId| !is_alone || (graph.is_awaited(*call) && graph.find_cycle(*call).is_some());
+            let starts: Vec<CallId> = starts.iter().copied().filter(|call| may_be_in_cycle(call)).collect();
+            starts.into_iter().filter_map(|call| graph.wait_report(call)).collect::<Vec<WaitReport>>()
+        };
+        let starts: Vec<WaitReport> = starts.into_iter().filter_map(|report| self.refresh_wait(report)).collect();
+        if starts.is_empty() {
+            return SearchPass::default();
+        }
+        let (survey, mut is_partial) = self.collect_wait_graph(&starts).await;
+        let mut cycles: Vec<Cycle> = Vec::new();
+        let visited = survey.waits();
+        for start in starts.iter().filter(|start| visited.contains(&start.wait.id)) {
+            if let Some(cycle) = survey.find_cycle(start).filter(|cycle| !cycles.contains(cycle)) {
+                cycles.push(cycle);
+            }
+            if cycles.len() == CYCLES_MAX {
+                is_partial = true;
+                break;
+            }
+        }
+        if !cycles.is_empty() {
+            let read = self.read_cycle_holders(router, &cycles).await;
+            let is_still_held =
+                |cycle: &Cycle| cycle.steps().iter().all(|step| read.get(&step.wait.key) == Some(&step.holder));
+            is_partial |= retain_reporting_removal(&mut cycles, |cycle| {
+                is_still_held(cycle) && self.are_local_calls_waiting(cycle)
+            });
+        }
+        SearchPass { cycles, is_partial }
+    }
+
+    /// Collects everything that `starts` depend on, directly or indirectly. The flag is `true` if a node did not respond.
+    async fn collect_wait_graph(&self, starts: &[WaitReport]) -> (MergedWaitGraph, bool) {
+        let mut survey = MergedWaitGraph::default();
+        let (mut queried, mut silent) = (FastSet::default(), Vec::new());
+        let mut todo: FastSet<Hold> = starts.iter().filter_map(WaitReport::awaited_hold).collect();
+        for _ in 0..ROUNDS_MAX {
+            let holds: Vec<Hold> = todo.drain().collect();
+            let BlockingWaits { links, claims } = self.waits_blocking(&holds);
+            survey.add_edges(links);
+            claims.into_iter().for_each(|(hold, connection)| {
+                survey.record_taking_connection(hold, self.nodes.me.id.clone(), connection)
+            });
+            let mut rest = &holds[..];
+            while !rest.is_empty() && !self.nodes.is_alone() && !injected_bug("deadlock-search-ignores-peers") {
+                // A hold whose names exceed the request size limit is skipped.
+                let fit = count_fitting_request(rest).max(1);
+                let (chunk, others) = rest.split_at(fit);
+                rest = others;
+                if count_fitting_request(chunk) == 0 {
+                    continue;
+                }
+                let responses = self.query_peers(&no_key(), &RpcRequest::BlockingWaits(chunk.to_vec()), &silent).await;
+                silent.extend(responses.silent);
+                for (node, args) in responses.received {
+                    let BlockingWaits { links, claims } = BlockingWaits::decode(&args);
+                    survey.add_edges(links);
+                    claims
+                        .into_iter()
+                        .for_each(|(hold, connection)| survey.record_taking_connection(hold, node.clone(), connection));
+                }
+            }
+            queried.extend(holds);
+            todo.extend(survey.holds().difference(&queried).cloned());
+            if todo.is_empty() {
+                break;
+            }
+        }
+        (survey, !silent.is_empty())
+    }
+
+    /// The local waits that block the release of `holds`, and the local connections that took them.
+    pub(in super::super) fn waits_blocking(&self, holds: &[Hold]) -> BlockingWaits {
+        let links = self
+            .deadlocks
+            .graph()
+            .hold_dependencies(holds, |hold| self.holds.by_key.connection(&hold.key, &hold.holder));
+        let links = links.into_iter().filter(|link| !self.is_being_undone(&link.hold));
+        let links = links.filter_map(|link| Some(WaitEdge { to: self.refresh_wait(link.to)?, ..link }));
+        let claims = holds
+            .iter()
+            .filter_map(|hold| Some((hold.clone(), self.holds.by_key.connection(&hold.key, &hold.holder)?)));
+        BlockingWaits { links: links.collect(), claims: claims.collect() }
+    }
+
+    /// Updates the wait's priority. Returns `None` if its call has been answered, since the graph keeps a wait until the client gets the
+    /// reply.
+    fn refresh_wait(&self, mut report: WaitReport) -> Option<WaitReport> {
+        let wait = &mut report.wait;
+        let (level, _) =
+            self.shards.read(&wait.key, |line| line.level_and_wait_ms(wait.id.call, self.now())).flatten()?;
+        wait.level = level;
+        Some(report)
+    }
+
+    /// Whether this node is about to undo the hold.
+    fn is_being_undone(&self, hold: &Hold) -> bool {
+        let predicate = |value: &[u8]| held_by(value).as_ref() == Some(&hold.holder);
+        self.shards.read(&hold.key, |line| line.is_undoing_matching(predicate)).unwrap_or(false)
+    }
+
+    fn is_waiting(&self, wait: &Wait) -> bool {
+        self.shards.read(&wait.key, |line| line.is_waiting(wait.id.call)).unwrap_or(false)
+    }
+
+    fn are_local_calls_waiting(&self, cycle: &Cycle) -> bool {
+        let mut local_calls = cycle.steps().iter().filter(|step| step.wait.id.node == self.nodes.me.id);
+        local_calls.all(|step| self.is_waiting(&step.wait))
+    }
+
+    /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
+    async fn read_cycle_holders(self: &Arc<Self>, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
+        let keys: FastSet<&LockKey> =
+            cycles.iter().flat_map(|cycle| cycle.steps()).map(|step| &step.wait.key).collect();
+        let keys: Vec<&LockKey> = keys.into_iter().collect();
+        let mut read = FastMap::default();
+        for chunk in keys.chunks(READ_BATCH_SIZE) {
+            let reads = chunk.iter().map(|key| async move {
+                let service = router.service_caller(key.db);
+                self.store.read_confirmed_holder(&service, key).await
+            });
+            for (key, held) in chunk.iter().zip(join_all(reads).await) {
+                let Ok(held) = held else { continue };
+                let value = held.as_ref().map(|held| &*held.value);
+                self.on_holder_observed(key, value);
+                if let Some(by) = value.and_then(held_by) {
+                    read.insert((*key).clone(), by);
+                }
+            }
+        }
+        read
+    }
+
+    /// Aborts the victim if it is local, and returns its call. Otherwise asks the victim's node to verify the cycle.
+    async fn abort_victim(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
+        let locks = match self.deadlocks.policy() {
+            VictimPolicy::FewestLocks => self.count_locks(router, cycle).await?,
+            _ => FastMap::default(),
+        };
+        let count = |wait: &Wait| wait.owner.as_ref().and_then(|owner| locks.get(owner)).copied().unwrap_or(0);
+        let victim = cycle.victim(self.deadlocks.policy(), count)?;
+        let call = victim.id.call;
+        if victim.id.node != self.nodes.me.id {
+            let request = RpcRequest::Suspect(Suspect(call));
+            self.nodes.rpc.call(vec![victim.id.node.clone()], &no_key(), &request).await;
+            return None;
+        }
+        let line = cycle.describe(&victim.id);
+        let event = Event::Abort { call, error: format!("DEADLOCK {line}").into() };
+        let effects: Effects = self.shards.feed(&victim.key, event, None, self.now())?;
+        let has_ended = effects.answered_count > 0;
+        if has_ended {
+            self.record_deadlock(cycle, victim, &line);
+        }
+        self.execute_effects(effects, &victim.key, &router.service_caller(victim.key.db));
+        has_ended.then_some(call)
+    }
+
+    /// Counts the locks of each owner in `cycle` on all nodes, verifying each upstream. Returns `None` if a node did not respond, because
+    /// nodes that did reach it would choose another victim. Later searches retry until it responds or is declared dead.
+    async fn count_locks(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
+        let mut locks = FastMap::default();
+        for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
+            let mut keys: FastSet<LockKey> = self.keys_held_by(owner).into_iter().collect();
+            let responses = self.query_peers(&no_key(), &RpcRequest::LocksOfOwner(owner.clone()), &[]).await;
+            let reachable = self.partition_peers(&[]).0;
+            if responses.silent.iter().any(|node| reachable.contains(node))
+                && !injected_bug("count-locks-without-silent-node")
+            {
+                return None;
+            }
+            keys.extend(responses.received.iter().flat_map(|(_, args)| read_keys(args)));
+            // The owner also holds the keys that others in the cycle wait for.
+            keys.extend(
+                cycle
+                    .steps()
+                    .iter()
+                    .filter(|step| step.holder.display_name() == owner.as_bytes())
+                    .map(|step| step.wait.key.clone()),
+            );
+            let keys: Vec<LockKey> = keys.into_iter().collect();
+            let mut held = 0;
+            for chunk in keys.chunks(READ_BATCH_SIZE) {
+                let reads = chunk.iter().map(|key| async move {
+                    let service = router.service_caller(key.db);
+                    self.store.read_holder(&service, key, true).await
+                });
+                for (key, value) in chunk.iter().zip(join_all(reads).await) {
+                    let Ok(value) = value else { continue };
+                    match value.as_ref().and_then(|held| held_by(&held.value)) {
+                        Some(HeldBy::Owner { owner: holder, .. }) if holder == *owner => held += 1,
+                        _ => self.holds.by_owner.remove_if(owner, key, |_| true),
+                    }
+                }
+            }
+            locks.insert(owner.clone(), held);
+        }
+        Some(locks)
+    }
+}
+
+/// Retains the items that satisfy `condition`, and returns whether any was removed.
+fn retain_reporting_removal<T>(all: &mut Vec<T>, condition: impl Fn(&T) -> bool) -> bool {
+    let before = all.len();
+    all.retain(condition);
+    all.len() < before
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retain_reports_whether_it_removed_anything() {
+        let mut all = vec![1, 2, 3];
+        assert!(!retain_reporting_removal(&mut all, |one| *one > 0));
+        assert!(retain_reporting_removal(&mut all, |one| *one != 2));
+        assert_eq!(all, [1, 3]);
+    }
+}

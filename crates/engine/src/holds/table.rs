@@ -1,0 +1,310 @@
+//! One 40-byte record for each granted key: which hold it is, when it began, when it expires and which connection took it.
+
+use std::num::NonZeroU64;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime};
+use lockgate_core::locks::wait::{HeldBy, fingerprint};
+use lockgate_core::testing::injected_bug;
+
+/// Enough shards that workers rarely contend.
+const SHARDS: usize = 32;
+/// Most records in one shard; 43 MB in all. Further grants are not recorded.
+const HOLDS_MAX: usize = 28_672;
+/// Most records in one shard that a sweep keeps only for their connection.
+const LINGERING_MAX: usize = 2048;
+/// Least time between two sweeps of a full shard, in ms.
+const SWEEP_EVERY_MS: u64 = 1000;
+/// From this size on, a shard is swept whenever it has doubled.
+const SWEEP_THRESHOLD: usize = 64;
+
+/// Distinguishes the holds of one key: the fence, or a hash of the value of a `SET NX`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HoldId(u64);
+
+impl HoldId {
+    /// Fences are below 2^53, so they never have this bit.
+    const PLAIN: u64 = 1 << 63;
+
+    /// A hold granted by `LOCK.*`.
+    pub fn fenced(fence: Fence) -> Self {
+        HoldId(fence.0)
+    }
+
+    /// A hold taken by `SET NX`.
+    pub fn plain(value: &[u8]) -> Self {
+        HoldId(fingerprint(value) | Self::PLAIN)
+    }
+
+    /// The hold that a key's value describes.
+    pub fn of(by: &HeldBy) -> Self {
+        match by {
+            HeldBy::Owner { fence, .. } => HoldId::fenced(*fence),
+            HeldBy::SetNx { fingerprint: print, .. } => HoldId(print | Self::PLAIN),
+        }
+    }
+
+    fn fence(self) -> Option<Fence> {
+        (self.0 & Self::PLAIN == 0).then_some(Fence(self.0))
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct HoldRecord {
+    id: HoldId,
+    since: MonotonicTime,
+    /// The end of the lease, as a [`MonotonicTime`]. `None` after a release, and for a lock without a lease, whose end is seldom seen.
+    until: Option<NonZeroU64>,
+    /// The connection that took the lock, plus one. Such a record lingers after `until`: a library may have extended the lease
+    /// unseen, and one worker may record a release after another has recorded the next grant.
+    connection: Option<NonZeroU64>,
+}
+
+impl HoldRecord {
+    fn is_live(&self, now: MonotonicTime) -> bool {
+        self.until.is_some_and(|until| until.get() > now.0)
+    }
+}
+
+#[derive(Debug)]
+struct HoldShard {
+    /// By the key's hash. If two keys collide, the later grant wins.
+    held: FastMap<u64, HoldRecord>,
+    sweep_at: usize,
+    /// A full shard is not swept before then.
+    next_sweep: MonotonicTime,
+}
+
+impl Default for HoldShard {
+    fn default() -> Self {
+        HoldShard { held: FastMap::default(), sweep_at: SWEEP_THRESHOLD, next_sweep: MonotonicTime::default() }
+    }
+}
+
+impl HoldShard {
+    /// Drops expired records and returns the number of live ones.
+    fn sweep(&mut self, now: MonotonicTime) -> usize {
+        let (mut live, mut lingering) = (0, 0);
+        for hold in self.held.values() {
+            live += usize::from(hold.is_live(now));
+            lingering += usize::from(!hold.is_live(now) && hold.connection.is_some());
+        }
+        let may_linger = lingering < LINGERING_MAX && live + lingering < HOLDS_MAX;
+        if !injected_bug("keep-expired-hold-records") {
+            self.held.retain(|_, hold| hold.is_live(now) || (may_linger && hold.connection.is_some()));
+        }
+        self.sweep_at = (self.held.len() * 2).clamp(SWEEP_THRESHOLD, HOLDS_MAX);
+        self.next_sweep = now.plus_ms(SWEEP_EVERY_MS);
+        self.held.shrink_to(self.sweep_at);
+        live
+    }
+
+    fn make_room(&mut self, now: MonotonicTime) -> bool {
+        if self.held.len() >= self.sweep_at && (self.held.len() < HOLDS_MAX || now >= self.next_sweep) {
+            self.sweep(now);
+        }
+        self.held.len() < HOLDS_MAX
+    }
+}
+
+/// What the table knew about a hold that has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordedHold {
+    /// The hold was live.
+    Held {
+        /// How long it was held, in µs.
+        us: u64,
+    },
+    /// The recorded lease had expired.
+    Expired,
+    /// The hold began on another node, or its record was dropped.
+    Unknown,
+}
+
+/// The records of all keys.
+#[derive(Debug, Default)]
+pub struct HoldTable {
+    shards: [Mutex<HoldShard>; SHARDS],
+}
+
+impl HoldTable {
+    /// Records a grant. Returns `false` if it repeats the recorded hold, which a `SET NX` never does.
+    pub fn record_grant(
+        &self,
+        key: &LockKey,
+        id: HoldId,
+        connection: Option<u64>,
+        lease_ms: Option<u64>,
+        now: MonotonicTime,
+    ) -> bool {
+        let until = lease_ms.and_then(|ms| NonZeroU64::new(now.plus_ms(ms).0));
+        let connection = connection.and_then(|number| NonZeroU64::new(number.wrapping_add(1)));
+        let record = HoldRecord { id, since: now, until, connection };
+        let (hash, mut shard) = self.shard(key);
+        if let Some(hold) = shard.held.get_mut(&hash) {
+            // A grant can be recorded after the next one, if its reply took longer.
+            if hold.is_live(now) && id.fence().zip(hold.id.fence()).is_some_and(|(late, known)| late.0 < known.0) {
+                return true;
+            }
+            let is_repeat = hold.id == id && id.fence().is_some() && hold.until.is_some();
+            *hold = HoldRecord { since: if is_repeat { hold.since } else { now }, ..record };
+            return !is_repeat;
+        }
+        if shard.make_room(now) {
+            shard.held.insert(hash, record);
+        }
+        true
+    }
+
+    /// Records a new lease.
+    pub fn record_extension(&self, key: &LockKey, lease_ms: u64, now: MonotonicTime) {
+        let (hash, mut shard) = self.shard(key);
+        if let Some(hold) = shard.held.get_mut(&hash).filter(|hold| hold.until.is_some()) {
+            hold.until = NonZeroU64::new(now.plus_ms(lease_ms).0);
+        }
+    }
+
+    /// Records the end of the key's hold.
+    pub fn record_end(&self, key: &LockKey, now: MonotonicTime) -> RecordedHold {
+        let (hash, mut shard) = self.shard(key);
+        let Some(hold) = shard.held.remove(&hash) else { return RecordedHold::Unknown };
+        if hold.connection.is_some() {
+            shard.held.insert(hash, HoldRecord { until: None, ..hold });
+        }
+        match hold.until {
+            Some(_) if hold.is_live(now) => RecordedHold::Held { us: now.since_us(hold.since) },
+            Some(_) => RecordedHold::Expired,
+            None => RecordedHold::Unknown,
+        }
+    }
+
+    /// The fence of the key's live hold.
+    pub fn fence(&self, key: &LockKey, now: MonotonicTime) -> Option<Fence> {
+        self.get(key).filter(|hold| hold.is_live(now))?.id.fence()
+    }
+
+    /// When the key's live hold began.
+    pub fn since(&self, key: &LockKey, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.get(key).filter(|hold| hold.is_live(now)).map(|hold| hold.since)
+    }
+
+    /// The connection of this node that took the hold `by`.
+    pub fn connection(&self, key: &LockKey, by: &HeldBy) -> Option<u64> {
+        Some(self.get(key).filter(|hold| hold.id == HoldId::of(by))?.connection?.get() - 1)
+    }
+
+    /// The number of live holds.
+    pub fn count(&self, now: MonotonicTime) -> usize {
+        self.shards.iter().map(|shard| lock_shard(shard).sweep(now)).sum()
+    }
+
+    fn get(&self, key: &LockKey) -> Option<HoldRecord> {
+        let (hash, shard) = self.shard(key);
+        shard.held.get(&hash).copied()
+    }
+
+    fn shard(&self, key: &LockKey) -> (u64, MutexGuard<'_, HoldShard>) {
+        let hash = key.cached_hash();
+        (hash, lock_shard(&self.shards[hash as usize % SHARDS]))
+    }
+}
+
+fn lock_shard(shard: &Mutex<HoldShard>) -> MutexGuard<'_, HoldShard> {
+    shard.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Overwriting the newer hold would lose its connection, and a deadlock through that connection would be missed.
+    #[test]
+    fn a_grant_that_is_recorded_late_does_not_replace_the_next_one() {
+        let (table, key, now) = (HoldTable::default(), LockKey::new(0, b"k"), MonotonicTime::default());
+        table.record_grant(&key, HoldId::fenced(Fence(2)), Some(20), Some(1000), now);
+        table.record_grant(&key, HoldId::fenced(Fence(1)), Some(10), Some(1000), now);
+        assert_eq!(table.fence(&key, now), Some(Fence(2)));
+    }
+
+    #[test]
+    fn a_hold_lasts_until_its_release_or_expiry() {
+        let holds = HoldTable::default();
+        let (key, other) = (LockKey::new(0, b"k"), LockKey::new(1, b"k"));
+        let at = |ms: u64| MonotonicTime::default().plus_ms(ms);
+        holds.record_grant(&key, HoldId(1), None, Some(100), at(0));
+        holds.record_grant(&key, HoldId(1), None, Some(100), at(50));
+        holds.record_grant(&other, HoldId(2), None, Some(10), at(50));
+        assert_eq!(holds.count(at(55)), 2);
+        assert_eq!(holds.count(at(60)), 1, "the other has expired");
+        assert_eq!(
+            holds.record_end(&key, at(140)),
+            RecordedHold::Held { us: 140_000 },
+            "a repeat does not begin a new hold"
+        );
+        assert_eq!(holds.record_end(&key, at(141)), RecordedHold::Unknown);
+        holds.record_grant(&key, HoldId(3), None, Some(100), at(200));
+        holds.record_extension(&key, 500, at(250));
+        assert_eq!(holds.record_end(&key, at(700)), RecordedHold::Held { us: 500_000 });
+        holds.record_grant(&key, HoldId(4), None, Some(100), at(800));
+        assert_eq!(holds.record_end(&key, at(900)), RecordedHold::Expired, "its lease is over in that moment");
+    }
+
+    #[test]
+    fn expired_records_are_swept() {
+        let holds = HoldTable::default();
+        for number in 0..200_000u64 {
+            let key = LockKey::new(0, &number.to_le_bytes());
+            holds.record_grant(&key, HoldId(number), None, Some(1), MonotonicTime::default().plus_ms(number));
+        }
+        let kept: usize = holds.shards.iter().map(|shard| lock_shard(shard).held.len()).sum();
+        assert!(kept <= SHARDS * (SWEEP_THRESHOLD + 1), "{kept}");
+    }
+
+    #[test]
+    fn the_table_is_bounded_and_has_room_again_when_leases_end() {
+        let holds = HoldTable::default();
+        let max = SHARDS * HOLDS_MAX;
+        let grant = |number: usize, now: MonotonicTime| {
+            holds.record_grant(&LockKey::new(0, &number.to_le_bytes()), HoldId(1), None, Some(10_000), now);
+        };
+        (0..max + max / 10).for_each(|number| grant(number, MonotonicTime::default()));
+        let full = holds.count(MonotonicTime::default());
+        assert!(full <= max && full > max * 9 / 10, "{full}");
+        let later = MonotonicTime::default().plus_ms(20_000);
+        (0..1000).for_each(|number| grant(max * 2 + number, later));
+        assert_eq!(holds.count(later), 1000);
+    }
+
+    #[test]
+    fn the_connection_is_known_for_as_long_as_the_key_has_its_value() {
+        let (holds, key, now) = (HoldTable::default(), LockKey::new(0, b"k"), MonotonicTime::default());
+        let connection = |value| holds.connection(&key, &HeldBy::from_set_nx_value(value));
+        assert!(holds.record_grant(&key, HoldId::plain(b"v"), Some(6), Some(10), now));
+        assert!(holds.record_grant(&key, HoldId::plain(b"v"), Some(7), Some(10), now), "each SET NX begins a hold");
+        assert_eq!((connection(b"v"), connection(b"w"), holds.fence(&key, now)), (Some(7), None, None));
+        assert_eq!((holds.count(now.plus_ms(99)), connection(b"v")), (0, Some(7)), "it may have been extended unseen");
+        assert_eq!(
+            (holds.record_end(&key, now.plus_ms(99)), holds.record_end(&key, now)),
+            (RecordedHold::Expired, RecordedHold::Unknown)
+        );
+        assert_eq!(connection(b"v"), Some(7), "the release may have been that of the previous hold");
+        holds.record_grant(&key, HoldId::plain(b"w"), Some(0), None, now);
+        assert_eq!((holds.count(now), connection(b"v"), connection(b"w")), (0, None, Some(0)));
+    }
+
+    #[test]
+    fn lingering_records_are_bounded() {
+        let holds = HoldTable::default();
+        for number in 0..SHARDS * LINGERING_MAX * 3 {
+            holds.record_grant(
+                &LockKey::new(0, &number.to_le_bytes()),
+                HoldId(1),
+                Some(1),
+                None,
+                MonotonicTime::default(),
+            );
+        }
+        assert!(holds.shards.iter().all(|shard| lock_shard(shard).held.len() <= LINGERING_MAX * 2));
+        assert_eq!(size_of::<(u64, HoldRecord)>(), 40);
+    }
+}

@@ -1,0 +1,68 @@
+//! A precompiled key pattern, which rejects most keys by comparing a few bytes.
+
+use lockgate_resp::commands::glob;
+
+/// A glob over key names, as Redis' `KEYS` understands it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pattern(PatternShape);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum PatternShape {
+    /// `orders`: no wildcards.
+    Literal(Box<[u8]>),
+    /// `lock:*`, `*:lock` or `a*b`: exactly one star.
+    PrefixSuffix { prefix: Box<[u8]>, suffix: Box<[u8]> },
+    /// Any other glob, with its literal prefix.
+    Glob { prefix: Box<[u8]>, glob: Box<[u8]> },
+}
+
+impl Pattern {
+    pub fn new(glob: &[u8]) -> Self {
+        let is_special = |byte: &u8| b"*?[\\".contains(byte);
+        let Some(first) = glob.iter().position(is_special) else {
+            return Pattern(PatternShape::Literal(glob.into()));
+        };
+        let (prefix, rest) = glob.split_at(first);
+        Pattern(match rest.split_first() {
+            Some((b'*', suffix)) if !suffix.iter().any(is_special) => {
+                PatternShape::PrefixSuffix { prefix: prefix.into(), suffix: suffix.into() }
+            }
+            _ => PatternShape::Glob { prefix: prefix.into(), glob: glob.into() },
+        })
+    }
+
+    /// Whether the pattern matches the whole of `name`.
+    pub fn matches(&self, name: &[u8]) -> bool {
+        match &self.0 {
+            PatternShape::Literal(literal) => name == &**literal,
+            PatternShape::PrefixSuffix { prefix, suffix } => {
+                name.len() >= prefix.len() + suffix.len() && name.starts_with(prefix) && name.ends_with(suffix)
+            }
+            PatternShape::Glob { prefix, glob } => name.starts_with(prefix) && glob::matches(glob, name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn a_compiled_pattern_matches_like_its_glob(
+            pattern in "[ab*?\\[\\]\\\\^-]{0,8}",
+            name in "[ab*\\[\\]\\\\]{0,8}",
+        ) {
+            let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
+            prop_assert_eq!(Pattern::new(pattern).matches(name), glob::matches(pattern, name));
+        }
+    }
+
+    #[test]
+    fn the_usual_patterns_need_no_glob_matcher() {
+        for pattern in ["lock:*", "*:lock", "a*b", "*", "orders"] {
+            assert!(!matches!(Pattern::new(pattern.as_bytes()).0, PatternShape::Glob { .. }), "{pattern}");
+        }
+    }
+}

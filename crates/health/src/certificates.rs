@@ -1,0 +1,114 @@
+//! Health reasons for TLS files that are outside their validity period, or will be soon. No I/O.
+
+use super::{HealthReason, HealthReport};
+use lockgate_tls::{TlsRole, ValidityPeriod};
+
+const DAY_S: i64 = 86_400;
+/// How long before expiry to warn. Matches the alert `LockgateCertificateEnds`.
+const EXPIRY_WARNING_S: i64 = 14 * DAY_S;
+/// The penalty for failing handshakes. Open connections and the plain listener still work, so the status is not `down`.
+const HANDSHAKE_FAILURE_PENALTY: u8 = 50;
+/// The penalty for an outdated file that Lockgate continues to use.
+const OUTDATED_PENALTY: u8 = 25;
+/// The penalty for an approaching expiry, which leaves the status `ok`.
+const EXPIRES_SOON_PENALTY: u8 = 10;
+
+impl HealthReport {
+    /// Adds a reason for each of `periods` that needs attention at `now_s` (Unix time). Only the worst one costs points, because one
+    /// expired intermediate is often in several files.
+    pub fn with_certificates(mut self, periods: &[ValidityPeriod], now_s: i64) -> HealthReport {
+        let mut added: Vec<_> = periods.iter().filter_map(|period| reason(period, now_s)).collect();
+        added.sort_by_key(|reason| std::cmp::Reverse(reason.penalty));
+        added.iter_mut().skip(1).for_each(|reason| reason.penalty = 0);
+        if added.is_empty() {
+            return self;
+        }
+        added.splice(..0, self.reasons.drain(..));
+        let HealthReport { status, score, reasons, .. } = HealthReport::from_reasons(added);
+        HealthReport { status: status.max(self.status), score, reasons, ..self }
+    }
+}
+
+fn reason(period: &ValidityPeriod, now_s: i64) -> Option<HealthReason> {
+    let ValidityPeriod { role, setting, path, name, not_before, not_after } = period;
+    let (subject, penalty, effect) = match role {
+        TlsRole::Listener => ("the certificate", HANDSHAKE_FAILURE_PENALTY, "TLS clients refuse to connect"),
+        TlsRole::UpstreamClient => {
+            ("the certificate", HANDSHAKE_FAILURE_PENALTY, "the upstream refuses new connections")
+        }
+        TlsRole::Authority => ("the CA certificate", OUTDATED_PENALTY, "other TLS software rejects what it signed"),
+        TlsRole::RevocationList => ("the revocation list of", OUTDATED_PENALTY, "newer revocations are not enforced"),
+    };
+    let (code, penalty, problem) = if now_s > *not_after {
+        let code = if *role == TlsRole::RevocationList { "crl_expired" } else { "certificate_expired" };
+        (code, penalty, format!("expired {} ago: {effect}; replace the file", format_duration(now_s - not_after)))
+    } else if now_s < *not_before {
+        let wait = format_duration(not_before - now_s);
+        let problem = format!("is not yet valid, for another {wait}: {effect}; check the clock, or replace the file");
+        ("certificate_not_yet_valid", penalty, problem)
+    } else if not_after - now_s < EXPIRY_WARNING_S && *role != TlsRole::RevocationList {
+        // Revocation lists are left out: they are normally issued for a few days.
+        (
+            "certificate_expiring",
+            EXPIRES_SOON_PENALTY,
+            format!("expires in {}; replace the file", format_duration(not_after - now_s)),
+        )
+    } else {
+        return None;
+    };
+    let message = format!("{subject} '{name}' in {} ({setting}) {problem}, which needs no restart", path.display());
+    Some(HealthReason { code, penalty, message })
+}
+
+fn format_duration(seconds: i64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} s"),
+        120..7200 => format!("{} minutes", seconds / 60),
+        _ if seconds < 2 * DAY_S => format!("{} hours", seconds / 3600),
+        _ => format!("{} days", seconds / DAY_S),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::HealthStatus;
+    use lockgate_tls::deciding_periods;
+
+    /// The report on day 0 for one file with certificates that are valid from and to these days.
+    fn report(role: TlsRole, days: &[(i64, i64)]) -> (HealthStatus, u8, Vec<&'static str>) {
+        let period = |(from, to): &(i64, i64)| ValidityPeriod {
+            role,
+            setting: "tls.cert",
+            path: "a.crt".into(),
+            name: "CN=a".into(),
+            not_before: from * DAY_S,
+            not_after: to * DAY_S,
+        };
+        let periods: Vec<_> = days.iter().map(period).collect();
+        let report = HealthReport::from_reasons(Vec::new()).with_certificates(&deciding_periods(&periods, 0), 0);
+        (report.status, report.score, report.reasons.iter().map(|reason| reason.code).collect())
+    }
+
+    #[test]
+    fn the_worst_certificate_of_a_chain_decides() {
+        let chain = |days| report(TlsRole::Listener, days);
+        assert_eq!(chain(&[(0, 14)]), (HealthStatus::Ok, 100, vec![]));
+        assert_eq!(chain(&[(-9, 90), (-9, 0)]), (HealthStatus::Ok, 90, vec!["certificate_expiring"]));
+        assert_eq!(chain(&[(-9, 90), (-9, -1)]), (HealthStatus::Degraded, 50, vec!["certificate_expired"]));
+        assert_eq!(chain(&[(-9, 5), (1, 90)]), (HealthStatus::Degraded, 50, vec!["certificate_not_yet_valid"]));
+    }
+
+    #[test]
+    fn the_best_ca_of_a_bundle_decides() {
+        let bundle = |days| report(TlsRole::Authority, days);
+        assert_eq!(bundle(&[(-9, -1), (-9, 90), (5, 900)]), (HealthStatus::Ok, 100, vec![]));
+        assert_eq!(bundle(&[(-9, -1), (-9, -2)]), (HealthStatus::Degraded, 75, vec!["certificate_expired"]));
+    }
+
+    #[test]
+    fn a_revocation_list_counts_only_once_it_is_overdue() {
+        assert_eq!(report(TlsRole::RevocationList, &[(-6, 1)]), (HealthStatus::Ok, 100, vec![]));
+        assert_eq!(report(TlsRole::RevocationList, &[(-8, -1)]), (HealthStatus::Degraded, 75, vec!["crl_expired"]));
+    }
+}

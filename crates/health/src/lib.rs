@@ -1,0 +1,361 @@
+//! Upstream health: round trips, failures and `INFO` figures of each master, turned into a score from 0 to 100 with reasons.
+//! Only the probe does I/O.
+
+mod alerts;
+mod certificates;
+mod masters;
+mod probe;
+mod score;
+mod server_info;
+mod votes;
+pub mod webhook;
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+pub use alerts::{Alert, AlertTracker};
+pub use masters::{LockDistribution, MasterList, ProbedMasters, combine_reports};
+pub use probe::Prober;
+pub use score::{HealthReason, HealthReport, HealthStatus, compute_report};
+pub use server_info::ServerInfo;
+pub use votes::{VoteChecks, VoteProblem};
+
+use lockgate_core::domain::MonotonicTime;
+use lockgate_resp::protocol::frame::Value;
+use lockgate_tls::{TlsConfigs, ValidityPeriod};
+use lockgate_upstream::servers::{ServerStatus, Servers};
+
+/// How many round-trip times are recorded.
+const MAX_ROUND_TRIPS: usize = 12;
+/// How many connection failures are recorded.
+const MAX_FAILURES: usize = 100;
+/// How long a connection failure lowers the score, in ms.
+pub(crate) const FAILURE_WINDOW_MS: u64 = 60_000;
+/// `INFO` is polled for this long after a client last requested health details, in ms.
+const DEMAND_WINDOW_MS: u64 = 60_000;
+/// How long a health request waits for a fresh `INFO` reply.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a denied command is not sent again, in ms. Each denial adds an entry to the upstream's ACL LOG.
+const DENIED_BACKOFF_MS: u64 = 600_000;
+
+/// The thresholds for lowering the health score and for sending alerts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthLimits {
+    /// How often `INFO` is polled while health details are in demand, in ms.
+    pub check_interval_ms: u64,
+    /// A longer round trip lowers the score, in ms.
+    pub timeout_threshold_ms: u64,
+    /// Memory use of at least this percentage of `maxmemory` lowers the score.
+    pub memory_threshold: u8,
+    /// More slow commands than this between two checks lower the score.
+    pub max_slow_queries: u64,
+    /// An alert is sent after this many consecutive checks with a worse status.
+    pub error_threshold: u32,
+    /// A recovery is reported after this many consecutive checks with a better status.
+    pub recovery_threshold: u32,
+}
+
+impl Default for HealthLimits {
+    fn default() -> Self {
+        HealthLimits {
+            check_interval_ms: 5000,
+            timeout_threshold_ms: 1000,
+            memory_threshold: 80,
+            max_slow_queries: 10,
+            error_threshold: 5,
+            recovery_threshold: 3,
+        }
+    }
+}
+
+/// The measurements of one upstream server from which its score is computed.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct UpstreamMeasurements {
+    /// Why the server is unreachable; `None` while the watch link is connected.
+    pub unavailable_reason: Option<String>,
+    /// Why the server cannot grant locks although it replies, as found by its probe.
+    pub unusable_reason: Option<&'static str>,
+    /// Whether the server was ever reached.
+    pub was_connected: bool,
+    /// The latest round-trip times in µs, oldest first.
+    pub round_trips_us: VecDeque<u64>,
+    /// When the oldest unanswered probe was sent.
+    pub probe_sent_at: Option<MonotonicTime>,
+    /// The times at which links or connection attempts failed.
+    pub failures: VecDeque<MonotonicTime>,
+    /// The latest `INFO` reply and when it arrived.
+    pub details: Option<(MonotonicTime, ServerInfo)>,
+    /// The highest number of replicas seen so far.
+    pub max_replicas_seen: u64,
+    /// The ID of the newest slow log entry.
+    pub last_slow_log_id: Option<i64>,
+    /// The number of slow commands between the last two checks.
+    pub slow_commands: Option<u64>,
+}
+
+/// The number of dedicated links in use, and their limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PoolUsage {
+    pub used: u64,
+    /// The limit; 0 if unknown.
+    pub max: u64,
+}
+
+/// The health record of one upstream, shared by all threads.
+#[derive(Debug, Default)]
+pub struct Health {
+    limits: HealthLimits,
+    measurements: Mutex<UpstreamMeasurements>,
+    poll_state: Mutex<PollState>,
+    pool: OnceLock<(Arc<AtomicUsize>, usize)>,
+    servers: OnceLock<Servers>,
+    tls: OnceLock<TlsConfigs>,
+    details_requested: Notify,
+    details_received: Notify,
+}
+
+/// Tracks the demand for health details, and when the upstream was last polled for them.
+#[derive(Debug, Default)]
+struct PollState {
+    /// When a client last requested details.
+    requested_at: Option<MonotonicTime>,
+    /// Details are polled even if no client requests them.
+    always_poll: bool,
+    /// When the upstream was last polled.
+    polled_at: Option<MonotonicTime>,
+    info_denied_at: Option<MonotonicTime>,
+    slow_log_denied_at: Option<MonotonicTime>,
+}
+
+/// The commands to send in one health poll.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HealthQueries {
+    /// `INFO`
+    pub info: bool,
+    /// `SLOWLOG GET 1`
+    pub slow_log: bool,
+}
+
+impl Health {
+    pub fn new(limits: HealthLimits) -> Self {
+        Health { limits, ..Health::default() }
+    }
+
+    pub fn limits(&self) -> &HealthLimits {
+        &self.limits
+    }
+
+    /// Sets the counter of dedicated links in use, and their limit.
+    pub fn set_pool(&self, used: Arc<AtomicUsize>, max: usize) {
+        // Set once, at startup.
+        let _ = self.pool.set((used, max));
+    }
+
+    /// Sets the upstream servers whose circuit breakers are reported.
+    pub fn set_servers(&self, servers: Servers) {
+        // Set once, at startup.
+        let _ = self.servers.set(servers);
+    }
+
+    /// Sets the TLS configurations whose certificates are monitored. Only the first call has an effect.
+    pub fn set_tls(&self, tls: TlsConfigs) {
+        let _ = self.tls.set(tls);
+    }
+
+    /// The validity periods of the certificates and revocation lists in use.
+    pub fn validity_periods(&self) -> Vec<ValidityPeriod> {
+        self.tls.get().map(TlsConfigs::periods).unwrap_or_default()
+    }
+
+    /// The upstream's servers, in the order of their addresses.
+    pub fn servers(&self) -> Vec<ServerStatus> {
+        self.servers.get().map(Servers::statuses).unwrap_or_default()
+    }
+
+    /// Records that the watch link or probe is connected.
+    pub fn mark_connected(&self) {
+        let mut measurements = self.measurements();
+        (measurements.unavailable_reason, measurements.was_connected, measurements.probe_sent_at) = (None, true, None);
+    }
+
+    fn set_unusable(&self, reason: Option<&'static str>) {
+        self.measurements().unusable_reason = reason;
+    }
+
+    /// Records that the connection was lost or could not be established.
+    pub fn record_failure(&self, reason: &str, now: MonotonicTime) {
+        let mut measurements = self.measurements();
+        (measurements.unavailable_reason, measurements.probe_sent_at) = (Some(reason.to_owned()), None);
+        if measurements.failures.len() == MAX_FAILURES {
+            measurements.failures.pop_front();
+        }
+        measurements.failures.push_back(now);
+    }
+
+    /// Records that a probe was sent, which the upstream should answer immediately.
+    pub fn record_probe_sent(&self, now: MonotonicTime) {
+        self.measurements().probe_sent_at.get_or_insert(now);
+    }
+
+    /// Records the reply to the probe that was sent at `sent_at`.
+    pub fn record_probe_reply(&self, sent_at: MonotonicTime, now: MonotonicTime) {
+        let mut measurements = self.measurements();
+        measurements.probe_sent_at = None;
+        if measurements.round_trips_us.len() == MAX_ROUND_TRIPS {
+            measurements.round_trips_us.pop_front();
+        }
+        measurements.round_trips_us.push_back(now.since_us(sent_at));
+    }
+
+    /// Returns the commands to send if a poll is due, and records the poll as started.
+    pub fn take_due_queries(&self, now: MonotonicTime) -> Option<HealthQueries> {
+        let mut poll_state = self.poll_state();
+        let within =
+            |at: Option<MonotonicTime>, ms: u64| at.is_some_and(|at| now.since_us(at) < ms.saturating_mul(1000));
+        let is_in_demand = poll_state.always_poll || within(poll_state.requested_at, DEMAND_WINDOW_MS);
+        if !is_in_demand || within(poll_state.polled_at, self.limits.check_interval_ms) {
+            return None;
+        }
+        poll_state.polled_at = Some(now);
+        let queries = HealthQueries {
+            info: !within(poll_state.info_denied_at, DENIED_BACKOFF_MS),
+            slow_log: !within(poll_state.slow_log_denied_at, DENIED_BACKOFF_MS),
+        };
+        (queries.info || queries.slow_log).then_some(queries)
+    }
+
+    /// Records the reply to `INFO`; `None` if the command was denied.
+    pub fn record_info(&self, info: Option<&str>, now: MonotonicTime) {
+        let Some(info) = info else { return self.poll_state().info_denied_at = Some(now) };
+        let details = ServerInfo::parse(info);
+        let mut measurements = self.measurements();
+        measurements.max_replicas_seen = measurements.max_replicas_seen.max(details.replicas);
+        measurements.details = Some((now, details));
+        drop(measurements);
+        self.details_received.notify_waiters();
+    }
+
+    /// Records the ID of the newest slow log entry, which is -1 for an empty log; `None` if the command was denied.
+    pub fn record_slow_log_id(&self, newest: Option<i64>, now: MonotonicTime) {
+        let Some(newest) = newest else { return self.poll_state().slow_log_denied_at = Some(now) };
+        let mut measurements = self.measurements();
+        // IDs start again from 0 after a server restart, so the difference can be negative.
+        measurements.slow_commands =
+            measurements.last_slow_log_id.map(|last| u64::try_from(newest - last).unwrap_or(0));
+        measurements.last_slow_log_id = Some(newest);
+    }
+
+    /// Keeps polling for details even if no client requests them.
+    pub fn enable_constant_polling(&self) {
+        self.poll_state().always_poll = true;
+    }
+
+    /// Records a request for details, which starts polling and keeps it going for later requests.
+    pub fn request_details(&self, now: MonotonicTime) {
+        self.poll_state().requested_at = Some(now);
+        self.details_requested.notify_one();
+    }
+
+    /// Requests details, and waits up to half a second for them unless they are fresh or unobtainable.
+    pub async fn refresh_details(&self, now: MonotonicTime) {
+        let details_received = self.details_received.notified();
+        self.request_details(now);
+        let has_fresh_details = self
+            .measurements()
+            .details
+            .as_ref()
+            .is_some_and(|(at, _)| now.since_us(*at) < self.limits.check_interval_ms.saturating_mul(1000));
+        if !has_fresh_details
+            && self.measurements().unavailable_reason.is_none()
+            && self.poll_state().info_denied_at.is_none()
+        {
+            // On a timeout, the report uses the details that are already known.
+            let _ = tokio::time::timeout(REFRESH_TIMEOUT, details_received).await;
+        }
+    }
+
+    /// Resolves when details are requested, so that a poll may be due.
+    pub async fn details_requested(&self) {
+        self.details_requested.notified().await;
+    }
+
+    /// Computes the health report from the current measurements.
+    pub fn report(&self, incompatibility: Option<String>, now: MonotonicTime) -> HealthReport {
+        compute_report(&self.measurements(), incompatibility.as_deref(), self.pool(), &self.limits, now)
+    }
+
+    /// The use of dedicated upstream connections.
+    pub fn pool(&self) -> PoolUsage {
+        self.pool.get().map_or(PoolUsage::default(), |(used, max)| PoolUsage {
+            used: used.load(Ordering::Relaxed) as u64,
+            max: *max as u64,
+        })
+    }
+
+    fn measurements(&self) -> MutexGuard<'_, UpstreamMeasurements> {
+        self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn poll_state(&self) -> MutexGuard<'_, PollState> {
+        self.poll_state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The newest id in a reply to `SLOWLOG GET`, -1 if the log is empty; `None` for an error.
+pub fn newest_slow_log_id(reply: Option<&Value<'_>>) -> Option<i64> {
+    match reply?.as_array()?.first() {
+        Some(newest) => newest.as_array()?.first()?.as_integer(),
+        None => Some(-1),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime::default().plus_ms(ms)
+    }
+
+    const BOTH: Option<HealthQueries> = Some(HealthQueries { info: true, slow_log: true });
+
+    #[test]
+    fn the_upstream_is_polled_only_on_demand_and_at_the_interval() {
+        let health = Health::default();
+        assert_eq!(health.take_due_queries(at(0)), None, "no details were requested");
+        health.request_details(at(10));
+        assert_eq!(health.take_due_queries(at(10)), BOTH);
+        assert_eq!(health.take_due_queries(at(4000)), None, "the last poll is too recent");
+        assert_eq!(health.take_due_queries(at(5100)), BOTH);
+        assert_eq!(health.take_due_queries(at(61_000)), None, "the last request was over a minute ago");
+        health.enable_constant_polling();
+        assert_eq!(health.take_due_queries(at(61_000)), BOTH);
+    }
+
+    #[test]
+    fn a_denied_command_is_not_retried_for_a_while() {
+        let health = Health::default();
+        health.enable_constant_polling();
+        health.record_slow_log_id(None, at(0));
+        assert_eq!(health.take_due_queries(at(1)), Some(HealthQueries { info: true, slow_log: false }));
+        health.record_info(None, at(5000));
+        assert_eq!(health.take_due_queries(at(6000)), None);
+        assert_eq!(health.take_due_queries(at(600_001)), Some(HealthQueries { info: false, slow_log: true }));
+    }
+
+    #[test]
+    fn slow_commands_are_counted_between_checks() {
+        let health = Health::default();
+        let counts: Vec<_> = [7, 7, 12, 1]
+            .map(|newest| {
+                health.record_slow_log_id(Some(newest), at(0));
+                health.measurements().slow_commands
+            })
+            .into();
+        assert_eq!(counts, [None, Some(0), Some(5), Some(0)]);
+    }
+}

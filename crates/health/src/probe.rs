@@ -1,0 +1,236 @@
+//! Probes each master of a cluster or a quorum over a dedicated connection. A single master needs no probe: the watch link covers it.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::masters::{LockDistribution, MasterList, ProbedMasters};
+use super::{Health, HealthLimits, newest_slow_log_id};
+use lockgate_config::url::{Address, Endpoint};
+use lockgate_core::domain::{MonotonicTime, Resp};
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_upstream::connect::{
+    ConnectError, ConnectOptions, HandshakeMode, Identity, LinkKey, is_busy, open_connection,
+};
+use lockgate_upstream::incompatibility::Incompatibility;
+use lockgate_upstream::links::LinkSettings;
+use lockgate_upstream::servers::{Server, Servers};
+use lockgate_upstream::topology::Topology;
+use lockgate_upstream::watch::{WatchEvent, WatchLink};
+
+/// The longest time between two probes of a master; a shorter `health.check_interval` lowers it.
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// The shortest time between two probes, however often health is requested.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest pause before a reconnect.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// What the probes of all masters share.
+pub struct Prober {
+    /// Thresholds and the interval.
+    pub limits: HealthLimits,
+    /// How to connect.
+    pub settings: LinkSettings,
+    /// The circuit breakers, which the probes feed.
+    pub servers: Servers,
+    /// The clock that reports use.
+    pub now: Box<dyn Fn() -> MonotonicTime>,
+}
+
+/// The record of each master and the task that fills it. Dropping the `JoinSet` stops the task.
+type RunningProbes = HashMap<Address, (Arc<Health>, JoinSet<()>)>;
+
+impl Prober {
+    /// Keeps `probed` up to date as the masters of `topology` change. Runs in a `LocalSet` until dropped.
+    pub async fn run(self: Rc<Self>, topology: &Topology, probed: &ProbedMasters) {
+        let mut running = RunningProbes::new();
+        if let Some(cluster) = topology.cluster() {
+            let mut maps = cluster.map();
+            loop {
+                let map = maps.borrow_and_update().clone();
+                let at = |address: &Address| Endpoint { address: address.clone(), ..topology.endpoint().clone() };
+                let masters: Vec<Endpoint> = map.masters.iter().map(|master| at(&master.address)).collect();
+                let distribution = LockDistribution::Cluster { serves_all_slots: map.is_complete() };
+                probed.set(self.sync_probes(&mut running, distribution, &masters));
+                if maps.changed().await.is_err() {
+                    break;
+                }
+            }
+        } else if !topology.other_masters().is_empty() {
+            let masters = [std::slice::from_ref(topology.endpoint()), topology.other_masters()].concat();
+            probed.set(self.sync_probes(&mut running, LockDistribution::Quorum, &masters));
+        }
+        std::future::pending().await
+    }
+
+    /// Starts probes for new masters and stops those of former ones.
+    fn sync_probes(
+        self: &Rc<Self>,
+        running: &mut RunningProbes,
+        distribution: LockDistribution,
+        masters: &[Endpoint],
+    ) -> MasterList {
+        running.retain(|address, _| masters.iter().any(|master| master.address == *address));
+        for endpoint in masters {
+            running.entry(endpoint.address.clone()).or_insert_with(|| {
+                let health = Arc::new(Health::new(self.limits.clone()));
+                let probe = MasterProbe {
+                    prober: self.clone(),
+                    endpoint: endpoint.clone(),
+                    server: self.servers.get_or_insert(&endpoint.address),
+                    health: health.clone(),
+                    is_in_cluster: distribution != LockDistribution::Quorum,
+                };
+                let mut task = JoinSet::new();
+                task.spawn_local(restart_on_panic("probing a master", async move || probe.run().await));
+                (health, task)
+            });
+        }
+        let mut masters: Vec<_> =
+            running.iter().map(|(address, (health, _))| (address.to_string(), health.clone())).collect();
+        masters.sort_by(|one, other| one.0.cmp(&other.0));
+        MasterList { distribution, masters }
+    }
+}
+
+struct MasterProbe {
+    prober: Rc<Prober>,
+    endpoint: Endpoint,
+    server: Arc<Server>,
+    health: Arc<Health>,
+    is_in_cluster: bool,
+}
+
+impl MasterProbe {
+    async fn run(&self) {
+        loop {
+            let Err(reason) = self.probe_until_lost().await;
+            self.health.set_unusable(None);
+            self.health.record_failure(&reason, self.now());
+            sleep(self.interval().min(MAX_RECONNECT_DELAY)).await;
+        }
+    }
+
+    async fn probe_until_lost(&self) -> Result<Infallible, String> {
+        let mut link = self.connect().await?;
+        self.call(&mut link, &[b"CLIENT", b"SETNAME", b"lockgate-health"]).await?;
+        if !self.is_in_cluster {
+            self.record_run_id(&mut link).await?;
+        }
+        let mut reads_cluster_state = self.is_in_cluster;
+        loop {
+            // HELLO needs no permission and reports the role.
+            let mut problem = role_problem(&self.round_trip(&mut link).await?);
+            if reads_cluster_state {
+                let state = self.call(&mut link, &[b"CLUSTER", b"INFO"]).await?;
+                // Every denial adds to the server's ACL LOG.
+                reads_cluster_state = !state.starts_with(b"-NOPERM");
+                problem = problem.or_else(|| cluster_problem(&state));
+            }
+            self.health.set_unusable(problem);
+            self.health.mark_connected();
+            self.read_details(&mut link).await?;
+            sleep(MIN_PROBE_INTERVAL).await;
+            tokio::select! {
+                biased;
+                () = sleep(self.interval().saturating_sub(MIN_PROBE_INTERVAL)) => {}
+                () = self.health.details_requested() => {}
+                // Detects a closed connection at once.
+                received = link.recv() => drop(received?),
+            }
+        }
+    }
+
+    /// Lets a quorum's restart guard count from now, even if no lock is requested for a long time.
+    async fn record_run_id(&self, link: &mut WatchLink<()>) -> Result<(), String> {
+        let info = self.call(link, &[b"INFO", b"server"]).await?;
+        if let Some(run_id) = info.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"run_id:")) {
+            self.server.observe_run(run_id.trim_ascii());
+        }
+        Ok(())
+    }
+
+    async fn connect(&self) -> Result<WatchLink<()>, String> {
+        let LinkSettings { connector, connect_timeout, reply_timeout, keepalive, .. } = &self.prober.settings;
+        let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V3 };
+        let handshake_timeout = *connect_timeout + *reply_timeout;
+        let terms =
+            ConnectOptions { connect_timeout: *connect_timeout, total_timeout: handshake_timeout, masters_only: false };
+        match open_connection(&self.endpoint, &key, HandshakeMode::Minimal, connector, terms, *keepalive).await {
+            Ok(connection) => Ok(WatchLink::new(connection)),
+            Err(ConnectError::Unreachable(reason)) => {
+                self.server.record_failure(&reason);
+                Err(reason.to_string())
+            }
+            Err(ConnectError::Refused(line)) => {
+                Err(match Incompatibility::from_handshake_error(&self.endpoint, &line) {
+                    Some(incompatibility) => incompatibility.to_string(),
+                    None => ConnectError::Refused(line).to_string(),
+                })
+            }
+        }
+    }
+
+    async fn round_trip(&self, link: &mut WatchLink<()>) -> Result<Vec<u8>, String> {
+        let sent = self.now();
+        self.health.record_probe_sent(sent);
+        let reply = self.call(link, &[b"HELLO"]).await?;
+        let now = self.now();
+        self.health.record_probe_reply(sent, now);
+        self.server.record_success();
+        self.server.record_rtt(Duration::from_micros(now.since_us(sent)));
+        Ok(reply)
+    }
+
+    async fn read_details(&self, link: &mut WatchLink<()>) -> Result<(), String> {
+        let Some(queries) = self.health.take_due_queries(self.now()) else { return Ok(()) };
+        if queries.slow_log {
+            let reply = self.call(link, &[b"SLOWLOG", b"GET", b"1"]).await?;
+            if !is_busy(&reply) {
+                self.health.record_slow_log_id(newest_slow_log_id(decode(&reply).ok().as_ref()), self.now());
+            }
+        }
+        if queries.info {
+            let reply = self.call(link, &[b"INFO"]).await?;
+            if !is_busy(&reply) {
+                self.health.record_info(decode(&reply).ok().as_ref().and_then(Value::as_str), self.now());
+            }
+        }
+        Ok(())
+    }
+
+    async fn call(&self, link: &mut WatchLink<()>, command: &[&[u8]]) -> Result<Vec<u8>, String> {
+        link.send(command, ());
+        let limit = match self.server.adaptive_timeout(self.prober.settings.reply_timeout) {
+            Duration::ZERO => self.prober.settings.connect_timeout,
+            reply_timeout => reply_timeout,
+        };
+        match timeout(limit, link.recv()).await.map_err(|_| format!("no reply within {limit:?}"))?? {
+            WatchEvent::Reply((), Some(reply)) => Ok(reply),
+            _ => Err("unexpected reply to a health probe".to_owned()),
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        Duration::from_millis(self.prober.limits.check_interval_ms).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
+    }
+
+    fn now(&self) -> MonotonicTime {
+        (self.prober.now)()
+    }
+}
+
+fn role_problem(hello: &[u8]) -> Option<&'static str> {
+    let role = decode(hello).ok()?.get("role")?.as_str()?;
+    (role != "master").then_some("the server is a replica and accepts no writes")
+}
+
+fn cluster_problem(info: &[u8]) -> Option<&'static str> {
+    memchr::memmem::find(info, b"cluster_state:fail").map(|_| "the cluster is down (cluster_state:fail)")
+}

@@ -1,0 +1,358 @@
+//! Computes the health score and its reasons from the measurements. No I/O.
+
+use super::{FAILURE_WINDOW_MS, HealthLimits, PoolUsage, ServerInfo, UpstreamMeasurements};
+use lockgate_core::domain::MonotonicTime;
+
+/// The overall health status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HealthStatus {
+    /// There are no problems, or only minor ones.
+    Ok,
+    /// Locks work, but the upstream needs attention.
+    Degraded,
+    /// No lock can be granted.
+    Down,
+}
+
+impl HealthStatus {
+    /// The status as it appears in replies.
+    pub fn name(self) -> &'static str {
+        match self {
+            HealthStatus::Ok => "ok",
+            HealthStatus::Degraded => "degraded",
+            HealthStatus::Down => "down",
+        }
+    }
+}
+
+/// One problem that lowers the health score.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthReason {
+    /// A machine-readable identifier.
+    pub code: &'static str,
+    /// The points subtracted from the score.
+    pub penalty: u8,
+    /// What is wrong and what to check.
+    pub message: String,
+}
+
+/// The health of an upstream: status, score, reasons and measurements.
+#[derive(Debug, Clone, PartialEq)]
+pub struct HealthReport {
+    pub status: HealthStatus,
+    /// From 0 to 100.
+    pub score: u8,
+    /// Sorted by penalty, highest first.
+    pub reasons: Vec<HealthReason>,
+    /// The last round trip, in ms.
+    pub round_trip_ms: Option<f64>,
+    /// The age in ms and the content of the latest `INFO` reply.
+    pub details: Option<(u64, ServerInfo)>,
+    /// The highest number of replicas seen so far.
+    pub max_replicas_seen: u64,
+    /// The number of slow commands between the last two checks.
+    pub slow_commands: Option<u64>,
+    /// The address and report of each master of a cluster or a quorum; empty for a single master.
+    pub masters: Vec<(String, HealthReport)>,
+}
+
+impl HealthReport {
+    /// The score and status that `reasons` add up to, without measurements.
+    pub(super) fn from_reasons(mut reasons: Vec<HealthReason>) -> HealthReport {
+        reasons.sort_by_key(|reason| std::cmp::Reverse(reason.penalty));
+        let score = reasons.iter().fold(100u8, |score, reason| score.saturating_sub(reason.penalty));
+        let status = match reasons.first() {
+            Some(reason) if reason.penalty == DOWN_PENALTY => HealthStatus::Down,
+            _ if score < MIN_OK_SCORE => HealthStatus::Degraded,
+            _ => HealthStatus::Ok,
+        };
+        HealthReport {
+            status,
+            score,
+            reasons,
+            round_trip_ms: None,
+            details: None,
+            max_replicas_seen: 0,
+            slow_commands: None,
+            masters: Vec::new(),
+        }
+    }
+
+    /// The report for the server at `address`: its own if there are several masters, otherwise this one.
+    pub fn for_server(&self, address: &str) -> Option<&HealthReport> {
+        if self.masters.is_empty() {
+            return Some(self);
+        }
+        self.masters.iter().find(|(master, _)| master == address).map(|(_, report)| report)
+    }
+}
+
+/// The penalty for a problem that stops all grants.
+pub(super) const DOWN_PENALTY: u8 = 100;
+/// A lower score makes the status `degraded`.
+const MIN_OK_SCORE: u8 = 80;
+
+/// Scores the measurements. `incompatibility` is the reason why the upstream cannot be used for locks, if there is one.
+pub fn compute_report(
+    measurements: &UpstreamMeasurements,
+    incompatibility: Option<&str>,
+    pool: PoolUsage,
+    limits: &HealthLimits,
+    now: MonotonicTime,
+) -> HealthReport {
+    let mut reasons = Vec::new();
+    let mut add_reason = |code, penalty, message: String| reasons.push(HealthReason { code, penalty, message });
+    match (&measurements.unavailable_reason, incompatibility.or(measurements.unusable_reason)) {
+        (_, Some(incompatibility)) => add_reason("misfit", DOWN_PENALTY, incompatibility.to_owned()),
+        (Some(why), None) => add_reason("away", DOWN_PENALTY, format!("the upstream cannot be reached: {why}")),
+        (None, None) if !measurements.was_connected => {
+            add_reason("away", DOWN_PENALTY, "not connected to the upstream yet".to_owned())
+        }
+        (None, None) => {}
+    }
+    if let Some((penalty, message)) = round_trip_penalty(measurements, limits, now) {
+        add_reason("slow_answers", penalty, message);
+    }
+    let failures = measurements.failures.iter().filter(|at| now.since_us(**at) < FAILURE_WINDOW_MS * 1000).count();
+    if failures > 0 {
+        let penalty = u8::try_from(failures * 5).unwrap_or(u8::MAX).min(30);
+        add_reason("failures", penalty, format!("upstream connection failures in the last minute: {failures}"));
+    }
+    if let Some((_, details)) = &measurements.details {
+        add_info_reasons(details, measurements.max_replicas_seen, limits, &mut add_reason);
+    }
+    if let Some(slow) = measurements.slow_commands.filter(|slow| *slow > limits.max_slow_queries) {
+        add_reason("slow_commands", 10, format!("{slow} slow commands since the last check; see SLOWLOG GET"));
+    }
+    reasons.extend(pool_reason(pool));
+    HealthReport {
+        round_trip_ms: measurements.round_trips_us.back().map(|us| *us as f64 / 1000.0),
+        details: measurements.details.clone().map(|(at, details)| (now.since_us(at) / 1000, details)),
+        max_replicas_seen: measurements.max_replicas_seen,
+        slow_commands: measurements.slow_commands,
+        ..HealthReport::from_reasons(reasons)
+    }
+}
+
+pub(super) fn pool_reason(PoolUsage { used, max }: PoolUsage) -> Option<HealthReason> {
+    (max > 0 && used * 10 >= max * 9).then(|| HealthReason {
+        code: "pool",
+        penalty: 15,
+        message: format!("{used} of {max} dedicated upstream connections are in use; raise links.own_max"),
+    })
+}
+
+/// The penalty and message for slow replies. Uses the median of the last three round trips, so one outlier is ignored. An unanswered probe
+/// counts with the time that it has waited so far.
+fn round_trip_penalty(
+    measurements: &UpstreamMeasurements,
+    limits: &HealthLimits,
+    now: MonotonicTime,
+) -> Option<(u8, String)> {
+    let pending_us = measurements.probe_sent_at.map(|at| now.since_us(at));
+    let limit_us = limits.timeout_threshold_ms.saturating_mul(1000);
+    if let Some(us) = pending_us.filter(|us| *us > limit_us) {
+        return Some((40, format!("no reply from the upstream for {} ms", us / 1000)));
+    }
+    let mut last: Vec<u64> = measurements.round_trips_us.iter().rev().take(3).copied().collect();
+    last.sort_unstable();
+    let median_us = *last.get(last.len() / 2)?;
+    let (ms, threshold) = (median_us as f64 / 1000.0, limits.timeout_threshold_ms);
+    match median_us {
+        us if us > limit_us => {
+            Some((40, format!("round trips take {ms:.0} ms, more than health.timeout_threshold = {threshold} ms")))
+        }
+        us if us > limit_us / 2 => {
+            Some((15, format!("round trips take {ms:.0} ms; health.timeout_threshold is {threshold} ms")))
+        }
+        _ => None,
+    }
+}
+
+fn add_info_reasons(
+    details: &ServerInfo,
+    max_replicas_seen: u64,
+    limits: &HealthLimits,
+    add_reason: &mut impl FnMut(&'static str, u8, String),
+) {
+    if details.loading {
+        add_reason("loading", 50, "the upstream is still loading its data".to_owned());
+    }
+    if let Some(fraction) = details.memory_fraction() {
+        let percent = fraction * 100.0;
+        match percent {
+            full if full >= 95.0 => {
+                add_reason("memory", 40, format!("{percent:.0} % of maxmemory is in use: writes are about to fail"))
+            }
+            high if high >= f64::from(limits.memory_threshold) => {
+                add_reason("memory", 20, format!("{percent:.0} % of maxmemory is in use"));
+            }
+            _ => {}
+        }
+        if !details.eviction_policy.is_empty() && details.eviction_policy != "noeviction" {
+            add_reason(
+                "evicts",
+                10,
+                format!("maxmemory-policy is {}: held locks may be evicted; set noeviction", details.eviction_policy),
+            );
+        }
+    }
+    if details.replicas < max_replicas_seen {
+        add_reason("replicas", 15, format!("{} of {max_replicas_seen} replicas are connected", details.replicas));
+    }
+    if details.replicas_behind > 0 {
+        let message = format!(
+            "{} of {} replicas are far behind: a failover to them loses locks",
+            details.replicas_behind, details.replicas
+        );
+        add_reason("replicas_behind", 15, message);
+    }
+    if !details.aof_write_ok {
+        add_reason(
+            "append_only_file",
+            25,
+            "the upstream cannot write its append-only file: is its disk full?".to_owned(),
+        );
+    }
+    if !details.snapshot_ok {
+        add_reason("snapshot", 15, "the upstream's last snapshot failed (rdb_last_bgsave_status)".to_owned());
+    }
+    if details.max_clients > 0 && details.clients * 10 >= details.max_clients * 9 {
+        add_reason(
+            "clients",
+            15,
+            format!("{} of {} clients are connected upstream (maxclients)", details.clients, details.max_clients),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime::default().plus_ms(ms)
+    }
+
+    fn connected() -> UpstreamMeasurements {
+        UpstreamMeasurements {
+            was_connected: true,
+            round_trips_us: [300, 400, 350].into(),
+            ..UpstreamMeasurements::default()
+        }
+    }
+
+    fn healthy_info() -> ServerInfo {
+        ServerInfo {
+            snapshot_ok: true,
+            aof_write_ok: true,
+            eviction_policy: "noeviction".into(),
+            memory_max_bytes: 1000,
+            ..ServerInfo::default()
+        }
+    }
+
+    fn summarize(measurements: &UpstreamMeasurements) -> (u8, &'static str, Vec<&'static str>) {
+        let report = compute_report(measurements, None, PoolUsage::default(), &HealthLimits::default(), at(100_000));
+        (report.score, report.status.name(), report.reasons.iter().map(|reason| reason.code).collect())
+    }
+
+    #[test]
+    fn a_responsive_upstream_scores_100_and_an_unavailable_one_0() {
+        assert_eq!(summarize(&connected()), (100, "ok", vec![]));
+        assert_eq!(summarize(&UpstreamMeasurements::default()), (0, "down", vec!["away"]));
+        assert_eq!(
+            summarize(&UpstreamMeasurements { unavailable_reason: Some("connection refused".into()), ..connected() }),
+            (0, "down", vec!["away"])
+        );
+        let incompatibility = compute_report(
+            &connected(),
+            Some("it is a replica"),
+            PoolUsage::default(),
+            &HealthLimits::default(),
+            at(0),
+        );
+        assert_eq!(
+            (incompatibility.score, incompatibility.status, &*incompatibility.reasons[0].message),
+            (0, HealthStatus::Down, "it is a replica")
+        );
+    }
+
+    #[test]
+    fn slow_replies_lower_the_score_except_for_one_outlier() {
+        assert_eq!(
+            summarize(&UpstreamMeasurements { round_trips_us: [300, 5_000_000, 300].into(), ..connected() }).0,
+            100
+        );
+        assert_eq!(
+            summarize(&UpstreamMeasurements { round_trips_us: [300, 600_000, 600_000].into(), ..connected() }),
+            (85, "ok", vec!["slow_answers"])
+        );
+        assert_eq!(
+            summarize(&UpstreamMeasurements { round_trips_us: [2_000_000, 2_000_000].into(), ..connected() }),
+            (60, "degraded", vec!["slow_answers"])
+        );
+        assert_eq!(
+            summarize(&UpstreamMeasurements { probe_sent_at: Some(at(98_500)), ..connected() }),
+            (60, "degraded", vec!["slow_answers"])
+        );
+        assert_eq!(
+            summarize(&UpstreamMeasurements { probe_sent_at: Some(at(99_500)), ..connected() }).0,
+            100,
+            "it may still come in time"
+        );
+    }
+
+    #[test]
+    fn failures_count_for_a_minute() {
+        let failed = |times: &[u64]| {
+            summarize(&UpstreamMeasurements { failures: times.iter().map(|ms| at(*ms)).collect(), ..connected() }).0
+        };
+        assert_eq!(failed(&[30_000]), 100);
+        assert_eq!(failed(&[30_000, 50_000]), 95);
+        assert_eq!(failed(&[99_000; 20]), 70);
+    }
+
+    #[test]
+    fn each_problem_in_info_has_a_reason() {
+        let with = |details: ServerInfo| {
+            summarize(&UpstreamMeasurements { details: Some((at(0), details)), max_replicas_seen: 2, ..connected() })
+        };
+        let healthy_info = || ServerInfo { replicas: 2, ..healthy_info() };
+        assert_eq!(with(healthy_info()), (100, "ok", vec![]));
+        for (details, score, code) in [
+            (ServerInfo { memory_used_bytes: 790, ..healthy_info() }, 100, None),
+            (ServerInfo { memory_used_bytes: 800, ..healthy_info() }, 80, Some("memory")),
+            (ServerInfo { memory_used_bytes: 990, ..healthy_info() }, 60, Some("memory")),
+            (ServerInfo { memory_used_bytes: 990, memory_max_bytes: 0, ..healthy_info() }, 100, None),
+            (ServerInfo { eviction_policy: "allkeys-lru".into(), ..healthy_info() }, 90, Some("evicts")),
+            (ServerInfo { eviction_policy: "allkeys-lru".into(), memory_max_bytes: 0, ..healthy_info() }, 100, None),
+            (ServerInfo { replicas: 1, ..healthy_info() }, 85, Some("replicas")),
+            (ServerInfo { replicas_behind: 1, ..healthy_info() }, 85, Some("replicas_behind")),
+            (ServerInfo { aof_write_ok: false, ..healthy_info() }, 75, Some("append_only_file")),
+            (ServerInfo { snapshot_ok: false, ..healthy_info() }, 85, Some("snapshot")),
+            (ServerInfo { loading: true, ..healthy_info() }, 50, Some("loading")),
+            (ServerInfo { clients: 90, max_clients: 100, ..healthy_info() }, 85, Some("clients")),
+        ] {
+            let (actual_score, _, codes) = with(details.clone());
+            assert_eq!((actual_score, codes), (score, code.into_iter().collect()), "{details:?}");
+        }
+    }
+
+    #[test]
+    fn reasons_are_sorted_by_penalty_and_the_score_stops_at_zero() {
+        let details = ServerInfo {
+            memory_used_bytes: 990,
+            snapshot_ok: false,
+            loading: true,
+            aof_write_ok: false,
+            ..healthy_info()
+        };
+        let measurements =
+            UpstreamMeasurements { details: Some((at(0), details)), slow_commands: Some(11), ..connected() };
+        let report =
+            compute_report(&measurements, None, PoolUsage { used: 9, max: 10 }, &HealthLimits::default(), at(1));
+        let penalty: Vec<u8> = report.reasons.iter().map(|reason| reason.penalty).collect();
+        assert_eq!((penalty, report.score, report.status), (vec![50, 40, 25, 15, 15, 10], 0, HealthStatus::Degraded));
+    }
+}

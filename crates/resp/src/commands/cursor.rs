@@ -1,0 +1,150 @@
+//! A zero-copy token reader for `COMMAND` replies. They are large and mostly forwarded unchanged, so decoding them into a
+//! [`Value`](crate::protocol::frame::Value) would be wasted work.
+
+/// A reply could not be parsed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("malformed reply at byte {offset}")]
+pub struct MalformedReply {
+    /// The byte offset of the error in the reply.
+    pub offset: usize,
+}
+
+/// A complete scalar, or the header of an aggregate whose elements follow.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum Token<'a> {
+    /// A bulk, simple or verbatim string.
+    Text(&'a [u8]),
+    /// An error, without its type byte.
+    Error(&'a [u8]),
+    Int(i64),
+    Null,
+    /// Booleans, doubles, big numbers.
+    Other,
+    /// The header of an array, set or push, with its element count.
+    Array(usize),
+    /// The header of a map, with its pair count.
+    Map(usize),
+}
+
+/// Reads a reply token by token.
+#[derive(Clone, Debug)]
+pub struct Cursor<'a> {
+    input: &'a [u8],
+    offset: usize,
+}
+
+impl<'a> Cursor<'a> {
+    pub fn new(input: &'a [u8]) -> Self {
+        Cursor { input, offset: 0 }
+    }
+
+    /// Bytes read so far.
+    pub fn position(&self) -> usize {
+        self.offset
+    }
+
+    fn malformed(&self) -> MalformedReply {
+        MalformedReply { offset: self.offset }
+    }
+
+    fn read_line(&mut self) -> Result<&'a [u8], MalformedReply> {
+        let rest = self.input.get(self.offset..).unwrap_or_default();
+        let end = memchr::memchr(b'\n', rest).ok_or(self.malformed())?;
+        if end == 0 || rest[end - 1] != b'\r' {
+            return Err(self.malformed());
+        }
+        self.offset += end + 1;
+        Ok(&rest[..end - 1])
+    }
+
+    fn parse_number(&self, text: &[u8]) -> Result<i64, MalformedReply> {
+        std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(self.malformed())
+    }
+
+    /// Parses a length; `None` is the -1 of a RESP2 null. A length larger than the input is rejected, so that callers can allocate by it.
+    fn parse_length(&self, text: &[u8]) -> Result<Option<usize>, MalformedReply> {
+        let number = self.parse_number(text)?;
+        if number == -1 {
+            return Ok(None);
+        }
+        match usize::try_from(number) {
+            Ok(length) if length <= self.input.len() => Ok(Some(length)),
+            _ => Err(self.malformed()),
+        }
+    }
+
+    pub fn next(&mut self) -> Result<Token<'a>, MalformedReply> {
+        let line = self.read_line()?;
+        let (&type_byte, rest) = line.split_first().ok_or(self.malformed())?;
+        Ok(match type_byte {
+            b'+' => Token::Text(rest),
+            b'-' => Token::Error(rest),
+            b':' => Token::Int(self.parse_number(rest)?),
+            b'_' => Token::Null,
+            b'#' | b',' | b'(' => Token::Other,
+            b'$' | b'=' | b'!' => match self.parse_length(rest)? {
+                None => Token::Null,
+                Some(length) => {
+                    let text = self.input.get(self.offset..self.offset + length).ok_or(self.malformed())?;
+                    self.offset += length + 2;
+                    if self.offset > self.input.len() {
+                        return Err(self.malformed());
+                    }
+                    match type_byte {
+                        b'=' => Token::Text(text.get(4..).ok_or(self.malformed())?),
+                        b'!' => Token::Error(text),
+                        _ => Token::Text(text),
+                    }
+                }
+            },
+            b'*' | b'~' | b'>' => self.parse_length(rest)?.map_or(Token::Null, Token::Array),
+            b'%' => self.parse_length(rest)?.map_or(Token::Null, Token::Map),
+            _ => return Err(self.malformed()),
+        })
+    }
+
+    /// Skips one complete value, including nested elements.
+    pub fn skip(&mut self) -> Result<(), MalformedReply> {
+        let mut remaining: usize = 1;
+        while remaining > 0 {
+            remaining -= 1;
+            let child_count = match self.next()? {
+                Token::Array(count) => count,
+                Token::Map(pairs) => pairs * 2,
+                _ => 0,
+            };
+            remaining = remaining.checked_add(child_count).ok_or(self.malformed())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the raw bytes of the next complete value.
+    pub fn read_raw_value(&mut self) -> Result<&'a [u8], MalformedReply> {
+        let from = self.offset;
+        self.skip()?;
+        Ok(&self.input[from..self.offset])
+    }
+
+    /// Reads an array, set or map header and returns the number of values that follow (two per map pair).
+    pub fn read_aggregate_len(&mut self) -> Result<usize, MalformedReply> {
+        match self.next()? {
+            Token::Array(count) => Ok(count),
+            Token::Map(pairs) => Ok(pairs * 2),
+            _ => Err(self.malformed()),
+        }
+    }
+
+    pub fn read_text(&mut self) -> Result<&'a [u8], MalformedReply> {
+        match self.next()? {
+            Token::Text(text) => Ok(text),
+            _ => Err(self.malformed()),
+        }
+    }
+
+    pub fn read_int(&mut self) -> Result<i64, MalformedReply> {
+        match self.next()? {
+            Token::Int(number) => Ok(number),
+            _ => Err(self.malformed()),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Parses the arguments of `LOCK.ACQUIRE`, `LOCK.PRIORITY` and `LOCK.TRANSFER`.
+
+use std::sync::Arc;
+
+use super::values::{
+    parse_fence, parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error, to_lowercase_in,
+};
+use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
+
+/// Whether a lock is tied to the connection that acquired it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ConnectionBinding {
+    /// The lock expires at the end of its lease.
+    #[default]
+    None,
+    /// The lease is renewed while the connection is open.
+    KeepAlive,
+    /// Like `KeepAlive`, and the lock is also released when the connection closes.
+    Ephemeral,
+}
+
+/// The arguments of `LOCK.ACQUIRE` and `LOCK.PRIORITY`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AcquireArgs {
+    pub key: Arc<[u8]>,
+    pub owner: OwnerId,
+    /// The lease duration; `None` selects the default.
+    pub ttl_ms: Option<u64>,
+    /// The maximum wait; 0 means do not wait.
+    pub wait_ms: u64,
+    /// The priority level, if the client specified one.
+    pub level: Option<PriorityLevel>,
+    /// Free-form metadata, visible to every client that can read the key.
+    pub meta: Arc<[u8]>,
+    pub binding: ConnectionBinding,
+}
+
+impl AcquireArgs {
+    /// Parses the key, owner and options. `positional_level` is the level argument of `LOCK.PRIORITY`, which excludes the `PRIORITY`
+    /// option.
+    pub(super) fn parse(
+        key: &[u8],
+        owner_text: &[u8],
+        positional_level: Option<PriorityLevel>,
+        options: &[&[u8]],
+    ) -> Result<Self, String> {
+        let owner = parse_owner(owner_text)?;
+        let (mut ttl_ms, mut wait_ms, mut level_option, mut meta, mut binding) = (None, None, None, None, None);
+        let mut remaining = options.iter();
+        while let Some(option) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
+            match to_lowercase_in(option, &mut [0; 9]) {
+                b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"wait" => set_once(&mut wait_ms, option, parse_wait(value()?))?,
+                b"priority" if positional_level.is_none() => {
+                    set_once(&mut level_option, option, parse_level(value()?))?
+                }
+                b"meta" => set_once(&mut meta, option, Ok(value()?))?,
+                b"keepalive" => set_once(&mut binding, option, Ok(ConnectionBinding::KeepAlive))?,
+                b"ephemeral" => set_once(&mut binding, option, Ok(ConnectionBinding::Ephemeral))?,
+                _ => return Err(syntax_error(option)),
+            }
+        }
+        Ok(AcquireArgs {
+            key: key.into(),
+            owner,
+            ttl_ms,
+            wait_ms: wait_ms.unwrap_or(0),
+            level: positional_level.or(level_option),
+            meta: meta.map(Arc::from).unwrap_or_default(),
+            binding: binding.unwrap_or_default(),
+        })
+    }
+}
+
+/// The arguments of `LOCK.TRANSFER`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TransferArgs {
+    pub key: Arc<[u8]>,
+    /// The current owner.
+    pub from: OwnerId,
+    /// The new owner.
+    pub to: OwnerId,
+    /// The new owner's lease duration; `None` keeps the remaining lease.
+    pub ttl_ms: Option<u64>,
+    /// If set, the transfer happens only if `from` holds the lock with this fence.
+    pub fence: Option<Fence>,
+}
+
+impl TransferArgs {
+    /// Parses `key from to [TTL ms] [FENCE n]`.
+    pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
+        let (mut ttl_ms, mut fence_option) = (None, None);
+        let mut remaining = args[3..].iter();
+        while let Some(option) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
+            match to_lowercase_in(option, &mut [0; 9]) {
+                b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"fence" => set_once(&mut fence_option, option, parse_fence(value()?))?,
+                _ => return Err(syntax_error(option)),
+            }
+        }
+        Ok(TransferArgs {
+            key: args[0].into(),
+            from: parse_owner(args[1])?,
+            to: parse_owner(args[2])?,
+            ttl_ms,
+            fence: fence_option,
+        })
+    }
+}

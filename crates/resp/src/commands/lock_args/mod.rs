@@ -1,0 +1,552 @@
+//! Parses `LOCK.*` commands into typed requests.
+//!
+//! ```text
+//! LOCK.ACQUIRE    key owner [TTL ms] [WAIT ms] [PRIORITY level] [META text] [KEEPALIVE | EPHEMERAL]
+//! LOCK.PRIORITY   key owner level [TTL ms] [WAIT ms] [META text] [KEEPALIVE | EPHEMERAL]
+//! LOCK.RELEASE    key owner [FENCE n]
+//! LOCK.EXTEND     key owner ttl [FENCE n]          (also LOCK.REFRESH)
+//! LOCK.GUARD      key fence command [arg …]
+//! LOCK.TRANSFER   key from to [TTL ms] [FENCE n]
+//! LOCK.CANCEL     key owner
+//! LOCK.PROMOTE    key owner level
+//! LOCK.POSITION   key owner
+//! LOCK.INFO       key
+//! LOCK.QUEUE      key [COUNT n]
+//! LOCK.LIST       cursor [MATCH glob] [COUNT n] [OWNER owner]
+//! LOCK.FORCE      key
+//! LOCK.ACQUIREALL numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]
+//! LOCK.RELEASEALL numkeys key… owner
+//! LOCK.SLOWLOG    GET [count] | RESET | LEN
+//! LOCK.CONFIG     GET glob… | SET name value… | SETALL name value…
+//! LOCK.DEADLOCKS  [COUNT n]
+//! LOCK.GRAPH, LOCK.STATS, LOCK.HEALTH, LOCK.NODES, LOCK.CLEANUP, LOCK.HELP
+//! ```
+
+mod acquire;
+mod multi_key;
+mod operator;
+mod values;
+
+use std::slice;
+use std::sync::Arc;
+
+pub use acquire::{AcquireArgs, ConnectionBinding, TransferArgs};
+pub use multi_key::{AcquireAllArgs, KEYS_MAX};
+pub use operator::{ConfigArgs, ListArgs, SlowLogArgs};
+
+use super::lock_spec::lock_command;
+use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
+use values::{
+    parse_count, parse_fence, parse_level, parse_owner, parse_single_option, parse_ttl, unknown_command_error,
+    wrong_arity_error,
+};
+
+/// A parsed `LOCK.*` command, classified by the component that executes it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LockRequest {
+    /// Executed by the lock engine.
+    Engine(LockCommand),
+    /// `LOCK.GUARD`, which the session executes on a dedicated link.
+    Guard(GuardArgs),
+    /// `LOCK.CONFIG`, which applies to the whole process.
+    Config(ConfigArgs),
+    Help,
+}
+
+impl LockRequest {
+    /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
+    pub fn parse(args: &[&[u8]]) -> Result<LockRequest, String> {
+        let (name, rest) = split_command_name(args)?;
+        match name {
+            "lock.guard" => GuardArgs::parse(rest).map(LockRequest::Guard),
+            "lock.config" => ConfigArgs::parse(rest).map(LockRequest::Config),
+            "lock.help" => Ok(LockRequest::Help),
+            _ => LockCommand::parse_named(name, args).map(LockRequest::Engine),
+        }
+    }
+
+    /// The lock keys of the request. Excludes the keys of the command nested in `LOCK.GUARD`.
+    pub fn keys(&self) -> &[Arc<[u8]>] {
+        match self {
+            LockRequest::Engine(command) => command.keys(),
+            LockRequest::Guard(guard) => slice::from_ref(&guard.key),
+            LockRequest::Config(_) | LockRequest::Help => &[],
+        }
+    }
+}
+
+/// The arguments of `LOCK.GUARD`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GuardArgs {
+    /// The lock key.
+    pub key: Arc<[u8]>,
+    /// The fence with which the lock must be held.
+    pub fence: Fence,
+    /// The guarded command, starting with its name.
+    pub command: Vec<Vec<u8>>,
+}
+
+impl GuardArgs {
+    fn parse(args: &[&[u8]]) -> Result<Self, String> {
+        let command = args[2..].iter().map(|arg| arg.to_vec()).collect();
+        Ok(GuardArgs { key: args[0].into(), fence: parse_fence(args[1])?, command })
+    }
+}
+
+/// A `LOCK.*` command that the lock engine executes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LockCommand {
+    /// `LOCK.ACQUIRE` and `LOCK.PRIORITY`
+    Acquire(AcquireArgs),
+    Release {
+        key: Arc<[u8]>,
+        owner: OwnerId,
+        /// If set, the lock is released only if it is held with this fence.
+        fence: Option<Fence>,
+    },
+    /// `LOCK.EXTEND` and `LOCK.REFRESH`
+    Extend {
+        key: Arc<[u8]>,
+        owner: OwnerId,
+        /// The new lease duration, counted from now.
+        ttl_ms: u64,
+        /// If set, the lease is extended only if the lock is held with this fence.
+        fence: Option<Fence>,
+    },
+    Transfer(TransferArgs),
+    Info {
+        key: Arc<[u8]>,
+    },
+    Position {
+        key: Arc<[u8]>,
+        owner: OwnerId,
+    },
+    Cancel {
+        key: Arc<[u8]>,
+        owner: OwnerId,
+    },
+    Promote {
+        key: Arc<[u8]>,
+        owner: OwnerId,
+        /// The waiter's new priority level.
+        level: PriorityLevel,
+    },
+    Queue {
+        key: Arc<[u8]>,
+        /// The maximum number of waiters to return, from the head of the queue; `None` for all.
+        count: Option<u64>,
+    },
+    List(ListArgs),
+    Force {
+        key: Arc<[u8]>,
+    },
+    AcquireAll(AcquireAllArgs),
+    ReleaseAll {
+        /// Contains no duplicates.
+        keys: Vec<Arc<[u8]>>,
+        owner: OwnerId,
+    },
+    SlowLog(SlowLogArgs),
+    Stats,
+    Nodes,
+    Health,
+    Cleanup,
+    Graph,
+    Deadlocks {
+        /// The maximum number of deadlocks to return, newest first; `None` for the whole history.
+        count: Option<u64>,
+    },
+}
+
+impl LockCommand {
+    /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
+    pub fn parse(args: &[&[u8]]) -> Result<LockCommand, String> {
+        let (name, _) = split_command_name(args)?;
+        LockCommand::parse_named(name, args)
+    }
+
+    /// Parses `args` for the command `name`. The caller must have checked the arity.
+    fn parse_named(name: &'static str, args: &[&[u8]]) -> Result<LockCommand, String> {
+        let params = &args[1..];
+        let key = || Arc::<[u8]>::from(params[0]);
+        Ok(match name {
+            "lock.acquire" => LockCommand::Acquire(AcquireArgs::parse(params[0], params[1], None, &params[2..])?),
+            "lock.priority" => {
+                let positional_level = parse_level(params[2])?;
+                LockCommand::Acquire(AcquireArgs::parse(params[0], params[1], Some(positional_level), &params[3..])?)
+            }
+            "lock.release" => {
+                let fence = parse_single_option("fence", &params[2..])?.map(parse_fence).transpose()?;
+                LockCommand::Release { key: key(), owner: parse_owner(params[1])?, fence }
+            }
+            "lock.extend" | "lock.refresh" => {
+                let fence = parse_single_option("fence", &params[3..])?.map(parse_fence).transpose()?;
+                LockCommand::Extend { key: key(), owner: parse_owner(params[1])?, ttl_ms: parse_ttl(params[2])?, fence }
+            }
+            "lock.transfer" => LockCommand::Transfer(TransferArgs::parse(params)?),
+            "lock.info" => LockCommand::Info { key: key() },
+            "lock.position" => LockCommand::Position { key: key(), owner: parse_owner(params[1])? },
+            "lock.cancel" => LockCommand::Cancel { key: key(), owner: parse_owner(params[1])? },
+            "lock.promote" => {
+                LockCommand::Promote { key: key(), owner: parse_owner(params[1])?, level: parse_level(params[2])? }
+            }
+            "lock.queue" => {
+                let count = parse_single_option("count", &params[1..])?.map(parse_count).transpose()?;
+                LockCommand::Queue { key: key(), count }
+            }
+            "lock.list" => LockCommand::List(ListArgs::parse(params)?),
+            "lock.force" => LockCommand::Force { key: key() },
+            "lock.acquireall" => LockCommand::AcquireAll(AcquireAllArgs::parse(params)?),
+            "lock.releaseall" => {
+                let (keys, owner) = multi_key::parse_release_all(params)?;
+                LockCommand::ReleaseAll { keys, owner }
+            }
+            "lock.slowlog" => LockCommand::SlowLog(SlowLogArgs::parse(params)?),
+            "lock.stats" => LockCommand::Stats,
+            "lock.nodes" => LockCommand::Nodes,
+            "lock.health" => LockCommand::Health,
+            "lock.cleanup" => LockCommand::Cleanup,
+            "lock.graph" => LockCommand::Graph,
+            "lock.deadlocks" => {
+                LockCommand::Deadlocks { count: parse_single_option("count", params)?.map(parse_count).transpose()? }
+            }
+            _ => return Err(unknown_command_error(args)),
+        })
+    }
+
+    /// Whether the command can block, like `BLPOP`.
+    pub fn may_wait(&self) -> bool {
+        match self {
+            LockCommand::Acquire(args) => args.wait_ms > 0,
+            LockCommand::AcquireAll(args) => args.wait_ms > 0,
+            _ => false,
+        }
+    }
+
+    /// The priority level specified in the command, if any.
+    pub fn level(&self) -> Option<PriorityLevel> {
+        match self {
+            LockCommand::Acquire(args) => args.level,
+            LockCommand::AcquireAll(args) => args.level,
+            LockCommand::Promote { level, .. } => Some(*level),
+            _ => None,
+        }
+    }
+
+    /// Whether the command can grant, extend, transfer or revoke a hold. An owner's own release does not count.
+    pub fn changes_hold(&self) -> bool {
+        matches!(
+            self,
+            LockCommand::Acquire(_)
+                | LockCommand::AcquireAll(_)
+                | LockCommand::Extend { .. }
+                | LockCommand::Transfer(_)
+                | LockCommand::Force { .. }
+        )
+    }
+
+    /// Whether the command changes state that other clients depend on, without changing who holds a lock.
+    pub fn affects_other_clients(&self) -> bool {
+        matches!(
+            self,
+            LockCommand::Promote { .. }
+                | LockCommand::Cancel { .. }
+                | LockCommand::Cleanup
+                | LockCommand::SlowLog(SlowLogArgs::Reset)
+        )
+    }
+
+    /// Whether Lockgate continues the command later on its own upstream links, because the call waits or its lease is renewed.
+    pub fn needs_background_link(&self) -> bool {
+        self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.binding != ConnectionBinding::None)
+    }
+
+    /// The lock keys of the command. Empty for commands that are not about specific keys.
+    pub fn keys(&self) -> &[Arc<[u8]>] {
+        match self {
+            LockCommand::Acquire(args) => slice::from_ref(&args.key),
+            LockCommand::Transfer(args) => slice::from_ref(&args.key),
+            LockCommand::Release { key, .. }
+            | LockCommand::Extend { key, .. }
+            | LockCommand::Info { key }
+            | LockCommand::Position { key, .. }
+            | LockCommand::Cancel { key, .. }
+            | LockCommand::Promote { key, .. }
+            | LockCommand::Queue { key, .. }
+            | LockCommand::Force { key } => slice::from_ref(key),
+            LockCommand::AcquireAll(args) => &args.keys,
+            LockCommand::ReleaseAll { keys, .. } => keys,
+            LockCommand::List(_)
+            | LockCommand::SlowLog(_)
+            | LockCommand::Stats
+            | LockCommand::Nodes
+            | LockCommand::Health
+            | LockCommand::Cleanup
+            | LockCommand::Graph
+            | LockCommand::Deadlocks { .. } => &[],
+        }
+    }
+}
+
+/// Size limits for the arguments of `LOCK.*` commands, from the `[limits]` configuration section.
+#[derive(Clone, Copy, Debug)]
+pub struct LockArgLimits {
+    /// Maximum owner length, in bytes.
+    pub owner: u64,
+    /// Maximum `META` length, in bytes.
+    pub meta: u64,
+}
+
+impl LockCommand {
+    /// Returns the error text if an owner or `META` exceeds `limits`. Both are copied into the lock's value, the waiter's registration and
+    /// every script that may grant to the waiter.
+    pub fn length_error(&self, limits: &LockArgLimits) -> Option<String> {
+        let check = |label: &str, len: usize, limit: u64, setting: &str| {
+            (len as u64 > limit).then(|| {
+                format!("ERR {label} has {len} bytes, and at most {limit} are allowed; shorten it, or raise {setting}")
+            })
+        };
+        let meta = match self {
+            LockCommand::Acquire(args) => args.meta.len(),
+            _ => 0,
+        };
+        let owners = self.owners().into_iter().flatten();
+        let owner = owners.map(|owner| owner.as_bytes().len()).max().unwrap_or(0);
+        check("the owner", owner, limits.owner, "limits.owner")
+            .or_else(|| check("META", meta, limits.meta, "limits.meta"))
+    }
+
+    fn owners(&self) -> [Option<&OwnerId>; 2] {
+        match self {
+            LockCommand::Acquire(args) => [Some(&args.owner), None],
+            LockCommand::AcquireAll(args) => [Some(&args.owner), None],
+            LockCommand::Transfer(args) => [Some(&args.from), Some(&args.to)],
+            LockCommand::Release { owner, .. }
+            | LockCommand::ReleaseAll { owner, .. }
+            | LockCommand::Extend { owner, .. }
+            | LockCommand::Position { owner, .. }
+            | LockCommand::Cancel { owner, .. }
+            | LockCommand::Promote { owner, .. } => [Some(owner), None],
+            LockCommand::Info { .. }
+            | LockCommand::Queue { .. }
+            | LockCommand::Force { .. }
+            | LockCommand::List(_)
+            | LockCommand::SlowLog(_)
+            | LockCommand::Stats
+            | LockCommand::Nodes
+            | LockCommand::Health
+            | LockCommand::Cleanup
+            | LockCommand::Graph
+            | LockCommand::Deadlocks { .. } => [None, None],
+        }
+    }
+}
+
+/// Looks up the command and checks its arity. Returns the canonical lowercase name and the remaining arguments.
+fn split_command_name<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(&'static str, &'b [&'a [u8]]), String> {
+    let spec = args.first().and_then(|name| lock_command(name)).ok_or_else(|| unknown_command_error(args))?;
+    if !spec.accepts_arg_count(args.len()) {
+        return Err(wrong_arity_error(spec.name.as_bytes()));
+    }
+    Ok((spec.name, &args[1..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::values::NUMBER_MAX;
+    use super::*;
+
+    fn parse(line: &str) -> Result<LockCommand, String> {
+        let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        LockCommand::parse(&args)
+    }
+
+    fn acquire_args(line: &str) -> AcquireArgs {
+        match parse(line) {
+            Ok(LockCommand::Acquire(args)) => args,
+            other => panic!("{line}: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn options_come_in_any_order_and_any_case() {
+        let all = acquire_args("lock.Acquire k ann meta m wait 0 Priority HIGH ttl 9007199254740991 ephemeral");
+        assert_eq!(
+            (all.ttl_ms, all.wait_ms, all.level, all.binding),
+            (Some(NUMBER_MAX), 0, Some(PriorityLevel::High), ConnectionBinding::Ephemeral)
+        );
+        assert_eq!(&*all.meta, b"m");
+        assert_eq!(acquire_args("LOCK.PRIORITY k ann 3 WAIT 5").level, Some(PriorityLevel::Critical));
+        assert_eq!(acquire_args("LOCK.ACQUIRE k ann").level, None);
+        assert_eq!(acquire_args("LOCK.ACQUIRE k ann").binding, ConnectionBinding::None);
+        assert!(parse("LOCK.ACQUIRE k ann WAIT 5").unwrap().may_wait());
+        assert!(!parse("LOCK.ACQUIRE k ann WAIT 0").unwrap().may_wait());
+    }
+
+    #[test]
+    fn a_repeated_or_unknown_option_is_a_syntax_error_that_names_it() {
+        for (line, option) in [
+            ("LOCK.ACQUIRE k ann TTL 5 ttl 5", "ttl"),
+            ("LOCK.ACQUIRE k ann KEEPALIVE EPHEMERAL", "EPHEMERAL"),
+            ("LOCK.ACQUIRE k ann KEEPALIVE KEEPALIVE", "KEEPALIVE"),
+            ("LOCK.ACQUIRE k ann WAIT", "WAIT"),
+            ("LOCK.ACQUIRE k ann NOW", "NOW"),
+            ("LOCK.PRIORITY k ann high PRIORITY high", "PRIORITY"),
+            ("LOCK.RELEASE k ann FENCE", "FENCE"),
+            ("LOCK.RELEASE k ann FENCE 1 FENCES 1", "FENCES"),
+            ("LOCK.EXTEND k ann 5 TTL 5", "TTL"),
+            ("LOCK.RELEASEALL 1 k ann TTL", "TTL"),
+        ] {
+            assert_eq!(parse(line), Err(format!("ERR syntax error at '{option}'")), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_number_is_plain_decimal_within_its_bounds() {
+        for number in ["0", "-1", "+1", "01", "1.0", "1e3", "", "x", "9007199254740992", "18446744073709551617"] {
+            let error = parse(&format!("LOCK.ACQUIRE k ann TTL {number}")).unwrap_err();
+            assert_eq!(error, "ERR TTL must be an integer from 1 to 9007199254740991, in milliseconds", "{number}");
+            assert!(parse(&format!("LOCK.EXTEND k ann {number}")).unwrap_err().starts_with("ERR TTL"), "{number}");
+            assert!(
+                parse(&format!("LOCK.RELEASE k ann FENCE {number}")).unwrap_err().starts_with("ERR FENCE"),
+                "{number}"
+            );
+            if number != "0" {
+                let error = parse(&format!("LOCK.ACQUIRE k ann WAIT {number}")).unwrap_err();
+                assert_eq!(
+                    error, "ERR WAIT must be an integer from 0 to 9007199254740991, in milliseconds",
+                    "{number}"
+                );
+            }
+        }
+        assert!(parse("LOCK.PRIORITY k ann urgent").unwrap_err().starts_with("ERR PRIORITY"));
+    }
+
+    #[test]
+    fn keys_and_owners_are_binary_safe_except_for_the_separator() {
+        let command = LockCommand::parse(&[b"LOCK.POSITION", b"\x00{\xff", b"\r\n"]).unwrap();
+        assert_eq!(&*command.keys()[0], b"\x00{\xff");
+        assert_eq!(
+            LockCommand::parse(&[b"LOCK.RELEASE", b"", b"a\x1fb"]),
+            Err("ERR the owner must not contain the byte 0x1F".into())
+        );
+    }
+
+    #[test]
+    fn arity_and_unknown_command_errors_match_redis() {
+        for (line, name) in [
+            ("LOCK.Acquire k", "lock.acquire"),
+            ("LOCK.INFO", "lock.info"),
+            ("LOCK.INFO a b", "lock.info"),
+            ("LOCK.CANCEL a b c", "lock.cancel"),
+            ("LOCK.REFRESH a b", "lock.refresh"),
+        ] {
+            assert_eq!(parse(line), Err(format!("ERR wrong number of arguments for '{name}' command")));
+        }
+        assert_eq!(
+            parse("LOCK.nope a b"),
+            Err("ERR unknown command 'LOCK.nope', with args beginning with: 'a' 'b' ".into())
+        );
+        let long = parse(&format!("LOCK.nope {} b", "x".repeat(500))).unwrap_err();
+        assert_eq!(long.len(), "ERR unknown command 'LOCK.nope', with args beginning with: '' ".len() + 128);
+    }
+
+    #[test]
+    fn the_other_commands_parse_their_args() {
+        let command = |line: &str| parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+        let LockCommand::Transfer(transfer) = command("lock.transfer k ann bob fence 7 ttl 5") else {
+            panic!("a transfer")
+        };
+        assert_eq!((transfer.fence, transfer.ttl_ms), (Some(Fence(7)), Some(5)));
+        let LockCommand::List(list) = command("LOCK.LIST 18446744073709551615 owner o match m* count 9") else {
+            panic!("a list")
+        };
+        assert_eq!((list.cursor, list.count, list.owner.as_deref()), (u64::MAX, Some(9), Some(&b"o"[..])));
+        let LockCommand::AcquireAll(all) = command("LOCK.ACQUIREALL 2 a b ann wait 5 priority 2") else {
+            panic!("all")
+        };
+        assert_eq!((all.keys.len(), all.wait_ms, all.level), (2, 5, Some(PriorityLevel::High)));
+        assert!(command("LOCK.ACQUIREALL 1 a ann WAIT 5").may_wait());
+        assert!(!command("LOCK.ACQUIREALL 1 a ann").may_wait());
+        assert_eq!(command("LOCK.RELEASEALL 2 a b ann").keys().len(), 2);
+        assert_eq!(command("LOCK.QUEUE k count 3"), LockCommand::Queue { key: b"k"[..].into(), count: Some(3) });
+        assert_eq!(command("LOCK.SLOWLOG GET"), LockCommand::SlowLog(SlowLogArgs::Get(Some(10))));
+        assert_eq!(command("lock.slowlog get -1"), LockCommand::SlowLog(SlowLogArgs::Get(None)));
+        assert!(command("LOCK.STATS").keys().is_empty());
+        for invalid in [
+            "LOCK.TRANSFER k a b WAIT 5",
+            "LOCK.QUEUE k COUNT",
+            "LOCK.LIST 0 MATCH",
+            "LOCK.ACQUIREALL 1 a ann META x",
+            "LOCK.RELEASEALL 1 a ann b",
+        ] {
+            assert!(parse(invalid).is_err_and(|line| line.starts_with("ERR syntax error at")), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn an_empty_owner_is_refused_by_every_command_that_takes_one() {
+        for line in [
+            "LOCK.ACQUIRE k ",
+            "LOCK.PRIORITY k  high",
+            "LOCK.RELEASE k ",
+            "LOCK.EXTEND k  5",
+            "LOCK.REFRESH k  5",
+            "LOCK.TRANSFER k  bob",
+            "LOCK.TRANSFER k ann ",
+            "LOCK.CANCEL k ",
+            "LOCK.PROMOTE k  high",
+            "LOCK.POSITION k ",
+            "LOCK.ACQUIREALL 1 k ",
+            "LOCK.RELEASEALL 1 k ",
+        ] {
+            assert!(parse(line).is_err_and(|error| error.starts_with("ERR the owner is empty")), "{line}");
+        }
+        // The filter may be empty, because a `SET NX` lock can have an empty value.
+        assert!(parse("LOCK.LIST 0 OWNER ").is_ok());
+    }
+
+    #[test]
+    fn long_names_are_refused_with_the_setting_to_raise() {
+        let limits = LockArgLimits { owner: 3, meta: 4 };
+        let length_error = |line: &str| parse(line).unwrap().length_error(&limits);
+        for line in ["LOCK.ACQUIRE k ann META four", "LOCK.TRANSFER k ann bob", "LOCK.INFO longkey", "LOCK.STATS"] {
+            assert_eq!(length_error(line), None, "{line}");
+        }
+        assert_eq!(
+            length_error("LOCK.ACQUIRE k ann META fives"),
+            Some("ERR META has 5 bytes, and at most 4 are allowed; shorten it, or raise limits.meta".into())
+        );
+        for line in [
+            "LOCK.ACQUIRE k anna",
+            "LOCK.PRIORITY k anna high",
+            "LOCK.RELEASE k anna",
+            "LOCK.EXTEND k anna 5",
+            "LOCK.TRANSFER k anna bob",
+            "LOCK.TRANSFER k ann bobs",
+            "LOCK.CANCEL k anna",
+            "LOCK.PROMOTE k anna high",
+            "LOCK.POSITION k anna",
+            "LOCK.ACQUIREALL 1 k anna",
+            "LOCK.RELEASEALL 1 k anna",
+        ] {
+            assert!(length_error(line).is_some_and(|error| error.contains("limits.owner")), "{line}");
+        }
+    }
+
+    #[test]
+    fn guard_config_and_help_are_not_engine_commands() {
+        let request = |line: &str| LockRequest::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        let Ok(LockRequest::Guard(guard)) = request("LOCK.GUARD k 7 SET a b") else { panic!("a guard") };
+        assert_eq!((guard.fence, guard.command.len()), (Fence(7), 3));
+        assert_eq!(request("lock.help"), Ok(LockRequest::Help));
+        assert_eq!(
+            request("LOCK.CONFIG SET Max_Wait 5s"),
+            Ok(LockRequest::Config(ConfigArgs::Set(vec![("max_wait".into(), "5s".into())])))
+        );
+        assert!(matches!(request("LOCK.INFO k"), Ok(LockRequest::Engine(_))));
+        for line in ["LOCK.GUARD k 7", "LOCK.CONFIG", "LOCK.HELP x"] {
+            assert!(request(line).is_err_and(|error| error.starts_with("ERR wrong number of arguments")), "{line}");
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Parses the arguments of the multi-key commands `LOCK.ACQUIREALL` and `LOCK.RELEASEALL`.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::values::{parse_bounded, parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error};
+use lockgate_core::domain::{OwnerId, PriorityLevel};
+
+/// Maximum number of keys per command. They are acquired in one script, which blocks the upstream while it runs.
+pub const KEYS_MAX: usize = 1024;
+
+/// The arguments of `LOCK.ACQUIREALL`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AcquireAllArgs {
+    /// Contains no duplicates.
+    pub keys: Vec<Arc<[u8]>>,
+    pub owner: OwnerId,
+    /// The lease duration; `None` selects the default.
+    pub ttl_ms: Option<u64>,
+    /// The maximum wait; 0 means do not wait.
+    pub wait_ms: u64,
+    /// The priority level, if the client specified one.
+    pub level: Option<PriorityLevel>,
+}
+
+impl AcquireAllArgs {
+    /// Parses `numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]`.
+    pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
+        let (keys, owner, options) = parse_keys_and_owner(args)?;
+        let (mut ttl_ms, mut wait_ms, mut level_option) = (None, None, None);
+        let mut remaining = options.iter();
+        while let Some(option) = remaining.next() {
+            let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
+            match option.to_ascii_lowercase().as_slice() {
+                b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"wait" => set_once(&mut wait_ms, option, parse_wait(value()?))?,
+                b"priority" => set_once(&mut level_option, option, parse_level(value()?))?,
+                _ => return Err(syntax_error(option)),
+            }
+        }
+        Ok(AcquireAllArgs { keys, owner, ttl_ms, wait_ms: wait_ms.unwrap_or(0), level: level_option })
+    }
+}
+
+/// Parses `numkeys key… owner` and rejects any further argument.
+pub(super) fn parse_release_all(args: &[&[u8]]) -> Result<(KeyNames, OwnerId), String> {
+    match parse_keys_and_owner(args)? {
+        (keys, owner, []) => Ok((keys, owner)),
+        (_, _, [option, ..]) => Err(syntax_error(option)),
+    }
+}
+
+type KeyNames = Vec<Arc<[u8]>>;
+
+/// The keys, the owner and the remaining arguments.
+type KeysAndOwner<'a, 'b> = (KeyNames, OwnerId, &'b [&'a [u8]]);
+
+fn parse_keys_and_owner<'a, 'b>(args: &'b [&'a [u8]]) -> Result<KeysAndOwner<'a, 'b>, String> {
+    let (count, rest) = args.split_first().ok_or("ERR numkeys is missing")?;
+    let count = parse_bounded(count, 1).ok_or("ERR numkeys should be greater than 0")?;
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
+    // The owner must follow the keys, so one more argument is needed.
+    if count >= rest.len() {
+        return Err("ERR Number of keys can't be greater than number of args".into());
+    }
+    if count > KEYS_MAX {
+        return Err(format!("ERR numkeys must be at most {KEYS_MAX}; lock fewer keys at a time"));
+    }
+    let (keys, rest) = rest.split_at(count);
+    let mut seen = HashSet::with_capacity(keys.len());
+    if let Some(duplicate) = keys.iter().find(|key| !seen.insert(**key)) {
+        return Err(format!("ERR '{}' is named twice; name each key once", duplicate.escape_ascii()));
+    }
+    let owner = parse_owner(rest[0])?;
+    Ok((keys.iter().map(|key| Arc::from(*key)).collect(), owner, &rest[1..]))
+}

@@ -1,0 +1,237 @@
+//! Recognizes the acquire scripts of lock libraries by SHA1. For a single lock key, each is equivalent to `SET … NX PX` and is queued like
+//! one. The client still gets the reply that the script would return.
+
+use sha1_smol::Sha1;
+
+use super::set_nx::{SetNxArgs, SetNxForm, parse_positive};
+use lockgate_core::domain::SetNxExpiry;
+
+/// A call with a longer lease is forwarded unchanged, because Lua numbers cannot represent the lease exactly.
+const LEASE_MAX_MS: u64 = (1 << 53) - 1;
+
+/// A value that a lock script returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+pub enum LockScriptReply {
+    Ok,
+    Nil,
+    Integer(i64),
+}
+
+/// The replies of a lock script for each outcome.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+pub struct LockScriptReplies {
+    /// The reply when the lock was acquired.
+    pub granted: LockScriptReply,
+    /// The reply when another owner holds the lock.
+    pub refused: LockScriptReply,
+}
+
+/// Describes a script that acquires one lock, like `SET key value NX PX ms`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LockScript {
+    pub sha1: [u8; 20],
+    /// The number of arguments after the key.
+    pub arg_count: usize,
+    /// The 1-based `ARGV` index of the value to write.
+    pub value_index: usize,
+    /// The 1-based `ARGV` index of the lease in ms.
+    pub ttl_index: usize,
+    /// The 1-based `ARGV` index of the token length. That many leading bytes of the value identify the holder, which may reacquire the
+    /// lock.
+    pub token_length_index: Option<usize>,
+    pub replies: LockScriptReplies,
+}
+
+/// Replies `OK` or nil, like `SET NX`.
+const OK_OR_NIL: LockScriptReplies = LockScriptReplies { granted: LockScriptReply::Ok, refused: LockScriptReply::Nil };
+/// Replies with the number of keys acquired.
+const ONE_OR_ZERO: LockScriptReplies =
+    LockScriptReplies { granted: LockScriptReply::Integer(1), refused: LockScriptReply::Integer(0) };
+
+/// The built-in scripts: npm `redlock` 2 to 5, and bsm/redislock for Go 0.9.4 and later.
+pub const BUILTIN_SCRIPTS: [(&str, LockScript); 8] = [
+    ("862f31bf38e9b63ce28d6e9e5143551bb34ef981", redlock(OK_OR_NIL)),
+    ("d01fb69e6ecc8bad3ca9bacba9f4f9e96862313f", redlock(ONE_OR_ZERO)),
+    ("e5a322e2634ef59a516e8ea150cb085afafee684", redlock(ONE_OR_ZERO)),
+    ("96da70f7716f27d278a5218544df37fd8b0a5e4c", redlock(ONE_OR_ZERO)),
+    ("80a1b5f2cfccec3b7119ba7721d2127682b691a7", REDISLOCK),
+    ("f874b0cff7cf27a4e301351841c4ad25f2ba5413", REDISLOCK),
+    ("52ea3e09e6f54c2d8407710e32616177dbe4f761", REDISLOCK),
+    ("eb0c00d98f6f33b4262419a509002884540f30be", REDISLOCK),
+];
+
+const fn redlock(replies: LockScriptReplies) -> LockScript {
+    LockScript { sha1: [0; 20], arg_count: 2, value_index: 1, ttl_index: 2, token_length_index: None, replies }
+}
+
+const REDISLOCK: LockScript = LockScript {
+    sha1: [0; 20],
+    arg_count: 3,
+    value_index: 1,
+    ttl_index: 3,
+    token_length_index: Some(2),
+    replies: OK_OR_NIL,
+};
+
+/// The scripts that are treated as `SET NX`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LockScripts(Vec<LockScript>);
+
+/// A parsed call of a recognized lock script.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ScriptCall<'a> {
+    /// The equivalent `SET NX`.
+    pub call: SetNxArgs<'a>,
+    /// The prefix of the value that identifies the holder, if the script lets a holder reacquire its lock.
+    pub token: Option<&'a [u8]>,
+}
+
+impl LockScripts {
+    /// Combines the built-in scripts with `extra`, which takes precedence.
+    pub fn with_extra(extra: impl IntoIterator<Item = LockScript>) -> LockScripts {
+        let known = BUILTIN_SCRIPTS
+            .iter()
+            .filter_map(|(digest, script)| Some(LockScript { sha1: parse_sha1(digest.as_bytes())?, ..*script }));
+        LockScripts(extra.into_iter().chain(known).collect())
+    }
+
+    /// Parses an `EVAL` or `EVALSHA` command, including its name. Returns `None` unless it calls a recognized script with one key and valid
+    /// arguments.
+    pub fn parse_call<'a>(&self, mut args: impl Iterator<Item = &'a [u8]>) -> Option<ScriptCall<'a>> {
+        let (name, script, count, key) = (args.next()?, args.next()?, args.next()?, args.next()?);
+        if count != b"1" {
+            return None;
+        }
+        let sha1 = match name.len() {
+            4 => Sha1::from(script).digest().bytes(),
+            _ => parse_sha1(script)?,
+        };
+        let script = self.0.iter().find(|known| known.sha1 == sha1)?;
+        let arguments: Vec<&[u8]> = args.take(script.arg_count + 1).collect();
+        if arguments.len() != script.arg_count {
+            return None;
+        }
+        let value = arguments.get(script.value_index - 1)?;
+        let lease_ms =
+            parse_positive_u64(arguments.get(script.ttl_index - 1)?).filter(|ms| (1..=LEASE_MAX_MS).contains(ms))?;
+        let token = match script.token_length_index {
+            Some(at) => Some(value.get(..usize::try_from(parse_positive_u64(arguments.get(at - 1)?)?).ok()?)?),
+            None => None,
+        };
+        let call =
+            SetNxArgs { key, value, lease: SetNxExpiry::AfterMs(lease_ms), form: SetNxForm::Script(script.replies) };
+        Some(ScriptCall { call, token })
+    }
+}
+
+impl Default for LockScripts {
+    fn default() -> Self {
+        LockScripts::with_extra([])
+    }
+}
+
+/// Whether `name` is `EVAL` or `EVALSHA`, the commands that can run a lock script.
+pub fn is_eval_command(name: &[u8]) -> bool {
+    match name.len() {
+        4 => name.eq_ignore_ascii_case(b"eval"),
+        7 => name.eq_ignore_ascii_case(b"evalsha"),
+        _ => false,
+    }
+}
+
+/// Parses a SHA1 digest from 40 hex digits in either case.
+pub fn parse_sha1(text: &[u8]) -> Option<[u8; 20]> {
+    let mut digest = [0; 20];
+    if text.len() != 40 {
+        return None;
+    }
+    for (byte, pair) in digest.iter_mut().zip(text.chunks_exact(2)) {
+        let digit = |letter: u8| char::from(letter).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+        *byte = digit(pair[0])? * 16 + digit(pair[1])?;
+    }
+    Some(digest)
+}
+
+fn parse_positive_u64(text: &[u8]) -> Option<u64> {
+    u64::try_from(parse_positive(text)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REDLOCK_5: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
+    const REDISLOCK_10: &str = "eb0c00d98f6f33b4262419a509002884540f30be";
+
+    fn read<'a>(scripts: &LockScripts, args: &[&'a str]) -> Option<ScriptCall<'a>> {
+        scripts.parse_call(args.iter().map(|arg| arg.as_bytes()))
+    }
+
+    #[test]
+    fn every_builtin_script_has_a_valid_digest() {
+        assert_eq!(LockScripts::default().0.len(), BUILTIN_SCRIPTS.len());
+        for (digest, script) in BUILTIN_SCRIPTS {
+            assert!(script.value_index <= script.arg_count && script.ttl_index <= script.arg_count, "{digest}");
+        }
+    }
+
+    #[test]
+    fn a_known_script_for_one_key_is_a_set_nx() {
+        let scripts = LockScripts::default();
+        let upper = REDLOCK_5.to_ascii_uppercase();
+        for digest in [REDLOCK_5, &upper] {
+            let ScriptCall { call, token } =
+                read(&scripts, &["EVALSHA", digest, "1", "lock:a", "me", "30000"]).unwrap();
+            assert_eq!((call.key, call.value, call.lease), (&b"lock:a"[..], &b"me"[..], SetNxExpiry::AfterMs(30_000)));
+            assert_eq!((call.form, token), (SetNxForm::Script(ONE_OR_ZERO), None));
+        }
+        let ScriptCall { call, token } =
+            read(&scripts, &["evalsha", REDISLOCK_10, "1", "k", "tokenmeta", "5", "700"]).unwrap();
+        assert_eq!(
+            (call.value, call.lease, token),
+            (&b"tokenmeta"[..], SetNxExpiry::AfterMs(700), Some(&b"token"[..]))
+        );
+    }
+
+    #[test]
+    fn other_script_calls_are_not_intercepted() {
+        let scripts = LockScripts::default();
+        for args in [
+            &["EVALSHA", REDLOCK_5, "2", "a", "b", "me", "30000"][..],
+            &["EVALSHA", REDLOCK_5, "01", "a", "me", "30000"],
+            &["EVALSHA", REDLOCK_5, "1", "a", "me"],
+            &["EVALSHA", REDLOCK_5, "1", "a", "me", "30000", "more"],
+            &["EVALSHA", REDLOCK_5, "1", "a", "me", "0"],
+            &["EVALSHA", REDLOCK_5, "1", "a", "me", "1.5"],
+            &["EVALSHA", REDLOCK_5, "1", "a", "me", "9007199254740992"],
+            &["EVALSHA", &REDLOCK_5[1..], "1", "a", "me", "1"],
+            &["EVALSHA", "0000000000000000000000000000000000000000", "1", "a", "me", "1"],
+            &["EVAL", "return 1", "1", "a", "me", "1"],
+            &["EVALSHA", REDISLOCK_10, "1", "k", "token", "6", "700"],
+            &["EVALSHA", REDISLOCK_10, "1", "k", "token", "x", "700"],
+            &["EVALSHA", REDLOCK_5],
+        ] {
+            assert_eq!(read(&scripts, args), None, "{args:?}");
+        }
+    }
+
+    #[test]
+    fn a_custom_script_is_recognized_by_text_and_by_digest() {
+        let text = "return redis.call('set', KEYS[1], ARGV[2], 'NX', 'PX', ARGV[1])";
+        let sha1 = Sha1::from(text).digest().bytes();
+        let custom = LockScript {
+            sha1,
+            arg_count: 2,
+            value_index: 2,
+            ttl_index: 1,
+            token_length_index: None,
+            replies: OK_OR_NIL,
+        };
+        let scripts = LockScripts::with_extra([custom]);
+        let digest = Sha1::from(text).digest().to_string();
+        for args in [["EVAL", text, "1", "k", "5", "me"], ["EVALSHA", &digest, "1", "k", "5", "me"]] {
+            let call = read(&scripts, &args).unwrap().call;
+            assert_eq!((call.value, call.lease), (&b"me"[..], SetNxExpiry::AfterMs(5)));
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! Command metadata and parsing: how a session handles each command, its effect on connection state, its key positions, and the `COMMAND`
+//! entries of Lockgate's own commands. This module does no I/O. See `docs/passthrough.md` for the rationale.
+
+mod arg_dependent;
+mod builtin;
+pub mod client;
+pub mod cursor;
+mod encode;
+pub mod glob;
+mod handling;
+pub mod introspect;
+pub mod lock_args;
+pub mod lock_permissions;
+pub mod lock_scripts;
+pub mod lock_spec;
+pub mod lock_writes;
+pub mod sentinel;
+pub mod set_nx;
+mod table;
+
+pub use arg_dependent::{client_effect, is_reserved_channel, resolve};
+pub use cursor::MalformedReply;
+pub use handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand, SubscriptionKind};
+pub use introspect::{CommandMerge, IntrospectionPlan, plan};
+pub use lock_spec::{KeyLayout, LOCK_COMMANDS, LockSpec, lock_command};
+pub use table::{CommandEntry, CommandFlags, CommandTable, CommandTableError};

@@ -1,0 +1,220 @@
+//! Tests on a real server that a batch has the same replies and effects as its calls sent one by one, using random calls and random states
+//! of the keys, queues and counter.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::rc::Rc;
+
+use fastrand::Rng;
+
+use super::server::{Server, poll_ready};
+use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
+use lockgate_core::locks::{RankInput, ValueSpec};
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_store::reply::Reply;
+use lockgate_store::{AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, ScriptContext, Store};
+use lockgate_upstream::call::{CallError, Caller};
+
+const KEY_COUNT: usize = 14;
+const CONTEXT: ScriptContext =
+    ScriptContext { sent_us: 7_000_000, known_until_us: 7_000_000, stale_call: None, active_fence: None };
+/// Leases are multiples of this, so that a slow machine does not affect the comparison.
+const HOUR_MS: u64 = 3_600_000;
+/// A fence in the year 2100.
+const FAR_FUTURE_FENCE: u64 = 4_102_444_800_000_000;
+const VALUES: [&str; 7] = [
+    "ann\x1f77\x1f1\x1f5000\x1fn:1\x1f",
+    "ann\x1f77\x1f1\x1f0\x1fz:1+\x1fnote",
+    "ann\x1f78\x1f2\x1f5000\x1fz:1?\x1f",
+    "anna\x1f77\x1f1\x1f5000\x1fn:1\x1f",
+    "ann\x1f77\x1f9\x1f5000\x1fn:1\x1f",
+    "ann",
+    "data",
+];
+
+#[derive(Clone)]
+struct DirectLink(Rc<RefCell<UnixStream>>);
+
+impl Caller for DirectLink {
+    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+        let (mut socket, mut reply, mut chunk) = (self.0.borrow_mut(), Vec::new(), [0; 4096]);
+        socket.write_all(&request).unwrap();
+        while Reply::parse(&reply).is_none() {
+            let count = socket.read(&mut chunk).unwrap();
+            assert!(count > 0, "the server closed the connection");
+            reply.extend_from_slice(&chunk[..count]);
+        }
+        ready(Ok(reply))
+    }
+}
+
+impl DirectLink {
+    fn run(&self, line: &str) -> Reply {
+        let mut request = Vec::new();
+        encode_command(&line.split(' ').collect::<Vec<_>>(), &mut request);
+        Reply::parse(&poll_ready(self.call(request)).unwrap()).unwrap()
+    }
+}
+
+/// Fills the server with random data, and returns the fence that all new fences must exceed.
+fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
+    link.run("FLUSHALL");
+    let (has_queues, free) = (rng.u8(..4) == 0, rng.u8(..10));
+    for key in 0..KEY_COUNT {
+        let value = VALUES[rng.usize(..VALUES.len())];
+        match rng.u8(..10) {
+            _ if rng.u8(..9) < free => Reply::Nil,
+            0 => link.run(&format!("HSET k{key} field data")),
+            1 => link.run(&format!("SET k{key} {value}")),
+            _ => link.run(&format!("SET k{key} {value} PX {}", 9 * HOUR_MS)),
+        };
+        if has_queues && rng.u8(..4) == 0 {
+            let (node, tier) = (["n", "z"][rng.usize(..2)], rng.u8(..4));
+            link.run(&format!(
+                "HSET lockgate:q:k{key} {node} {tier}{:041}\x1f0\x1f{HOUR_MS}\x1fL{HOUR_MS}\x1f1\x1f4\x1f3\x1feve",
+                1
+            ));
+        }
+    }
+    let now_us = store.upstream_now_us();
+    let counter = rng.u8(..8);
+    match counter {
+        0 => drop(link.run(&format!("SET lockgate:fence {FAR_FUTURE_FENCE}"))),
+        1 => store.observe_master(FAR_FUTURE_FENCE + 1, false),
+        2 => {
+            store.observe_master(FAR_FUTURE_FENCE, false);
+            link.run(&format!("SET lockgate:fence {FAR_FUTURE_FENCE}"));
+        }
+        3 => store.observe_fence_offset(HOUR_MS * 1000, 0),
+        4 => drop(link.run("SET lockgate:fence rubbish")),
+        5 => drop(link.run("HSET lockgate:fence field rubbish")),
+        _ => {}
+    }
+    if counter < 3 { FAR_FUTURE_FENCE } else { now_us + store.ahead_us() - 1_000_000 }
+}
+
+fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
+    let (owner, lease_ms) = (["ann", "anna"][rng.usize(..2)].as_bytes(), rng.u64(1..4) * HOUR_MS);
+    let form = match rng.u8(..10) {
+        0 => ValueSpec::SetNx {
+            value: owner.into(),
+            lease: [SetNxExpiry::Never, SetNxExpiry::AtUnixMs(HOUR_MS)][rng.usize(..2)],
+        },
+        1..=3 => ValueSpec::SetNx { value: owner.into(), lease: SetNxExpiry::AfterMs(lease_ms) },
+        _ => {
+            ValueSpec::Lock { owner: OwnerId::new(owner).unwrap(), lease_ms, meta: b"a\n\x1f"[rng.usize(..4)..].into() }
+        }
+    };
+    let rank_input =
+        RankInput { first_call: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: HOUR_MS };
+    AcquireAttempt {
+        call,
+        form,
+        level: [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::Critical][rng.usize(..3)],
+        rank_input,
+    }
+}
+
+/// Formats a reply with fences and timestamps masked, and leases rounded to hours.
+fn masked(reply: &Reply) -> String {
+    match reply {
+        Reply::Array(parts) => {
+            // A timestamp has two elements: seconds and microseconds.
+            let time = parts.iter().position(|part| matches!(part, Reply::Text(text) if text.len() == 10));
+            let parts =
+                parts.iter().enumerate().filter(|(index, _)| time.is_none_or(|time| !(time..time + 2).contains(index)));
+            let text: String = parts.map(|(_, part)| masked(part) + " ").collect();
+            // A `granted` reply without a registered waiter is equivalent to the bare fence.
+            if text.trim_end() == "granted fence" { "fence".into() } else { text }
+        }
+        Reply::Integer(1_000_000_000_000_000..) => "fence".into(),
+        Reply::Integer(ms @ 1_000_000..) => format!("{}h", ms.unsigned_abs().div_ceil(HOUR_MS)),
+        Reply::Text(text) => {
+            let text = String::from_utf8_lossy(text);
+            text.split('\x1f')
+                .map(|field| if field.len() == 16 { "fence" } else { field })
+                .collect::<Vec<_>>()
+                .join("|")
+        }
+        other => format!("{other:?}"),
+    }
+}
+
+/// Runs the calls of `seed` in batches of `per_script`, and returns the replies followed by the final contents of the keys.
+fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
+    let (rng, store) = (&mut Rng::with_seed(seed), Store::new("n".into(), WallClock::default(), HOUR_MS));
+    let mut highest = randomize_state(rng, link, &store);
+    let calls =
+        (0..rng.u64(2..30)).map(|call| (format!("k{}", rng.usize(..KEY_COUNT)), random_attempt(rng, CallId(call))));
+    let calls: Vec<_> = calls.map(|(key, attempt)| (LockKey::new(0, key.as_bytes()), attempt)).collect();
+    let mut steps = Vec::new();
+    for (key, attempt) in &calls {
+        let release = BatchOperation::Release(b"ann", [None, None, Some(Fence(77)), Some(Fence(7))][rng.usize(..4)]);
+        let transition = if rng.u8(..3) == 0 { release } else { BatchOperation::Acquire(attempt) };
+        steps.push(BatchScriptCall { key, is_rule_key: rng.bool(), operation: transition });
+    }
+    let replies: Vec<_> =
+        steps.chunks(per_script).flat_map(|steps| poll_ready(store.run_batch(link, steps, CONTEXT)).unwrap()).collect();
+    let (mut seen, mut has_fenced) = (Vec::new(), false);
+    for (index, (step, reply)) in steps.iter().zip(replies).enumerate() {
+        seen.push(reply.as_ref().map_or_else(|error| error.to_string(), |reply| masked(&reply.0)));
+        let (BatchOperation::Acquire(attempt), Ok(reply)) = (step.operation, reply) else { continue };
+        let grant = match store.parse_acquire_reply(reply, step.key, attempt, &[], CONTEXT, true) {
+            Ok(AcquireScriptReply::Granted(grant, _)) if grant.fence.0 > 0 => grant,
+            Ok(AcquireScriptReply::Repeated(grant, before)) if before.contains(&b'?') => grant,
+            _ => continue,
+        };
+        assert!(grant.fence.0 > highest, "seed {seed}: fence {} follows {highest}", grant.fence.0);
+        (highest, has_fenced) = (grant.fence.0, true);
+        if steps[index + 1..].iter().all(|later| later.key != step.key) {
+            assert_eq!(link.run(&format!("GET {}", step.key)), Reply::Text(grant.value.to_vec()), "seed {seed}");
+        }
+    }
+    let counter = link.run("GET lockgate:fence");
+    assert!(
+        !has_fenced || matches!(&counter, Reply::Text(text) if *text >= highest.to_string().into_bytes()),
+        "seed {seed}"
+    );
+    seen.push(masked(&counter));
+    for key in 0..KEY_COUNT {
+        seen.extend(
+            ["GET ", "PTTL ", "HGETALL lockgate:q:"]
+                .map(|read_command| masked(&link.run(&format!("{read_command}k{key}")))),
+        );
+    }
+    seen
+}
+
+#[test]
+fn a_batch_matches_its_calls_sent_one_by_one() {
+    let server = Server::start();
+    let link = DirectLink(Rc::new(RefCell::new(server.stream())));
+    let mut kinds = BTreeSet::new();
+    for seed in 0..400 {
+        let seen = run_calls(seed, &link, usize::MAX);
+        assert_eq!(seen, run_calls(seed, &link, 1), "seed {seed}");
+        kinds.extend(seen.iter().filter_map(|line| line.split(' ').next().map(str::to_owned)));
+    }
+    for kind in ["fence", "granted", "claimed", "repeat", "held", "no", "WRONGTYPE", "Integer(5000)", "Integer(0)"] {
+        assert!(kinds.contains(kind), "no reply began with {kind}");
+    }
+}
+
+#[test]
+fn a_command_that_the_upstream_refuses_fails_only_the_calls_that_need_it() {
+    let server = Server::start();
+    let link = DirectLink(Rc::new(RefCell::new(server.stream())));
+    let without_errors = |seen: Vec<String>| -> Vec<_> {
+        seen.into_iter().map(|line| (!line.starts_with("ERR")).then_some(line)).collect()
+    };
+    for command in ["time", "exists", "del"] {
+        link.run(&format!("ACL SETUSER default +@all -{command}"));
+        for seed in 0..30 {
+            let (batched, singly) = (run_calls(seed, &link, usize::MAX), run_calls(seed, &link, 1));
+            assert_eq!(without_errors(batched), without_errors(singly), "seed {seed} without {command}");
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Deterministic simulations of Lockgate, and the conformance tests of its Lua scripts (docs/testing/simulations.md). Tests only.
+
+#![cfg(test)]
+
+mod conformance;
+mod links;
+mod process;
+mod quorum;
+mod redis;
+mod wait_queue;

@@ -1,0 +1,70 @@
+//! Tests of `Links` against a simulated server.
+
+use crate::redis::net::{self, Network};
+use lockgate_upstream::link::{ReplyLoss, Sink};
+use lockgate_upstream::router::{RouterContext, new_links};
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use lockgate_config::url::{Address, Endpoint};
+use lockgate_upstream::connect::{ConnectError, Connector};
+use lockgate_upstream::links::*;
+
+/// Demotes the server while it receives the first reply, as a cluster redirect can.
+struct DemotingSink {
+    links: Rc<Links>,
+    reply_count: Rc<Cell<u32>>,
+}
+
+impl Sink for DemotingSink {
+    fn deliver(&self, _: &[u8], ended: u32) {
+        if self.reply_count.get() == 0 {
+            self.links.mark_former_master();
+        }
+        self.reply_count.set(self.reply_count.get() + ended);
+    }
+    fn flush(&self) {}
+    fn on_lost(&self, replies: u32, _: bool, why: &ReplyLoss) {
+        panic!("{replies} replies are lost: {why:?}");
+    }
+}
+
+/// A reply can trigger the demotion while its link is still delivering.
+#[test]
+fn link_delivers_all_replies_when_a_reply_demotes_its_server() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let tasks = Rc::new(tokio::task::LocalSet::new());
+    tasks.block_on(&runtime, async {
+        Network::install(&tasks, 1, 1_763_740_000_000_000);
+        let connector = Connector::new(|_| net::connect(0));
+        let settings = LinkSettings { connector, ..LinkSettings::for_one_off_requests(Duration::from_secs(1)) };
+        let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
+        let links =
+            new_links(&RouterContext::for_single_server(endpoint.clone(), settings), endpoint, LinkTarget::Server);
+        let pool = links.service_pool(0);
+        let link = links.pick(&pool).unwrap_or_else(|_| panic!("the upstream must be available"));
+        let reply_count = Rc::new(Cell::new(0));
+        let sink: Rc<dyn Sink> = Rc::new(DemotingSink { links: links.clone(), reply_count: reply_count.clone() });
+        link.send(&b"*1\r\n$4\r\nPING\r\n".repeat(3), &sink, 3);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert_eq!(reply_count.get(), 3);
+    });
+    Network::uninstall();
+}
+
+#[test]
+fn connect_aborted_by_a_failover_does_not_mark_the_server_down() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, async {
+        let connector = Connector::new(|_| std::future::pending());
+        let settings = LinkSettings { connector, ..LinkSettings::for_one_off_requests(Duration::from_secs(1)) };
+        let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
+        let links =
+            new_links(&RouterContext::for_single_server(endpoint.clone(), settings), endpoint, LinkTarget::Server);
+        let (connected, ()) = tokio::join!(biased; links.connect_watch_link(), async { links.mark_former_master() });
+        assert!(matches!(connected, Err(ConnectError::Unreachable(why)) if &*why == FORMER_MASTER_REASON));
+        links.mark_current_master();
+        assert!(links.is_available());
+    });
+}

@@ -1,0 +1,225 @@
+//! Checks that each change to a lock on the upstream is allowed.
+
+use super::holds::{Hold, HoldId, KeyVersion, LockRecord};
+use super::{Checker, ReleaseIntent};
+use crate::process::plan::PRIVATE_PREFIX;
+use crate::redis::server::{Change, ChangeCause};
+use lockgate_resp::protocol::args::args;
+use lockgate_store::value::LockValue;
+use lockgate_store::{PROVISIONAL_META, is_renewal, is_transfer, releases_of};
+
+impl Checker {
+    /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
+    pub fn on_key_changed(&mut self, change: &Change, via_lockgate: bool) {
+        if change.key.starts_with(b"lockgate:") || change.key.starts_with(PRIVATE_PREFIX.as_bytes()) {
+            return;
+        }
+        self.advance_to(change.at_us);
+        if let Some(lock) = change.key.strip_prefix(b"data:") {
+            if change.cause != ChangeCause::DataLoss {
+                self.counts.writes += 1;
+                self.check_guarded_write(change, lock);
+            }
+            return;
+        }
+        self.counts.changes += 1;
+        let after = change.after.as_deref().map(HoldId::parse);
+        self.trace(|| {
+            let shown = after.as_ref().map_or("nobody".into(), |(hold_id, is_claim)| {
+                format!("{hold_id}{}", if *is_claim { " (claim)" } else { "" })
+            });
+            format!("{} -> {shown} by {:?}", change.key.escape_ascii(), change.cause)
+        });
+        let mut lock = self.locks.remove(&change.key).unwrap_or_default();
+        self.check_lease_change(change, &lock);
+        lock.history.push(KeyVersion {
+            since_us: change.at_us,
+            value: change.after.clone(),
+            expires_at_ms: change.expires_at_ms,
+        });
+        let before = lock.hold.take();
+        match (before, after) {
+            (Some(mut hold), Some((hold_id, is_claim))) if hold.hold_id == hold_id => {
+                if is_claim && !hold.is_claim && change.cause != ChangeCause::DataLoss {
+                    self.fail(format!("{hold_id} held {} and has but a claim now", change.key.escape_ascii()));
+                }
+                hold.is_claim = is_claim;
+                hold.is_provisional &= is_provisional(change.after.as_deref());
+                lock.hold = Some(hold);
+            }
+            (before, after) => {
+                // The owner retried, possibly on another node. The node that made the claim has no registered waiter until it notices.
+                let takes_own_claim = before.as_ref().zip(after.as_ref()).is_some_and(|(hold, (hold_id, is_claim))| {
+                    self.plan.node_count > 1 && hold.is_claim && !is_claim && hold.hold_id.owner() == hold_id.owner()
+                });
+                // The grant order was decided and checked when the claim was made, so it is not checked again.
+                if takes_own_claim {
+                    lock.forced_us = Some(self.now_us);
+                }
+                if let Some(hold) = before {
+                    self.end_hold(change, hold, &mut lock, via_lockgate);
+                }
+                match after {
+                    None => lock.free_since_us = change.at_us,
+                    Some((hold_id, is_claim)) => {
+                        let is_provisional = is_provisional(change.after.as_deref());
+                        lock.hold = Some(self.begin_hold(change, hold_id, (is_claim, is_provisional), &mut lock));
+                    }
+                }
+            }
+        }
+        self.locks.insert(change.key.clone(), lock);
+        self.update_cycles();
+    }
+
+    /// Checks that a new fence is issued only over a link that has identified its master, since any other link may have missed a failover.
+    /// The simulated masters share a clock, so the fence's value would rarely reveal that.
+    pub fn check_fence_origin(&mut self, change: &Change, is_master_unknown: bool) {
+        let Some((hold_id @ HoldId::Fenced(_, fence), _)) = &change.after.as_deref().map(HoldId::parse) else { return };
+        if self.written_fences.insert(*fence) && is_master_unknown {
+            self.advance_to(change.at_us);
+            self.fail(format!("{hold_id} gets {} over a link that has not met its master", change.key.escape_ascii()));
+        }
+    }
+
+    /// Records an attempt to free the key by FORCE or DEL, without its holder.
+    pub fn record_forced_release(&mut self, key: &[u8]) {
+        self.locks.entry(key.to_vec()).or_default().forced_us = Some(self.now_us);
+    }
+
+    /// Checks that a claim is never extended, and that a renewal never shortens a lease.
+    fn check_lease_change(&self, change: &Change, lock: &LockRecord) {
+        let Some(before) = lock.history.last().filter(|before| before.value == change.after && before.value.is_some())
+        else {
+            return;
+        };
+        let (until_ms, key) = (change.expires_at_ms, change.key.escape_ascii());
+        // An owner whose claim is released may still be the next waiter, and then gets a new claim.
+        let is_being_released =
+            |owner: &[u8]| self.release_intents.iter().any(|intent| intent.key == change.key && intent.owner == owner);
+        if before.fields().is_some_and(|fields| fields.is_claim && !is_being_released(fields.owner))
+            && until_ms > before.expires_at_ms
+        {
+            self.fail(format!("the claim of {key} is lengthened, to {until_ms:?}"));
+        }
+        let words: Vec<&[u8]> = args(&change.request).collect();
+        if is_renewal(&words) && before.expires_at_ms.is_some_and(|before| until_ms.is_some_and(|until| until < before))
+        {
+            self.fail(format!("a renewal shortens the lease of {key} from {:?} to {until_ms:?}", before.expires_at_ms));
+        }
+    }
+
+    fn end_hold(&mut self, change: &Change, mut hold: Hold, lock: &mut LockRecord, via_lockgate: bool) {
+        let owner = hold.hold_id.owner();
+        // A hold that data loss may have restored continues with a new fence when its owner acquires again.
+        let next = change.after.as_deref().map(HoldId::parse).filter(|_| self.had_data_loss);
+        let continues = next.is_some_and(|(hold_id, is_claim)| !is_claim && hold_id.owner() == owner);
+        if via_lockgate
+            && matches!(change.cause, ChangeCause::Client(_))
+            && !hold.is_claim
+            && !hold.is_provisional
+            && !continues
+        {
+            let fence = match hold.hold_id {
+                HoldId::Fenced(_, fence) => Some(fence),
+                _ => None,
+            };
+            let words: Vec<&[u8]> = args(&change.request).collect();
+            let is_undo = words.get(8) == Some(&&b"back"[..]);
+            // If a batch has several releases of this key, the first that matches the hold ended it.
+            let releases = releases_of(&words, &change.key);
+            let named = releases.iter().find(|(release_owner, release_fence)| {
+                release_owner.is_none_or(|release_owner| release_owner == owner)
+                    && (release_fence.is_none() || *release_fence == fence)
+            });
+            let release = named.or(releases.first()).copied();
+            let is_match = |intent: &ReleaseIntent| {
+                intent.key == change.key
+                    && match release {
+                        Some((None, _)) => intent.owner.is_empty(),
+                        Some((Some(owner), fence)) => intent.owner == owner && intent.fence == fence,
+                        // A node may undo a grant without a client's intent, but must not report that grant afterwards.
+                        None if is_undo => intent.is_from_disconnect && intent.owner == owner,
+                        None => {
+                            intent.owner == owner && intent.fence.is_none_or(|intent_fence| Some(intent_fence) == fence)
+                        }
+                    }
+            };
+            match self.release_intents.iter().position(is_match) {
+                Some(at) => self.consumed_intents.push(self.release_intents.remove(at)),
+                None if hold.is_reported => {
+                    let (key, request) = (change.key.escape_ascii(), words.join(&b' '));
+                    self.fail(format!(
+                        "{} holds {key} and it was taken from it by {}",
+                        hold.hold_id,
+                        request.escape_ascii()
+                    ));
+                }
+                None => hold.undone_us = Some(self.now_us),
+            }
+        }
+        lock.past_holds.push(hold);
+    }
+
+    fn begin_hold(
+        &mut self,
+        change: &Change,
+        hold_id: HoldId,
+        (is_claim, is_provisional): (bool, bool),
+        lock: &mut LockRecord,
+    ) -> Hold {
+        let (key, cause) = (&change.key[..], change.cause);
+        if let Some(at) = lock.past_holds.iter().position(|past| past.hold_id == hold_id) {
+            let past = lock.past_holds.remove(at);
+            // After data loss, an owner may rewrite a lost hold, and a stale replica may restore an ended one.
+            let is_excused = cause == ChangeCause::DataLoss || self.had_data_loss;
+            if !is_excused && matches!(hold_id, HoldId::Fenced(..)) {
+                self.fail(format!("{hold_id} holds {} once more, after it had ended", key.escape_ascii()));
+            }
+            return Hold { is_claim, is_provisional, started_us: self.now_us, undone_us: None, ..past };
+        }
+        if let HoldId::Fenced(_, fence) = hold_id
+            && cause != ChangeCause::DataLoss
+            && fence <= self.max_returned_fence
+        {
+            self.fail(format!(
+                "{hold_id} begins to hold {}, but {} has been told",
+                key.escape_ascii(),
+                self.max_returned_fence
+            ));
+        }
+        // TRANSFER is allowed to overtake waiters.
+        let is_transferred = is_transfer(&args(&change.request).collect::<Vec<_>>());
+        if cause != ChangeCause::DataLoss && !is_provisional && !is_transferred {
+            self.check_grant_order(key, &hold_id, lock);
+        }
+        let begun_us = self.now_us;
+        Hold {
+            hold_id,
+            is_claim,
+            is_provisional,
+            started_us: begun_us,
+            is_reported: false,
+            reported_on: None,
+            is_shared: false,
+            undone_us: None,
+        }
+    }
+
+    /// Checks that guarded data is written only while the lock is held with the writer's fence.
+    fn check_guarded_write(&self, change: &Change, lock: &[u8]) {
+        let hold = self.locks.get(lock).and_then(|lock| lock.hold.as_ref()).filter(|hold| !hold.is_claim);
+        let fence = match hold.map(|hold| &hold.hold_id) {
+            Some(HoldId::Fenced(_, fence)) => fence.to_string(),
+            _ => String::new(),
+        };
+        if change.after.as_deref() != Some(fence.as_bytes()) {
+            let written = change.after.as_deref().unwrap_or_default().escape_ascii();
+            self.fail(format!("{written} wrote what {} guards, whose fence is '{fence}'", lock.escape_ascii()));
+        }
+    }
+}
+
+fn is_provisional(value: Option<&[u8]>) -> bool {
+    value.and_then(LockValue::parse).is_some_and(|fields| fields.meta == PROVISIONAL_META)
+}

@@ -1,0 +1,132 @@
+//! The checker's records of holds and of each key's history.
+
+use super::Lease;
+use lockgate_store::value::LockValue;
+
+/// Identifies a hold by its owner and fence, or by the whole value of a `SET NX`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HoldId {
+    /// The owner and fence of a `LOCK.*` hold.
+    Fenced(Vec<u8>, u64),
+    /// The value of a `SET NX` hold.
+    SetNx(Vec<u8>),
+    /// A claim for a `SET NX`, identified by node and call.
+    Claimed(Vec<u8>),
+}
+
+impl HoldId {
+    pub fn parse(value: &[u8]) -> (HoldId, bool) {
+        match LockValue::parse(value) {
+            Some(fields) if fields.is_claim && fields.fence.0 == 0 => {
+                (HoldId::Claimed([fields.node, b":", fields.call].concat()), true)
+            }
+            Some(fields) => (HoldId::Fenced(fields.owner.to_vec(), fields.fence.0), fields.is_claim),
+            None => (HoldId::SetNx(value.to_vec()), false),
+        }
+    }
+
+    pub fn owner(&self) -> &[u8] {
+        match self {
+            HoldId::Fenced(owner, _) => owner,
+            // `value` has the form `client.connection.sequence`.
+            HoldId::SetNx(value) => value.split(|byte| *byte == b'.').next().unwrap_or_default(),
+            HoldId::Claimed(_) => b"",
+        }
+    }
+}
+
+impl std::fmt::Display for HoldId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            HoldId::Fenced(owner, fence) => write!(f, "{}#{fence}", owner.escape_ascii()),
+            HoldId::SetNx(value) => write!(f, "'{}'", value.escape_ascii()),
+            HoldId::Claimed(call) => write!(f, "a claim of {}", call.escape_ascii()),
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct Hold {
+    pub hold_id: HoldId,
+    pub is_claim: bool,
+    pub is_provisional: bool,
+    pub started_us: u64,
+    pub is_reported: bool,
+    /// The connection on which the hold was last reported.
+    pub reported_on: Option<u64>,
+    /// The hold was or may have been reported on several connections of its owner, and any of them may release it.
+    pub is_shared: bool,
+    /// When a node undid the hold without any client requesting it.
+    pub undone_us: Option<u64>,
+}
+
+/// A key's value and expiry from `since_us` until the next change.
+#[derive(Debug, Clone)]
+pub struct KeyVersion {
+    pub since_us: u64,
+    /// `None` if the key did not exist.
+    pub value: Option<Vec<u8>>,
+    /// The expiry in Unix ms; `None` if there is none.
+    pub expires_at_ms: Option<u64>,
+}
+
+impl KeyVersion {
+    /// The lease that was written, in ms.
+    pub fn lease_ms(&self) -> Option<u64> {
+        self.expires_at_ms.map(|until| until.saturating_sub(self.since_us / 1000))
+    }
+
+    /// Whether the value was written with this lease.
+    pub fn has_lease(&self, lease: Lease) -> bool {
+        match lease {
+            Lease::Ms(ms) => self.lease_ms() == Some(ms),
+            Lease::UntilMs(until_ms) => self.expires_at_ms == Some(until_ms),
+        }
+    }
+
+    /// Whether the value is plain data, which has no expiry, and not a lock.
+    pub fn is_data(&self) -> bool {
+        self.value.is_some() && self.expires_at_ms.is_none()
+    }
+
+    pub fn fields(&self) -> Option<LockValue<'_>> {
+        self.value.as_deref().and_then(LockValue::parse)
+    }
+
+    /// Whether the key is only reserved for a waiter, and not held yet.
+    pub fn is_claim(&self) -> bool {
+        self.fields().is_some_and(|fields| fields.is_claim)
+    }
+
+    /// Whether `owner` holds the lock, with `fence` if one is given. A claim does not count.
+    pub fn is_held_by(&self, owner: &[u8], fence: Option<u64>) -> bool {
+        self.fields().is_some_and(|fields| {
+            fields.owner == owner && !fields.is_claim && fence.is_none_or(|fence| fence == fields.fence.0)
+        })
+    }
+
+    /// Whether `owner` holds the lock or has a claim on it.
+    pub fn has_owner(&self, owner: &[u8]) -> bool {
+        match self.fields() {
+            Some(fields) => fields.owner == owner,
+            None => self.value.as_deref() == Some(owner),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct LockRecord {
+    pub hold: Option<Hold>,
+    /// Every state of the key during the run.
+    pub history: Vec<KeyVersion>,
+    pub past_holds: Vec<Hold>,
+    pub free_since_us: u64,
+    /// When the key's hold or claim was last removed by force, or an attempt was made.
+    pub forced_us: Option<u64>,
+}
+
+impl LockRecord {
+    /// The record of a key that was never held.
+    pub const NEVER_HELD: LockRecord =
+        LockRecord { hold: None, history: Vec::new(), past_holds: Vec::new(), free_since_us: 0, forced_us: None };
+}

@@ -1,0 +1,375 @@
+//! Seeded simulation of one to three complete Lockgate processes. The real sessions, lock engine and links run against a model of Redis
+//! that executes the real Lua scripts. The network and clocks are simulated: when all tasks are idle, time jumps to the next timer. The
+//! same seed reproduces the same run.
+//!
+//! Clients acquire locks in every supported way, wait, deadlock, disconnect and reconnect, while faults are injected. The checker
+//! (`checker/`) sees each upstream change and each reply as it happens.
+//!
+//! `src/locks/simulation` tests a single wait queue without a process, and covers far more event orders.
+
+mod checker;
+mod clients;
+mod connection;
+mod coverage;
+mod faults;
+mod lease_loss;
+mod panics;
+mod plan;
+mod process;
+mod scripted;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::task::{JoinHandle, LocalSet};
+use tokio::time::Instant;
+
+use self::checker::{Checker, RunStats};
+use self::clients::{Client, PastHold};
+use self::connection::{Connection, Reply};
+use self::coverage::{Coverage, CoverageCase};
+use self::plan::Plan;
+use self::process::Process;
+use crate::redis::net::Network;
+use crate::redis::server::{Change, ChangeCause};
+use lockgate_config::Config;
+use lockgate_resp::protocol::args::encode_command;
+
+/// The start time of every run, in Unix µs.
+const START_TIME_US: u64 = 1_763_740_000_000_000;
+/// How often the checker runs its liveness checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// All leases, queue positions and registrations expire within this time after the last client disconnects.
+const CLEANUP_TIME: Duration = Duration::from_secs(20);
+
+/// Runs with this seed or higher also pipeline lock commands.
+const FIRST_PIPELINE_SEED: u64 = 1_000_000_000;
+
+/// The state of one simulation run.
+pub struct World {
+    plan: Plan,
+    seed: u64,
+    net: Rc<Network>,
+    tasks: Rc<LocalSet>,
+    checker: RefCell<Checker>,
+    processes: RefCell<Vec<Option<Process>>>,
+    /// Holds that their clients have released.
+    past_holds: RefCell<Vec<PastHold>>,
+    /// Notified whenever a lock changes upstream.
+    lock_changed: Notify,
+    /// Notified when the upstream writes several locks at once.
+    multi_key_written: Notify,
+    /// One per client. Notified when the upstream grants the client's call, before the reply reaches it.
+    grant_notifiers: Vec<Notify>,
+    /// The upstream client ID of the connection that bypasses Lockgate.
+    direct_client_id: Cell<u64>,
+    coverage: RefCell<Coverage>,
+    is_finished: Cell<bool>,
+    connection_count: Cell<u64>,
+    lives: Cell<u64>,
+}
+
+impl World {
+    fn new(seed: u64, is_tracing: bool, tasks: Rc<LocalSet>) -> Rc<World> {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let plan = Plan::random(&mut rng, seed >= FIRST_PIPELINE_SEED);
+        // Seed the thread's global generator, which the product code uses.
+        fastrand::seed(seed);
+        let net = Network::install(&tasks, seed ^ 0x5eed, START_TIME_US);
+        let checker = Checker::new(seed, is_tracing, plan.clone());
+        checker.trace(|| format!("{plan:?}"));
+        let world = Rc::new(World {
+            seed,
+            net: net.clone(),
+            tasks,
+            checker: RefCell::new(checker),
+            processes: RefCell::default(),
+            past_holds: RefCell::default(),
+            lock_changed: Notify::new(),
+            multi_key_written: Notify::new(),
+            coverage: RefCell::default(),
+            grant_notifiers: (0..plan.client_count).map(|_| Notify::new()).collect(),
+            direct_client_id: Cell::new(net.with_server(|server| server.connect())),
+            is_finished: Cell::new(false),
+            connection_count: Cell::new(0),
+            lives: Cell::new(0),
+            plan,
+        });
+        // `LOCKGATE_WIRE=1` adds the upstream commands to the trace.
+        world.net.with_server(|server| server.is_tracing = is_tracing && env_number("LOCKGATE_WIRE").is_some());
+        let (weak, observed_net) = (Rc::downgrade(&world), net);
+        observed_net.on_changes(move |changes, server| {
+            let Some(world) = weak.upgrade() else { return };
+            for change in changes {
+                let via_lockgate =
+                    !matches!(change.cause, ChangeCause::Client(client) if client == world.direct_client_id.get());
+                let mut checker = world.checker.borrow_mut();
+                let is_master_unknown =
+                    matches!(change.cause, ChangeCause::Client(client) if server.has_not_identified_master(client));
+                checker.check_fence_origin(change, via_lockgate && is_master_unknown);
+                checker.on_key_changed(change, via_lockgate);
+                if let Some(client_id) = checker.pending_grantee(&change.key) {
+                    world.grant_notifiers[client_id].notify_waiters();
+                }
+            }
+            let is_lock = |change: &&Change| !change.key.starts_with(b"lockgate:");
+            let taken = changes.iter().filter(is_lock).filter(|change| change.after.is_some()).count();
+            if changes.iter().any(|change| is_lock(&change)) {
+                world.lock_changed.notify_waiters();
+            }
+            if taken > 1 {
+                world.multi_key_written.notify_waiters();
+            }
+        });
+        world
+    }
+
+    fn is_finished(&self) -> bool {
+        self.is_finished.get()
+    }
+
+    fn checker<T>(&self, work: impl FnOnce(&mut Checker) -> T) -> T {
+        let mut checker = self.checker.borrow_mut();
+        checker.advance_to(self.net.unix_us());
+        work(&mut checker)
+    }
+
+    /// Records a command's outcome in the coverage table.
+    fn record_coverage(&self, coverage_case: &CoverageCase, reply: Option<&Reply>) {
+        self.coverage.borrow_mut().record(coverage_case, reply);
+    }
+
+    fn next_connection_id(&self) -> u64 {
+        self.connection_count.set(self.connection_count.get() + 1);
+        self.connection_count.get()
+    }
+
+    /// Connects to a random running node.
+    fn connect_to_random_node(&self, rng: &mut fastrand::Rng) -> Option<Connection> {
+        let processes = self.processes.borrow();
+        let running: Vec<usize> = (0..processes.len()).filter(|at| processes[*at].is_some()).collect();
+        let node = *running.get(rng.usize(..running.len().max(1)))?;
+        processes[node].as_ref()?.connect()
+    }
+
+    /// Runs a command directly on the upstream, bypassing Lockgate.
+    fn run_directly(&self, args: &[&[u8]]) {
+        let mut request = Vec::new();
+        encode_command(args, &mut request);
+        self.net.with_server(|server| {
+            if !server.has_client(self.direct_client_id.get()) {
+                self.direct_client_id.set(server.connect());
+            }
+            server.receive(self.direct_client_id.get(), &request);
+            server.take_output(self.direct_client_id.get());
+        });
+    }
+
+    fn start_node(&self, node_index: usize, name: String, skew_us: i64) {
+        self.start_node_with(node_index, self.plan.config(name), skew_us);
+    }
+
+    fn start_node_with(&self, node_index: usize, config: Config, skew_us: i64) {
+        self.lives.set(self.lives.get() + 1);
+        let process = Process::start(&self.tasks, node_index, config, self.net.unix_us(), skew_us);
+        self.net.set_max_latency(node_index, self.plan.max_latency_ms);
+        let mut processes = self.processes.borrow_mut();
+        if processes.len() <= node_index {
+            processes.resize_with(node_index + 1, || None);
+        }
+        processes[node_index] = Some(process);
+    }
+
+    async fn lives(self: Rc<Self>) -> (RunStats, Coverage) {
+        let mut rng = fastrand::Rng::with_seed(self.seed ^ 0xd1ce);
+        for node_index in 0..self.plan.node_count {
+            self.start_node(node_index, format!("n{node_index}"), rng.i64(-2_000_000..2_000_000));
+        }
+        let clients: Vec<_> = (0..self.plan.client_count)
+            .map(|client_id| self.tasks.spawn_local(Client::new(self.clone(), client_id, rng.u64(..)).run()))
+            .collect();
+        let faults = self.tasks.spawn_local(faults::inject_faults(self.clone(), rng.u64(..)));
+        self.advance(Duration::from_millis(self.plan.duration_ms)).await;
+        self.is_finished.set(true);
+        let mut tasks = clients;
+        tasks.push(faults);
+        while !tasks.iter().all(JoinHandle::is_finished) {
+            self.advance(CHECK_INTERVAL).await;
+        }
+        for task in tasks {
+            // `advance` has already reported any checker violation, so this is an unrelated panic.
+            if let Err(error) = task.await {
+                std::panic::resume_unwind(error.into_panic());
+            }
+        }
+        self.advance(CLEANUP_TIME).await;
+        self.assert_no_leftovers().await;
+        (self.checker(|checker| checker.counts), self.coverage.take())
+    }
+
+    /// Advances time, running the liveness checks periodically. Panics if the checker found a violation.
+    async fn advance(&self, time: Duration) {
+        let until = Instant::now() + time;
+        while Instant::now() < until {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.net.with_server(|_| ());
+            let now_us = self.net.unix_us();
+            let run_checks = std::panic::AssertUnwindSafe(|| self.checker.borrow_mut().check_liveness(now_us));
+            let _ = std::panic::catch_unwind(run_checks);
+            if let Some(violation) = self.checker.borrow().violation() {
+                panic!("{violation}");
+            }
+        }
+    }
+
+    /// Checks that no state is left upstream or on the nodes after all clients have disconnected.
+    async fn assert_no_leftovers(&self) {
+        self.checker(|checker| checker.check_no_pending_calls());
+        if self.checker(|checker| checker.had_data_loss) {
+            // A stale replica may have restored deleted keys.
+            let node = self.processes.borrow().iter().flatten().next().and_then(Process::connect);
+            let Some(mut node) = node else { panic!("seed {}: no node is left", self.seed) };
+            let reply = node.call(&["LOCK.CLEANUP"]).await;
+            assert!(matches!(reply, Some(Reply::Integer(_))), "seed {}: CLEANUP says {reply:?}", self.seed);
+        }
+        let left: Vec<String> = self
+            .net
+            .with_server(|server| server.keys())
+            .into_iter()
+            .map(|(_, key)| key.escape_ascii().to_string())
+            .collect();
+        let is_known = |key: &String| key == "lockgate:fence" || key == "lockgate:leader" || key.starts_with("data:");
+        assert!(left.iter().all(is_known), "seed {}: left behind are {left:?}", self.seed);
+        for (node_index, process) in self.processes.borrow().iter().enumerate() {
+            let Some(worker) = process.as_ref().and_then(Process::worker) else { continue };
+            let left = worker.lock_service().leaked_resources();
+            assert!(left.is_empty(), "seed {}: node {node_index} keeps {left:?}", self.seed);
+        }
+    }
+}
+
+/// Runs the simulation for one seed.
+fn run_seed(seed: u64, is_tracing: bool) -> (RunStats, Coverage) {
+    with_world(seed, is_tracing, World::lives)
+}
+
+/// Runs `work` in the world of `seed`, with no nodes or clients started, and then checks for leaks.
+fn with_world<F: Future>(seed: u64, is_tracing: bool, work: impl FnOnce(Rc<World>) -> F) -> F::Output {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime can be made");
+    let tasks = Rc::new(LocalSet::new());
+    let (outcome, net, lock_services) = tasks.block_on(&runtime, async {
+        let world = World::new(seed, is_tracing, tasks.clone());
+        let outcome = work(world.clone()).await;
+        let mut lock_services = Vec::new();
+        for process in world.processes.take().into_iter().flatten() {
+            lock_services.extend(process.worker().map(|worker| Arc::downgrade(worker.lock_service())));
+            process.kill();
+        }
+        tokio::time::sleep(CLEANUP_TIME).await;
+        (outcome, Rc::downgrade(&world.net), lock_services)
+    });
+    Network::uninstall();
+    drop(tasks);
+    // A run allocates megabytes and a long test has 20,000 runs, so leaks add up.
+    assert!(net.upgrade().is_none(), "seed {seed}: the simulated network was not freed");
+    assert!(lock_services.iter().all(|one| one.upgrade().is_none()), "seed {seed}: a coordinator was not freed");
+    outcome
+}
+
+fn env_number(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+/// The number of runs unless `LOCKGATE_DAYS` is set.
+const DEFAULT_RUN_COUNT: u64 = 300;
+
+#[test]
+fn no_day_breaks_a_promise() {
+    if let Some(seed) = env_number("LOCKGATE_DAY") {
+        eprintln!("{:?}", run_seed(seed, true).0);
+        return;
+    }
+    let first = env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
+    let (_, coverage) = run_seeds(first, env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT));
+    let is_default_range = env_number("LOCKGATE_DAYS").is_none() && first == 0;
+    let missing = if is_default_range { coverage.missing() } else { Vec::new() };
+    assert!(missing.is_empty(), "required outcomes did not occur: {missing:#?}");
+}
+
+#[test]
+fn no_day_with_pipelines_breaks_a_promise() {
+    if env_number("LOCKGATE_DAY").is_some() {
+        return;
+    }
+    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(4);
+    let (counts, _) = run_seeds(FIRST_PIPELINE_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
+    assert!(counts.pipelined >= run_count, "too few pipelines were checked: {counts:?}");
+}
+
+/// Runs consecutive seeds on all cores, and panics if one fails.
+fn run_seeds(first: u64, run_count: u64) -> (RunStats, Coverage) {
+    let (next, last) = (AtomicU64::new(first), first + run_count);
+    let (failed, sum) = (Mutex::new(Vec::new()), Mutex::new((RunStats::default(), Coverage::default())));
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, std::num::NonZero::get) {
+            scope.spawn(|| {
+                while failed.lock().is_ok_and(|failed| failed.is_empty()) {
+                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    if seed >= last {
+                        return;
+                    }
+                    match std::panic::catch_unwind(|| run_seed(seed, false)) {
+                        Ok((counts, coverage)) => {
+                            let mut sum = sum.lock().expect("not poisoned");
+                            sum.0.merge(counts);
+                            sum.1.merge(coverage);
+                        }
+                        Err(_) => failed.lock().expect("not poisoned").push(seed),
+                    }
+                }
+            });
+        }
+    });
+    let failed = failed.into_inner().expect("not poisoned");
+    let (counts, coverage) = sum.into_inner().expect("not poisoned");
+    println!("{}{} days: {counts:?}", coverage.report(), last - first);
+    if let Some(seed) = failed.iter().min() {
+        panic!("seed {seed} failed; LOCKGATE_DAY={seed} cargo test --lib no_day -- --nocapture prints its trace");
+    }
+    (counts, coverage)
+}
+
+/// Fences follow the upstream's clock, regardless of the nodes' clocks.
+#[test]
+fn fences_increase_across_a_flush_despite_a_new_node_with_a_fast_clock() {
+    with_world(0, false, |world| async move {
+        let acquire = async |node_index: usize, skew_us: i64| {
+            world.start_node(node_index, format!("n{node_index}"), skew_us);
+            let mut conn =
+                world.processes.borrow()[node_index].as_ref().and_then(Process::connect).expect("the node is running");
+            conn.call(&["LOCK.ACQUIRE", "k", "ann"]).await
+        };
+        let first = acquire(0, 5_000_000).await;
+        world.net.with_server(|server| server.flush());
+        let (Some(Reply::Integer(first)), Some(Reply::Integer(then))) = (first, acquire(1, 0).await) else {
+            panic!("both are granted");
+        };
+        assert!(then > first, "{then} comes after {first}");
+    });
+}
+
+#[test]
+fn same_seed_reproduces_the_same_run() {
+    for seed in (0..10).chain(FIRST_PIPELINE_SEED + 1200..FIRST_PIPELINE_SEED + 1210) {
+        let (one, other) = (run_seed(seed, false), run_seed(seed, false));
+        assert_eq!(format!("{one:?}"), format!("{other:?}"), "seed {seed}");
+    }
+}

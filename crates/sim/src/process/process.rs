@@ -1,0 +1,143 @@
+//! One simulated Lockgate process: the real worker, sessions, lock engine and links, on a simulated network and clock.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::task::LocalSet;
+use tokio::time::Instant;
+
+use super::connection::Connection;
+use crate::redis::net;
+use lockgate_config::url::{Address, Endpoint};
+use lockgate_config::{Config, LiveConfig};
+use lockgate_core::domain::WallClock;
+use lockgate_proxy::accept::start_plain_session;
+use lockgate_proxy::worker::Worker;
+use lockgate_proxy::{build_shared_state, link_settings, lock_settings};
+use lockgate_upstream::connect::Connector;
+use lockgate_upstream::pipe::pipe;
+use lockgate_upstream::socket::Socket;
+use lockgate_upstream::topology::MasterSource;
+
+/// A simulated process, which runs until it is killed.
+pub struct Process {
+    tasks: RefCell<Option<Rc<LocalSet>>>,
+    worker: Rc<RefCell<Option<Rc<Worker>>>>,
+    interrupt: Rc<Notify>,
+    is_killed: Rc<Cell<bool>>,
+    /// The length of the requested pause.
+    pause_ms: Rc<Cell<u64>>,
+    skew_us: Arc<AtomicI64>,
+}
+
+impl Process {
+    /// Starts a process as node `node_index`, driven by a task in `world`. Its clock is offset by `skew_us`.
+    pub fn start(
+        world: &LocalSet,
+        node_index: net::NodeIndex,
+        config: Config,
+        origin_us: u64,
+        skew_us: i64,
+    ) -> Process {
+        let tasks = Rc::new(LocalSet::new());
+        let process = Process {
+            tasks: RefCell::new(Some(tasks.clone())),
+            worker: Rc::default(),
+            interrupt: Rc::default(),
+            is_killed: Rc::default(),
+            pause_ms: Rc::default(),
+            skew_us: Arc::new(AtomicI64::new(skew_us)),
+        };
+        let clock = clock(process.skew_us.clone(), origin_us);
+        let slot = process.worker.clone();
+        tasks.spawn_local(async move {
+            let mut locks = lock_settings(&config, &format!("node-{node_index}"));
+            locks.clock = clock;
+            let mut links = link_settings(&config);
+            links.connector = Connector::new(move |_| net::connect(node_index));
+            let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
+            let live = Arc::new(LiveConfig::new(config.clone()));
+            let worker =
+                Worker::new(build_shared_state(&config, live, MasterSource::Single(endpoint), locks, links, None));
+            tokio::task::spawn_local(worker.run_watch_link());
+            *slot.borrow_mut() = Some(worker);
+        });
+        let (interrupt, is_killed, pause) =
+            (process.interrupt.clone(), process.is_killed.clone(), process.pause_ms.clone());
+        world.spawn_local(async move {
+            let mut tasks = Some(tasks);
+            while let Some(running) = tasks.take() {
+                running.run_until(interrupt.notified()).await;
+                if is_killed.get() {
+                    break;
+                }
+                // None of the process's tasks run during the pause.
+                let ms = pause.take();
+                if ms > 0 {
+                    tokio::time::sleep(Duration::from_millis(ms)).await;
+                }
+                tasks = Some(running);
+            }
+        });
+        process
+    }
+
+    /// Opens a client connection; `None` if the process was killed.
+    pub fn connect(&self) -> Option<Connection> {
+        let (client_end, server_end) = pipe();
+        let slot = self.worker.clone();
+        self.tasks.borrow().as_ref()?.spawn_local(async move {
+            let worker = slot.borrow().clone();
+            if let Some(worker) = worker {
+                start_plain_session(&worker, Socket::Pipe(server_end));
+            }
+        });
+        Some(Connection::new(client_end))
+    }
+
+    /// Pauses the process for `ms`, like SIGSTOP followed by SIGCONT.
+    pub fn pause(&self, ms: u64) {
+        self.pause_ms.set(ms);
+        self.interrupt.notify_one();
+    }
+
+    /// Makes the process's wall clock jump by `us`.
+    pub fn step_clock(&self, us: i64) {
+        self.skew_us.fetch_add(us, Ordering::Relaxed);
+    }
+
+    /// Shuts down as on SIGTERM: answers the waiters, releases undelivered grants and notifies the other nodes.
+    pub async fn shut_down(&self) {
+        let Some(worker) = self.worker() else { return };
+        let lock_service = worker.lock_service();
+        lock_service.shut_down();
+        let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
+        lock_service.announce_shutdown();
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+
+    /// Stops the process immediately, like `kill -9`.
+    pub fn kill(&self) {
+        self.is_killed.set(true);
+        self.tasks.take();
+        self.worker.take();
+        self.interrupt.notify_one();
+    }
+
+    /// The process's worker, so that tests can inspect its state.
+    pub fn worker(&self) -> Option<Rc<Worker>> {
+        self.worker.borrow().clone()
+    }
+}
+
+fn clock(skew_us: Arc<AtomicI64>, origin_us: u64) -> WallClock {
+    let origin = Instant::now();
+    WallClock::new(move || {
+        let us = origin_us + u64::try_from(origin.elapsed().as_micros()).unwrap_or(u64::MAX);
+        us.saturating_add_signed(skew_us.load(Ordering::Relaxed))
+    })
+}

@@ -1,0 +1,687 @@
+//! A model of one Redis server. Commands run instantly and atomically, one at a time.
+//!
+//! The caller sets the time before each operation. Expired keys are removed before each command and by [`Server::remove_expired`]. Time
+//! does not advance during a script.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use super::data::{Database, StoredValue};
+use super::lua;
+use super::reply::Reply;
+use lockgate_core::domain::{Db, Resp};
+use lockgate_resp::protocol::args::args;
+use lockgate_resp::protocol::frame;
+use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
+
+/// Why a key changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeCause {
+    /// A command or script of the client with this ID.
+    Client(u64),
+    Expiry,
+    /// A flush, restart or failover.
+    DataLoss,
+}
+
+/// A change to a key that held a string before or holds one afterwards.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// Unix time in µs.
+    pub at_us: u64,
+    pub db: Db,
+    pub key: Vec<u8>,
+    pub before: Option<Vec<u8>>,
+    pub after: Option<Vec<u8>>,
+    /// The new expiry in Unix ms; `None` if there is none.
+    pub expires_at_ms: Option<u64>,
+    pub cause: ChangeCause,
+    /// The encoded command that caused the change; empty if there was none.
+    pub request: Vec<u8>,
+}
+
+/// A command's name and arguments.
+type CommandArgs = Vec<Vec<u8>>;
+
+#[derive(Debug, Default)]
+struct Client {
+    db: Db,
+    resp: Resp,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    is_tracking: bool,
+    has_read_replication_info: bool,
+    channels: BTreeSet<Vec<u8>>,
+    /// The commands queued since MULTI; `None` outside a transaction.
+    queued: Option<Vec<CommandArgs>>,
+    watched: BTreeSet<(Db, Vec<u8>)>,
+    is_dirty: bool,
+}
+
+/// A copy of the server's data, as a replica would have it.
+#[derive(Debug, Clone, Default)]
+pub struct Snapshot(BTreeMap<Db, Database>);
+
+/// A simulated Redis server.
+#[derive(Debug, Default)]
+pub struct Server {
+    now_us: u64,
+    databases: BTreeMap<Db, Database>,
+    scripts: HashMap<String, Vec<u8>>,
+    clients: BTreeMap<u64, Client>,
+    last_client_id: u64,
+    /// For each key, the tracking clients that get an invalidation when it changes.
+    tracked: BTreeMap<Vec<u8>, BTreeSet<u64>>,
+    changes: Vec<Change>,
+    /// The number of restarts and failovers. It determines the run ID and replication ID.
+    restart_count: u64,
+    is_in_script: bool,
+    /// The encoded command that is being executed.
+    request: Vec<u8>,
+    /// The number of replicas, all of which acknowledge writes immediately.
+    pub replicas: i64,
+    /// Print every command and reply.
+    pub is_tracing: bool,
+}
+
+/// The error for a nested `EVAL`.
+const NOT_ALLOWED_IN_SCRIPT: &str = "ERR This Redis command is not allowed from script";
+
+const LIMITS: RequestLimits = RequestLimits { args_max: 1 << 20, bulk_max: 512 << 20, unauthenticated: false };
+
+impl Server {
+    /// Advances the server's clock to `now_us` (Unix µs). The clock never goes backwards.
+    pub fn set_time(&mut self, now_us: u64) {
+        self.now_us = self.now_us.max(now_us);
+    }
+
+    /// Adds a connection and returns its client ID.
+    pub fn connect(&mut self) -> u64 {
+        self.last_client_id += 1;
+        self.clients.insert(self.last_client_id, Client::default());
+        self.last_client_id
+    }
+
+    pub fn disconnect(&mut self, client: u64) {
+        self.clients.remove(&client);
+        for clients in self.tracked.values_mut() {
+            clients.remove(&client);
+        }
+    }
+
+    pub fn has_client(&self, client: u64) -> bool {
+        self.clients.contains_key(&client)
+    }
+
+    /// Takes the replies and pushes buffered for a client.
+    pub fn take_output(&mut self, client: u64) -> Vec<u8> {
+        self.clients.get_mut(&client).map(|client| std::mem::take(&mut client.output)).unwrap_or_default()
+    }
+
+    pub fn has_output(&self, client: u64) -> bool {
+        self.clients.get(&client).is_some_and(|client| !client.output.is_empty())
+    }
+
+    /// Takes the changes recorded since the last call.
+    pub fn take_changes(&mut self) -> Vec<Change> {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// The keys of all databases.
+    pub fn keys(&self) -> Vec<(Db, Vec<u8>)> {
+        let all = self.databases.iter().flat_map(|(db, data)| data.key_names().map(|name| (*db, name.clone())));
+        all.collect()
+    }
+
+    pub fn remove_expired(&mut self) {
+        let now_ms = self.now_us / 1000;
+        let expired: Vec<_> = self.databases.iter().map(|(db, data)| (*db, data.expired_keys(now_ms))).collect();
+        for (db, keys) in expired {
+            for key in keys {
+                let before = self.databases.get_mut(&db).and_then(|data| data.remove(&key));
+                self.on_key_changed(db, &key, before, ChangeCause::Expiry);
+            }
+        }
+    }
+
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot(self.databases.clone())
+    }
+
+    /// Whether any key expires between these two Unix times in ms.
+    pub fn has_expiry_between(&self, from_ms: u64, to_ms: u64) -> bool {
+        self.databases.values().any(|data| data.expired_keys(from_ms).len() != data.expired_keys(to_ms).len())
+    }
+
+    /// Simulates a restart or failover to a server with this data. Connections, scripts and tracking state are lost, and the run ID and
+    /// replication ID change.
+    pub fn replace_with(&mut self, snapshot: Snapshot) {
+        let before = std::mem::replace(&mut self.databases, snapshot.0);
+        self.clients.clear();
+        self.scripts.clear();
+        self.tracked.clear();
+        self.restart_count += 1;
+        let mut names: BTreeSet<(Db, Vec<u8>)> = BTreeSet::new();
+        for data in [&before, &self.databases] {
+            names.extend(data.iter().flat_map(|(db, data)| data.key_names().map(|name| (*db, name.clone()))));
+        }
+        for (db, key) in names {
+            let old_value = before.get(&db).and_then(|data| data.get(&key)).cloned();
+            self.record_change(db, &key, old_value, ChangeCause::DataLoss);
+        }
+    }
+
+    /// Whether `client` is connected and has never sent `INFO replication`.
+    pub fn has_not_identified_master(&self, client: u64) -> bool {
+        self.clients.get(&client).is_some_and(|client| !client.has_read_replication_info)
+    }
+
+    /// Empties the script cache, like `SCRIPT FLUSH`.
+    pub fn flush_scripts(&mut self) {
+        self.scripts.clear();
+    }
+
+    /// Removes all keys, like `FLUSHALL`.
+    pub fn flush(&mut self) {
+        let before = std::mem::take(&mut self.databases);
+        for (db, data) in before {
+            for name in data.key_names() {
+                self.invalidate(db, name);
+                self.record_change(db, name, data.get(name).cloned(), ChangeCause::DataLoss);
+            }
+        }
+        self.tracked.clear();
+        for client in self.clients.values_mut().filter(|client| client.is_tracking) {
+            frame::push(Resp::V3, 2, &mut client.output);
+            frame::bulk("invalidate", &mut client.output);
+            frame::null(Resp::V3, &mut client.output);
+        }
+    }
+
+    /// Buffers bytes from a client and executes each complete command. Returns `false` if the connection must be closed.
+    pub fn receive(&mut self, client: u64, bytes: &[u8]) -> bool {
+        let Some(state) = self.clients.get_mut(&client) else { return false };
+        state.input.extend_from_slice(bytes);
+        loop {
+            let Some(state) = self.clients.get_mut(&client) else { return false };
+            let frame = match RequestScanner::new().advance(&state.input, &LIMITS) {
+                Ok(Some(frame)) => frame,
+                Ok(None) => return true,
+                Err(_) => return false,
+            };
+            let request: Vec<u8> = state.input.drain(..frame.len).collect();
+            let words: Vec<&[u8]> = args(&request).collect();
+            self.remove_expired();
+            self.request.clone_from(&request);
+            let reply = self.dispatch(client, &words);
+            self.request.clear();
+            if self.is_tracing {
+                let words: Vec<String> = words.iter().map(|arg| arg.escape_ascii().to_string()).collect();
+                eprintln!("{:>10}   {client} asks {} => {reply:?}", self.now_us % 1_000_000_000, words.join(" "));
+            }
+            let Some(state) = self.clients.get_mut(&client) else { return false };
+            if let Some(reply) = reply {
+                reply.encode(state.resp, &mut state.output);
+            }
+        }
+    }
+
+    /// Executes one command of a client. Returns `None` if the reply has already been written.
+    fn dispatch(&mut self, client: u64, args: &[&[u8]]) -> Option<Reply> {
+        let name = args.first()?.to_ascii_uppercase();
+        let state = self.clients.get_mut(&client)?;
+        if let Some(queued) = &mut state.queued
+            && !matches!(name.as_slice(), b"EXEC" | b"DISCARD" | b"MULTI" | b"WATCH" | b"RESET")
+        {
+            queued.push(args.iter().map(|arg| arg.to_vec()).collect());
+            return Some(Reply::Simple("QUEUED".into()));
+        }
+        Some(match (name.as_slice(), &args[1..]) {
+            (b"HELLO", version) => {
+                if version.first() == Some(&&b"3"[..]) {
+                    state.resp = Resp::V3;
+                }
+                Reply::Map(vec![Reply::Bulk(b"server".to_vec()), Reply::Bulk(b"redis".to_vec())])
+            }
+            (b"AUTH", _) => Reply::ok(),
+            (b"RESET", []) => self.reset_client(client)?,
+            (b"SELECT", [db]) => match parse_integer(db) {
+                Some(db) if (0..16).contains(&db) => {
+                    state.db = db as Db;
+                    Reply::ok()
+                }
+                _ => Reply::Error("ERR DB index is out of range".into()),
+            },
+            (b"CLIENT", [arg, rest @ ..]) => return self.client_command(client, arg, rest),
+            (b"SUBSCRIBE", channels) => {
+                for channel in channels {
+                    state.channels.insert(channel.to_vec());
+                    frame::push(state.resp, 3, &mut state.output);
+                    frame::bulk("subscribe", &mut state.output);
+                    frame::bulk(channel, &mut state.output);
+                    frame::integer(state.channels.len() as i64, &mut state.output);
+                }
+                return None;
+            }
+            (b"MULTI", []) => {
+                state.queued = Some(Vec::new());
+                Reply::ok()
+            }
+            (b"DISCARD", []) => {
+                self.take_transaction(client);
+                Reply::ok()
+            }
+            (b"WATCH", keys) => {
+                let db = state.db;
+                state.watched.extend(keys.iter().map(|key| (db, key.to_vec())));
+                Reply::ok()
+            }
+            (b"UNWATCH", []) => {
+                state.watched.clear();
+                state.is_dirty = false;
+                Reply::ok()
+            }
+            (b"EXEC", []) => self.exec_transaction(client)?,
+            _ => self.execute(client, args),
+        })
+    }
+
+    fn reset_client(&mut self, client: u64) -> Option<Reply> {
+        let state = self.clients.get_mut(&client)?;
+        let (input, output) = (std::mem::take(&mut state.input), std::mem::take(&mut state.output));
+        *state = Client { input, output, ..Client::default() };
+        self.tracked.values_mut().for_each(|clients| _ = clients.remove(&client));
+        Some(Reply::Simple("RESET".into()))
+    }
+
+    fn exec_transaction(&mut self, client: u64) -> Option<Reply> {
+        let (is_dirty, queued) = self.take_transaction(client)?;
+        Some(match queued {
+            None => Reply::Error("ERR EXEC without MULTI".into()),
+            Some(_) if is_dirty => Reply::Nil,
+            Some(queued) => {
+                let run = |args: CommandArgs| {
+                    let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+                    self.execute(client, &args)
+                };
+                Reply::Array(queued.into_iter().map(run).collect())
+            }
+        })
+    }
+
+    fn take_transaction(&mut self, client: u64) -> Option<(bool, Option<Vec<CommandArgs>>)> {
+        let state = self.clients.get_mut(&client)?;
+        state.watched.clear();
+        Some((std::mem::take(&mut state.is_dirty), state.queued.take()))
+    }
+
+    fn client_command(&mut self, client: u64, arg: &[u8], rest: &[&[u8]]) -> Option<Reply> {
+        Some(match (arg.to_ascii_uppercase().as_slice(), rest) {
+            (b"ID", _) => Reply::Integer(client as i64),
+            (b"TRACKING", [on, ..]) => {
+                self.clients.get_mut(&client)?.is_tracking = on.eq_ignore_ascii_case(b"ON");
+                Reply::ok()
+            }
+            (b"KILL", [by, id, ..]) if by.eq_ignore_ascii_case(b"ID") => {
+                let id = parse_integer(id).unwrap_or(0) as u64;
+                let existed = self.clients.contains_key(&id);
+                if existed {
+                    self.disconnect(id);
+                }
+                Reply::Integer(i64::from(existed))
+            }
+            (b"SETNAME" | b"SETINFO" | b"REPLY" | b"NO-EVICT" | b"NO-TOUCH", _) => Reply::ok(),
+            _ => Reply::Error("ERR unknown subcommand".into()),
+        })
+    }
+
+    /// Executes a data command, sent by a client or by its script.
+    fn execute(&mut self, client: u64, args: &[&[u8]]) -> Reply {
+        self.data_command(client, args).unwrap_or_else(|error| error)
+    }
+
+    fn data_command(&mut self, client: u64, words: &[&[u8]]) -> Result<Reply, Reply> {
+        let name = words[0].to_ascii_uppercase();
+        let now_us = self.now_us;
+        Ok(match (name.as_slice(), &words[1..]) {
+            (b"PING", []) => Reply::Simple("PONG".into()),
+            (b"PING" | b"ECHO", [text]) => Reply::Bulk(text.to_vec()),
+            (b"TIME", []) => {
+                let part = |part: u64| Reply::Bulk(part.to_string().into_bytes());
+                Reply::Array(vec![part(now_us / 1_000_000), part(now_us % 1_000_000)])
+            }
+            (b"INFO", [section]) => {
+                if let Some(client) = self.clients.get_mut(&client).filter(|_| section == b"replication") {
+                    client.has_read_replication_info = true;
+                }
+                Reply::Text(self.info(section))
+            }
+            (b"FLUSHALL", _) => {
+                self.flush();
+                Reply::ok()
+            }
+            (b"WAIT", [_, _]) if !self.is_in_script => Reply::Integer(self.replicas),
+            (b"PUBLISH", [channel, payload]) => Reply::Integer(self.publish(channel, payload)),
+            (b"EVAL", [text, rest @ ..]) if !self.is_in_script => {
+                let digest = sha1_smol::Sha1::from(text).digest().to_string();
+                self.scripts.insert(digest.clone(), text.to_vec());
+                self.run_script(client, &digest, rest)?
+            }
+            (b"EVALSHA", [digest, rest @ ..]) if !self.is_in_script => {
+                let digest = String::from_utf8_lossy(digest).to_ascii_lowercase();
+                self.run_script(client, &digest, rest)?
+            }
+            (b"EVAL" | b"EVALSHA", _) => return Err(Reply::Error(NOT_ALLOWED_IN_SCRIPT.into())),
+            (b"HGET" | b"HGETALL" | b"HSET" | b"HDEL", args) => return self.hash_command(client, &name, args),
+            (b"GET" | b"GETRANGE" | b"EXISTS" | b"PTTL" | b"TYPE" | b"SCAN", args) => {
+                return self.read_command(client, &name, args);
+            }
+            (_, args) => return self.write_command(client, &name, args),
+        })
+    }
+
+    fn db_of(&self, client: u64) -> Db {
+        self.clients.get(&client).map_or(0, |client| client.db)
+    }
+
+    fn read_command(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<Reply, Reply> {
+        let (now_us, db) = (self.now_us, self.db_of(client));
+        let data = self.databases.entry(db).or_default();
+        Ok(match (name, args) {
+            (b"GET", [key]) => {
+                let reply = Reply::bulk_or_nil(data.get_string(key)?);
+                self.track_read(client, key);
+                reply
+            }
+            (b"GETRANGE", [key, _, end]) => {
+                let text = data.get_string(key)?.unwrap_or_default();
+                let end = parse_integer(end).and_then(|end| usize::try_from(end).ok()).unwrap_or(usize::MAX - 1);
+                Reply::Bulk(text[..text.len().min(end.saturating_add(1))].to_vec())
+            }
+            (b"EXISTS", keys) => Reply::Integer(keys.iter().filter(|key| data.get(key).is_some()).count() as i64),
+            (b"PTTL", [key]) => {
+                let reply = match data.expires_at_ms(key) {
+                    None => -2,
+                    Some(None) => -1,
+                    Some(Some(until)) => until.saturating_sub(now_us / 1000) as i64,
+                };
+                self.track_read(client, key);
+                Reply::Integer(reply)
+            }
+            (b"TYPE", [key]) => Reply::Simple(
+                match data.get(key) {
+                    None => "none",
+                    Some(StoredValue::Text(_)) => "string",
+                    Some(StoredValue::Hash(_)) => "hash",
+                }
+                .into(),
+            ),
+            (b"SCAN", [cursor, options @ ..]) => scan(data, parse_integer(cursor).unwrap_or(0).unsigned_abs(), options),
+            _ => return Err(unknown_command(name)),
+        })
+    }
+
+    fn write_command(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<Reply, Reply> {
+        let (now_us, cause, db) = (self.now_us, ChangeCause::Client(client), self.db_of(client));
+        let data = self.databases.entry(db).or_default();
+        Ok(match (name, args) {
+            (b"SET", [key, value, options @ ..]) => return self.set(client, db, key, value, options),
+            (b"SETNX", [key, value]) => {
+                let set = self.set(client, db, key, value, &[b"NX"])?;
+                Reply::Integer(i64::from(set == Reply::ok()))
+            }
+            (b"DEL" | b"UNLINK", keys) => {
+                let mut removed = 0;
+                for key in keys {
+                    let before = self.databases.get_mut(&db).and_then(|data| data.remove(key));
+                    removed += i64::from(before.is_some());
+                    if before.is_some() {
+                        self.on_key_changed(db, key, before, cause);
+                    }
+                }
+                Reply::Integer(removed)
+            }
+            (b"INCR", [key]) => {
+                let before = match data.get_string(key)? {
+                    None => 0,
+                    Some(text) => parse_integer(text)
+                        .ok_or_else(|| Reply::Error("ERR value is not an integer or out of range".into()))?,
+                };
+                let expires_at_ms = data.expires_at_ms(key).flatten();
+                data.set(key, (before + 1).to_string().as_bytes(), expires_at_ms);
+                self.invalidate(db, key);
+                Reply::Integer(before + 1)
+            }
+            (b"APPEND", [key, text]) => {
+                let (whole, expires_at_ms) =
+                    ([data.get_string(key)?.unwrap_or_default(), text].concat(), data.expires_at_ms(key).flatten());
+                data.set(key, &whole, expires_at_ms);
+                self.invalidate(db, key);
+                Reply::Integer(whole.len() as i64)
+            }
+            (b"PEXPIRE", [key, ms]) => {
+                let until = now_us / 1000 + parse_integer(ms).unwrap_or(0).max(0) as u64;
+                let before = data.get(key).cloned();
+                let exists = data.set_expiry(key, Some(until));
+                if exists {
+                    self.on_key_changed(db, key, before, cause);
+                }
+                Reply::Integer(i64::from(exists))
+            }
+            (b"PERSIST", [key]) => {
+                let had_expiry = data.expires_at_ms(key).flatten().is_some();
+                data.set_expiry(key, None);
+                self.invalidate(db, key);
+                Reply::Integer(i64::from(had_expiry))
+            }
+            _ => return Err(unknown_command(name)),
+        })
+    }
+
+    fn hash_command(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<Reply, Reply> {
+        let db = self.db_of(client);
+        let data = self.databases.entry(db).or_default();
+        Ok(match (name, args) {
+            (b"HGET", [key, field]) => {
+                let fields = data.get_hash(key)?;
+                let value = fields.iter().find(|(name, _)| name == field).map(|(_, value)| value.as_slice());
+                let reply = Reply::bulk_or_nil(value);
+                self.track_read(client, key);
+                reply
+            }
+            (b"HGETALL", [key]) => {
+                let fields = data.get_hash(key)?.iter();
+                let reply = Reply::Map(
+                    fields.flat_map(|(name, value)| [Reply::Bulk(name.clone()), Reply::Bulk(value.clone())]).collect(),
+                );
+                self.track_read(client, key);
+                reply
+            }
+            (b"HSET", [key, pairs @ ..]) if !pairs.is_empty() && pairs.len() % 2 == 0 => {
+                let mut new = 0;
+                for pair in pairs.chunks(2) {
+                    new += data.set_field(key, pair[0], pair[1])?;
+                }
+                self.invalidate(db, key);
+                Reply::Integer(new)
+            }
+            (b"HDEL", [key, fields @ ..]) => {
+                let mut removed = 0;
+                for field in fields {
+                    removed += data.remove_field(key, field)?;
+                }
+                if removed > 0 {
+                    self.invalidate(db, key);
+                }
+                Reply::Integer(removed)
+            }
+            _ => return Err(unknown_command(name)),
+        })
+    }
+
+    fn set(&mut self, client: u64, db: Db, key: &[u8], value: &[u8], options: &[&[u8]]) -> Result<Reply, Reply> {
+        let syntax = || Reply::Error("ERR syntax error".into());
+        let (now_ms, data) = (self.now_us / 1000, self.databases.entry(db).or_default());
+        let (mut expires_at_ms, mut is_nx, mut is_xx, mut is_get) = (None, false, false, false);
+        let mut options = options.iter();
+        while let Some(option) = options.next() {
+            let mut time =
+                || options.next().and_then(|time| parse_integer(time)).map(|time| time as u64).ok_or_else(syntax);
+            match option.to_ascii_uppercase().as_slice() {
+                b"NX" => is_nx = true,
+                b"XX" => is_xx = true,
+                b"GET" => is_get = true,
+                b"KEEPTTL" => expires_at_ms = data.expires_at_ms(key).flatten(),
+                b"PX" => expires_at_ms = Some(now_ms + time()?),
+                b"EX" => expires_at_ms = Some(now_ms + time()? * 1000),
+                b"PXAT" => expires_at_ms = Some(time()?),
+                b"EXAT" => expires_at_ms = Some(time()? * 1000),
+                _ => return Err(syntax()),
+            }
+        }
+        let before = data.get(key).cloned();
+        let old = match is_get {
+            true => Reply::bulk_or_nil(data.get_string(key)?),
+            false => Reply::ok(),
+        };
+        if (is_nx && before.is_some()) || (is_xx && before.is_none()) {
+            return Ok(if is_get { old } else { Reply::Nil });
+        }
+        if expires_at_ms.is_some_and(|until| until < now_ms) {
+            data.remove(key);
+        } else {
+            data.set(key, value, expires_at_ms);
+        }
+        self.on_key_changed(db, key, before, ChangeCause::Client(client));
+        Ok(old)
+    }
+
+    fn run_script(&mut self, client: u64, digest: &str, rest: &[&[u8]]) -> Result<Reply, Reply> {
+        let [count, rest @ ..] = rest else { return Err(Reply::Error("ERR wrong number of arguments".into())) };
+        let count = parse_integer(count).and_then(|count| usize::try_from(count).ok()).unwrap_or(usize::MAX);
+        let Some((keys, args)) = rest.split_at_checked(count) else {
+            return Err(Reply::Error("ERR Number of keys can't be greater than number of args".into()));
+        };
+        let Some(text) = self.scripts.get(digest).cloned() else {
+            return Err(Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into()));
+        };
+        self.is_in_script = true;
+        let reply = lua::run(digest, &text, (keys, args), &mut |words| self.execute(client, words));
+        self.is_in_script = false;
+        Ok(reply)
+    }
+
+    fn publish(&mut self, channel: &[u8], payload: &[u8]) -> i64 {
+        let mut receivers = 0;
+        for client in self.clients.values_mut().filter(|client| client.channels.contains(channel)) {
+            receivers += 1;
+            // A publisher that is also subscribed gets the message before the reply to its current command.
+            frame::push(client.resp, 3, &mut client.output);
+            frame::bulk("message", &mut client.output);
+            frame::bulk(channel, &mut client.output);
+            frame::bulk(payload, &mut client.output);
+        }
+        receivers
+    }
+
+    fn info(&self, section: &[u8]) -> String {
+        match section.to_ascii_lowercase().as_slice() {
+            b"server" => format!(
+                "# Server\r\nredis_version:7.0.15\r\nrun_id:{:040x}\r\nserver_time_usec:{}\r\n",
+                self.restart_count + 1,
+                self.now_us
+            ),
+            b"replication" => {
+                format!("# Replication\r\nrole:master\r\nmaster_replid:{:040x}\r\n", self.restart_count + 1)
+            }
+            b"keyspace" => {
+                let dbs = self.databases.iter().filter(|(_, data)| !data.is_empty());
+                let lines = dbs.map(|(db, data)| format!("db{db}:keys={},expires=0,avg_ttl=0\r\n", data.len()));
+                format!("# Keyspace\r\n{}", lines.collect::<String>())
+            }
+            _ => String::new(),
+        }
+    }
+
+    /// Records a read for `CLIENT TRACKING`. Reads inside scripts are not tracked.
+    fn track_read(&mut self, client: u64, key: &[u8]) {
+        if !self.is_in_script && self.clients.get(&client).is_some_and(|client| client.is_tracking) {
+            self.tracked.entry(key.to_vec()).or_default().insert(client);
+        }
+    }
+
+    fn on_key_changed(&mut self, db: Db, key: &[u8], before: Option<StoredValue>, cause: ChangeCause) {
+        self.invalidate(db, key);
+        self.record_change(db, key, before, cause);
+    }
+
+    /// Sends invalidations to the clients that track the key, and aborts the transactions that watch it.
+    fn invalidate(&mut self, db: Db, key: &[u8]) {
+        for client in self.clients.values_mut().filter(|client| !client.watched.is_empty()) {
+            client.is_dirty |= client.watched.contains(&(db, key.to_vec()));
+        }
+        for client in self.tracked.remove(key).unwrap_or_default() {
+            let Some(client) = self.clients.get_mut(&client) else { continue };
+            frame::push(Resp::V3, 2, &mut client.output);
+            frame::bulk("invalidate", &mut client.output);
+            frame::array(1, &mut client.output);
+            frame::bulk(key, &mut client.output);
+        }
+    }
+
+    fn record_change(&mut self, db: Db, key: &[u8], before: Option<StoredValue>, cause: ChangeCause) {
+        let text = |datum: Option<&StoredValue>| match datum {
+            Some(StoredValue::Text(text)) => Some(text.clone()),
+            _ => None,
+        };
+        let (before, after) = (text(before.as_ref()), text(self.databases.get(&db).and_then(|data| data.get(key))));
+        if before.is_some() || after.is_some() {
+            self.changes.push(Change {
+                at_us: self.now_us,
+                db,
+                key: key.to_vec(),
+                before,
+                after,
+                expires_at_ms: self.databases.get(&db).and_then(|data| data.expires_at_ms(key)).flatten(),
+                cause,
+                request: self.request.clone(),
+            });
+        }
+    }
+}
+
+fn parse_integer(text: &[u8]) -> Option<i64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// Implements `SCAN` in hash order, so a key that exists throughout the scan is returned even if other keys are added or removed.
+fn scan(data: &Database, cursor: u64, options: &[&[u8]]) -> Reply {
+    let option = |name: &[u8]| {
+        let at = options.iter().position(|arg| arg.eq_ignore_ascii_case(name))?;
+        options.get(at + 1)
+    };
+    let prefix = option(b"MATCH").map(|glob| glob.strip_suffix(b"*").unwrap_or(glob));
+    let is_of_type = |name: &[u8]| match (option(b"TYPE"), data.get(name)) {
+        (Some(kind), Some(StoredValue::Hash(_))) => kind.eq_ignore_ascii_case(b"hash"),
+        (Some(kind), Some(StoredValue::Text(_))) => kind.eq_ignore_ascii_case(b"string"),
+        _ => true,
+    };
+    let count = option(b"COUNT").and_then(|count| usize::try_from(parse_integer(count)?).ok()).unwrap_or(10);
+    let position = |name: &Vec<u8>| {
+        let mut hasher = DefaultHasher::new();
+        name.hash(&mut hasher);
+        (hasher.finish() >> 32) + 1
+    };
+    let mut names: Vec<(u64, &Vec<u8>)> = data.key_names().map(|name| (position(name), name)).collect();
+    names.retain(|(position, _)| *position >= cursor);
+    names.sort_unstable();
+    let next = names.get(count).map_or(0, |(position, _)| *position);
+    let page = names.into_iter().filter(|(position, _)| next == 0 || *position < next).map(|(_, name)| name);
+    let page = page.filter(|name| prefix.is_none_or(|prefix| name.starts_with(prefix)) && is_of_type(name));
+    let page = page.map(|name| Reply::Bulk(name.clone())).collect();
+    Reply::Array(vec![Reply::Bulk(next.to_string().into_bytes()), Reply::Array(page)])
+}
+
+fn unknown_command(name: &[u8]) -> Reply {
+    Reply::Error(format!("ERR unknown command '{}', with args beginning with: ", String::from_utf8_lossy(name)))
+}

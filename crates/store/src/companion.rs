@@ -1,0 +1,145 @@
+//! Names of the companion keys that Lockgate stores next to locks. They all start with `lockgate:`.
+
+use std::borrow::Cow;
+
+use lockgate_core::domain::LockKey;
+use lockgate_core::testing::injected_bug;
+use lockgate_upstream::cluster::slot::Slot;
+
+/// Keys under this prefix are reserved and cannot be locks.
+pub const RESERVED_PREFIX: &[u8] = b"lockgate:";
+
+/// The key of the fence counter outside a cluster.
+pub const FENCE_COUNTER_KEY: &[u8] = b"lockgate:fence";
+
+/// The prefix of the keys that hold waiter registrations.
+pub const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
+
+/// The key of the leader lease, in the database of the upstream URL.
+pub const LEADER_KEY: &[u8] = b"lockgate:leader";
+
+/// The naming scheme for companion keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum KeyLayout {
+    /// Outside a cluster: one fence counter serves all locks of a database.
+    #[default]
+    Plain,
+    /// In a cluster: a hash tag puts each companion key in its lock's slot, even if the lock's name contains braces.
+    BySlot,
+}
+
+impl KeyLayout {
+    /// Returns the name of the fence counter for `key`.
+    pub fn fence_counter_key(self, key: &LockKey) -> Cow<'static, [u8]> {
+        match self {
+            KeyLayout::Plain => Cow::Borrowed(FENCE_COUNTER_KEY),
+            KeyLayout::BySlot => {
+                let tag = Slot::for_key(&key.name).tag();
+                Cow::Owned([FENCE_COUNTER_KEY, b":{", tag.as_bytes(), b"}"].concat())
+            }
+        }
+    }
+
+    /// Returns the name of the hash in which each node registers its best waiter for `key`. The hash exists only while there are waiters.
+    pub fn queue_key(self, key: &LockKey) -> Vec<u8> {
+        match self {
+            KeyLayout::Plain => queue_key(key),
+            KeyLayout::BySlot => {
+                let tag = Slot::for_key(&key.name).tag();
+                let tag: &[u8] = if injected_bug("tag-queue-with-lock-name") { &key.name[..] } else { tag.as_bytes() };
+                [QUEUE_PREFIX, b"{", tag, b"}:", &key.name].concat()
+            }
+        }
+    }
+
+    /// Returns the name of the lock that a queue key belongs to.
+    pub fn lock_name_of_queue(self, queue_key: &[u8]) -> Option<&[u8]> {
+        let rest = queue_key.strip_prefix(QUEUE_PREFIX)?;
+        match self {
+            KeyLayout::Plain => Some(rest),
+            KeyLayout::BySlot => {
+                let rest = rest.strip_prefix(b"{")?;
+                let end = memchr::memchr(b'}', rest)?;
+                rest[end + 1..].strip_prefix(b":")
+            }
+        }
+    }
+}
+
+/// The fence counters on each master of a quorum. Calls on different keys reach the masters in different orders, and a fence that arrives
+/// after a higher one on the same counter costs a second round trip. More counters make that rarer.
+const QUORUM_COUNTER_KEYS: [&[u8]; 16] = [
+    b"lockgate:fence:0",
+    b"lockgate:fence:1",
+    b"lockgate:fence:2",
+    b"lockgate:fence:3",
+    b"lockgate:fence:4",
+    b"lockgate:fence:5",
+    b"lockgate:fence:6",
+    b"lockgate:fence:7",
+    b"lockgate:fence:8",
+    b"lockgate:fence:9",
+    b"lockgate:fence:10",
+    b"lockgate:fence:11",
+    b"lockgate:fence:12",
+    b"lockgate:fence:13",
+    b"lockgate:fence:14",
+    b"lockgate:fence:15",
+];
+
+/// Returns a key in the slot of `key` that is never created, for writes that must have no effect.
+pub fn absent_key(key: &[u8]) -> Vec<u8> {
+    [b"lockgate:absent:{", Slot::for_key(key).tag().as_bytes(), b"}"].concat()
+}
+
+/// Returns the key with which a quorum master marks that the fence in `key` did not exceed its counter. The marker ends with the lock.
+pub fn low_fence_key(key: &LockKey) -> Vec<u8> {
+    [b"lockgate:low:", &key.name[..]].concat()
+}
+
+/// Returns the fence counter for `key` on the masters of a quorum. The mapping must be the same on every node and in every version.
+pub fn quorum_counter_key(key: &LockKey) -> &'static [u8] {
+    let hash = key.name.iter().fold(0x811C_9DC5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+    QUORUM_COUNTER_KEYS[(hash >> 16) as usize % QUORUM_COUNTER_KEYS.len()]
+}
+
+/// The key in which a quorum master records its run ID and restart guard, in each database with locks.
+pub const RUN_RECORD_KEY: &[u8] = b"lockgate:life";
+
+/// Shorthand for [`KeyLayout::queue_key`] outside a cluster.
+pub fn queue_key(key: &LockKey) -> Vec<u8> {
+    [QUEUE_PREFIX, &*key.name].concat()
+}
+
+/// Whether `name` has the prefix that is reserved for companion keys.
+pub fn is_reserved(name: &[u8]) -> bool {
+    name.starts_with(RESERVED_PREFIX) && !injected_bug("allow-reserved-lock-names")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn without_slots_names_are_short_and_one_counter_serves_all() {
+        let key = LockKey::new(0, b"{a}b");
+        assert_eq!(KeyLayout::Plain.queue_key(&key), b"lockgate:q:{a}b");
+        assert_eq!(KeyLayout::Plain.lock_name_of_queue(b"lockgate:q:{a}b"), Some(&b"{a}b"[..]));
+        assert_eq!(&*KeyLayout::Plain.fence_counter_key(&key), b"lockgate:fence");
+    }
+
+    proptest! {
+        #[test]
+        fn companion_keys_share_the_slot_of_their_lock(
+            name in proptest::collection::vec(prop_oneof![Just(b'{'), Just(b'}'), Just(b':'), any::<u8>()], 0..12),
+        ) {
+            let key = LockKey::new(0, &name);
+            let slot = Slot::for_key(&name);
+            let queue_key = KeyLayout::BySlot.queue_key(&key);
+            prop_assert_eq!(Slot::for_key(&queue_key), slot);
+            prop_assert_eq!(Slot::for_key(&KeyLayout::BySlot.fence_counter_key(&key)), slot);
+            prop_assert_eq!(KeyLayout::BySlot.lock_name_of_queue(&queue_key), Some(&name[..]));
+        }
+    }
+}

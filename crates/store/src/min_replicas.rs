@@ -1,0 +1,199 @@
+//! Makes scripts obey `min-replicas-to-write` on Redis 6.2, which up to 6.2.6 applies it only to plain commands.
+//!
+//! A script runs in a transaction with a plain write that changes nothing, so the server checks at `EXEC` and runs both or neither. Where
+//! no transaction is possible (no permission, no memory, a slot that moves), such a write is sent before and after the script instead, and
+//! the script's reply counts only if both were accepted.
+
+use super::companion;
+use super::script::{Invocation, ScriptSource};
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::link::Link;
+use lockgate_upstream::scripts::Permission;
+
+/// Prepended to every script that writes. On servers older than Redis 7 it ends the script before any effect.
+pub(super) const VERSION_CHECK: &str = "if not redis.acl_check_cmd then return {ok='REDIS6'} end ";
+/// The reply of a script that [`VERSION_CHECK`] has ended.
+pub(super) const OLD_SERVER_REPLY: &[u8] = b"+REDIS6\r\n";
+
+/// Errors that abort a transaction, although the script may succeed without one.
+const RETRY_WITHOUT_TRANSACTION_ERRORS: [&[u8]; 5] = [b"-OOM ", b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN "];
+
+/// Why a transaction produced no result.
+enum TransactionError {
+    Call(CallError),
+    /// The transaction failed with this error reply and nothing ran. The script must run without a transaction.
+    Impossible(Vec<u8>),
+}
+
+impl From<CallError> for TransactionError {
+    fn from(error: CallError) -> Self {
+        TransactionError::Call(error)
+    }
+}
+
+/// Runs `source`, which has no [`VERSION_CHECK`], if the server accepts plain writes. Otherwise returns the error that a plain write gets.
+/// `only_grants` means that the script is useless on a server that is out of memory.
+pub(super) async fn run<C: Caller>(
+    source: &ScriptSource,
+    caller: &C,
+    call: Invocation<'_>,
+    only_grants: bool,
+) -> Result<Vec<u8>, CallError> {
+    let key = call.key();
+    let connection = || caller.pin_to_link_for(key).and_then(|bound| Some((bound.link_for(key)?, bound)));
+    let mut bound = connection().filter(|(link, _)| link.scripts().multi.get() == Permission::Allowed);
+    let is_multi_allowed = bound.is_some();
+    if !is_multi_allowed {
+        // If MULTI turns out to be denied, the script pipelined behind it still runs, so check for write access first.
+        if let Some(refusal) = check_before(caller, key).await? {
+            return Ok(refusal);
+        }
+        bound = connection().filter(|(link, _)| link.scripts().multi.get() != Permission::Denied);
+    }
+    if let Some((link, bound)) = bound {
+        let position = bound.position();
+        let send = async |script| in_transaction(&bound, &link, key, script).await;
+        match source.run(call, Some(link.scripts()), position.as_deref(), is_multi_allowed && only_grants, send).await {
+            Ok(reply) => return Ok(reply),
+            Err(TransactionError::Call(error)) => return Err(error),
+            Err(TransactionError::Impossible(reply)) if position.is_some_and(|at| at.is_final()) => return Ok(reply),
+            Err(TransactionError::Impossible(_)) => {}
+        }
+        if let Some(refusal) = check_before(caller, key).await? {
+            return Ok(refusal);
+        }
+    }
+    let reply = source.run(call, None, None, false, async |script| caller.call(script).await).await?;
+    check_after(caller, key, reply).await
+}
+
+/// Sends the request `script` in a transaction through `bound`, a caller bound to `link`, and returns the script's reply.
+async fn in_transaction<C: Caller>(
+    bound: &C,
+    link: &Link,
+    key: &[u8],
+    script: Vec<u8>,
+) -> Result<Vec<u8>, TransactionError> {
+    // There is no await between these calls, so no other request can end up inside the transaction.
+    let requests = [command(&[b"MULTI"]), command(&[b"DEL", &companion::absent_key(key)]), script, command(&[b"EXEC"])];
+    let [multi, write, script, exec] = requests.map(|request| bound.call(request));
+    let permission = &link.scripts().multi;
+    let multi = multi.await?;
+    if multi != b"+OK\r\n" {
+        if is_denied(&multi) {
+            permission.set(Permission::Denied);
+        }
+        return Ok(check_after(bound, key, script.await?).await?);
+    }
+    let (write, script, exec) = (write.await?, script.await?, exec.await?);
+    if let Some(results) = exec.strip_prefix(b"*2\r\n") {
+        permission.set(Permission::Allowed);
+        let first_len = memchr::memchr(b'\n', results).map_or(0, |end| end + 1);
+        return Ok(results[first_len..].to_vec());
+    }
+    if !exec.starts_with(b"-EXECABORT ") {
+        link.abort("the upstream did not end a transaction");
+        return Err(CallError::Lost("the upstream accepts MULTI but not EXEC; enable both or neither".into()).into());
+    }
+    let at_exec =
+        exec.strip_prefix(b"-EXECABORT Transaction discarded because of: ").map(|reason| [b"-", reason].concat());
+    if is_denied(&write) || at_exec.as_deref().is_some_and(is_denied) {
+        permission.set(Permission::Denied);
+    }
+    let error = [write, script].into_iter().find(|reply| reply.starts_with(b"-")).or(at_exec).unwrap_or(exec);
+    if permission.get() == Permission::Denied
+        || RETRY_WITHOUT_TRANSACTION_ERRORS.iter().any(|code| error.starts_with(code))
+    {
+        return Err(TransactionError::Impossible(error));
+    }
+    Ok(error)
+}
+
+/// Returns the error reply if the server of `key` refuses plain writes. Runs before the script is sent.
+async fn check_before<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+    let checked = probe_write_refusal(caller, key).await;
+    checked.map_err(|(CallError::Unavailable(reason) | CallError::Lost(reason))| CallError::Unavailable(reason))
+}
+
+/// Returns the script's `reply` if the server still accepts plain writes. Otherwise the call fails as if its reply had been lost: the
+/// client gets no grant, and the lock engine undoes whatever the script wrote.
+async fn check_after<C: Caller>(caller: &C, key: &[u8], reply: Vec<u8>) -> Result<Vec<u8>, CallError> {
+    if reply.starts_with(b"-") {
+        return Ok(reply);
+    }
+    match probe_write_refusal(caller, key).await {
+        Ok(None) => Ok(reply),
+        Ok(Some(error)) => {
+            let error = String::from_utf8_lossy(error[1..].trim_ascii_end());
+            Err(CallError::Lost(format!("the upstream stopped accepting writes ({error})")))
+        }
+        Err(CallError::Unavailable(reason) | CallError::Lost(reason)) => Err(CallError::Lost(reason)),
+    }
+}
+
+/// Sends a no-op write, using the first command that the user may run, and returns the error if the server refuses writes. The server
+/// checks that before it parses the arguments. The first command names the lock key itself, so it reaches the lock's node even during a
+/// slot migration.
+async fn probe_write_refusal<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+    const BAD_ARGUMENTS: [&[u8]; 2] = [b"-ERR value is not an integer", b"-ERR syntax error"];
+    let writes: [&[&[u8]]; 3] =
+        [&[b"PEXPIRE", key, b""], &[b"DEL", &companion::absent_key(key)], &[b"SET", key, b"", b"NX", b"XX"]];
+    let mut reply = Vec::new();
+    for write in writes {
+        reply = caller.call(command(write)).await?;
+        if !is_denied(&reply) {
+            break;
+        }
+    }
+    let is_accepted = !reply.starts_with(b"-") || BAD_ARGUMENTS.iter().any(|error| reply.starts_with(error));
+    Ok((!is_accepted).then_some(reply))
+}
+
+fn is_denied(reply: &[u8]) -> bool {
+    reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR unknown command ")
+}
+
+fn command(args: &[&[u8]]) -> Vec<u8> {
+    let mut request = Vec::new();
+    encode_command(args, &mut request);
+    request
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::rc::Rc;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::script::RENEW;
+
+    const ACCEPTED: &str = "-ERR value is not an integer or out of range\r\n";
+    const REFUSED: &str = "-NOREPLICAS Not enough good replicas to write.\r\n";
+
+    /// A caller that returns canned replies in order and has no link for transactions.
+    #[derive(Clone)]
+    struct CannedReplies(Rc<RefCell<std::vec::IntoIter<&'static str>>>);
+
+    impl Caller for CannedReplies {
+        fn call(&self, _request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+            std::future::ready(Ok(self.0.borrow_mut().next().expect("a request too many").into()))
+        }
+    }
+
+    fn renew(replies: &[&'static str]) -> Result<String, CallError> {
+        let caller = CannedReplies(Rc::new(RefCell::new([&["+REDIS6\r\n"], replies].concat().into_iter())));
+        let reply = RENEW.run(&caller, &[b"k"], &[]).now_or_never().unwrap()?;
+        Ok(String::from_utf8(reply).unwrap())
+    }
+
+    #[test]
+    fn without_a_transaction_a_reply_counts_only_between_two_accepted_writes() {
+        assert_eq!(renew(&[ACCEPTED, ":1\r\n", ACCEPTED]).unwrap(), ":1\r\n");
+        assert_eq!(renew(&[REFUSED]).unwrap(), REFUSED);
+        assert_eq!(renew(&["-NOPERM no pexpire\r\n", REFUSED]).unwrap(), REFUSED);
+        assert!(matches!(renew(&[ACCEPTED, ":1\r\n", REFUSED]), Err(CallError::Lost(_))));
+    }
+}

@@ -1,0 +1,122 @@
+//! Upstream operations that coordinate nodes: the leader lease, and cleanup of the registrations that dead nodes leave behind.
+
+use super::{Store, StoreError, companion, reply::Reply, script, unexpected_reply};
+use lockgate_core::domain::{CallId, Db, FIELD_SEPARATOR};
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_upstream::call::Caller;
+
+/// The `COUNT` argument of each `SCAN`.
+const SCAN_COUNT: &[u8] = b"500";
+
+/// Returns the call ID in a registration, or `None` if the format is unknown.
+pub fn registered_call(registration: &[u8]) -> Option<CallId> {
+    // The fields are rank, send time, claim lease, lease, level and call; see lua/turn.lua.
+    CallId::parse(registration.split(|byte| *byte == FIELD_SEPARATOR).nth(5)?)
+}
+
+/// One page of a `SCAN` for queue keys.
+#[derive(Debug, Default)]
+pub struct QueueScanPage {
+    /// The cursor for the next page; `None` after the last page.
+    pub cursor: Option<Vec<u8>>,
+    pub queues: Vec<Vec<u8>>,
+}
+
+impl Store {
+    /// Acquires or renews the leader lease for `node`, or gives it up if `lease_ms` is 0. Returns whether `node` is the leader.
+    pub async fn update_leader_lease<C: Caller>(
+        &self,
+        caller: &C,
+        node: &str,
+        lease_ms: u64,
+    ) -> Result<bool, StoreError> {
+        let lease = lease_ms.to_string();
+        match self.run(&script::LEAD, caller, &[companion::LEADER_KEY], &[node.as_bytes(), lease.as_bytes()]).await? {
+            Reply::Integer(is_leader) => Ok(is_leader == 1),
+            _ => Err(unexpected_reply()),
+        }
+    }
+
+    /// Lists the databases that are not empty.
+    pub async fn databases<C: Caller>(&self, caller: &C) -> Result<Vec<Db>, StoreError> {
+        let raw = send_command(caller, &[b"INFO", b"keyspace"]).await?;
+        let text = decode_reply(&raw)?.as_str().ok_or_else(unexpected_reply)?;
+        let names = text.lines().filter_map(|line| line.split(':').next()?.strip_prefix("db")?.parse().ok());
+        Ok(names.collect())
+    }
+
+    /// Scans one page of queue keys in the caller's database.
+    pub async fn scan_queues<C: Caller>(&self, caller: &C, cursor: &[u8]) -> Result<QueueScanPage, StoreError> {
+        let pattern = [companion::QUEUE_PREFIX, b"*"].concat();
+        let raw = send_command(caller, &[b"SCAN", cursor, b"MATCH", &pattern, b"COUNT", SCAN_COUNT, b"TYPE", b"hash"])
+            .await?;
+        let reply = decode_reply(&raw)?;
+        let Some([cursor, names]) = reply.as_array() else { return Err(unexpected_reply()) };
+        let cursor = cursor.as_bytes().ok_or_else(unexpected_reply)?;
+        let names = names.as_array().ok_or_else(unexpected_reply)?;
+        let queues = names.iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect();
+        Ok(QueueScanPage { cursor: (cursor != b"0").then(|| cursor.to_vec()), queues })
+    }
+
+    /// Reads a queue key as pairs of node name and registration.
+    pub async fn registrations<C: Caller>(
+        &self,
+        caller: &C,
+        queue: &[u8],
+    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
+        let raw = send_command(caller, &[b"HGETALL", queue]).await?;
+        let reply = decode_reply(&raw)?;
+        let pairs = reply.pairs().filter_map(|(node, registration)| Some((node.as_bytes()?, registration.as_bytes()?)));
+        Ok(pairs.map(|(node, registration)| (node.to_vec(), registration.to_vec())).collect())
+    }
+
+    /// Removes the given registrations if they are unchanged, and returns how many were removed.
+    pub async fn remove_registrations<C: Caller>(
+        &self,
+        caller: &C,
+        queue: &[u8],
+        registrations: &[(Vec<u8>, Vec<u8>)],
+    ) -> Result<u64, StoreError> {
+        let args: Vec<&[u8]> =
+            registrations.iter().flat_map(|(node, registration)| [&node[..], registration]).collect();
+        match self.run(&script::CLEAN, caller, &[queue], &args).await? {
+            Reply::Integer(removed) => Ok(u64::try_from(removed).unwrap_or(0)),
+            _ => Err(unexpected_reply()),
+        }
+    }
+}
+
+async fn send_command<C: Caller>(caller: &C, command: &[&[u8]]) -> Result<Vec<u8>, StoreError> {
+    let mut request = Vec::new();
+    encode_command(command, &mut request);
+    Ok(caller.call(request).await?)
+}
+
+fn decode_reply(raw: &[u8]) -> Result<Value<'_>, StoreError> {
+    match decode(raw) {
+        Ok(Value::Error(line)) => Err(StoreError::Refused(String::from_utf8_lossy(line).into_owned())),
+        Ok(reply) => Ok(reply),
+        Err(_) => Err(unexpected_reply()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lockgate_core::domain::{OwnerId, PriorityLevel};
+    use lockgate_core::locks::rank::{QueuePosition, Rank};
+    use lockgate_core::locks::{OfferedWaiter, ValueSpec};
+
+    #[test]
+    fn a_registration_names_the_call_that_it_was_written_for() {
+        let call = CallId(1_763_740_000_000_123);
+        let rank = Rank::new(PriorityLevel::High, QueuePosition { arrival_us: 17, first_call: call }, 0);
+        let owner = OwnerId::new(b"ann").expect("a valid owner");
+        let form = ValueSpec::Lock { owner, lease_ms: 1000, meta: b"x"[..].into() };
+        let offer = OfferedWaiter { call, rank, level: PriorityLevel::High, value_spec: form, claim_ms: 1000 };
+        let written = [super::super::encode_registration(&offer)];
+        assert_eq!(registered_call(&written[0]), Some(call));
+        assert_eq!(registered_call(b"of another form"), None);
+    }
+}

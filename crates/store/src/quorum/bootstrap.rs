@@ -1,0 +1,199 @@
+//! Bootstraps a new quorum at its first lock. An empty master cannot tell whether it has lost locks. Only if all masters were new at the
+//! same moment did no lock exist. Several nodes can detect this concurrently, and their writes can be lost. So every master stores the run
+//! IDs of that moment (the founders), and any node that finds a founder still under its guard lifts the guard.
+//!
+//! Masters that have all restarted empty also look new. A node that has seen them in use keeps their guards in force.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::round::{ALL_MASTERS, Quorum, collect_replies};
+use super::runs::{RunIds, UNKNOWN_RUN_ID, guard_left_ms, on_current_run, run_id};
+use super::votes::Votes;
+use crate::companion;
+use crate::reply::Reply;
+use crate::script::FOUND;
+use lockgate_core::domain::Db;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_upstream::call::{CallError, Caller};
+
+/// A master's `lockgate:life` record, as written by `lua/ballot.lua` and `lua/found.lua`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct RunRecord {
+    run_id: String,
+    is_new: bool,
+    /// The run IDs of all masters at the first lock.
+    founder_run_ids: Vec<String>,
+}
+
+impl RunRecord {
+    fn parse(text: &[u8]) -> Option<RunRecord> {
+        let mut fields = std::str::from_utf8(text).ok()?.split(' ');
+        let (recorded_run, _, is_new) = (fields.next()?, fields.next()?, fields.next()?);
+        let founder_run_ids =
+            fields.filter(|recorded_run| *recorded_run != UNKNOWN_RUN_ID).map(str::to_owned).collect();
+        Some(RunRecord { run_id: recorded_run.to_owned(), is_new: is_new == "1", founder_run_ids })
+    }
+}
+
+/// Whether the master is new in a run in which it was seen in use, which means that its record was deleted or flushed.
+fn was_reset(index: usize, seen: &RunIds, new_runs: &[Option<Arc<str>>]) -> bool {
+    matches!((&seen[index], &new_runs[index]), (Some(seen_run), Some(current_run)) if **seen_run == *current_run.as_bytes())
+}
+
+/// Whether some masters were seen in use and all of those have restarted since.
+fn have_restarted(seen: &RunIds, new_runs: &[Option<Arc<str>>]) -> bool {
+    seen.iter().any(Option::is_some) && !(0..new_runs.len()).any(|index| was_reset(index, seen, new_runs))
+}
+
+/// What the masters' records show about the quorum's history.
+#[derive(Debug, PartialEq, Eq)]
+enum QuorumHistory {
+    /// Too few masters replied to decide.
+    Unknown,
+    /// All masters were new at the same moment, in these runs.
+    Bootstrapped(Vec<String>),
+    /// The quorum has been in use, so a new master may have lost locks.
+    PreviouslyUsed,
+}
+
+/// Derives the quorum's history from `new_runs`, the runs in which masters voted as new, and `records`, which were read afterwards.
+fn infer_history(new_runs: &[Option<Arc<str>>], records: &[Option<RunRecord>]) -> QuorumHistory {
+    let known = || records.iter().flatten();
+    if let Some(record) = known().find(|record| !record.founder_run_ids.is_empty()) {
+        return QuorumHistory::Bootstrapped(record.founder_run_ids.clone());
+    }
+    if known().any(|record| !record.is_new) {
+        return QuorumHistory::PreviouslyUsed;
+    }
+    // If every master was new in the same run in both rounds, all of them were new at once between the rounds.
+    let run_ids: Option<Vec<String>> = new_runs
+        .iter()
+        .zip(records)
+        .map(|(recorded_run, record)| {
+            Some(record.as_ref()?.run_id.clone()).filter(|current_run| Some(&**current_run) == recorded_run.as_deref())
+        })
+        .collect();
+    run_ids.map_or(QuorumHistory::Unknown, QuorumHistory::Bootstrapped)
+}
+
+impl Quorum {
+    /// Initializes new masters: lifts the guard of founders, keeps it for the others, and updates `votes` accordingly.
+    pub async fn bootstrap<C: Caller>(&self, masters: &[C], db: Db, votes: &mut Votes) {
+        let new_runs = votes.new_run_ids();
+        let mut targets: Vec<usize> = (0..new_runs.len()).filter(|index| new_runs[*index].is_some()).collect();
+        // This must precede reading the records. Otherwise a run that comes into use in between would look as if its record had been
+        // deleted.
+        let seen = self.fetch_runs_in_use((masters, &targets), db).await;
+        let records = self.read_records(masters).await;
+        let has_founders = records.iter().flatten().any(|record| !record.founder_run_ids.is_empty());
+        let detects_restart = !has_founders && !injected_bug("empty-restart-treated-as-new-quorum");
+        let founder_run_ids = match infer_history(&new_runs, &records) {
+            QuorumHistory::Unknown => return,
+            QuorumHistory::Bootstrapped(_) if detects_restart && have_restarted(&seen, &new_runs) => Vec::new(),
+            QuorumHistory::Bootstrapped(run_ids) => run_ids,
+            QuorumHistory::PreviouslyUsed => Vec::new(),
+        };
+        // An operator deletes the records one by one, perhaps under load. Each master stays new and guarded until all are deleted.
+        targets.retain(|index| {
+            let is_exempt = |voted_run: &str| {
+                voted_run == UNKNOWN_RUN_ID || founder_run_ids.iter().any(|founder| founder == voted_run)
+            };
+            !was_reset(*index, &seen, &new_runs) || new_runs[*index].as_deref().is_some_and(is_exempt)
+        });
+        let (list, guard_ms) =
+            (Rc::<str>::from(founder_run_ids.join(" ")), self.restart_guard_ms.load(Ordering::Relaxed));
+        let pending = self.fan_out_indexed((masters, &targets), |index, master| {
+            let (list, seen, voted_in) = (list.clone(), self.runs_in_use.clone(), new_runs[index].clone());
+            on_current_run(master, move |master, run| async move {
+                if voted_in.is_none_or(|voted_run| voted_run.as_bytes() != run_id(&run)) {
+                    return Err(CallError::Unavailable("the master has restarted".into()));
+                }
+                let guard_left = guard_left_ms(guard_ms, &run).to_string();
+                let reply =
+                    FOUND.run(&master, &[companion::RUN_RECORD_KEY], &[list.as_bytes(), guard_left.as_bytes()]).await?;
+                if matches!(Reply::parse(&reply), Some(Reply::Integer(0..))) {
+                    seen.publish((db, index), &master, &run);
+                }
+                Ok(reply)
+            })
+        });
+        for (index, master_reply) in collect_replies(pending, masters.len()).await.into_iter().enumerate() {
+            if let Some(Reply::Integer(left_ms @ 0..)) = master_reply {
+                votes.set_guard(index, left_ms.unsigned_abs());
+            }
+        }
+    }
+
+    /// Whether masters that all report themselves as new in `new_runs` were in use before they restarted.
+    pub async fn was_in_use<C: Caller>(&self, masters: &[C], db: Db, new_runs: &[Option<Arc<str>>]) -> bool {
+        have_restarted(&self.fetch_runs_in_use((masters, ALL_MASTERS), db).await, new_runs)
+    }
+
+    /// Returns the runs that this node has seen in use, after asking `targets` for the markers that other nodes have left.
+    async fn fetch_runs_in_use<C: Caller>(&self, (masters, targets): (&[C], &[usize]), db: Db) -> RunIds {
+        let pending = self.fan_out_indexed((masters, targets), |index, master| {
+            let seen = self.runs_in_use.clone();
+            on_current_run(master, move |master, run| async move {
+                seen.refresh((db, index), &master, &run).await.map(|()| Vec::new())
+            })
+        });
+        collect_replies(pending, masters.len()).await;
+        self.runs_in_use.runs(db)
+    }
+
+    async fn read_records<C: Caller>(&self, masters: &[C]) -> Vec<Option<RunRecord>> {
+        let mut get = Vec::new();
+        encode_command(&[b"GET", companion::RUN_RECORD_KEY], &mut get);
+        let pending = self.fan_out((masters, ALL_MASTERS), |master| {
+            let get = get.clone();
+            async move { master.call(get).await }
+        });
+        let parse = |master_reply| match master_reply {
+            Some(Reply::Text(text)) => RunRecord::parse(&text),
+            _ => None,
+        };
+        collect_replies(pending, masters.len()).await.into_iter().map(parse).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run_ids(names: &str) -> Vec<Option<Arc<str>>> {
+        names.split(' ').map(|name| (name != "?").then(|| name.into())).collect()
+    }
+
+    fn records(texts: &[&str]) -> Vec<Option<RunRecord>> {
+        texts.iter().map(|text| RunRecord::parse(text.as_bytes())).collect()
+    }
+
+    #[test]
+    fn bootstrap_needs_every_master_to_be_new_in_both_rounds() {
+        let founded = |names: &str| QuorumHistory::Bootstrapped(names.split(' ').map(str::to_owned).collect());
+        assert_eq!(infer_history(&run_ids("a b c"), &records(&["a 9 1", "b 9 1", "c 9 1"])), founded("a b c"));
+        assert_eq!(
+            infer_history(&run_ids("a b c"), &records(&["a 9 1", "b 9 1", "d 9 1"])),
+            QuorumHistory::Unknown,
+            "the third master has restarted"
+        );
+        assert_eq!(
+            infer_history(&run_ids("a b ?"), &records(&["a 9 1", "b 9 1", ""])),
+            QuorumHistory::Unknown,
+            "one master did not reply"
+        );
+        assert_eq!(
+            infer_history(&run_ids("a b ?"), &records(&["a 9 1", "b 9 1", "c 9 0"])),
+            QuorumHistory::PreviouslyUsed
+        );
+        assert_eq!(infer_history(&run_ids("a ? ?"), &records(&["a 9 1", "b 0 0 a b c", ""])), founded("a b c"));
+        assert_eq!(
+            infer_history(&run_ids("- ? ?"), &records(&["- 9 1", "- 0 0 - - -", ""])),
+            QuorumHistory::PreviouslyUsed,
+            "`-` is not a run ID"
+        );
+    }
+}

@@ -1,0 +1,198 @@
+//! Broadcasts a client's own write to lock keys to every master, and returns the majority's reply.
+
+use std::sync::{Arc, PoisonError};
+
+use futures_util::stream::StreamExt;
+use sha1_smol::Sha1;
+
+use super::round::{ALL_MASTERS, PendingReplies, Quorum, collect_votes};
+use super::votes::{MasterResponse, Votes};
+use crate::{Store, StoreError};
+use lockgate_core::domain::LockKey;
+use lockgate_resp::commands::lock_writes::uses_undeclared_keys;
+use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_upstream::call::{CallError, Caller};
+
+/// Maximum number of client scripts that are cached for masters that reply `NOSCRIPT`.
+const MAX_CACHED_SCRIPTS: usize = 64;
+/// Longer scripts are not cached.
+const MAX_CACHED_SCRIPT_BYTES: usize = 64 << 10;
+
+impl Store {
+    /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
+    pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
+        let eval_request = self.quorum.cache_or_expand_script(command);
+        let mut argv = args(eval_request.as_deref().unwrap_or(command));
+        argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"eval"))
+            && argv.next().is_some_and(uses_undeclared_keys)
+    }
+
+    /// Runs `command`, which writes only to `keys`, on every master and returns the majority's raw reply. Masters in `ignored` get no vote.
+    pub async fn broadcast<C: Caller>(
+        &self,
+        caller: &C,
+        keys: &[LockKey],
+        command: &[u8],
+        ignored: &[usize],
+    ) -> Result<Vec<u8>, StoreError> {
+        let Some(masters) = caller.masters() else { return Ok(caller.call(command.to_vec()).await?) };
+        let mut guards = self.lock_keys(keys).await?;
+        let eval_request = self.quorum.cache_or_expand_script(command);
+        let command: Arc<[u8]> = command.into();
+        let mut pending = self.quorum.fan_out_indexed((masters, ALL_MASTERS), |index, master| {
+            let (command, eval_request, is_ignored) = (command.clone(), eval_request.clone(), ignored.contains(&index));
+            async move {
+                // On a pipelined link the client's next command could overtake a retry, so send the script's text from the start.
+                let text_first = eval_request.as_ref().filter(|_| master.position().is_some());
+                let mut reply = master.call(text_first.unwrap_or(&command).to_vec()).await?;
+                if text_first.is_some() && reply.starts_with(b"-NOPERM") {
+                    reply = master.call(command.to_vec()).await?;
+                }
+                if let Some(eval_request) = eval_request.filter(|_| reply.starts_with(b"-NOSCRIPT")) {
+                    reply = master.call(eval_request.to_vec()).await?;
+                }
+                if is_ignored { Err(CallError::Unavailable("its vote does not count".into())) } else { Ok(reply) }
+            }
+        });
+        let mut replies: Vec<Vec<u8>> = Vec::new();
+        let majority = masters.len() / 2 + 1;
+        let only_deletes = is_delete(&command);
+        let outcome = await_majority_reply(&mut pending, &mut replies, masters.len(), only_deletes).await;
+        // The client's command may have replaced this node's value.
+        guards.iter_mut().for_each(|guard| guard.state().current_value = None);
+        match (&outcome, guards.first_mut()) {
+            (Some(outcome), Some(guard)) if !only_deletes && keys.len() == 1 => {
+                let (key, differs) = (guard.key.clone(), replies.iter().any(|reply| reply != outcome));
+                self.quorum.repair_if_inconsistent(masters, key, pending, (outcome.clone(), differs));
+            }
+            (_, Some(guard)) => self.quorum.process_late_replies(guard, masters, pending, b""),
+            (_, None) => drop(tokio::task::spawn_local(async move { while pending.next().await.is_some() {} })),
+        }
+        outcome.ok_or_else(|| {
+            let (total, silent) = (masters.len(), masters.len() - replies.len());
+            StoreError::NoMajority(match replies.len() < majority {
+                true => format!(
+                    "{silent} of {total} masters of the quorum do not answer; the command may have run on the others"
+                ),
+                false => "the masters of the quorum disagree; check the key and try again".to_owned(),
+            })
+        })
+    }
+}
+
+/// Collects replies until a majority agrees or the timeout expires.
+async fn await_majority_reply(
+    pending: &mut PendingReplies,
+    replies: &mut Vec<Vec<u8>>,
+    total: usize,
+    is_delete: bool,
+) -> Option<Vec<u8>> {
+    let received = std::cell::RefCell::new(std::mem::take(replies));
+    let read = |reply: Result<Vec<u8>, _>| match reply {
+        Ok(reply) => {
+            received.borrow_mut().push(reply);
+            // A placeholder: `gather` only needs to know that a reply has arrived.
+            MasterResponse::Refused(String::new())
+        }
+        Err(_) => MasterResponse::Silent,
+    };
+    let majority = total / 2 + 1;
+    let has_majority = || {
+        let received = received.borrow();
+        received.iter().any(|reply| received.iter().filter(|other| *other == reply).count() >= majority)
+    };
+    collect_votes(pending, &mut Votes::new(total, ALL_MASTERS), read, |_| has_majority()).await;
+    *replies = received.into_inner();
+    majority_reply(replies, total, is_delete)
+}
+
+/// Whether `command` only deletes keys. Such a command cannot grant a lock, so a master that does not reply may be counted as having had
+/// the key.
+fn is_delete(command: &[u8]) -> bool {
+    let name = args(command).next().unwrap_or_default().to_ascii_lowercase();
+    matches!(name.as_slice(), b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq")
+}
+
+/// Returns the quorum's reply, given the `replies` received from `total` masters.
+fn majority_reply(replies: &[Vec<u8>], total: usize, is_delete: bool) -> Option<Vec<u8>> {
+    let (majority, silent) = (total / 2 + 1, if is_delete { total - replies.len() } else { 0 });
+    if replies.len() < majority {
+        return None;
+    }
+    let number = |reply: &[u8]| -> Option<i64> {
+        std::str::from_utf8(reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?).ok()?.parse().ok()
+    };
+    // For integers, use the highest number that a majority reached. A key counts as deleted even if one master did not have it.
+    if let Some(mut numbers) = replies.iter().map(|reply| number(reply)).collect::<Option<Vec<i64>>>() {
+        numbers.sort_unstable_by_key(|number| std::cmp::Reverse(*number));
+        let reached = numbers[majority - silent.min(majority - 1) - 1];
+        // The result is undecided if the silent masters could raise it.
+        if !is_delete
+            && numbers.len() < total
+            && numbers[majority - (total - numbers.len()).min(majority - 1) - 1] != reached
+        {
+            return None;
+        }
+        return Some(format!(":{reached}\r\n").into_bytes());
+    }
+    let count = |reply: &Vec<u8>| replies.iter().filter(|other| *other == reply).count();
+    let is_nil = |reply: &Vec<u8>| matches!(&reply[..], b"$-1\r\n" | b"*-1\r\n" | b"_\r\n");
+    let non_nil = replies.iter().filter(|reply| !is_nil(reply) && !reply.starts_with(b"-"));
+    let non_nil = non_nil.max_by_key(|reply| count(reply)).filter(|reply| count(reply) + silent >= majority);
+    let fallback = || replies.iter().max_by_key(|reply| count(reply)).filter(|reply| count(reply) + silent >= majority);
+    non_nil.or_else(fallback).cloned()
+}
+
+impl Quorum {
+    /// Caches the script of an `EVAL` or `SCRIPT LOAD`. For an `EVALSHA` of a cached script, returns the equivalent `EVAL` command.
+    fn cache_or_expand_script(&self, command: &[u8]) -> Option<Arc<[u8]>> {
+        let argv: Vec<&[u8]> = args(command).collect();
+        let is_arg = |index: usize, name: &[u8]| argv.get(index).is_some_and(|arg| arg.eq_ignore_ascii_case(name));
+        let text = match () {
+            () if is_arg(0, b"eval") => argv.get(1),
+            () if is_arg(0, b"script") && is_arg(1, b"load") => argv.get(2),
+            () => None,
+        };
+        let mut scripts = self.scripts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(text) = text.filter(|text| text.len() <= MAX_CACHED_SCRIPT_BYTES) {
+            let digest = Sha1::from(text).digest().to_string().into_bytes();
+            if scripts.len() >= MAX_CACHED_SCRIPTS && !scripts.contains_key(&digest) {
+                scripts.clear();
+            }
+            scripts.insert(digest, (*text).into());
+        }
+        if !is_arg(0, b"evalsha") {
+            return None;
+        }
+        let text = scripts.get(&argv.get(1)?.to_ascii_lowercase())?;
+        let mut eval_request = Vec::new();
+        let eval_args: Vec<&[u8]> = [&b"EVAL"[..], text].into_iter().chain(argv.iter().skip(2).copied()).collect();
+        encode_command(&eval_args, &mut eval_request);
+        Some(eval_request.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_majority_reply_is_returned() {
+        let decide = |replies: &[&str], is_delete| {
+            let replies: Vec<Vec<u8>> = replies.iter().map(|reply| format!("{reply}\r\n").into_bytes()).collect();
+            super::majority_reply(&replies, 3, is_delete)
+                .map(|reply| String::from_utf8_lossy(&reply).trim_end().to_owned())
+        };
+        let majority_reply = |replies: &[&str]| decide(replies, false);
+        let some = |text: &str| Some(text.to_owned());
+        assert_eq!(majority_reply(&[":1", ":0", ":1"]), some(":1"));
+        assert_eq!(majority_reply(&[":1", ":0", ":0"]), some(":0"), "only a minority had the key");
+        assert_eq!(decide(&[":1", ":0"], true), some(":1"), "the silent master may have had the key");
+        assert_eq!(majority_reply(&[":1", ":0"]), None, "a silent master does not count for a grant");
+        assert_eq!((majority_reply(&[":1", ":1"]), majority_reply(&[":0", ":0"])), (some(":1"), some(":0")));
+        assert_eq!((majority_reply(&["+OK", "$-1"]), decide(&["+OK", "$-1"], true)), (None, some("+OK")));
+        assert_eq!(majority_reply(&[":1"]), None);
+        assert_eq!(majority_reply(&["$1\r\na", "$-1", "$1\r\na"]), some("$1\r\na"));
+        assert_eq!(majority_reply(&["+OK", "-OOM no", "+OK"]), some("+OK"));
+        assert_eq!(majority_reply(&["-NOSCRIPT no", "-NOSCRIPT no", ":1"]), some("-NOSCRIPT no"));
+        assert_eq!(majority_reply(&["$1\r\na", "$1\r\nb", "$1\r\nc"]), None);
+    }
+}

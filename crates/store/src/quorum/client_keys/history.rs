@@ -1,0 +1,82 @@
+//! This node's recent observations of keys. A value that only the first master has is either data or the remainder of a quorum lock, and
+//! the masters cannot tell which.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use lockgate_core::domain::LockKey;
+
+/// Each set keeps between this many and twice as many entries.
+const GENERATION_SIZE: usize = 100_000;
+
+/// Hashes of values that were on several masters, and of keys that were data.
+#[derive(Debug, Default)]
+pub struct KeyHistory {
+    hasher: RandomState,
+    replicated: Mutex<RecentHashes>,
+    data: Mutex<RecentHashes>,
+}
+
+impl KeyHistory {
+    pub fn record_replicated(&self, key: &LockKey, digest: &[u8]) {
+        lock(&self.replicated).insert(self.hash(key, digest));
+    }
+
+    pub fn was_replicated(&self, key: &LockKey, digest: &[u8]) -> bool {
+        lock(&self.replicated).contains(self.hash(key, digest))
+    }
+
+    pub fn set_data(&self, key: &LockKey, is_data: bool) {
+        let (mut data, hash) = (lock(&self.data), self.hash(key, b""));
+        if is_data { data.insert(hash) } else { data.remove(hash) }
+    }
+
+    pub fn is_data(&self, key: &LockKey) -> bool {
+        lock(&self.data).contains(self.hash(key, b""))
+    }
+
+    fn hash(&self, key: &LockKey, digest: &[u8]) -> u64 {
+        self.hasher.hash_one((key.db, &key.name, digest))
+    }
+}
+
+fn lock(hashes: &Mutex<RecentHashes>) -> MutexGuard<'_, RecentHashes> {
+    hashes.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[derive(Debug, Default)]
+struct RecentHashes {
+    current: HashSet<u64>,
+    previous: HashSet<u64>,
+}
+
+impl RecentHashes {
+    fn insert(&mut self, hash: u64) {
+        if self.current.len() >= GENERATION_SIZE {
+            self.previous = std::mem::take(&mut self.current);
+        }
+        self.current.insert(hash);
+    }
+
+    fn remove(&mut self, hash: u64) {
+        self.current.remove(&hash);
+        self.previous.remove(&hash);
+    }
+
+    fn contains(&self, hash: u64) -> bool {
+        self.current.contains(&hash) || self.previous.contains(&hash)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_generation_is_dropped() {
+        let (mut hashes, size) = (RecentHashes::default(), GENERATION_SIZE as u64);
+        (0..=2 * size).for_each(|hash| hashes.insert(hash));
+        assert!(!hashes.contains(size - 1) && hashes.contains(size) && hashes.contains(2 * size));
+    }
+}

@@ -1,0 +1,174 @@
+//! Asks all masters for the state of keys.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::stream::StreamExt;
+use tokio::time::{Instant, timeout_at};
+
+use super::MasterCallers;
+use super::plan::{KeyHints, KeyLocation, Placement};
+use super::state::{KEY_STATE_SCRIPT, KeyState, script_request};
+use crate::quorum::round::{ALL_MASTERS, MAX_MASTERS, MasterIndices, PendingReplies};
+use crate::{Store, StoreError};
+use lockgate_core::domain::LockKey;
+use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
+use lockgate_upstream::call::{CallError, Caller};
+
+/// How long a request waits for a majority, and for the first master if that is required.
+const REQUIRED_WAIT: Duration = Duration::from_secs(3);
+/// How long a request then waits for the remaining masters.
+const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
+
+/// The masters that exceeded [`OPTIONAL_WAIT`] and have not answered since. Requests do not wait for them again.
+pub type StalledMasters = [AtomicBool; MAX_MASTERS];
+
+/// Each master's reply; `None` while it is outstanding.
+pub type MasterReplies = Vec<Option<Result<Vec<u8>, CallError>>>;
+
+/// Whether the reply is an authentication or permission error.
+pub fn is_denied(reply: &[u8]) -> bool {
+    let has = |text: &[u8]| memchr::memmem::find(reply, text).is_some();
+    reply.starts_with(b"-")
+        && (has(b"NOPERM") || has(b"NOAUTH") || has(b"ACL failure") || has(b"user executing the script"))
+}
+
+async fn run_key_script_on<C: Caller>(master: &C, keys: &[LockKey], args: &[Vec<u8>]) -> Result<Vec<u8>, CallError> {
+    static DIGEST: LazyLock<String> = LazyLock::new(|| sha1_smol::Sha1::from(KEY_STATE_SCRIPT).digest().to_string());
+    match master.call(script_request([b"EVALSHA", DIGEST.as_bytes()], keys, args)).await? {
+        reply if reply.starts_with(b"-NOSCRIPT") => {
+            master.call(script_request([b"EVAL", KEY_STATE_SCRIPT], keys, args)).await
+        }
+        reply => Ok(reply),
+    }
+}
+
+impl Store {
+    /// Finds out which masters store each of `keys`.
+    pub(super) async fn locate<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        usage: LockKeyUse,
+    ) -> Result<Vec<KeyLocation>, StoreError> {
+        let pending = self.run_key_script((masters, ALL_MASTERS), keys, vec![b"describe".to_vec()]);
+        let is_collection = matches!(usage.access, KeyAccess::Collection { .. } | KeyAccess::Blocking);
+        let waits_for_first = usage.needs_first_master && !is_collection;
+        let is_settled = |replies: &MasterReplies| {
+            let locations = self.parse_locations(replies, keys, usage);
+            (replies[0].is_some() || !(usage.needs_first_master || usage.has_signal_key))
+                && locations.iter().all(|(location, hints)| location.is_settled(*hints))
+        };
+        let replies = self.collect_until_settled(pending, masters.service.len(), waits_for_first, is_settled).await;
+        let errors: Vec<&Vec<u8>> =
+            replies.iter().flatten().flatten().filter(|reply| reply.starts_with(b"-")).collect();
+        if !is_collection && errors.len() > replies.len() / 2 {
+            return Err(StoreError::Refused(String::from_utf8_lossy(errors[0][1..].trim_ascii_end()).into_owned()));
+        }
+        let locations: Vec<_> =
+            self.parse_locations(&replies, keys, usage).into_iter().map(|(location, _)| location).collect();
+        for (key, location) in keys.iter().zip(&locations) {
+            self.record_location(key, location, usage.access);
+        }
+        Ok(locations)
+    }
+
+    fn parse_locations(
+        &self,
+        replies: &MasterReplies,
+        keys: &[LockKey],
+        usage: LockKeyUse,
+    ) -> Vec<(KeyLocation, KeyHints)> {
+        let read = |reply: &Option<Result<Vec<u8>, CallError>>| KeyState::parse_all(reply.as_ref()?.as_ref().ok()?);
+        let mut by_master: Vec<_> = replies.iter().map(|reply| read(reply).unwrap_or_default().into_iter()).collect();
+        let history = &self.quorum.routing.history;
+        let locate = |key: &LockKey| {
+            let states: Vec<Option<KeyState>> = by_master.iter_mut().map(Iterator::next).collect();
+            let first = states[0].as_ref().filter(|first| first.is_copyable());
+            let was_replicated = first.is_some_and(|first| history.was_replicated(key, &first.digest));
+            let hints = KeyHints { was_replicated, was_data: history.is_data(key) };
+            (KeyLocation::new(states, hints, usage), hints)
+        };
+        keys.iter().map(locate).collect()
+    }
+
+    fn record_location(&self, key: &LockKey, location: &KeyLocation, access: KeyAccess) {
+        let history = &self.quorum.routing.history;
+        match &location.placement {
+            Placement::Data => history.set_data(key, true),
+            Placement::Quorum(state) if location.is_held() => {
+                history.record_replicated(key, &state.digest);
+                history.set_data(key, false);
+            }
+            Placement::Absent if access == (KeyAccess::Collection { is_write: true }) => history.set_data(key, true),
+            Placement::Absent if location.first_master_state().is_some() => history.set_data(key, false),
+            _ => {}
+        }
+    }
+
+    /// Runs `lua/key_state.lua` on the target masters, as Lockgate's user or, if that is denied, as the client's.
+    pub(super) fn run_key_script<C: Caller>(
+        &self,
+        (masters, targets): (&MasterCallers<C>, MasterIndices<'_>),
+        keys: &[LockKey],
+        args: Vec<Vec<u8>>,
+    ) -> PendingReplies {
+        let request = Arc::new((keys.to_vec(), args));
+        self.quorum.fan_out_indexed((&masters.service, targets), |index, service| {
+            let (request, client) = (request.clone(), masters.client.get(index).cloned());
+            async move {
+                let reply = run_key_script_on(&service, &request.0, &request.1).await?;
+                match client {
+                    Some(client) if is_denied(&reply) => run_key_script_on(&client, &request.0, &request.1).await,
+                    _ => Ok(reply),
+                }
+            }
+        })
+    }
+
+    /// Collects the replies of `count` masters until `is_settled` is true, a timeout expires or only stalled masters are outstanding.
+    pub(super) async fn collect_until_settled(
+        &self,
+        mut asked: PendingReplies,
+        count: usize,
+        waits_for_first: bool,
+        is_settled: impl Fn(&MasterReplies) -> bool,
+    ) -> MasterReplies {
+        let stalled = self.quorum.routing.stalled.clone();
+        let mut replies: MasterReplies = vec![None; count];
+        let (mut deadline, mut has_required) = (Instant::now() + REQUIRED_WAIT, false);
+        loop {
+            let outstanding = || (0..count).filter(|index| replies[*index].is_none());
+            if has_required && outstanding().all(|index| stalled[index].load(Ordering::Relaxed)) {
+                break;
+            }
+            let Ok(next) = timeout_at(deadline, asked.next()).await else {
+                outstanding().for_each(|index| stalled[index].store(true, Ordering::Relaxed));
+                break;
+            };
+            let Some(next) = next else { break };
+            // Polling until nothing is ready also sends every request before a decision is made.
+            for (index, reply) in std::iter::once(next).chain(std::iter::from_fn(|| asked.next().now_or_never()?)) {
+                stalled[index].store(false, Ordering::Relaxed);
+                replies[index] = Some(reply);
+            }
+            if is_settled(&replies) {
+                break;
+            }
+            let reply_count = replies.iter().flatten().flatten().count();
+            if !has_required && reply_count > count / 2 && (replies[0].is_some() || !waits_for_first) {
+                (deadline, has_required) = (Instant::now() + OPTIONAL_WAIT, true);
+            }
+        }
+        if !asked.is_empty() {
+            tokio::task::spawn_local(async move {
+                while let Some((index, _)) = asked.next().await {
+                    stalled[index].store(false, Ordering::Relaxed);
+                }
+            });
+        }
+        replies
+    }
+}

@@ -1,0 +1,202 @@
+//! Copies a command's changes to quorum keys from the first master to the other masters, by compare-and-set.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::MasterCallers;
+use super::locate::MasterReplies;
+use super::plan::{KeyLocation, Placement};
+use super::state::{KeyChange, KeyState};
+use crate::quorum::round::{ALL_MASTERS, MasterIndices, StepGuard};
+use crate::{Store, StoreError};
+use lockgate_core::domain::LockKey;
+use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
+use lockgate_upstream::call::Caller;
+
+/// How long a command may block this node's other requests on its keys, in case the first master is frozen.
+const EXCLUSIVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of keys that are copied concurrently.
+const MAX_CONCURRENT_COPIES: usize = 256;
+
+/// A command that is about to run on the first master, which is up to date for all of its keys.
+pub struct PendingReplication {
+    keys: Vec<LockKey>,
+    locations: Vec<KeyLocation>,
+    usage: LockKeyUse,
+    guards: Vec<StepGuard>,
+}
+
+impl PendingReplication {
+    pub(super) fn new(
+        keys: &[LockKey],
+        locations: Vec<KeyLocation>,
+        usage: LockKeyUse,
+        guards: Vec<StepGuard>,
+    ) -> Self {
+        PendingReplication { keys: keys.to_vec(), locations, usage, guards }
+    }
+
+    /// The lock keys of the command.
+    pub fn keys(&self) -> &[LockKey] {
+        &self.keys
+    }
+
+    /// Whether only the first master has any of the keys.
+    pub fn is_data_only(&self) -> bool {
+        self.locations.iter().all(KeyLocation::is_data)
+    }
+
+    /// Awaits `command`, which runs on the first master. Releases the key guards if it takes longer than [`EXCLUSIVE_TIMEOUT`].
+    pub async fn run<F: Future>(&mut self, command: F) -> F::Output {
+        let mut command = pin!(command);
+        if let Ok(output) = tokio::time::timeout(EXCLUSIVE_TIMEOUT, &mut command).await {
+            return output;
+        }
+        self.guards.clear();
+        command.await
+    }
+}
+
+/// Returns the change to apply to the other masters, if any.
+fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -> Option<KeyChange> {
+    if change.is_empty() {
+        return None;
+    }
+    let KeyChange { before, after } = change;
+    if !before.exists() {
+        // A new collection is data, unless a script that uses only lock keys creates it as its lock.
+        let is_lock = after.is_string() || (after.is_copyable() && !usage.needs_first_master);
+        return is_lock.then_some(KeyChange { before, after });
+    }
+    if *placement == Placement::Data || (*placement == Placement::Absent && !before.is_string()) {
+        return None;
+    }
+    // A collection that is too large to copy becomes data.
+    Some(KeyChange { before, after: if after.is_copyable() { after } else { KeyState::absent() } })
+}
+
+impl Store {
+    /// Copies `changes`, one per key, to the other masters. An error means that the command has run, but no majority has confirmed its
+    /// effect on a lock.
+    pub async fn replicate<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        pending: PendingReplication,
+        changes: Vec<KeyChange>,
+    ) -> Result<(), StoreError> {
+        let PendingReplication { keys, locations, usage, mut guards } = pending;
+        let mut copies = Vec::new();
+        for ((key, location), change) in keys.iter().zip(&locations).zip(changes) {
+            let (exists, was_quorum) = (change.after.exists(), matches!(location.placement, Placement::Quorum(_)));
+            match change_to_copy(change, &location.placement, usage) {
+                Some(change) => copies.push((key, change)),
+                None => self.quorum.routing.history.set_data(key, exists && !was_quorum),
+            }
+        }
+        for guard in &mut guards {
+            if copies.iter().any(|(key, change)| **key == guard.key && change.before.digest != change.after.digest) {
+                guard.state().current_value = None;
+            }
+        }
+        let created = copies.iter().find(|(_, change)| !change.before.exists());
+        let (ignored, cause) = match created.filter(|_| usage.access != KeyAccess::Overwrite) {
+            Some((key, _)) => match self.ineligible_masters(masters, key).await {
+                Ok(ignored) => (ignored, None),
+                Err(StoreError::NoMajority(reason)) => (ALL_MASTERS.to_vec(), Some(reason)),
+                Err(other) => (ALL_MASTERS.to_vec(), Some(other.to_string())),
+            },
+            None => (Vec::new(), None),
+        };
+        let mut unconfirmed = None;
+        for batch in copies.chunks(MAX_CONCURRENT_COPIES) {
+            let confirmed =
+                join_all(batch.iter().map(|(key, change)| self.copy_change(masters, key, change, &ignored))).await;
+            unconfirmed =
+                unconfirmed.or(confirmed.iter().position(|is_confirmed| !is_confirmed).map(|index| batch[index].0));
+        }
+        let Some(key) = unconfirmed else { return Ok(()) };
+        let cause = cause.unwrap_or_else(|| format!("no majority of the quorum confirmed its change to '{key}'"));
+        Err(StoreError::NoMajority(format!(
+            "the command has run on the first master, but {cause}; do not rely on the lock, and check the data before retrying"
+        )))
+    }
+
+    /// Copies one change and returns whether a majority has it. A key that was created on too few masters is deleted again.
+    async fn copy_change<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        key: &LockKey,
+        change: &KeyChange,
+        ignored: &[usize],
+    ) -> bool {
+        let (KeyChange { before, after }, count) = (change, masters.service.len());
+        if after.exists() {
+            self.quorum.routing.history.record_replicated(key, &after.digest);
+            self.quorum.routing.history.set_data(key, false);
+        }
+        let mut replies = self.compare_and_set((masters, &ALL_MASTERS[1..]), key, before, after).await;
+        replies[0] = Some(Ok(b":1\r\n".to_vec()));
+        let reply = |index: usize| replies[index].as_ref().and_then(|reply| reply.as_deref().ok());
+        let confirms = |index: &usize| match reply(*index) {
+            // A master that lacks a deleted value needs no change.
+            Some(b":0\r\n") => !after.exists(),
+            Some(b":1\r\n") => before.exists() || !ignored.contains(index),
+            _ => false,
+        };
+        let is_confirmed = (0..count).filter(confirms).count() > count / 2;
+        if !is_confirmed && !before.exists() {
+            let written: Vec<usize> = (0..count).filter(|index| reply(*index) != Some(b":0\r\n")).collect();
+            self.compare_and_set((masters, &written), key, after, before).await;
+        }
+        is_confirmed
+    }
+
+    /// Copies keys that a majority has to the first master if it lacks them. Returns whether any key was copied.
+    pub(super) async fn restore_on_first<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        locations: &[KeyLocation],
+    ) -> bool {
+        let mut has_copied = false;
+        for (key, location) in keys.iter().zip(locations) {
+            let is_missing = location.is_held() && location.first_master_state().is_some_and(|first| !first.exists());
+            let Some(source) = (1..location.states.len()).find(|index| is_missing && location.is_current_on(*index))
+            else {
+                continue;
+            };
+            let pending =
+                self.run_key_script((masters, &[source]), std::slice::from_ref(key), vec![b"snapshot".to_vec()]);
+            let reply =
+                self.collect_until_settled(pending, location.states.len(), false, |_| false).await.swap_remove(source);
+            let snapshot = reply.and_then(|reply| KeyState::parse_all(&reply.ok()?)?.pop());
+            let is_held =
+                |state: &KeyState| state.is_copyable() && location.copy_count(state) > location.states.len() / 2;
+            if let Some(state) = snapshot.filter(is_held) {
+                let replies = self.compare_and_set((masters, &[0]), key, &KeyState::absent(), &state).await;
+                has_copied |= matches!(&replies[0], Some(Ok(reply)) if reply == b":1\r\n");
+            }
+        }
+        has_copied
+    }
+
+    async fn compare_and_set<C: Caller>(
+        &self,
+        (masters, targets): (&MasterCallers<C>, MasterIndices<'_>),
+        key: &LockKey,
+        expected: &KeyState,
+        new: &KeyState,
+    ) -> MasterReplies {
+        let (kind, digest, pttl) = (expected.kind.clone(), expected.digest.clone(), new.pttl.to_string().into_bytes());
+        let mut args = vec![b"replace".to_vec(), kind, digest, new.kind.clone(), pttl];
+        args.extend(new.elements.iter().cloned());
+        let pending = self.run_key_script((masters, targets), std::slice::from_ref(key), args);
+        // The first master has run the command, so it counts towards the majority that `collect` waits for.
+        if !targets.contains(&0) {
+            pending.push(Box::pin(std::future::ready((0, Ok(Vec::new())))));
+        }
+        self.collect_until_settled(pending, masters.service.len(), false, |_| false).await
+    }
+}

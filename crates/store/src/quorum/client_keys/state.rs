@@ -1,0 +1,116 @@
+//! The state of a key on one master, as `lua/key_state.lua` reports it. No I/O.
+
+use crate::reply::Reply;
+use lockgate_core::domain::LockKey;
+use lockgate_resp::commands::cursor::{Cursor, Token};
+use lockgate_resp::protocol::args::encode_command;
+
+pub const KEY_STATE_SCRIPT: &[u8] = include_bytes!("../../../../../lua/key_state.lua");
+/// The `PTTL`s of two snapshots in one transaction can differ by this much even if the expiry is unchanged.
+const CLOCK_TICK_MS: i64 = 2;
+
+/// The state of a key on one master.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyState {
+    /// The Redis type, or `lock` for a value that Lockgate wrote.
+    pub kind: Vec<u8>,
+    /// A hash of the content. Empty for a missing key and for a collection that is too large to copy.
+    pub digest: Vec<u8>,
+    /// The key's `PTTL`: the remaining time in ms, -1 for no expiry or -2 for a missing key.
+    pub pttl: i64,
+    /// The key's content. Filled in only for snapshots.
+    pub elements: Vec<Vec<u8>>,
+}
+
+impl KeyState {
+    pub fn absent() -> KeyState {
+        KeyState { kind: b"none".to_vec(), digest: Vec::new(), pttl: -2, elements: Vec::new() }
+    }
+
+    /// Reads the script's reply, which has one state for each key.
+    pub fn parse_all(reply: &[u8]) -> Option<Vec<KeyState>> {
+        let Reply::Array(states) = Reply::parse(reply)? else { return None };
+        states.into_iter().map(KeyState::parse).collect()
+    }
+
+    fn parse(state: Reply) -> Option<KeyState> {
+        let Reply::Array(parts) = state else { return None };
+        let text = |part| if let Reply::Text(text) = part { Some(text) } else { None };
+        let mut parts = parts.into_iter();
+        let (kind, digest) = (text(parts.next()?)?, text(parts.next()?)?);
+        let Reply::Integer(pttl) = parts.next()? else { return None };
+        Some(KeyState { kind, digest, pttl, elements: parts.map(text).collect::<Option<_>>()? })
+    }
+
+    pub fn exists(&self) -> bool {
+        self.kind != b"none"
+    }
+
+    pub fn is_lockgate_value(&self) -> bool {
+        self.kind == b"lock"
+    }
+
+    pub fn is_string(&self) -> bool {
+        self.kind == b"string" || self.is_lockgate_value()
+    }
+
+    pub fn is_copyable(&self) -> bool {
+        !self.digest.is_empty()
+    }
+
+    /// Whether both states are copies of the same key. Collections are compared only by type, because scripts store each master's own time
+    /// in them.
+    pub fn matches(&self, other: &KeyState) -> bool {
+        self.kind == other.kind && (!self.is_string() || self.digest == other.digest)
+    }
+}
+
+/// A key on the first master before and after a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyChange {
+    pub(super) before: KeyState,
+    pub(super) after: KeyState,
+}
+
+impl KeyChange {
+    pub(super) fn is_empty(&self) -> bool {
+        let KeyChange { before, after } = self;
+        let same_expiry =
+            (before.pttl < 0) == (after.pttl < 0) && (0..=CLOCK_TICK_MS).contains(&(before.pttl - after.pttl));
+        let same_content = before.kind == after.kind && before.digest == after.digest && after.is_copyable();
+        (!before.exists() && !after.exists()) || (same_content && same_expiry)
+    }
+}
+
+/// Encodes the command that takes a snapshot of `keys`. It uses `EVAL`, because a transaction cannot retry after `NOSCRIPT`.
+pub fn snapshot_request(keys: &[LockKey]) -> Vec<u8> {
+    script_request([b"EVAL", KEY_STATE_SCRIPT], keys, &[b"snapshot".to_vec()])
+}
+
+/// Encodes a script call. `command` is `EVAL` with the text, or `EVALSHA` with the digest.
+pub fn script_request(command: [&[u8]; 2], keys: &[LockKey], args: &[Vec<u8>]) -> Vec<u8> {
+    let count = keys.len().to_string();
+    let rest = keys.iter().map(|key| &*key.name).chain(args.iter().map(Vec::as_slice));
+    let argv: Vec<&[u8]> = command.into_iter().chain([count.as_bytes()]).chain(rest).collect();
+    let mut request = Vec::new();
+    encode_command(&argv, &mut request);
+    request
+}
+
+/// Splits an `EXEC` reply into the client's replies and the key changes. The elements at `positions` are snapshots taken before the first
+/// use of their keys. The last element is a snapshot of all keys, in the same order.
+pub fn split_snapshots<'a>(reply: &'a [u8], positions: &[usize]) -> Option<(Vec<&'a [u8]>, Vec<KeyChange>)> {
+    let mut cursor = Cursor::new(reply);
+    let Token::Array(count) = cursor.next().ok()? else { return None };
+    let (mut elements, mut before) = (Vec::new(), Vec::new());
+    for position in 0..count.checked_sub(1)? {
+        let element = cursor.read_raw_value().ok()?;
+        if positions.contains(&position) {
+            before.extend(KeyState::parse_all(element)?);
+        } else {
+            elements.push(element);
+        }
+    }
+    let after = KeyState::parse_all(cursor.read_raw_value().ok()?).filter(|after| after.len() == before.len())?;
+    Some((elements, before.into_iter().zip(after).map(|(before, after)| KeyChange { before, after }).collect()))
+}

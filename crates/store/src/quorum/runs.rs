@@ -1,0 +1,127 @@
+//! Binds requests to one run of a master (the time between two restarts), and tracks which runs have taken part in the quorum.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::FutureExt;
+use sha1_smol::Sha1;
+
+use super::round::MAX_MASTERS;
+use lockgate_core::domain::{Db, FastMap};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
+
+/// Placeholder for a server that reports no run ID. It is the same in every run.
+pub const UNKNOWN_RUN_ID: &str = "-";
+
+/// Calls `request` with a caller that is bound to the current run of `master`. A run ID from an earlier connection would make the master
+/// look restarted, and arm its guard again.
+pub async fn on_current_run<C: Caller, F>(
+    master: C,
+    request: impl FnOnce(C, ServerRun) -> F + 'static,
+) -> Result<Vec<u8>, CallError>
+where
+    F: Future<Output = Result<Vec<u8>, CallError>> + 'static,
+{
+    let send = async move |bound| match bound {
+        Ok((master, run)) => request(master, run).await,
+        Err(BindError::Refused(reply)) => Ok(reply),
+        Err(BindError::Unavailable(reason)) => Err(CallError::Unavailable(reason)),
+    };
+    let mut binding = Box::pin(master.bind_to_run());
+    if let Some(bound) = (&mut binding).now_or_never() {
+        return send(bound).await;
+    }
+    // The link is still connecting. A spawned task sends the request even if the other masters decide the step first.
+    let task = tokio::task::spawn_local(async move { send(binding.await).await });
+    task.await.unwrap_or_else(|error| Err(CallError::Lost(error.to_string())))
+}
+
+/// The run ID as it is stored in `lockgate:life`.
+pub fn run_id(run: &ServerRun) -> &[u8] {
+    run.id.as_deref().unwrap_or(UNKNOWN_RUN_ID.as_bytes())
+}
+
+/// Returns the remaining restart guard for `run`. Every lease that the master lost began before the run was first seen, so the guard counts
+/// from then.
+///
+/// The server's uptime is not usable, because a replica or another server can take over a master's address long after it started.
+pub fn guard_left_ms(guard_ms: u64, run: &ServerRun) -> u64 {
+    let observed_ms = u64::try_from(run.observed_for.as_millis()).unwrap_or(u64::MAX);
+    // Subtract 1 % of the elapsed time for clock drift, as for leases.
+    guard_ms.saturating_sub(observed_ms - observed_ms.div_ceil(100))
+}
+
+/// A run ID for each master, in the order of the URL.
+pub type RunIds = [Option<Arc<[u8]>>; MAX_MASTERS];
+
+/// The run in which each master was last seen in use, for each database. A master is in use once its record says that it is not new.
+///
+/// A master that is new again in such a run has had its record deleted; in another run it has restarted empty. An idle node misses runs,
+/// so nodes share what they see through a marker in the master's script cache. Unlike a key, the marker survives `DEL` and never survives
+/// a restart. Losing it only keeps a guard in force.
+#[derive(Debug, Default)]
+pub struct RunsInUse(Mutex<FastMap<Db, RunIds>>);
+
+impl RunsInUse {
+    fn lock(&self) -> MutexGuard<'_, FastMap<Db, RunIds>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the runs that this node has seen in use in `db`.
+    pub fn runs(&self, db: Db) -> RunIds {
+        self.lock().get(&db).cloned().unwrap_or_default()
+    }
+
+    /// Whether the master was seen in use in this run.
+    pub fn contains(&self, (db, index): (Db, usize), run: &ServerRun) -> bool {
+        self.lock().get(&db).is_some_and(|runs| runs[index].as_deref() == Some(run_id(run)))
+    }
+
+    fn insert(&self, (db, index): (Db, usize), run: &ServerRun) {
+        self.lock().entry(db).or_default()[index] = Some(run_id(run).into());
+    }
+
+    /// Records that `master` is in use in this run, and leaves the marker for other nodes.
+    pub fn publish<C: Caller>(&self, (db, index): (Db, usize), master: &C, run: &ServerRun) {
+        self.insert((db, index), run);
+        let mut command = Vec::new();
+        encode_command(&[b"EVAL", &marker(db, run)[..], b"0"], &mut command);
+        tokio::task::spawn_local(master.call(command));
+    }
+
+    /// Learns whether another node has seen `master` in use in this run.
+    pub async fn refresh<C: Caller>(
+        &self,
+        (db, index): (Db, usize),
+        master: &C,
+        run: &ServerRun,
+    ) -> Result<(), CallError> {
+        if self.contains((db, index), run) {
+            return Ok(());
+        }
+        let mut command = Vec::new();
+        encode_command(&["EVALSHA", &Sha1::from(marker(db, run)).digest().to_string(), "0"], &mut command);
+        if master.call(command).await? == b":1\r\n" && !injected_bug("ignore-in-use-marker") {
+            self.insert((db, index), run);
+        }
+        Ok(())
+    }
+}
+
+fn marker(db: Db, run: &ServerRun) -> Vec<u8> {
+    format!("return 1 -- lockgate: run {} is in use in database {db}", run_id(run).escape_ascii()).into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_guard_counts_from_when_the_run_was_first_seen() {
+        let left = |ms| guard_left_ms(1000, &ServerRun { id: None, observed_for: Duration::from_millis(ms) });
+        assert_eq!([0, 1, 500, 1000, 1011, u64::MAX].map(left), [1000, 1000, 505, 10, 0, 0]);
+    }
+}

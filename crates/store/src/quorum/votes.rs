@@ -1,0 +1,332 @@
+//! Counts the masters' votes on one quorum step and derives the result. No I/O.
+
+use std::fmt::Write;
+use std::sync::Arc;
+
+use crate::HeldLock;
+use crate::value::LockValue;
+use lockgate_core::domain::LockKey;
+
+/// Owner names in error messages are truncated to this length.
+const MAX_OWNER_BYTES: usize = 64;
+
+/// What a master found in place of the hold that a step was meant to end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TargetState {
+    /// The hold was there, and was deleted or replaced by a new value.
+    Matched,
+    /// The key has another hold.
+    OtherHold,
+    /// The key was free.
+    Free,
+    /// The key holds data, not a lock.
+    Data,
+}
+
+/// One master's result for a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Vote {
+    pub target_state: TargetState,
+    /// The key's value and lease before the step.
+    pub previous: Option<HeldLock>,
+    /// Whether the master wrote the new value.
+    pub is_written: bool,
+    /// The highest fence that the master knew before the step.
+    pub max_fence: u64,
+    /// Remaining restart guard. Until it ends, the master may have lost locks, so its report of a free key does not count.
+    pub guard_left_ms: u64,
+    /// The master's run ID if it is new, meaning that its vote has never counted. `None` otherwise, and for steps that write no value.
+    pub new_run_id: Option<Arc<str>>,
+}
+
+impl Vote {
+    /// Whether this vote supports the new value: the key was free or had the hold that the step ended. A restarted master's vote never
+    /// does, because its value may be left over from a failed round, in place of a lock that it lost.
+    fn is_in_favor(&self) -> bool {
+        self.is_written && self.guard_left_ms == 0
+    }
+}
+
+/// One master's response to a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MasterResponse {
+    Vote(Vote),
+    /// The master's error reply, without the leading `-`.
+    Refused(String),
+    /// The master is unavailable or too slow.
+    Silent,
+}
+
+/// The response of each master; `None` while it is outstanding.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Votes(pub Vec<Option<MasterResponse>>);
+
+/// The result of a step that tried to write a value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VoteOutcome {
+    /// A majority of the masters has the new value.
+    Won,
+    /// Another owner holds the lock, or may hold it.
+    Held(HeldLock),
+    /// Concurrent attempts split the vote, so no value has a majority. Contains the value that the most masters have.
+    Split(HeldLock),
+    /// An error reply from the masters, without the leading `-`.
+    Refused(String),
+    /// Too few masters replied or were eligible to vote.
+    Unknown,
+}
+
+impl Votes {
+    /// Creates the tally for `count` masters. Those in `targets` are outstanding, and the others count as silent.
+    pub fn new(count: usize, targets: &[usize]) -> Votes {
+        Votes((0..count).map(|index| (!targets.contains(&index)).then_some(MasterResponse::Silent)).collect())
+    }
+
+    /// The run IDs of the new masters, indexed by master.
+    pub fn new_run_ids(&self) -> Vec<Option<Arc<str>>> {
+        let new_run_id = |response: &Option<MasterResponse>| match response {
+            Some(MasterResponse::Vote(vote)) => vote.new_run_id.clone(),
+            _ => None,
+        };
+        self.0.iter().map(new_run_id).collect()
+    }
+
+    /// Whether some master is new and there are enough other votes to try [`Quorum::bootstrap`](super::Quorum::bootstrap).
+    pub fn can_bootstrap(&self) -> bool {
+        let new = self.count(|vote| vote.new_run_id.is_some());
+        new > 0 && (new == self.0.len() || new < self.votes().count())
+    }
+
+    /// Marks a master as no longer new, with `left_ms` of its restart guard remaining.
+    pub fn set_guard(&mut self, index: usize, left_ms: u64) {
+        if let Some(MasterResponse::Vote(vote)) = &mut self.0[index] {
+            (vote.guard_left_ms, vote.new_run_id) = (left_ms, None);
+        }
+    }
+
+    /// The indices of the masters that wrote the new value.
+    pub fn written_masters(&self) -> Vec<usize> {
+        let is_written =
+            |response: &Option<MasterResponse>| matches!(response, Some(MasterResponse::Vote(vote)) if vote.is_written);
+        self.0.iter().enumerate().filter(|(_, response)| is_written(response)).map(|(index, _)| index).collect()
+    }
+
+    /// The number of masters that form a majority.
+    pub fn majority(&self) -> usize {
+        self.0.len() / 2 + 1
+    }
+
+    pub fn votes(&self) -> impl Iterator<Item = &Vote> {
+        self.0.iter().filter_map(|response| match response {
+            Some(MasterResponse::Vote(vote)) => Some(vote),
+            _ => None,
+        })
+    }
+
+    pub fn count(&self, predicate: impl Fn(&Vote) -> bool) -> usize {
+        self.votes().filter(|vote| predicate(vote)).count()
+    }
+
+    /// The number of masters that have not replied, and so may hold any value.
+    pub fn silent_count(&self) -> usize {
+        self.0.iter().filter(|response| matches!(response, None | Some(MasterResponse::Silent))).count()
+    }
+
+    /// Whether a majority of eligible masters wrote the new value.
+    pub fn has_write_majority(&self) -> bool {
+        self.count(Vote::is_in_favor) >= self.majority()
+    }
+
+    /// Whether a majority replaced the expected value, and a majority of masters without a restart guard knows of no other holder.
+    pub fn has_replace_majority(&self) -> bool {
+        let knows_no_other = |vote: &Vote| {
+            vote.guard_left_ms == 0 && matches!(vote.target_state, TargetState::Matched | TargetState::Free)
+        };
+        self.count(|vote| vote.is_written && vote.target_state == TargetState::Matched) >= self.majority()
+            && self.count(knows_no_other) >= self.majority()
+    }
+
+    /// Returns the highest fence that the masters knew, or `None` if `fence` is high enough because a majority knew only lower ones. Every
+    /// earlier fence is known to a majority, and any two majorities overlap.
+    pub fn conflicting_fence(&self, fence: u64) -> Option<u64> {
+        let below = self.count(|vote| vote.is_in_favor() && vote.max_fence < fence);
+        (below < self.majority()).then(|| self.votes().map(|vote| vote.max_fence).max().unwrap_or(0))
+    }
+
+    /// Returns the most common hold among those that the step left unchanged, and how many masters have it. Its remaining lease is the time
+    /// until fewer than a majority have it.
+    pub fn most_common_hold(&self) -> Option<(HeldLock, usize)> {
+        let left = |vote: &&Vote| !vote.is_written && vote.target_state != TargetState::Matched;
+        let holds: Vec<&HeldLock> = self.votes().filter(left).filter_map(|vote| vote.previous.as_ref()).collect();
+        let count = |value: &Arc<[u8]>| holds.iter().filter(|held| held.value == *value).count();
+        let (value, count) =
+            holds.iter().map(|held| (&held.value, count(&held.value))).max_by_key(|(_, count)| *count)?;
+        let mut left: Vec<Option<u64>> =
+            holds.iter().filter(|held| held.value == *value).map(|held| held.left_ms).collect();
+        // Longest lease first; no expiry counts as the longest.
+        left.sort_by_key(|left| std::cmp::Reverse(left.unwrap_or(u64::MAX)));
+        let left_ms = left[count.min(self.majority()) - 1];
+        Some((HeldLock { value: value.clone(), left_ms }, count))
+    }
+
+    /// Whether a majority of the masters has another hold.
+    pub fn has_majority_holder(&self) -> bool {
+        self.most_common_hold().is_some_and(|(_, count)| count >= self.majority())
+    }
+
+    /// Derives the result of the step from the responses so far.
+    pub fn outcome(&self) -> VoteOutcome {
+        if self.has_write_majority() {
+            return VoteOutcome::Won;
+        }
+        // A restarted master may have had this hold too.
+        let guarded_writes = self.count(|vote| vote.is_written && !vote.is_in_favor());
+        match self.most_common_hold() {
+            Some((held, count)) if count + self.silent_count() + guarded_writes >= self.majority() => {
+                return VoteOutcome::Held(held);
+            }
+            Some((held, _)) => return VoteOutcome::Split(held),
+            None => {}
+        }
+        let refusal = self.0.iter().find_map(|response| match response {
+            Some(MasterResponse::Refused(line)) => Some(line),
+            _ => None,
+        });
+        refusal.map_or(VoteOutcome::Unknown, |line| VoteOutcome::Refused(line.clone()))
+    }
+
+    /// Returns the holder according to the masters. Fails with the verdict to report if too few of them voted.
+    pub fn current_holder(&self) -> Result<Option<HeldLock>, VoteOutcome> {
+        let answers = self.votes().count();
+        if answers < self.majority() {
+            return Err(match self.outcome() {
+                refused @ VoteOutcome::Refused(_) => refused,
+                _ => VoteOutcome::Unknown,
+            });
+        }
+        Ok(self
+            .most_common_hold()
+            .filter(|(_, count)| count + self.silent_count() >= self.majority())
+            .map(|(held, _)| held))
+    }
+
+    /// Formats the error message for a step on `key` that reached no majority.
+    pub fn no_majority_message(&self, key: &LockKey) -> String {
+        let total = self.0.len();
+        let mut message = format!("too few masters of the quorum agree on '{key}'");
+        let mut separator = ": ";
+        let mut add = |detail: String| {
+            let _ = write!(message, "{separator}{detail}");
+            separator = ", ";
+        };
+        if let Some((held, count)) = self.most_common_hold() {
+            let owner = LockValue::parse(&held.value).map_or(&*held.value, |fields| fields.owner);
+            let owner = owner[..owner.len().min(MAX_OWNER_BYTES)].escape_ascii();
+            add(format!("held by {owner} on {count} of {total}"));
+        }
+        match self.silent_count() {
+            0 => {}
+            silent => add(format!("{silent} of {total} not answering")),
+        }
+        if let Some(ms) = self.votes().map(|vote| vote.guard_left_ms).max().filter(|ms| *ms > 0) {
+            let (count, secs) = (self.count(|vote| vote.guard_left_ms > 0), ms.div_ceil(1000));
+            let new = self.count(|vote| vote.new_run_id.is_some());
+            add(match new {
+                0 => format!("{count} of {total} restarted and excluded for up to {secs} s"),
+                _ => format!(
+                    "{count} of {total} new or restarted: the first lock needs every master, or {secs} s from now"
+                ),
+            });
+        }
+        let refused = self.0.iter().filter(|response| matches!(response, Some(MasterResponse::Refused(_)))).count();
+        if refused > 0 {
+            add(format!("{refused} of {total} refusing"));
+        }
+        message
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FREE: Vote = Vote {
+        target_state: TargetState::Free,
+        previous: None,
+        is_written: true,
+        max_fence: 0,
+        guard_left_ms: 0,
+        new_run_id: None,
+    };
+
+    fn held(value: &str, left_ms: u64) -> Vote {
+        let held = Some(HeldLock { value: value.as_bytes().into(), left_ms: Some(left_ms) });
+        Vote { target_state: TargetState::OtherHold, previous: held, is_written: false, ..FREE }
+    }
+
+    fn votes(responses: &[Option<Vote>]) -> Votes {
+        Votes(
+            responses
+                .iter()
+                .map(|vote| Some(vote.clone().map_or(MasterResponse::Silent, MasterResponse::Vote)))
+                .collect(),
+        )
+    }
+
+    #[test]
+    fn a_majority_decides_while_one_master_is_unavailable() {
+        assert_eq!(votes(&[Some(FREE), Some(FREE), None]).outcome(), VoteOutcome::Won);
+        assert_eq!(votes(&[Some(FREE), None, None]).outcome(), VoteOutcome::Unknown);
+        assert_eq!(votes(&[Some(FREE), Some(FREE), Some(FREE), None, None]).outcome(), VoteOutcome::Won);
+        let lost = votes(&[Some(FREE), Some(held("w2", 70)), Some(held("w2", 50))]);
+        assert_eq!(lost.outcome(), VoteOutcome::Held(HeldLock { value: (*b"w2").into(), left_ms: Some(50) }));
+        // The silent master may also have w2's lock.
+        let VoteOutcome::Held(_) = votes(&[Some(FREE), Some(held("w2", 70)), None]).outcome() else {
+            panic!("expected Held")
+        };
+        let VoteOutcome::Split(_) = votes(&[Some(FREE), Some(held("w2", 70)), Some(held("w3", 9))]).outcome() else {
+            panic!("expected Split")
+        };
+    }
+
+    #[test]
+    fn a_restarted_master_does_not_vote_for_a_free_key() {
+        let restarted = Vote { guard_left_ms: 5000, ..FREE };
+        assert_eq!(votes(&[Some(FREE), Some(restarted.clone()), None]).outcome(), VoteOutcome::Unknown);
+        let VoteOutcome::Held(_) = votes(&[Some(FREE), Some(restarted.clone()), Some(held("w2", 70))]).outcome() else {
+            panic!("w2 may have had both")
+        };
+        // The restarted master's value may be left over from a failed round, while the silent master has the real holder.
+        let replaced = Vote { target_state: TargetState::Matched, ..restarted };
+        assert_eq!(votes(&[Some(FREE), Some(replaced.clone()), None]).outcome(), VoteOutcome::Unknown);
+        let with =
+            |third| votes(&[Some(Vote { target_state: TargetState::Matched, ..FREE }), Some(replaced.clone()), third]);
+        assert!(!with(None).has_replace_majority() && !with(Some(held("w2", 70))).has_replace_majority());
+        assert!(with(Some(Vote { is_written: false, ..FREE })).has_replace_majority());
+    }
+
+    #[test]
+    fn a_fence_must_exceed_those_known_to_a_majority() {
+        let knows = |max_fence| Some(Vote { max_fence, ..FREE });
+        assert_eq!(
+            votes(&[knows(5), knows(9), knows(4)]).conflicting_fence(6),
+            None,
+            "a majority knew only lower fences"
+        );
+        assert_eq!(votes(&[knows(5), knows(9), None]).conflicting_fence(6), Some(9));
+        assert_eq!(votes(&[knows(6), knows(3), None]).conflicting_fence(6), Some(6), "an equal fence is too low");
+    }
+
+    #[test]
+    fn the_error_names_the_holder_and_the_missing_votes() {
+        let key = LockKey::new(0, b"lock:1");
+        let message = votes(&[Some(held("w2\x1f7\x1f1\x1f1\x1fn:1\x1f", 70)), None, None]).no_majority_message(&key);
+        assert_eq!(
+            message,
+            "too few masters of the quorum agree on 'lock:1': held by w2 on 1 of 3, 2 of 3 not answering"
+        );
+        let restarted = Some(Vote { guard_left_ms: 1500, ..FREE });
+        let message = votes(&[restarted.clone(), restarted, Some(FREE)]).no_majority_message(&key);
+        assert!(message.ends_with(": 2 of 3 restarted and excluded for up to 2 s"), "{message}");
+    }
+}

@@ -1,0 +1,101 @@
+//! Parses the replies of Lockgate's scripts: integers, strings, errors, and arrays of those.
+
+use lockgate_resp::protocol::number::parse_length_line;
+use lockgate_resp::protocol::script_error;
+
+/// A parsed RESP reply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reply {
+    Integer(i64),
+    /// A bulk string or simple string.
+    Text(Vec<u8>),
+    /// The error without its leading `-`, worded as the failed command would report it outside a script.
+    Error(String),
+    Array(Vec<Reply>),
+    /// `$-1`, `*-1` or `_`.
+    Nil,
+}
+
+/// Maximum array nesting. A batch returns an array of script replies, each of which is at most a flat array.
+const MAX_DEPTH: usize = 2;
+
+impl Reply {
+    /// Parses exactly one reply. Returns `None` if it is malformed or of a type that Lockgate's scripts never return.
+    pub fn parse(bytes: &[u8]) -> Option<Reply> {
+        let mut rest = bytes;
+        let reply = parse_next(&mut rest, MAX_DEPTH)?;
+        rest.is_empty().then_some(reply)
+    }
+}
+
+fn parse_next(rest: &mut &[u8], depth: usize) -> Option<Reply> {
+    if rest.first() == Some(&b':')
+        && let Some((integer, len)) = parse_length_line(rest)
+    {
+        *rest = &rest[len..];
+        return i64::try_from(integer).ok().map(Reply::Integer);
+    }
+    let line = take_line(rest)?;
+    let (&kind, text) = line.split_first()?;
+    match kind {
+        b':' => Some(Reply::Integer(parse_integer(text)?)),
+        b'+' => Some(Reply::Text(text.to_vec())),
+        b'-' => Some(Reply::Error(script_error::normalize(&String::from_utf8_lossy(text)).into_owned())),
+        b'_' => Some(Reply::Nil),
+        b'$' | b'*' if text == b"-1" => Some(Reply::Nil),
+        b'$' => {
+            let len = usize::try_from(parse_integer(text)?).ok()?;
+            let body = rest.get(..len)?;
+            *rest = rest.get(len.checked_add(2)?..)?;
+            Some(Reply::Text(body.to_vec()))
+        }
+        b'*' if depth > 0 => {
+            let len = usize::try_from(parse_integer(text)?).ok().filter(|len| *len <= rest.len())?;
+            (0..len).map(|_| parse_next(rest, depth - 1)).collect::<Option<_>>().map(Reply::Array)
+        }
+        _ => None,
+    }
+}
+
+fn take_line<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let end = memchr::memchr(b'\r', rest)?;
+    let line = &rest[..end];
+    *rest = rest.get(end + 2..)?;
+    Some(line)
+}
+
+fn parse_integer(text: &[u8]) -> Option<i64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_what_scripts_answer_and_nothing_else() {
+        assert_eq!(Reply::parse(b":-1\r\n"), Some(Reply::Integer(-1)));
+        assert_eq!(
+            Reply::parse(b"*3\r\n$4\r\nhe\r\nl\r\n:7\r\n$0\r\n\r\n"),
+            None,
+            "the length counts the bytes, not the lines"
+        );
+        assert_eq!(
+            Reply::parse(b"*3\r\n$4\r\nh\r\nl\r\n:7\r\n$0\r\n\r\n"),
+            Some(Reply::Array(vec![Reply::Text(b"h\r\nl".to_vec()), Reply::Integer(7), Reply::Text(vec![])]))
+        );
+        assert_eq!(Reply::parse(b"-ERR no\r\n"), Some(Reply::Error("ERR no".into())));
+        for invalid in [
+            "",
+            ":",
+            ":1",
+            ":x\r\n",
+            "$5\r\nab\r\n",
+            "*9999999999\r\n",
+            "*1\r\n*1\r\n*1\r\n*1\r\n:1\r\n",
+            ":1\r\n:2\r\n",
+        ] {
+            assert_eq!(Reply::parse(invalid.as_bytes()), None, "{invalid:?}");
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! The audit log: one JSON line per action, in order, each with the hash of the previous line. A dedicated thread writes the file, so
+//! workers never wait for the disk.
+
+mod chain;
+mod file;
+mod verify;
+
+pub use verify::{ChainStatus, verify};
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use self::file::{AuditFile, WriteError};
+use crate::rate_limit::LogRateLimiter;
+use lockgate_config as config;
+use lockgate_config::AuditFailurePolicy;
+
+/// Maximum number of queued records. Further records are dropped, and their count is written to the log.
+const MAX_QUEUED_RECORDS: usize = 100_000;
+/// The pause after a failed write.
+const WRITE_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How often to retry opening a file that a predecessor process has locked. Short, so that this process gets the lock before a later one
+/// can start and take it.
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The audit log could not be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("the audit log cannot be written to {path}: {why}; correct or remove audit.file", path = .path.display())]
+pub struct AuditError {
+    path: PathBuf,
+    why: io::Error,
+}
+
+/// Checks that the audit log could be started at `path`, and changes nothing.
+pub fn check_writable(path: &Path) -> Result<(), AuditError> {
+    file::check(path).map_err(|why| AuditError { path: path.to_owned(), why })
+}
+
+/// The queue of records for the writer thread, shared by all workers.
+#[derive(Debug)]
+pub struct AuditLog {
+    queue: Mutex<AuditQueue>,
+    wakeup: Condvar,
+    /// The last write failed.
+    is_failing: AtomicBool,
+    on_failure: AuditFailurePolicy,
+}
+
+#[derive(Debug, Default)]
+struct AuditQueue {
+    /// JSON objects without the chain fields.
+    lines: VecDeque<String>,
+    dropped: u64,
+    is_closing: bool,
+}
+
+/// Owns the writer thread. Dropping it writes the queued records and joins the thread.
+#[derive(Debug)]
+pub struct AuditWriter {
+    audit: Arc<AuditLog>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl AuditWriter {
+    /// Starts the writer thread, which appends to the file. With `has_predecessor`, a file that is still locked by an exiting Lockgate
+    /// process is opened as soon as that process has released it.
+    pub fn start(
+        settings: &config::AuditConfig,
+        path: &Path,
+        has_predecessor: bool,
+    ) -> Result<AuditWriter, AuditError> {
+        let failed = |why| AuditError { path: path.to_owned(), why };
+        let (file_path, max_size_bytes, keep) = (path.to_owned(), settings.max_size.0 as u64, settings.keep);
+        let open = move || AuditFile::open(&file_path, max_size_bytes, keep);
+        let file = match open() {
+            Err(why) if has_predecessor && why.kind() == io::ErrorKind::WouldBlock => None,
+            file => Some(file.map_err(failed)?),
+        };
+        let audit = Arc::new(AuditLog {
+            queue: Mutex::default(),
+            wakeup: Condvar::new(),
+            is_failing: AtomicBool::new(false),
+            on_failure: settings.on_failure,
+        });
+        let writer_log = audit.clone();
+        let thread = std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
+            if let Some(file) = file.or_else(|| writer_log.open_with_retry(open)) {
+                writer_log.run_writer(file);
+            }
+        });
+        Ok(AuditWriter { audit, thread: Some(thread.map_err(failed)?) })
+    }
+
+    pub fn audit(&self) -> &Arc<AuditLog> {
+        &self.audit
+    }
+}
+
+impl Drop for AuditWriter {
+    fn drop(&mut self) {
+        self.audit.queue().is_closing = true;
+        self.audit.wakeup.notify_one();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+impl AuditLog {
+    fn queue(&self) -> MutexGuard<'_, AuditQueue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a JSON object for writing. Never waits for the disk.
+    pub fn append(&self, object: String) {
+        let mut queue = self.queue();
+        if queue.lines.len() >= MAX_QUEUED_RECORDS {
+            queue.dropped += 1;
+            return;
+        }
+        queue.lines.push_back(object);
+        drop(queue);
+        self.wakeup.notify_one();
+    }
+
+    /// Whether audited actions must be refused, because writes are failing and `on_failure` is `refuse`.
+    pub fn should_refuse(&self) -> bool {
+        self.on_failure == AuditFailurePolicy::Refuse && self.is_failing.load(Ordering::Relaxed)
+    }
+
+    /// Retries until the file can be opened; records stay queued meanwhile. Returns `None` if this process shuts down first.
+    fn open_with_retry(&self, open: impl Fn() -> io::Result<AuditFile>) -> Option<AuditFile> {
+        loop {
+            match open() {
+                Ok(file) => return Some(file),
+                Err(_) if self.queue().is_closing => return None,
+                Err(_) => std::thread::sleep(OPEN_RETRY_INTERVAL),
+            }
+        }
+    }
+
+    fn run_writer(&self, mut file: AuditFile) {
+        loop {
+            let mut queue = self.queue();
+            while queue.lines.is_empty() && queue.dropped == 0 && !queue.is_closing {
+                queue = self.wakeup.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            }
+            let is_closing = queue.is_closing;
+            let (lines, dropped) = (std::mem::take(&mut queue.lines), std::mem::take(&mut queue.dropped));
+            drop(queue);
+            let is_written = self.write_batch(&mut file, lines, dropped);
+            if is_closing {
+                let queue = self.queue();
+                let missing = queue.lines.len() as u64 + queue.dropped;
+                if !is_written && missing > 0 {
+                    tracing::error!(missing, "the last audit records could not be written before shutdown");
+                }
+                if !is_written || missing == 0 {
+                    return;
+                }
+            }
+            if !is_written {
+                std::thread::sleep(WRITE_RETRY_DELAY);
+            }
+        }
+    }
+
+    /// Writes `lines`, followed by a gap record if `dropped` is not 0. Returns `false` if the write failed. Depending on `on_failure`, the
+    /// unwritten lines are then requeued ahead of newer ones or counted as dropped.
+    fn write_batch(&self, file: &mut AuditFile, mut lines: VecDeque<String>, dropped: u64) -> bool {
+        if dropped > 0 {
+            lines.push_back(chain::gap_record(dropped));
+        }
+        let outcome = file.append(&mut lines);
+        self.is_failing.store(outcome.is_err(), Ordering::Relaxed);
+        let Err(WriteError(error)) = outcome else { return true };
+        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+        if let Some(times) = LOG_LIMITER.record() {
+            let path = file.path().display().to_string();
+            tracing::error!(%error, times, path, on_failure = self.on_failure.name(), "the audit log cannot be written");
+        }
+        let mut queue = self.queue();
+        if dropped > 0 {
+            // Remove the gap record, and put its count back.
+            lines.pop_back();
+            queue.dropped += dropped;
+        }
+        match self.on_failure {
+            AuditFailurePolicy::Drop => queue.dropped += lines.len() as u64,
+            AuditFailurePolicy::Refuse => {
+                lines.append(&mut queue.lines);
+                queue.lines = lines;
+            }
+        }
+        false
+    }
+}

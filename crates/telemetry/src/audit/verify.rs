@@ -1,0 +1,84 @@
+//! Verifies the hash chain of an audit log.
+
+use std::fs::File;
+use std::io::{self, BufRead};
+use std::path::{Path, PathBuf};
+
+use super::chain::{ChainLink, GENESIS_HASH, is_record_prefix};
+use lockgate_config::text_file;
+use lockgate_core::text;
+
+/// The result of verifying an audit log.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ChainStatus {
+    /// Nothing is missing between the first and the last line.
+    Intact {
+        lines: u64,
+        /// The sequence number of the first line. Earlier lines are not in these files.
+        first_seq: u64,
+        /// The hash of the last line. Truncation after that line can be detected only by comparing with a hash stored elsewhere.
+        last_hash: String,
+    },
+    /// There are no lines.
+    Empty,
+    /// The chain is broken at this line.
+    Broken {
+        file: PathBuf,
+        /// The line number, from 1.
+        line: u64,
+        reason: &'static str,
+    },
+}
+
+/// Verifies the chain across all files. They are read in the order in which they were written, regardless of the order of `paths`.
+pub fn verify(paths: &[PathBuf]) -> Result<ChainStatus, (PathBuf, io::Error)> {
+    let mut files = Vec::new();
+    for path in paths {
+        let first = first_seq_in(path).map_err(|error| (path.clone(), error))?;
+        files.push((first.unwrap_or(u64::MAX), path));
+    }
+    files.sort();
+    let (mut lines, mut first, mut last) = (0, 0, None::<ChainLink>);
+    for (_, path) in files {
+        for line in read_lines(path).map_err(|error| (path.clone(), error))? {
+            let (number, line) = line.map_err(|error| (path.clone(), error))?;
+            match verify_link(&line, last.as_ref()) {
+                Ok(link) => {
+                    if last.is_none() {
+                        first = link.seq;
+                    }
+                    last = Some(link);
+                }
+                Err(why) => return Ok(ChainStatus::Broken { file: path.clone(), line: number, reason: why }),
+            }
+            lines += 1;
+        }
+    }
+    Ok(last.map_or(ChainStatus::Empty, |last| ChainStatus::Intact { lines, first_seq: first, last_hash: last.hash }))
+}
+
+/// The lines that are not blank, with their numbers. Encoding, line ends and indentation are not part of a record, so a copy that
+/// passed through Windows still verifies.
+fn read_lines(path: &Path) -> io::Result<impl Iterator<Item = io::Result<(u64, Vec<u8>)>>> {
+    let lines = (1..)
+        .zip(text_file::decode(File::open(path)?)?.split(b'\n'))
+        .map(|(number, line)| Ok((number, text::strip_bom(&line?).trim_ascii().to_vec())));
+    Ok(lines.filter(|line| !matches!(line, Ok((_, line)) if line.is_empty())))
+}
+
+fn first_seq_in(path: &Path) -> io::Result<Option<u64>> {
+    let first = read_lines(path)?.next().transpose()?;
+    Ok(first.and_then(|(_, line)| ChainLink::parse(&line)).map(|(link, _)| link.seq))
+}
+
+fn verify_link(line: &[u8], before: Option<&ChainLink>) -> Result<ChainLink, &'static str> {
+    let is_truncated = is_record_prefix(line) && !line.ends_with(b"}");
+    let unreadable = if is_truncated { "the line is incomplete" } else { "the line is not an audit record" };
+    let (link, prev) = ChainLink::parse(line).ok_or(unreadable)?;
+    match before {
+        Some(before) if link.seq != before.seq + 1 => Err("lines are missing before it"),
+        Some(before) if prev != before.hash => Err("the line before it was changed"),
+        None if (link.seq == 1) != (prev == GENESIS_HASH) => Err("it is marked as the first record, but is not"),
+        _ => Ok(link),
+    }
+}

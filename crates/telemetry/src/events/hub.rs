@@ -1,0 +1,426 @@
+//! Tracks event subscribers and buffers the events to publish. Without subscribers, an event costs only a few atomic loads.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use tokio::sync::Notify;
+
+use super::attribution::Attribution;
+use super::{AuditEvent, EventClient, LockEvent, SystemEvent, WebhookOutbox, json};
+use crate::audit::AuditLog;
+use lockgate_core::domain::LockKey;
+
+/// The channel of all events.
+const ALL_EVENTS_CHANNEL: &[u8] = b"lockgate:events";
+/// The prefix of a single lock's channel, which is followed by `<db>:<key>`.
+const LOCK_CHANNEL_PREFIX: &[u8] = b"lockgate:events:";
+
+/// Maximum number of circuit breaker events retained while there are no subscribers.
+const MAX_RETAINED_BREAKER_EVENTS: usize = 16;
+/// How long a circuit breaker event is retained, in ms.
+const BREAKER_EVENT_RETENTION_MS: u64 = 30_000;
+
+/// The kinds of event channel that a client can subscribe to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ChannelKind {
+    /// The channel of all events.
+    All,
+    /// The channel of at least one individual lock.
+    PerLock,
+}
+
+impl ChannelKind {
+    const BOTH: [ChannelKind; 2] = [ChannelKind::All, ChannelKind::PerLock];
+
+    fn bit(self) -> u8 {
+        1 << self as u8
+    }
+}
+
+/// An event that is waiting to be published.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OutgoingEvent {
+    /// The lock that the event concerns; `None` for a system event.
+    pub key: Option<LockKey>,
+    /// The JSON object.
+    pub text: String,
+}
+
+impl OutgoingEvent {
+    /// The channels to publish this event on, limited to the kinds that have subscribers.
+    pub fn channels(&self, events: &EventHub) -> impl Iterator<Item = Cow<'static, [u8]>> {
+        let key = self.key.as_ref().filter(|_| events.has_subscribers_on(ChannelKind::PerLock));
+        let lock_channel = key.map(|key| [LOCK_CHANNEL_PREFIX, format!("{}:", key.db).as_bytes(), &key.name].concat());
+        let all_channel = events.has_subscribers_on(ChannelKind::All).then_some(Cow::Borrowed(ALL_EVENTS_CHANNEL));
+        all_channel.into_iter().chain(lock_channel.map(Cow::Owned))
+    }
+}
+
+/// The audit log, with the lookups that identify the client and its address for each record.
+struct AuditSink {
+    audit: Arc<AuditLog>,
+    attribution: Attribution,
+    addresses: Box<dyn Fn(u64) -> Option<String> + Send + Sync>,
+}
+
+impl std::fmt::Debug for AuditSink {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?}", self.audit)
+    }
+}
+
+/// The events that have not been published yet.
+#[derive(Debug, Default)]
+struct UnsentEvents {
+    events: VecDeque<OutgoingEvent>,
+    /// How many events were dropped before the oldest buffered one, and the time of the last drop.
+    dropped: Option<(u64, u64)>,
+    /// Circuit breaker events, with their times, from while there were no subscribers. The outage that they report also disconnects the
+    /// subscribers, which get them after reconnecting.
+    breaker_events: VecDeque<(u64, OutgoingEvent)>,
+}
+
+/// Distributes events to Pub/Sub subscribers, the webhook and the audit log.
+#[derive(Debug)]
+pub struct EventHub {
+    node: Arc<str>,
+    /// The number of subscribers on this node, indexed by [`ChannelKind`].
+    local_subscribers: [AtomicUsize; 2],
+    /// The channel kinds that have subscribers on other nodes, one bit each.
+    remote_mask: AtomicU8,
+    /// Caches whether any node has a subscriber, so that the check is one atomic load.
+    has_subscribers: AtomicBool,
+    unsent: Mutex<UnsentEvents>,
+    max_unsent: AtomicUsize,
+    dropped_count: AtomicU64,
+    audit: OnceLock<AuditSink>,
+    webhook: OnceLock<WebhookOutbox>,
+    /// Notified when there is an event to publish.
+    pub event_ready: Notify,
+    /// Notified when the buffer is a quarter full, because waiting longer to batch events would risk dropping some.
+    pub buffer_filling: Notify,
+    /// Notified when this node's subscriptions have changed.
+    pub subscriptions_changed: Notify,
+    /// Notified when the first subscriber appears on any node, and when the audit log or the webhook is enabled.
+    pub consumer_added: Notify,
+}
+
+impl EventHub {
+    /// Creates the hub for `node`, which buffers at most `max_unsent` events.
+    pub fn new(node: Arc<str>, max_unsent: usize) -> Arc<EventHub> {
+        Arc::new(EventHub {
+            node,
+            local_subscribers: Default::default(),
+            remote_mask: AtomicU8::new(0),
+            has_subscribers: AtomicBool::new(false),
+            unsent: Mutex::default(),
+            max_unsent: AtomicUsize::new(max_unsent),
+            dropped_count: AtomicU64::new(0),
+            audit: OnceLock::new(),
+            webhook: OnceLock::new(),
+            event_ready: Notify::new(),
+            buffer_filling: Notify::new(),
+            subscriptions_changed: Notify::new(),
+            consumer_added: Notify::new(),
+        })
+    }
+
+    /// Whether any node has a subscriber.
+    pub fn has_subscribers(&self) -> bool {
+        self.has_subscribers.load(Ordering::Relaxed)
+    }
+
+    fn has_subscribers_on(&self, channel: ChannelKind) -> bool {
+        (self.local_mask() | self.remote_mask.load(Ordering::SeqCst)) & channel.bit() != 0
+    }
+
+    /// The channel kinds that have subscribers on this node, one bit per [`ChannelKind`].
+    pub fn local_mask(&self) -> u8 {
+        ChannelKind::BOTH
+            .into_iter()
+            .filter(|channel| self.local_subscribers[*channel as usize].load(Ordering::SeqCst) > 0)
+            .fold(0, |mask, channel| mask | channel.bit())
+    }
+
+    /// Sets the channel kinds that have subscribers on other nodes.
+    pub fn set_remote_mask(&self, mask: u8) {
+        self.remote_mask.store(mask, Ordering::SeqCst);
+        self.refresh_has_subscribers();
+    }
+
+    fn refresh_has_subscribers(&self) {
+        let has_subscribers = self.local_mask() | self.remote_mask.load(Ordering::SeqCst) != 0;
+        if !self.has_subscribers.swap(has_subscribers, Ordering::SeqCst) && has_subscribers {
+            self.consumer_added.notify_one();
+        }
+    }
+
+    /// Starts writing events to `audit`. `addresses` returns the address of a client, given its ID.
+    pub fn enable_audit(
+        &self,
+        audit: Arc<AuditLog>,
+        addresses: impl Fn(u64) -> Option<String> + Send + Sync + 'static,
+    ) {
+        let _ =
+            self.audit.set(AuditSink { audit, attribution: Attribution::default(), addresses: Box::new(addresses) });
+        self.consumer_added.notify_one();
+    }
+
+    /// The queue for `events.webhook`. Events are added to it from the first call on.
+    pub fn webhook_outbox(&self) -> &WebhookOutbox {
+        let outbox = self.webhook.get_or_init(|| WebhookOutbox::new(self.max_unsent.load(Ordering::Relaxed)));
+        self.consumer_added.notify_one();
+        outbox
+    }
+
+    fn queue_for_webhook(&self, to_json: impl FnOnce() -> Option<String>) {
+        if let Some(outbox) = self.webhook.get()
+            && to_json().is_some_and(|to_json| outbox.push(to_json))
+        {
+            self.dropped_count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// The audit log, if it is enabled.
+    pub fn audit(&self) -> Option<&Arc<AuditLog>> {
+        self.audit.get().map(|audited| &audited.audit)
+    }
+
+    /// Whether events have any consumer: a subscriber, the audit log or the webhook.
+    pub fn has_consumers(&self) -> bool {
+        self.has_subscribers() || self.audit.get().is_some() || self.webhook.get().is_some()
+    }
+
+    /// Sends a lock event to the audit log, the webhook and the subscribers.
+    pub fn emit_lock_event(&self, event: &LockEvent<'_>) {
+        if let Some(AuditSink { audit, attribution, addresses }) = self.audit.get() {
+            let (client, address) = attribution.resolve_client(event, addresses).unzip();
+            let event = LockEvent { client: client.as_ref(), ..*event };
+            if let Some(text) = json::audit_json(&event, &self.node, address.flatten().as_deref()) {
+                audit.append(text);
+            }
+        }
+        self.queue_for_webhook(|| json::lock_event_json(event, &self.node));
+        if self.has_subscribers()
+            && let Some(text) = json::lock_event_json(event, &self.node)
+        {
+            self.enqueue(OutgoingEvent { key: Some(event.key.clone()), text }, event.at_ms);
+        }
+    }
+
+    /// Writes an event that only the audit log records.
+    pub fn emit_audit_event(&self, audit_event: &AuditEvent, client: &EventClient, at_ms: u64) {
+        if let Some(AuditSink { audit, addresses, .. }) = self.audit.get() {
+            audit.append(audit_event.to_audit_json(client, addresses(client.session).as_deref(), &self.node, at_ms));
+        }
+    }
+
+    /// Sends a system event to the webhook and the subscribers.
+    pub fn emit_system_event(&self, system_event: &SystemEvent<'_>, at_ms: u64) {
+        self.queue_for_webhook(|| Some(json::system_event_json(system_event, &self.node, at_ms)));
+        let is_breaker_event = matches!(system_event, SystemEvent::Breaker { .. });
+        if !self.has_subscribers() && !is_breaker_event {
+            return;
+        }
+        let outgoing = OutgoingEvent { key: None, text: json::system_event_json(system_event, &self.node, at_ms) };
+        if self.has_subscribers() {
+            return self.enqueue(outgoing, at_ms);
+        }
+        let breaker_events = &mut self.unsent().breaker_events;
+        if breaker_events.len() == MAX_RETAINED_BREAKER_EVENTS {
+            breaker_events.pop_front();
+        }
+        breaker_events.push_back((at_ms, outgoing));
+    }
+
+    fn enqueue(&self, outgoing: OutgoingEvent, at_ms: u64) {
+        let mut unsent = self.unsent();
+        if unsent.events.len() >= self.max_unsent.load(Ordering::Relaxed) {
+            unsent.events.pop_front();
+            unsent.dropped = Some((unsent.dropped.map_or(1, |(count, _)| count + 1), at_ms));
+            self.dropped_count.fetch_add(1, Ordering::Relaxed);
+        }
+        unsent.events.push_back(outgoing);
+        let count = unsent.events.len();
+        drop(unsent);
+        if count >= self.max_unsent.load(Ordering::Relaxed) / 4 {
+            self.buffer_filling.notify_one();
+        }
+        self.event_ready.notify_one();
+    }
+
+    /// Takes the oldest unsent event. If events were dropped before it, a `dropped` event with their count is returned first.
+    pub fn take_next(&self, now_ms: u64) -> Option<OutgoingEvent> {
+        let mut unsent = self.unsent();
+        if self.has_subscribers() {
+            while let Some((at_ms, outgoing)) = unsent.breaker_events.pop_front() {
+                if now_ms.saturating_sub(at_ms) <= BREAKER_EVENT_RETENTION_MS {
+                    return Some(outgoing);
+                }
+            }
+        }
+        if let Some((count, at_ms)) = unsent.dropped.take() {
+            let text = json::system_event_json(&SystemEvent::Dropped { count }, &self.node, at_ms);
+            return Some(OutgoingEvent { key: None, text });
+        }
+        unsent.events.pop_front()
+    }
+
+    fn unsent(&self) -> MutexGuard<'_, UnsentEvents> {
+        self.unsent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How many events were dropped because they arrived faster than they could be sent.
+    pub fn dropped_count(&self) -> u64 {
+        self.dropped_count.load(Ordering::Relaxed)
+    }
+}
+
+/// One client's subscriptions to event channels. Dropping the guard removes them from the hub's counts.
+#[derive(Debug)]
+pub struct SubscriptionGuard {
+    events: Arc<EventHub>,
+    subscribed: [bool; 2],
+}
+
+impl SubscriptionGuard {
+    /// Creates the guard for a client that has no subscriptions yet.
+    pub fn new(events: &Arc<EventHub>) -> SubscriptionGuard {
+        SubscriptionGuard { events: events.clone(), subscribed: [false; 2] }
+    }
+
+    /// Records a subscription to the channel `name`, or to the pattern `name` if `is_pattern`.
+    pub fn subscribe(&mut self, name: &[u8], is_pattern: bool) {
+        let (all, per_lock) = if is_pattern && literal_prefix_len(name) < name.len() {
+            (
+                literal_prefix_len(name) <= ALL_EVENTS_CHANNEL.len() && may_match(name, ALL_EVENTS_CHANNEL),
+                may_match(name, LOCK_CHANNEL_PREFIX),
+            )
+        } else {
+            (name == ALL_EVENTS_CHANNEL, name.starts_with(LOCK_CHANNEL_PREFIX))
+        };
+        for (channel, is_match) in [(ChannelKind::All, all), (ChannelKind::PerLock, per_lock)] {
+            if is_match && !std::mem::replace(&mut self.subscribed[channel as usize], true) {
+                self.events.local_subscribers[channel as usize].fetch_add(1, Ordering::SeqCst);
+                self.events.refresh_has_subscribers();
+                self.events.subscriptions_changed.notify_one();
+            }
+        }
+    }
+}
+
+impl Drop for SubscriptionGuard {
+    fn drop(&mut self) {
+        let mut subscriptions_changed = false;
+        for channel in ChannelKind::BOTH {
+            if self.subscribed[channel as usize] {
+                self.events.local_subscribers[channel as usize].fetch_sub(1, Ordering::SeqCst);
+                subscriptions_changed = true;
+            }
+        }
+        if subscriptions_changed {
+            self.events.refresh_has_subscribers();
+            self.events.subscriptions_changed.notify_one();
+        }
+    }
+}
+
+/// Whether the glob may match a name that begins with `start`. A false positive only wastes work, but a false negative would lose events,
+/// so `false` is always exact.
+fn may_match(glob: &[u8], start: &[u8]) -> bool {
+    let common = literal_prefix_len(glob).min(start.len());
+    glob[..common] == start[..common]
+}
+
+/// The length of the glob's literal prefix, up to the first special character.
+fn literal_prefix_len(glob: &[u8]) -> usize {
+    glob.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(glob.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::events::LockEventKind;
+
+    fn event(key: &LockKey) -> LockEvent<'_> {
+        LockEvent { kind: LockEventKind::Expired, key, owner: b"ann", fence: None, at_ms: 1, client: None }
+    }
+
+    #[test]
+    fn nothing_is_buffered_without_subscribers() {
+        let events = EventHub::new("n1".into(), 10);
+        let key = LockKey::new(0, b"k");
+        events.emit_lock_event(&event(&key));
+        assert_eq!(events.take_next(0), None);
+        let mut guard = SubscriptionGuard::new(&events);
+        guard.subscribe(b"news", false);
+        guard.subscribe(b"lockgate:event", false);
+        guard.subscribe(b"news:*", true);
+        assert!(!events.has_subscribers());
+        guard.subscribe(b"lockgate:events", false);
+        events.emit_lock_event(&event(&key));
+        let outgoing = events.take_next(0).expect("an event");
+        assert_eq!(outgoing.channels(&events).collect::<Vec<_>>(), [b"lockgate:events".to_vec()]);
+        drop(guard);
+        events.emit_lock_event(&event(&key));
+        assert_eq!((events.has_subscribers(), events.take_next(0)), (false, None));
+    }
+
+    #[test]
+    fn each_lock_has_its_own_channel() {
+        for (name, is_pattern, all, per_lock) in [
+            (&b"lockgate:events:0:k"[..], false, false, true),
+            (b"lockgate:events:*", true, false, true),
+            (b"lockgate:*", true, true, true),
+            (b"*", true, true, true),
+            (b"lock*:0:k", true, true, true),
+            (b"lockgate:events", true, true, false),
+            (b"other:*", true, false, false),
+        ] {
+            let events = EventHub::new("n1".into(), 10);
+            let mut guard = SubscriptionGuard::new(&events);
+            guard.subscribe(name, is_pattern);
+            let key = LockKey::new(2, b"a:b");
+            events.emit_lock_event(&event(&key));
+            let channels: Vec<Vec<u8>> = events
+                .take_next(0)
+                .map(|outgoing| outgoing.channels(&events).map(Cow::into_owned).collect())
+                .unwrap_or_default();
+            let mut expected: Vec<Vec<u8>> = Vec::new();
+            expected.extend(all.then(|| b"lockgate:events".to_vec()));
+            expected.extend(per_lock.then(|| b"lockgate:events:2:a:b".to_vec()));
+            assert_eq!(channels, expected, "{}", name.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn a_reconnected_subscriber_gets_recent_breaker_events() {
+        let events = EventHub::new("n1".into(), 10);
+        let breaker = |state| SystemEvent::Breaker { upstream: "here:1", state, reason: "gone" };
+        events.emit_system_event(&breaker("open"), 1000);
+        events.emit_system_event(&SystemEvent::NodeUp { peer: "n2" }, 1000);
+        events.emit_system_event(&breaker("half_open"), 40_000);
+        assert_eq!(events.take_next(41_000), None);
+        let mut guard = SubscriptionGuard::new(&events);
+        guard.subscribe(b"lockgate:events", false);
+        let outgoing = events.take_next(41_000).expect("the newer one");
+        assert!(outgoing.text.contains(r#""state":"half_open""#), "{outgoing:?}");
+        assert_eq!(events.take_next(41_000), None);
+    }
+
+    #[test]
+    fn overflowing_events_are_dropped_and_counted() {
+        let events = EventHub::new("n1".into(), 3);
+        events.set_remote_mask(ChannelKind::All.bit());
+        let keys: Vec<LockKey> = (0..5u8).map(|number| LockKey::new(0, &[number])).collect();
+        keys.iter().for_each(|key| events.emit_lock_event(&event(key)));
+        let first = events.take_next(0).expect("an event");
+        assert!(first.text.contains(r#""event":"dropped""#) && first.text.contains(r#""count":2"#), "{first:?}");
+        let left: Vec<LockKey> =
+            std::iter::from_fn(|| events.take_next(0)).filter_map(|outgoing| outgoing.key).collect();
+        assert_eq!(left, keys[2..], "the newest stay");
+        assert_eq!(events.dropped_count(), 2);
+    }
+}

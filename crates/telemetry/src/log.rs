@@ -1,0 +1,158 @@
+//! Log lines on standard error, as text or JSON.
+//!
+//! A worker serves many clients, so it must not block on the reader of the log. Lines go through a bounded queue to a dedicated thread, and
+//! are dropped and counted if that thread falls behind.
+
+use std::fmt::Display;
+use std::io::{self, IsTerminal, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, SyncSender, TrySendError};
+use std::time::Duration;
+
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, MakeWriter};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{Registry, reload};
+
+use lockgate_config::{LogConfig, LogFormat, LogLevel};
+use lockgate_core::text::{escape, escape_json};
+
+/// Maximum number of queued log lines.
+const MAX_QUEUED_LINES: usize = 8192;
+/// How long shutdown waits for the queued lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A handle to the running logger. Dropping it flushes the queued lines.
+pub struct LogHandle {
+    level: reload::Handle<LevelFilter, Registry>,
+    lines: SyncSender<LogMessage>,
+}
+
+enum LogMessage {
+    Line(Vec<u8>),
+    Flush(SyncSender<()>),
+}
+
+/// Starts logging. Call it once; a second call leaves the first logger in place.
+pub fn start(log: &LogConfig) -> LogHandle {
+    let (lines, queue) = mpsc::sync_channel(MAX_QUEUED_LINES);
+    let dropped = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&dropped);
+    let format = log.format;
+    // If the thread fails to start, `try_send` fails and the lines are dropped.
+    let _ = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
+        for message in queue {
+            write_message(message, format, &counter);
+        }
+    });
+    let writer = LineWriter { lines: lines.clone(), dropped };
+    let (filter, level) = reload::Layer::new(level_filter(log.level));
+    let registry = tracing_subscriber::registry().with(filter);
+    let layer = tracing_subscriber::fmt::layer().with_writer(writer);
+    let colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    let _ = match log.format {
+        LogFormat::Text => registry.with(layer.with_ansi(colours).fmt_fields(EscapedFields)).try_init(),
+        LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
+    };
+    LogHandle { level, lines }
+}
+
+impl LogHandle {
+    /// Changes the log level at runtime.
+    pub fn set_level(&self, level: LogLevel) {
+        let _ = self.level.reload(level_filter(level));
+    }
+}
+
+impl Drop for LogHandle {
+    fn drop(&mut self) {
+        let (done, wait) = mpsc::sync_channel(1);
+        if self.lines.try_send(LogMessage::Flush(done)).is_ok() {
+            let _ = wait.recv_timeout(FLUSH_TIMEOUT);
+        }
+    }
+}
+
+/// The message and fields of a text line, escaped so that no key, path or server reply can control a terminal or forge a line.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut plain = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut plain), fields)?;
+        writer.write_str(&escape(plain))
+    }
+}
+
+fn write_message(message: LogMessage, format: LogFormat, dropped: &AtomicU64) {
+    // Write errors are ignored, because there is nowhere to report them.
+    let mut stderr = io::stderr().lock();
+    match message {
+        LogMessage::Line(line) if format == LogFormat::Json => {
+            let _ = stderr.write_all(escape_json(&String::from_utf8_lossy(&line)).as_bytes());
+        }
+        LogMessage::Line(line) => {
+            let _ = stderr.write_all(&line);
+        }
+        LogMessage::Flush(done) => {
+            let _ = stderr.flush();
+            let _ = done.send(());
+        }
+    }
+    let count = dropped.swap(0, Ordering::Relaxed);
+    if count > 0 {
+        let _ =
+            writeln!(stderr, "lockgate: {count} log lines were dropped because standard error was not read in time");
+    }
+}
+
+fn level_filter(level: LogLevel) -> LevelFilter {
+    match level {
+        LogLevel::Off => LevelFilter::OFF,
+        LogLevel::Error => LevelFilter::ERROR,
+        LogLevel::Warn => LevelFilter::WARN,
+        LogLevel::Info => LevelFilter::INFO,
+        LogLevel::Debug => LevelFilter::DEBUG,
+        LogLevel::Trace => LevelFilter::TRACE,
+    }
+}
+
+#[derive(Clone)]
+struct LineWriter {
+    lines: SyncSender<LogMessage>,
+    dropped: Arc<AtomicU64>,
+}
+
+impl<'a> MakeWriter<'a> for LineWriter {
+    type Writer = &'a LineWriter;
+
+    fn make_writer(&'a self) -> Self::Writer {
+        self
+    }
+}
+
+impl Write for &LineWriter {
+    /// `tracing` passes one complete line per call.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        match self.lines.try_send(LogMessage::Line(line.to_vec())) {
+            Ok(()) => {}
+            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
+                self.dropped.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes `message`, escaped, as one line to standard error. Unlike `eprintln!`, does not panic if that is closed.
+pub fn print_error(message: impl Display) {
+    let _ = io::stderr().write_all(format!("lockgate: {}\n", escape(message.to_string())).as_bytes());
+}

@@ -1,0 +1,109 @@
+//! Reports all problems with the TLS files of a configuration, unlike loading, which stops at the first error.
+
+use std::path::Path;
+
+use x509_parser::time::ASN1Time;
+
+use super::files::{read_certificates, read_certified_key, read_private_key, read_revocation_lists, read_root_store};
+use super::{ClientTls, ServerTls, TlsError, TlsRole, ValidityPeriod, deciding_periods};
+use lockgate_config::Config;
+
+/// Messages, each with the setting that it is about.
+#[derive(Debug, Default)]
+pub struct TlsFindings {
+    /// Problems that prevent startup or make every handshake fail.
+    pub problems: Vec<(&'static str, String)>,
+    /// Warnings about files that are out of date but still work.
+    pub notes: Vec<(&'static str, String)>,
+}
+
+/// Checks the files that `config` uses, at `now_s` (Unix time).
+pub fn check_files(config: &Config, now_s: i64) -> TlsFindings {
+    let mut checker = TlsChecker::default();
+    let Config { tls, upstream_tls, .. } = config;
+    if config.listen_tls.is_some() {
+        checker.check_key_pair(TlsRole::Listener, ("tls.cert", tls.cert.as_deref()), ("tls.key", tls.key.as_deref()));
+        for path in &tls.more_certs {
+            let combined_file = ("tls.more_certs", Some(Path::new(path)));
+            checker.check_key_pair(TlsRole::Listener, combined_file, combined_file);
+        }
+        checker.check_ca_file("tls.client_ca", tls.client_ca.as_deref());
+        if let Some(path) = tls.client_crl.as_deref().filter(|_| tls.client_ca.is_some())
+            && let Some(lists) = checker.record_error("tls.client_crl", read_revocation_lists(path))
+        {
+            checker.periods.extend(ValidityPeriod::parse_all(TlsRole::RevocationList, "tls.client_crl", path, &lists));
+        }
+        // A missing setting is reported with the configuration.
+        if tls.cert.is_some() && tls.key.is_some() {
+            checker.record_error("listen_tls", ServerTls::load(tls));
+        }
+    }
+    if config.upstream.uses_tls() {
+        let (cert, key) = (upstream_tls.cert.as_deref(), upstream_tls.key.as_deref());
+        checker.check_key_pair(TlsRole::UpstreamClient, ("upstream_tls.cert", cert), ("upstream_tls.key", key));
+        checker.check_ca_file("upstream_tls.ca", upstream_tls.ca.as_deref());
+        checker.record_error("upstream", ClientTls::load(upstream_tls));
+    }
+    let mut findings = checker.findings;
+    for period in deciding_periods(&checker.periods, now_s).iter().filter(|period| !period.is_valid_at(now_s)) {
+        let is_presented = matches!(period.role, TlsRole::Listener | TlsRole::UpstreamClient);
+        let list = if is_presented { &mut findings.problems } else { &mut findings.notes };
+        list.push((period.setting, describe_invalid(period, now_s)));
+    }
+    findings
+}
+
+/// A setting and the path that it names.
+type FileSetting<'a> = (&'static str, Option<&'a Path>);
+
+#[derive(Default)]
+struct TlsChecker {
+    findings: TlsFindings,
+    periods: Vec<ValidityPeriod>,
+}
+
+impl TlsChecker {
+    /// Records an error unless an earlier check found the same one.
+    fn record_error<T>(&mut self, setting: &'static str, result: Result<T, TlsError>) -> Option<T> {
+        if let Err(error) = &result {
+            let message = error.to_string();
+            if !self.findings.problems.iter().any(|(_, known)| *known == message) {
+                self.findings.problems.push((setting, message));
+            }
+        }
+        result.ok()
+    }
+
+    fn check_key_pair(
+        &mut self,
+        role: TlsRole,
+        (cert_setting, cert): FileSetting<'_>,
+        (key_setting, key): FileSetting<'_>,
+    ) {
+        let chain = cert.and_then(|path| Some((path, self.record_error(cert_setting, read_certificates(path))?)));
+        let key = key.filter(|path| self.record_error(key_setting, read_private_key(path)).is_some());
+        let Some((cert, chain)) = chain else { return };
+        self.periods.extend(ValidityPeriod::parse_all(role, cert_setting, cert, &chain));
+        if let Some(key) = key {
+            self.record_error(key_setting, read_certified_key(cert, key));
+        }
+    }
+
+    fn check_ca_file(&mut self, setting: &'static str, path: Option<&Path>) {
+        if let Some(path) = path
+            && let Some(all) = self.record_error(setting, read_root_store(path).and_then(|_| read_certificates(path)))
+        {
+            self.periods.extend(ValidityPeriod::parse_all(TlsRole::Authority, setting, path, &all));
+        }
+    }
+}
+
+fn describe_invalid(period: &ValidityPeriod, now_s: i64) -> String {
+    let date = |unix_s: i64| ASN1Time::from_timestamp(unix_s).map_or_else(|_| unix_s.to_string(), |at| at.to_string());
+    let (path, name) = (period.path.display(), &period.name);
+    if now_s < period.not_before {
+        format!("{path} ({name}) is not valid before {}; check this machine's clock", date(period.not_before))
+    } else {
+        format!("{path} ({name}) expired on {}; renew it", date(period.not_after))
+    }
+}

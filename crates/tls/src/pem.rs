@@ -1,0 +1,123 @@
+//! Lenient parsing of PEM files, with advice on how to fix a file that contains something else.
+
+use std::path::Path;
+
+use rustls::pki_types::pem::{self, PemObject};
+
+use lockgate_core::text::strip_bom;
+
+const DASHES: &str = "-----";
+
+/// What a file should contain.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PemKind {
+    Certificate,
+    PrivateKey,
+    RevocationList,
+}
+
+impl PemKind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            PemKind::Certificate => "certificate",
+            PemKind::PrivateKey => "private key",
+            PemKind::RevocationList => "list of revoked certificates",
+        }
+    }
+}
+
+/// The items of type `T` in `content`, at least one. The error gives the cause and the fix, and quotes nothing of the content.
+pub(super) fn parse<T: PemObject>(content: &[u8], kind: PemKind, path: &Path) -> Result<Vec<T>, String> {
+    let text = normalize(content);
+    // Only the first key is used, so what follows it does not matter.
+    let limit = if kind == PemKind::PrivateKey { 1 } else { usize::MAX };
+    let items: Result<Vec<T>, pem::Error> = T::pem_slice_iter(text.as_bytes()).take(limit).collect();
+    let file = path.display().to_string();
+    match items {
+        Ok(items) if !items.is_empty() => Ok(items),
+        Ok(_) if content.first() == Some(&0x30) && std::str::from_utf8(content).is_err() => {
+            Err(explain_binary(content, kind, &file))
+        }
+        Ok(_) => Err(explain_text(&text, kind, &file)),
+        Err(_) if text.contains("Proc-Type: 4,ENCRYPTED") => Err(explain_encrypted(&file)),
+        Err(pem::Error::MissingSectionEnd { .. }) => Err("its END line is missing; copy the whole file again".into()),
+        Err(pem::Error::IllegalSectionStart { .. }) => {
+            Err("its BEGIN line does not end in five dashes; copy the file again as plain text".into())
+        }
+        Err(_) => Err("the text between BEGIN and END is not base64; copy the file again as plain text".into()),
+    }
+}
+
+/// Removes indentation, byte-order marks and comments, and puts each BEGIN and END marker on a line of its own. A certificate that is
+/// commented out stays so.
+fn normalize(content: &[u8]) -> String {
+    let mut text = String::new();
+    for line in content.split(|byte| matches!(byte, b'\n' | b'\r')) {
+        let line = String::from_utf8_lossy(strip_bom(line));
+        let line = line.trim().trim_matches(['"', '\'']);
+        if line.starts_with(DASHES) {
+            // Files joined without a final newline, or PEM that an environment variable has put on one line.
+            for piece in line.replace("\\r", " ").replace("\\n", " ").replace('\u{feff}', "").split(DASHES) {
+                let dashes = if piece.starts_with("BEGIN ") || piece.starts_with("END ") { DASHES } else { "" };
+                text.extend([dashes, piece.trim(), dashes, "\n"]);
+            }
+        } else if !line.starts_with('#') {
+            text.extend([line, "\n"]);
+        }
+    }
+    text
+}
+
+fn explain_encrypted(file: &str) -> String {
+    format!("its private key is encrypted; remove the passphrase with `openssl pkey -in {file} -out decrypted.key`")
+}
+
+/// Explains how to convert a binary file. `der` must begin with an ASN.1 sequence.
+fn explain_binary(der: &[u8], kind: PemKind, file: &str) -> String {
+    const PKCS12_VERSION: &[u8] = &[0x02, 0x01, 0x03];
+    let length_bytes = der.get(1).map_or(0, |first| usize::from(first.saturating_sub(0x80)));
+    if der.get(2 + length_bytes..).is_some_and(|body| body.starts_with(PKCS12_VERSION)) {
+        let part = if kind == PemKind::PrivateKey { "-nocerts -nodes -out key.pem" } else { "-nokeys -out cert.pem" };
+        return format!("it is a PKCS#12 (.p12, .pfx) archive; extract it with `openssl pkcs12 -in {file} {part}`");
+    }
+    let command = match kind {
+        PemKind::Certificate => "x509",
+        PemKind::PrivateKey => "pkey",
+        PemKind::RevocationList => "crl",
+    };
+    format!("it is binary DER; convert it with `openssl {command} -inform DER -in {file} -out converted.pem`")
+}
+
+fn explain_text(text: &str, kind: PemKind, file: &str) -> String {
+    let labels: Vec<&str> =
+        text.lines().filter_map(|line| line.strip_prefix("-----BEGIN ")?.strip_suffix(DASHES)).collect();
+    let has = |suffix: &str| labels.iter().any(|label| label.ends_with(suffix));
+    match kind {
+        PemKind::PrivateKey if has("ENCRYPTED PRIVATE KEY") => explain_encrypted(file),
+        PemKind::PrivateKey if has("OPENSSH PRIVATE KEY") => {
+            format!("it holds an OpenSSH key; convert a copy with `ssh-keygen -p -m PKCS8 -N '' -f {file}`")
+        }
+        PemKind::PrivateKey if has("CERTIFICATE") => {
+            "it holds a certificate; check whether cert and key are swapped".into()
+        }
+        PemKind::Certificate if has("TRUSTED CERTIFICATE") => {
+            format!("it has OpenSSL trust settings; remove them with `openssl x509 -in {file} -out cert.pem`")
+        }
+        PemKind::Certificate if has("PKCS7") => {
+            format!("it is a PKCS#7 bundle; convert it with `openssl pkcs7 -print_certs -in {file} -out cert.pem`")
+        }
+        PemKind::Certificate if has("PRIVATE KEY") => {
+            "it holds a private key; check whether cert and key are swapped".into()
+        }
+        _ if has("CERTIFICATE REQUEST") => "it holds a signing request (CSR); use the file that the CA issued".into(),
+        _ if has("PUBLIC KEY") => "it holds only a public key; check the path".into(),
+        _ if has("CERTIFICATE") => "it holds a certificate; check the path".into(),
+        _ if has("X509 CRL") => "it holds a revocation list; check the path".into(),
+        _ if text.trim().is_empty() => "it is empty; configs/make-certs.sh creates a working set".into(),
+        // "-----BEGIN" in base64, as in a Kubernetes secret.
+        _ if text.trim_start().starts_with("LS0tLS1CRUdJT") => {
+            format!("it is PEM that was base64-encoded again; decode it with `base64 -d {file}`")
+        }
+        _ => "it has no matching -----BEGIN line; configs/make-certs.sh creates a working set".into(),
+    }
+}

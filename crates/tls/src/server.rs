@@ -1,0 +1,162 @@
+//! TLS for client connections, configured by `[tls]` and reloaded when its files change. Open connections keep their configuration.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::{ServerConfig, ServerConnection};
+
+use super::certificate::UserNameSource;
+use super::files::{
+    FileStamps, crypto_provider, read_certificates, read_certified_key, read_revocation_lists, read_root_store,
+};
+use super::sni::{NamedCertificate, SniResolver};
+use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
+use lockgate_config::{ClientAuth, ClientUserField, ListenerTlsConfig};
+
+/// How often the files are checked for changes.
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The TLS server configuration, shared by all workers.
+pub struct ServerTls {
+    settings: ListenerTlsConfig,
+    current: Mutex<LoadedServerConfig>,
+}
+
+struct LoadedServerConfig {
+    config: Arc<ServerConfig>,
+    periods: Vec<ValidityPeriod>,
+    /// The file stamps at the last load, whether or not it succeeded.
+    stamps: FileStamps,
+}
+
+impl std::fmt::Debug for ServerTls {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ServerTls({:?})", self.settings.cert)
+    }
+}
+
+impl ServerTls {
+    /// Loads the files named in `settings`.
+    pub fn load(settings: &ListenerTlsConfig) -> Result<Arc<ServerTls>, TlsError> {
+        // Stat before reading, so that a concurrent change triggers another reload.
+        let stamps = FileStamps::stat(&files(settings));
+        let (config, periods) = build_config(settings)?;
+        let current = Mutex::new(LoadedServerConfig { config, periods, stamps });
+        Ok(Arc::new(ServerTls { settings: settings.clone(), current }))
+    }
+
+    /// Starts the handshake with a client.
+    pub fn start_handshake(&self, stream: tokio::net::TcpStream) -> Result<Handshake, TlsError> {
+        let config = self.current.lock().unwrap_or_else(PoisonError::into_inner).config.clone();
+        Ok(Handshake::new(stream, ServerConnection::new(config)?))
+    }
+
+    pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
+    }
+
+    /// The field of a client certificate that holds the user name.
+    pub fn user_name_source(&self) -> UserNameSource {
+        match self.settings.client_user {
+            ClientUserField::None => UserNameSource::Disabled,
+            ClientUserField::Cn => UserNameSource::CommonName,
+            ClientUserField::San => UserNameSource::AlternativeName,
+        }
+    }
+
+    /// Reloads the files if they have changed. An error is logged once, and the previous configuration stays in use.
+    pub fn reload_if_changed(&self) {
+        let stamps = FileStamps::stat(&files(&self.settings));
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.stamps == stamps {
+            return;
+        }
+        current.stamps = stamps;
+        match build_config(&self.settings) {
+            Ok((config, periods)) => {
+                (current.config, current.periods) = (config, periods);
+                tracing::info!("reloaded the server certificates; new connections use them");
+            }
+            Err(error) => {
+                tracing::error!("could not reload the server certificates; keeping the old ones: {error}");
+            }
+        }
+    }
+}
+
+/// Spawns a thread that reloads changed files until `tls` is dropped.
+pub fn spawn_reload_thread(tls: &Arc<ServerTls>) -> std::io::Result<()> {
+    let tls = Arc::downgrade(tls);
+    std::thread::Builder::new().name("certificates".to_owned()).spawn(move || {
+        while let Some(tls) = tls.upgrade() {
+            tls.reload_if_changed();
+            drop(tls);
+            std::thread::sleep(RELOAD_CHECK_INTERVAL);
+        }
+    })?;
+    Ok(())
+}
+
+fn files(settings: &ListenerTlsConfig) -> Vec<&Path> {
+    let single = [&settings.cert, &settings.key, &settings.client_ca, &settings.client_crl];
+    single.into_iter().flatten().map(PathBuf::as_path).chain(settings.more_certs.iter().map(Path::new)).collect()
+}
+
+fn build_config(settings: &ListenerTlsConfig) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsError> {
+    let (cert, key) = match (&settings.cert, &settings.key) {
+        (Some(cert), Some(key)) => (cert, key),
+        (Some(_), None) => return Err(TlsError::MissingSetting { given: "tls.cert", missing: "tls.key" }),
+        (None, _) => return Err(TlsError::MissingSetting { given: "listen_tls", missing: "tls.cert" }),
+    };
+    let mut periods = Vec::new();
+    let builder = ServerConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions()?;
+    let builder = match &settings.client_ca {
+        None => builder.with_no_client_auth(),
+        Some(path) => {
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(read_root_store(path)?, crypto_provider());
+            periods.extend(ValidityPeriod::parse_all(
+                TlsRole::Authority,
+                "tls.client_ca",
+                path,
+                &read_certificates(path)?,
+            ));
+            if settings.client_auth == ClientAuth::Optional {
+                verifier = verifier.allow_unauthenticated();
+            }
+            if let Some(lists) = &settings.client_crl {
+                let crls = read_revocation_lists(lists)?;
+                periods.extend(ValidityPeriod::parse_all(TlsRole::RevocationList, "tls.client_crl", lists, &crls));
+                // Accept certificates whose CA has no revocation list in the file.
+                verifier = verifier.with_crls(crls).allow_unknown_revocation_status();
+            }
+            let verifier = verifier.build().map_err(|error| {
+                let lists =
+                    settings.client_crl.as_ref().filter(|_| matches!(error, VerifierBuilderError::InvalidCrl(_)));
+                TlsError::InvalidFile { path: lists.unwrap_or(path).clone(), why: error.to_string() }
+            })?;
+            builder.with_client_cert_verifier(verifier)
+        }
+    };
+    let default_cert = read_certified_key(cert, key)?;
+    let additional = settings.more_certs.iter().map(Path::new);
+    let additional = additional
+        .map(|combined_file| read_certified_key(combined_file, combined_file))
+        .collect::<Result<Vec<_>, _>>()?;
+    periods.extend(ValidityPeriod::parse_all(TlsRole::Listener, "tls.cert", cert, &default_cert.cert));
+    for (path, certified) in settings.more_certs.iter().zip(&additional) {
+        periods.extend(ValidityPeriod::parse_all(
+            TlsRole::Listener,
+            "tls.more_certs",
+            Path::new(path),
+            &certified.cert,
+        ));
+    }
+    let additional = additional.into_iter().map(NamedCertificate::new).collect();
+    let mut config =
+        builder.with_cert_resolver(Arc::new(SniResolver { default_cert: Arc::new(default_cert), additional }));
+    // Use new ticket keys on each load, so that a session accepted under the previous CAs cannot be resumed.
+    config.ticketer = rustls::crypto::ring::Ticketer::new()?;
+    Ok((Arc::new(config), periods))
+}

@@ -1,0 +1,183 @@
+//! The topology shown to cluster-aware clients: Lockgate's own nodes, with the slots divided among them. The upstream's nodes stay hidden,
+//! because a client that connected to them would bypass Lockgate.
+
+use super::slot::SLOT_COUNT;
+use lockgate_core::domain::Resp;
+use lockgate_resp::protocol::frame;
+
+/// A Lockgate node with the address that clients connect to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AnnouncedNode {
+    /// 40 hexadecimal digits, like a Redis node ID.
+    pub id: String,
+    pub host: String,
+    pub port: u16,
+    /// Whether this entry is the local node.
+    pub is_self: bool,
+}
+
+impl AnnouncedNode {
+    /// Describes the node `name` at `address`; `None` if the address is not `host:port`.
+    pub fn parse(name: &str, address: &str, is_self: bool) -> Option<AnnouncedNode> {
+        let (host, port) = address.rsplit_once(':')?;
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let id = sha1_smol::Sha1::from(name).digest().to_string();
+        Some(AnnouncedNode { id, host, port: port.parse().ok()?, is_self })
+    }
+}
+
+/// Whether this `CLUSTER` subcommand is emulated even for a standalone upstream, so that cluster clients can connect. `NODES` is excluded:
+/// StackExchange.Redis sends it to every server, treats a reply as proof of a cluster, and then rejects multi-slot commands.
+pub fn is_emulated_for_single_server(subcommand: &[u8]) -> bool {
+    [&b"slots"[..], b"shards", b"info"].iter().any(|known| subcommand.eq_ignore_ascii_case(known))
+}
+
+/// The reply to a subcommand for which [`is_emulated_for_single_server`] is true.
+pub fn single_server_reply(subcommand: &[u8], nodes: &mut [AnnouncedNode], resp: Resp) -> Vec<u8> {
+    nodes.sort();
+    match subcommand.len() {
+        5 => ClusterQuery::Slots.reply(nodes, resp),
+        6 => ClusterQuery::Shards.reply(nodes, resp),
+        _ => {
+            let (slots, count) = (SLOT_COUNT, nodes.len());
+            let text = format!(
+                "cluster_state:ok\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\ncluster_slots_pfail:0\r\n\
+                 cluster_slots_fail:0\r\ncluster_known_nodes:{count}\r\ncluster_size:{count}\r\n"
+            );
+            frame::text(&text, resp)
+        }
+    }
+}
+
+/// A `CLUSTER` subcommand that asks about nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClusterQuery {
+    Slots,
+    Shards,
+    Nodes,
+    MyId,
+    /// `REPLICAS`, `SLAVES` or `LINKS`, of which Lockgate reports none.
+    EmptyList,
+}
+
+impl ClusterQuery {
+    /// Parses a lowercase `CLUSTER` subcommand; `None` if it does not ask about nodes.
+    pub(super) fn parse(subcommand: &str) -> Option<ClusterQuery> {
+        Some(match subcommand {
+            "slots" => ClusterQuery::Slots,
+            "shards" => ClusterQuery::Shards,
+            "nodes" => ClusterQuery::Nodes,
+            "myid" | "myshardid" => ClusterQuery::MyId,
+            "replicas" | "slaves" | "links" => ClusterQuery::EmptyList,
+            _ => return None,
+        })
+    }
+
+    /// Encodes the reply. `nodes` must be sorted by ID.
+    pub(super) fn reply(self, nodes: &[AnnouncedNode], resp: Resp) -> Vec<u8> {
+        let mut out = Vec::new();
+        let count = nodes.len().max(1);
+        let range = |at: usize| ((SLOT_COUNT * at / count) as i64, (SLOT_COUNT * (at + 1) / count) as i64 - 1);
+        match self {
+            ClusterQuery::Slots => {
+                frame::array(nodes.len(), &mut out);
+                for (at, node) in nodes.iter().enumerate() {
+                    let (first, last) = range(at);
+                    frame::array(3, &mut out);
+                    frame::integer(first, &mut out);
+                    frame::integer(last, &mut out);
+                    frame::array(4, &mut out);
+                    frame::bulk(&node.host, &mut out);
+                    frame::integer(node.port.into(), &mut out);
+                    frame::bulk(&node.id, &mut out);
+                    frame::array(0, &mut out);
+                }
+            }
+            ClusterQuery::Shards => {
+                frame::array(nodes.len(), &mut out);
+                for (at, node) in nodes.iter().enumerate() {
+                    encode_shard(node, range(at), resp, &mut out);
+                }
+            }
+            ClusterQuery::Nodes => {
+                let lines = nodes.iter().enumerate().map(|(at, node)| {
+                    let AnnouncedNode { id, host, port, is_self } = node;
+                    let ((first, last), myself) = (range(at), if *is_self { "myself," } else { "" });
+                    let bus = port.checked_add(10_000).unwrap_or(*port);
+                    format!("{id} {host}:{port}@{bus} {myself}master - 0 0 {} connected {first}-{last}\n", at + 1)
+                });
+                let text: String = lines.collect();
+                out = frame::text(&text, resp);
+            }
+            ClusterQuery::MyId => {
+                let own = nodes.iter().find(|node| node.is_self);
+                frame::bulk(own.map(|node| node.id.as_str()).unwrap_or_default(), &mut out);
+            }
+            ClusterQuery::EmptyList => frame::array(0, &mut out),
+        }
+        out
+    }
+}
+
+fn encode_shard(node: &AnnouncedNode, (first, last): (i64, i64), resp: Resp, out: &mut Vec<u8>) {
+    frame::map(resp, 2, out);
+    frame::bulk("slots", out);
+    frame::array(2, out);
+    frame::integer(first, out);
+    frame::integer(last, out);
+    frame::bulk("nodes", out);
+    frame::array(1, out);
+    frame::map(resp, 7, out);
+    let port = i64::from(node.port);
+    frame::bulk("id", out);
+    frame::bulk(&node.id, out);
+    frame::bulk("port", out);
+    frame::integer(port, out);
+    for (name, value) in [("ip", &*node.host), ("endpoint", &node.host), ("role", "master")] {
+        frame::bulk(name, out);
+        frame::bulk(value, out);
+    }
+    frame::bulk("replication-offset", out);
+    frame::integer(0, out);
+    frame::bulk("health", out);
+    frame::bulk("online", out);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lockgate_resp::protocol::frame::decode;
+
+    #[test]
+    fn the_nodes_of_lockgate_share_the_slots() {
+        let mut nodes: Vec<AnnouncedNode> = [("a", "10.0.0.1:7379", true), ("b", "[::1]:7379", false)]
+            .iter()
+            .filter_map(|(name, at, own)| AnnouncedNode::parse(name, at, *own))
+            .collect();
+        nodes.sort();
+        let slots = ClusterQuery::Slots.reply(&nodes, Resp::V2);
+        let slots = decode(&slots).expect("a frame");
+        let ranges: Vec<(i64, i64)> = slots
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|range| {
+                (range.as_array().unwrap()[0].as_integer().unwrap(), range.as_array().unwrap()[1].as_integer().unwrap())
+            })
+            .collect();
+        assert_eq!(ranges, [(0, 8191), (8192, 16383)]);
+        for resp in [Resp::V2, Resp::V3] {
+            for query in [ClusterQuery::Shards, ClusterQuery::Nodes, ClusterQuery::MyId, ClusterQuery::EmptyList] {
+                assert!(decode(&query.reply(&nodes, resp)).is_ok(), "{query:?}");
+            }
+        }
+        for subcommand in ["slots", "SHARDS", "info"] {
+            assert!(is_emulated_for_single_server(subcommand.as_bytes()));
+            assert!(decode(&single_server_reply(subcommand.as_bytes(), &mut nodes, Resp::V3)).is_ok(), "{subcommand}");
+        }
+        assert!(!is_emulated_for_single_server(b"nodes"));
+        let text = ClusterQuery::Nodes.reply(&nodes, Resp::V2);
+        assert_eq!(String::from_utf8_lossy(&text).matches("myself,master").count(), 1);
+        assert!(AnnouncedNode::parse("a", "unix:///run/x", true).is_none());
+    }
+}

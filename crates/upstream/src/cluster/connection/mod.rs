@@ -1,0 +1,639 @@
+//! A stateful connection to the whole cluster, used as a session's dedicated link or as the watch link. It is a task on the same worker
+//! that acts as a server at the other end of an in-memory pipe.
+//!
+//! Stateless commands use shared links. Commands that can block or leave state on a link use links dedicated to this connection.
+//! Transactions and subscriptions each use one node ([`transaction`], [`subscriptions`]).
+
+mod client_control;
+mod output;
+mod subscriptions;
+mod transaction;
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::{Arc, PoisonError};
+
+use bytes::BytesMut;
+use futures_util::future::join_all;
+
+pub(super) use self::client_control::ClientControlCommand;
+use self::output::{ConnectionOutput, NodePushListener};
+use self::subscriptions::Subscriptions;
+use self::transaction::Transaction;
+use super::control::{ControlInbox, ControlRequest};
+use super::route::{KnownCommands, Route, route, scan_frame};
+use super::state::ClusterState;
+use super::stream::{ClusterStream, RetryPolicy};
+use super::{Cluster, Node};
+use crate::connect::{ConnectedLink, Credentials, Identity, LinkKey};
+use crate::dedicated::DedicatedLink;
+use crate::link::Sink;
+use crate::pipe::{PipeChannel, pipe};
+use crate::socket::Socket;
+use lockgate_core::domain::Resp;
+use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, Handling, resolve};
+use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_resp::protocol::frame;
+use lockgate_resp::protocol::inline;
+use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
+use lockgate_telemetry::panic_guard::catch_panic;
+
+/// Pending replies above which the connection stops reading commands.
+const PENDING_REPLIES_MAX: usize = 1024;
+/// Size limit of one argument. Commands are buffered completely before they are routed.
+const BULK_MAX_BYTES: usize = 512 << 20;
+/// Maximum databases, other than the current one, in which keys stay tracked.
+const PARKED_STREAMS_MAX: usize = 16;
+
+/// The error that ends a cluster connection's task.
+struct ConnectionClosed;
+
+/// Opens a cluster connection with the identity, database and protocol of `key`.
+pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolicy) -> ConnectedLink {
+    let (ours, theirs) = pipe();
+    let number = cluster.state().next_connection_id();
+    let control_inbox = Arc::new(ControlInbox::default());
+    let registered = RegisteredConnection::new(cluster.state().clone(), number, control_inbox.clone());
+    let out = ConnectionOutput::new(theirs.outgoing.clone());
+    let shared = ClusterStream::with_shared_links(cluster.clone(), key.clone(), crate::pools::Lane::Data, retry_policy);
+    let connection = Connection {
+        subscriptions: Subscriptions::new(cluster.clone(), out.clone(), retry_policy),
+        cluster: cluster.clone(),
+        key,
+        retry_policy,
+        incoming: theirs.incoming.clone(),
+        sink: out.clone(),
+        out,
+        input: BytesMut::new(),
+        scanner: RequestScanner::new(),
+        shared,
+        dedicated: None,
+        parked: Vec::new(),
+        preamble: None,
+        transaction: None,
+        control_inbox,
+        id: number,
+    };
+    tokio::task::spawn_local(async move {
+        let _registered = registered;
+        let _ = catch_panic(connection.serve()).await;
+        theirs.close();
+    });
+    let (reader, writer) = Socket::Pipe(ours).split();
+    ConnectedLink { upstream_id: number, ..ConnectedLink::without_server_info(reader, writer) }
+}
+
+/// Keeps the connection registered for `CLIENT KILL` and `CLIENT UNBLOCK` until it is dropped.
+struct RegisteredConnection {
+    state: Arc<ClusterState>,
+    id: u64,
+}
+
+impl RegisteredConnection {
+    fn new(state: Arc<ClusterState>, number: u64, control_inbox: Arc<ControlInbox>) -> RegisteredConnection {
+        state.connections.lock().unwrap_or_else(PoisonError::into_inner).insert(number, control_inbox);
+        RegisteredConnection { state, id: number }
+    }
+}
+
+impl Drop for RegisteredConnection {
+    fn drop(&mut self) {
+        self.state.connections.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
+    }
+}
+
+struct Connection {
+    cluster: Rc<Cluster>,
+    key: LinkKey,
+    retry_policy: RetryPolicy,
+    incoming: PipeChannel,
+    out: Rc<ConnectionOutput>,
+    sink: Rc<dyn Sink>,
+    input: BytesMut,
+    scanner: RequestScanner,
+    /// For commands that neither block nor leave state on a link.
+    shared: Rc<ClusterStream>,
+    /// For all other commands.
+    dedicated: Option<Rc<ClusterStream>>,
+    /// The streams from before a `SELECT` or `AUTH`. They stay open, because nodes send invalidations on the links that read the keys.
+    parked: Vec<(LinkKey, Rc<ClusterStream>)>,
+    /// The `CLIENT TRACKING` command that starts each dedicated link. While it is set, all commands use dedicated links.
+    preamble: Option<Vec<u8>>,
+    transaction: Option<Transaction>,
+    subscriptions: Subscriptions,
+    control_inbox: Arc<ControlInbox>,
+    id: u64,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.subscriptions.close();
+        if let Some(dedicated) = self.dedicated.take() {
+            dedicated.close();
+        }
+    }
+}
+
+/// Commands that cannot apply to several servers at once, each with the advice for the error reply.
+const UNSUPPORTED_COMMANDS: [(&str, &str); 9] = [
+    ("sync", "a cluster has no single replication stream"),
+    ("psync", "a cluster has no single replication stream"),
+    ("replconf", "a cluster has no single replication stream"),
+    ("failover", "connect to the node directly"),
+    ("replicaof", "connect to the node directly"),
+    ("slaveof", "connect to the node directly"),
+    ("shutdown", "connect to the node that you want to stop"),
+    ("migrate", "use redis-cli --cluster reshard"),
+    ("module", "load modules in each node's configuration"),
+];
+
+impl Connection {
+    async fn serve(mut self) -> Result<(), ConnectionClosed> {
+        loop {
+            while let Some(command) = self.next_command().await? {
+                self.dispatch(command).await?;
+            }
+            self.read_input().await?;
+        }
+    }
+
+    /// Takes the next complete command from the input buffer, converted to multibulk form.
+    async fn next_command(&mut self) -> Result<Option<Vec<u8>>, ConnectionClosed> {
+        const LIMITS: RequestLimits =
+            RequestLimits { args_max: i32::MAX as u64, bulk_max: BULK_MAX_BYTES as u64, unauthenticated: false };
+        loop {
+            let frame = match self.scanner.advance(&self.input, &LIMITS) {
+                Ok(Some(frame)) => frame,
+                Ok(None) => return Ok(None),
+                Err(error) => {
+                    let mut line = Vec::new();
+                    error.encode(&mut line);
+                    self.wait_for_pending_replies().await?;
+                    self.send_reply(&line);
+                    return Err(ConnectionClosed);
+                }
+            };
+            let command = self.input.split_to(frame.len);
+            if frame.args == 0 {
+                continue;
+            }
+            if frame.is_multibulk {
+                return Ok(Some(command.to_vec()));
+            }
+            let argv = inline::split(&command).unwrap_or_default();
+            let mut whole = Vec::new();
+            encode_command(&argv, &mut whole);
+            return Ok(Some(whole));
+        }
+    }
+
+    /// Waits for more input or handles one control request.
+    async fn read_input(&mut self) -> Result<(), ConnectionClosed> {
+        tokio::select! {
+            biased;
+            request = self.control_inbox.recv() => self.handle_control_request(request).await,
+            () = self.out.broken() => Err(ConnectionClosed),
+            received = self.incoming.read_available() => {
+                self.input.extend_from_slice(&received.ok_or(ConnectionClosed)?);
+                Ok(())
+            }
+        }
+    }
+
+    /// Waits until all pending replies have arrived, and handles control requests meanwhile.
+    async fn wait_for_pending_replies(&mut self) -> Result<(), ConnectionClosed> {
+        while self.pending_replies() > 0 {
+            let incoming = self.incoming.clone();
+            let closed = pin!(incoming.closed());
+            tokio::select! {
+                biased;
+                () = self.out.reply_arrived() => {}
+                () = self.out.broken() => return Err(ConnectionClosed),
+                request = self.control_inbox.recv() => self.handle_control_request(request).await?,
+                () = closed => return Err(ConnectionClosed),
+            }
+        }
+        Ok(())
+    }
+
+    fn pending_replies(&self) -> usize {
+        self.shared.pending_replies() + self.dedicated.as_ref().map_or(0, |dedicated| dedicated.pending_replies())
+    }
+
+    /// Executes a `CLIENT KILL` or `CLIENT UNBLOCK` that addresses this connection.
+    async fn handle_control_request(&mut self, request: ControlRequest) -> Result<(), ConnectionClosed> {
+        match request {
+            ControlRequest::Kill(ended) => {
+                if let Some(dedicated) = self.dedicated.take() {
+                    dedicated.kill_busy_links().await;
+                }
+                let _ = ended.send(());
+                Err(ConnectionClosed)
+            }
+            ControlRequest::Unblock { with_error, reply_tx: answer } => {
+                let was_blocked = match &self.dedicated {
+                    Some(dedicated) => dedicated.unblock(with_error).await,
+                    None => false,
+                };
+                let _ = answer.send(was_blocked);
+                Ok(())
+            }
+        }
+    }
+
+    fn send_reply(&self, reply: &[u8]) {
+        self.out.deliver(reply, 1);
+        self.out.flush();
+    }
+
+    fn send_error(&self, text: impl AsRef<str>) {
+        let mut line = Vec::new();
+        frame::error(text.as_ref(), &mut line);
+        self.send_reply(&line);
+    }
+
+    async fn dispatch(&mut self, command: Vec<u8>) -> Result<(), ConnectionClosed> {
+        if self.transaction.as_ref().is_some_and(Transaction::is_open) {
+            return self.run_transaction_commands(command).await;
+        }
+        let upstream_info = self.cluster.upstream_info();
+        let argv: Vec<&[u8]> = args(&command).collect();
+        let Some(entry) = argv.first().and_then(|name| upstream_info.table.find(name)) else {
+            return self.run_alone(&command).await;
+        };
+        if let Some(refusal) = self.rejection_for(&entry.name) {
+            self.wait_for_pending_replies().await?;
+            self.send_error(refusal);
+            return Ok(());
+        }
+        let (treatment, effect) = match entry.handling {
+            Handling::ByArgs(look) => resolve(look, &argv),
+            treatment => (treatment, entry.effect),
+        };
+        let has_valid_arity = entry.accepts_arg_count(argv.len());
+        match (&*entry.name, effect) {
+            ("ping", _) if self.key.resp == Resp::V2 && self.subscriptions.is_subscribed() => {
+                self.wait_for_pending_replies().await?;
+                let mut pong = b"*2\r\n$4\r\npong\r\n".to_vec();
+                frame::bulk(argv.get(1).copied().unwrap_or_default(), &mut pong);
+                self.send_reply(&pong);
+                Ok(())
+            }
+            ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if has_valid_arity => {
+                self.run_transaction_commands(command).await
+            }
+            ("quit", _) => {
+                self.wait_for_pending_replies().await?;
+                self.send_reply(b"+OK\r\n");
+                Err(ConnectionClosed)
+            }
+            ("reset", _) if has_valid_arity => self.reset().await,
+            ("auth" | "hello" | "select", _) => self.change_connection_settings(&command).await,
+            ("client", _) => self.handle_client_command(&command).await,
+            ("wait" | "waitaof", _) if has_valid_arity => self.wait_for_replicas(&command).await,
+            (_, ConnectionEffect::Subscribe(kind)) if has_valid_arity => {
+                self.wait_for_pending_replies().await?;
+                let names = argv[1..].iter().map(|name| name.to_vec()).collect();
+                self.run_until_closed(Subscriptions::subscribe, (kind, names)).await
+            }
+            (_, ConnectionEffect::Unsubscribe(kind)) => {
+                self.wait_for_pending_replies().await?;
+                let names = argv[1..].iter().map(|name| name.to_vec()).collect();
+                self.run_until_closed(Subscriptions::unsubscribe, (kind, names)).await
+            }
+            (_, ConnectionEffect::Monitor) if has_valid_arity => {
+                self.wait_for_pending_replies().await?;
+                self.run_until_closed(Subscriptions::monitor, ()).await
+            }
+            (_, ConnectionEffect::Replication) => {
+                self.wait_for_pending_replies().await?;
+                self.send_error(
+                    "ERR the script debugger is not available through Lockgate on a cluster; connect to a node",
+                );
+                Ok(())
+            }
+            ("cluster", _) if matches!(treatment, Handling::Dedicated(_)) => {
+                self.wait_for_pending_replies().await?;
+                self.send_error("ERR manage cluster nodes with redis-cli --cluster, or connect to them directly");
+                Ok(())
+            }
+            ("readonly" | "asking", _) if treatment == Handling::Dedicated(DedicatedReason::ClientFlags) => {
+                self.send_stateless(&command).await
+            }
+            _ if matches!(treatment, Handling::Dedicated(_)) => self.run_alone(&command).await,
+            _ => self.send_stateless(&command).await,
+        }
+    }
+
+    /// The error text if the command `name` is unsupported, or not allowed while subscribed.
+    fn rejection_for(&self, name: &str) -> Option<String> {
+        if self.key.resp == Resp::V2
+            && self.subscriptions.is_subscribed()
+            && !subscriptions::is_allowed_while_subscribed(name)
+        {
+            return Some(format!(
+                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+            ));
+        }
+        let (_, advice) = UNSUPPORTED_COMMANDS.iter().find(|(refused, _)| *refused == name)?;
+        Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {advice}"))
+    }
+
+    /// Runs a subscription operation that may take long, and cancels it if the client disconnects.
+    async fn run_until_closed<A>(
+        &mut self,
+        action: impl AsyncFnOnce(&mut Subscriptions, &LinkKey, A) -> Result<(), Vec<u8>>,
+        argument: A,
+    ) -> Result<(), ConnectionClosed> {
+        let incoming = self.incoming.clone();
+        let closed = pin!(incoming.closed());
+        let result = tokio::select! {
+            biased;
+            result = action(&mut self.subscriptions, &self.key, argument) => result,
+            () = closed => return Err(ConnectionClosed),
+        };
+        match result {
+            Ok(()) => {}
+            Err(line) if line.is_empty() => return Err(ConnectionClosed),
+            Err(line) => self.send_reply(&line),
+        }
+        self.out.flush();
+        Ok(())
+    }
+
+    /// Sends a command that neither blocks nor leaves state. Later commands do not wait for its reply.
+    async fn send_stateless(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        if self.preamble.is_some() {
+            // Keys read on a shared link would not be tracked.
+            return self.send_dedicated(command).await;
+        }
+        if self.dedicated.as_ref().is_some_and(|dedicated| dedicated.pending_replies() > 0)
+            || self.shared.pending_replies() > PENDING_REPLIES_MAX
+            || self.out.is_full()
+        {
+            self.wait_for_pending_replies().await?;
+        }
+        self.shared.send(command, &self.sink, false);
+        Ok(())
+    }
+
+    /// Sends a command that may block or leave state on a dedicated link, and waits for its reply.
+    async fn run_alone(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        self.send_dedicated(command).await?;
+        self.wait_for_pending_replies().await
+    }
+
+    async fn send_dedicated(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        if self.shared.pending_replies() > 0 || self.pending_replies() > PENDING_REPLIES_MAX || self.out.is_full() {
+            self.wait_for_pending_replies().await?;
+        }
+        let dedicated = self.dedicated.get_or_insert_with(|| {
+            let preamble = self.preamble.clone().map_or((Vec::new(), 0), |command| (command, 1));
+            let push_listener = Rc::new(NodePushListener {
+                out: self.out.clone(),
+                is_tracking: self.preamble.is_some() && self.key.resp == Resp::V3,
+            });
+            ClusterStream::with_dedicated_links(
+                self.cluster.clone(),
+                self.key.clone(),
+                self.retry_policy,
+                preamble,
+                push_listener,
+            )
+        });
+        dedicated.send(command, &self.sink, false);
+        Ok(())
+    }
+
+    /// Handles `RESET`: restores the state of a new connection.
+    async fn reset(&mut self) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        self.transaction = None;
+        self.subscriptions.close();
+        (self.dedicated, self.preamble, self.parked) = (None, None, Vec::new());
+        self.switch_link_key(LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 });
+        self.send_reply(b"+RESET\r\n");
+        Ok(())
+    }
+
+    fn switch_link_key(&mut self, key: LinkKey) {
+        self.shared = ClusterStream::with_shared_links(
+            self.cluster.clone(),
+            key.clone(),
+            crate::pools::Lane::Data,
+            self.retry_policy,
+        );
+        if let Some(dedicated) = self.dedicated.take().filter(|_| self.preamble.is_some()) {
+            self.parked.push((self.key.clone(), dedicated));
+        }
+        self.parked.retain(|(parked, _)| (parked.resp, key.resp) == (Resp::V3, Resp::V3));
+        self.dedicated =
+            self.parked.iter().position(|(parked, _)| *parked == key).map(|at| self.parked.swap_remove(at).1);
+        if self.parked.len() > PARKED_STREAMS_MAX {
+            self.parked.clear();
+            self.out.push_invalidate_all();
+        }
+        self.key = key;
+    }
+
+    /// Handles `AUTH`, `HELLO` or `SELECT`. A node validates the command on a dedicated link before the new settings apply.
+    async fn change_connection_settings(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        let Some((node, mut link, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
+        if !matches!(reply.first(), None | Some(b'-' | b'!')) {
+            let argv: Vec<&[u8]> = args(command).collect();
+            let key = key_after(&self.key, &argv);
+            link.set_key(key.clone());
+            node.links.reset_and_return(link);
+            self.switch_link_key(key);
+        }
+        self.send_reply(&reply);
+        Ok(())
+    }
+
+    /// Sends `command` to any responsive master on a dedicated link. `None` if the link was rejected; the client has received that error.
+    async fn request_from_any_master(
+        &self,
+        command: &[u8],
+    ) -> Result<Option<(Rc<Node>, DedicatedLink, Vec<u8>)>, ConnectionClosed> {
+        loop {
+            let home = self.cluster.default_node().ok_or(ConnectionClosed)?;
+            let attempt = async {
+                let Some(mut link) = self.take_node_link(&home).await? else { return Ok(None) };
+                let reply = link.request(command).await.map_err(|_| ConnectionClosed)?;
+                Ok(Some((home.clone(), link, reply)))
+            };
+            if let Some(outcome) = self.cluster.unless_silent(&home, attempt).await {
+                return outcome;
+            }
+        }
+    }
+
+    /// Takes a dedicated link to `node`. `None` if it was rejected; the client has received that error.
+    async fn take_node_link(&self, node: &Node) -> Result<Option<DedicatedLink>, ConnectionClosed> {
+        match node.links.take_node_link(&self.key).await {
+            Ok(link) => Ok(Some(link)),
+            Err(crate::links::DedicatedLinkError::Refused(line)) => {
+                self.send_error(String::from_utf8_lossy(&line));
+                Ok(None)
+            }
+            Err(_) => Err(ConnectionClosed),
+        }
+    }
+
+    /// Handles `CLIENT`. Sessions answer most subcommands themselves, and send them here only as a permission check.
+    async fn handle_client_command(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        let argv: Vec<&[u8]> = args(command).collect();
+        let arg = argv.get(1).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
+        match arg.as_slice() {
+            b"tracking" => self.handle_client_tracking(command, &argv).await,
+            b"caching" => {
+                self.wait_for_pending_replies().await?;
+                self.send_error("ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT");
+                Ok(())
+            }
+            b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
+                // Validated but not applied, because this connection keeps no link to a node for long.
+                self.wait_for_pending_replies().await?;
+                let Some((_, _, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
+                self.send_reply(&reply);
+                Ok(())
+            }
+            b"id" if argv.len() == 2 => {
+                self.wait_for_pending_replies().await?;
+                let mut reply = Vec::new();
+                frame::integer(i64::try_from(self.id).unwrap_or(i64::MAX), &mut reply);
+                self.send_reply(&reply);
+                Ok(())
+            }
+            _ => self.send_stateless(command).await,
+        }
+    }
+
+    /// Handles `CLIENT TRACKING`: every master sends invalidations for the keys that are read afterwards.
+    async fn handle_client_tracking(&mut self, command: &[u8], argv: &[&[u8]]) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        let has = |option: &str| argv.iter().any(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
+        if has("redirect") || has("optin") || has("optout") {
+            self.send_error(
+                "ERR REDIRECT, OPTIN and OPTOUT are not available through Lockgate on a cluster; use RESP3 and CLIENT TRACKING ON",
+            );
+            return Ok(());
+        }
+        let Some((_, _, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
+        if reply == b"+OK\r\n" {
+            self.preamble = argv.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
+            (self.dedicated, self.parked) = (None, Vec::new());
+            if has("bcast") {
+                // BCAST covers keys that were never read, so open a link to every master with a command that goes to all of them.
+                let mut ping = Vec::new();
+                encode_command(&[&b"DBSIZE"[..]], &mut ping);
+                let ignored: Rc<dyn Sink> = Rc::new(output::DiscardSink(self.out.clone()));
+                let sink = std::mem::replace(&mut self.sink, ignored);
+                let sent = self.send_dedicated(&ping).await;
+                self.sink = sink;
+                sent?;
+                self.wait_for_pending_replies().await?;
+            }
+        }
+        self.send_reply(&reply);
+        Ok(())
+    }
+
+    /// Runs `WAIT` or `WAITAOF` on every master, each after a dummy write, and replies with the minimum.
+    async fn wait_for_replicas(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        let mut minimum: Option<Vec<i64>> = None;
+        let mut waits = Vec::new();
+        for slot in self.cluster.one_slot_per_master() {
+            let node = self.cluster.master_of(slot).ok_or(ConnectionClosed)?;
+            let Some(link) = self.take_node_link(&node).await? else { return Ok(()) };
+            waits.push(wait_on(node, link, slot, command));
+        }
+        let all = join_all(waits);
+        let incoming = self.incoming.clone();
+        let closed = pin!(incoming.closed());
+        let replies = tokio::select! {
+            replies = all => replies,
+            () = closed => return Err(ConnectionClosed),
+        };
+        for reply in replies {
+            let reply = reply.ok_or(ConnectionClosed)?;
+            let value = frame::decode(&reply).map_err(|_| ConnectionClosed)?;
+            let numbers: Vec<i64> = match (&value, value.as_array()) {
+                (frame::Value::Integer(number), _) => vec![*number],
+                (_, Some(numbers)) => numbers.iter().filter_map(frame::Value::as_integer).collect(),
+                _ => {
+                    self.send_reply(&reply);
+                    return Ok(());
+                }
+            };
+            minimum = Some(match minimum {
+                None => numbers,
+                Some(minimum) => minimum.into_iter().zip(numbers).map(|(a, b)| a.min(b)).collect(),
+            });
+        }
+        let (minimum, mut reply) = (minimum.unwrap_or_default(), Vec::new());
+        if minimum.len() > 1 {
+            frame::array(minimum.len(), &mut reply);
+        }
+        minimum.iter().for_each(|number| frame::integer(*number, &mut reply));
+        self.send_reply(&reply);
+        Ok(())
+    }
+}
+
+/// Writes a key that expires at once, then sends `command` and returns its reply.
+async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: super::slot::Slot, command: &[u8]) -> Option<Vec<u8>> {
+    let key = format!("lockgate:wait:{{{}}}", slot.tag());
+    let mut write = Vec::new();
+    encode_command(&["SET", &key, "", "PX", "1"], &mut write);
+    let written = link.request(&write).await.ok()?;
+    let reply = link.request(command).await.ok()?;
+    node.links.return_dedicated(link);
+    // If the write failed, WAIT reports success regardless of other connections' writes, so report zero replicas.
+    if written.starts_with(b"-") && reply.starts_with(b":") {
+        return Some(b":0\r\n".to_vec());
+    }
+    Some(reply)
+}
+
+/// The link key after a successful `AUTH`, `SELECT` or `HELLO` with these arguments.
+fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
+    let named = |user: Option<&[u8]>, password: &[u8]| {
+        Identity::Named(Rc::new(Credentials { user: user.map(<[u8]>::to_vec), password: password.to_vec() }))
+    };
+    let mut key = key.clone();
+    match argv {
+        [name, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(None, password),
+        [name, user, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(Some(user), password),
+        [name, db] if name.eq_ignore_ascii_case(b"select") => {
+            key.db = std::str::from_utf8(db).ok().and_then(|db| db.parse().ok()).unwrap_or(key.db);
+        }
+        [_, version, rest @ ..] => {
+            key.resp = if *version == b"3" { Resp::V3 } else { Resp::V2 };
+            if let Some(at) = rest.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth"))
+                && let [user, password, ..] = &rest[at + 1..]
+            {
+                key.identity = named(Some(user), password);
+            }
+        }
+        _ => {}
+    }
+    key
+}
+
+/// The route of a complete command.
+fn route_of(cluster: &Cluster, command: &[u8]) -> Option<Route> {
+    let (upstream_info, frame) = (cluster.upstream_info(), scan_frame(command)?);
+    Some(route(&KnownCommands { table: &upstream_info.table, catalog: &upstream_info.catalog }, command, &frame))
+}
+
+/// The slot of a command's keys.
+fn slot_of(cluster: &Cluster, command: &[u8]) -> Option<super::slot::Slot> {
+    match route_of(cluster, command)? {
+        Route::Slot(slot) => Some(slot),
+        Route::Split(parts, _) => parts.first().map(|(slot, _)| *slot),
+        _ => None,
+    }
+}

@@ -1,0 +1,195 @@
+//! The output of a cluster connection: replies in order, with the nodes' pushes inserted between them.
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+use std::task::Waker;
+
+use tokio::sync::Notify;
+
+use crate::link::{PushListener, ReplyLoss, Sink};
+use crate::pipe::PipeChannel;
+
+/// Overflow size above which links stop reading from the nodes.
+const BUFFER_MAX_BYTES: usize = 1 << 20;
+
+pub(super) struct ConnectionOutput {
+    weak_self: Weak<ConnectionOutput>,
+    outgoing: PipeChannel,
+    /// Bytes that did not fit into the pipe.
+    overflow: RefCell<Vec<u8>>,
+    is_writing: Cell<bool>,
+    /// A reply is partly written, so pushes must wait.
+    is_mid_reply: Cell<bool>,
+    queued_pushes: RefCell<Vec<Vec<u8>>>,
+    reply_arrived: Notify,
+    broken: Cell<bool>,
+    lost: Notify,
+    stalled: RefCell<Vec<Waker>>,
+}
+
+impl ConnectionOutput {
+    pub(super) fn new(outgoing: PipeChannel) -> Rc<ConnectionOutput> {
+        Rc::new_cyclic(|weak_self| ConnectionOutput {
+            weak_self: weak_self.clone(),
+            outgoing,
+            overflow: RefCell::default(),
+            is_writing: Cell::new(false),
+            is_mid_reply: Cell::new(false),
+            queued_pushes: RefCell::default(),
+            reply_arrived: Notify::new(),
+            broken: Cell::new(false),
+            lost: Notify::new(),
+            stalled: RefCell::default(),
+        })
+    }
+
+    /// Resolves when a reply has arrived since the previous call.
+    pub(super) async fn reply_arrived(&self) {
+        self.reply_arrived.notified().await;
+    }
+
+    /// Resolves when the connection is broken.
+    pub(super) async fn broken(&self) {
+        if !self.broken.get() {
+            self.lost.notified().await;
+        }
+    }
+
+    /// Marks the connection as broken, which ends its task.
+    pub(super) fn mark_broken(&self) {
+        self.broken.set(true);
+        self.lost.notify_one();
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.overflow.borrow().len() > BUFFER_MAX_BYTES
+    }
+
+    fn write(&self, bytes: &[u8]) {
+        let mut overflow = self.overflow.borrow_mut();
+        let mut rest = bytes;
+        while overflow.is_empty() && !rest.is_empty() {
+            match self.outgoing.try_write(rest) {
+                Ok(n) => rest = &rest[n..],
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
+                // The reader has closed the pipe.
+                Err(_) => return,
+            }
+        }
+        if rest.is_empty() {
+            return;
+        }
+        overflow.extend_from_slice(rest);
+        drop(overflow);
+        if let Some(out) = self.weak_self.upgrade() {
+            out.spawn_overflow_writer();
+        }
+    }
+
+    /// Starts a task that writes the overflow as the pipe drains, unless one is running.
+    fn spawn_overflow_writer(self: &Rc<Self>) {
+        if self.is_writing.replace(true) {
+            return;
+        }
+        let out = self.clone();
+        tokio::task::spawn_local(async move {
+            loop {
+                let is_closed = std::future::poll_fn(|cx| out.outgoing.poll_writable(cx)).await.is_err();
+                let mut overflow = out.overflow.borrow_mut();
+                match out.outgoing.try_write(&overflow) {
+                    Ok(n) => drop(overflow.drain(..n)),
+                    Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+                    Err(_) => overflow.clear(),
+                }
+                if overflow.len() < BUFFER_MAX_BYTES / 2 {
+                    out.stalled.take().iter().for_each(Waker::wake_by_ref);
+                }
+                if is_closed || overflow.is_empty() {
+                    out.is_writing.set(false);
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Tells a tracking client that any key may have changed.
+    pub(super) fn push_invalidate_all(&self) {
+        self.send_push(b">2\r\n$10\r\ninvalidate\r\n_\r\n".to_vec());
+    }
+
+    /// Writes a push frame, or queues it until the current reply is complete.
+    pub(super) fn send_push(&self, frame: Vec<u8>) {
+        if self.is_mid_reply.get() {
+            self.queued_pushes.borrow_mut().push(frame);
+        } else {
+            self.write(&frame);
+        }
+    }
+}
+
+impl Sink for ConnectionOutput {
+    fn deliver(&self, bytes: &[u8], completed: u32) {
+        self.write(bytes);
+        self.is_mid_reply.set(completed == 0);
+        if completed > 0 {
+            self.queued_pushes.take().iter().for_each(|frame| self.write(frame));
+            self.reply_arrived.notify_one();
+        }
+    }
+
+    fn flush(&self) {}
+
+    fn has_room(&self) -> bool {
+        !self.is_full()
+    }
+
+    fn wake_when_room(&self, waker: &Waker) {
+        let mut stalled = self.stalled.borrow_mut();
+        if !stalled.iter().any(|known| known.will_wake(waker)) {
+            stalled.push(waker.clone());
+        }
+    }
+
+    fn on_lost(&self, replies: u32, _cut: bool, why: &ReplyLoss) {
+        match why {
+            ReplyLoss::Refused(line) => {
+                for _ in 0..replies {
+                    self.deliver(&[line, &b"\r\n"[..]].concat(), 1);
+                }
+            }
+            // Close the connection as a failed server would, so that the client reconnects.
+            ReplyLoss::NotSent(_) | ReplyLoss::Unknown(_) => self.mark_broken(),
+        }
+    }
+}
+
+/// Forwards the pushes from a cluster connection's dedicated links.
+pub(super) struct NodePushListener {
+    pub out: Rc<ConnectionOutput>,
+    /// `CLIENT TRACKING` is enabled on the links.
+    pub is_tracking: bool,
+}
+
+impl PushListener for NodePushListener {
+    fn on_push(&self, push: Vec<u8>) {
+        self.out.send_push(push);
+    }
+
+    fn on_closed(&self) {
+        if self.is_tracking {
+            // Keys read on the closed link are no longer tracked.
+            self.out.push_invalidate_all();
+        }
+    }
+}
+
+/// Discards replies.
+pub(super) struct DiscardSink(pub Rc<ConnectionOutput>);
+
+impl Sink for DiscardSink {
+    fn deliver(&self, _bytes: &[u8], _completed: u32) {}
+    fn flush(&self) {
+        self.0.reply_arrived.notify_one();
+    }
+    fn on_lost(&self, _replies: u32, _cut: bool, _why: &ReplyLoss) {}
+}

@@ -1,0 +1,538 @@
+//! Subscriptions and `MONITOR` of a cluster connection. Channels and patterns use a single node, because nodes forward published messages
+//! to each other. A sharded channel is subscribed on the master of its slot, and follows the slot when it moves.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use tokio::sync::{Mutex, Notify};
+
+use super::output::ConnectionOutput;
+use crate::cluster::redirect::Redirect;
+use crate::cluster::slot::Slot;
+use crate::cluster::stream::RetryPolicy;
+use crate::cluster::{Cluster, Node};
+use crate::connect::LinkKey;
+use crate::dedicated::DedicatedLink;
+use crate::link::Sink;
+use lockgate_core::domain::Resp;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::SubscriptionKind;
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::frame::{self, Value, decode};
+
+/// Whether a RESP2 client may send the command `name` while it has subscriptions.
+pub(super) fn is_allowed_while_subscribed(name: &str) -> bool {
+    name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset")
+}
+
+/// Maximum attempts to subscribe, for example while a sharded channel's slot is moving.
+const ATTEMPTS_MAX: u32 = 100;
+const RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
+/// How often the subscriptions are compared with the list of masters.
+const MAINTAIN_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
+/// The prefix of keyspace notification channels.
+const KEYSPACE_PREFIX: &[u8] = b"__key";
+
+/// What a subscription link is used for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LinkPurpose {
+    /// Channels and patterns.
+    Plain,
+    /// Sharded channels.
+    Shard,
+    /// Keyspace notifications from a master other than the one that `Plain` uses.
+    Keyspace,
+    Monitor,
+}
+
+/// A link on which one node sends messages or `MONITOR` output.
+struct SubscriptionLink {
+    purpose: LinkPurpose,
+    node: Rc<Node>,
+    out: RefCell<Vec<u8>>,
+    waker: RefCell<Option<Waker>>,
+    pending_acks: Cell<usize>,
+    /// The pending acknowledgements are not forwarded to the client.
+    suppress_acks: Cell<bool>,
+    refusal: RefCell<Option<Vec<u8>>>,
+    changed: Notify,
+    is_closed: Cell<bool>,
+}
+
+/// The subscriptions of one cluster connection.
+#[derive(Clone)]
+pub(super) struct Subscriptions(Rc<SubscriptionState>);
+
+struct SubscriptionState {
+    cluster: Rc<Cluster>,
+    out: Rc<ConnectionOutput>,
+    key: RefCell<Option<LinkKey>>,
+    links: RefCell<Vec<Rc<SubscriptionLink>>>,
+    /// Channels, patterns and sharded channels.
+    names: RefCell<[BTreeSet<Vec<u8>>; 3]>,
+    /// `MONITOR` was accepted.
+    is_monitor: Cell<bool>,
+    /// Held while subscriptions change, so that an acknowledgement or error belongs to one request.
+    update_lock: Mutex<()>,
+    retry_policy: RetryPolicy,
+}
+
+impl Subscriptions {
+    pub(super) fn new(cluster: Rc<Cluster>, out: Rc<ConnectionOutput>, retry_policy: RetryPolicy) -> Subscriptions {
+        let (key, links, names) = (RefCell::default(), RefCell::default(), RefCell::default());
+        let (is_monitor, update_lock) = (Cell::default(), Mutex::default());
+        Subscriptions(Rc::new(SubscriptionState {
+            cluster,
+            out,
+            key,
+            links,
+            names,
+            is_monitor,
+            update_lock,
+            retry_policy,
+        }))
+    }
+
+    /// Whether any channel or pattern is subscribed.
+    pub(super) fn is_subscribed(&self) -> bool {
+        self.0.names.borrow().iter().any(|names| !names.is_empty())
+    }
+
+    /// Closes all subscription links and clears the subscriptions.
+    pub(super) fn close(&mut self) {
+        for subscription in self.0.links.take() {
+            subscription.close();
+        }
+        self.0.names.take();
+    }
+
+    /// The error is the reply for the client, or empty if the connection must close.
+    pub(super) async fn subscribe(
+        &mut self,
+        key: &LinkKey,
+        (kind, names): (SubscriptionKind, Vec<Vec<u8>>),
+    ) -> Result<(), Vec<u8>> {
+        self.0.key.replace(Some(key.clone()));
+        let _guard = self.0.update_lock.lock().await;
+        self.0.subscribe_routed(kind, &names, false).await
+    }
+
+    pub(super) async fn unsubscribe(
+        &mut self,
+        key: &LinkKey,
+        (kind, names): (SubscriptionKind, Vec<Vec<u8>>),
+    ) -> Result<(), Vec<u8>> {
+        let state = self.0.clone();
+        let _guard = state.update_lock.lock().await;
+        let known = self.0.names.borrow()[kind as usize].clone();
+        let is_all = names.is_empty();
+        let targets: Vec<Vec<u8>> = if is_all { known.iter().cloned().collect() } else { names };
+        if targets.is_empty() {
+            self.0.acknowledge(kind, false, None, key.resp);
+        }
+        for name in targets {
+            let was_known = self.0.names.borrow_mut()[kind as usize].remove(&name);
+            if was_known {
+                self.0.clone().send_unsubscribe(kind, &name).await?;
+            }
+            self.0.acknowledge(kind, false, Some(&name), key.resp);
+        }
+        if !self.is_subscribed() {
+            self.close();
+        }
+        Ok(())
+    }
+
+    pub(super) async fn monitor(&mut self, key: &LinkKey, (): ()) -> Result<(), Vec<u8>> {
+        let slots = self.0.cluster.one_slot_per_master();
+        self.0.key.replace(Some(key.clone()));
+        for slot in slots {
+            let node = self.0.cluster.master_of(slot).ok_or_else(Vec::new)?;
+            let subscription = self.0.clone().get_or_open_link(LinkPurpose::Monitor, node).await?;
+            subscription.pending_acks.set(1);
+            subscription.send(&[&b"MONITOR"[..]]);
+            while subscription.pending_acks.get() > 0 && !subscription.is_closed.get() {
+                if let Some(line) = subscription.refusal.take() {
+                    subscription.close();
+                    // If the client already got +OK, a later node's rejection can only close the connection.
+                    return Err(if self.0.is_monitor.get() { Vec::new() } else { line });
+                }
+                subscription.changed.notified().await;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SubscriptionState {
+    /// Returns the link to `node` for `purpose`, and opens it if necessary.
+    async fn get_or_open_link(
+        self: Rc<Self>,
+        purpose: LinkPurpose,
+        node: Rc<Node>,
+    ) -> Result<Rc<SubscriptionLink>, Vec<u8>> {
+        let is_match = |subscription: &&Rc<SubscriptionLink>| {
+            subscription.purpose == purpose && (purpose == LinkPurpose::Plain || Rc::ptr_eq(&subscription.node, &node))
+        };
+        if let Some(subscription) = self.links.borrow().iter().find(is_match) {
+            return Ok(subscription.clone());
+        }
+        let key = self.key.borrow().clone().ok_or_else(Vec::new)?;
+        let link = match node.links.take_node_link(&LinkKey { resp: Resp::V3, ..key }).await {
+            Ok(link) => link,
+            Err(crate::links::DedicatedLinkError::Refused(line)) => {
+                return Err([b"-", &*line, b"\r\n"].concat());
+            }
+            Err(_) => return Err(Vec::new()),
+        };
+        let subscription = Rc::new(SubscriptionLink {
+            purpose,
+            node,
+            out: RefCell::default(),
+            waker: RefCell::default(),
+            pending_acks: Cell::new(0),
+            suppress_acks: Cell::new(false),
+            refusal: RefCell::default(),
+            changed: Notify::new(),
+            is_closed: Cell::new(false),
+        });
+        self.links.borrow_mut().push(subscription.clone());
+        let (state, listening) = (self.clone(), subscription.clone());
+        tokio::task::spawn_local(async move { state.listen(&listening, link).await });
+        Ok(subscription)
+    }
+
+    /// Subscribes to `names` on the responsible node, following redirects. With `suppress_acks`, the client gets no acknowledgements.
+    async fn subscribe_routed(
+        self: &Rc<Self>,
+        kind: SubscriptionKind,
+        names: &[Vec<u8>],
+        suppress_acks: bool,
+    ) -> Result<(), Vec<u8>> {
+        for _ in 0..ATTEMPTS_MAX {
+            let plain = self
+                .links
+                .borrow()
+                .iter()
+                .find(|subscription| subscription.purpose == LinkPurpose::Plain)
+                .map(|subscription| subscription.node.clone());
+            let (purpose, is_anywhere) = match kind {
+                SubscriptionKind::Shard => (LinkPurpose::Shard, false),
+                SubscriptionKind::Plain | SubscriptionKind::Pattern => (LinkPurpose::Plain, plain.is_none()),
+            };
+            let node = match kind {
+                SubscriptionKind::Shard => names.first().and_then(|name| self.cluster.master_of(Slot::for_key(name))),
+                SubscriptionKind::Plain | SubscriptionKind::Pattern => plain.or_else(|| self.cluster.default_node()),
+            };
+            let Some(node) = node else {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                continue;
+            };
+            if purpose == LinkPurpose::Plain {
+                self.subscribe_keyspace(&node, kind, names).await;
+            }
+            let attempt = self.subscribe_on(purpose, &node, kind, names, suppress_acks);
+            let outcome =
+                if is_anywhere { self.cluster.unless_silent(&node, attempt).await } else { Some(attempt.await) };
+            match outcome {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(refusal)) => match Redirect::parse(&refusal, &node.address) {
+                    Some(Redirect::Moved(slot, address)) => self.cluster.record_moved(slot, &address),
+                    Some(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                    None => return Err(refusal),
+                },
+                None => self.close_links_where(|subscription| {
+                    matches!(subscription.purpose, LinkPurpose::Plain | LinkPurpose::Keyspace)
+                }),
+            }
+        }
+        Err(b"-CLUSTERDOWN no node serves the slot of this channel; try again\r\n".to_vec())
+    }
+
+    /// Subscribes on `node` and waits for its acknowledgements. The error is the node's, or empty if the link broke.
+    async fn subscribe_on(
+        self: &Rc<Self>,
+        purpose: LinkPurpose,
+        node: &Rc<Node>,
+        kind: SubscriptionKind,
+        names: &[Vec<u8>],
+        suppress_acks: bool,
+    ) -> Result<(), Vec<u8>> {
+        let command: &[u8] = match kind {
+            SubscriptionKind::Plain => b"SUBSCRIBE",
+            SubscriptionKind::Pattern => b"PSUBSCRIBE",
+            SubscriptionKind::Shard => b"SSUBSCRIBE",
+        };
+        let subscription = self.clone().get_or_open_link(purpose, node.clone()).await?;
+        subscription.refusal.take();
+        subscription.pending_acks.set(names.len());
+        subscription.suppress_acks.set(suppress_acks);
+        subscription.send(&std::iter::once(command).chain(names.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+        while subscription.pending_acks.get() > 0 {
+            if let Some(line) = subscription.refusal.take().or_else(|| subscription.is_closed.get().then(Vec::new)) {
+                subscription.pending_acks.set(0);
+                return Err(line);
+            }
+            subscription.changed.notified().await;
+        }
+        Ok(())
+    }
+
+    fn close_links_where(&self, predicate: impl Fn(&SubscriptionLink) -> bool) {
+        self.links
+            .borrow_mut()
+            .extract_if(.., |subscription| predicate(subscription))
+            .for_each(|subscription| subscription.close());
+    }
+
+    /// Keyspace notifications stay on the node of their key, so every master other than `plain` is subscribed to them too. `new` names are
+    /// added on all of them; a master without a link also gets the earlier names.
+    async fn subscribe_keyspace(self: &Rc<Self>, plain: &Rc<Node>, new_kind: SubscriptionKind, new: &[Vec<u8>]) {
+        let is_keyspace = |name: &&Vec<u8>| name.starts_with(KEYSPACE_PREFIX);
+        let known = [SubscriptionKind::Plain, SubscriptionKind::Pattern].map(|kind| {
+            let names = &self.names.borrow()[kind as usize];
+            (kind, names.range(KEYSPACE_PREFIX.to_vec()..).take_while(is_keyspace).cloned().collect::<Vec<_>>())
+        });
+        let new = (new_kind, new.iter().filter(is_keyspace).cloned().collect::<Vec<_>>());
+        let masters = self.cluster.nodes.borrow().masters.clone();
+        for node in masters.iter().filter(|node| !Rc::ptr_eq(node, plain)) {
+            let is_node_link = |subscription: &SubscriptionLink| {
+                subscription.purpose == LinkPurpose::Keyspace && Rc::ptr_eq(&subscription.node, node)
+            };
+            let missing = if self.links.borrow().iter().any(|subscription| is_node_link(subscription)) {
+                &[][..]
+            } else {
+                &known[..]
+            };
+            for (kind, names) in missing.iter().chain([&new]).filter(|(_, names)| !names.is_empty()) {
+                let attempt = self
+                    .cluster
+                    .unless_silent(node, self.subscribe_on(LinkPurpose::Keyspace, node, *kind, names, true));
+                if !node.is_responsive() || attempt.await.is_none() {
+                    self.close_links_where(is_node_link);
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Keeps the keyspace subscriptions in step with the masters. Returns when the link to `plain` should be abandoned.
+    async fn maintain(self: &Rc<Self>, plain: &Rc<Node>) {
+        // Only the watch link leaves a silent node, because Lockgate nodes must keep receiving each other's messages. A client would lose
+        // messages because of a mere slow script.
+        while !(matches!(self.retry_policy, RetryPolicy::Deadline(_)) && self.cluster.should_avoid(plain)) {
+            tokio::time::sleep(MAINTAIN_EVERY).await;
+            let _guard = self.update_lock.lock().await;
+            self.subscribe_keyspace(plain, SubscriptionKind::Plain, &[]).await;
+        }
+    }
+
+    /// Unsubscribes from `name` on all relevant links, without waiting for acknowledgements.
+    async fn send_unsubscribe(self: Rc<Self>, kind: SubscriptionKind, name: &[u8]) -> Result<(), Vec<u8>> {
+        let command: &[u8] = match kind {
+            SubscriptionKind::Plain => b"UNSUBSCRIBE",
+            SubscriptionKind::Pattern => b"PUNSUBSCRIBE",
+            SubscriptionKind::Shard => b"SUNSUBSCRIBE",
+        };
+        let links: Vec<Rc<SubscriptionLink>> = self.links.borrow().clone();
+        let is_shard = kind == SubscriptionKind::Shard;
+        for subscription in links.iter().filter(|subscription| {
+            (subscription.purpose == LinkPurpose::Shard) == is_shard && subscription.purpose != LinkPurpose::Monitor
+        }) {
+            subscription.send(&[command, name]);
+        }
+        Ok(())
+    }
+
+    /// Sends the client an acknowledgement (`subscribe`, `punsubscribe` and so on) with its subscription count.
+    fn acknowledge(&self, kind: SubscriptionKind, is_new: bool, name: Option<&[u8]>, resp: Resp) {
+        let names = self.names.borrow();
+        let count = match kind {
+            SubscriptionKind::Shard => names[SubscriptionKind::Shard as usize].len(),
+            _ => names[SubscriptionKind::Plain as usize].len() + names[SubscriptionKind::Pattern as usize].len(),
+        };
+        let frame_type = match (kind, is_new) {
+            (SubscriptionKind::Plain, true) => "subscribe",
+            (SubscriptionKind::Plain, false) => "unsubscribe",
+            (SubscriptionKind::Pattern, true) => "psubscribe",
+            (SubscriptionKind::Pattern, false) => "punsubscribe",
+            (SubscriptionKind::Shard, true) => "ssubscribe",
+            (SubscriptionKind::Shard, false) => "sunsubscribe",
+        };
+        let mut out = Vec::new();
+        frame::push(resp, 3, &mut out);
+        frame::bulk(frame_type, &mut out);
+        match name {
+            Some(name) => frame::bulk(name, &mut out),
+            None => frame::null(resp, &mut out),
+        }
+        frame::integer(i64::try_from(count).unwrap_or(i64::MAX), &mut out);
+        self.out.send_push(out);
+    }
+
+    /// Forwards the node's messages to the client until the link closes.
+    async fn listen(self: Rc<Self>, subscription: &Rc<SubscriptionLink>, mut link: DedicatedLink) {
+        let mut frame = Vec::new();
+        let mut chunk = vec![0; 16 << 10];
+        let ended = std::future::poll_fn(|cx| self.poll_listen(cx, subscription, &mut link, &mut chunk, &mut frame));
+        tokio::select! {
+            () = ended => {}
+            () = self.maintain(&subscription.node), if subscription.purpose == LinkPurpose::Plain => {}
+        }
+        let was_wanted = !subscription.is_closed.replace(true);
+        self.links.borrow_mut().retain(|other| !Rc::ptr_eq(other, subscription));
+        subscription.changed.notify_one();
+        if !was_wanted
+            || subscription.purpose == LinkPurpose::Keyspace
+            || (injected_bug("subscriber-outlives-its-node") && subscription.purpose != LinkPurpose::Shard)
+        {
+            return;
+        }
+        if subscription.purpose != LinkPurpose::Shard {
+            return self.out.mark_broken();
+        }
+        let channels: Vec<Vec<u8>> = self.names.borrow()[SubscriptionKind::Shard as usize].iter().cloned().collect();
+        for channel in channels {
+            self.clone().resubscribe_shard_channel(channel).await;
+        }
+    }
+
+    fn poll_listen(
+        self: &Rc<Self>,
+        cx: &mut Context<'_>,
+        subscription: &Rc<SubscriptionLink>,
+        link: &mut DedicatedLink,
+        chunk: &mut [u8],
+        frame: &mut Vec<u8>,
+    ) -> Poll<()> {
+        subscription.waker.replace(Some(cx.waker().clone()));
+        loop {
+            if subscription.is_closed.get() {
+                return Poll::Ready(());
+            }
+            let out = subscription.out.take();
+            if !out.is_empty() {
+                link.push(&out);
+            }
+            link.poll_flush(cx);
+            // Stop reading for a slow subscriber. The node buffers the messages, up to its own limit.
+            if self.out.is_full() {
+                self.out.wake_when_room(cx.waker());
+                return Poll::Pending;
+            }
+            let n = match link.poll_read(cx, chunk) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Ok(n)) if n > 0 => n,
+                Poll::Ready(_) => return Poll::Ready(()),
+            };
+            let mut rest = &chunk[..n];
+            while !rest.is_empty() {
+                let Ok((used, head)) = link.scanner.next(rest) else { return Poll::Ready(()) };
+                frame.extend_from_slice(&rest[..used]);
+                rest = &rest[used..];
+                if head.is_some() {
+                    self.on_frame(subscription, std::mem::take(frame));
+                }
+            }
+        }
+    }
+
+    fn on_frame(self: &Rc<Self>, subscription: &Rc<SubscriptionLink>, mut frame: Vec<u8>) {
+        let resp = self.key.borrow().as_ref().map_or(Resp::V2, |key| key.resp);
+        match (subscription.purpose, frame.first()) {
+            (LinkPurpose::Monitor, _) if subscription.pending_acks.get() > 0 && frame.first() != Some(&b'-') => {
+                subscription.pending_acks.set(0);
+                subscription.changed.notify_one();
+                // Forward only the first node's +OK, before any monitor output.
+                if !self.is_monitor.replace(true) {
+                    self.out.send_push(frame);
+                }
+            }
+            (LinkPurpose::Monitor, Some(b'+')) => self.out.send_push(frame),
+            (_, Some(b'-')) => {
+                subscription.refusal.replace(Some(frame));
+                subscription.changed.notify_one();
+            }
+            (_, Some(b'>')) => {
+                let Ok(push) = decode(&frame) else { return };
+                let parts = push.as_array().unwrap_or_default();
+                let frame_type = parts.first().and_then(Value::as_bytes).unwrap_or_default();
+                let name = parts.get(1).and_then(Value::as_bytes).unwrap_or_default();
+                let kind = match frame_type {
+                    b"subscribe" => SubscriptionKind::Plain,
+                    b"psubscribe" => SubscriptionKind::Pattern,
+                    b"ssubscribe" => SubscriptionKind::Shard,
+                    // The client did not unsubscribe, so the channel's slot has moved to another node.
+                    b"sunsubscribe" if self.names.borrow()[SubscriptionKind::Shard as usize].contains(name) => {
+                        tokio::task::spawn_local(self.clone().resubscribe_shard_channel(name.to_vec()));
+                        return;
+                    }
+                    b"unsubscribe" | b"punsubscribe" | b"sunsubscribe" => return,
+                    // Drop messages that arrive before the subscribe acknowledgement or after the unsubscribe acknowledgement.
+                    b"message" | b"pmessage" | b"smessage"
+                        if !self.names.borrow().iter().any(|names| names.contains(name)) =>
+                    {
+                        return;
+                    }
+                    _ => {
+                        if resp == Resp::V2 {
+                            frame[0] = b'*';
+                        }
+                        return self.out.send_push(frame);
+                    }
+                };
+                if let Some(left) = subscription.pending_acks.get().checked_sub(1) {
+                    subscription.pending_acks.set(left);
+                    if !subscription.suppress_acks.get() {
+                        self.names.borrow_mut()[kind as usize].insert(name.to_vec());
+                        self.acknowledge(kind, true, Some(name), resp);
+                    }
+                    subscription.changed.notify_one();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Subscribes to a sharded channel again, on the current master of its slot.
+    async fn resubscribe_shard_channel(self: Rc<Self>, channel: Vec<u8>) {
+        for _ in 0..ATTEMPTS_MAX {
+            self.cluster.state().mark_map_suspect();
+            let guard = self.update_lock.lock().await;
+            let is_wanted = self.names.borrow()[SubscriptionKind::Shard as usize].contains(&channel);
+            if !is_wanted
+                || injected_bug("shard-channel-not-resubscribed")
+                || self.subscribe_routed(SubscriptionKind::Shard, std::slice::from_ref(&channel), true).await.is_ok()
+            {
+                // The client may have unsubscribed or disconnected meanwhile.
+                return self.close_links_where(|subscription| {
+                    subscription.purpose == LinkPurpose::Shard
+                        && self.names.borrow()[SubscriptionKind::Shard as usize].is_empty()
+                });
+            }
+            drop(guard);
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        self.out.mark_broken();
+    }
+}
+
+impl SubscriptionLink {
+    fn send<W: AsRef<[u8]>>(&self, argv: &[W]) {
+        encode_command(argv, &mut self.out.borrow_mut());
+        self.wake();
+    }
+
+    fn close(&self) {
+        self.is_closed.set(true);
+        self.wake();
+    }
+
+    fn wake(&self) {
+        if let Some(waker) = self.waker.borrow().as_ref() {
+            waker.wake_by_ref();
+        }
+    }
+}

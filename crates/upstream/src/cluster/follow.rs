@@ -1,0 +1,166 @@
+//! Refreshes the slot map with `CLUSTER NODES`: periodically, and immediately when it may be stale.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::Instant;
+
+use super::ClusterSeeds;
+use super::identity::ClusterIdentity;
+use super::map::{ClusterView, SlotMap};
+use super::state::ClusterState;
+use crate::connect::{ConnectOptions, ConnectedLink, HandshakeMode, Identity, LinkKey, open_connection};
+use crate::links::LinkSettings;
+use lockgate_config::url::{Address, Endpoint};
+use lockgate_core::domain::Resp;
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::frame::decode;
+
+/// How often one node is queried while the map is stable.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// How often all nodes are queried while the map is incomplete or may be stale.
+const FAST_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// How long fast refreshes continue after the last sign of a stale map.
+const FAST_REFRESH_DURATION: Duration = Duration::from_secs(2);
+/// How long the other nodes may take after the first has replied.
+const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(100);
+/// Replaces `OTHER_NODES_TIMEOUT` while more replies are needed to choose between clusters.
+const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum nodes queried at once.
+const QUERIED_NODES_MAX: usize = 16;
+
+/// Keeps `state` up to date until the future is dropped.
+pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, state: &ClusterState) {
+    let identity = ClusterIdentity::new(&seeds.addresses);
+    let mut poller = SlotMapPoller { seeds, settings, identity, links: HashMap::new(), rotation: 0 };
+    let mut refresh_requested_at = Some(Instant::now());
+    loop {
+        let is_fast_refresh = refresh_requested_at.is_some_and(|since| since.elapsed() < FAST_REFRESH_DURATION);
+        let known = state.map().borrow().clone();
+        let refreshes = state.take_refreshes();
+        let views = poller.poll_nodes(&known, is_fast_refresh || !known.is_complete() || !refreshes.is_empty()).await;
+        if !views.is_empty() {
+            state.update_map(SlotMap::from_views(&views));
+        }
+        for refresh in refreshes {
+            let _ = refresh.send(views.iter().any(|view| view.is_resharding));
+        }
+        let is_settled = !is_fast_refresh && state.map().borrow().is_complete();
+        let pause = if is_settled { REFRESH_INTERVAL } else { FAST_REFRESH_INTERVAL };
+        let next = tokio::time::sleep(pause);
+        tokio::select! {
+            biased;
+            () = state.wait_until_suspect() => {
+                refresh_requested_at = Some(Instant::now());
+                // Wait briefly, so that one refresh serves a burst of requests.
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            () = state.refresh_requested.notified() => tokio::time::sleep(Duration::from_millis(5)).await,
+            () = next => {}
+        }
+    }
+}
+
+struct SlotMapPoller<'a> {
+    seeds: &'a ClusterSeeds,
+    settings: &'a LinkSettings,
+    identity: ClusterIdentity,
+    /// Connections to nodes that have replied before.
+    links: HashMap<Address, ConnectedLink>,
+    rotation: usize,
+}
+
+impl SlotMapPoller<'_> {
+    /// Collects the views of all known nodes, or of just one unless `query_all` is set.
+    async fn poll_nodes(&mut self, known: &SlotMap, query_all: bool) -> Vec<ClusterView> {
+        let mut addresses: Vec<Address> = known.masters.iter().map(|master| master.address.clone()).collect();
+        addresses.extend(known.other_nodes.iter().chain(&self.seeds.addresses).cloned());
+        let mut seen = Vec::new();
+        addresses.retain(|address| {
+            !seen.contains(address) && {
+                seen.push(address.clone());
+                true
+            }
+        });
+        self.rotation = self.rotation.wrapping_add(1);
+        let begin = self.rotation % addresses.len().max(1);
+        addresses.rotate_left(begin);
+        self.links.retain(|address, _| addresses.contains(address));
+        if !query_all {
+            for address in &addresses {
+                let views = self.query_nodes(vec![address.clone()]).await;
+                if !self.identity.needs_vote(&views) {
+                    return self.identity.select(views);
+                }
+            }
+        }
+        addresses.truncate(QUERIED_NODES_MAX);
+        let views = self.query_nodes(addresses).await;
+        self.identity.select(views)
+    }
+
+    async fn query_nodes(&mut self, addresses: Vec<Address>) -> Vec<(Address, ClusterView)> {
+        let limit = self.settings.connect_timeout;
+        let queries = addresses.into_iter().map(|address| {
+            let (link, template, settings) = (self.links.remove(&address), &self.seeds.template, self.settings);
+            async move {
+                let response =
+                    tokio::time::timeout(limit, query_node(link, &address, template, settings)).await.ok()??;
+                Some((address, response))
+            }
+        });
+        let mut queries: FuturesUnordered<_> = queries.collect();
+        let mut views = Vec::new();
+        let mut until = Instant::now() + limit;
+        let mut first_answer = None;
+        while let Ok(Some(response)) = tokio::time::timeout_at(until, queries.next()).await {
+            let Some((address, (link, view))) = response else { continue };
+            self.links.insert(address.clone(), link);
+            views.push((address, view));
+            let grace = if self.identity.needs_vote(&views) { VOTE_TIMEOUT } else { OTHER_NODES_TIMEOUT };
+            until = *first_answer.get_or_insert_with(Instant::now) + grace;
+        }
+        views
+    }
+}
+
+/// Sends `CLUSTER NODES` to `address`, reusing `link` if it still works.
+async fn query_node(
+    link: Option<ConnectedLink>,
+    address: &Address,
+    template: &Endpoint,
+    settings: &LinkSettings,
+) -> Option<(ConnectedLink, ClusterView)> {
+    let mut request = Vec::new();
+    encode_command(&["CLUSTER", "NODES"], &mut request);
+    let mut link = match link {
+        Some(mut link) => match link.request(&request, 1).await {
+            Ok(response) => return Some((link, parse_view(&response.concat(), address, template)?)),
+            Err(_) => connect(address, template, settings).await?,
+        },
+        None => connect(address, template, settings).await?,
+    };
+    let response = link.request(&request, 1).await.ok()?.concat();
+    Some((link, parse_view(&response, address, template)?))
+}
+
+async fn connect(address: &Address, template: &Endpoint, settings: &LinkSettings) -> Option<ConnectedLink> {
+    let endpoint = Endpoint { address: address.clone(), ..template.clone() };
+    let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V2 };
+    let limit = settings.connect_timeout;
+    let options = ConnectOptions { connect_timeout: limit, total_timeout: limit, masters_only: false };
+    open_connection(&endpoint, &key, HandshakeMode::Minimal, &settings.connector, options, settings.keepalive)
+        .await
+        .inspect_err(|why| tracing::debug!(node = %address, %why, "a node of the cluster does not answer"))
+        .ok()
+}
+
+fn parse_view(reply: &[u8], address: &Address, template: &Endpoint) -> Option<ClusterView> {
+    let value = decode(reply).ok()?;
+    let Some(text) = value.as_str() else {
+        tracing::debug!(node = %address, reply = %reply.escape_ascii(), "a node did not report the cluster topology");
+        return None;
+    };
+    Some(ClusterView::parse(text, address, template.is_tls)).filter(|view| !view.is_empty())
+}

@@ -1,0 +1,107 @@
+//! Remembers which cluster is in use, and filters out the views of nodes that belong to another.
+
+use super::map::ClusterView;
+use crate::deployment::{Reports, TopologyReport};
+use lockgate_config::url::Address;
+
+/// The cluster in use.
+pub struct ClusterIdentity {
+    /// The addresses in the URL, each once.
+    seeds: Vec<Address>,
+    /// A recent view of the cluster; `None` until one has been chosen.
+    current: Option<ClusterView>,
+    /// The addresses that have been logged as foreign.
+    foreign: Vec<Address>,
+}
+
+impl ClusterIdentity {
+    /// `addresses` are those of the URL.
+    pub fn new(addresses: &[Address]) -> Self {
+        let is_first = |(at, address): &(usize, &Address)| !addresses[..*at].contains(address);
+        let seeds = addresses.iter().enumerate().filter(is_first).map(|(_, address)| address.clone()).collect();
+        ClusterIdentity { seeds, current: None, foreign: Vec::new() }
+    }
+
+    /// Whether more nodes must answer before `views` can be used.
+    pub fn needs_vote(&self, views: &[(Address, ClusterView)]) -> bool {
+        let reports = self.reports(views);
+        match &self.current {
+            Some(current) => {
+                !views.iter().any(|(_, view)| current.is_same_deployment(view))
+                    || reports.replacement(current).is_some()
+            }
+            None => reports.majority().is_none(),
+        }
+    }
+
+    /// The views of the cluster in use, which is chosen first if necessary. No more answers are expected.
+    pub fn select(&mut self, views: Vec<(Address, ClusterView)>) -> Vec<ClusterView> {
+        let reports = self.reports(&views);
+        let chosen = match &self.current {
+            Some(current) => reports.replacement(current).or(Some(current)),
+            None => reports.plurality(),
+        };
+        let is_member = |view: &ClusterView| chosen.is_some_and(|chosen| chosen.is_same_deployment(view));
+        let members: Vec<ClusterView> =
+            views.iter().map(|(_, view)| view).filter(|view| is_member(view)).cloned().collect();
+        for (address, view) in &views {
+            let was_foreign = self.foreign.contains(address);
+            self.foreign.retain(|known| known != address);
+            if view.has_slots() && !is_member(view) {
+                if !was_foreign {
+                    tracing::warn!(node = %address, "ignoring a node of another cluster; check the addresses in the upstream URL");
+                }
+                self.foreign.push(address.clone());
+            }
+        }
+        if let Some(view) = members.iter().find(|view| view.has_slots()) {
+            self.current = Some(view.clone());
+        }
+        members
+    }
+
+    /// A node without slots in its view has not joined a cluster, and has no vote.
+    fn reports<'a>(&self, views: &'a [(Address, ClusterView)]) -> Reports<'a, ClusterView> {
+        let voters = |is_listed: bool| {
+            let views =
+                views.iter().filter(|(address, view)| view.has_slots() && self.seeds.contains(address) == is_listed);
+            views.map(|(_, view)| view).collect()
+        };
+        Reports { listed: voters(true), discovered: voters(false), listed_total: self.seeds.len() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(port: u16) -> Address {
+        Address::Tcp { host: "h".into(), port }
+    }
+
+    /// The view of the node at `port`, in a cluster whose only master has this ID.
+    fn view(port: u16, id: &str, slots: &str) -> (Address, ClusterView) {
+        (at(port), ClusterView::parse(&format!("{id} h:9@1 master - 0 0 1 connected {slots}"), &at(port), false))
+    }
+
+    #[test]
+    fn a_foreign_view_is_dropped_even_if_it_is_the_only_one() {
+        let mut identity = ClusterIdentity::new(&[at(1), at(2), at(3)]);
+        let foreign = view(3, "b", "0-16383");
+        assert!(identity.needs_vote(std::slice::from_ref(&foreign)));
+        let ours = [view(1, "a", "0-16383"), view(2, "a", "0-16383")];
+        assert_eq!(
+            identity.select(vec![foreign.clone(), ours[0].clone(), ours[1].clone()]),
+            ours.map(|(_, view)| view)
+        );
+        assert_eq!(identity.select(vec![foreign]), []);
+    }
+
+    #[test]
+    fn cluster_recreated_at_the_listed_addresses_is_followed() {
+        let mut identity = ClusterIdentity::new(&[at(1), at(2), at(3)]);
+        assert_eq!(identity.select(vec![view(1, "a", "0-16383"), view(2, "empty", "")]).len(), 1);
+        let recreated = [view(1, "b", "0-16383"), view(2, "b", "0-16383")];
+        assert_eq!(identity.select(recreated.to_vec()), recreated.map(|(_, view)| view));
+    }
+}

@@ -1,0 +1,257 @@
+//! The slot map, built from the nodes' `CLUSTER NODES` replies. No I/O.
+
+use std::collections::HashMap;
+
+use super::slot::{SLOT_COUNT, Slot};
+use crate::deployment::TopologyReport;
+use lockgate_config::url::Address;
+
+/// A master that serves slots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlotMaster {
+    /// The node ID, which is stable while the node is part of the cluster.
+    pub id: Box<str>,
+    pub address: Address,
+    /// The master's lowest slot, used to address it when a command goes to all masters.
+    pub first_slot: Slot,
+}
+
+/// A snapshot of the masters and their slots.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SlotMap {
+    /// Sorted by ID.
+    pub masters: Vec<SlotMaster>,
+    /// Nodes without slots, which can also be queried for the topology.
+    pub other_nodes: Vec<Address>,
+    /// For each slot, the index of its master in `masters`, or [`NO_MASTER`].
+    by_slot: Box<[u16]>,
+    fingerprint: u8,
+}
+
+/// The largest prime that fits a fingerprint.
+const PRIME: u64 = 251;
+/// Marks a slot that no master serves.
+const NO_MASTER: u16 = u16::MAX;
+
+impl Default for SlotMap {
+    fn default() -> Self {
+        SlotMap {
+            masters: Vec::new(),
+            other_nodes: Vec::new(),
+            by_slot: vec![NO_MASTER; SLOT_COUNT].into(),
+            fingerprint: 0,
+        }
+    }
+}
+
+impl std::fmt::Debug for SlotMap {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let masters = self.masters.iter().map(|master| (&master.address, self.slot_count(master)));
+        f.debug_map().entries(masters).finish()
+    }
+}
+
+impl SlotMap {
+    /// Merges `views`. Each slot goes to the node that claims it with the highest epoch.
+    pub fn from_views(views: &[ClusterView]) -> SlotMap {
+        let mut claims: Vec<Option<(u64, &ReportedNode)>> = vec![None; SLOT_COUNT];
+        let mut known: HashMap<&str, &ReportedNode> = HashMap::new();
+        for reported in views.iter().flat_map(|view| &view.nodes) {
+            let newest = known.entry(&reported.id).or_insert(reported);
+            if reported.epoch > newest.epoch {
+                *newest = reported;
+            }
+            for slot in reported.slots.iter().flat_map(|(first, last)| *first..=*last) {
+                let claim = &mut claims[usize::from(slot)];
+                if claim.is_none_or(|(epoch, _)| reported.epoch > epoch) {
+                    *claim = Some((reported.epoch, reported));
+                }
+            }
+        }
+        let mut masters: Vec<SlotMaster> = Vec::new();
+        for (slot, claim) in (0_u16..).zip(&claims) {
+            let (Some((_, reported)), Some(first)) = (claim, Slot::from_number(slot)) else { continue };
+            if !masters.iter().any(|master| master.id == reported.id) {
+                masters.push(SlotMaster {
+                    id: reported.id.clone(),
+                    address: reported.address.clone(),
+                    first_slot: first,
+                });
+            }
+        }
+        masters.sort_by(|a, b| a.id.cmp(&b.id));
+        let place = |reported: &ReportedNode| {
+            let place = masters.iter().position(|master| master.id == reported.id)?;
+            u16::try_from(place).ok()
+        };
+        let by_slot: Box<[u16]> =
+            claims.iter().map(|claim| claim.and_then(|(_, reported)| place(reported)).unwrap_or(NO_MASTER)).collect();
+        let is_other = |reported: &&&ReportedNode| !masters.iter().any(|master| master.id == reported.id);
+        let mut others: Vec<Address> =
+            known.values().filter(is_other).map(|reported| reported.address.clone()).collect();
+        others.sort_by_key(Address::to_string);
+        let ids = masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
+        let weighted =
+            by_slot.iter().copied().chain(ids).zip((1..PRIME).cycle()).map(|(part, weight)| u64::from(part) * weight);
+        let fingerprint = (weighted.sum::<u64>() % PRIME) as u8;
+        SlotMap { masters, other_nodes: others, by_slot, fingerprint }
+    }
+
+    /// Changes when one slot moves, and with 250 of 251 other changes.
+    pub fn fingerprint(&self) -> u8 {
+        self.fingerprint
+    }
+
+    /// The index in [`SlotMap::masters`] of the master of `slot`.
+    pub fn master_index(&self, slot: Slot) -> Option<usize> {
+        Some(self.by_slot[slot.index()]).filter(|place| *place != NO_MASTER).map(usize::from)
+    }
+
+    /// The slots of the master at `index`.
+    pub fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
+        let is_owned = move |of: &u16| usize::from(*of) == index;
+        (0_u16..).zip(&self.by_slot).filter(move |(_, of)| is_owned(of)).filter_map(|(slot, _)| Slot::from_number(slot))
+    }
+
+    /// Whether every slot has a master.
+    pub fn is_complete(&self) -> bool {
+        !self.by_slot.contains(&NO_MASTER)
+    }
+
+    fn slot_count(&self, master: &SlotMaster) -> usize {
+        let index = self.masters.iter().position(|other| other == master);
+        self.by_slot.iter().filter(|of| Some(usize::from(**of)) == index).count()
+    }
+}
+
+/// One node, as described by a line of `CLUSTER NODES`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ReportedNode {
+    id: Box<str>,
+    address: Address,
+    epoch: u64,
+    /// Inclusive slot ranges; empty for a replica.
+    slots: Vec<(u16, u16)>,
+}
+
+/// The cluster topology according to one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterView {
+    nodes: Vec<ReportedNode>,
+    /// The node is moving a slot key by key.
+    pub is_resharding: bool,
+}
+
+impl ClusterView {
+    /// Parses the `CLUSTER NODES` reply of the node at `queried`, which may not know its own address.
+    pub fn parse(text: &str, queried: &Address, prefers_names: bool) -> ClusterView {
+        ClusterView {
+            nodes: text.lines().filter_map(|line| parse_line(line, queried, prefers_names)).collect(),
+            is_resharding: text.contains("->-"),
+        }
+    }
+
+    /// Whether the view lists no nodes.
+    pub fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    /// Whether any node in the view serves a slot. False for a node that has not joined a cluster.
+    pub fn has_slots(&self) -> bool {
+        self.nodes.iter().any(|node| !node.slots.is_empty())
+    }
+}
+
+impl TopologyReport for ClusterView {
+    /// Node IDs are random, and a node keeps its ID for as long as it is part of the cluster.
+    fn is_same_deployment(&self, other: &Self) -> bool {
+        self.nodes.iter().any(|node| other.nodes.iter().any(|theirs| theirs.id == node.id))
+    }
+}
+
+/// `id ip:port@cport[,name[,…]] flags master ping pong epoch link slot slot …`
+fn parse_line(line: &str, queried: &Address, prefers_names: bool) -> Option<ReportedNode> {
+    let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+    let [id, place, flags, _master, _ping, _pong, epoch, _link, slots @ ..] = fields.as_slice() else { return None };
+    let has = |flag: &str| flags.split(',').any(|word| word == flag);
+    if has("handshake") || has("noaddr") {
+        return None;
+    }
+    let mut place = place.split(',');
+    let (host, port) = place.next()?.split('@').next()?.rsplit_once(':')?;
+    let name = place.next().filter(|name| prefers_names && !name.is_empty() && !name.contains('='));
+    let host = match (name, queried) {
+        (Some(name), _) => name,
+        (None, Address::Tcp { host: known, .. }) if host.is_empty() && has("myself") => known,
+        (None, _) => host,
+    };
+    if host.is_empty() {
+        return None;
+    }
+    let address = Address::Tcp { host: host.to_owned(), port: port.parse().ok()? };
+    let slots = if has("master") { slots.iter().filter_map(|range| parse_range(range)).collect() } else { Vec::new() };
+    Some(ReportedNode { id: (*id).into(), address, epoch: epoch.parse().unwrap_or(0), slots })
+}
+
+/// Parses `5` or `5-17`. Bracketed migration entries are ignored, because a migrating slot is also listed normally.
+fn parse_range(range: &str) -> Option<(u16, u16)> {
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    (first <= last && usize::from(last) < SLOT_COUNT).then_some((first, last))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(port: u16) -> Address {
+        Address::Tcp { host: "127.0.0.1".into(), port }
+    }
+
+    fn view(text: &str) -> ClusterView {
+        ClusterView::parse(text, &at(1), false)
+    }
+
+    fn master_of(map: &SlotMap, slot: u16) -> Option<Address> {
+        let place = map.master_index(Slot::from_number(slot).expect("a slot"))?;
+        Some(map.masters[place].address.clone())
+    }
+
+    const STABLE_CLUSTER: &str = "\
+        b 127.0.0.1:2@12 master - 0 1426238316232 2 connected 5461-10922\n\
+        a :1@11 myself,master - 0 0 1 connected 0-5460 [93-<-b]\n\
+        c 127.0.0.1:3@13,host.example master - 0 1426238318243 3 connected 10923-16383\n\
+        d 127.0.0.1:4@14 slave a 0 1426238317741 1 connected\n\
+        e :0@0 master,noaddr - 0 0 0 disconnected\n";
+
+    #[test]
+    fn one_view_describes_a_stable_cluster() {
+        let map = SlotMap::from_views(&[view(STABLE_CLUSTER)]);
+        assert!(map.is_complete());
+        assert_eq!([0, 5460, 5461, 16383].map(|slot| master_of(&map, slot)), [1, 1, 2, 3].map(|port| Some(at(port))));
+        assert_eq!((map.masters.len(), map.other_nodes.clone()), (3, vec![at(4)]));
+        assert_eq!(map.masters[1].first_slot.number(), 5461);
+        let named = SlotMap::from_views(&[ClusterView::parse(STABLE_CLUSTER, &at(1), true)]);
+        assert_eq!(master_of(&named, 16383), Some(Address::Tcp { host: "host.example".into(), port: 3 }));
+    }
+
+    #[test]
+    fn newest_claim_wins_in_any_view() {
+        let failed_over = "\
+            a 127.0.0.1:1@11 master,fail - 1 1 1 disconnected\n\
+            d 127.0.0.1:4@14 myself,master - 0 0 7 connected 0-5460\n";
+        for views in [[view(STABLE_CLUSTER), view(failed_over)], [view(failed_over), view(STABLE_CLUSTER)]] {
+            let map = SlotMap::from_views(&views);
+            assert_eq!((master_of(&map, 0), master_of(&map, 6000)), (Some(at(4)), Some(at(2))));
+            assert_eq!(map.masters.len(), 3);
+        }
+    }
+
+    #[test]
+    fn malformed_lines_are_ignored() {
+        let map = SlotMap::from_views(&[view(
+            "\nx\n a 127.0.0.1:x@1 master - 0 0 1 connected 0\n a 127.0.0.1:1@1 master - 0 0 1 up 9-5 99999 7 x\n",
+        )]);
+        assert_eq!((master_of(&map, 7), master_of(&map, 9), map.is_complete()), (Some(at(1)), None, false));
+    }
+}

@@ -1,0 +1,303 @@
+//! Merges the replies of several nodes into one.
+
+use super::announced::ClusterQuery;
+use super::scan::ScanPosition;
+use super::state::ClusterState;
+use lockgate_config::url::Address;
+use lockgate_core::domain::Resp;
+use lockgate_resp::protocol::frame::{self, Value, decode};
+use lockgate_resp::protocol::reply::ReplyScanner;
+
+/// How the replies to the parts of a command are combined.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum MergeStrategy {
+    /// All replies are equal: returns the first, or the first error.
+    FirstUnlessError,
+    /// Adds the integer replies.
+    Sum,
+    /// Puts the elements of each reply at these positions of one array.
+    ByPosition(Vec<Vec<usize>>),
+    /// Concatenates the arrays.
+    Concat,
+    /// Arrays of 0 and 1: an element is 1 only if it is 1 in every reply.
+    LogicalAnd,
+    /// Arrays of names and counts: adds the counts of each name.
+    SumByName,
+    /// Picks a random reply that is not nil.
+    AnyNonNil,
+    /// Returns the first reply that is not an error.
+    FirstSuccess,
+    /// `INFO`: the first node's text, with keyspaces and counters summed over all nodes.
+    Info,
+    /// `SLOWLOG GET`: this many of the newest entries.
+    SlowlogEntries(usize),
+    /// `SLOWLOG LEN`
+    SlowlogLen,
+    /// Replaces the reply with Lockgate's own topology, unless the node rejected the command.
+    Announce(ClusterQuery),
+    /// `SCAN`: the single reply, with its cursor rewritten.
+    Scan(ScanPosition),
+}
+
+impl MergeStrategy {
+    /// Whether nodes that do not reply can be left out of the result.
+    pub(super) fn tolerates_missing_nodes(&self) -> bool {
+        matches!(self, MergeStrategy::Info | MergeStrategy::SlowlogEntries(_) | MergeStrategy::SlowlogLen)
+    }
+
+    /// Merges `parts`, each a reply with the node that sent it.
+    pub(super) fn merge_replies(
+        self,
+        mut parts: Vec<(Option<Address>, Vec<u8>)>,
+        resp: Resp,
+        state: &ClusterState,
+    ) -> Vec<u8> {
+        let is_error = |reply: &[u8]| matches!(reply.first(), Some(b'-' | b'!'));
+        match self {
+            MergeStrategy::Info => return info(&parts, resp, state),
+            MergeStrategy::FirstSuccess => {
+                let done = parts.iter().find(|(_, reply)| !is_error(reply)).or(parts.first());
+                return done.map(|(_, reply)| reply.clone()).unwrap_or_default();
+            }
+            _ if self.tolerates_missing_nodes() && parts.iter().any(|(from, _)| from.is_some()) => {
+                parts.retain(|(from, _)| from.is_some());
+            }
+            _ => {}
+        }
+        if let Some((_, error)) = parts.iter().find(|(_, reply)| is_error(reply)) {
+            return error.clone();
+        }
+        let replies: Vec<Vec<u8>> = parts.into_iter().map(|(_, reply)| reply).collect();
+        let mut out = Vec::new();
+        match self {
+            MergeStrategy::SlowlogEntries(count) => return newest_entries(&replies, count),
+            MergeStrategy::Sum | MergeStrategy::SlowlogLen => {
+                let numbers = replies.iter().filter_map(|reply| decode(reply).ok()?.as_integer());
+                frame::integer(numbers.sum(), &mut out);
+            }
+            MergeStrategy::ByPosition(positions) => {
+                let total = positions.iter().map(Vec::len).sum();
+                let mut all: Vec<&[u8]> = vec![b"$-1\r\n"; total];
+                for (reply, positions) in replies.iter().zip(positions) {
+                    for (element, place) in elements(reply).into_iter().zip(positions) {
+                        all[place] = element;
+                    }
+                }
+                return array_of(all);
+            }
+            MergeStrategy::Concat => return array_of(replies.iter().flat_map(|reply| elements(reply)).collect()),
+            MergeStrategy::LogicalAnd => {
+                let numbers = columns(&replies).map(|column| i64::from(column.iter().all(|number| *number == 1)));
+                let numbers: Vec<i64> = numbers.collect();
+                frame::array(numbers.len(), &mut out);
+                numbers.into_iter().for_each(|number| frame::integer(number, &mut out));
+            }
+            MergeStrategy::SumByName => {
+                let names = replies.first().map(|reply| elements(reply)).unwrap_or_default();
+                frame::array(names.len(), &mut out);
+                for (place, (name, column)) in names.iter().zip(columns(&replies)).enumerate() {
+                    match place % 2 {
+                        0 => out.extend_from_slice(name),
+                        _ => frame::integer(column.iter().sum(), &mut out),
+                    }
+                }
+            }
+            MergeStrategy::AnyNonNil => {
+                let some: Vec<&Vec<u8>> =
+                    replies.iter().filter(|reply| decode(reply).is_ok_and(|value| !value.is_null())).collect();
+                let one = some.get(fastrand::usize(..some.len().max(1))).copied().or(replies.first());
+                out.extend(one.into_iter().flatten());
+            }
+            MergeStrategy::Scan(position) => {
+                return position.rewrite_cursor(replies.into_iter().next().unwrap_or_default());
+            }
+            MergeStrategy::Announce(query) => return query.reply(&state.announced(), resp),
+            MergeStrategy::FirstUnlessError | MergeStrategy::FirstSuccess | MergeStrategy::Info => {
+                out = replies.into_iter().next().unwrap_or_default()
+            }
+        }
+        out
+    }
+}
+
+fn array_of(elements: Vec<&[u8]>) -> Vec<u8> {
+    let mut out = Vec::new();
+    frame::array(elements.len(), &mut out);
+    elements.into_iter().for_each(|element| out.extend_from_slice(element));
+    out
+}
+
+/// Merges slow log entries by time, which is in whole seconds. Within a second, each master's order is kept.
+fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
+    let second = |entry: &[u8]| decode(entry).ok()?.as_array()?.get(1)?.as_integer();
+    let mut entries: Vec<_> = replies.iter().flat_map(|reply| elements(reply).into_iter().rev().enumerate()).collect();
+    entries.sort_by_cached_key(|(position, entry)| (second(entry), *position));
+    array_of(entries.into_iter().rev().take(count).map(|(_, entry)| entry).collect())
+}
+
+/// The raw elements of an array reply.
+fn elements(reply: &[u8]) -> Vec<&[u8]> {
+    let Some(head) = memchr::memchr(b'\n', reply) else { return Vec::new() };
+    let (mut rest, mut elements, mut scanner) = (&reply[head + 1..], Vec::new(), ReplyScanner::new());
+    while !rest.is_empty() {
+        let Ok(scan) = scanner.scan(rest, 1) else { break };
+        let (element, after) = rest.split_at(scan.consumed);
+        elements.push(element);
+        rest = after;
+    }
+    elements
+}
+
+/// For each position, the integers of all array replies at that position. Other values count as 0.
+fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
+    let rows: Vec<Vec<i64>> = replies
+        .iter()
+        .map(|reply| {
+            let number = |element: &&[u8]| match decode(element) {
+                Ok(Value::Integer(number)) => number,
+                _ => 0,
+            };
+            elements(reply).iter().map(number).collect()
+        })
+        .collect();
+    let width = rows.iter().map(Vec::len).max().unwrap_or(0);
+    (0..width).map(move |position| rows.iter().map(|row| row.get(position).copied().unwrap_or(0)).collect())
+}
+
+/// Fields of `INFO` that are 1 while they are on any master, since `BGSAVE` and `BGREWRITEAOF` run on all of them.
+const BUSY_FLAGS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
+
+/// Fields of `INFO` that are summed over the nodes.
+const SUMMED_FIELDS: [&str; 16] = [
+    "connected_clients",
+    "blocked_clients",
+    "tracking_clients",
+    "used_memory",
+    "used_memory_rss",
+    "maxmemory",
+    "total_connections_received",
+    "total_commands_processed",
+    "instantaneous_ops_per_sec",
+    "expired_keys",
+    "evicted_keys",
+    "keyspace_hits",
+    "keyspace_misses",
+    "rejected_connections",
+    "total_net_input_bytes",
+    "total_net_output_bytes",
+];
+
+fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) -> Vec<u8> {
+    let mut texts = Vec::new();
+    // Two passes, so that every text includes the possible write losses that the other nodes' replies reveal.
+    for _ in 0..2 {
+        texts = parts
+            .iter()
+            .filter_map(|(from, reply)| {
+                let text = decode(reply).ok()?.as_bytes()?.to_vec();
+                let text = from.as_ref().map_or(text.clone(), |from| state.record_replication_info(from, &text));
+                Some(String::from_utf8_lossy(&text).into_owned())
+            })
+            .collect::<Vec<String>>();
+    }
+    let Some((first, others)) = texts.split_first() else {
+        return parts.first().map(|(_, reply)| reply.clone()).unwrap_or_default();
+    };
+    frame::text(&info_text(first, others), resp)
+}
+
+fn info_text(first: &str, others: &[String]) -> String {
+    let field = |text: &str, name: &str| {
+        text.lines()
+            .find_map(|line| line.split_once(':').filter(|(field, _)| *field == name)?.1.trim_end().parse::<u64>().ok())
+    };
+    let mut keyspaces: Vec<(String, [u64; 2])> = Vec::new();
+    for text in std::iter::once(first).chain(others.iter().map(String::as_str)) {
+        for (db, counts) in text.lines().filter_map(keyspace) {
+            match keyspaces.iter_mut().find(|(known, _)| *known == db) {
+                Some((_, sums)) => sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count),
+                None => keyspaces.push((db, counts)),
+            }
+        }
+    }
+    let mut lines = Vec::new();
+    for line in first.lines() {
+        let name = line.split(':').next().unwrap_or_default();
+        let is_replica = name.strip_prefix("slave").is_some_and(|rest| rest.parse::<u32>().is_ok());
+        if keyspace(line).is_some() || is_replica {
+            // Keyspace lines are merged below, and replica addresses are hidden from clients.
+            continue;
+        }
+        let values =
+            std::iter::once(first).chain(others.iter().map(String::as_str)).filter_map(|text| field(text, name));
+        lines.push(if SUMMED_FIELDS.contains(&name) {
+            format!("{name}:{}", values.sum::<u64>())
+        } else if BUSY_FLAGS.contains(&name) {
+            format!("{name}:{}", values.max().unwrap_or(0))
+        } else {
+            line.to_owned()
+        });
+        if line.trim_end() == "# Keyspace" {
+            keyspaces.sort();
+            lines.extend(
+                keyspaces.iter().map(|(db, [keys, expires])| format!("{db}:keys={keys},expires={expires},avg_ttl=0")),
+            );
+        }
+    }
+    lines.join("\r\n") + "\r\n"
+}
+
+/// `db0:keys=1,expires=0,…`
+fn keyspace(line: &str) -> Option<(String, [u64; 2])> {
+    let (db, rest) = line.split_once(":keys=")?;
+    let (keys, rest) = rest.split_once(",expires=")?;
+    let expires = rest.split(',').next()?.trim_end();
+    Some((db.to_owned(), [keys.parse().ok()?, expires.parse().ok()?]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn merged(merge: MergeStrategy, parts: &[&str]) -> String {
+        let parts = parts.iter().map(|part| (None, part.as_bytes().to_vec())).collect();
+        String::from_utf8(merge.merge_replies(parts, Resp::V2, &ClusterState::default())).unwrap()
+    }
+
+    #[test]
+    fn replies_are_merged() {
+        assert_eq!(merged(MergeStrategy::Sum, &[":1\r\n", ":2\r\n"]), ":3\r\n");
+        assert_eq!(merged(MergeStrategy::FirstUnlessError, &["+OK\r\n", "-OOM no\r\n"]), "-OOM no\r\n");
+        assert_eq!(merged(MergeStrategy::FirstSuccess, &["-NOTBUSY x\r\n", "+OK\r\n"]), "+OK\r\n");
+        let positions = MergeStrategy::ByPosition(vec![vec![0, 2], vec![1]]);
+        assert_eq!(
+            merged(positions, &["*2\r\n$1\r\na\r\n$-1\r\n", "*1\r\n$1\r\nb\r\n"]),
+            "*3\r\n$1\r\na\r\n$1\r\nb\r\n$-1\r\n"
+        );
+        assert_eq!(
+            merged(MergeStrategy::Concat, &["*1\r\n$1\r\na\r\n", "*0\r\n", "*1\r\n$1\r\nb\r\n"]),
+            "*2\r\n$1\r\na\r\n$1\r\nb\r\n"
+        );
+        assert_eq!(
+            merged(MergeStrategy::LogicalAnd, &["*2\r\n:1\r\n:1\r\n", "*2\r\n:1\r\n:0\r\n"]),
+            "*2\r\n:1\r\n:0\r\n"
+        );
+        assert_eq!(
+            merged(MergeStrategy::SumByName, &["*2\r\n$1\r\nc\r\n:1\r\n", "*2\r\n$1\r\nc\r\n:2\r\n"]),
+            "*2\r\n$1\r\nc\r\n:3\r\n"
+        );
+        assert_eq!(merged(MergeStrategy::AnyNonNil, &["$-1\r\n", "$1\r\nk\r\n"]), "$1\r\nk\r\n");
+        assert_eq!(merged(MergeStrategy::AnyNonNil, &["$-1\r\n", "$-1\r\n"]), "$-1\r\n");
+    }
+
+    #[test]
+    fn merged_info_sums_keyspaces_and_hides_replicas() {
+        let first = "# Clients\r\nconnected_clients:2\r\nrole:master\r\nslave0:ip=1.2.3.4,port=1\r\n# Keyspace\r\ndb0:keys=3,expires=1,avg_ttl=9\r\n";
+        let second =
+            "connected_clients:5\r\n# Keyspace\r\ndb0:keys=4,expires=0,avg_ttl=0\r\ndb1:keys=1,expires=0,avg_ttl=0\r\n";
+        assert_eq!(
+            info_text(first, &[second.to_owned()]),
+            "# Clients\r\nconnected_clients:7\r\nrole:master\r\n# Keyspace\r\ndb0:keys=7,expires=1,avg_ttl=0\r\ndb1:keys=1,expires=0,avg_ttl=0\r\n"
+        );
+    }
+}

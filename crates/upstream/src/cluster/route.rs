@@ -1,0 +1,281 @@
+//! Decides where a command goes: to the node of its keys, to all masters, or in parts to several nodes. No I/O.
+
+use std::collections::HashMap;
+
+use super::announced::ClusterQuery;
+use super::merge::MergeStrategy;
+use super::slot::Slot;
+use lockgate_acl::{Catalog, CommandLookup};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::{CommandFlags, CommandTable};
+use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
+
+/// The sub-commands of a split command, each with its slot.
+pub(super) type SlotParts = Vec<(Slot, Vec<u8>)>;
+
+/// Where a command is sent.
+#[derive(Debug, PartialEq)]
+pub(super) enum Route {
+    /// To the master of this slot.
+    Slot(Slot),
+    /// To the default node, because the command has no keys.
+    DefaultNode,
+    /// Unchanged to every master.
+    AllMasters(MergeStrategy),
+    /// As one sub-command per slot, because the keys span several slots.
+    Split(SlotParts, MergeStrategy),
+    /// To the default node as a permission check. Lockgate then builds the reply.
+    AuthorizeAndReply(MergeStrategy),
+    /// To one master after another, according to the cursor.
+    Scan,
+    /// To a cluster connection by its ID. Holds the arguments after `CLIENT`.
+    ClientControl(Vec<Vec<u8>>),
+    /// Nowhere: Lockgate sends this reply itself.
+    LocalReply(&'static [u8]),
+}
+
+/// The command metadata that the upstream has reported.
+pub(super) struct KnownCommands<'a> {
+    pub table: &'a CommandTable,
+    pub catalog: &'a Catalog,
+}
+
+/// Scans the command at the start of `input`. The session has already checked its size.
+pub(super) fn scan_frame(input: &[u8]) -> Option<RequestFrame> {
+    const LIMITS: RequestLimits =
+        RequestLimits { args_max: i32::MAX as u64, bulk_max: u64::MAX >> 1, unauthenticated: false };
+    RequestScanner::new().advance(input, &LIMITS).ok()?
+}
+
+/// Whether the first argument is the only key of this command.
+pub(super) fn has_one_leading_key(table: &CommandTable, name: &[u8]) -> bool {
+    table.find(name).is_some_and(|entry| {
+        (entry.first_key, entry.last_key) == (1, 1) && !entry.flags.contains(CommandFlags::MOVABLE_KEYS)
+    })
+}
+
+/// Whether a command for the default node may be retried on another node.
+pub(super) fn can_run_on_any_node(name: &[u8]) -> bool {
+    ["ping", "echo", "time", "hello", "select", "client", "command", "cluster", "config", "role"]
+        .iter()
+        .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+}
+
+/// Routes one complete command.
+pub(super) fn route(known: &KnownCommands<'_>, command: &[u8], frame: &RequestFrame) -> Route {
+    let entry = known.table.find(&command[frame.name.clone()]);
+    let position = |position: i32| usize::try_from(position).ok().filter(|position| *position > 0);
+    if let Some(entry) = entry
+        && entry.first_key == entry.last_key
+        && !entry.flags.contains(CommandFlags::MOVABLE_KEYS)
+        && let Some(first) = position(entry.first_key)
+    {
+        return args(command).nth(first).map_or(Route::DefaultNode, |key| Route::Slot(Slot::for_key(key)));
+    }
+    let name = entry.map(|entry| &*entry.name).unwrap_or_default();
+    if let Some(key) = routing_key(name, command, frame.args) {
+        return Route::Slot(Slot::for_key(key));
+    }
+    let argv: Vec<&[u8]> = args(command).collect();
+    match name {
+        "mget" => return split(&argv, 1, MergeStrategy::ByPosition),
+        "del" | "unlink" | "exists" | "touch" => return split(&argv, 1, |_| MergeStrategy::Sum),
+        "mset" if argv.len() % 2 == 1 => return split(&argv, 2, |_| MergeStrategy::FirstUnlessError),
+        _ => {}
+    }
+    if let Some(first) = first_key(known.catalog, &argv) {
+        return Route::Slot(Slot::for_key(first));
+    }
+    match entry.and_then(|entry| argv.get(position(entry.first_key)?)) {
+        Some(key) => Route::Slot(Slot::for_key(key)),
+        None => route_keyless(name, &argv),
+    }
+}
+
+/// The first key of a script, or the only key of a command that may have several. Every lock operation is routed by this.
+fn routing_key<'a>(name: &str, command: &'a [u8], count: u32) -> Option<&'a [u8]> {
+    let mut argv = args(command);
+    match name {
+        "evalsha" | "eval" | "fcall" => argv.nth(2).filter(|keys| *keys != b"0").and(argv.next()),
+        "mget" | "del" | "unlink" | "exists" | "touch" if count == 2 => argv.nth(1),
+        _ => None,
+    }
+}
+
+/// All keys of a command, as far as `catalog` knows it.
+pub(super) fn keys_of<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    let CommandLookup::Command(id) = catalog.find(argv) else { return Vec::new() };
+    catalog.command(id).keys(argv).as_slice().iter().filter_map(|key| argv.get(key.arg_index).copied()).collect()
+}
+
+fn first_key<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Option<&'a [u8]> {
+    let CommandLookup::Command(id) =
+        catalog.find(if injected_bug("subcommand-key-not-routed") { &argv[..1] } else { argv })
+    else {
+        return None;
+    };
+    let keys = catalog.command(id).keys(argv);
+    argv.get(keys.as_slice().first()?.arg_index).copied()
+}
+
+/// Splits a multi-key command by slot. Keys of the same slot stay together and keep their order.
+fn split(argv: &[&[u8]], step: usize, merge: impl FnOnce(Vec<Vec<usize>>) -> MergeStrategy) -> Route {
+    let Some((name, rest)) = argv.split_first() else { return Route::DefaultNode };
+    let mut positions: HashMap<Slot, usize> = HashMap::new();
+    let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
+    for (position, part) in rest.chunks(step).enumerate() {
+        let slot = Slot::for_key(part[0]);
+        let group = *positions.entry(slot).or_insert_with(|| {
+            groups.push((slot, Vec::new()));
+            groups.len() - 1
+        });
+        groups[group].1.push(position);
+    }
+    match groups.as_slice() {
+        [] => Route::DefaultNode,
+        [(slot, _)] => Route::Slot(*slot),
+        groups => {
+            let parts = groups.iter().map(|(slot, positions)| {
+                let keys = positions.iter().flat_map(|position| &rest[position * step..(position + 1) * step]);
+                let argv: Vec<&[u8]> = std::iter::once(name).chain(keys).copied().collect();
+                let mut part = Vec::new();
+                encode_command(&argv, &mut part);
+                (*slot, part)
+            });
+            Route::Split(parts.collect(), merge(groups.iter().map(|(_, positions)| positions.clone()).collect()))
+        }
+    }
+}
+
+/// Splits a multi-key command into one command per key, for a slot that is migrating.
+pub(super) fn split_per_key(command: &[u8]) -> Option<(SlotParts, MergeStrategy)> {
+    let argv: Vec<&[u8]> = args(command).collect();
+    let (name, rest) = argv.split_first()?;
+    let lower = String::from_utf8_lossy(name).to_ascii_lowercase();
+    let step = if lower == "mset" { 2 } else { 1 };
+    let merge = match &*lower {
+        "mget" => MergeStrategy::ByPosition((0..rest.len()).map(|position| vec![position]).collect()),
+        "del" | "unlink" | "exists" | "touch" => MergeStrategy::Sum,
+        "mset" if rest.len() % 2 == 0 => MergeStrategy::FirstUnlessError,
+        _ => return None,
+    };
+    let parts = rest.chunks(step).map(|part| {
+        let argv: Vec<&[u8]> = std::iter::once(name).chain(part).copied().collect();
+        let mut out = Vec::new();
+        encode_command(&argv, &mut out);
+        (Slot::for_key(part[0]), out)
+    });
+    let parts: SlotParts = parts.collect();
+    (parts.len() > 1).then_some((parts, merge))
+}
+
+fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
+    let subcommand =
+        argv.get(1).map(|subcommand| String::from_utf8_lossy(subcommand).to_ascii_lowercase()).unwrap_or_default();
+    match (name, &*subcommand) {
+        ("dbsize", _) => Route::AllMasters(MergeStrategy::Sum),
+        ("keys", _) | ("pubsub", "shardchannels") => Route::AllMasters(MergeStrategy::Concat),
+        ("pubsub", "shardnumsub") => Route::AllMasters(MergeStrategy::SumByName),
+        ("randomkey", _) => Route::AllMasters(MergeStrategy::AnyNonNil),
+        ("scan", _) => Route::Scan,
+        ("info", _) => Route::AllMasters(MergeStrategy::Info),
+        ("slowlog", "len") => Route::AllMasters(MergeStrategy::SlowlogLen),
+        ("slowlog", "get") => {
+            // Ten by default, all for -1. The masters reject other counts that are not numbers.
+            let count = argv.get(2).map_or(Some(10), |subcommand| std::str::from_utf8(subcommand).ok()?.parse().ok());
+            Route::AllMasters(MergeStrategy::SlowlogEntries(count.unwrap_or(usize::MAX)))
+        }
+        ("script", "exists") => Route::AllMasters(MergeStrategy::LogicalAnd),
+        ("script" | "function", "kill") => Route::AllMasters(MergeStrategy::FirstSuccess),
+        ("flushall" | "flushdb" | "bgsave" | "bgrewriteaof" | "save", _)
+        | ("script", "load" | "flush")
+        | ("function", "load" | "delete" | "flush" | "restore")
+        | ("config", "set" | "resetstat" | "rewrite")
+        | ("acl", "setuser" | "deluser" | "load" | "save")
+        | ("slowlog" | "latency" | "commandlog", "reset")
+        | ("memory", "purge")
+        | ("client", "pause" | "unpause") => Route::AllMasters(MergeStrategy::FirstUnlessError),
+        ("client", "kill" | "unblock") => {
+            Route::ClientControl(argv[1..].iter().map(|subcommand| subcommand.to_vec()).collect())
+        }
+        ("cluster", "countkeysinslot" | "getkeysinslot") => {
+            let number = argv.get(2).and_then(|subcommand| std::str::from_utf8(subcommand).ok()?.parse().ok());
+            number.and_then(Slot::from_number).map_or(Route::DefaultNode, Route::Slot)
+        }
+        ("cluster", _) => ClusterQuery::parse(&subcommand)
+            .map_or(Route::DefaultNode, |query| Route::AuthorizeAndReply(MergeStrategy::Announce(query))),
+        // Every command goes to a master, even if a replica could answer it.
+        ("readonly" | "readwrite" | "asking", _) if argv.len() == 1 => Route::LocalReply(b"+OK\r\n"),
+        _ => Route::DefaultNode,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn routed(line: &str) -> Route {
+        let (table, catalog) = (CommandTable::builtin(), Catalog::builtin());
+        let mut command = Vec::new();
+        encode_command(&line.split(' ').collect::<Vec<_>>(), &mut command);
+        let limits = RequestLimits { args_max: 99, bulk_max: 99, unauthenticated: false };
+        let frame = RequestScanner::new().advance(&command, &limits).unwrap().unwrap();
+        route(&KnownCommands { table: &table, catalog: &catalog }, &command, &frame)
+    }
+
+    #[test]
+    fn command_is_routed_by_its_keys_at_any_position() {
+        let slot = |key: &str| Route::Slot(Slot::for_key(key.as_bytes()));
+        for line in [
+            "GET k",
+            "set k v",
+            "EVAL x 1 k",
+            "EVALSHA x 2 k j v",
+            "FCALL f 1 k",
+            "MEMORY USAGE k",
+            "OBJECT ENCODING k",
+            "XINFO STREAM k",
+            "XGROUP CREATE k g $",
+            "XREAD COUNT 1 STREAMS k 0",
+            "BITOP AND k j",
+            "RENAME k j",
+            "SORT k BY w_*",
+            "ZUNION 2 k j",
+            "MSETNX k 1 j 2",
+            "MGET k",
+            "DEL {k}1 {k}2",
+            "SPUBLISH k m",
+        ] {
+            assert_eq!(routed(line), slot("k"), "{line}");
+        }
+        for line in ["PING", "TIME", "EVAL x 0", "NOSUCH a", "CONFIG GET save", "PUBLISH c m", "GET", "MGET"] {
+            assert_eq!(routed(line), Route::DefaultNode, "{line}");
+        }
+    }
+
+    #[test]
+    fn multi_key_commands_are_split_by_slot() {
+        let Route::Split(parts, merge) = routed("MGET a b {a}2 c") else { panic!("it has three slots") };
+        let shown: Vec<String> = parts
+            .iter()
+            .map(|(_, part)| {
+                args(part).map(|arg| String::from_utf8_lossy(arg).into_owned()).collect::<Vec<_>>().join(" ")
+            })
+            .collect();
+        assert_eq!(shown, ["MGET a {a}2", "MGET b", "MGET c"]);
+        assert_eq!(merge, MergeStrategy::ByPosition(vec![vec![0, 2], vec![1], vec![3]]));
+        let Route::Split(parts, MergeStrategy::FirstUnlessError) = routed("MSET a 1 b 2") else { panic!("two slots") };
+        assert_eq!(parts.len(), 2);
+        assert_eq!(routed("MSET a 1 b"), Route::Slot(Slot::for_key(b"a")), "a wrong count is for a server to refuse");
+    }
+
+    #[test]
+    fn keyspace_wide_commands_go_to_all_masters() {
+        assert_eq!(routed("dbsize"), Route::AllMasters(MergeStrategy::Sum));
+        assert_eq!(routed("FLUSHALL"), Route::AllMasters(MergeStrategy::FirstUnlessError));
+        assert_eq!(routed("SCRIPT LOAD x"), Route::AllMasters(MergeStrategy::FirstUnlessError));
+        assert_eq!(routed("SCAN 0"), Route::Scan);
+        assert_eq!(routed("READONLY"), Route::LocalReply(b"+OK\r\n"));
+    }
+}

@@ -1,0 +1,165 @@
+//! `SCAN` across all masters. The client's cursor encodes the master being scanned and that master's own cursor.
+
+use super::map::SlotMap;
+use super::merge::MergeStrategy;
+use super::slot::Slot;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::frame;
+
+/// Cursor bits for the 1-based number of the master.
+const MASTER_BITS: u32 = 10;
+/// Cursor bits for the slot map's fingerprint.
+const FINGERPRINT_BITS: u32 = u8::BITS;
+/// Bit offset of the master's own cursor. The bit below it marks the second pass.
+const NODE_CURSOR_SHIFT: u32 = MASTER_BITS + FINGERPRINT_BITS + 1;
+
+/// The progress of a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ScanPosition {
+    /// 1-based.
+    master_number: u64,
+    /// The fingerprint of the map when the scan began.
+    fingerprint: u8,
+    /// This is the second pass. Slots moved during the first, so keys may have reached a master that was already scanned.
+    is_second_pass: bool,
+    master_count: u64,
+}
+
+/// Translates `SCAN cursor …` into the request for one master, with a slot of that master. `None` if the cursor is invalid.
+pub(super) fn next_request(argv: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u8>, MergeStrategy)> {
+    let cursor: u64 = std::str::from_utf8(argv.get(1)?).ok()?.parse().ok()?;
+    let masters = map.masters.len() as u64;
+    let (master_number, fingerprint) = match cursor {
+        0 => (1, map.fingerprint()),
+        _ => (cursor & ((1 << MASTER_BITS) - 1), (cursor >> MASTER_BITS) as u8),
+    };
+    let is_second_pass = (cursor >> (NODE_CURSOR_SHIFT - 1)) & 1 == 1;
+    // Masters may have left since the cursor was made.
+    let position =
+        ScanPosition { master_number: master_number.min(masters), fingerprint, is_second_pass, master_count: masters };
+    let master = map.masters.get(usize::try_from(position.master_number).ok()?.checked_sub(1)?)?;
+    let node_cursor = cursor >> NODE_CURSOR_SHIFT;
+    let node_cursor = node_cursor.to_string();
+    let mut argv = argv.to_vec();
+    argv[1] = node_cursor.as_bytes();
+    let mut request = Vec::new();
+    encode_command(&argv, &mut request);
+    Some((master.first_slot, request, MergeStrategy::Scan(position)))
+}
+
+/// The start of a master's final reply, which has cursor 0.
+const FINAL_REPLY_PREFIX: &[u8] = b"*2\r\n$1\r\n0\r\n";
+
+impl ScanPosition {
+    /// Whether `reply` is the last one of the first pass.
+    pub(super) fn ends_first_pass(self, reply: &[u8]) -> bool {
+        !self.is_second_pass && self.master_number == self.master_count && reply.starts_with(FINAL_REPLY_PREFIX)
+    }
+
+    /// Returns the client's reply at the end of the first pass. Starts a second pass if keys may have moved. `map` must be freshly fetched.
+    pub(super) fn end_first_pass(self, reply: Vec<u8>, map: &SlotMap, is_resharding: bool) -> Vec<u8> {
+        let has_changed =
+            (is_resharding || map.fingerprint() != self.fingerprint) && !injected_bug("scan-skips-second-pass");
+        if has_changed {
+            ScanPosition { master_number: 0, is_second_pass: true, ..self }.rewrite_cursor(reply)
+        } else {
+            reply
+        }
+    }
+
+    /// Replaces the cursor in a master's reply with the cluster-wide cursor.
+    pub(super) fn rewrite_cursor(self, reply: Vec<u8>) -> Vec<u8> {
+        const HEAD: &[u8] = b"*2\r\n$";
+        let Some(rest) = reply.strip_prefix(HEAD) else { return reply };
+        let mut lines = rest.splitn(3, |byte| *byte == b'\n');
+        let (Some(_length), Some(cursor), Some(keys)) = (lines.next(), lines.next(), lines.next()) else {
+            return reply;
+        };
+        let Some(node_cursor) =
+            std::str::from_utf8(cursor.trim_ascii_end()).ok().and_then(|node_cursor| node_cursor.parse::<u64>().ok())
+        else {
+            return reply;
+        };
+        let master_number = if node_cursor == 0 { self.master_number + 1 } else { self.master_number };
+        let next = match master_number > self.master_count {
+            true => 0,
+            false => {
+                let second = u64::from(self.is_second_pass) << (NODE_CURSOR_SHIFT - 1);
+                master_number | u64::from(self.fingerprint) << MASTER_BITS | second | node_cursor << NODE_CURSOR_SHIFT
+            }
+        };
+        let mut out = b"*2\r\n".to_vec();
+        frame::bulk(next.to_string(), &mut out);
+        out.extend_from_slice(keys);
+        out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::map::ClusterView;
+    use super::*;
+    use lockgate_config::url::Address;
+    use lockgate_resp::protocol::args::args;
+    use lockgate_resp::protocol::frame::decode;
+
+    fn map(text: &str) -> SlotMap {
+        SlotMap::from_views(&[ClusterView::parse(text, &Address::Tcp { host: "h".into(), port: 1 }, false)])
+    }
+
+    fn reply(cursor: &str, key: &str) -> Vec<u8> {
+        let mut out = b"*2\r\n".to_vec();
+        frame::bulk(cursor, &mut out);
+        frame::array(1, &mut out);
+        frame::bulk(key, &mut out);
+        out
+    }
+
+    /// Returns the target slot, the cursor sent to its master, and the client's next cursor if the master replies with `node_cursor`.
+    fn scan_once(map: &SlotMap, cursor: &str, node_cursor: &str) -> (u16, String, String) {
+        let argv: [&[u8]; 4] = [b"SCAN", cursor.as_bytes(), b"COUNT", b"5"];
+        let (slot, request, MergeStrategy::Scan(position)) = next_request(&argv, map).expect("a good cursor") else {
+            panic!("a scan")
+        };
+        let sent = String::from_utf8(args(&request).nth(1).unwrap().to_vec()).unwrap();
+        let answer = position.rewrite_cursor(reply(node_cursor, "k\r\n"));
+        let answer = decode(&answer).expect("a frame");
+        assert_eq!(answer.as_array().unwrap()[1].as_array().unwrap()[0].as_bytes(), Some(&b"k\r\n"[..]));
+        (slot.number(), sent, answer.as_array().unwrap()[0].as_str().unwrap().to_owned())
+    }
+
+    #[test]
+    fn a_scan_goes_through_one_master_after_the_other() {
+        let map = map("a h:1@1 m,master - 0 0 1 up 0-9\nb h:2@1 master - 0 0 2 up 10-16383\n");
+        let (slot, sent, next) = scan_once(&map, "0", "7");
+        assert_eq!((slot, &*sent), (0, "0"));
+        let (slot, sent, next) = scan_once(&map, &next, "0");
+        assert_eq!((slot, &*sent), (0, "7"));
+        let (slot, sent, next) = scan_once(&map, &next, "4294967296");
+        assert_eq!((slot, &*sent), (10, "0"));
+        assert!(next.parse::<u64>().unwrap() < 1 << 53);
+        let (slot, sent, next) = scan_once(&map, &next, "0");
+        assert_eq!((slot, &*sent, &*next), (10, "4294967296", "0"));
+        assert!(next_request(&[b"SCAN", b"x"], &map).is_none() && next_request(&[b"SCAN"], &map).is_none());
+    }
+
+    #[test]
+    fn a_second_pass_follows_if_slots_have_moved() {
+        let before = map("a h:1@1 master - 0 0 1 up 0-9\nb h:2@1 master - 0 0 2 up 10-16383\n");
+        let after = map("a h:1@1 master - 0 0 1 up 0-10\nb h:2@1 master - 0 0 2 up 11-16383\n");
+        let position = |cursor: &str| match next_request(&[b"SCAN", cursor.as_bytes()], &after) {
+            Some((_, _, MergeStrategy::Scan(position))) => position,
+            other => panic!("{other:?}"),
+        };
+        let (last, end) = (position(&scan_once(&before, "0", "0").2), reply("0", "k"));
+        assert!(last.ends_first_pass(&end));
+        assert_eq!(last.end_first_pass(end.clone(), &before, false), end);
+        assert_ne!(last.end_first_pass(end.clone(), &before, true), end);
+        let again = last.end_first_pass(end.clone(), &after, false);
+        let (slot, sent, next) =
+            scan_once(&after, decode(&again).unwrap().as_array().unwrap()[0].as_str().unwrap(), "0");
+        assert_eq!((slot, &*sent), (0, "0"));
+        assert!(!position(&next).ends_first_pass(&end), "there is no third pass");
+    }
+}

@@ -1,0 +1,194 @@
+//! The cluster state that all workers share.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, oneshot, watch};
+
+use super::announced::AnnouncedNode;
+use super::map::SlotMap;
+use lockgate_config::url::Address;
+
+/// The slot map, replication history and connection registry. One worker keeps the map up to date ([`super::follow`]).
+pub struct ClusterState {
+    map: watch::Sender<Arc<SlotMap>>,
+    map_suspect: Notify,
+    /// Callers of [`ClusterState::refresh_now`]; each is told whether a slot is migrating.
+    refreshes: Mutex<Vec<oneshot::Sender<bool>>>,
+    pub(super) refresh_requested: Notify,
+    histories: Mutex<ReplicationHistories>,
+    announced: Mutex<Vec<AnnouncedNode>>,
+    /// The last ID assigned to a cluster connection.
+    last_connection_id: AtomicU64,
+    pub(super) connections: Mutex<HashMap<u64, Arc<super::control::ControlInbox>>>,
+}
+
+/// Cluster connections get IDs above this value, which no server's client IDs reach.
+pub(super) const FIRST_CONNECTION_ID: u64 = 1 << 52;
+
+/// The longest wait for an up-to-date map.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The replication IDs of the masters identified so far.
+#[derive(Default)]
+struct ReplicationHistories {
+    by_master: HashMap<Address, Vec<u8>>,
+    /// Incremented whenever a master may have lost writes.
+    possible_losses: u64,
+}
+
+impl Default for ClusterState {
+    fn default() -> Self {
+        ClusterState {
+            map: watch::channel(Arc::default()).0,
+            map_suspect: Notify::new(),
+            refreshes: Mutex::default(),
+            refresh_requested: Notify::new(),
+            histories: Mutex::default(),
+            announced: Mutex::default(),
+            last_connection_id: AtomicU64::new(FIRST_CONNECTION_ID),
+            connections: Mutex::default(),
+        }
+    }
+}
+
+impl ClusterState {
+    /// Subscribes to the slot map.
+    pub fn map(&self) -> watch::Receiver<Arc<SlotMap>> {
+        self.map.subscribe()
+    }
+
+    /// Triggers an immediate refresh, because the slot map may be stale.
+    pub fn mark_map_suspect(&self) {
+        self.map_suspect.notify_one();
+    }
+
+    /// Resolves after a call to `mark_map_suspect`.
+    pub(super) async fn wait_until_suspect(&self) {
+        self.map_suspect.notified().await;
+    }
+
+    /// Queries the nodes now. Returns the map, and whether a slot may be migrating.
+    pub(super) async fn refresh_now(&self) -> (Arc<SlotMap>, bool) {
+        let (done, is_done) = oneshot::channel();
+        self.refreshes.lock().unwrap_or_else(PoisonError::into_inner).push(done);
+        self.refresh_requested.notify_one();
+        let is_stable = matches!(tokio::time::timeout(REFRESH_TIMEOUT, is_done).await, Ok(Ok(false)));
+        (self.map.borrow().clone(), !is_stable)
+    }
+
+    pub(super) fn take_refreshes(&self) -> Vec<oneshot::Sender<bool>> {
+        std::mem::take(&mut self.refreshes.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Publishes a new slot map.
+    pub(super) fn update_map(&self, map: SlotMap) {
+        let mut histories = self.histories.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = histories.by_master.len();
+        histories.by_master.retain(|address, _| map.masters.iter().any(|master| master.address == *address));
+        if histories.by_master.len() < before {
+            // A master has left, and the node that took its slots may lack some of its writes.
+            histories.possible_losses += 1;
+        }
+        drop(histories);
+        self.map.send_if_modified(|known| {
+            let has_changed = **known != map;
+            if has_changed {
+                tracing::info!(masters = ?map, "cluster masters and their slot counts");
+                *known = Arc::new(map);
+            }
+            has_changed
+        });
+    }
+
+    /// Records a master's `INFO replication`, and returns it with a cluster-wide `master_replid`. That ID changes whenever any master may
+    /// have lost writes, so that new fences stay above all earlier ones.
+    pub(super) fn record_replication_info(&self, master: &Address, info: &[u8]) -> Vec<u8> {
+        const ID: &[u8] = b"master_replid:";
+        let field = |name: &[u8]| {
+            let line = info.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(name))?;
+            Some(line.trim_ascii().to_vec())
+        };
+        let (Some(id), before) = (field(ID), field(b"master_replid2:")) else { return info.to_vec() };
+        let mut histories = self.histories.lock().unwrap_or_else(PoisonError::into_inner);
+        let ReplicationHistories { by_master, possible_losses } = &mut *histories;
+        match by_master.get(master) {
+            Some(known) if *known == id => {}
+            Some(_) => *possible_losses += 1,
+            None => {
+                // Check whether this is a promoted replica of a known master.
+                let predecessor = by_master.iter().find(|(_, known)| Some(*known) == before.as_ref());
+                if let Some(predecessor) = predecessor.map(|(address, _)| address.clone()) {
+                    by_master.remove(&predecessor);
+                    *possible_losses += 1;
+                }
+            }
+        }
+        by_master.insert(master.clone(), id);
+        let text = format!("master_replid:cluster-{possible_losses}");
+        let lines = info.split(|byte| *byte == b'\n');
+        let lines: Vec<&[u8]> =
+            lines.map(|line| if line.starts_with(ID) { text.as_bytes() } else { line.trim_ascii_end() }).collect();
+        lines.join(&b"\r\n"[..])
+    }
+
+    /// Sets the Lockgate nodes that clients are shown, including this one.
+    pub fn set_announced_nodes(&self, mut nodes: Vec<AnnouncedNode>) {
+        nodes.sort();
+        *self.announced.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
+    }
+
+    /// The Lockgate nodes that clients are shown.
+    pub(super) fn announced(&self) -> Vec<AnnouncedNode> {
+        self.announced.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Allocates an ID for a cluster connection.
+    pub(super) fn next_connection_id(&self) -> u64 {
+        self.last_connection_id.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// The control inbox of the cluster connection with this ID.
+    pub(super) fn control_inbox(&self, number: u64) -> Option<Arc<super::control::ControlInbox>> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::map::ClusterView;
+    use super::*;
+
+    fn at(port: u16) -> Address {
+        Address::Tcp { host: "h".into(), port }
+    }
+
+    fn info(id: &str, before: &str) -> Vec<u8> {
+        format!("role:master\r\nmaster_replid:{id}\r\nmaster_replid2:{before}\r\n").into_bytes()
+    }
+
+    fn map(ports: &[u16]) -> SlotMap {
+        let lines: Vec<String> =
+            ports.iter().map(|port| format!("n{port} h:{port}@1 master - 0 0 1 up {port}")).collect();
+        SlotMap::from_views(&[ClusterView::parse(&lines.join("\n"), &at(1), false)])
+    }
+
+    #[test]
+    fn replication_id_changes_when_any_master_may_have_lost_writes() {
+        let state = ClusterState::default();
+        let met =
+            |port, id, before| String::from_utf8(state.record_replication_info(&at(port), &info(id, before))).unwrap();
+        let first = met(1, "a", "0");
+        assert!(first.contains("role:master\r\nmaster_replid:cluster-0\r\nmaster_replid2:0"), "{first}");
+        assert!(met(2, "b", "0").contains("cluster-0"), "identifying another master is not a loss");
+        assert!(met(1, "a", "0").contains("cluster-0"));
+        assert!(met(1, "x", "0").contains("cluster-1"), "the master restarted");
+        assert!(met(3, "c", "b").contains("cluster-2"), "a replica has taken its place");
+        state.update_map(map(&[1, 3]));
+        assert!(met(1, "x", "0").contains("cluster-2"), "that was known already");
+        state.update_map(map(&[1, 4]));
+        assert!(met(1, "x", "0").contains("cluster-3"), "a master has gone, even if a replica follows it");
+    }
+}

@@ -1,0 +1,219 @@
+//! Distributes a batch of commands over the node pipelines. A command with one key needs no allocation.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::node_pipeline::NodePipeline;
+use super::queue::{Destination, PartId, ReplyState, StreamEntry};
+use super::{ClusterStream, RetryPolicy, StreamState};
+use crate::cluster::connection::ClientControlCommand;
+use crate::cluster::map::SlotMap;
+use crate::cluster::route::{KnownCommands, Route, has_one_leading_key, route, scan_frame};
+use crate::cluster::slot::Slot;
+use crate::cluster::{NO_SLOT_MAP_REASON, Node, scan};
+use crate::link::{ReplyLoss, Sink};
+use lockgate_config::url::Address;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::args::{args, peek_command};
+
+const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
+
+/// Maps slots to node pipelines. Valid for one version of the cluster's routes.
+#[derive(Default)]
+pub(super) struct RouteCache {
+    version: u64,
+    /// `None` while redirects overrule the map.
+    map: Option<Arc<SlotMap>>,
+    /// For each master in the map, the index of its pipeline once it has been used.
+    pipelines: Vec<Option<usize>>,
+}
+
+impl ClusterStream {
+    /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
+    pub fn send(self: &Rc<Self>, requests: &[u8], sink: &Rc<dyn Sink>, fail_fast: bool) {
+        self.update(|state| {
+            self.update_routes(state);
+            let deadline = match self.retry_policy.get() {
+                RetryPolicy::Deadline(limit) => Some(Instant::now() + limit),
+                RetryPolicy::Hold | RetryPolicy::FailFast => None,
+            };
+            let start = state.queue.end();
+            state.queue.begin_batch(requests, sink, fail_fast, deadline);
+            self.dispatch(state, requests, deadline.is_some());
+            state.queue.end_batch(start);
+        });
+    }
+
+    fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], has_deadline: bool) {
+        let upstream_info = self.cluster.upstream_info();
+        let known = KnownCommands { table: &upstream_info.table, catalog: &upstream_info.catalog };
+        // Pipelines tend to repeat a command, so cache the last single-key command name.
+        let mut keyed_name = None;
+        let mut at = 0;
+        while at < requests.len() {
+            let (rest, command) = (&requests[at..], state.queue.end());
+            let (length, slot, reply_state) = match peek_command(rest) {
+                Some((name, key, length)) if keyed_name == Some(name) || has_one_leading_key(known.table, name) => {
+                    keyed_name = Some(name);
+                    (length, Some(Slot::for_key(key)), ReplyState::Pending)
+                }
+                _ => {
+                    let Some(frame) = scan_frame(rest) else { break };
+                    if frame.args == 0 {
+                        at += frame.len;
+                        continue;
+                    }
+                    let request = &rest[..frame.len];
+                    let (slot, reply_state) = self.plan(route(&known, request, &frame), request, command);
+                    (frame.len, slot, reply_state)
+                }
+            };
+            state.queue.push(StreamEntry { request: at..at + length, slot, reply_state });
+            at += length;
+            if state.retries.is_holding() {
+                continue;
+            }
+            let part_id = PartId { command, part: 0 };
+            let pipeline = slot.filter(|_| !has_deadline).and_then(|slot| self.pipeline_for_slot(state, slot));
+            if pipeline.is_none_or(|pipeline| {
+                state.pipelines[pipeline].stage(Some(part_id), &rest[..length], self.dedicated.as_ref()).is_err()
+            }) {
+                self.send_command(state, command);
+                self.update_routes(state);
+            }
+        }
+    }
+
+    /// Returns the slot of a command and the initial state of its reply.
+    fn plan(self: &Rc<Self>, route: Route, request: &[u8], command: u64) -> (Option<Slot>, ReplyState) {
+        let reply_state = match route {
+            Route::Slot(slot) => return (Some(slot), ReplyState::Pending),
+            Route::DefaultNode => None,
+            Route::LocalReply(reply) => Some(ReplyState::Complete(reply.to_vec())),
+            Route::Split(parts, merge) => Some(ReplyState::by_slot(parts, merge)),
+            Route::AllMasters(merge) => {
+                let mut shards = self.cluster.one_slot_per_master();
+                if injected_bug("broadcast-sent-twice") {
+                    shards = shards.repeat(2);
+                }
+                let masters = shards.into_iter().map(Destination::Slot);
+                let importers = self.cluster.importing_nodes().into_iter().map(Destination::Node);
+                let parts: Vec<_> = masters.chain(importers).map(|to| (to, request.to_vec())).collect();
+                (!parts.is_empty()).then(|| ReplyState::split(parts, merge))
+            }
+            Route::AuthorizeAndReply(merge) => {
+                Some(ReplyState::split([(Destination::DefaultNode, request.to_vec())], merge))
+            }
+            Route::Scan => scan::next_request(&args(request).collect::<Vec<_>>(), &self.cluster.slot_map())
+                .map(|(slot, request, merge)| ReplyState::by_slot(vec![(slot, request)], merge)),
+            Route::ClientControl(argv) => ClientControlCommand::parse(&argv).map(|control| {
+                let shared = self.cluster.state().clone();
+                self.spawn_reply_task(command, async move { control.execute(&shared).await });
+                ReplyState::Computing
+            }),
+        };
+        (None, reply_state.unwrap_or(ReplyState::Pending))
+    }
+
+    /// Stages all parts of a command.
+    pub(super) fn send_command(self: &Rc<Self>, state: &mut StreamState, command: u64) {
+        for part in 0..state.queue.parts(command) {
+            self.send_part(state, PartId { command, part }, None);
+        }
+    }
+
+    /// Stages one request. `ask_target` is the node that an `ASK` has named.
+    pub(super) fn send_part(self: &Rc<Self>, state: &mut StreamState, part_id: PartId, ask_target: Option<&Address>) {
+        let Some((to, _)) = state.queue.request(part_id) else { return };
+        if injected_bug("redirect-resends-next-command")
+            && ask_target.is_some()
+            && state.queue.set(part_id.command + 1, ReplyState::Pending).is_some()
+        {
+            self.send_command(state, part_id.command + 1);
+        }
+        let node = match (ask_target, &to) {
+            (Some(address), _) => Some(self.cluster.mark_importing(address)),
+            (None, Destination::Node(address)) => Some(self.cluster.node_at(address)),
+            (None, Destination::Slot(slot)) => self.cluster.known_master_of(*slot),
+            (None, Destination::DefaultNode) => self.cluster.default_node(),
+        };
+        let can_skip = matches!(self.retry_policy.get(), RetryPolicy::Deadline(_)) || state.queue.is_optional(part_id);
+        if can_skip || to == Destination::DefaultNode {
+            self.watch_for_silence(state);
+        }
+        let staged = match node {
+            None => Err(NO_SLOT_MAP_REASON.into()),
+            Some(node) if can_skip && self.cluster.should_avoid(&node) => {
+                Err(super::silence::SILENT_NODE_REASON.into())
+            }
+            Some(node) => self.stage(state, node, part_id, ask_target.is_some()),
+        };
+        if let Err(why) = staged {
+            self.on_part_lost(&mut state.queue, &mut state.retries, part_id, ReplyLoss::NotSent(why));
+        }
+    }
+
+    fn stage(
+        self: &Rc<Self>,
+        state: &mut StreamState,
+        node: Rc<Node>,
+        part_id: PartId,
+        is_asking: bool,
+    ) -> Result<(), Rc<str>> {
+        let at = self.pipeline_for_node(state, node);
+        let Some((_, request)) = state.queue.request(part_id) else { return Ok(()) };
+        if is_asking {
+            state.pipelines[at].stage(None, ASKING, self.dedicated.as_ref())?;
+        }
+        state.pipelines[at].stage(Some(part_id), request, self.dedicated.as_ref())
+    }
+
+    /// Applies changed routes. If a request in flight is about to be redirected, new ones are held, because they would overtake it.
+    pub(super) fn update_routes(&self, state: &mut StreamState) {
+        let version = self.cluster.routes_version();
+        if state.routes.version == version {
+            return;
+        }
+        let map = self.cluster.undisputed_map();
+        state.routes =
+            RouteCache { version, pipelines: vec![None; map.as_ref().map_or(0, |map| map.masters.len())], map };
+        state.pipelines.retain(|pipeline| !pipeline.in_flight.is_empty() || !pipeline.node.links.is_former());
+        state.pipelines.iter_mut().for_each(NodePipeline::renew_pool);
+        let is_misrouted = |pipeline: &NodePipeline| {
+            pipeline.parts_in_flight().any(|part_id| match state.queue.request(part_id) {
+                Some((Destination::Slot(slot), _)) => {
+                    self.cluster.known_master_of(slot).is_some_and(|master| !Rc::ptr_eq(&master, &pipeline.node))
+                }
+                _ => false,
+            })
+        };
+        if state.pipelines.iter().any(is_misrouted) {
+            state.retries.hold_from(state.queue.end());
+        }
+    }
+
+    /// The index of the pipeline to the master of `slot`.
+    #[inline]
+    pub(super) fn pipeline_for_slot(self: &Rc<Self>, state: &mut StreamState, slot: Slot) -> Option<usize> {
+        let master = state.routes.map.as_ref().and_then(|map| map.master_index(slot));
+        master.and_then(|master| state.routes.pipelines[master]).or_else(|| self.find_pipeline(state, slot, master))
+    }
+
+    #[cold]
+    fn find_pipeline(self: &Rc<Self>, state: &mut StreamState, slot: Slot, master: Option<usize>) -> Option<usize> {
+        let at = self.pipeline_for_node(state, self.cluster.known_master_of(slot)?);
+        if let Some(master) = master {
+            state.routes.pipelines[master] = Some(at);
+        }
+        Some(at)
+    }
+
+    fn pipeline_for_node(self: &Rc<Self>, state: &mut StreamState, node: Rc<Node>) -> usize {
+        state.pipelines.iter().position(|pipeline| Rc::ptr_eq(&pipeline.node, &node)).unwrap_or_else(|| {
+            state.pipelines.push(NodePipeline::new(self, node));
+            state.pipelines.len() - 1
+        })
+    }
+}

@@ -1,0 +1,126 @@
+//! The pool of idle dedicated links, and the reset that a link needs before another session may use it. The reset runs in a background task
+//! and checks every reply. A link that cannot be reset is closed.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::connect::{Credentials, Identity, LinkKey};
+use super::dedicated::DedicatedLink;
+use lockgate_core::domain::Resp;
+use lockgate_resp::protocol::args::encode_command;
+
+/// Maximum idle dedicated links per link key and worker.
+const IDLE_PER_KEY_MAX: usize = 4;
+/// Maximum idle dedicated links per worker.
+const IDLE_MAX: usize = 16;
+
+/// Idle dedicated links, oldest first. They do not count towards `links.own_max`.
+#[derive(Default)]
+pub(super) struct IdleLinks {
+    links: VecDeque<(DedicatedLink, Instant)>,
+}
+
+impl IdleLinks {
+    /// Stores a link that matches its key and has no pending replies. Evicts the oldest link if the pool is full.
+    pub(super) fn put(&mut self, link: DedicatedLink) {
+        let same_key_count = self.links.iter().filter(|(other, _)| other.key() == link.key()).count();
+        if same_key_count >= IDLE_PER_KEY_MAX {
+            return;
+        }
+        if self.links.len() >= IDLE_MAX {
+            self.links.pop_front();
+        }
+        self.links.push_back((link, Instant::now()));
+    }
+
+    /// Takes the most recently used link for `key` that the upstream has not closed.
+    pub(super) fn take(&mut self, key: &LinkKey) -> Option<DedicatedLink> {
+        loop {
+            let at = self.links.iter().rposition(|(link, _)| link.key() == key)?;
+            let (mut link, _) = self.links.remove(at)?;
+            if link.check_reusable() {
+                return Some(link);
+            }
+        }
+    }
+
+    /// Drops the links that the upstream has closed, and returns their keys.
+    pub(super) fn drop_closed(&mut self) -> Vec<LinkKey> {
+        let mut closed = Vec::new();
+        self.links.retain_mut(|(link, _)| {
+            let is_open = link.check_reusable();
+            if !is_open {
+                closed.push(link.key().clone());
+            }
+            is_open
+        });
+        closed
+    }
+
+    /// Closes the links whose key matches.
+    pub(super) fn close_where(&mut self, matches: impl Fn(&LinkKey) -> bool) {
+        self.links.retain(|(link, _)| !matches(link.key()));
+    }
+
+    /// Closes the links that have been idle for `limit`.
+    pub(super) fn close_older_than(&mut self, limit: Duration) {
+        self.links.retain(|(_, since)| since.elapsed() < limit);
+    }
+}
+
+/// Resets a link without pending replies to the state of its key; `None` if any command fails. `credentials` belong to the key's identity.
+pub(super) async fn reset_link(mut link: DedicatedLink, credentials: Option<Credentials>) -> Option<DedicatedLink> {
+    let mut reset = Vec::new();
+    encode_command(&[b"RESET"], &mut reset);
+    link.push(&reset);
+    // Discard messages and invalidations that were in flight before RESET.
+    while link.read_frame().await.ok()? != b"+RESET\r\n" {}
+    let mut steps: Vec<Vec<u8>> = credentials.iter().map(Credentials::auth_command).collect();
+    let mut step = |args: &[&[u8]]| {
+        let mut command = Vec::new();
+        encode_command(args, &mut command);
+        steps.push(command);
+    };
+    if link.key().resp == Resp::V3 {
+        step(&[b"HELLO", b"3"]);
+    }
+    // SELECT also shows whether a connection without credentials still has permissions after RESET.
+    if link.key().db != 0 || link.key().identity == Identity::Anonymous {
+        step(&[b"SELECT", link.key().db.to_string().as_bytes()]);
+    }
+    // Not pipelined: Redis 8.2 sends no reply to a wrong password that follows another command in the same write.
+    for step in steps {
+        if matches!(link.request(&step).await.ok()?.first(), None | Some(b'-' | b'!')) {
+            return None;
+        }
+    }
+    link.mark_idle();
+    Some(link)
+}
+
+/// One of the process's `links.own_max` permits for a dedicated link. Released on drop.
+#[derive(Debug)]
+pub(super) struct DedicatedPermit(Arc<AtomicUsize>);
+
+impl DedicatedPermit {
+    pub(super) fn take(in_use: &Arc<AtomicUsize>, max: usize) -> Option<DedicatedPermit> {
+        in_use
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
+            .ok()
+            .map(|_| DedicatedPermit(in_use.clone()))
+    }
+}
+
+impl Drop for DedicatedPermit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+#[path = "idle_tests.rs"]
+mod tests;

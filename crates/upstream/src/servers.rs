@@ -1,0 +1,311 @@
+//! Per-server state that all threads share: the circuit breaker, the round-trip time and recent connects.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::breaker::{Breaker, BreakerState, Thresholds};
+use super::info_permissions::InfoPermissions;
+use super::rtt::RttEstimator;
+use lockgate_config::url::Address;
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+
+/// A state change of a server's circuit breaker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BreakerChange {
+    /// The server's address.
+    pub server: String,
+    /// The new state.
+    pub state: BreakerState,
+    pub last_failure: Arc<str>,
+}
+
+/// A server's status, for replies and metrics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerStatus {
+    /// The server's address.
+    pub server: String,
+    pub state: BreakerState,
+    /// Failures since this process started.
+    pub failures: u64,
+    /// How often the breaker has opened.
+    pub openings: u64,
+    /// Why the server rejects Lockgate's own new connections, if it does.
+    pub rejection: Option<String>,
+}
+
+type ChangeCallback = Box<dyn Fn(&BreakerChange) + Send + Sync>;
+
+/// All servers of the process, by their addresses.
+#[derive(Clone, Default)]
+pub struct Servers(Arc<ServerRegistry>);
+
+impl std::fmt::Debug for Servers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?}", self.statuses())
+    }
+}
+
+#[derive(Default)]
+struct ServerRegistry {
+    thresholds: Thresholds,
+    all: Mutex<HashMap<Address, Arc<Server>>>,
+    on_change: OnceLock<ChangeCallback>,
+}
+
+impl Servers {
+    /// Creates an empty registry.
+    pub fn new(thresholds: Thresholds) -> Servers {
+        Servers(Arc::new(ServerRegistry { thresholds, ..ServerRegistry::default() }))
+    }
+
+    /// Calls `callback` whenever a breaker changes state. Set once, before any link is opened.
+    pub fn on_change(&self, callback: impl Fn(&BreakerChange) + Send + Sync + 'static) {
+        let _ = self.0.on_change.set(Box::new(callback));
+    }
+
+    /// The server at `address`, which is registered on first use.
+    pub fn get_or_insert(&self, address: &Address) -> Arc<Server> {
+        let mut all = self.0.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let server = || Arc::new(Server::new(address.to_string(), self.0.clone()));
+        all.entry(address.clone()).or_insert_with(server).clone()
+    }
+
+    /// Creates an unregistered server, to represent a whole cluster. Its state changes are not reported.
+    pub fn untracked(&self, address: &Address) -> Arc<Server> {
+        Arc::new(Server::new(address.to_string(), Arc::default()))
+    }
+
+    /// The status of the servers in use, sorted by address. Former masters are omitted.
+    pub fn statuses(&self) -> Vec<ServerStatus> {
+        let all = self.0.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_current = |address: &Address, server: &Server| {
+            !matches!(address, Address::Unresolved(_)) && !server.is_former.load(Ordering::Relaxed)
+        };
+        let known = all.iter().filter(|(address, server)| is_current(address, server));
+        let mut statuses: Vec<_> = known.map(|(_, server)| server.status()).collect();
+        statuses.sort_by(|a, b| a.server.cmp(&b.server));
+        statuses
+    }
+}
+
+/// The state of one server that all threads share.
+pub struct Server {
+    address: String,
+    registry: Arc<ServerRegistry>,
+    breaker: Mutex<Breaker>,
+    /// A copy of the breaker's state that can be read without the lock.
+    state: AtomicU8,
+    rtt: Mutex<RttEstimator>,
+    last_failure: Mutex<Arc<str>>,
+    rejection: Mutex<Option<String>>,
+    failures: AtomicU64,
+    openings: AtomicU64,
+    /// How many connection attempts have reached the server.
+    connect_count: AtomicU64,
+    /// Notified whenever a connection attempt reaches the server.
+    connected: Notify,
+    log_limiter: LogRateLimiter,
+    is_down_logged: AtomicBool,
+    /// Another server has replaced this one as the master.
+    is_former: AtomicBool,
+    /// How often a different server was found at this address.
+    replacement_count: AtomicU64,
+    /// The `run_id` that the latest connection reported.
+    last_run_id: Mutex<Option<Box<[u8]>>>,
+    /// The newest `run_id` that a link or a probe has read, and when it was first read.
+    observed_run: Mutex<Option<(Box<[u8]>, Instant)>>,
+    /// The users that the server allowed to run `INFO`.
+    pub(super) info_permissions: InfoPermissions,
+}
+
+impl Server {
+    fn new(address: String, registry: Arc<ServerRegistry>) -> Server {
+        Server {
+            address,
+            breaker: Mutex::new(Breaker::new(registry.thresholds)),
+            registry,
+            state: AtomicU8::new(BreakerState::Closed as u8),
+            rtt: Mutex::default(),
+            last_failure: Mutex::new("".into()),
+            rejection: Mutex::default(),
+            failures: AtomicU64::new(0),
+            openings: AtomicU64::new(0),
+            connect_count: AtomicU64::new(0),
+            connected: Notify::new(),
+            log_limiter: LogRateLimiter::new(),
+            is_down_logged: AtomicBool::new(false),
+            is_former: AtomicBool::new(false),
+            replacement_count: AtomicU64::new(0),
+            last_run_id: Mutex::default(),
+            observed_run: Mutex::default(),
+            info_permissions: InfoPermissions::default(),
+        }
+    }
+
+    /// The state of the server's circuit breaker.
+    pub fn state(&self) -> BreakerState {
+        match self.state.load(Ordering::Acquire) {
+            open if open == BreakerState::Open as u8 => BreakerState::Open,
+            half_open if half_open == BreakerState::HalfOpen as u8 => BreakerState::HalfOpen,
+            _ => BreakerState::Closed,
+        }
+    }
+
+    /// Records a failed connect, or a link that closed with pending replies.
+    pub fn record_failure(&self, why: &str) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = why.into();
+        let mut breaker = self.breaker();
+        let changed = breaker.record_failure(Instant::now());
+        self.publish_change(breaker, changed);
+    }
+
+    /// Records a response from the server in its breaker.
+    pub fn record_success(&self) {
+        let mut breaker = self.breaker();
+        let changed = breaker.record_success(Instant::now());
+        self.publish_change(breaker, changed);
+    }
+
+    /// Records that a connection attempt reached the server. This also ends the other workers' backoff.
+    pub fn record_connect(&self) {
+        self.record_success();
+        self.connect_count.fetch_add(1, Ordering::AcqRel);
+        self.connected.notify_waiters();
+    }
+
+    /// How many connection attempts have reached the server.
+    pub fn connect_count(&self) -> u64 {
+        self.connect_count.load(Ordering::Acquire)
+    }
+
+    /// Resolves when a connection attempt reaches the server after this call.
+    pub fn next_connect(&self) -> impl Future<Output = ()> + '_ {
+        self.connected.notified()
+    }
+
+    /// Why the server rejects Lockgate's own new connections, if it does.
+    pub(super) fn rejection(&self) -> Option<String> {
+        self.rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Sets or clears the rejection reason. Returns whether the server has just started to reject connections.
+    pub(super) fn set_rejection(&self, why: Option<String>) -> bool {
+        let mut rejection = self.rejection.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *rejection, why).is_none() && rejection.is_some()
+    }
+
+    /// The reason for the most recent failure.
+    pub fn last_failure(&self) -> Arc<str> {
+        self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the number of outages to report if this one should be logged. Rate-limited, so that a flapping server does not flood the
+    /// log.
+    pub fn mark_down_for_log(&self) -> Option<u64> {
+        let times = (!self.is_down_logged.load(Ordering::Acquire)).then(|| self.log_limiter.record()).flatten();
+        if times.is_some() {
+            self.is_down_logged.store(true, Ordering::Release);
+        }
+        times
+    }
+
+    /// Returns `true` if the outage was logged and the recovery has not been logged yet.
+    pub fn mark_up_for_log(&self) -> bool {
+        self.is_down_logged.swap(false, Ordering::AcqRel)
+    }
+
+    /// Records whether this is the current master or a former one.
+    pub fn set_is_master(&self, is_master: bool) {
+        self.is_former.store(!is_master, Ordering::Relaxed);
+    }
+
+    /// Records that the address leads to a different server.
+    pub fn mark_replaced(&self) {
+        self.replacement_count.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Records that this run is at the address now.
+    pub fn observe_run(&self, run_id: &[u8]) {
+        let mut observed = self.observed_run.lock().unwrap_or_else(PoisonError::into_inner);
+        if observed.as_ref().is_none_or(|(known, _)| **known != *run_id) {
+            *observed = Some((run_id.into(), Instant::now()));
+        }
+    }
+
+    /// How long this run is known to have been at the address.
+    pub fn observed_for(&self, run_id: &[u8]) -> Duration {
+        let observed = self.observed_run.lock().unwrap_or_else(PoisonError::into_inner);
+        observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
+
+    /// Records the `run_id` of a new connection. Returns whether it differs from the previous one.
+    pub fn detect_restart(&self, run_id: &[u8]) -> bool {
+        let mut last_run_id = self.last_run_id.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_run_id.as_deref() == Some(run_id) {
+            return false;
+        }
+        last_run_id.replace(run_id.into()).is_some()
+    }
+
+    /// How often a different server was found at this address.
+    pub fn replacement_count(&self) -> u64 {
+        self.replacement_count.load(Ordering::Acquire)
+    }
+
+    /// How often the breaker has opened.
+    pub fn openings(&self) -> u64 {
+        self.openings.load(Ordering::Acquire)
+    }
+
+    /// See [`Breaker::try_claim_probe`].
+    pub fn try_claim_probe(&self, pause: Duration) -> bool {
+        self.breaker().try_claim_probe(Instant::now(), pause)
+    }
+
+    /// See [`Breaker::initial_backoff`].
+    pub fn initial_backoff(&self, base: Duration, max_backoff: Duration) -> Duration {
+        self.breaker().initial_backoff(base, max_backoff)
+    }
+
+    /// Adds one round-trip sample.
+    pub fn record_rtt(&self, rtt: Duration) {
+        self.rtt.lock().unwrap_or_else(PoisonError::into_inner).record(rtt);
+    }
+
+    /// See [`RttEstimator::timeout`]. A zero timeout stays zero.
+    pub fn adaptive_timeout(&self, base_timeout: Duration) -> Duration {
+        self.rtt.lock().unwrap_or_else(PoisonError::into_inner).timeout(base_timeout)
+    }
+
+    fn status(&self) -> ServerStatus {
+        ServerStatus {
+            server: self.address.clone(),
+            state: self.state(),
+            failures: self.failures.load(Ordering::Relaxed),
+            openings: self.openings(),
+            rejection: self.rejection(),
+        }
+    }
+
+    fn breaker(&self) -> MutexGuard<'_, Breaker> {
+        self.breaker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish_change(&self, breaker: MutexGuard<'_, Breaker>, changed: Option<BreakerState>) {
+        let Some(state) = changed else { return };
+        if state == BreakerState::Open {
+            self.openings.fetch_add(1, Ordering::AcqRel);
+        }
+        self.state.store(state as u8, Ordering::Release);
+        drop(breaker);
+        if let Some(callback) = self.registry.on_change.get() {
+            callback(&BreakerChange { server: self.address.clone(), state, last_failure: self.last_failure() });
+        }
+    }
+}

@@ -1,6 +1,0 @@
-//! Logging, panic isolation, and returning freed memory to the operating system.
-
-pub mod log;
-pub mod memory;
-pub mod panic_guard;
-pub mod rate_limit;
