@@ -14,9 +14,10 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
@@ -47,7 +48,7 @@ impl SocketOffer {
 
     /// Closes the offered sockets. If they stayed open after shutdown began, they would queue connections that are never served.
     pub fn withdraw(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.0.lock().take();
     }
 }
 
@@ -96,7 +97,7 @@ fn send_sockets(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> 
     check_peer_user(successor, true)?;
     set_socket_timeout(successor, Timeout::Recv, Some(MESSAGE_TIMEOUT))?;
     {
-        let offered = offer.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let offered = offer.0.lock();
         let Some((node, sockets)) = offered.as_ref() else {
             return Err(io::Error::other("this Lockgate is already shutting down"));
         };

@@ -1,6 +1,6 @@
 //! Password hashing and generation. As in Redis, passwords are stored as SHA-256 hashes and compared in constant time.
 
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 use subtle::{Choice, ConstantTimeEq};
 
 use super::rule::RuleError;
@@ -11,7 +11,9 @@ pub struct PasswordHash([u8; 32]);
 
 impl PasswordHash {
     pub fn from_password(password: &[u8]) -> Self {
-        PasswordHash(Sha256::digest(password).into())
+        let mut hash = [0; 32];
+        hash.copy_from_slice(digest(&SHA256, password).as_ref());
+        PasswordHash(hash)
     }
 
     /// Parses 64 lowercase hex digits.

@@ -1,7 +1,8 @@
 //! The effective configuration: the startup values plus later changes by SIGHUP or `LOCK.CONFIG SET`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::keys::{Applies, KEYS, Key, RULE_KEYS, SCRIPT_KEYS};
 use super::load::{duration_conflict_message, duration_conflicts, set_list};
@@ -33,12 +34,12 @@ impl LiveConfig {
     /// Calls `listener` with the new configuration after every change, in order. It runs under the lock, so it must not call back into
     /// `self`.
     pub fn on_change(&self, listener: impl Fn(&Config) + Send + Sync + 'static) {
-        self.change_listeners.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(listener));
+        self.change_listeners.lock().push(Box::new(listener));
     }
 
     /// Calls `listener` after every reload, even if no key changed, because files that the keys refer to may have changed.
     pub fn on_reload(&self, listener: impl Fn(&Config) + Send + Sync + 'static) {
-        self.reload_listeners.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(listener));
+        self.reload_listeners.lock().push(Box::new(listener));
     }
 
     /// Calls `read` with the current configuration.
@@ -94,24 +95,16 @@ impl LiveConfig {
         config.acl.limits.clone_from(&updated.acl.limits);
         config.lock_scripts.clone_from(&updated.lock_scripts);
         self.notify_listeners(&config);
-        self.reload_listeners
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .for_each(|listener| listener(&config));
+        self.reload_listeners.lock().iter().for_each(|listener| listener(&config));
         changes
     }
 
     fn config(&self) -> MutexGuard<'_, Config> {
-        self.config.lock().unwrap_or_else(PoisonError::into_inner)
+        self.config.lock()
     }
 
     fn notify_listeners(&self, config: &Config) {
-        self.change_listeners
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .for_each(|listener| listener(config));
+        self.change_listeners.lock().iter().for_each(|listener| listener(config));
     }
 }
 
@@ -218,11 +211,11 @@ mod tests {
         let live = LiveConfig::new(Config::default());
         let seen_ttls: Arc<Mutex<Vec<Duration>>> = Arc::default();
         let recorder = seen_ttls.clone();
-        live.on_change(move |config| recorder.lock().unwrap().push(config.default_ttl));
+        live.on_change(move |config| recorder.lock().push(config.default_ttl));
         live.set(&[("default_ttl", "10s"), ("max_queue", "7")]).unwrap();
         assert!(live.set(&[("default_ttl", "20s"), ("max_queue", "0")]).is_err());
         assert_eq!((value(&live, "default_ttl"), value(&live, "max_queue")), ("10s".into(), "7".into()));
-        assert_eq!(*seen_ttls.lock().unwrap(), [Duration::from_secs(10)]);
+        assert_eq!(*seen_ttls.lock(), [Duration::from_secs(10)]);
     }
 
     #[test]

@@ -2,9 +2,9 @@
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hdrhistogram::Histogram;
+use parking_lot::{Mutex, MutexGuard};
 
 use lockgate_core::domain::FastMap;
 use lockgate_telemetry::events::CallEnd;
@@ -239,7 +239,7 @@ fn count(shares: &mut GrantCountsByName, name: &[u8], more: GrantCounts) {
 
 /// Ignores poisoning, because partly updated counters are still usable.
 fn lock_shard(shard: &Mutex<CounterShard>) -> MutexGuard<'_, CounterShard> {
-    shard.lock().unwrap_or_else(PoisonError::into_inner)
+    shard.lock()
 }
 
 fn shard_index() -> usize {

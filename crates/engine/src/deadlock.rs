@@ -9,9 +9,10 @@ mod report;
 mod search;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::LockService;
@@ -135,13 +136,13 @@ impl Deadlocks {
         } else {
             policy
         };
-        *self.settings.lock().unwrap_or_else(PoisonError::into_inner) = (mode, policy);
+        *self.settings.lock() = (mode, policy);
         self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
         self.counts_locks.store(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off, Ordering::Relaxed);
     }
 
     fn settings(&self) -> (DeadlockMode, VictimPolicy) {
-        *self.settings.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.settings.lock()
     }
 
     fn policy(&self) -> VictimPolicy {
@@ -163,15 +164,15 @@ impl Deadlocks {
     }
 
     fn graph(&self) -> MutexGuard<'_, WaitGraph> {
-        self.graph.lock().unwrap_or_else(PoisonError::into_inner)
+        self.graph.lock()
     }
 
     fn suspects(&self) -> MutexGuard<'_, FastSet<CallId>> {
-        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.suspects.lock()
     }
 
     fn history(&self) -> MutexGuard<'_, VecDeque<BrokenDeadlock>> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 
     /// Whether the victim policy needs to know how many locks each owner holds.

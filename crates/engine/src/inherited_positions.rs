@@ -1,13 +1,14 @@
 //! Queue positions that a node sends to its peers at shutdown, so that its clients keep them when they retry through another node.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::LockService;
 use super::rpc::RpcRequest;
 use lockgate_core::domain::{CallId, FastMap, LockKey, MonotonicTime};
 use lockgate_core::locks::MIN_UNIQUE_VALUE_BYTES;
 use lockgate_core::locks::rank::QueuePosition;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Most positions sent to peers, and most stored from them.
 const POSITIONS_MAX: usize = 10_000;
@@ -61,7 +62,7 @@ impl InheritedPositions {
     }
 
     fn lock(&self) -> MutexGuard<'_, PositionMap> {
-        self.positions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.positions.lock()
     }
 }
 

@@ -7,9 +7,10 @@
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use super::lost_nodes::LostNodes;
@@ -597,7 +598,7 @@ impl Nodes {
 
     fn lock(&self) -> MutexGuard<'_, Membership> {
         // The panic that poisoned the mutex has been reported, and the state is still usable.
-        self.membership.lock().unwrap_or_else(PoisonError::into_inner)
+        self.membership.lock()
     }
 }
 

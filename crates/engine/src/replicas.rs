@@ -1,8 +1,8 @@
 //! Confirms a grant before it is reported to the client: the peers must know the fence offset and, with `wait_replicas`, replicas must have
 //! the grant. A grant that is not replicated in time is undone by its full value.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use super::LockService;
 use super::rpc::RpcRequest;
@@ -12,6 +12,7 @@ use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::value::is_same_hold;
 use lockgate_upstream::call::Caller;
+use parking_lot::Mutex;
 
 /// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
 const UNDO_TIMEOUT_MS: u64 = 60_000;
@@ -23,7 +24,7 @@ pub(super) struct UnreportedFences(Mutex<FastMap<LockKey, (Fence, usize)>>);
 impl UnreportedFences {
     /// Registers a call that was granted `fence`. Returns whether no client has received that fence yet.
     fn begin(&self, key: &LockKey, fence: Fence, is_new: bool) -> bool {
-        let mut unreported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unreported = self.0.lock();
         match unreported.get_mut(key) {
             Some((known, calls)) if *known == fence => *calls += 1,
             _ if is_new => drop(unreported.insert(key.clone(), (fence, 1))),
@@ -34,7 +35,7 @@ impl UnreportedFences {
 
     /// Unregisters a call. Returns whether the fence is still unreported.
     fn finish(&self, key: &LockKey, fence: Fence, is_reported: bool) -> bool {
-        let mut unreported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unreported = self.0.lock();
         let Some((known, calls)) = unreported.get_mut(key).filter(|(known, _)| *known == fence) else { return false };
         let _ = known;
         *calls -= 1;
@@ -215,6 +216,6 @@ mod tests {
         assert!(unreported.begin(&key, Fence(3), false));
         unreported.finish(&key, Fence(3), true);
         assert!(!unreported.finish(&key, Fence(3), false), "a reported grant is not undone");
-        assert!(unreported.0.lock().unwrap().is_empty());
+        assert!(unreported.0.lock().is_empty());
     }
 }

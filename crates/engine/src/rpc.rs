@@ -1,10 +1,11 @@
 //! RPC between nodes over pub/sub, with one channel per node. After a timeout, the caller continues with the responses that it has.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -252,7 +253,7 @@ impl PeerRpc {
     }
 
     fn lock(&self) -> MutexGuard<'_, RpcState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

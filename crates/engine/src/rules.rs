@@ -7,8 +7,8 @@
 //!
 //! The first row uses the less active of the global mode and the rule's mode. The second uses only the global mode.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use super::pattern::Pattern;
@@ -18,6 +18,7 @@ use lockgate_core::domain::PriorityLevel;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::lock_scripts::LockScripts;
 use lockgate_store::companion;
+use parking_lot::RwLock;
 
 /// The rules in order; the first match applies. Clones share the counters.
 #[derive(Debug, Clone, Default)]
@@ -250,12 +251,12 @@ impl LockKeys {
 
     /// Calls `read` with the active rules, under a read lock.
     pub fn read<T>(&self, read: impl FnOnce(&Rules) -> T) -> T {
-        read(&self.0.rules.read().unwrap_or_else(PoisonError::into_inner))
+        read(&self.0.rules.read())
     }
 
     /// Replaces the rules for new calls.
     pub fn replace(&self, rules: Rules) {
-        let mut current = self.0.rules.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.0.rules.write();
         self.0.have_waits.store(rules.have_waits(), Ordering::Relaxed);
         *current = rules;
         self.0.version.fetch_add(1, Ordering::Release);

@@ -4,9 +4,10 @@
 //! Only attempts and their replies are visible here. Releases and locks taken without Lockgate are not.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 
 use super::counters::{LatencySummary, new_histogram, record, summarize};
 use super::rules::Rule;
@@ -238,13 +239,13 @@ impl LockService {
 
     /// Records the upstream's answer to `attempt`.
     pub fn record_shadow_attempt(&self, attempt: ShadowAttempt, is_granted: bool) {
-        let mut state = self.shadow.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.shadow.0.lock();
         state.record_attempt(attempt, is_granted, self.now());
     }
 
     /// The counts for each rule, and the time that successful pollers took to get their locks.
     pub(super) fn shadow_stats(&self) -> (Vec<(Arc<str>, ShadowCounts)>, LatencySummary) {
-        let mut state = self.shadow.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.shadow.0.lock();
         state.sweep(self.now());
         let mut counts: Vec<_> = state.counts.iter().map(|(rule, counts)| (rule.clone(), *counts)).collect();
         counts.sort_by(|a, b| a.0.cmp(&b.0));

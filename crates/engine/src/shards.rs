@@ -1,9 +1,10 @@
 //! The sharded map of wait queues that all workers share. A shard's mutex is held for one step of one queue, never across an await.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::deliveries::Deliveries;
@@ -163,7 +164,7 @@ impl Shards {
         self.waiting_max.store(waiting_max, Ordering::Relaxed);
         self.promote_after_us.store(promote_after_us, Ordering::Relaxed);
         for shard in &self.shards {
-            let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shard = shard.lock();
             shard.entries.values_mut().for_each(|entry| entry.queue.set_max_waiters(waiting_max));
         }
     }
@@ -456,7 +457,7 @@ impl Shards {
 
     fn end_waits(&self, now: MonotonicTime) {
         for shard in &self.shards {
-            let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shard = shard.lock();
             let keys: Vec<LockKey> = shard.entries.keys().cloned().collect();
             for key in keys {
                 self.step(&mut shard, &key, Event::Shutdown, None, false, now);
@@ -488,7 +489,7 @@ impl Shards {
     pub fn queues(&self, max: usize) -> Vec<(LockKey, usize)> {
         let mut queues = Vec::new();
         for shard in &self.shards {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.lock();
             let waiting = shard.entries.iter().map(|(key, entry)| (key.clone(), entry.queue.waiter_count()));
             queues.extend(waiting.filter(|(_, waiting)| *waiting > 0));
         }
@@ -500,7 +501,7 @@ impl Shards {
     /// The longest wait of any queue's first waiter, in ms.
     pub fn longest_wait_ms(&self, now: MonotonicTime) -> u64 {
         let of_shard = |shard: &Mutex<Shard>| {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.lock();
             shard.entries.values().filter_map(|entry| Some(entry.queue.waiters(1, now).first()?.waited_ms)).max()
         };
         self.shards.iter().filter_map(of_shard).max().unwrap_or(0)
@@ -510,7 +511,7 @@ impl Shards {
     pub fn waiter_positions(&self, max: usize) -> Vec<WaiterPosition> {
         let mut all = Vec::new();
         for shard in &self.shards {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.lock();
             for (key, entry) in &shard.entries {
                 let waiter_positions = entry.queue.named_positions().into_iter();
                 all.extend(waiter_positions.map(|(owner, position)| WaiterPosition {
@@ -527,7 +528,7 @@ impl Shards {
     /// Whether any queue has a script to send immediately.
     pub fn has_urgent_work(&self) -> bool {
         self.shards.iter().any(|shard| {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.lock();
             shard.entries.values().any(|entry| entry.queue.has_urgent_work())
         })
     }
@@ -535,7 +536,7 @@ impl Shards {
     /// The number of keys with a queue or a fast-path call.
     pub fn len(&self) -> usize {
         let lines = |shard: &Mutex<Shard>| {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.lock();
             shard.entries.len() + shard.fast_path.len()
         };
         self.shards.iter().map(lines).sum()
@@ -563,7 +564,7 @@ impl Shards {
     fn lock(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
         let number = key.cached_hash() as usize % SHARDS;
         // `step` catches its panics, and no other code under this mutex modifies a queue.
-        self.shards[number].lock().unwrap_or_else(PoisonError::into_inner)
+        self.shards[number].lock()
     }
 
     fn new_entry(&self, key: &LockKey, now: MonotonicTime) -> QueueEntry {

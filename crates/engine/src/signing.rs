@@ -6,9 +6,7 @@
 use std::fmt;
 use std::num::NonZeroU32;
 
-use hmac::{Hmac, KeyInit, Mac};
-use ring::pbkdf2;
-use sha2::Sha256;
+use ring::{hmac, pbkdf2};
 
 use lockgate_resp::protocol::args::{args, encode_command};
 
@@ -98,8 +96,8 @@ impl SigningKey {
             &to_subscription_id,
             body,
         ];
-        let mac = self.mac(&fields).finalize().into_bytes();
-        fields.push(&mac);
+        let mac = self.mac(&fields);
+        fields.push(mac.as_ref());
         let mut message = Vec::new();
         encode_command(&fields, &mut message);
         message
@@ -109,7 +107,7 @@ impl SigningKey {
     pub fn verify<'a>(&self, message: &'a [u8]) -> Result<Envelope<'a>, VerifyError> {
         let mut fields: Vec<&[u8]> = args(message).collect();
         let mac = fields.pop().ok_or(VerifyError::InvalidMac)?;
-        self.mac(&fields).verify_slice(mac).map_err(|_| VerifyError::InvalidMac)?;
+        hmac::verify(&self.hmac_key(), &encode_fields(&fields), mac).map_err(|_| VerifyError::InvalidMac)?;
         let format = fields.first().and_then(|format| number(format)).ok_or(VerifyError::InvalidMac)?;
         if format > READABLE_FORMAT_MAX {
             return Err(VerifyError::UnsupportedFormat(format));
@@ -117,13 +115,19 @@ impl SigningKey {
         parse_envelope(&fields).ok_or(VerifyError::InvalidMac)
     }
 
-    fn mac(&self, fields: &[&[u8]]) -> Hmac<Sha256> {
-        let mut all = Vec::new();
-        encode_command(fields, &mut all);
-        let mut mac = Hmac::<Sha256>::new(&self.0.into());
-        mac.update(&all);
-        mac
+    fn mac(&self, fields: &[&[u8]]) -> hmac::Tag {
+        hmac::sign(&self.hmac_key(), &encode_fields(fields))
     }
+
+    fn hmac_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, &self.0)
+    }
+}
+
+fn encode_fields(fields: &[&[u8]]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    encode_command(fields, &mut encoded);
+    encoded
 }
 
 fn parse_envelope<'a>(fields: &[&'a [u8]]) -> Option<Envelope<'a>> {
@@ -191,9 +195,9 @@ mod tests {
     fn a_newer_format_is_recognized_if_its_mac_is_valid() {
         let signing_key = SigningKey::default();
         let fields: [&[u8]; 3] = [b"2", b"whatever", b"comes"];
-        let mac = signing_key.mac(&fields).finalize().into_bytes();
+        let mac = signing_key.mac(&fields);
         let mut message = Vec::new();
-        encode_command(&[fields[0], fields[1], fields[2], &mac], &mut message);
+        encode_command(&[fields[0], fields[1], fields[2], mac.as_ref()], &mut message);
         assert_eq!(signing_key.verify(&message), Err(VerifyError::UnsupportedFormat(2)));
         let mut forged = Vec::new();
         encode_command(&[fields[0], fields[1], fields[2], &[0; 32]], &mut forged);

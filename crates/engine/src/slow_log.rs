@@ -1,9 +1,9 @@
 //! The longest waits and holds of this node, for `LOCK.SLOWLOG`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lockgate_core::domain::LockKey;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Most entries per kind. Holds last longer than waits and would displace them in a shared list.
 const ENTRIES_MAX: usize = 64;
@@ -99,7 +99,7 @@ impl SlowLog {
 
 impl LongestEntries {
     fn lock(&self) -> MutexGuard<'_, Vec<SlowEntry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 }
 

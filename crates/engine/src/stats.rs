@@ -1,8 +1,8 @@
 //! This node's statistics on requests, grants, holds and hand-overs, and the entry point for lock events.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use super::audit::is_user_denial;
 use super::counters::{Buckets, CounterTotals, Counters, GrantCounts, LatencySummary, Timing};
@@ -13,6 +13,7 @@ use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_core::locks::GrantRecipient;
 use lockgate_resp::commands::lock_args::SlowLogArgs;
 use lockgate_telemetry::events::{CallEnd, EventClient, LockEvent, LockEventKind};
+use parking_lot::Mutex;
 
 /// The counters and the slow log.
 #[derive(Debug, Default)]
@@ -394,7 +395,7 @@ impl LockService {
                 self.emit_event(LockEventKind::HandedOver { elapsed_us: now.since_us(since) }, key, b"", None, now);
             }
             GrantRecipient::Claimed { call: Some(_), .. } => {
-                let mut pending_claims = self.stats.pending_claims.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut pending_claims = self.stats.pending_claims.lock();
                 pending_claims.insert(key, since, self.now());
             }
             // The claiming node measures this hand-over.
@@ -405,7 +406,7 @@ impl LockService {
     /// Measures the hand-over to a confirmed claim. If another node wrote the claim, it counts from `since`, when this node first saw it.
     pub(super) fn record_claim_confirmed(&self, key: &LockKey, since: MonotonicTime) {
         let now = self.now();
-        let known = self.stats.pending_claims.lock().unwrap_or_else(PoisonError::into_inner).take(key, now);
+        let known = self.stats.pending_claims.lock().take(key, now);
         let since = known.unwrap_or(since);
         self.emit_event(LockEventKind::HandedOver { elapsed_us: now.since_us(since) }, key, b"", None, now);
     }

@@ -3,8 +3,8 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use super::acquire_all::join_all;
@@ -17,6 +17,7 @@ use lockgate_core::domain::{LockKey, PriorityLevel, SetNxExpiry};
 use lockgate_core::locks::wait::Hold;
 use lockgate_store::Store;
 use lockgate_upstream::call::Caller;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 /// One user's limits. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -72,7 +73,7 @@ struct LimitedUser {
 
 impl UserUsage {
     fn requested(&self) -> MutexGuard<'_, HashMap<LockKey, usize>> {
-        self.requested.lock().unwrap_or_else(PoisonError::into_inner)
+        self.requested.lock()
     }
 }
 
@@ -147,7 +148,7 @@ impl UserLimits {
 
     /// Replaces the limits and keeps each user's current usage.
     pub fn replace(&self, limits: &BTreeMap<String, config::UserLimitsConfig>) {
-        let mut users = self.0.users.write().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.0.users.write();
         let before = std::mem::take(&mut *users);
         for (name, limits) in limits {
             let name: Box<[u8]> = name.as_bytes().into();
@@ -161,7 +162,7 @@ impl UserLimits {
         if !self.has_limits() {
             return None;
         }
-        self.0.users.read().unwrap_or_else(PoisonError::into_inner).get(user).cloned()
+        self.0.users.read().get(user).cloned()
     }
 
     pub fn limits(&self, user: &[u8]) -> Limits {

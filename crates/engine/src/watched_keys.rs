@@ -4,9 +4,10 @@
 //! consumes them.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use lockgate_core::domain::{Db, FastMap, LockKey};
@@ -246,7 +247,7 @@ impl WatchedKeys {
 
     fn lock(&self) -> MutexGuard<'_, WatchTable> {
         // The panic that poisoned the mutex has been reported, and the state is still usable.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 }
 

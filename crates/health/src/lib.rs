@@ -12,9 +12,10 @@ pub mod webhook;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 pub use alerts::{Alert, AlertTracker};
@@ -297,11 +298,11 @@ impl Health {
     }
 
     fn measurements(&self) -> MutexGuard<'_, UpstreamMeasurements> {
-        self.measurements.lock().unwrap_or_else(PoisonError::into_inner)
+        self.measurements.lock()
     }
 
     fn poll_state(&self) -> MutexGuard<'_, PollState> {
-        self.poll_state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.poll_state.lock()
     }
 }
 

@@ -1,7 +1,9 @@
 //! Health of an upstream with several masters: one record per master, and one report for all of them. No I/O.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::score::{DOWN_PENALTY, pool_reason};
 use super::votes::{VoteChecks, VoteProblem};
@@ -44,7 +46,7 @@ pub struct ProbedMasters {
 impl ProbedMasters {
     /// The current list; `None` if the upstream has a single master.
     pub fn get(&self) -> Option<Arc<MasterList>> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.list.lock().clone()
     }
 
     /// Which masters of a quorum can vote for a new holder.
@@ -53,7 +55,7 @@ impl ProbedMasters {
     }
 
     pub(super) fn set(&self, list: MasterList) {
-        *self.list.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(list));
+        *self.list.lock() = Some(Arc::new(list));
     }
 }
 

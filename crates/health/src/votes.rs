@@ -1,8 +1,8 @@
 //! The latest check of which masters of a quorum can vote for a new holder. A check runs only when health is requested.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use lockgate_core::domain::MonotonicTime;
@@ -81,6 +81,6 @@ impl VoteChecks {
     }
 
     fn latest(&self) -> MutexGuard<'_, Option<(MonotonicTime, VoteProblems)>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 }

@@ -6,8 +6,9 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, Hash};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Number of wrong passwords per address that cause no delay, to allow for typos.
 const FREE_FAILURES: u32 = 3;
@@ -67,12 +68,12 @@ impl AuthThrottle {
     }
 
     fn addresses(&self) -> MutexGuard<'_, HashMap<IpAddr, AddressState>> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.addresses.lock()
     }
 
     /// Remembers accepted credentials, so that clients using them are not delayed by other clients' failures from the same address.
     pub fn record_success(&self, credentials: &impl Hash) {
-        let mut valid_credentials = self.valid_credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut valid_credentials = self.valid_credentials.lock();
         if valid_credentials.len() >= VALID_CREDENTIALS_MAX {
             valid_credentials.clear();
         }
@@ -83,11 +84,7 @@ impl AuthThrottle {
     pub fn was_accepted_before(&self, credentials: &impl Hash) -> bool {
         // The result is irrelevant while no address is throttled.
         self.address_count.load(Ordering::Acquire) > 0
-            && self
-                .valid_credentials
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .contains(&self.hasher.hash_one(credentials))
+            && self.valid_credentials.lock().contains(&self.hasher.hash_one(credentials))
     }
 
     /// Reserves the next attempt slot for `address` and returns how long to wait for it.
@@ -218,7 +215,7 @@ mod tests {
         throttle.record_failure(CLIENT_IP, Instant::now());
         assert!(throttle.was_accepted_before(&("ann", "secret")) && !throttle.was_accepted_before(&("ann", "secrets")));
         (0..VALID_CREDENTIALS_MAX).for_each(|number| throttle.record_success(&number));
-        assert!(throttle.valid_credentials.lock().expect("not poisoned").len() <= VALID_CREDENTIALS_MAX);
+        assert!(throttle.valid_credentials.lock().len() <= VALID_CREDENTIALS_MAX);
     }
 
     #[test]

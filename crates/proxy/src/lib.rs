@@ -21,10 +21,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::accept::AcceptSettings;
@@ -327,7 +328,7 @@ fn apply_config_changes(
     live.on_change(move |config| {
         lock_service.set_limits(&lock_limits(config));
         lock_service.user_limits().replace(&config.acl.limits);
-        let mut rule_settings = rule_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rule_settings = rule_settings.lock();
         // Replace the rules only if they changed, so that they keep their counters.
         let new_settings = rule_settings_of(config);
         if *rule_settings != new_settings {

@@ -2,13 +2,13 @@
 //! script. A mirror's name includes a hash of its rules, so nodes with different rules for one user do not share a mirror.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockgate_acl as access;
 use lockgate_acl::{PasswordHash, User, Users};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::Caller;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The prefix of every mirror user's name.
 const PREFIX: &[u8] = b"lockgate:";
@@ -120,7 +120,7 @@ impl OutdatedUsers {
     }
 
     fn users(&self) -> MutexGuard<'_, Vec<OutdatedUser>> {
-        self.users.lock().unwrap_or_else(PoisonError::into_inner)
+        self.users.lock()
     }
 }
 

@@ -3,12 +3,13 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use lockgate_core::domain::{Db, Resp};
@@ -129,7 +130,7 @@ pub struct ClientInfo {
 
 impl ClientInfo {
     pub fn profile(&self) -> MutexGuard<'_, Profile> {
-        self.profile.lock().unwrap_or_else(PoisonError::into_inner)
+        self.profile.lock()
     }
 
     /// Records the name and time of the client's latest command.
@@ -203,7 +204,7 @@ impl ClientInfo {
 
     /// Wakes the session's task so that it rechecks its state.
     pub fn wake(&self) {
-        if let Some(waker) = self.waker.lock().unwrap_or_else(PoisonError::into_inner).as_ref() {
+        if let Some(waker) = self.waker.lock().as_ref() {
             waker.wake_by_ref();
         }
     }
@@ -277,7 +278,7 @@ impl ClientInfo {
     }
 
     pub fn set_waker(&self, waker: &Waker) {
-        *self.waker.lock().unwrap_or_else(PoisonError::into_inner) = Some(waker.clone());
+        *self.waker.lock() = Some(waker.clone());
     }
 }
 
@@ -588,7 +589,7 @@ impl Registry {
     }
 
     fn pauses(&self) -> MutexGuard<'_, PauseState> {
-        self.pauses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pauses.lock()
     }
 
     /// Whether a `CLIENT PAUSE` sent through this process is blocking writes.
@@ -599,11 +600,11 @@ impl Registry {
 
     /// The field names last seen in the upstream's `CLIENT LIST`.
     pub fn list_fields(&self) -> Option<FieldNames> {
-        self.list_fields.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.list_fields.lock().clone()
     }
 
     pub fn set_list_fields(&self, names: FieldNames) {
-        *self.list_fields.lock().unwrap_or_else(PoisonError::into_inner) = Some(names);
+        *self.list_fields.lock() = Some(names);
     }
 
     /// Returns the ID of the client whose dedicated link has this upstream client ID.
@@ -624,7 +625,7 @@ impl Registry {
 
     /// The total number of commands since startup, by path.
     pub fn command_counts(&self) -> [(&'static str, u64); CommandPath::NAMES.len()] {
-        let before = self.closed_command_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = self.closed_command_counts.lock();
         let mut sums = *before;
         for client_info in &self.clients {
             sums.iter_mut()
@@ -652,7 +653,7 @@ pub struct ClientRegistration {
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
         // Hold the lock across both steps, so that readers count this client's commands exactly once.
-        let mut before = self.registry.closed_command_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = self.registry.closed_command_counts.lock();
         before
             .iter_mut()
             .zip(&self.client_info.command_counts)

@@ -1,7 +1,6 @@
 //! Makes all workers open their shared links before clients need them.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 /// A warm-up request. The worker replies with the number of connection attempts that it started.
@@ -15,13 +14,13 @@ impl WarmupChannels {
     /// Adds a worker and returns its receiver. Requests sent before the worker starts are queued.
     pub fn add_worker(&self) -> mpsc::UnboundedReceiver<WarmupReply> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
+        self.0.lock().push(sender);
         receiver
     }
 
     /// Sends a request to every worker and returns the total number of connection attempts started.
     pub async fn warm_up_all(&self) -> usize {
-        let workers = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let workers = self.0.lock().clone();
         let pending: Vec<_> = workers
             .iter()
             .filter_map(|worker| {

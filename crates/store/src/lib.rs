@@ -14,9 +14,10 @@ pub mod script;
 mod transfer;
 pub mod value;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use acquire_all::{AcquireAllAttempt, AcquireAllReply, AcquiredLock, PROVISIONAL_META};
@@ -298,7 +299,7 @@ impl Store {
 
     /// Records the replication ID from a master's `INFO` (`None` if it reports none). A changed ID counts as a failover.
     pub fn observe_replication_id(&self, id: Option<&[u8]>, time_us: u64) {
-        let mut known = self.replication_id.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.replication_id.lock();
         let is_failover = id.is_some() && known.as_deref().is_some_and(|known| Some(known) != id);
         if let Some(id) = id {
             *known = Some(id.to_vec());
@@ -309,7 +310,7 @@ impl Store {
 
     /// Whether `id` is the replication ID of the most recently seen master. A missing ID counts as known.
     pub fn is_known_replication_id(&self, id: Option<&[u8]>) -> bool {
-        let known = self.replication_id.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.replication_id.lock();
         id.is_none() || known.as_deref() == id
     }
 

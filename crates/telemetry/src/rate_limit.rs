@@ -1,8 +1,9 @@
 //! Rate limiting for repetitive log lines: at most one line every ten seconds, with the number of occurrences.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// The minimum time between two log lines of one limiter.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -32,7 +33,7 @@ impl LogRateLimiter {
 
     fn record_at(&self, now: Instant) -> Option<u64> {
         let count = self.count.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_logged = self.last_logged.lock();
         let before = match *last_logged {
             Some((at, _)) if now.saturating_duration_since(at) < LOG_INTERVAL => return None,
             Some((_, before)) => before,

@@ -1,8 +1,9 @@
 //! TLS for upstream connections, configured by `[upstream_tls]` and reloaded when its files change.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
@@ -65,13 +66,13 @@ impl ClientTls {
     pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
         // Reloads changed files, so that health recovers without waiting for a new link.
         self.config();
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
+        self.current.lock().periods.clone()
     }
 
     /// The current configuration, reloaded first if the files have changed. New links are rare, so checking the files each time is cheap.
     fn config(&self) -> Arc<ClientConfig> {
         let stamps = FileStamps::stat(&files(&self.settings));
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if current.stamps != stamps {
             current.stamps = stamps;
             match build_config(&self.settings) {

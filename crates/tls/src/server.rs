@@ -1,9 +1,10 @@
 //! TLS for client connections, configured by `[tls]` and reloaded when its files change. Open connections keep their configuration.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{ServerConfig, ServerConnection};
 
@@ -49,12 +50,12 @@ impl ServerTls {
 
     /// Starts the handshake with a client.
     pub fn start_handshake(&self, stream: tokio::net::TcpStream) -> Result<Handshake, TlsError> {
-        let config = self.current.lock().unwrap_or_else(PoisonError::into_inner).config.clone();
+        let config = self.current.lock().config.clone();
         Ok(Handshake::new(stream, ServerConnection::new(config)?))
     }
 
     pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).periods.clone()
+        self.current.lock().periods.clone()
     }
 
     /// The field of a client certificate that holds the user name.
@@ -69,7 +70,7 @@ impl ServerTls {
     /// Reloads the files if they have changed. An error is logged once, and the previous configuration stays in use.
     pub fn reload_if_changed(&self) {
         let stamps = FileStamps::stat(&files(&self.settings));
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if current.stamps == stamps {
             return;
         }

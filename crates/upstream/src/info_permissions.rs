@@ -3,7 +3,8 @@
 use std::collections::HashSet;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::connect::Identity;
 
@@ -20,7 +21,7 @@ pub(super) struct InfoPermissions {
 impl InfoPermissions {
     /// Records whether a new link of `user` could run `INFO`.
     pub fn record(&self, user: &Identity, is_allowed: bool) {
-        let (hash, mut users) = (self.hasher.hash_one(user), self.users.lock().unwrap_or_else(PoisonError::into_inner));
+        let (hash, mut users) = (self.hasher.hash_one(user), self.users.lock());
         if !is_allowed {
             users.remove(&hash);
         } else if users.len() < USERS_MAX {
@@ -30,7 +31,7 @@ impl InfoPermissions {
 
     /// Whether the last link of `user` could run `INFO`.
     pub fn was_allowed(&self, user: &Identity) -> bool {
-        self.users.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.hasher.hash_one(user))
+        self.users.lock().contains(&self.hasher.hash_one(user))
     }
 }
 

@@ -3,8 +3,10 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Bytes that one direction buffers before its writer has to wait.
 const CAPACITY_BYTES: usize = 1 << 20;
@@ -41,7 +43,7 @@ pub fn pipe() -> (PipeEnd, PipeEnd) {
 
 impl PipeChannel {
     fn lock(&self) -> MutexGuard<'_, ChannelState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -70,7 +71,7 @@ impl Servers {
 
     /// The server at `address`, which is registered on first use.
     pub fn get_or_insert(&self, address: &Address) -> Arc<Server> {
-        let mut all = self.0.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.all.lock();
         let server = || Arc::new(Server::new(address.to_string(), self.0.clone()));
         all.entry(address.clone()).or_insert_with(server).clone()
     }
@@ -82,7 +83,7 @@ impl Servers {
 
     /// The status of the servers in use, sorted by address. Former masters are omitted.
     pub fn statuses(&self) -> Vec<ServerStatus> {
-        let all = self.0.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.all.lock();
         let is_current = |address: &Address, server: &Server| {
             !matches!(address, Address::Unresolved(_)) && !server.is_former.load(Ordering::Relaxed)
         };
@@ -159,7 +160,7 @@ impl Server {
     /// Records a failed connect, or a link that closed with pending replies.
     pub fn record_failure(&self, why: &str) {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = why.into();
+        *self.last_failure.lock() = why.into();
         let mut breaker = self.breaker();
         let changed = breaker.record_failure(Instant::now());
         self.publish_change(breaker, changed);
@@ -191,18 +192,18 @@ impl Server {
 
     /// Why the server rejects Lockgate's own new connections, if it does.
     pub(super) fn rejection(&self) -> Option<String> {
-        self.rejection.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.rejection.lock().clone()
     }
 
     /// Sets or clears the rejection reason. Returns whether the server has just started to reject connections.
     pub(super) fn set_rejection(&self, why: Option<String>) -> bool {
-        let mut rejection = self.rejection.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rejection = self.rejection.lock();
         std::mem::replace(&mut *rejection, why).is_none() && rejection.is_some()
     }
 
     /// The reason for the most recent failure.
     pub fn last_failure(&self) -> Arc<str> {
-        self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_failure.lock().clone()
     }
 
     /// Returns the number of outages to report if this one should be logged. Rate-limited, so that a flapping server does not flood the
@@ -232,7 +233,7 @@ impl Server {
 
     /// Records that this run is at the address now.
     pub fn observe_run(&self, run_id: &[u8]) {
-        let mut observed = self.observed_run.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut observed = self.observed_run.lock();
         if observed.as_ref().is_none_or(|(known, _)| **known != *run_id) {
             *observed = Some((run_id.into(), Instant::now()));
         }
@@ -240,13 +241,13 @@ impl Server {
 
     /// How long this run is known to have been at the address.
     pub fn observed_for(&self, run_id: &[u8]) -> Duration {
-        let observed = self.observed_run.lock().unwrap_or_else(PoisonError::into_inner);
+        let observed = self.observed_run.lock();
         observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
     /// Records the `run_id` of a new connection. Returns whether it differs from the previous one.
     pub fn detect_restart(&self, run_id: &[u8]) -> bool {
-        let mut last_run_id = self.last_run_id.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_run_id = self.last_run_id.lock();
         if last_run_id.as_deref() == Some(run_id) {
             return false;
         }
@@ -275,12 +276,12 @@ impl Server {
 
     /// Adds one round-trip sample.
     pub fn record_rtt(&self, rtt: Duration) {
-        self.rtt.lock().unwrap_or_else(PoisonError::into_inner).record(rtt);
+        self.rtt.lock().record(rtt);
     }
 
     /// See [`RttEstimator::timeout`]. A zero timeout stays zero.
     pub fn adaptive_timeout(&self, base_timeout: Duration) -> Duration {
-        self.rtt.lock().unwrap_or_else(PoisonError::into_inner).timeout(base_timeout)
+        self.rtt.lock().timeout(base_timeout)
     }
 
     fn status(&self) -> ServerStatus {
@@ -294,7 +295,7 @@ impl Server {
     }
 
     fn breaker(&self) -> MutexGuard<'_, Breaker> {
-        self.breaker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.breaker.lock()
     }
 
     fn publish_change(&self, breaker: MutexGuard<'_, Breaker>, changed: Option<BreakerState>) {

@@ -2,10 +2,10 @@
 
 use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lockgate_core::domain::{FastMap, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::{HeldBy, Hold};
+use parking_lot::{Mutex, MutexGuard};
 
 /// An index of this size accepts no more evictable entries.
 const ENTRIES_MAX: usize = 200_000;
@@ -121,7 +121,7 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
     }
 
     fn lock(&self) -> MutexGuard<'_, HolderGroups<N>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.groups.lock()
     }
 }
 

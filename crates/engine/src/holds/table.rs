@@ -1,11 +1,11 @@
 //! One 40-byte record for each granted key: which hold it is, when it began, when it expires and which connection took it.
 
 use std::num::NonZeroU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::{HeldBy, fingerprint};
 use lockgate_core::testing::injected_bug;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Enough shards that workers rarely contend.
 const SHARDS: usize = 32;
@@ -210,7 +210,7 @@ impl HoldTable {
 }
 
 fn lock_shard(shard: &Mutex<HoldShard>) -> MutexGuard<'_, HoldShard> {
-    shard.lock().unwrap_or_else(PoisonError::into_inner)
+    shard.lock()
 }
 
 #[cfg(test)]

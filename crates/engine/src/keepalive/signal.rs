@@ -1,7 +1,6 @@
 //! Wakes a connection's renewal timer from any thread.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use lockgate_core::domain::LockKey;
@@ -21,12 +20,12 @@ impl RenewalSignal {
 
     /// Wakes the timer and makes it check `key`.
     pub fn request_recheck(&self, key: &LockKey) {
-        self.keys_to_recheck.lock().unwrap_or_else(PoisonError::into_inner).push(key.clone());
+        self.keys_to_recheck.lock().push(key.clone());
         self.wake();
     }
 
     pub fn take_rechecks(&self) -> Vec<LockKey> {
-        std::mem::take(&mut *self.keys_to_recheck.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.keys_to_recheck.lock())
     }
 
     /// Resolves at the next wake-up, or immediately if one is pending.

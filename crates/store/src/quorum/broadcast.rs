@@ -1,6 +1,6 @@
 //! Broadcasts a client's own write to lock keys to every master, and returns the majority's reply.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use futures_util::stream::StreamExt;
 use sha1_smol::Sha1;
@@ -153,7 +153,7 @@ impl Quorum {
             () if is_arg(0, b"script") && is_arg(1, b"load") => argv.get(2),
             () => None,
         };
-        let mut scripts = self.scripts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut scripts = self.scripts.lock();
         if let Some(text) = text.filter(|text| text.len() <= MAX_CACHED_SCRIPT_BYTES) {
             let digest = Sha1::from(text).digest().to_string().into_bytes();
             if scripts.len() >= MAX_CACHED_SCRIPTS && !scripts.contains_key(&digest) {

@@ -5,12 +5,13 @@ use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
@@ -164,8 +165,8 @@ impl Quorum {
         }
     }
 
-    fn lock_key_states(&self) -> std::sync::MutexGuard<'_, FastMap<LockKey, Arc<tokio::sync::Mutex<KeyStepState>>>> {
-        self.key_states.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_key_states(&self) -> MutexGuard<'_, FastMap<LockKey, Arc<tokio::sync::Mutex<KeyStepState>>>> {
+        self.key_states.lock()
     }
 
     fn remove_if_idle(&self, key: &LockKey) {
@@ -380,7 +381,7 @@ impl Quorum {
         lease_ms: Option<u64>,
     ) {
         let until = lease_ms.map(|ms| Instant::now() + Duration::from_millis(ms));
-        let mut undelivered = self.undelivered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut undelivered = self.undelivered.lock();
         undelivered.retain(|_, values| {
             values.retain(|(_, until)| until.is_none_or(|until| until > Instant::now()));
             !values.is_empty()
@@ -396,14 +397,14 @@ impl Quorum {
 
     /// Whether `value` comes from a failed step of this node and is not yet known to be deleted.
     pub fn is_undelivered(&self, key: &LockKey, value: &[u8]) -> bool {
-        let undelivered = self.undelivered.lock().unwrap_or_else(PoisonError::into_inner);
+        let undelivered = self.undelivered.lock();
         undelivered.get(key).is_some_and(|values| values.iter().any(|(undelivered, _)| **undelivered == *value))
     }
 
     /// Deletes this node's undelivered values for `key`. The next step would otherwise mistake one for a hold, although its fence may be
     /// lower than fences already returned to clients.
     pub async fn undo_undelivered<C: Caller>(&self, masters: &[C], key: &LockKey) {
-        let undelivered = self.undelivered.lock().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
+        let undelivered = self.undelivered.lock().get(key).cloned();
         for (value, _) in undelivered.unwrap_or_default() {
             let (votes, _) = self
                 .run_ballot((masters, ALL_MASTERS), key, Step::without_write(StepTarget::Value(&value), true))
@@ -417,7 +418,7 @@ impl Quorum {
             {
                 continue;
             }
-            let mut undelivered = self.undelivered.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut undelivered = self.undelivered.lock();
             if let Some(values) = undelivered.get_mut(key) {
                 values.retain(|(other, _)| *other != value);
                 if values.is_empty() {

@@ -1,8 +1,9 @@
 //! Binds requests to one run of a master (the time between two restarts), and tracks which runs have taken part in the quorum.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use sha1_smol::Sha1;
 
 use super::round::MAX_MASTERS;
@@ -65,7 +66,7 @@ pub struct RunsInUse(Mutex<FastMap<Db, RunIds>>);
 
 impl RunsInUse {
     fn lock(&self) -> MutexGuard<'_, FastMap<Db, RunIds>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the runs that this node has seen in use in `db`.

@@ -1,7 +1,7 @@
 //! The hash chain of the audit log: each line contains the SHA-256 hash of the previous line.
 
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 
 /// The `prev` hash of the first line.
 pub(super) const GENESIS_HASH: &str = "0000000000000000000000000000000000000000000000000000000000000000";
@@ -47,7 +47,7 @@ pub(super) fn is_record_prefix(text: &[u8]) -> bool {
 }
 
 fn hash(line: &[u8]) -> String {
-    Sha256::digest(line).iter().map(|byte| format!("{byte:02x}")).collect()
+    digest(&SHA256, line).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The record that reports `count` dropped records.

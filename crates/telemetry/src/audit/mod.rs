@@ -10,8 +10,8 @@ pub use verify::{ChainStatus, verify};
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use self::file::{AuditFile, WriteError};
 use crate::rate_limit::LogRateLimiter;
 use lockgate_config as config;
 use lockgate_config::AuditFailurePolicy;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// Maximum number of queued records. Further records are dropped, and their count is written to the log.
 const MAX_QUEUED_RECORDS: usize = 100_000;
@@ -113,7 +114,7 @@ impl Drop for AuditWriter {
 
 impl AuditLog {
     fn queue(&self) -> MutexGuard<'_, AuditQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     /// Queues a JSON object for writing. Never waits for the disk.
@@ -148,7 +149,7 @@ impl AuditLog {
         loop {
             let mut queue = self.queue();
             while queue.lines.is_empty() && queue.dropped == 0 && !queue.is_closing {
-                queue = self.wakeup.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                self.wakeup.wait(&mut queue);
             }
             let is_closing = queue.is_closing;
             let (lines, dropped) = (std::mem::take(&mut queue.lines), std::mem::take(&mut queue.dropped));

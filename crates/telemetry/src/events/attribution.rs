@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::{EventClient, LockEvent, LockEventKind};
 
@@ -46,7 +47,7 @@ impl Attribution {
             _ => return None,
         };
         let (id, client) = (self.hasher.hash_one((event.key, event.owner)), client());
-        let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = table.lock();
         match (is_start, &client) {
             (true, Some(client)) => table.insert(id, client.clone()),
             (true, None) => {}

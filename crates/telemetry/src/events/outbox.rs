@@ -1,8 +1,8 @@
 //! Events of this node that wait for delivery to `events.webhook`.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// A bounded queue that drops its oldest events and counts them.
@@ -49,6 +49,6 @@ impl WebhookOutbox {
     }
 
     fn pending(&self) -> MutexGuard<'_, WebhookBatch> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 }

@@ -1,7 +1,6 @@
 //! Control requests (`CLIENT KILL`, `CLIENT UNBLOCK`) that other connections send to a cluster connection by its ID.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 /// A request to kill or unblock a cluster connection.
@@ -27,14 +26,14 @@ pub(super) struct ControlInbox {
 
 impl ControlInbox {
     pub(super) fn send(&self, request: ControlRequest) {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+        self.requests.lock().push(request);
         self.notify.notify_one();
     }
 
     /// Waits for the next request.
     pub(super) async fn recv(&self) -> ControlRequest {
         loop {
-            let request = self.requests.lock().unwrap_or_else(PoisonError::into_inner).pop();
+            let request = self.requests.lock().pop();
             match request {
                 Some(request) => return request,
                 None => self.notify.notified().await,

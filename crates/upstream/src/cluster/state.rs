@@ -1,10 +1,11 @@
 //! The cluster state that all workers share.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::announced::AnnouncedNode;
@@ -73,19 +74,19 @@ impl ClusterState {
     /// Queries the nodes now. Returns the map, and whether a slot may be migrating.
     pub(super) async fn refresh_now(&self) -> (Arc<SlotMap>, bool) {
         let (done, is_done) = oneshot::channel();
-        self.refreshes.lock().unwrap_or_else(PoisonError::into_inner).push(done);
+        self.refreshes.lock().push(done);
         self.refresh_requested.notify_one();
         let is_stable = matches!(tokio::time::timeout(REFRESH_TIMEOUT, is_done).await, Ok(Ok(false)));
         (self.map.borrow().clone(), !is_stable)
     }
 
     pub(super) fn take_refreshes(&self) -> Vec<oneshot::Sender<bool>> {
-        std::mem::take(&mut self.refreshes.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.refreshes.lock())
     }
 
     /// Publishes a new slot map.
     pub(super) fn update_map(&self, map: SlotMap) {
-        let mut histories = self.histories.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut histories = self.histories.lock();
         let before = histories.by_master.len();
         histories.by_master.retain(|address, _| map.masters.iter().any(|master| master.address == *address));
         if histories.by_master.len() < before {
@@ -112,7 +113,7 @@ impl ClusterState {
             Some(line.trim_ascii().to_vec())
         };
         let (Some(id), before) = (field(ID), field(b"master_replid2:")) else { return info.to_vec() };
-        let mut histories = self.histories.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut histories = self.histories.lock();
         let ReplicationHistories { by_master, possible_losses } = &mut *histories;
         match by_master.get(master) {
             Some(known) if *known == id => {}
@@ -137,12 +138,12 @@ impl ClusterState {
     /// Sets the Lockgate nodes that clients are shown, including this one.
     pub fn set_announced_nodes(&self, mut nodes: Vec<AnnouncedNode>) {
         nodes.sort();
-        *self.announced.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
+        *self.announced.lock() = nodes;
     }
 
     /// The Lockgate nodes that clients are shown.
     pub(super) fn announced(&self) -> Vec<AnnouncedNode> {
-        self.announced.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.announced.lock().clone()
     }
 
     /// Allocates an ID for a cluster connection.
@@ -152,7 +153,7 @@ impl ClusterState {
 
     /// The control inbox of the cluster connection with this ID.
     pub(super) fn control_inbox(&self, number: u64) -> Option<Arc<super::control::ControlInbox>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
+        self.connections.lock().get(&number).cloned()
     }
 }
 

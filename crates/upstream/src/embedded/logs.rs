@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, PipeReader, Read};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// Longer lines are split.
 const LINE_MAX_BYTES: u64 = 4096;
@@ -15,7 +17,7 @@ pub(super) struct RecentLines(Arc<Mutex<VecDeque<String>>>);
 
 impl RecentLines {
     fn push(&self, line: &str) {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.0.lock();
         if lines.len() == RECENT_LINES_MAX {
             lines.pop_front();
         }
@@ -24,7 +26,7 @@ impl RecentLines {
 
     /// The lines joined into one.
     pub fn joined(&self) -> String {
-        let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.0.lock();
         lines.iter().map(String::as_str).collect::<Vec<_>>().join(" / ")
     }
 }

@@ -3,13 +3,14 @@
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, ExitStatus};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::logs::{self, RecentLines};
 use super::orphan;
@@ -103,7 +104,7 @@ impl Supervisor {
                 signal(state.running, Signal::SIGKILL);
                 break;
             }
-            state = self.shared.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.shared.changed.wait_for(&mut state, left);
         }
         drop(state);
         let _ = thread.join();
@@ -118,7 +119,7 @@ impl Drop for Supervisor {
 
 impl Supervised {
     fn lock(&self) -> MutexGuard<'_, SupervisorState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn supervise(&self) {
@@ -234,13 +235,13 @@ impl Supervised {
 
     /// Sleeps for `pause`, or until a stop is requested.
     fn sleep_unless_stopping(&self, pause: Duration) {
-        let state = self.lock();
+        let mut state = self.lock();
         if state.stopping {
             drop(state);
             // A stop is already requested; sleep only to keep the caller's loop from spinning.
             std::thread::sleep(pause.min(POLL_INTERVAL));
         } else {
-            drop(self.changed.wait_timeout(state, pause).unwrap_or_else(PoisonError::into_inner));
+            self.changed.wait_for(&mut state, pause);
         }
     }
 }

@@ -3,9 +3,9 @@
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lockgate_core::domain::LockKey;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Each set keeps between this many and twice as many entries.
 const GENERATION_SIZE: usize = 100_000;
@@ -42,7 +42,7 @@ impl KeyHistory {
 }
 
 fn lock(hashes: &Mutex<RecentHashes>) -> MutexGuard<'_, RecentHashes> {
-    hashes.lock().unwrap_or_else(PoisonError::into_inner)
+    hashes.lock()
 }
 
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ mod transaction;
 
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
@@ -91,14 +91,14 @@ struct RegisteredConnection {
 
 impl RegisteredConnection {
     fn new(state: Arc<ClusterState>, number: u64, control_inbox: Arc<ControlInbox>) -> RegisteredConnection {
-        state.connections.lock().unwrap_or_else(PoisonError::into_inner).insert(number, control_inbox);
+        state.connections.lock().insert(number, control_inbox);
         RegisteredConnection { state, id: number }
     }
 }
 
 impl Drop for RegisteredConnection {
     fn drop(&mut self) {
-        self.state.connections.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
+        self.state.connections.lock().remove(&self.id);
     }
 }
 
