@@ -1,4 +1,4 @@
-//! The admin server of a Lockgate, asked over plain sockets.
+//! //! A minimal HTTP client for Lockgate's admin server.
 
 use super::{Lockgate, eventually};
 use serde_json::Value;
