@@ -1,4 +1,5 @@
-//! What a check costs: no allocation, and in a release build less than 100 ns for a usual command by a usual user. `bench/access` prints it.
+//! Checks that an ACL check does not allocate, and in a release build takes under 100 ns for typical commands. `bench/access` prints the
+//! timings.
 
 #![allow(missing_docs, unsafe_code)]
 
@@ -12,10 +13,10 @@ use lockgate_acl::{Catalog, CommandLookup, Dialect, Request, User, Users, author
 
 thread_local!(static ALLOCATED: Cell<u64> = const { Cell::new(0) });
 
-/// The system's allocator, counting on each thread.
+/// The system allocator with a per-thread allocation counter.
 struct Counting;
 
-// SAFETY: everything is the system allocator's own; a counter beside it changes nothing.
+// SAFETY: all calls are delegated to the system allocator, and the counter does not allocate.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let _ = ALLOCATED.try_with(|count| count.set(count.get() + 1));
@@ -30,7 +31,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static COUNTING: Counting = Counting;
 
-/// What applications send most, by one role each.
+/// Commands that applications commonly send.
 const USUAL: &[&str] = &[
     "GET app:user:1234",
     "SET app:user:1234 value EX 60",

@@ -1,19 +1,19 @@
-//! What must hold for any bytes, target by target. `cargo fuzz` looks for bytes for which it does not, with `fuzz_targets/`; `tests/parsers/fuzz.rs` tries
-//! variations of the corpus with the stable compiler.
+//! The properties that the fuzz targets check for arbitrary input. `cargo fuzz` runs them through `fuzz_targets/`, and
+//! `tests/parsers/fuzz.rs` runs them on mutations of the corpus with the stable compiler.
 
 mod live;
 mod text;
 mod wire;
 
-/// One thing that reads what others may have written.
+/// A fuzz target: one parser of untrusted input.
 pub struct Target {
-    /// As its folder in `corpus/` and its file in `fuzz_targets/` are called.
+    /// The name of the target's directory in `corpus/` and of its file in `fuzz_targets/`.
     pub name: &'static str,
-    /// Panics where it reads them wrongly.
+    /// Panics if the input is handled incorrectly.
     pub check: fn(&[u8]),
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: [Target; 8] = [
     Target { name: "requests", check: wire::requests },
     Target { name: "replies", check: wire::replies },
@@ -25,7 +25,7 @@ pub const TARGETS: [Target; 8] = [
     Target { name: "sessions", check: live::sessions },
 ];
 
-/// Checks `data` as the target of that name does.
+/// Runs the target called `name` on `data`.
 pub fn check(name: &str, data: &[u8]) {
     for target in TARGETS.iter().filter(|target| target.name == name) {
         (target.check)(data);

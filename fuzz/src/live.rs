@@ -1,4 +1,4 @@
-//! A whole Lockgate with a server of its own, which is told anything.
+//! Fuzz targets that send arbitrary bytes to a running Lockgate with an embedded server.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,9 +12,9 @@ use lockgate_proxy::{Inheritance, RunningProxy};
 use lockgate_upstream::embedded::{self, Embedded, EmbeddedOptions};
 use lockgate_upstream::topology::MasterSource;
 
-/// An answer takes less, and many requests have none.
+/// The read timeout for fuzzed requests. It is short because many of them get no reply.
 const PATIENCE: Duration = Duration::from_millis(20);
-/// Who has lived through the last bytes answers within this.
+/// The timeout of the liveness check that follows each input.
 const LIVES_WITHIN: Duration = Duration::from_secs(30);
 
 struct Live {
@@ -42,8 +42,8 @@ static LIVE: LazyLock<Live> = LazyLock::new(|| {
     Live { clients, admin, _running: running, _server: server, _folder: folder }
 });
 
-/// Whether Lockgate lives: what `question` is answered with. Where the connection ends at once, an earlier one may have said so, who may kill
-/// clients as anybody may; the next one is answered.
+/// Sends a liveness probe and returns the reply. Retries if the connection is closed first, because fuzzed input may have run `CLIENT
+/// KILL`.
 fn lives(address: SocketAddr, question: &[u8]) -> Vec<u8> {
     let until = Instant::now() + LIVES_WITHIN;
     loop {
@@ -54,11 +54,11 @@ fn lives(address: SocketAddr, question: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Sends `data`, and returns the beginning of what comes back.
+/// Sends `data` on a new connection, and returns the start of the reply.
 fn tell(address: SocketAddr, data: &[u8], patience: Duration) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("it listens");
     stream.set_read_timeout(Some(patience)).expect("a patience");
-    // It may have hung up before the end, which is its right.
+    // The server may close the connection before it has read everything.
     let _ = stream.write_all(data);
     let mut answer = vec![0; 4096];
     let came = stream.read(&mut answer).unwrap_or(0);
@@ -66,7 +66,7 @@ fn tell(address: SocketAddr, data: &[u8], patience: Duration) -> Vec<u8> {
     answer
 }
 
-/// The admin server, which answers in HTTP or hangs up, and lives.
+/// Checks that the admin server answers in HTTP or closes the connection, and stays healthy.
 pub fn http(data: &[u8]) {
     let address = LIVE.admin.address();
     let answer = tell(address, data, PATIENCE);
@@ -75,7 +75,7 @@ pub fn http(data: &[u8]) {
     assert!(alive.starts_with(b"HTTP/1.1 200"), "{}", alive.escape_ascii());
 }
 
-/// What clients say. Lockgate answers another one all the same.
+/// Checks that Lockgate still serves other clients after one has sent `data`.
 pub fn sessions(data: &[u8]) {
     tell(LIVE.clients, data, PATIENCE);
     let alive = lives(LIVE.clients, b"LOCK.HELP\r\n");

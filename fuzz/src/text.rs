@@ -1,4 +1,4 @@
-//! What people and programs write: arguments, rules, settings.
+//! Fuzz targets for text input: command arguments, ACL rules and configuration files.
 
 use std::io::Write;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -8,7 +8,7 @@ use lockgate_config::{CliFlags, ConfigSources, dump, load};
 use lockgate_resp::commands::lock_args::{LockArgLimits, LockRequest};
 use lockgate_resp::commands::set_nx::SetNxArgs;
 
-/// The arguments of `LOCK.*` commands and of `SET`, a line each.
+/// Parses `data`, one argument per line, as a `LOCK.*` command and as `SET`.
 pub fn lock_arguments(data: &[u8]) {
     let words: Vec<&[u8]> = data.split(|byte| *byte == b'\n').collect();
     let _ = SetNxArgs::parse_set(words.iter().skip(1).copied());
@@ -26,7 +26,8 @@ pub fn lock_arguments(data: &[u8]) {
 
 static CATALOG: LazyLock<Arc<Catalog>> = LazyLock::new(|| Arc::new(Catalog::builtin()));
 
-/// An ACL file; behind an empty line a command, a word a line, that its users want to run.
+/// Checks that saving and reloading an ACL file keeps its permissions. `data` is the file, an empty line, and a command to authorize, with
+/// one argument per line.
 pub fn acl_rules(data: &[u8]) {
     let (file, command) = match data.windows(2).position(|two| two == b"\n\n") {
         Some(at) => (&data[..at], &data[at + 2..]),
@@ -51,11 +52,11 @@ pub fn acl_rules(data: &[u8]) {
     }
 }
 
-/// The configuration is read from files, so there is one.
+/// A temporary file for the input, because the configuration can only be loaded from a file.
 static FILE: LazyLock<Mutex<tempfile::NamedTempFile>> =
     LazyLock::new(|| Mutex::new(tempfile::NamedTempFile::new().expect("a temporary file")));
 
-/// A configuration file.
+/// Loads `data` as a configuration file.
 pub fn configuration(data: &[u8]) {
     let mut file = FILE.lock().unwrap_or_else(PoisonError::into_inner);
     file.as_file().set_len(0).expect("an empty file");

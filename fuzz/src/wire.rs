@@ -1,4 +1,4 @@
-//! The protocols: a stream means the same however it is cut.
+//! Fuzz targets for the wire protocols: a stream must parse the same way however it is split into reads.
 
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
@@ -7,13 +7,13 @@ use lockgate_resp::protocol::proxy_header::{self, Header};
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
-/// The first byte says how long the pieces are in which the others come.
+/// Splits the input into a chunk size, taken from the first byte, and the stream.
 fn cut(data: &[u8]) -> Option<(usize, &[u8])> {
     let (first, rest) = data.split_first()?;
     Some((usize::from(*first) + 1, rest))
 }
 
-/// All frames of a stream, each with the place at which it begins, and whether the stream ends in an error.
+/// Returns all request frames of a stream with their offsets, and whether scanning ended with an error.
 fn frames(stream: &[u8], piece: usize, unauthenticated: bool) -> (Vec<(usize, RequestFrame)>, bool) {
     let limits = RequestLimits { args_max: 1 << 20, bulk_max: 512 << 20, unauthenticated };
     let (mut scanner, mut found, mut from, mut came) = (RequestScanner::new(), Vec::new(), 0, 0);
@@ -34,7 +34,7 @@ fn frames(stream: &[u8], piece: usize, unauthenticated: bool) -> (Vec<(usize, Re
     (found, false)
 }
 
-/// What clients send.
+/// Checks the request scanner.
 pub fn requests(data: &[u8]) {
     let Some((piece, stream)) = cut(data) else { return };
     for unauthenticated in [false, true] {
@@ -55,7 +55,7 @@ pub fn requests(data: &[u8]) {
     }
 }
 
-/// The ends of all replies, and whether the stream ends in an error.
+/// Returns the end offsets of all replies, and whether scanning ended with an error.
 fn reply_ends(stream: &[u8], piece: usize) -> (Vec<usize>, bool) {
     let (mut scanner, mut ends, mut at) = (ReplyScanner::new(), Vec::new(), 0);
     while at < stream.len() {
@@ -73,7 +73,7 @@ fn reply_ends(stream: &[u8], piece: usize) -> (Vec<usize>, bool) {
     (ends, false)
 }
 
-/// What upstreams answer.
+/// Checks the reply scanner and the decoders.
 pub fn replies(data: &[u8]) {
     let Some((piece, stream)) = cut(data) else { return };
     let whole = reply_ends(stream, stream.len().max(1));
@@ -86,7 +86,7 @@ pub fn replies(data: &[u8]) {
     }
 }
 
-/// What load balancers put in front of a connection.
+/// Checks the parser of PROXY protocol headers.
 pub fn proxy_header(data: &[u8]) {
     let mut came = 0;
     loop {

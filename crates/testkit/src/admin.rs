@@ -6,7 +6,7 @@ use std::io::{BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// An answer: its status, its headers in lower case, and its body.
+/// An HTTP response. `head` holds the status line and the headers, in lower case.
 pub struct Answer {
     pub status: u16,
     pub head: String,
@@ -20,7 +20,7 @@ impl Answer {
     }
 }
 
-/// The admin server of a Lockgate.
+/// A client of the admin server at this address.
 pub struct Admin(pub SocketAddr);
 
 impl Admin {

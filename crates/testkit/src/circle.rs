@@ -1,4 +1,4 @@
-//! Several Lockgate processes in front of one server, and words for what waits where.
+//! A fixture with several Lockgate processes in front of one Redis server.
 
 use super::lockgate::Lockgate;
 use super::reply::Reply;
@@ -9,18 +9,18 @@ use super::wire::Wire;
 use nix::sys::signal::Signal;
 
 pub struct Circle {
-    // In this order they are dropped: the nodes first, so that they do not end in a storm of lost links.
+    // Fields drop in order: the nodes stop before the server, so that they do not log lost links.
     pub nodes: Vec<Lockgate>,
     pub server: RedisServer,
 }
 
 impl Circle {
-    /// So many nodes, named `n0`, `n1` …; returns when all know one another.
+    /// Starts `count` nodes named `n0`, `n1` …, and waits until they have discovered one another.
     pub fn of(count: usize) -> Self {
         Self::with(ServerKind::Redis70, count, "")
     }
 
-    /// On that kind of server, each with these lines at the beginning of its configuration.
+    /// Starts `count` nodes in front of a server of this kind. `config` is prepended to each node's configuration.
     pub fn with(kind: ServerKind, count: usize, config: &str) -> Self {
         let server = RedisServer::start_with(kind, &[]);
         let url = server.url();
@@ -30,7 +30,7 @@ impl Circle {
         circle
     }
 
-    /// As [`Circle::with`], the last node reaching the server by that URL.
+    /// Starts `count` nodes. The last one connects to the server through `url`, usually a relay.
     pub fn last_by(server: RedisServer, count: usize, url: &str) -> Self {
         let mut nodes: Vec<Lockgate> = (1..count).map(|number| node(&server.url(), number - 1, "")).collect();
         nodes.push(node(url, count - 1, ""));
@@ -39,7 +39,7 @@ impl Circle {
         circle
     }
 
-    /// Each node has heard all others.
+    /// Waits until each node has discovered all others.
     #[track_caller]
     pub fn await_all(&self) {
         let others = self.nodes.len() - 1;
@@ -50,13 +50,13 @@ impl Circle {
         }
     }
 
-    /// Starts a node again where the killed one of that number was, under its name.
+    /// Kills node `number` and starts a new process with the same node ID.
     pub fn restart(&mut self, number: usize) {
         let url = self.server.url();
         self.restart_at(number, &url);
     }
 
-    /// The same, reaching the server by that URL; returns when it knows the others.
+    /// Restarts node `number` with the upstream `url`, and waits for node discovery.
     pub fn restart_at(&mut self, number: usize, url: &str) {
         self.nodes[number].kill();
         self.nodes[number] = node(url, number, "");
@@ -68,7 +68,7 @@ impl Circle {
         self.nodes[node].wire()
     }
 
-    /// Asks on that node, and comes back when the call stands in line there.
+    /// Sends a waiting `LOCK.ACQUIRE` to `node`, and returns the connection once the call is queued.
     #[track_caller]
     pub fn waits(&self, node: usize, key: &str, owner: &str, options: &str) -> Wire {
         let mut client = self.client(node);
@@ -77,7 +77,7 @@ impl Circle {
         client
     }
 
-    /// The same with a `SET NX`.
+    /// Sends a `SET NX` to `node`, and returns the connection once the call is queued.
     #[track_caller]
     pub fn waits_plain(&self, node: usize, key: &str, value: &str) -> Wire {
         let mut client = self.client(node);
@@ -94,7 +94,7 @@ impl Circle {
         });
     }
 
-    /// Waits until that many wait for `key`, as that node knows.
+    /// Waits until `node` reports `count` waiters for `key`.
     #[track_caller]
     pub fn await_waiters(&self, node: usize, key: &str, count: i64) {
         let mut look = self.client(node);
@@ -106,7 +106,7 @@ impl Circle {
         assert!(found.is_some(), "{last:?} wait for '{key}' instead of {count}");
     }
 
-    /// Who holds `key` as its value says, a claim included; `None` when nobody does.
+    /// Returns the owner stored in the value of `key`, which may be a claim, or `None` if the key is free.
     pub fn holder(&self, key: &str) -> Option<String> {
         match self.server.wire().run(&format!("GET {key}")) {
             Reply::Nil => None,
@@ -114,7 +114,7 @@ impl Circle {
         }
     }
 
-    /// The names of all keys that Lockgate keeps beside locks.
+    /// Returns the sorted names of all `lockgate:*` keys.
     pub fn companions(&self) -> Vec<String> {
         let keys = self.server.wire().run("KEYS lockgate:*");
         let mut names: Vec<String> = keys.items().iter().map(Reply::text).collect();
@@ -122,7 +122,7 @@ impl Circle {
         names
     }
 
-    /// Nothing is left beside locks but the counter and, where several nodes live, who leads them.
+    /// Waits until the only `lockgate:*` keys are the fence counter and the leader key.
     #[track_caller]
     pub fn assert_nothing_stays(&self) {
         let mut last = Vec::new();
@@ -133,7 +133,7 @@ impl Circle {
         assert!(found.is_some(), "left behind: {last:?}");
     }
 
-    /// Stops a node's process where it stands; no thread of it moves when this returns.
+    /// Suspends a node with `SIGSTOP`, and waits until all its threads have stopped.
     pub fn stop(&self, number: usize) {
         let pid = self.nodes[number].pid();
         tools::signal(pid, Signal::SIGSTOP);

@@ -1,14 +1,14 @@
-//! Real clusters: masters with their replicas, on free ports, made by the test.
+//! Real Redis Cluster deployments on free ports, with helpers to move slots.
 
 use super::server::{RedisServer, ServerKind, free_port};
 use super::wait::{eventually, within};
 use super::wire::Wire;
 use super::{Lockgate, Reply};
 
-/// All slots of a cluster.
+/// The number of hash slots in a cluster.
 const SLOTS: usize = 16_384;
 
-/// Masters first, then a replica of each, if there are any.
+/// A running cluster. `servers` lists the masters first, then their replicas in the same order.
 pub struct Cluster {
     pub servers: Vec<RedisServer>,
     pub masters: usize,
@@ -17,18 +17,18 @@ pub struct Cluster {
 fn start_node(kind: ServerKind, extra: &[&str]) -> RedisServer {
     let bus = free_port().to_string();
     let own = ["--cluster-enabled", "yes", "--cluster-node-timeout", "1000", "--cluster-port", &bus];
-    // The bus of Redis 6.2 is always 10000 above its port.
+    // Redis 6.2 has no `cluster-port`: its bus port is always the client port plus 10000.
     let own = if kind == ServerKind::Redis62 { &own[..4] } else { &own };
     RedisServer::start_with(kind, &[own, extra].concat())
 }
 
 impl Cluster {
-    /// Three masters, and as many replicas.
+    /// Starts three masters with one replica each.
     pub fn start(kind: ServerKind) -> Self {
         Self::with(kind, 3, true, &[])
     }
 
-    /// So many masters, with further arguments for each server.
+    /// Starts `masters` masters. `extra` is added to each server's command line.
     pub fn with(kind: ServerKind, masters: usize, has_replicas: bool, extra: &[&str]) -> Self {
         let count = if has_replicas { masters * 2 } else { masters };
         let servers = (0..count).map(|_| start_node(kind, extra)).collect();
@@ -73,7 +73,7 @@ impl Cluster {
         });
     }
 
-    /// All earlier servers meet this one.
+    /// Sends `CLUSTER MEET` for server `at` to all earlier servers.
     fn introduce(&self, at: usize) {
         let new = &self.servers[at];
         let bus = if new.kind() == ServerKind::Redis62 { "" } else { new.argument("--cluster-port") };
@@ -85,7 +85,7 @@ impl Cluster {
         }
     }
 
-    /// Adds a master without slots, and returns its place.
+    /// Adds a master without slots, and returns its index.
     pub fn add_master(&mut self) -> usize {
         let at = self.servers.len();
         self.servers.push(start_node(self.servers[0].kind(), &[]));
@@ -97,7 +97,7 @@ impl Cluster {
         })
     }
 
-    /// The sum over all servers of the number behind `field` in `INFO`.
+    /// Sums the number that follows `field` in `INFO` over all servers.
     pub fn count(&self, field: &str) -> u64 {
         let count = |server: &RedisServer| {
             let info = server.side_wire().run("INFO everything").text();
@@ -110,7 +110,7 @@ impl Cluster {
         String::from_utf8_lossy(&server.side_wire().call(&["CLUSTER", "INFO"])).contains(line)
     }
 
-    /// What the cluster calls that server.
+    /// Returns the cluster node ID of server `at`.
     pub fn id(&self, at: usize) -> String {
         self.servers[at].side_wire().run("CLUSTER MYID").text()
     }
@@ -135,7 +135,7 @@ impl Cluster {
         Reply::parse(&reply).int() as u16
     }
 
-    /// The server that serves the slot of `key` now.
+    /// Returns the index of the server that currently serves the slot of `key`.
     #[track_caller]
     pub fn master_of(&self, key: &str) -> usize {
         let found = within(super::PATIENCE, || {
@@ -148,7 +148,7 @@ impl Cluster {
         found.expect("somebody serves the key")
     }
 
-    /// No node has a doubt about another, and every master has a replica that follows it.
+    /// Returns true if no node is flagged as failing and every master has a connected replica.
     pub fn is_settled(&self) -> bool {
         self.servers.iter().all(|server| {
             let nodes = server.side_wire().run("CLUSTER NODES");
@@ -160,7 +160,7 @@ impl Cluster {
         })
     }
 
-    /// All masters know each other's newest claim, and no two claims are of the same epoch: the next one is newer than all.
+    /// Returns true if all masters see the same, distinct configuration epochs, so that the next slot claim is newer than all others.
     fn agree_on_epochs(&self) -> bool {
         let views = self.servers[..self.masters].iter().map(|server| {
             let nodes = server.side_wire().run("CLUSTER NODES").text();
@@ -172,14 +172,14 @@ impl Cluster {
         views.iter().all(|view| view.len() == self.masters && *view == views[0])
     }
 
-    /// A key of that name's form whose slot the server serves as a master.
+    /// Returns a key `name:N` in the slot range that master `at` was given at startup.
     pub fn key_on(&self, at: usize, name: &str) -> String {
         let (first, last) = (SLOTS * at / self.masters, SLOTS * (at + 1) / self.masters);
         let keys = (0..).map(|number| format!("{name}:{number}"));
         keys.into_iter().find(|key| (first..last).contains(&usize::from(self.slot(key)))).unwrap()
     }
 
-    /// Begins to move the slot of `key`: the source sends newcomers away from here on.
+    /// Starts migrating the slot of `key`. The source then answers `ASK` for keys that it does not have.
     pub fn begins_to_move(&self, key: &str, to: usize) -> Move<'_> {
         let (slot, from) = (self.slot(key), self.master_of(key));
         let (from_id, to_id) = (self.id(from), self.id(to));
@@ -190,7 +190,7 @@ impl Cluster {
         Move { cluster: self, key: key.to_owned(), slot, from, to, to_id }
     }
 
-    /// Moves the slot of `key`, key by key.
+    /// Migrates the slot of `key` to server `to`, with all its keys.
     pub fn moves(&self, key: &str, to: usize) {
         let moving = self.begins_to_move(key, to);
         moving.keys();
@@ -198,7 +198,7 @@ impl Cluster {
     }
 }
 
-/// A slot on its way.
+/// A slot migration in progress.
 pub struct Move<'a> {
     cluster: &'a Cluster,
     key: String,
@@ -209,7 +209,7 @@ pub struct Move<'a> {
 }
 
 impl Move<'_> {
-    /// Moves what is there.
+    /// Migrates all keys that the source still has in the slot.
     pub fn keys(&self) {
         let mut source = self.cluster.servers[self.from].side_wire();
         loop {
@@ -224,7 +224,7 @@ impl Move<'_> {
         }
     }
 
-    /// Moves one key.
+    /// Migrates one key.
     pub fn key(&self, key: &[u8]) {
         let port = self.cluster.servers[self.to].port().to_string();
         let words: [&[u8]; 6] = [b"MIGRATE", b"127.0.0.1", port.as_bytes(), key, b"0", b"5000"];
@@ -232,9 +232,10 @@ impl Move<'_> {
         assert!(reply.starts_with(b"+"), "{}", reply.escape_ascii());
     }
 
-    /// The target has the slot from here on.
+    /// Assigns the slot to the target, and waits until all masters agree.
     pub fn ends(self) {
-        // As `redis-cli --cluster reshard` does it: a master that hears of it late takes the slot from the target again, and then nobody serves it.
+        // Notify every master, as `redis-cli --cluster reshard` does. One that learns of the move late can take the slot from the target
+        // again, which leaves it unserved.
         let others = (0..self.cluster.masters).filter(|at| ![self.to, self.from].contains(at));
         for at in [self.to, self.from].into_iter().chain(others) {
             let mut wire = self.cluster.servers[at].side_wire();

@@ -1,21 +1,20 @@
-//! A relay in front of a server that holds something back when it is told to: a request that contains a certain word, or everything
-//! that the server answers on the connection that it came by.
+//! A TCP relay that, on demand, drops or delays requests that contain a marker, or drops the replies on their connection.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 
-/// What becomes of the next request with the word in it.
+/// How the relay treats a request that contains the marker.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Hold {
-    /// It passes.
+    /// Forward the request.
     Nothing,
-    /// It never reaches the server.
+    /// Drop the request and all later ones on its connection.
     Request,
-    /// It reaches the server when [`Holder::let_go`] says so, whatever has become of its sender by then.
+    /// Delay the request until [`Holder::let_go`], even if its sender disconnects meanwhile.
     Later,
-    /// It does, and nothing that the server says on its connection from then on comes back.
+    /// Forward the request, but drop all further replies on its connection.
     Replies,
 }
 
@@ -31,16 +30,16 @@ struct State {
     connections: Mutex<Vec<TcpStream>>,
     over: AtomicBool,
     is_shut: AtomicBool,
-    /// Connections with something for later on them that the server has ended, …
+    /// The number of connections with delayed requests that the server has closed.
     ended: AtomicUsize,
-    /// … and those whose late requests have reached it, or were turned away.
+    /// The number of connections whose delayed requests have been delivered or rejected.
     late: AtomicUsize,
     may_go: Mutex<bool>,
     goes: Condvar,
 }
 
 impl Holder {
-    /// In front of `target`; everything passes until [`Holder::hold`].
+    /// Starts a relay to `target`, which forwards everything until [`Holder::hold`] is called.
     pub fn before(target: SocketAddr, word: &[u8]) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let addr = listener.local_addr().unwrap();
@@ -85,33 +84,33 @@ impl Holder {
         *self.state.hold.lock().unwrap() = hold;
     }
 
-    /// How many requests with the word it has held, or whose replies it has.
+    /// Returns how many requests with the marker have been intercepted.
     pub fn held(&self) -> usize {
         self.state.held.load(Ordering::SeqCst)
     }
 
-    /// What was kept for later goes to the server.
+    /// Sends the delayed requests to the server.
     pub fn let_go(&self) {
         *self.state.may_go.lock().unwrap() = true;
         self.state.goes.notify_all();
     }
 
-    /// On how many connections late requests have run, or found nobody.
+    /// Returns the number of connections whose delayed requests have run or met a closed connection.
     pub fn late(&self) -> usize {
         self.state.late.load(Ordering::SeqCst)
     }
 
-    /// How many connections with something for later on them the server has ended.
+    /// Returns the number of connections with delayed requests that the server has closed.
     pub fn ended(&self) -> usize {
         self.state.ended.load(Ordering::SeqCst)
     }
 
-    /// New connections end at once, or are taken again.
+    /// Sets whether new connections are closed immediately.
     pub fn shut(&self, is_shut: bool) {
         self.state.is_shut.store(is_shut, Ordering::SeqCst);
     }
 
-    /// Ends every connection on Lockgate's side; new ones are taken.
+    /// Closes the Lockgate side of every connection. New connections are still accepted.
     pub fn cut(&self) {
         for connection in self.state.connections.lock().unwrap().drain(..) {
             let _ = connection.shutdown(Shutdown::Both);
@@ -146,12 +145,12 @@ fn requests(client: &TcpStream, server: &TcpStream, state: &Arc<State>, is_mute:
                 kept.extend_from_slice(bytes);
                 continue;
             }
-            // Before anything of it goes out, so that no reply slips by.
+            // Set the flags before forwarding, so that no reply gets through.
             is_held |= hold == Hold::Request;
             if hold == Hold::Replies {
                 is_mute.store(true, Ordering::SeqCst);
             }
-            // What follows a held request on its connection stays behind it.
+            // Requests that follow a dropped one on the same connection are dropped too.
             if !is_held && server.write_all(bytes).is_err() {
                 break;
             }
@@ -165,13 +164,13 @@ fn requests(client: &TcpStream, server: &TcpStream, state: &Arc<State>, is_mute:
         }
         drop(state.goes.wait_while(state.may_go.lock().unwrap(), |may_go| !*may_go).unwrap());
         let _ = (server.write_all(&kept), server.shutdown(Shutdown::Write));
-        // The server reads to the end before it closes.
+        // The server closes the connection only after it has read all requests.
         while let Ok(1..) = server.read(&mut buffer) {}
         state.late.fetch_add(1, Ordering::SeqCst);
     });
 }
 
-/// Notes when the server ends the connection.
+/// Spawns a thread that counts the connection in `state` once the server closes it.
 fn await_end(server: &TcpStream, state: &Arc<State>) {
     let (server, state) = (server.try_clone().unwrap(), Arc::clone(state));
     std::thread::spawn(move || {

@@ -1,5 +1,5 @@
-//! Support for the integration tests: real servers that live as long as a test, the Lockgate binary, a raw connection, and
-//! waiting for a condition.
+//! Support for the integration tests: real servers and Lockgate processes that stop with the test, raw connections, fault-injecting relays,
+//! and polling helpers.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Lockgate's own binary, as a user starts it.
+//! Runs the Lockgate binary as a child process.
 
 use super::server::RedisServer;
 use super::tools;
@@ -12,7 +12,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// A running Lockgate. It is killed when this is dropped; when the test fails, what it wrote is shown.
+/// A running Lockgate process. Dropping it kills the process, and prints its output if the test has failed.
 pub struct Lockgate {
     child: Child,
     addr: SocketAddr,
@@ -21,39 +21,39 @@ pub struct Lockgate {
 }
 
 impl Lockgate {
-    /// In front of that server, everything else as it comes.
+    /// Starts Lockgate in front of `server` with the default configuration.
     #[track_caller]
     pub fn before(server: &RedisServer) -> Self {
         Self::serve(&["--upstream", &server.url()], None)
     }
 
-    /// In front of that server, with lines for the configuration file.
+    /// Starts Lockgate in front of `server` with `config` as its configuration file.
     #[track_caller]
     pub fn before_with(server: &RedisServer, config: &str) -> Self {
         Self::serve(&["--upstream", &server.url()], Some(config))
     }
 
-    /// `lockgate serve --listen 127.0.0.1:0 …`; returns once it says that it listens.
+    /// Runs `lockgate serve` on a free port, and waits until it logs its address.
     #[track_caller]
     pub fn serve(arguments: &[&str], config: Option<&str>) -> Self {
         Self::serve_at("127.0.0.1:0", arguments, config)
     }
 
-    /// The same, at an address.
+    /// Like [`Self::serve`], but listens on `listen`.
     #[track_caller]
     pub fn serve_at(listen: &str, arguments: &[&str], config: Option<&str>) -> Self {
         Self::serve_as(listen, arguments, config, &[])
     }
 
-    /// The same, with these variables in its environment.
+    /// Like [`Self::serve_at`], with additional environment variables.
     #[track_caller]
     pub fn serve_as(listen: &str, arguments: &[&str], config: Option<&str>, variables: &[(&str, &str)]) -> Self {
-        // Another build can be put to the test, such as the one that users have.
+        // `LOCKGATE_BINARY` selects another build, such as a release.
         let binary = tools::binary();
         Self::serve_binary(binary.as_ref(), listen, arguments, config, variables)
     }
 
-    /// The same, with a given build of Lockgate.
+    /// Like [`Self::serve_as`], but runs the given binary.
     #[track_caller]
     pub fn serve_binary(
         binary: &Path,
@@ -68,7 +68,7 @@ impl Lockgate {
             file
         });
         let mut command = Command::new(binary);
-        // Settings of whoever runs the tests are not the test's.
+        // Do not inherit settings from the developer's environment.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("LOCKGATE_")) {
             command.env_remove(name);
         }
@@ -112,7 +112,7 @@ impl Lockgate {
         self.addr.port()
     }
 
-    /// Where it takes TLS clients.
+    /// Returns the address of the TLS listener.
     #[track_caller]
     pub fn tls_addr(&self) -> SocketAddr {
         eventually("lockgate says where TLS clients connect", || {
@@ -131,7 +131,7 @@ impl Lockgate {
         Wire::connect(self.addr)
     }
 
-    /// A connection that speaks RESP3.
+    /// Opens a RESP3 connection.
     #[track_caller]
     pub fn wire3(&self) -> Wire {
         let mut wire = self.wire();
@@ -139,7 +139,7 @@ impl Lockgate {
         wire
     }
 
-    /// Everything it has written so far, standard output and error together.
+    /// Returns the process's output so far, stdout and stderr combined.
     pub fn wrote(&self) -> String {
         self.wrote.lock().unwrap().clone()
     }
@@ -156,7 +156,7 @@ impl Lockgate {
         tools::signal(self.pid(), Signal::SIGTERM);
     }
 
-    /// Waits until the process has ended by itself.
+    /// Waits until the process exits.
     #[track_caller]
     pub fn exit(&mut self) -> ExitStatus {
         eventually("lockgate ends", || self.child.try_wait().unwrap())
@@ -166,13 +166,13 @@ impl Lockgate {
         self.child.try_wait().unwrap().is_none()
     }
 
-    /// Ends it as a crash would.
+    /// Kills the process with `SIGKILL`, to simulate a crash.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Fails when it holds more than that in memory, and still does after `PATIENCE`.
+    /// Waits until resident memory falls below `limit_bytes`, and panics if it does not within `PATIENCE`.
     #[track_caller]
     pub fn assert_settles_below(&self, limit_bytes: u64) {
         let mut last = 0;
@@ -189,14 +189,14 @@ impl Drop for Lockgate {
         let alive = self.lives();
         self.kill();
         if std::thread::panicking() {
-            // The readers end with the pipes; a moment lets the last lines in.
+            // Give the reader threads time to collect the last lines.
             std::thread::sleep(Duration::from_millis(20));
             eprintln!("lockgate (alive at the end: {alive}) wrote:\n{}", self.wrote());
         }
     }
 }
 
-/// The address in the line `… listening on 127.0.0.1:54321 …`.
+/// Parses the address from the log line `… listening on 127.0.0.1:54321 …`.
 fn listening_on(said: &str) -> Option<SocketAddr> {
     let complete = &said[..said.rfind('\n')?];
     complete.lines().find_map(|line| {
@@ -206,7 +206,7 @@ fn listening_on(said: &str) -> Option<SocketAddr> {
     })
 }
 
-/// Reads the pipe for as long as it is open, so that the process never waits for a reader.
+/// Drains `pipe` on a background thread, so that the process never blocks on its output.
 fn collect(pipe: impl Read + Send + 'static, into: &Arc<Mutex<String>>) {
     let into = Arc::clone(into);
     std::thread::spawn(move || {

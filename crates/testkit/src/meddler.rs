@@ -1,11 +1,11 @@
-//! A relay in front of a server that for once answers itself: what a broken or hostile upstream would send.
+//! A TCP relay that injects a prepared reply, to simulate a broken or hostile upstream.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Requests that contain this word are answered by the relay, with the bytes it was given.
+/// The relay answers requests that contain this marker with the prepared reply.
 pub const TRIGGER: &[u8] = b"please-meddle";
 
 pub struct Meddler {
@@ -14,8 +14,8 @@ pub struct Meddler {
 }
 
 impl Meddler {
-    /// In front of `target`. A request with [`TRIGGER`] never reaches it; `answer` is sent instead, and then the
-    /// connection is closed if `close` says so.
+    /// Starts a relay to `target`. A request that contains [`TRIGGER`] is not forwarded: the relay replies with `answer`, and then closes
+    /// the connection if `close` is set.
     pub fn before(target: SocketAddr, answer: Vec<u8>, close: bool) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let addr = listener.local_addr().unwrap();

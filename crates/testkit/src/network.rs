@@ -1,16 +1,16 @@
-//! Two machines with a cable between them, that can be pulled: network namespaces. A test that needs them runs itself again in a process
-//! that may make them.
+//! Simulates two hosts with network namespaces and a veth link that can be taken down. A test that uses them re-executes itself under
+//! `unshare`.
 
 use nix::sched::{CloneFlags, unshare};
 use std::process::{Command, Stdio};
 
 const INSIDE: &str = "LOCKGATE_TEST_INSIDE_NETWORK";
-/// The address of this machine.
+/// The address of the local host.
 pub const HERE: &str = "10.77.0.1";
-/// The address of the other one.
+/// The address of the remote host.
 pub const THERE: &str = "10.77.0.2";
 
-/// Runs `story` in a process with a network of its own. `test` is the name of the test that calls this, without its module.
+/// Runs `story` in a child process with its own network namespace. `test` is the calling test's name, without its module.
 pub fn with_a_network(test: &str, story: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         ip("link set lo up");
@@ -28,7 +28,7 @@ pub fn with_a_network(test: &str, story: impl FnOnce()) {
     assert!(report.contains("ok. 1 passed"), "{test} failed in its network, see above\n{report}");
 }
 
-/// Runs `there` on a thread that lives on the other machine; the cable is plugged in.
+/// Runs `there` on a thread in the remote host's namespace, with that end of the link up.
 pub fn on_the_other_machine<T: Send + 'static>(
     there: impl FnOnce() -> T + Send + 'static,
 ) -> std::thread::JoinHandle<T> {
@@ -42,7 +42,7 @@ pub fn on_the_other_machine<T: Send + 'static>(
     })
 }
 
-/// This machine's end of the cable.
+/// Waits for the veth link to appear, and brings up its local end.
 pub fn plug_in() {
     super::eventually("the cable is there", || {
         let shown =
@@ -53,12 +53,12 @@ pub fn plug_in() {
     ip("link set cable up");
 }
 
-/// After [`pull_out`]: what was sent meanwhile is sent again.
+/// Restores the link after [`pull_out`]. TCP then retransmits what was sent meanwhile.
 pub fn plug_in_again() {
     ip("link set cable up");
 }
 
-/// Nothing arrives any more, and nobody is told.
+/// Takes the link down, which drops all packets without notifying either peer.
 pub fn pull_out() {
     ip("link set cable down");
 }

@@ -1,5 +1,5 @@
-//! A program of a client library that goes on asking, and must not notice what happens to the servers. It prints a line after each step, ends when
-//! its standard input does, and says last that it `rode it out`.
+//! Runs a client-library script that keeps sending commands and must survive server faults. The script prints a line after each step, exits
+//! when its stdin closes, and prints `rode it out` last.
 
 use super::{PATIENCE, tools, within};
 use std::io::{BufRead, BufReader};
@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-/// How long a program may take to start on a machine that is busy with everything else.
+/// How long a script may take to start on a heavily loaded machine.
 const STARTED: Duration = Duration::from_secs(60);
 
 pub struct Program {
@@ -29,13 +29,13 @@ impl Program {
         Self { child, steps }
     }
 
-    /// A file of `tests/clients/python`.
+    /// Runs a script from `tests/clients/python`.
     pub fn python(file: &str, arguments: &[&str]) -> Self {
         let mut python = Command::new(tools::target_dir().join("test-venv/bin/python"));
         Self::start(python.arg(tools::source_dir().join("tests/clients/python").join(file)).args(arguments))
     }
 
-    /// A file of `tests/clients/node`.
+    /// Runs a script from `tests/clients/node`.
     pub fn node(file: &str, arguments: &[&str]) -> Self {
         let mut node = Command::new("node");
         Self::start(node.arg(tools::source_dir().join("tests/clients/node").join(file)).args(arguments))
@@ -43,14 +43,14 @@ impl Program {
 
     #[track_caller]
     pub fn goes_on(&self) {
-        // What it had printed before tells nothing.
+        // Discard earlier output, which does not prove that the script still makes progress.
         while self.steps.try_recv().is_ok() {}
         for _ in 0..3 {
             self.steps.recv_timeout(STARTED).expect("the program goes on");
         }
     }
 
-    /// Its last line.
+    /// Closes the script's stdin, asserts that it exits successfully, and returns its last line.
     #[track_caller]
     pub fn ends_well(mut self) -> String {
         drop(self.child.stdin.take());

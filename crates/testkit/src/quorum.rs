@@ -1,4 +1,4 @@
-//! Independent masters, and a Lockgate in front of them.
+//! A fixture with independent masters and a Lockgate that uses them as a quorum.
 
 use super::lockgate::Lockgate;
 use super::reply::Reply;
@@ -11,28 +11,28 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Three masters that know nothing of one another.
+    /// Starts three independent masters and a Lockgate.
     pub fn start() -> Self {
         Self::with(ServerKind::Redis70, "", "")
     }
 
-    /// With what follows the `?` in the URL, and lines for Lockgate's configuration.
+    /// Starts three masters of this kind. `options` is the upstream URL's query string, and `config` is Lockgate's configuration.
     pub fn with(kind: ServerKind, options: &str, config: &str) -> Self {
         Self::of((0..3).map(|_| RedisServer::start_with(kind, &[])).collect(), options, config)
     }
 
-    /// In front of these.
+    /// Starts a Lockgate in front of the given masters.
     pub fn of(masters: Vec<RedisServer>, options: &str, config: &str) -> Self {
         let lockgate = Lockgate::serve(&["--upstream", &url(&masters, options)], Some(config));
         Self { lockgate, masters, options: options.to_owned() }
     }
 
-    /// One more Lockgate before the same masters.
+    /// Starts another Lockgate in front of the same masters.
     pub fn another(&self, config: &str) -> Lockgate {
         Lockgate::serve(&["--upstream", &url(&self.masters, &self.options)], Some(config))
     }
 
-    /// Who holds `key` on each master, as its value says.
+    /// Returns the owner stored in the value of `key` on each master.
     pub fn holders(&self, key: &str) -> Vec<Option<String>> {
         let holder = |master: &RedisServer| match master.side_wire().run(&format!("GET {key}")) {
             Reply::Nil => None,

@@ -1,5 +1,4 @@
-//! A relay in front of several nodes that counts what clients say: connections go to the nodes in turn, bytes pass as they
-//! are.
+//! A TCP relay that distributes connections round-robin over several nodes and counts the clients' lock attempts.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,13 +10,13 @@ pub struct Relay {
     addr: SocketAddr,
     over: Arc<AtomicBool>,
     tries: Arc<AtomicUsize>,
-    /// Where each connection goes instead.
+    /// If set, all new connections go to this address.
     instead: Arc<Mutex<Option<SocketAddr>>>,
     reply_delay: Arc<Mutex<Duration>>,
 }
 
 impl Relay {
-    /// In front of these, the first connection to the first of them.
+    /// Starts a relay to `targets`. The first connection goes to the first target.
     pub fn before(targets: Vec<SocketAddr>) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let addr = listener.local_addr().unwrap();
@@ -46,7 +45,7 @@ impl Relay {
         self.addr
     }
 
-    /// From now on connections go to `target`; those that stand stay where they are.
+    /// Sends new connections to `target`. Existing connections are not affected.
     pub fn turns_to(&self, target: SocketAddr) {
         *self.instead.lock().unwrap() = Some(target);
     }
@@ -55,7 +54,7 @@ impl Relay {
         *self.reply_delay.lock().unwrap() = delay;
     }
 
-    /// How many `SET … NX`, or scripts of the same meaning, the clients have sent.
+    /// Returns how many `SET … NX` commands, or equivalent scripts, the clients have sent.
     pub fn tries(&self) -> usize {
         self.tries.load(Ordering::SeqCst)
     }
@@ -64,12 +63,12 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.over.store(true, Ordering::SeqCst);
-        // A last connection wakes the accepting thread, which then sees that it is over.
+        // Wake the accept thread, so that it sees the stop flag.
         let _ = TcpStream::connect(self.addr);
     }
 }
 
-/// The option as every client writes it, in lower case; and the acquire script of npm's redlock.
+/// Byte patterns that identify a lock attempt: the `NX` argument in lower case, and the digest of the acquire script of npm's redlock.
 const TRIES: [&[u8]; 2] = [b"\r\n$2\r\nnx\r\n", b"\r\n96da70f7716f27d278a5218544df37fd8b0a5e4c\r\n"];
 
 fn pass(from: &TcpStream, to: &TcpStream, tries: Option<Arc<AtomicUsize>>, delay: Arc<Mutex<Duration>>) {
@@ -77,7 +76,7 @@ fn pass(from: &TcpStream, to: &TcpStream, tries: Option<Arc<AtomicUsize>>, delay
     to.set_nodelay(true).unwrap();
     std::thread::spawn(move || {
         let mut buffer = [0u8; 16 * 1024];
-        // The end of what was looked at, too short to hold any of them whole.
+        // The end of the previous read, kept to find a pattern that spans two reads.
         let mut tails = TRIES.map(|_| Vec::new());
         while let Ok(read @ 1..) = from.read(&mut buffer) {
             if let Some(tries) = &tries {

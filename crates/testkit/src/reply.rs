@@ -1,8 +1,8 @@
-//! Replies as a test reads them: where a frame ends, and what it says.
+//! A simple RESP parser for tests: frame boundaries and decoded replies.
 
 use std::fmt;
 
-/// A reply, RESP2 or RESP3, with the difference between the two kept.
+/// A decoded RESP2 or RESP3 reply. RESP3 types keep their own variants.
 #[derive(Clone, PartialEq)]
 pub enum Reply {
     Simple(String),
@@ -22,7 +22,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Understands one whole frame.
+    /// Decodes exactly one complete frame.
     #[track_caller]
     pub fn parse(frame: &[u8]) -> Self {
         let mut at = 0;
@@ -60,7 +60,7 @@ impl Reply {
         }
     }
 
-    /// The value under `name` in a map, or in the flat array that RESP2 has for it.
+    /// Returns the value of `name` in a RESP3 map or in its flat RESP2 array form.
     #[track_caller]
     pub fn field(&self, name: &str) -> Reply {
         let pairs: Vec<(Reply, Reply)> = match self {
@@ -72,7 +72,7 @@ impl Reply {
         found.unwrap_or_else(|| panic!("no field {name} in {self:?}")).1
     }
 
-    /// The same, `None` where there is no such field.
+    /// Like [`Self::field`], but returns `None` if the field is missing.
     pub fn maybe_field(&self, name: &str) -> Option<Reply> {
         let has = match self {
             Self::Map(pairs) => pairs.iter().any(|(key, _)| key.text() == name),
@@ -108,10 +108,10 @@ impl fmt::Debug for Reply {
     }
 }
 
-/// Where the first whole frame in `input` ends; `None` when more bytes are needed.
+/// Returns the length of the first frame in `input`, or `None` if it is incomplete.
 pub fn frame_len(input: &[u8]) -> Option<usize> {
     let mut at = 0;
-    // Frames still owed; a list only adds its members to this count, so depth costs no stack.
+    // The number of frames left to skip. An aggregate adds its elements to it, so nesting needs no recursion.
     let mut owed: u64 = 1;
     while owed > 0 {
         let line_end = at + find_crlf(input.get(at..)?)?;
@@ -127,7 +127,7 @@ pub fn frame_len(input: &[u8]) -> Option<usize> {
             }
             b'*' | b'~' | b'>' => owed += u64::try_from(number(rest)).unwrap_or(0),
             b'%' => owed += 2 * u64::try_from(number(rest)).unwrap_or(0),
-            // An attribute stands before the frame it belongs to.
+            // An attribute precedes the frame that it describes.
             b'|' => owed += 2 * u64::try_from(number(rest)).unwrap_or(0) + 1,
             _ => {}
         }

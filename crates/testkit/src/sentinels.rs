@@ -1,4 +1,4 @@
-//! A master with replicas, and the Sentinels that watch over them: real processes on free ports.
+//! Real Sentinel deployments on free ports: a master, its replicas and the Sentinels that monitor them.
 
 use super::server::{RedisServer, ServerKind, free_port};
 use super::wait::{eventually, within};
@@ -7,12 +7,12 @@ use std::fs::File;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// What the Sentinels call the master.
+/// The master's name in the Sentinel configuration.
 pub const NAME: &str = "main";
-/// A server that has been silent for so long is down, in ms.
+/// The Sentinels' `down-after-milliseconds`.
 pub const DOWN_AFTER_MS: u64 = 1000;
 
-/// One Sentinel.
+/// A Sentinel process, killed on drop.
 pub struct Sentinel {
     child: Child,
     kind: ServerKind,
@@ -22,17 +22,17 @@ pub struct Sentinel {
 }
 
 impl Sentinel {
-    /// One that never starts a failover, since it has no quorum. `more` is added to its configuration.
+    /// Starts a single Sentinel, which has no quorum and so never starts a failover. `more` is appended to its configuration.
     pub fn alone(master: u16, more: &str) -> Self {
         Self::start(ServerKind::Redis70, master, &Passwords::default(), more)
     }
 
-    /// The same, on a given port.
+    /// Like [`Self::alone`], on the given port.
     pub fn alone_at(port: u16, master: u16, more: &str) -> Self {
         Self::start_on([port], ServerKind::Redis70, master, &Passwords::default(), more)
     }
 
-    /// From now on it names this server, whatever its role.
+    /// Makes the Sentinel report `master` as the master, whatever its real role is.
     pub fn names(&self, master: &RedisServer) {
         let mut wire = self.wire();
         wire.send(
@@ -86,7 +86,7 @@ impl Sentinel {
         wire
     }
 
-    /// A field of what it knows of the master.
+    /// Returns a field of the `SENTINEL MASTER` reply, or an empty string.
     pub fn field(&self, name: &str) -> String {
         let reply = self.wire().call(&["SENTINEL", "MASTER", NAME]);
         let text = String::from_utf8_lossy(&reply).into_owned();
@@ -100,7 +100,7 @@ impl Sentinel {
         let _ = self.child.wait();
     }
 
-    /// It goes on where it was killed, with what it had written down.
+    /// Kills the Sentinel and starts it again with its saved state.
     pub fn restart(&mut self) {
         self.kill();
         self.child = eventually("the Sentinel starts again", || launch(self.kind, self.folder.path(), self.port));
@@ -137,14 +137,14 @@ fn launch(kind: ServerKind, folder: &std::path::Path, port: u16) -> Option<Child
     None
 }
 
-/// What the servers and the Sentinels ask for.
+/// The passwords that the servers and the Sentinels require.
 #[derive(Default)]
 pub struct Passwords {
     pub servers: Option<String>,
     pub sentinels: Option<String>,
 }
 
-/// Servers, the first of which is the master in the beginning, and three Sentinels that know them all.
+/// A master, two replicas and three Sentinels. The first server is the initial master.
 pub struct Watched {
     pub servers: Vec<RedisServer>,
     pub sentinels: Vec<Sentinel>,
@@ -189,7 +189,7 @@ impl Watched {
         let port = servers[0].port();
         let sentinels: Vec<Sentinel> = (0..3).map(|_| Sentinel::start(kind, port, &passwords, "")).collect();
         for sentinel in &sentinels {
-            // A Sentinel whose clock jumps, or that stood still for two seconds, does nothing for 30 s, unless it is told otherwise.
+            // Shorten the timers. By default, a clock jump or a 2 s stall puts a Sentinel into TILT mode for 30 s.
             for (option, ms) in [("info-period", "200"), ("publish-period", "200"), ("tilt-period", "1000")] {
                 sentinel.wire().call(&["SENTINEL", "DEBUG", option, ms]);
             }
@@ -200,7 +200,7 @@ impl Watched {
         Watched { servers, sentinels, passwords }
     }
 
-    /// What Lockgate is given.
+    /// Returns the upstream URL for Lockgate.
     pub fn url(&self) -> String {
         let places: Vec<String> =
             self.sentinels.iter().map(|sentinel| format!("127.0.0.1:{}", sentinel.port())).collect();
@@ -218,13 +218,13 @@ impl Watched {
         format!("redis-sentinel://{servers}{places}/{NAME}{sentinels}")
     }
 
-    /// Which of the servers most Sentinels name.
+    /// Returns the index of the server that a majority of the Sentinels report as the master.
     pub fn master(&self) -> Option<usize> {
         let said: Vec<u16> = self.sentinels.iter().filter_map(|sentinel| sentinel.try_master()).collect();
         self.servers.iter().position(|server| 2 * said.iter().filter(|port| **port == server.port()).count() > 3)
     }
 
-    /// Returns once another server than `before` is the master, in the Sentinels' eyes and its own.
+    /// Waits until a server other than `before` reports the master role, and returns its index.
     #[track_caller]
     pub fn await_other_than(&self, before: usize) -> usize {
         let promoted = within(super::wait::PATIENCE, || {
@@ -239,7 +239,7 @@ impl Watched {
         })
     }
 
-    /// It takes itself for a master. A server that is just being made another ends its connections: then it is asked once more.
+    /// Returns true if server `at` reports the master role. A server closes its connections when its role changes, so this retries once.
     pub fn is_promoted(&self, at: usize) -> bool {
         let ask = || {
             let mut wire = Wire::try_connect_unix(&self.servers[at].socket())?;
@@ -254,8 +254,8 @@ impl Watched {
         role.is_some_and(|role| role.windows(6).any(|word| word == b"master"))
     }
 
-    /// Which server took the place of the first, in order; `None` as long as none has. Asks the first Sentinel for it, and again where it gave up,
-    /// as it does where a server stands still in between.
+    /// Requests a manual failover from the first Sentinel, and returns the new master's index once there is one. Call it repeatedly: the
+    /// Sentinel aborts the failover if a server stalls.
     pub fn planned_failover(&self) -> Option<usize> {
         let first = &self.sentinels[0];
         if first.try_master() == Some(self.servers[0].port()) {

@@ -1,4 +1,4 @@
-//! Real Redis and Valkey servers, each in a folder and on a port of its own, gone when the test is.
+//! Real Redis and Valkey servers, each with its own port and temporary directory.
 
 use super::wait::{eventually, within};
 use super::wire::Wire;
@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Which server to run: the system's own, or one of those that `tests/setup/fetch-servers.sh` brought.
+/// Which server to run: the system's Redis 7.0, or one that `tests/setup/fetch-servers.sh` installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerKind {
-    /// Not in [`ServerKind::ALL`]; installed only where micromamba is.
+    /// Not in [`ServerKind::ALL`], because installing it needs micromamba.
     Redis62,
     Redis70,
     Redis82,
-    /// As optional as 6.2. It has `DELEX`.
+    /// Optional, like Redis 6.2. It supports `DELEX`.
     Redis88,
     Valkey91,
 }
@@ -26,7 +26,7 @@ pub enum ServerKind {
 impl ServerKind {
     pub const ALL: [Self; 3] = [Self::Redis70, Self::Redis82, Self::Valkey91];
 
-    /// How conversations name it (`only on: …`).
+    /// Returns the name of the server's binary, which recorded conversations also use in `only on: …`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Redis62 => "redis-6.2",
@@ -53,7 +53,7 @@ impl ServerKind {
     }
 }
 
-/// A running server. It is killed when this is dropped, and its folder goes with it.
+/// A running server. Dropping it kills the process and removes its directory.
 pub struct RedisServer {
     child: Child,
     kind: ServerKind,
@@ -63,16 +63,16 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// The system's redis-server with nothing in it.
+    /// Starts an empty instance of the system's `redis-server`.
     pub fn start() -> Self {
         Self::start_with(ServerKind::Redis70, &[])
     }
 
-    /// A server of that kind, with further arguments as on its command line.
+    /// Starts a server of this kind with `extra` command-line arguments.
     pub fn start_with(kind: ServerKind, extra: &[&str]) -> Self {
         let folder = tempfile::Builder::new().prefix("lockgate-test-").tempdir().unwrap();
         let extra: Vec<String> = extra.iter().map(|word| word.to_string()).collect();
-        // Between finding a free port and the server's bind somebody else can take it; then another one is tried.
+        // Another process can take the port before the server binds it, so retry with a new one.
         for _ in 0..20 {
             let port = free_port();
             if let Some(child) = launch(kind, folder.path(), port, &extra) {
@@ -95,7 +95,7 @@ impl RedisServer {
         SocketAddr::from(([127, 0, 0, 1], self.port))
     }
 
-    /// What follows that word on its command line.
+    /// Returns the value of a command-line option that the server was started with.
     pub fn argument(&self, word: &str) -> &str {
         let at = self.extra.iter().position(|other| other == word).expect("it was given");
         &self.extra[at + 1]
@@ -114,12 +114,12 @@ impl RedisServer {
         self.folder.path().join("s")
     }
 
-    /// A connection straight to the server.
+    /// Opens a direct TCP connection to the server.
     pub fn wire(&self) -> Wire {
         Wire::connect(self.addr())
     }
 
-    /// A connection that shows in nobody's list of TCP clients, for looking at the server from the side.
+    /// Opens an authenticated connection on the unix socket, to inspect the server without adding a TCP client.
     pub fn side_wire(&self) -> Wire {
         let mut wire = Wire::connect_unix(&self.socket());
         if let Some(at) = self.extra.iter().position(|word| word == "--requirepass") {
@@ -128,7 +128,7 @@ impl RedisServer {
         wire
     }
 
-    /// Waits until that many clients stand blocked in a command such as BLPOP.
+    /// Waits until the server has exactly `clients` clients blocked in commands such as `BLPOP`.
     #[track_caller]
     pub fn await_blocked(&self, clients: usize) {
         let mut side = self.side_wire();
@@ -148,18 +148,18 @@ impl RedisServer {
         });
     }
 
-    /// Ends the server as a crash would.
+    /// Kills the server with `SIGKILL`, to simulate a crash.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Starts a server again where the killed one was: same port, same folder.
+    /// Kills the server and starts it again with the same port and directory.
     pub fn restart(&mut self) {
         self.restart_with(&[]);
     }
 
-    /// As `restart`, with further arguments for this one run.
+    /// Like [`Self::restart`], with additional arguments for this run only.
     pub fn restart_with(&mut self, more: &[&str]) {
         let extra: Vec<String> = self.extra.iter().cloned().chain(more.iter().map(|word| word.to_string())).collect();
         self.kill();
@@ -169,7 +169,7 @@ impl RedisServer {
         });
     }
 
-    /// Ends the server in order; it keeps its data, in the form that its configuration says.
+    /// Shuts the server down cleanly, saving its data.
     pub fn shut_down(&mut self) {
         if let Some(mut wire) = Wire::try_connect_unix(&self.socket()) {
             wire.ask(&["SHUTDOWN", "SAVE"]);
@@ -178,7 +178,7 @@ impl RedisServer {
         self.kill();
     }
 
-    /// As `restart`, but whatever the server had written to its disk is lost.
+    /// Like [`Self::restart`], but deletes the persisted data first.
     pub fn restart_empty(&mut self) {
         self.kill();
         let _ = std::fs::remove_file(self.folder.path().join("dump.rdb"));
@@ -186,7 +186,7 @@ impl RedisServer {
         self.restart();
     }
 
-    /// Stops the process where it stands, as a machine that hangs.
+    /// Suspends the process with `SIGSTOP`, to simulate a hung machine.
     pub fn freeze(&self) {
         super::tools::signal(self.pid(), nix::sys::signal::Signal::SIGSTOP);
     }
@@ -206,8 +206,8 @@ impl Drop for RedisServer {
     }
 }
 
-/// A port that stays free, also while its server is down: the kernel gives none of this range to outgoing connections, and all test
-/// processes take turns through one counter.
+/// Returns a port that stays free even while its server is down. The range is below the kernel's ephemeral ports, and all test processes
+/// allocate from it through one shared counter.
 pub fn free_port() -> u16 {
     const PORTS: Range<u64> = 10_000..20_000;
     let path = std::env::temp_dir().join(format!("lockgate-test-ports-{}", nix::unistd::getuid()));
@@ -217,11 +217,11 @@ pub fn free_port() -> u16 {
         counter.write_all(b".").unwrap();
         u16::try_from(PORTS.start + counter.stream_position().unwrap() % (PORTS.end - PORTS.start)).unwrap()
     });
-    // A test bind would be inherited for a moment by the processes that other threads start.
+    // Probe by connecting. A socket bound as a probe would be inherited briefly by processes that other threads spawn.
     ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()).expect("a port is free")
 }
 
-/// The child once it answers on its socket; `None` when it ended first, as it does when the port is taken.
+/// Starts a server and waits until it answers. Returns `None` if it exits first, for example because the port is taken.
 fn launch(kind: ServerKind, folder: &Path, port: u16, extra: &[String]) -> Option<Child> {
     let log = File::create(folder.join("log")).unwrap();
     let mut child = Command::new(kind.program())
@@ -242,7 +242,7 @@ fn launch(kind: ServerKind, folder: &Path, port: u16, extra: &[String]) -> Optio
             return Some(false);
         }
         let mut wire = Wire::try_connect_unix(&folder.join("s"))?;
-        // With a password the answer is -NOAUTH, which tells as much; -LOADING is waited out.
+        // Any reply but `-LOADING`, including `-NOAUTH`, shows that the server is ready.
         wire.ask(&["PING"]);
         (!wire.try_frame(super::wait::PATIENCE).ok()?.starts_with(b"-LOADING")).then_some(true)
     });

@@ -1,4 +1,4 @@
-//! A server, Lockgate in front of it, and words for what happens between clients and locks.
+//! The standard fixture, one Redis server with one Lockgate in front of it, and shorthands for lock commands.
 
 use super::lockgate::Lockgate;
 use super::reply::Reply;
@@ -7,7 +7,7 @@ use super::wait::eventually;
 use super::wire::Wire;
 
 pub struct Stage {
-    // In this order they are dropped: Lockgate first, so that it does not end in a storm of lost links.
+    // Fields drop in order: Lockgate stops before the server, so that it does not log lost links.
     pub lockgate: Lockgate,
     pub server: RedisServer,
 }
@@ -17,38 +17,38 @@ impl Stage {
         Self::with("")
     }
 
-    /// With lines for Lockgate's configuration.
+    /// Starts the fixture with `config` as Lockgate's configuration.
     pub fn with(config: &str) -> Self {
         let server = RedisServer::start();
         let lockgate = Lockgate::before_with(&server, config);
         Self { lockgate, server }
     }
 
-    /// With a server of that kind.
+    /// Starts the fixture with a server of this kind.
     pub fn on(kind: ServerKind) -> Self {
         let server = RedisServer::start_with(kind, &[]);
         let lockgate = Lockgate::before(&server);
         Self { lockgate, server }
     }
 
-    /// A client of Lockgate.
+    /// Opens a RESP2 connection to Lockgate.
     #[track_caller]
     pub fn client(&self) -> Wire {
         self.lockgate.wire()
     }
 
-    /// A client that speaks RESP3.
+    /// Opens a RESP3 connection to Lockgate.
     #[track_caller]
     pub fn client3(&self) -> Wire {
         self.lockgate.wire3()
     }
 
-    /// A client that goes around Lockgate.
+    /// Opens a direct connection to the server, bypassing Lockgate.
     pub fn bypass(&self) -> Wire {
         self.server.wire()
     }
 
-    /// Waits until that many stand in the queue for `key`.
+    /// Waits until `key` has exactly `count` waiters.
     #[track_caller]
     pub fn await_waiters(&self, key: &str, count: i64) {
         let mut look = self.client();
@@ -69,7 +69,7 @@ impl Stage {
         }
     }
 
-    /// Who holds `key` as its value says; `None` when nobody does.
+    /// Returns the owner stored in the value of `key`, or `None` if the key is free.
     pub fn holder(&self, key: &str) -> Option<String> {
         match self.bypass().run(&format!("GET {key}")) {
             Reply::Nil => None,
@@ -79,24 +79,24 @@ impl Stage {
 }
 
 impl Wire {
-    /// Takes the lock, which must be free; returns the fence.
+    /// Acquires a lock that must be free, and returns the fence.
     #[track_caller]
     pub fn acquires(&mut self, key: &str, owner: &str) -> i64 {
         self.run(&format!("LOCK.ACQUIRE {key} {owner}")).int()
     }
 
-    /// Asks for the lock and stands in line for it; the reply comes later.
+    /// Sends a waiting `LOCK.ACQUIRE` without reading its reply.
     pub fn waits_for(&mut self, key: &str, owner: &str) {
         self.ask_line(&format!("LOCK.ACQUIRE {key} {owner} WAIT 60000"));
     }
 
-    /// Releases the lock, which must be its own.
+    /// Releases the lock and asserts that `owner` held it.
     #[track_caller]
     pub fn releases(&mut self, key: &str, owner: &str) {
         assert_eq!(self.run(&format!("LOCK.RELEASE {key} {owner}")), Reply::Int(1));
     }
 
-    /// The grant which this client waits for; returns the fence.
+    /// Reads the reply to a waiting call, asserts that it is a grant, and returns the fence.
     #[track_caller]
     pub fn is_granted(&mut self) -> i64 {
         let fence = self.reply().int();
@@ -104,10 +104,10 @@ impl Wire {
         fence
     }
 
-    /// True while no reply has come for what it asked.
+    /// Asserts that the pending call has not been answered.
     #[track_caller]
     pub fn still_waits(&mut self) {
-        // A look, not a wait: what is known to have happened before would have been answered by now.
+        // A short timeout is enough: a reply caused by an earlier step of the test would already have arrived.
         if let Ok(frame) = self.try_frame(std::time::Duration::from_millis(30)) {
             panic!("it no longer waits: {:?}", Reply::parse(&frame));
         }

@@ -1,35 +1,35 @@
-//! Small looks at the machine: where things were built, how much memory a process holds.
+//! Helpers for build paths, process memory and signals.
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use std::path::PathBuf;
 
-/// The folder of the cargo profile that the running test was built with.
+/// Returns the output directory of the cargo profile that built the running test.
 fn profile_dir() -> PathBuf {
     std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
 }
 
-/// The folder that cargo builds into, where the set-up puts servers and client packages.
+/// Returns cargo's target directory, where the test setup also installs servers and client packages.
 pub fn target_dir() -> PathBuf {
     profile_dir().parent().unwrap().to_owned()
 }
 
-/// The program under test: `LOCKGATE_BINARY`, or the one that was built with the tests.
+/// Returns the binary under test: `LOCKGATE_BINARY`, or the one that was built with the tests.
 pub fn binary() -> PathBuf {
     std::env::var_os("LOCKGATE_BINARY").map_or_else(|| profile_dir().join("lockgate"), PathBuf::from)
 }
 
-/// The top folder of the repository.
+/// Returns the root directory of the repository.
 pub fn source_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
-/// The memory of a process that is in RAM at this moment, in bytes.
+/// Returns a process's current resident set size.
 pub fn resident_bytes(pid: u32) -> u64 {
     proc_status_kib(pid, "VmRSS:") * 1024
 }
 
-/// The most memory a process ever had in RAM, in bytes.
+/// Returns a process's peak resident set size.
 pub fn peak_resident_bytes(pid: u32) -> u64 {
     proc_status_kib(pid, "VmHWM:") * 1024
 }
@@ -40,7 +40,7 @@ fn proc_status_kib(pid: u32, field: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// After `SIGSTOP` it waits for the effect: the other threads of a process run on until one of them has taken the signal.
+/// Sends `signal` to a process. `SIGSTOP` takes effect asynchronously, so in that case this waits until all threads have stopped.
 pub fn signal(pid: u32, signal: Signal) {
     nix::sys::signal::kill(Pid::from_raw(pid.cast_signed()), signal).expect("the process lives");
     if signal == Signal::SIGSTOP {

@@ -1,12 +1,12 @@
-//! Waiting for a state: a test never sleeps a guess, it looks until what it waits for is there.
+//! Polling helpers. Tests wait for a condition instead of sleeping for a guessed time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long a test waits for something that should come at once, on a machine that is busy with everything else.
+/// The timeout for something that should happen immediately. It is long enough for a heavily loaded machine.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Looks until `look` gives something, and gives that on; fails the test with `what` when [`PATIENCE`] runs out.
+/// Polls until the closure returns `Some`, and returns its value. Panics with the given description after [`PATIENCE`].
 #[track_caller]
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     match within(PATIENCE, &mut look) {
@@ -15,7 +15,7 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Sets it when it is dropped: what runs beside a test until then ends also where the test fails.
+/// Sets a flag on drop, so that a test's background threads stop even if the test panics.
 pub struct SetAtEnd<'a>(pub &'a AtomicBool);
 
 impl Drop for SetAtEnd<'_> {
@@ -24,7 +24,7 @@ impl Drop for SetAtEnd<'_> {
     }
 }
 
-/// Looks until `look` gives something or `patience` has passed.
+/// Polls until the closure returns `Some`. Returns `None` on timeout.
 pub fn within<T>(patience: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
     let end = Instant::now() + patience;
     loop {
@@ -34,7 +34,7 @@ pub fn within<T>(patience: Duration, mut look: impl FnMut() -> Option<T>) -> Opt
         if Instant::now() >= end {
             return None;
         }
-        // The pause between two looks only keeps the processor free for those who are being waited for.
+        // Sleep briefly to leave the CPU to the processes under test.
         std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -1,5 +1,4 @@
-//! A raw connection: bytes out, frames in exactly as they came. What it knows of RESP is written apart from Lockgate's
-//! own scanner, so that one does not excuse the other's mistakes.
+//! A raw RESP connection that returns frames byte for byte. It does not use Lockgate's scanner, so that a bug there cannot hide itself.
 
 use super::reply::{Reply, frame_len};
 use super::wait::PATIENCE;
@@ -15,25 +14,25 @@ enum Stream {
     Unix(UnixStream),
 }
 
-/// A client that sends what it is told and hands out what came.
+/// A blocking RESP client that sends arbitrary bytes and returns raw frames.
 pub struct Wire {
     stream: Stream,
-    /// What came and was not handed out; the first `seen` bytes were.
+    /// Received bytes, starting with those that were already returned to the caller.
     came: Vec<u8>,
     seen: usize,
     ended: bool,
 }
 
-/// Why no frame came.
+/// Why reading a frame failed.
 #[derive(Debug)]
 pub enum Silence {
-    /// Nothing whole in time; these bytes of an unfinished frame.
+    /// The read timed out. Contains the bytes of the incomplete frame.
     TooLong(Vec<u8>),
-    /// The other side closed; these bytes of an unfinished frame came before.
+    /// The peer closed the connection. Contains the bytes of the incomplete frame.
     Closed(Vec<u8>),
 }
 
-/// A command as clients send it: an array of bulk strings.
+/// Encodes a command as an array of bulk strings.
 pub fn command<W: AsRef<[u8]>>(words: &[W]) -> Vec<u8> {
     let mut out = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {
@@ -45,7 +44,8 @@ pub fn command<W: AsRef<[u8]>>(words: &[W]) -> Vec<u8> {
     out
 }
 
-/// One read, whose bytes come to `came`; how many there were. The buffer is made once a thread: tests read millions of short replies.
+/// Reads once, appends the bytes to the vector and returns their count. The read buffer is thread-local, because tests read millions of
+/// short replies.
 pub fn read_some(stream: &mut impl Read, came: &mut Vec<u8>) -> io::Result<usize> {
     thread_local!(static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 * 1024]));
     BUFFER.with_borrow_mut(|buffer| {
@@ -60,14 +60,14 @@ impl Wire {
     pub fn connect(addr: SocketAddr) -> Self {
         let stream = TcpStream::connect_timeout(&addr, PATIENCE)
             .unwrap_or_else(|error| panic!("cannot connect to {addr}: {error}"));
-        // Each send leaves at once, so that what the test cuts stays cut.
+        // Disable Nagle's algorithm, so that a request that the test splits is sent in separate packets.
         stream.set_nodelay(true).unwrap();
-        // Who takes nothing for so long will take nothing at all; the test goes on and says what is missing.
+        // If the peer stops reading, let the test continue and fail on the missing reply instead of hanging.
         stream.set_write_timeout(Some(PATIENCE)).unwrap();
         Self::over(Stream::Tcp(stream))
     }
 
-    /// The same, `None` where nobody takes the connection.
+    /// Like [`Self::connect`], but returns `None` if connecting fails.
     pub fn try_connect(addr: SocketAddr) -> Option<Self> {
         let stream = TcpStream::connect_timeout(&addr, PATIENCE).ok()?;
         stream.set_nodelay(true).unwrap();
@@ -87,7 +87,7 @@ impl Wire {
         Self { stream, came: Vec::new(), seen: 0, ended: false }
     }
 
-    /// This side's port, by which the other side knows the connection.
+    /// Returns the local address, which identifies this connection in `CLIENT LIST`.
     pub fn local_addr(&self) -> SocketAddr {
         match &self.stream {
             Stream::Tcp(stream) => stream.local_addr().unwrap(),
@@ -95,7 +95,7 @@ impl Wire {
         }
     }
 
-    /// Sends the bytes. A connection that the other side has closed swallows them, as it does for any client.
+    /// Sends `bytes` and ignores errors, such as a connection that the peer has closed.
     pub fn send(&mut self, bytes: &[u8]) {
         let _ = self.try_send(bytes);
     }
@@ -107,7 +107,7 @@ impl Wire {
         }
     }
 
-    /// Sends as much as the other side takes within `patience`; returns how many bytes that was.
+    /// Sends until a write blocks for the given time, and returns the number of bytes sent.
     pub fn send_for(&mut self, bytes: &[u8], patience: Duration) -> usize {
         let Stream::Tcp(stream) = &mut self.stream else { panic!("only over TCP") };
         stream.set_write_timeout(Some(patience)).unwrap();
@@ -122,7 +122,7 @@ impl Wire {
         sent
     }
 
-    /// A second handle on the same connection, to write from another thread while this one reads.
+    /// Clones the socket, so that another thread can write while this one reads.
     pub fn writer(&self) -> TcpStream {
         match &self.stream {
             Stream::Tcp(stream) => stream.try_clone().unwrap(),
@@ -135,26 +135,26 @@ impl Wire {
         self.send(&command(words));
     }
 
-    /// Sends a command and hands out its reply's bytes.
+    /// Sends a command and returns its raw reply.
     #[track_caller]
     pub fn call<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Vec<u8> {
         self.ask(words);
         self.frame()
     }
 
-    /// Sends a command given as words between blanks and understands its reply.
+    /// Sends a command given as space-separated arguments, and returns its decoded reply.
     #[track_caller]
     pub fn run(&mut self, line: &str) -> Reply {
         self.ask_line(line);
         self.reply()
     }
 
-    /// Sends a command given as words between blanks.
+    /// Sends a command given as space-separated arguments, without waiting for its reply.
     pub fn ask_line(&mut self, line: &str) {
         self.ask(&line.split_whitespace().collect::<Vec<_>>());
     }
 
-    /// The next frame, its bytes as they came; fails the test if none comes.
+    /// Reads the next raw frame. Panics on timeout or EOF.
     #[track_caller]
     pub fn frame(&mut self) -> Vec<u8> {
         match self.try_frame(PATIENCE) {
@@ -194,7 +194,7 @@ impl Wire {
         }
     }
 
-    /// Everything that comes until the other side closes; the error holds what came when it did not.
+    /// Reads until the peer closes the connection. On timeout, the error contains the bytes received so far.
     pub fn until_closed(&mut self, patience: Duration) -> Result<Vec<u8>, Vec<u8>> {
         let end = Instant::now() + patience;
         while !self.ended {
@@ -205,7 +205,7 @@ impl Wire {
         Ok(self.rest())
     }
 
-    /// Reads and drops exactly `count` bytes that pass `check` (given their offset), for values too large to keep.
+    /// Reads and discards exactly `count` bytes, passing each chunk and its offset to `check`. For values that are too large to buffer.
     #[track_caller]
     pub fn swallow(&mut self, count: u64, mut check: impl FnMut(u64, &[u8])) {
         let mut done = 0;
@@ -220,7 +220,7 @@ impl Wire {
         }
     }
 
-    /// Exactly `count` bytes, whatever they are.
+    /// Reads exactly `count` bytes, ignoring frame boundaries.
     #[track_caller]
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
         let end = Instant::now() + PATIENCE;
@@ -232,7 +232,7 @@ impl Wire {
         bytes
     }
 
-    /// Says that this side sends nothing more; it can still read.
+    /// Shuts down the write half of the connection. Reading is still possible.
     pub fn finish(&mut self) {
         let _ = match &self.stream {
             Stream::Tcp(stream) => stream.shutdown(Shutdown::Write),
@@ -240,7 +240,7 @@ impl Wire {
         };
     }
 
-    /// True when nothing else was waiting on the connection: a PING sent now is answered next.
+    /// Asserts that no unread reply is pending: the next frame must be the reply to a new `PING`.
     #[track_caller]
     pub fn assert_nothing_waits(&mut self) {
         let marker = format!("nothing-waits-{:?}", Instant::now());
@@ -267,7 +267,7 @@ impl Wire {
         rest
     }
 
-    /// Waits for more bytes until `end`; false when none came.
+    /// Waits for more bytes until the deadline. Returns false if none arrived.
     fn read_more(&mut self, end: Instant) -> bool {
         let left = end.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -286,7 +286,7 @@ impl Wire {
             Ok(_) => true,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => false,
             Err(error) if error.kind() == ErrorKind::Interrupted => true,
-            // A reset is how the other side closes when bytes of ours were still unread.
+            // A peer that closes with unread data causes a reset, so treat errors as EOF.
             Err(_) => {
                 self.ended = true;
                 false

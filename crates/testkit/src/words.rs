@@ -1,7 +1,7 @@
-//! Commands as text, in the way of redis-cli: words between blanks, bare, in double quotes with escapes, or in single
-//! quotes; a bare `;` ends a command.
+//! Parses and prints commands in redis-cli syntax. Arguments are separated by spaces and are bare, double-quoted with escapes, or
+//! single-quoted. A bare `;` ends a command.
 
-/// The commands of a line.
+/// Splits a line into commands, and each command into arguments.
 #[track_caller]
 pub fn commands(text: &str) -> Vec<Vec<Vec<u8>>> {
     words_and_separators(text)
@@ -10,13 +10,13 @@ pub fn commands(text: &str) -> Vec<Vec<Vec<u8>>> {
         .collect()
 }
 
-/// The words of a line that is one command.
+/// Splits a line that contains one command into its arguments.
 #[track_caller]
 pub fn words(text: &str) -> Vec<Vec<u8>> {
     words_and_separators(text).into_iter().map(|word| word.expect("one command only")).collect()
 }
 
-/// The words of a line; `None` is a bare `;` between two commands.
+/// Splits a line into arguments. `None` stands for a bare `;` between two commands.
 #[track_caller]
 pub fn words_and_separators(text: &str) -> Vec<Option<Vec<u8>>> {
     let mut found = Vec::new();
@@ -66,7 +66,7 @@ fn escape(bytes: &mut impl Iterator<Item = u8>) -> u8 {
     }
 }
 
-/// A word as this grammar reads it: bare where that is possible, else in double quotes.
+/// Formats an argument so that it parses back unchanged: bare if possible, otherwise in double quotes.
 pub fn quoted(word: &[u8]) -> String {
     let is_bare = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\'' | b'\\');
     if !word.is_empty() && word != b";" && word.iter().all(is_bare) {
