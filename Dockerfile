@@ -3,22 +3,17 @@
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
-# The dependencies first, against an empty program: they are built again only when they change.
-COPY Cargo.toml Cargo.lock ./
-RUN mkdir src \
-    && printf 'fn main() {}\n' > src/main.rs \
-    && touch src/lib.rs \
-    && cargo build --release --locked \
-    && rm -rf src
-COPY build.rs ./
+COPY Cargo.toml Cargo.lock build.rs ./
+COPY crates crates
 COPY src src
 COPY lua lua
 # There is no repository here to ask.
 ARG LOCKGATE_COMMIT
-# Newer than the empty program, whatever the clock of the build context says.
-RUN find src -name '*.rs' -exec touch {} + \
+# The caches keep the dependencies. Our own files are touched, because a build context can have older times than the cache.
+RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
+    find build.rs crates src -name '*.rs' -exec touch {} + \
     && cargo build --release --locked \
-    && strip target/release/lockgate
+    && strip -o lockgate target/release/lockgate
 
 FROM debian:bookworm-slim AS bare
 # CA certificates for rediss:// upstreams and https:// webhooks. No pinned version: Debian's updates replace it within its release.
@@ -30,7 +25,7 @@ RUN apt-get update \
 RUN groupadd --gid 7379 lockgate \
     && useradd --uid 7379 --gid lockgate --home-dir /data --no-create-home --shell /usr/sbin/nologin lockgate \
     && install -d -o lockgate -g lockgate -m 700 /data
-COPY --from=build /src/target/release/lockgate /usr/local/bin/lockgate
+COPY --from=build /src/lockgate /usr/local/bin/lockgate
 COPY LICENSE /usr/share/doc/lockgate/LICENSE
 # In a container the loopback is reached by nobody; which networks reach the port is decided where it is published.
 ENV LOCKGATE_LISTEN=0.0.0.0:7379 \
