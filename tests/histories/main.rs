@@ -1,9 +1,10 @@
-//! Real servers, two nodes, many clients, and everything that can break, drawn from a seed; each call is written down, and the
-//! history is checked for two holders, fences that do not grow, waiters that were passed, sleepers, and leftovers. The upstream is one
-//! server, a master under Sentinels, a cluster, or a quorum.
+//! Randomized fault tests with real servers, two nodes and many clients. Each call is recorded, and the history is checked for double
+//! holders, fence violations, overtaken or stuck waiters, and leftover keys. The upstream is a single server, a master with Sentinels, a
+//! cluster, or a quorum.
 //!
-//! `LOCKGATE_HISTORY_SEED=n` runs one seed, `LOCKGATE_HISTORY_MINUTES=n` runs seeds for that long (from that one, where both are
-//! set), `LOCKGATE_HISTORY_FILE=path` checks a recording once more.
+//! - `LOCKGATE_HISTORY_SEED=n` runs one seed.
+//! - `LOCKGATE_HISTORY_MINUTES=n` runs seeds for that long, starting at the given seed if both are set.
+//! - `LOCKGATE_HISTORY_FILE=path` checks an existing recording.
 
 #![allow(clippy::unwrap_used)]
 
@@ -19,9 +20,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// So long people go on in one run; the checks of what is left come on top.
+/// The duration of a run's workload, not counting the final checks.
 const LASTS: Duration = Duration::from_secs(9);
-/// Runs at a time: each has two nodes, a server, and clients that mostly wait.
+/// The number of concurrent runs. Each has two nodes, a server, and clients that mostly wait.
 const AT_A_TIME: usize = 3;
 
 fn number(name: &str) -> Option<u64> {
@@ -33,9 +34,9 @@ fn number(name: &str) -> Option<u64> {
 struct Seeds {
     topology: Topology,
     first: u64,
-    /// So many …
+    /// The number of seeds to run.
     count: u64,
-    /// … or for so long; good ones are not kept then.
+    /// If set, seeds run for this long instead, and the recordings of passing runs are deleted.
     lasts: Option<Duration>,
 }
 
@@ -51,7 +52,7 @@ impl Seeds {
         }
     }
 
-    /// Runs and checks them; returns how often each kind of fault was played.
+    /// Runs and checks the seeds, and returns how often each kind of fault was injected.
     fn run(&self) -> BTreeMap<String, usize> {
         let (next, all) = (AtomicU64::new(self.first), Mutex::new((0, Count::default(), Vec::new(), BTreeMap::new())));
         let began = Instant::now();
@@ -99,7 +100,7 @@ fn seeds_draw_histories_in_which_a_lock_is_a_lock() {
     Seeds::wanted(Topology::Single).run();
 }
 
-/// They run side by side because they mostly wait. `LOCKGATE_HISTORY_TOPOLOGY=cluster` picks one.
+/// The topologies run concurrently because they mostly wait. `LOCKGATE_HISTORY_TOPOLOGY=cluster` selects one.
 #[test]
 fn a_lock_is_a_lock_through_every_fault_on_all_topologies() {
     let only = std::env::var("LOCKGATE_HISTORY_TOPOLOGY").ok();

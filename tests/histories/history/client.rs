@@ -1,4 +1,4 @@
-//! A client that writes down what it does: one connection at a time, through one node or another.
+//! A client that records its calls. It has one connection at a time, to any of the nodes.
 
 use super::record::{Bond, Call, Closed, Op, Outcome, Record, Recorder, Stray};
 use lockgate_testkit::wire::Silence;
@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Deletes a key that holds what the caller wrote, as every library does it.
+/// The compare-and-delete script that lock libraries use to release a lock.
 const COMPARE_AND_DELETE: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
-/// Any call may take so long, however late it was sent: machines stand still.
+/// The minimum timeout of a call, even near the end of the run, because the machine may stall.
 const ALWAYS: Duration = Duration::from_secs(30);
 
 pub struct Client {
@@ -19,7 +19,7 @@ pub struct Client {
     nodes: Vec<SocketAddr>,
     node: usize,
     link: Option<(u64, Wire)>,
-    /// Answers that have not come by then will not come.
+    /// The deadline after which a reply counts as missing.
     gives_up: Instant,
 }
 
@@ -28,12 +28,12 @@ impl Client {
         Self { recorder: Arc::clone(recorder), nodes: nodes.to_vec(), node, link: None, gives_up }
     }
 
-    /// Another connection of the same program, to the same node.
+    /// Returns a second client for the same node, with its own connection.
     pub fn beside(&self) -> Self {
         Self { recorder: Arc::clone(&self.recorder), nodes: self.nodes.clone(), link: None, ..*self }
     }
 
-    /// From now on it goes through that node.
+    /// Switches to another node.
     pub fn go_to(&mut self, node: usize) {
         if node != self.node {
             self.close();
@@ -41,7 +41,7 @@ impl Client {
         }
     }
 
-    /// Ends the connection, if there is one; what came unasked for is written down.
+    /// Closes the connection, if any, and records an unsolicited frame if one is pending.
     pub fn close(&mut self) {
         let Some((conn, mut wire)) = self.link.take() else { return };
         let from_us = self.recorder.now_us();
@@ -52,12 +52,12 @@ impl Client {
         }
     }
 
-    /// Sends a command and waits for its answer.
+    /// Sends a command, waits for its reply and records the call.
     pub fn call(&mut self, key: &str, owner: &str, op: Op) -> Outcome {
         self.call_for(key, owner, op, None)
     }
 
-    /// As `call`, but hangs up when no answer has come after `patience`.
+    /// Like `call`, but disconnects if no reply arrives within the given time.
     pub fn call_for(&mut self, key: &str, owner: &str, op: Op, patience: Option<Duration>) -> Outcome {
         let talk = self.talks(&words(key, owner, &op), patience);
         let outcome = talk.said.as_ref().map_or_else(Clone::clone, outcome);
@@ -65,7 +65,7 @@ impl Client {
         outcome
     }
 
-    /// As `call`, for a command of several keys; returns what it came to for each of them.
+    /// Like `call`, for a multi-key command. Returns one outcome per key.
     pub fn call_for_all(&mut self, keys: &[String], owner: &str, op: &Op, patience: Option<Duration>) -> Vec<Outcome> {
         let talk = self.talks(&words(&keys.join(" "), owner, op), patience);
         let outcomes: Vec<Outcome> = match &talk.said {
@@ -111,7 +111,7 @@ impl Client {
             }
             Err(Silence::Closed(_)) => Err(Outcome::Unknown),
             Err(Silence::TooLong(_)) => {
-                // Written down before the connection is closed, which is when `wire` goes.
+                // Record the close before dropping `wire`, so that its time is a lower bound.
                 self.recorder.note(Record::Closed(Closed { conn, from_us: until_us }));
                 drop(wire);
                 until_us = self.recorder.now_us();
@@ -122,7 +122,7 @@ impl Client {
     }
 }
 
-/// One command and what came of it.
+/// A request with its timing and its result.
 struct Talk {
     id: u64,
     conn: u64,
@@ -137,7 +137,7 @@ impl Drop for Client {
     }
 }
 
-/// The command as it is sent.
+/// Returns the command's arguments.
 fn words(key: &str, owner: &str, op: &Op) -> Vec<String> {
     let mut words: Vec<String> = match op {
         Op::Acquire { ttl_ms, wait_ms, level, bond } => {
@@ -185,7 +185,7 @@ fn words(key: &str, owner: &str, op: &Op) -> Vec<String> {
     words
 }
 
-/// What a reply says of the call.
+/// Converts a reply to a recorded outcome.
 pub fn outcome(reply: &Reply) -> Outcome {
     match reply {
         Reply::Int(number) => Outcome::Int(*number),

@@ -1,4 +1,4 @@
-//! What breaks, drawn from the seed: one fault after the other, each written down before it begins and after it has ended.
+//! Injects faults, chosen by the seed, one at a time. Each is recorded with an interval that covers it completely.
 
 use super::gate::{Flow, Gate, Way};
 use super::record::{Fault, Loss, Record, Recorder};
@@ -9,40 +9,40 @@ use nix::sys::signal::Signal;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// What can be broken of a run.
+/// The components of a run into which faults can be injected.
 pub struct Parts {
     pub recorder: Arc<Recorder>,
     pub nodes: Vec<NodeParts>,
-    /// Between each node and the single server. A fleet has its own relays.
+    /// The relays between each node and the single server. Multi-server upstreams have their own.
     pub upstreams: Vec<Gate>,
     pub servers: Arc<Servers>,
-    /// Straight to the server.
+    /// A direct connection to the server.
     pub side: Mutex<Side>,
     pub mishaps: Mishaps,
-    /// The nodes reach the server at addresses of their own, in a network that can lose packets.
+    /// The nodes reach the server at separate addresses, in a network namespace that can drop packets.
     pub in_namespace: bool,
 }
 
-/// One node and what leads to it and away from it.
+/// A Lockgate node and the relay in front of it.
 pub struct NodeParts {
     pub lockgate: Mutex<Option<Lockgate>>,
-    /// Starts it anew, with this name.
+    /// Starts a new process with the given node ID.
     pub starts: Box<dyn Fn(&str) -> Lockgate + Send + Sync>,
     pub name: String,
-    /// In front of it.
+    /// The relay between the clients and the node.
     pub door: Gate,
-    /// What the nodes before this one have written.
+    /// The output of the node's previous processes.
     pub wrote: Mutex<String>,
 }
 
-/// What befalls the server itself, beside its links and its nodes.
+/// Which faults hit the server itself, in addition to link and node faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mishaps {
-    /// It is stopped for a while, at the most.
+    /// The server is only suspended.
     Stops,
-    /// It goes down and comes back, with its data or without.
+    /// The server restarts, with or without its data.
     Restarts,
-    /// Its replica takes over, without the newest writes.
+    /// A replica takes over and lacks the newest writes.
     Failovers,
 }
 
@@ -57,7 +57,7 @@ enum Broken {
     ServerShutDown,
     ServerEmptied,
     ServerFlushed,
-    /// The replica heard nothing for so long before it took over.
+    /// Replication was interrupted for this long before the replica took over.
     FailedOver(Duration),
     UpstreamCut,
     UpstreamHeld(Way),
@@ -68,12 +68,12 @@ enum Broken {
     DoorLost(Way),
     ScriptsFlushed,
     LinksKilled,
-    /// Packets between the node and the server are lost without a word.
+    /// Packets between the node and the server are dropped silently.
     PacketsLost(Way),
 }
 
 impl Parts {
-    /// Breaks things until that moment, and leaves everything whole.
+    /// Injects faults until `until`, and repairs each before the next.
     pub fn break_things(&self, mut rng: Rng, until: Instant) {
         let mut renamed = 0;
         while Instant::now() < until {
@@ -100,7 +100,7 @@ impl Parts {
         }
     }
 
-    /// `kill -9` of a node, which starts again after that time.
+    /// Kills a random node with `SIGKILL`, and restarts it after the given time.
     pub fn kill_a_node(&self, lasts: Duration, rng: &mut Rng) {
         let (killed, node) = (Broken::Killed { same_name: rng.bool() }, rng.usize(..self.nodes.len()));
         self.begins(killed, node, lasts);
@@ -113,7 +113,7 @@ impl Parts {
         if self.in_namespace && rng.u32(..10) < 6 {
             return Broken::PacketsLost(way);
         }
-        // The rest of the time it is the links and the nodes that break.
+        // Choose a server fault, or fall through to the link and node faults.
         match (self.mishaps, rng.u32(..10)) {
             (Mishaps::Restarts, 0..4) if self.servers.keeps == Keeps::Log => {
                 return if rng.bool() { Broken::ServerCrashed } else { Broken::ServerShutDown };
@@ -122,7 +122,7 @@ impl Parts {
             (Mishaps::Restarts, 4..6) => return Broken::ServerEmptied,
             (Mishaps::Restarts, 6) => return Broken::ServerFlushed,
             (Mishaps::Failovers, 0..6) => {
-                // Some lose nothing at all.
+                // Some failovers lose no writes.
                 let unheard_ms = if rng.u32(..4) == 0 { 0 } else { rng.u64(5..600) };
                 return Broken::FailedOver(Duration::from_millis(unheard_ms));
             }
@@ -144,7 +144,7 @@ impl Parts {
         }
     }
 
-    /// `false` where it could not be done.
+    /// Starts the fault. Returns false if it could not be injected.
     fn begins(&self, broken: Broken, node: usize, lasts: Duration) -> bool {
         let parts = &self.nodes[node];
         match broken {
@@ -195,7 +195,7 @@ impl Parts {
             Broken::ServerStopped => tools::signal(self.servers.pid(), Signal::SIGCONT),
             Broken::UpstreamCut | Broken::UpstreamHeld(_) => self.upstreams[node].heal(),
             Broken::DoorCut | Broken::DoorHeld(_) => parts.door.heal(),
-            // A stream from which something is missing is no link any more.
+            // A TCP stream with missing bytes is unusable, so close the links.
             Broken::UpstreamLost(_) => {
                 self.upstreams[node].cut();
                 self.upstreams[node].heal();
@@ -222,7 +222,7 @@ impl Parts {
         }
     }
 
-    /// `CLIENT KILL` for every link that a node has: all who did not come over the unix socket, as we did, and are no replica.
+    /// Kills all links of the nodes with `CLIENT KILL`. These are all TCP clients except replicas, because the test uses the unix socket.
     fn kill_links(&self) {
         let mut side = self.side.lock().unwrap();
         let Some(Reply::Bulk(list)) = side.call(&["CLIENT", "LIST"]) else { return };
@@ -237,7 +237,7 @@ impl Parts {
 }
 
 impl Broken {
-    /// It concerns all nodes.
+    /// Returns true if the fault affects all nodes.
     fn is_the_servers(self) -> bool {
         match self {
             Self::ServerStopped
@@ -261,7 +261,7 @@ impl Broken {
         }
     }
 
-    /// It stays broken until it is mended.
+    /// Returns true if the fault lasts until it is repaired.
     fn lasts(self) -> bool {
         match self {
             Self::ServerCrashed

@@ -1,4 +1,4 @@
-//! A faulty relay: links through it can be cut, held back, or lose what they carry, in both directions or in one.
+//! A fault-injecting TCP relay. It can close links, and delay, buffer or drop their traffic in one or both directions.
 
 use super::tap::Tap;
 use std::io::{Read, Write};
@@ -6,21 +6,21 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-/// What happens to bytes that go one way.
+/// What the relay does with the bytes in one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     Passes,
-    /// They pass after this delay.
+    /// Forward after this delay.
     Slow(Duration),
-    /// They wait, and go on later.
+    /// Buffer until the flow changes.
     Held,
-    /// They are gone; only a cut makes that look like a network.
+    /// Drop the bytes. The link must be closed afterwards, because TCP never delivers a stream with gaps.
     Lost,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// From whoever connected to the gate.
+    /// From the connecting side to the target.
     There,
     Back,
     Both,
@@ -32,7 +32,7 @@ struct State {
     back: Flow,
     is_cut: bool,
     is_over: bool,
-    /// One end of a link does not learn that the other has closed.
+    /// Whether a close of one end is hidden from the other.
     hides_ends: bool,
     links: Vec<[TcpStream; 2]>,
 }
@@ -43,13 +43,13 @@ struct Shared {
     tap: Option<Arc<Tap>>,
 }
 
-/// Stands in front of one listener.
+/// A fault-injecting relay in front of one listener.
 pub struct Gate {
     addr: SocketAddr,
     shared: Arc<Shared>,
 }
 
-/// A link may take so long to come about before it counts as refused.
+/// A connection to the target that takes longer than this counts as refused.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Gate {
@@ -57,7 +57,7 @@ impl Gate {
         Self::start(target, None)
     }
 
-    /// Replies go through `tap`.
+    /// Starts a relay whose replies pass through `tap`.
     pub fn tapped(target: SocketAddr, tap: &Arc<Tap>) -> Self {
         let gate = Self::start(target, Some(Arc::clone(tap)));
         tap.replace(target.port(), gate.addr.port());
@@ -86,7 +86,7 @@ impl Gate {
                     }
                     let Ok(from) = from else { continue };
                     let shared = Arc::clone(&shared);
-                    // Dialling may take long where the network is broken.
+                    // Connecting can take long during a network fault, so use a separate thread.
                     std::thread::spawn(move || shared.link(&from));
                 }
             }
@@ -98,7 +98,7 @@ impl Gate {
         self.addr
     }
 
-    /// Where links go from now on.
+    /// Sets the target of new links.
     pub fn lead_to(&self, target: SocketAddr) {
         self.shared.state.lock().unwrap().target = target;
     }
@@ -115,13 +115,13 @@ impl Gate {
         self.shared.changed.notify_all();
     }
 
-    /// Loses all bytes and every FIN, until the gate is cut.
+    /// Drops all bytes and FINs until [`Self::cut`] is called.
     pub fn black_hole(&self) {
         self.shared.state.lock().unwrap().hides_ends = true;
         self.set(Way::Both, Flow::Lost);
     }
 
-    /// Sends a FIN this way on every link. The other direction stays open until the gate is cut.
+    /// Sends a FIN in this direction on every link. The other direction stays open until [`Self::cut`] is called.
     pub fn half_close(&self, way: Way) {
         let mut state = self.shared.state.lock().unwrap();
         state.hides_ends = true;
@@ -130,12 +130,12 @@ impl Gate {
         }
     }
 
-    /// Ends all links; new ones end at once while it stays cut.
+    /// Closes all links, and closes new ones immediately until [`Self::heal`] is called.
     pub fn cut(&self) {
         self.shared.cut(true);
     }
 
-    /// Everything passes again.
+    /// Restores normal forwarding.
     pub fn heal(&self) {
         let mut state = self.shared.state.lock().unwrap();
         (state.there, state.back, state.is_cut) = (Flow::Passes, Flow::Passes, false);
@@ -143,7 +143,7 @@ impl Gate {
         self.shared.changed.notify_all();
     }
 
-    /// Ends all links that there are; new ones are welcome.
+    /// Closes all current links, but accepts new ones.
     pub fn drop_links(&self) {
         self.shared.cut(false);
     }
@@ -153,7 +153,7 @@ impl Drop for Gate {
     fn drop(&mut self) {
         self.shared.state.lock().unwrap().is_over = true;
         self.shared.cut(true);
-        // A last connection wakes the accepting thread, which then sees that it is over.
+        // Wake the accept thread, so that it sees the stop flag.
         let _ = TcpStream::connect(self.addr);
     }
 }
@@ -208,7 +208,7 @@ impl Shared {
         state.links.retain(|[side, _]| side.peer_addr().is_ok());
     }
 
-    /// What becomes of the bytes at hand; waits while they are held back.
+    /// Returns the current flow for this direction. Blocks while traffic is being buffered.
     fn flow(&self, way: Way) -> Flow {
         let mut state = self.state.lock().unwrap();
         loop {

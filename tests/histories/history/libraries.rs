@@ -1,5 +1,5 @@
-//! Unmodified clients that take part: redis-py and ioredis, each in a process of its own, which writes its calls as JSON lines with
-//! the times of the clock that all processes of the machine share.
+//! Runs redis-py and ioredis as additional clients. Each process prints its calls as JSON lines, with timestamps from the system's
+//! monotonic clock.
 
 use super::record::{Call, Record, Recorder};
 use lockgate_testkit::tools;
@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a process says of one call: its times are absolute, its connection a number of its own.
+/// Parses a call that a client process printed, makes its times relative to the run, and makes its connection ID unique.
 fn taken_down(line: &str, recorder: &Recorder, offset: u64, id: u64) -> Option<Call> {
     let mut call: Call = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line:?}"));
     call.from_us = call.from_us.checked_sub(recorder.origin_us())?;
@@ -19,7 +19,7 @@ fn taken_down(line: &str, recorder: &Recorder, offset: u64, id: u64) -> Option<C
     Some(call)
 }
 
-/// Runs all of them for that long and takes down what they did.
+/// Runs both client processes for the given time and records their calls.
 pub fn take_part(recorder: &Arc<Recorder>, seed: u64, doors: &[SocketAddr], keys: &[String], lasts: Duration) {
     let scripts = tools::source_dir().join("tests/clients");
     let mut python = Command::new(tools::target_dir().join("test-venv/bin/python"));

@@ -1,4 +1,4 @@
-//! Histories of real runs: recorded in full, then checked for what a lock service must never do. See `docs/testing.md`.
+//! Records complete histories of real runs and checks them for violations of the lock guarantees. See `docs/testing.md`.
 
 pub mod check;
 mod client;

@@ -1,22 +1,21 @@
-//! A network of our own, in which packets between a node and the server can be lost without a word. It has nothing but a loopback;
-//! the server is reached at one address of it for each node, and the kernel's routing drops what goes to that address or comes from
-//! it.
+//! A network namespace in which packets between a node and the server can be dropped silently. Each node reaches the server at a separate
+//! loopback address, and blackhole routing rules drop the traffic of that address.
 
 use super::gate::Way;
 use nix::sched::{CloneFlags, unshare};
 use std::process::{Command, Stdio};
 
-/// The server's address for that node.
+/// Returns the address at which `node` reaches the server.
 pub fn server_address(node: usize) -> String {
     format!("127.0.1.{}", node + 1)
 }
 
-/// Puts the calling thread, and all threads and processes that it starts from now on, into such a network. The error says why this
-/// machine does not let us.
+/// Moves the calling thread, and the threads and processes that it starts later, into a new network namespace. Fails if the machine does
+/// not allow that.
 pub fn enter() -> Result<(), String> {
     unshare(CloneFlags::CLONE_NEWNET).map_err(|error| format!("unshare: {error}"))?;
     ip("link set lo up")?;
-    // Rules for single addresses have to come before the one for all that is local.
+    // Lower the priority of the rule for local addresses, so that the blackhole rules take precedence.
     ip("rule add pref 100 lookup local")?;
     ip("rule del pref 0")
 }
@@ -33,7 +32,7 @@ pub fn lose_packets(node: usize, way: Way) {
 
 pub fn find_packets(node: usize) {
     let address = server_address(node);
-    // One of the two may not be there.
+    // Only one of the two rules may exist.
     let _ = (ip(&format!("rule del to {address} blackhole")), ip(&format!("rule del from {address} blackhole")));
 }
 

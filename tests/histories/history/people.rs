@@ -1,4 +1,4 @@
-//! What clients do all day, drawn from the seed: sessions at a lock, from the first word to the last.
+//! The random client workload, chosen by the seed. Each session acquires, uses and releases locks.
 
 use super::client::Client;
 use super::record::{Bond, Call, Op, Outcome, Record, Recorder, Topology, Write};
@@ -9,58 +9,58 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long the rule lets a `SET NX` wait.
+/// The `wait` of the rule for `SET NX` keys.
 pub const SET_NX_WAIT_MS: u64 = 1500;
-/// A key whose rule keeps the place of a refused `SET NX`,
+/// A key whose rule gives a poll ticket to a refused `SET NX`.
 pub const TICKET_KEY: &str = "t:0";
-/// for so long.
+/// How long a poll ticket is valid.
 pub const TICKET_MS: u64 = 700;
 
-/// How people go about it.
+/// The clients' workload profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Manner {
     /// Many sessions, short holds.
     Busy,
-    /// Few sessions and long waits: whoever is not woken stays asleep, because nobody else comes along.
+    /// Few sessions and long waits, so that other traffic does not mask a lost wake-up.
     Quiet,
-    /// Most of those who wait hang up before they are answered.
+    /// Most waiters disconnect before they get a reply.
     Leaving,
-    /// As busy, at a fraction of the pace: long runs with many servers stay cheap.
+    /// Like `Busy`, but slower, which keeps long runs with many servers cheap.
     Paced,
 }
 
 impl Manner {
-    /// Pauses are so many times as long.
+    /// Returns the factor by which pauses are stretched.
     pub fn slowness(self) -> u32 {
         if self == Self::Paced { 6 } else { 1 }
     }
 }
 
-/// What the clients of a run have in common.
+/// The state that all clients of a run share.
 pub struct World {
     pub recorder: Arc<Recorder>,
     pub keys: Vec<String>,
     pub is_over: AtomicBool,
     pub topology: Topology,
-    /// Who waits just now: key and owner.
+    /// The key and owner of each call that is currently waiting.
     pub board: Mutex<Vec<(String, String)>>,
     pub manner: Manner,
-    /// Commands that take a lock from its holder are drawn, too.
+    /// Whether the workload includes commands that take a lock away from its holder.
     pub is_rough: bool,
-    /// `LOCK.TRANSFER` and `LOCK.FORCE` are known here.
+    /// Whether the build under test supports `LOCK.TRANSFER` and `LOCK.FORCE`.
     pub has_family: bool,
 }
 
-/// One client program.
+/// A simulated application that runs random lock sessions.
 pub struct Person {
     pub world: Arc<World>,
     pub number: usize,
     pub rng: Rng,
     pub client: Client,
-    /// Straight to the server, for the guarded data and for what is done around Lockgate.
+    /// A direct connection to the server, for the protected data and for commands that bypass Lockgate.
     pub side: Side,
     pub sessions: usize,
-    /// The fence of a guarded write of which nobody knows whether it is still on its way.
+    /// The fence of a guarded write that may still be in flight.
     pub unsure_of: Option<i64>,
 }
 
@@ -74,7 +74,7 @@ impl Person {
             }
             let key = self.world.keys[self.rng.usize(..self.world.keys.len())].clone();
             match self.rng.u32(..100) {
-                // What is cancelled while it is handed the lock has to be passed on.
+                // Exercise cancels that race with a hand-over, after which the lock must go to the next waiter.
                 0..30 if self.world.manner == Manner::Leaving => self.cancels(),
                 0..45 if self.is_quiet() => self.sets(&key),
                 0..48 => self.locks(&key),
@@ -102,12 +102,12 @@ impl Person {
         self.world.manner == Manner::Quiet
     }
 
-    /// Goes about what the lock is for: short, or long enough for others to come and wait.
+    /// Simulates the critical section, which can last long enough for other clients to queue up.
     fn works(&mut self) {
         self.pauses(if self.is_quiet() { 800 } else { 25 });
     }
 
-    /// A name of its own for this session, or now and then the one that this client has always had.
+    /// Returns an owner name that is unique to this session or, occasionally, the client's permanent one.
     fn name(&mut self) -> String {
         if self.rng.u32(..100) < 10 {
             format!("c{}", self.number)
@@ -116,7 +116,8 @@ impl Person {
         }
     }
 
-    /// After which time it hangs up, if it does; where not most do, so many of a hundred.
+    /// Chooses whether and when the client disconnects while waiting. The argument is the probability in percent, which the disconnecting
+    /// profile overrides.
     fn patience(&mut self, hundredths: u32) -> Option<Duration> {
         if self.world.manner == Manner::Leaving {
             return (self.rng.u32(..100) < 70).then(|| Duration::from_micros(self.rng.u64(300..30_000)));
@@ -124,10 +125,10 @@ impl Person {
         (self.rng.u32(..100) < hundredths).then(|| Duration::from_millis(self.rng.u64(1..400)))
     }
 
-    /// Leases mostly last; the short ones are for clients that outstay them.
+    /// Chooses a TTL. Most are long, and the short ones let clients overrun their lease.
     fn draws_ttl(&mut self) -> u64 {
         if matches!(self.world.manner, Manner::Quiet | Manner::Leaving) {
-            // Who would be woken by the end of a lease must be woken before.
+            // Use long leases, so that their expiry does not mask a lost wake-up.
             return self.rng.u64(6000..8000);
         }
         match self.rng.u32(..10) {
@@ -153,7 +154,7 @@ impl Person {
         let mut outcome = self.asks(key, &owner, asks.clone(), leaves_after);
         let comes_back = self.rng.bool();
         if matches!(outcome, Outcome::Unknown | Outcome::Error(_)) && comes_back {
-            // As clients do that send what was not answered once more; perhaps through the other node.
+            // Retry as real clients do after an unanswered call, possibly on the other node.
             self.pauses(50);
             let node = self.rng.usize(..2);
             self.client.go_to(node);
@@ -179,7 +180,7 @@ impl Person {
                 continue;
             }
             match self.rng.u32(..10) {
-                // Only with time to spare, as a careful client would.
+                // Write only while most of the lease remains, as a careful client would.
                 0..5 if ttl_ms >= 1000 && granted.elapsed() < Duration::from_millis(ttl_ms / 4) => {
                     self.writes(key, fence);
                 }
@@ -212,7 +213,7 @@ impl Person {
             0..5 if lease_ms < 1000 || bond == Bond::Ephemeral => return self.client.close(),
             5..9 if lease_ms < 1000 => return,
             9..16 if lease_ms < 1000 => {
-                // Outstays its lease and knows nothing of it.
+                // Overrun the lease without noticing.
                 std::thread::sleep(Duration::from_millis(lease_ms + 30));
             }
             _ => self.works(),
@@ -221,13 +222,13 @@ impl Person {
         self.client.call(key, &owner, Op::Release { fence: named });
         match self.rng.u32(..100) {
             0..6 => drop(self.client.call(key, &owner, Op::Release { fence: Some(fence) })),
-            // What a holder of the past still has to write must not be written.
+            // A write by a former holder must be refused.
             6..16 => self.writes_guarded(key, &owner, fence),
             _ => {}
         }
     }
 
-    /// Some of the keys at once, or none.
+    /// Runs a session that acquires several keys atomically.
     fn locks_several(&mut self) {
         let mut keys = self.world.keys.clone();
         self.rng.shuffle(&mut keys);
@@ -237,7 +238,7 @@ impl Person {
         let wait_ms = if self.rng.u32(..5) > 0 { self.rng.u64(least_ms..most_ms) } else { 0 };
         let (ttl_ms, level) = (self.draws_ttl(), [1, 1, 1, 0, 2, 3][self.rng.usize(..6)]);
         let leaves_after = match self.world.manner {
-            // In the middle of taking what is free.
+            // Disconnect while the free keys are being acquired.
             Manner::Leaving if self.rng.bool() => Some(Duration::from_micros(self.rng.u64(100..3000))),
             _ if wait_ms == 0 => None,
             _ => self.patience(8),
@@ -263,7 +264,7 @@ impl Person {
         }
         self.works();
         if self.rng.u32(..5) == 0 {
-            // Some are let go before the others.
+            // Release one key before the others.
             self.client.call(key, &owner, Op::Release { fence: Some(fence) });
         }
         if ttl_ms >= 1000 || self.rng.u32(..3) > 0 {
@@ -271,7 +272,7 @@ impl Person {
         }
     }
 
-    /// Asks again and again, as lock libraries do, at a key whose rule gives tickets.
+    /// Polls with `SET NX`, as lock libraries do, on the key with poll tickets.
     fn polls(&mut self) {
         let value = format!("p{}.{}", self.number, self.sessions);
         let asks = Op::SetNx { ttl_ms: self.rng.u64(2500..4000), wait_ms: 0, ticket_ms: TICKET_MS };
@@ -283,7 +284,7 @@ impl Person {
                     return;
                 }
                 Outcome::Nil => self.pauses(120 / u64::from(self.world.manner.slowness())),
-                // Whatever it is now, it ends with its lease.
+                // If the call did take the lock, it expires with its lease.
                 _ => return,
             }
         }
@@ -324,7 +325,7 @@ impl Person {
         if board.is_empty() { None } else { Some(board[self.rng.usize(..board.len())].clone()) }
     }
 
-    /// Deletes the key on the server itself, whoever has it.
+    /// Deletes the key directly on the server, regardless of its holder.
     fn goes_around(&mut self, key: &str) {
         let recorder = &self.world.recorder;
         let (id, from_us) = (recorder.next_id(), recorder.now_us());
@@ -344,7 +345,7 @@ impl Person {
         recorder.note(Record::Call(call));
     }
 
-    /// Raises the guarded number by one: reads, gives others a chance, writes back. The data itself refuses fences of the past.
+    /// Increments the protected counter with a read, a pause and a write. The write script refuses stale fences.
     fn writes(&mut self, key: &str, fence: i64) {
         const WRITE: &str = "if tonumber(redis.call('hget',KEYS[1],'fence') or '0') > tonumber(ARGV[2]) then return 0 end \
                              redis.call('hset',KEYS[1],'number',ARGV[1],'fence',ARGV[2]) return 1";
@@ -369,9 +370,9 @@ impl Person {
         }));
     }
 
-    /// Raises another number, that looks at no fence itself: `LOCK.GUARD` alone keeps holders of the past from it.
+    /// Increments a second counter that has no fence check, so that only `LOCK.GUARD` protects it from former holders.
     fn writes_guarded(&mut self, key: &str, owner: &str, fence: i64) {
-        // What is still on its way under this fence could overtake what comes now. A quorum refuses GUARD.
+        // A write that is still in flight with this fence could be reordered with a new one. A quorum does not support `LOCK.GUARD`.
         if self.unsure_of == Some(fence) || self.world.topology == Topology::Quorum {
             return;
         }
@@ -402,8 +403,8 @@ impl Person {
         }));
     }
 
-    /// Others can read on the board who waits while `call` lasts. Now and then the waiter himself asks, over another connection, for
-    /// another level meanwhile.
+    /// Runs `call` while listing it as waiting, so that other clients can cancel or promote it. Occasionally the waiter changes its own
+    /// priority on a second connection.
     fn waits_for<T>(&mut self, keys: &[String], owner: &str, call: impl FnOnce(&mut Client) -> T) -> T {
         let entries: Vec<(String, String)> = keys.iter().map(|key| (key.clone(), owner.to_owned())).collect();
         self.world.board.lock().unwrap().extend(entries.iter().cloned());
@@ -435,17 +436,17 @@ fn number_in(reply: &Reply) -> i64 {
     }
 }
 
-/// The lock was over, and the command has not run.
+/// Returns true if a guarded command was refused because its fence was stale.
 pub fn is_fenced(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Error(error) if error.starts_with("-FENCED"))
 }
 
-/// Where the data is that a lock guards.
+/// Returns the key of the fence-checked counter that the lock `key` protects.
 pub fn data_key(key: &str) -> String {
     format!("data:{key}")
 }
 
-/// Where the number is that `LOCK.GUARD` alone protects.
+/// Returns the key of the counter that only `LOCK.GUARD` protects.
 pub fn guarded_key(key: &str) -> String {
     format!("data:guarded:{{{key}}}")
 }
@@ -455,7 +456,7 @@ pub trait WireExt {
 }
 
 impl WireExt for Wire {
-    /// Sends a command and understands its reply, however long a server that is stopped takes for it.
+    /// Sends a command and decodes its reply, with a timeout that outlasts a suspended server.
     fn call_reply<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Reply {
         self.ask(words);
         match self.try_frame(Duration::from_secs(60)) {

@@ -1,5 +1,5 @@
-//! What a run writes down: one JSON object a line, in `target/histories/<name>.jsonl`. All times are µs of the machine's monotonic
-//! clock since the run began, taken by the one who records: before a call's first byte is sent, and after its last byte came.
+//! The recording of a run: one JSON object per line in `target/histories/<name>.jsonl`. Times are µs of the monotonic clock since the start
+//! of the run, taken before a call's first byte is sent and after its last byte is received.
 
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -22,21 +22,21 @@ pub enum Record {
     End(End),
 }
 
-/// What was run.
+/// The parameters of a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Setup {
     pub seed: u64,
     pub variant: String,
     pub server: String,
-    /// When the others take a silent node for dead.
+    /// How long a node may be silent before the others consider it dead.
     pub node_timeout_ms: u64,
-    /// For how long a client's place is kept that left.
+    /// How long the queue position of a disconnected client stays reserved.
     pub place_kept_ms: u64,
     #[serde(default)]
     pub topology: Topology,
 }
 
-/// What is behind the nodes.
+/// The kind of upstream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Topology {
@@ -48,7 +48,7 @@ pub enum Topology {
 }
 
 impl Topology {
-    /// The fences of two keys can be compared if this is the same for both.
+    /// Identifies the fence counter of `key`. Fences are comparable only between keys with the same counter.
     pub fn counter_of(self, key: &str) -> &str {
         match self {
             Self::Single | Self::Sentinel => "",
@@ -63,14 +63,14 @@ impl Topology {
 pub struct Call {
     pub id: u64,
     pub conn: u64,
-    /// The node it was sent to; `None` for the server itself.
+    /// The node that received the call, or `None` if it went directly to the server.
     pub node: Option<usize>,
     pub key: String,
-    /// The owner, or what a `SET NX` writes.
+    /// The owner, or the value of a `SET NX`.
     pub owner: String,
     pub op: Op,
     pub from_us: u64,
-    /// When the answer had come, or the end of the connection was seen.
+    /// When the reply arrived or the connection was seen to close.
     pub until_us: u64,
     pub outcome: Outcome,
 }
@@ -96,18 +96,18 @@ pub enum Op {
         ttl_ms: u64,
         fence: Option<i64>,
     },
-    /// Written down once for each of its keys, with the same `id`; the outcome is what it came to for that key.
+    /// Recorded once per key, with the same `id` and the outcome for that key.
     AcquireAll {
         keys: Vec<String>,
         ttl_ms: u64,
         wait_ms: u64,
         level: u8,
     },
-    /// Written down once for each of its keys; the outcome of all of them is how many were released.
+    /// Recorded once per key. Each record's outcome is the total number of released keys.
     ReleaseAll {
         keys: Vec<String>,
     },
-    /// Runs a command that touches no lock, if the key is held under that fence.
+    /// Runs a data command if the key is held with this fence.
     Guard {
         fence: i64,
         command: Vec<String>,
@@ -118,14 +118,14 @@ pub enum Op {
         level: u8,
     },
     Force,
-    /// `SET key owner NX PX ttl_ms`, which waits as its rule says, or else keeps its place for `ticket_ms`.
+    /// `SET key owner NX PX ttl_ms`. Depending on the key's rule, it waits for `wait_ms` or gets a poll ticket for `ticket_ms`.
     SetNx {
         ttl_ms: u64,
         wait_ms: u64,
         #[serde(default)]
         ticket_ms: u64,
     },
-    /// Deletes the key if it holds the owner.
+    /// Deletes the key if its value is the owner.
     CompareAndDelete,
     Del,
 }
@@ -145,59 +145,59 @@ pub enum Outcome {
     Ok,
     Nil,
     Error(String),
-    /// The connection ended before an answer came.
+    /// The connection closed before a reply arrived.
     Unknown,
-    /// Neither an answer nor the connection's end, long after everything was well again.
+    /// No reply arrived and the connection stayed open, long after all faults had ended.
     Missing,
 }
 
-/// A connection's end; `from_us` is before it, as far as we brought it about.
+/// A client closed its connection. `from_us` was taken just before the close.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Closed {
     pub conn: u64,
     pub from_us: u64,
 }
 
-/// Something that was broken on purpose, or a machine that stood still.
+/// An injected fault or a machine stall.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Fault {
     pub what: String,
-    /// The only node it concerns.
+    /// The affected node, or `None` if all nodes are affected.
     pub node: Option<usize>,
     pub from_us: u64,
     pub until_us: u64,
-    /// What the server lost with it.
+    /// The data that the server lost in this fault.
     #[serde(default)]
     pub loses: Option<Loss>,
 }
 
-/// What a fault has taken from the server's data.
+/// Which data the server lost in a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
-    /// All that there was.
+    /// All data.
     Everything,
-    /// What was written while the fault lasted; all that was executed before it began has stayed.
+    /// Writes made during the fault. Earlier writes survive.
     Newest,
-    /// The same, except for grants that clients received: `wait_replicas` keeps those.
+    /// Like `Newest`, but `wait_replicas` preserves the grants that clients received.
     Unconfirmed,
 }
 
-/// What a key held, as looks at the server itself saw it: the same at each look from the first to the last of these.
+/// A period in which consecutive direct reads of a key returned the same value.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Held {
     pub key: String,
     /// `None` for a free key.
     pub value: Option<String>,
-    /// The first look that saw it: before and after.
+    /// The start and end time of the first read that returned this value.
     pub first_us: (u64, u64),
-    /// The last one.
+    /// The start and end time of the last read that returned this value.
     pub last_us: (u64, u64),
-    /// The longest time from the beginning of one look to the end of the next.
+    /// The longest time from the start of one read to the end of the next.
     pub gap_us: u64,
 }
 
-/// A change of guarded data: read and written back under the lock, checked with its fence.
+/// A read-modify-write update of the data that a lock protects.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Write {
     pub key: String,
@@ -206,17 +206,17 @@ pub struct Write {
     pub until_us: u64,
     pub read: i64,
     pub wrote: i64,
-    /// The data took it: its fence was not below one seen before.
+    /// The write was accepted, because its fence was not stale.
     pub was_taken: bool,
-    /// Read and written under `LOCK.GUARD`, by which alone this number is protected.
+    /// The read and the write ran under `LOCK.GUARD`, which is this counter's only protection.
     #[serde(default)]
     pub is_guarded: bool,
-    /// The link broke before the answer came: it may have been written, or not.
+    /// The connection broke before the reply, so the write may or may not have happened.
     #[serde(default)]
     pub is_unknown: bool,
 }
 
-/// A frame that nobody had asked for.
+/// An unsolicited frame.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Stray {
     pub conn: u64,
@@ -224,22 +224,22 @@ pub struct Stray {
     pub frame: String,
 }
 
-/// What was there when everybody had gone and every lease was over.
+/// The final state, after all clients have disconnected and all leases have expired.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct End {
     pub at_us: u64,
-    /// Keys that should not be there any more.
+    /// Leftover keys that should have been removed.
     pub left: Vec<String>,
-    /// Keys somebody still waits for, as the nodes say.
+    /// Keys for which a node still reports waiters.
     pub waited_for: Vec<String>,
-    /// The guarded data.
+    /// The final values of the fence-checked counters.
     pub data: BTreeMap<String, i64>,
-    /// The numbers that `LOCK.GUARD` alone protects.
+    /// The final values of the counters that only `LOCK.GUARD` protects.
     #[serde(default)]
     pub guarded: BTreeMap<String, i64>,
 }
 
-/// Takes down a run.
+/// Collects the records of a run from all threads.
 pub struct Recorder {
     origin_us: u64,
     records: Mutex<Vec<Record>>,
@@ -255,12 +255,12 @@ impl Recorder {
         monotonic_us() - self.origin_us
     }
 
-    /// When the run began, by the clock that every process of this machine reads.
+    /// Returns the start of the run on the system's monotonic clock, which client processes share.
     pub fn origin_us(&self) -> u64 {
         self.origin_us
     }
 
-    /// A number for a call or a connection.
+    /// Returns a unique ID for a call or a connection.
     pub fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -279,7 +279,7 @@ fn monotonic_us() -> u64 {
     now.tv_sec().cast_unsigned() * 1_000_000 + now.tv_nsec().cast_unsigned() / 1000
 }
 
-/// Where recordings and the nodes' logs of a run go.
+/// Returns the directory for recordings and node logs.
 pub fn folder() -> PathBuf {
     let folder = lockgate_testkit::tools::target_dir().join("histories");
     std::fs::create_dir_all(&folder).unwrap();

@@ -1,4 +1,5 @@
-//! One run: a server, two nodes behind faulty relays, clients, faults; from the first call to the last key that has to be gone.
+//! Executes one run: starts the upstream, two nodes behind fault-injecting relays and the clients, injects faults, and records the final
+//! state.
 
 use super::check;
 use super::client::Client;
@@ -22,19 +23,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// What kind of a run it is.
+/// The configuration of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Variant {
     pub name: &'static str,
     pub server: ServerKind,
     pub manner: Manner,
-    /// Things break.
+    /// Whether faults are injected.
     pub has_faults: bool,
-    /// Locks are taken from their holders, by FORCE and by DEL around Lockgate.
+    /// Whether locks are taken from their holders, by `LOCK.FORCE` and by `DEL` directly on the server.
     pub is_rough: bool,
-    /// redis-py and ioredis take part.
+    /// Whether redis-py and ioredis run as additional clients.
     pub has_libraries: bool,
-    /// In a network namespace, where packets can be lost.
+    /// Whether the run uses a network namespace, in which packets can be dropped.
     pub in_namespace: bool,
     pub mishaps: Mishaps,
     pub topology: Topology,
@@ -79,7 +80,7 @@ impl Variant {
         Self { name, topology, server, manner: Manner::Paced, has_faults: true, is_rough: seed % 5 == 4, ..CALM }
     }
 
-    /// What the files of a run are called.
+    /// Returns the base name of the run's files.
     fn file_stem(self, seed: u64) -> String {
         if self.topology == Topology::Single { seed.to_string() } else { format!("{}-{seed}", self.name) }
     }
@@ -88,7 +89,7 @@ impl Variant {
         let all = Self::ALL.len() as u64;
         let variant = Self::ALL[usize::try_from(seed % all).unwrap()];
         if variant.mishaps != Mishaps::Stops && seed / all % 2 == 1 {
-            // Nobody else comes along who could wake those whom the server's end has left asleep.
+            // Use the quiet workload, so that other traffic does not mask a wake-up that was lost with the server.
             return Self { manner: Manner::Quiet, ..variant };
         }
         variant
@@ -99,17 +100,17 @@ const NODE_TIMEOUT_MS: u64 = 1000;
 const PLACE_KEPT_MS: u64 = 5000;
 const PEOPLE: usize = 10;
 const QUIET_PEOPLE: usize = 7;
-/// A call that has no answer so long after everything was mended will never have one.
+/// A reply counts as missing if it has not arrived this long after the end of the workload.
 const MENDED_FOR: Duration = Duration::from_secs(40);
-/// Leases, places and registrations are over by then.
+/// All leases, reserved positions and registrations expire within this time.
 const ALL_GONE: Duration = Duration::from_secs(60);
 
-/// Runs it for about `lasts`, plus the time of its faults on a fleet; returns what was written down.
+/// Runs the workload for about the given time, plus the time of the faults on a multi-server upstream, and returns the recording.
 pub fn run(seed: u64, variant: Variant, lasts: Duration) -> Vec<Record> {
     if !variant.in_namespace {
         return Run::new(seed, variant, lasts).goes();
     }
-    // Its network is a thread's own, and that of whatever it starts.
+    // A network namespace applies to one thread and its children, so use a new thread.
     std::thread::scope(|scope| {
         let in_network = scope.spawn(|| match namespace::enter() {
             Ok(()) => Run::new(seed, variant, lasts).goes(),
@@ -126,7 +127,7 @@ struct Run {
     seed: u64,
     variant: Variant,
     lasts: Duration,
-    /// The upstream; beside a fleet, only the storage that checks fences.
+    /// The upstream. With a multi-server upstream, this server only stores the fence-checked counters.
     servers: Arc<Servers>,
     fleet: Option<Fleet>,
     recorder: Arc<Recorder>,
@@ -205,7 +206,7 @@ impl Run {
                 let (world, all_over) = (&world, &all_over);
                 scope.spawn(move || watchers::ticks(world, client, node, all_over));
                 let (client, rng) = (Client::new(&self.recorder, &doors, node, gives_up), self.rng(50 + node as u64));
-                // Whoever asks for a place makes a node look at the key, and wakes who was forgotten there.
+                // `LOCK.POSITION` makes the node read the key, which would mask a lost wake-up.
                 if self.variant.manner != Manner::Quiet {
                     scope.spawn(move || watchers::asks_places(world, client, rng, all_over));
                 }
@@ -243,7 +244,7 @@ impl Run {
         self.recorder.all()
     }
 
-    /// Breaks things, and returns when the clients are to stop. The last part is calm, so that promptness after a storm can be judged.
+    /// Injects faults, and returns when the clients should stop. The last part of the run has no faults, so that recovery can be checked.
     fn storms(&self, keys: &[String], over_at: Instant) {
         if let Some(fleet) = &self.fleet {
             std::thread::sleep(self.lasts / 4);
@@ -273,7 +274,7 @@ impl Run {
         }
     }
 
-    /// Waits until everything is gone that has to go, and writes down what is not.
+    /// Waits for all lock state to be cleaned up, and records the final state.
     fn looks_back(&self, keys: &[String]) {
         let mut side = Side::to(&self.servers);
         let mut end = End::default();
@@ -286,7 +287,7 @@ impl Run {
         let went = within(ALL_GONE, || is_clean().then_some(()));
         let has_replicas = matches!(self.variant.topology, Topology::Sentinel | Topology::Cluster);
         if went.is_none() && (has_replicas || self.variant.mishaps == Mishaps::Failovers) {
-            // A registration that was removed in what the new master never had is there once more, when he who waited has long gone.
+            // A failover can bring back the registration of a waiter that has left, if its removal was not replicated.
             let before = self.leftovers(&mut Side::to(&self.servers));
             let cleaned = self.parts.nodes.iter().map(|node| Wire::connect(node.door.addr()).run("LOCK.CLEANUP"));
             let cleaned: Vec<Reply> = cleaned.collect();
@@ -311,7 +312,7 @@ impl Run {
         self.keep_logs();
     }
 
-    /// Keys somebody waits for, as the nodes say; `None` where one could not answer.
+    /// Returns the keys for which a node reports waiters, or `None` if a node answered with an error.
     fn waited_for(&self, keys: &[String]) -> Option<Vec<String>> {
         let mut waited_for = Vec::new();
         for (number, node) in self.parts.nodes.iter().enumerate() {
@@ -339,8 +340,7 @@ impl Run {
     }
 }
 
-/// Keys that have no business on the server when all locks are free and nobody waits, with what is in them. Several nodes keep a
-/// leader.
+/// Returns the keys, with their contents, that should not exist once all locks are free and nobody waits.
 fn leftovers(asks: &mut dyn FnMut(&[&str]) -> Reply) -> Vec<String> {
     let keys = asks(&["KEYS", "*"]);
     let mut names: Vec<String> = keys.items().iter().map(Reply::text).collect();
@@ -373,7 +373,7 @@ fn node(number: usize, url: String, settings: String) -> NodeParts {
     }
 }
 
-/// Everything that waits for a broken part is short, so that much can break in a run.
+/// Returns a node's configuration. Its timeouts are short, so that many faults fit into a run.
 fn config(name: &str) -> String {
     format!(
         "admin = \"off\"\n[nodes]\nid = \"{name}\"\nheartbeat = \"200ms\"\ntimeout = \"{NODE_TIMEOUT_MS}ms\"\n\
@@ -387,7 +387,7 @@ fn recording(seed: u64, variant: Variant) -> PathBuf {
     record::folder().join(format!("{}.jsonl", variant.file_stem(seed)))
 }
 
-/// Runs and checks one history; a failure names the seed, and its recording stays. Returns what it amounted to, and the kind of each fault.
+/// Runs and checks one history, and returns its statistics and the kind of each fault. The error says how to reproduce the failure.
 pub fn judge(seed: u64, variant: Variant, lasts: Duration) -> Result<(check::Count, Vec<String>), String> {
     let test = match variant.topology {
         Topology::Single => "cargo test --test histories seeds".into(),
@@ -424,7 +424,7 @@ pub fn judge(seed: u64, variant: Variant, lasts: Duration) -> Result<(check::Cou
     ))
 }
 
-/// A good history need not be kept where there are many.
+/// Deletes the files of a run that passed.
 pub fn forget(seed: u64, variant: Variant) {
     let Ok(folder) = std::fs::read_dir(record::folder()) else { return };
     let begins = format!("{}.", variant.file_stem(seed));

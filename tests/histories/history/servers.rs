@@ -1,4 +1,4 @@
-//! The server behind the nodes: how it goes down and comes back, with its data, without, or as another that had been its replica.
+//! The single upstream server, with restarts that keep or lose its data, and failovers to a replica.
 
 use super::gate::{Flow, Gate, Way};
 use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire, eventually, within};
@@ -6,35 +6,35 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How the server keeps its data when it goes down.
+/// The server's persistence mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keeps {
     Nothing,
-    /// An append-only file, synced before anything is answered: a crash loses nothing.
+    /// An append-only file that is synced before each reply, so a crash loses nothing.
     Log,
-    /// A snapshot when it is shut down in order; a crash loses everything.
+    /// A snapshot on clean shutdown, so a crash loses everything.
     Snapshot,
 }
 
-/// The server that is the master now, and its replica where there is one.
+/// The current master, and its replica if it has one.
 pub struct Servers {
     pub keeps: Keeps,
     kind: ServerKind,
     master: Mutex<RedisServer>,
     replica: Mutex<Option<Replica>>,
-    /// Where those find the master who go around Lockgate.
+    /// The current master's unix socket, for direct connections.
     socket: Mutex<PathBuf>,
 }
 
 struct Replica {
     server: RedisServer,
-    /// Between it and its master.
+    /// The relay between the replica and its master.
     link: Gate,
 }
 
-/// A replica that has not confirmed what its master wrote after so long does not follow it just now.
+/// A replica that does not acknowledge a write within this time counts as out of sync.
 const FOLLOWS_WITHIN_MS: &str = "1000";
-/// A replica takes so long at most to read what its master has.
+/// How long to wait for a replica's initial sync.
 const SYNC_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Servers {
@@ -58,7 +58,7 @@ impl Servers {
         self.master.lock().unwrap().pid()
     }
 
-    /// `kill -9`, and the same server again a moment later.
+    /// Kills the server with `SIGKILL`, and restarts it after the given time.
     pub fn crashes(&self, is_down_for: Duration) {
         let mut master = self.master.lock().unwrap();
         master.kill();
@@ -66,7 +66,7 @@ impl Servers {
         master.restart();
     }
 
-    /// An orderly end, and the same server again a moment later.
+    /// Shuts the server down cleanly, and restarts it after the given time.
     pub fn is_shut_down(&self, is_down_for: Duration) {
         let mut master = self.master.lock().unwrap();
         master.shut_down();
@@ -74,7 +74,7 @@ impl Servers {
         master.restart();
     }
 
-    /// `kill -9`, and a server with nothing in it in its place.
+    /// Kills the server with `SIGKILL`, and restarts it empty after the given time.
     pub fn is_emptied(&self, is_down_for: Duration) {
         let mut master = self.master.lock().unwrap();
         master.kill();
@@ -82,13 +82,12 @@ impl Servers {
         master.restart_empty();
     }
 
-    /// The replica hears nothing more for `unheard`, then its master dies and it is promoted; `leads` is told where it is. Nothing
-    /// that was executed before this call is lost, what is executed until the master's death is. `false`: the replica did not follow,
-    /// and nothing was done.
+    /// Interrupts replication for the given time, kills the master, promotes the replica and passes it to the callback. Writes made before
+    /// this call survive, and those during it are lost. Returns false, without any change, if the replica is out of sync.
     pub fn fails_over(&self, unheard: Duration, leads: impl FnOnce(&RedisServer)) -> bool {
         let (mut master, mut replica) = (self.master.lock().unwrap(), self.replica.lock().unwrap());
         let mut side = master.side_wire();
-        // WAIT is about what its own connection wrote; offsets are everybody's.
+        // `WAIT` only covers its own connection's writes. This write makes it cover all earlier ones too.
         side.call(&["SET", "data:mark", "1"]);
         let follows = side.call(&["WAIT", "1", FOLLOWS_WITHIN_MS]) == b":1\r\n";
         let Some(promoted) = replica.take_if(|_| follows) else { return false };
@@ -103,7 +102,7 @@ impl Servers {
         true
     }
 
-    /// Gives the master a replica, if it has none; returns once it follows.
+    /// Starts a new replica if there is none, and waits for its initial sync.
     pub fn follows_again(&self) {
         let (master, mut replica) = (self.master.lock().unwrap(), self.replica.lock().unwrap());
         if replica.is_none() {
@@ -119,7 +118,7 @@ impl Replica {
         let server = RedisServer::start_with(kind, &["--repl-diskless-sync-delay", "0"]);
         let mut wire = server.side_wire();
         assert_eq!(wire.call(&["REPLICAOF", "127.0.0.1", &port]), b"+OK\r\n");
-        // One that is slow to follow is found out when it is needed.
+        // A timeout is not an error here, because a failover checks the replica again.
         within(SYNC_PATIENCE, || {
             let info = String::from_utf8_lossy(&wire.call(&["INFO", "replication"])).into_owned();
             info.contains("master_link_status:up").then_some(())
@@ -128,7 +127,7 @@ impl Replica {
     }
 }
 
-/// A client that goes around Lockgate, to whichever server is the master.
+/// A direct connection to the current master, bypassing Lockgate.
 pub struct Side {
     servers: Arc<Servers>,
     wire: Option<Wire>,
@@ -139,8 +138,8 @@ impl Side {
         Self { servers: Arc::clone(servers), wire: None }
     }
 
-    /// Sends a command, when there is a server to send it to, and understands its reply, however long a server that is stopped takes
-    /// for it. `None`: the link broke first, and nobody knows whether it was executed.
+    /// Sends a command once a server is available, and waits for its reply even while the server is suspended. Returns `None` if the
+    /// connection breaks, in which case the command may or may not have run.
     pub fn call<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Option<Reply> {
         loop {
             let wire = self.wire.get_or_insert_with(|| {
@@ -152,7 +151,7 @@ impl Side {
             wire.ask(words);
             match wire.try_frame(Duration::from_secs(60)) {
                 Ok(frame) => match Reply::parse(&frame) {
-                    // It has not been executed: the server has only just begun again.
+                    // The server has just restarted and did not run the command, so retry.
                     Reply::Error(error) if error.starts_with("LOADING") => std::thread::sleep(Duration::from_millis(2)),
                     reply => return Some(reply),
                 },
@@ -164,7 +163,7 @@ impl Side {
         }
     }
 
-    /// A question, which can be asked again until it is answered.
+    /// Sends an idempotent command, retrying until it gets a reply.
     pub fn asks<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Reply {
         loop {
             if let Some(reply) = self.call(words) {

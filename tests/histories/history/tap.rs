@@ -1,13 +1,13 @@
-//! Reads what servers send to one Lockgate node. It counts error codes, and replaces the servers' addresses with those of their relays, so
-//! that a node stays behind the relays when it follows Sentinels or redirects.
+//! Inspects what the servers send to one Lockgate node. It counts error codes, and replaces the servers' addresses with those of their
+//! relays, so that the node stays behind the relays when it follows Sentinels or redirects.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
 
 const HOST: &str = "127.0.0.1";
-/// What replies put between a host and its port.
+/// The separators that replies use between a host and its port.
 const SEPARATORS: [&str; 6] = ["\r\n$4\r\nport\r\n$5\r\n", ":", " ", ",port=", "\r\n:", "\r\n$5\r\n"];
-/// The ports of servers and relays have so many digits, so a reply keeps its length.
+/// The number of digits in all server and relay ports. It is fixed, so that rewriting a reply keeps its length.
 const DIGITS: usize = 5;
 
 #[derive(Default)]

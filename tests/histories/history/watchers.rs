@@ -1,5 +1,5 @@
-//! Those who only watch: one looks at the keys on the server itself, one asks for the places of waiters, and a clock for each node
-//! takes a lock of its own again and again.
+//! The observers of a run: one reads the lock keys directly from the server, one polls the waiters' queue positions, and one per node
+//! acquires tick locks.
 
 use super::check::TICK;
 use super::client::Client;
@@ -16,7 +16,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(8);
 const TICK_EVERY: Duration = Duration::from_millis(12);
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
-/// Looks at all keys until `is_over`; `reads` returns `None` when it cannot tell their values.
+/// Reads all keys periodically and records their values until the run ends. The closure returns `None` when the values are uncertain.
 pub fn looks(world: &World, keys: &[String], mut reads: impl FnMut() -> Option<Vec<Reply>>, is_over: &AtomicBool) {
     let recorder = &world.recorder;
     let mut seen: HashMap<&str, Held> = HashMap::new();
@@ -53,15 +53,15 @@ pub fn looks(world: &World, keys: &[String], mut reads: impl FnMut() -> Option<V
     }
 }
 
-/// Takes and lets go of a lock that nobody else wants, each time under another name.
+/// Repeatedly acquires and releases an uncontended tick lock, each time with a new owner.
 pub fn ticks(world: &World, mut client: Client, node: usize, is_over: &AtomicBool) {
-    // In a cluster it shares the slot, and so the fence counter, of one of the keys.
+    // In a cluster, the hash tag gives the tick key the slot, and so the fence counter, of one of the keys.
     let key = format!("{TICK}{{{}}}", world.keys[node]);
     let mut number = 0;
     while !is_over.load(Ordering::SeqCst) {
         number += 1;
         let owner = format!("tick{node}.{number}");
-        // Where a release goes astray the next tick is granted soon all the same.
+        // The short TTL lets the next tick succeed soon even if a release is lost.
         let asks = Op::Acquire { ttl_ms: 100, wait_ms: 0, level: 1, bond: Bond::None };
         if let Outcome::Int(fence) = client.call(&key, &owner, asks) {
             client.call(&key, &owner, Op::Release { fence: Some(fence) });
@@ -70,7 +70,7 @@ pub fn ticks(world: &World, mut client: Client, node: usize, is_over: &AtomicBoo
     }
 }
 
-/// Asks where people stand who wait.
+/// Repeatedly sends `LOCK.POSITION` for a random waiting call.
 pub fn asks_places(world: &Arc<World>, mut client: Client, mut rng: Rng, is_over: &AtomicBool) {
     while !is_over.load(Ordering::SeqCst) {
         let waiting = {

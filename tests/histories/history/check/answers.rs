@@ -1,23 +1,23 @@
-//! Each call has one answer, in time; nobody sleeps before a free key; nothing stays behind.
+//! Liveness checks: each call gets exactly one timely reply, no waiter stays blocked on a free key, and no keys are left behind.
 
 use super::waiters::{self, Waiter};
 use super::{Calm, Grant, Tale, Violation, told, wait_us};
 use crate::history::record::{Call, Op, Outcome};
 use std::collections::BTreeMap;
 
-/// After a fault answers may be late for so long.
+/// How long replies may still be late after a fault has ended.
 const FELT_US: u64 = 5_000_000;
-/// Whoever waits is awake again so long after the end of a fault.
+/// How long after the end of a fault a waiter must have been woken.
 const WOKEN_US: u64 = 3_000_000;
-/// A machine that stands still for longer than this is no place to judge that on.
+/// A machine stall longer than this is treated as a fault.
 const STALL_US: u64 = 600_000;
-/// A look that took so long means that the machine did nothing at all.
+/// A direct read that takes this long shows that the whole machine was stalled.
 const STANDS_STILL_US: u64 = 5_000_000;
-/// An answer may be so late on a busy machine.
+/// How late a reply may be on a busy machine.
 const LATE_US: u64 = 2_000_000;
-/// What a hand-over may take beyond the time after which a silent node is dead.
+/// How much longer than the node timeout a hand-over may take.
 const SLACK_US: u64 = 1_500_000;
-/// Whoever was not seen waiting does so after this time, where nothing is broken.
+/// Without faults, a call is assumed to be queued this long after it was sent, even if it was never observed in the queue.
 const ARRIVES_US: u64 = 1_000_000;
 
 pub fn check<'a>(tale: &Tale<'a>, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>, found: &mut Vec<Violation>) {
@@ -51,7 +51,7 @@ pub fn check<'a>(tale: &Tale<'a>, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>,
     }
 }
 
-/// Nobody got anything done while this call waited for its answer: looks at the server itself took as long.
+/// Returns true if the machine was stalled while `call` was pending, as shown by slow direct reads of the server.
 fn stood_still(tale: &Tale, call: &Call) -> bool {
     tale.held
         .values()
@@ -64,7 +64,7 @@ fn is_late(call: &Call, calm: &Calm) -> bool {
     lasts_us > wait_us(&call.op) + LATE_US && calm.holds_for(call.node, call.from_us, call.until_us)
 }
 
-/// An error where nothing was broken. These are none: a guard's refusal, a deadlock, and a node that was too busy to be asked.
+/// Returns true if `call` failed although no fault was active. `FENCED`, `DEADLOCK` and a timeout of a busy peer node are expected errors.
 fn is_out_of_nowhere(call: &Call, calm: &Calm) -> bool {
     const NO_FAULTS: [&str; 3] = ["FENCED", "DEADLOCK", "did not answer in time"];
     let Outcome::Error(error) = &call.outcome else { return false };
@@ -82,13 +82,13 @@ fn is_out_of_nowhere(call: &Call, calm: &Calm) -> bool {
     !NO_FAULTS.iter().any(|no_fault| error.contains(no_fault)) && calm.holds(call.from_us, call.until_us)
 }
 
-/// When a key was certainly free, as looks at it saw.
+/// Returns the intervals in which direct reads showed `key` to be free.
 fn free(tale: &Tale, key: &str) -> Vec<(u64, u64)> {
     let free = tale.held.get(key).into_iter().flatten().filter(|held| held.value.is_none());
     free.map(|held| (held.first_us.1, held.last_us.0)).filter(|(from, until)| from < until).collect()
 }
 
-/// Other nodes may have been killed meanwhile: that is what the node timeout is for.
+/// Reports a waiter that stayed blocked on a free key. Faults of other nodes are no excuse, because the node timeout covers them.
 fn sleepers<'a>(tale: &Tale<'a>, key: &str, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>, found: &mut Vec<Violation>) {
     let limit_us = tale.setup.node_timeout_ms * 1000 + SLACK_US;
     let is_long = |(from, until): &(u64, u64)| until.saturating_sub(*from) > limit_us;
@@ -98,7 +98,7 @@ fn sleepers<'a>(tale: &Tale<'a>, key: &str, grants: &'a BTreeMap<&'a str, Vec<Gr
         return;
     }
     let calm = Calm::of(tale, WOKEN_US, STALL_US);
-    // A hold too short to be seen was one all the same.
+    // Also count holds that were too short for the direct reads to observe.
     let was_held = |key: &str, from: u64, until: u64| {
         grants.get(key).into_iter().flatten().any(|grant| grant.since_us.0 < until && from < grant.since_us.1)
     };
@@ -106,7 +106,7 @@ fn sleepers<'a>(tale: &Tale<'a>, key: &str, grants: &'a BTreeMap<&'a str, Vec<Gr
     for waiter in waiters.iter().filter(|waiter| wait_us(&waiter.call.op) > 0) {
         let waits_from = waiter.seen_us.unwrap_or(u64::MAX).min(waiter.call.from_us + ARRIVES_US);
         let (others, mut free_of_all) = (others_of(waiter, key), free_of_key.clone());
-        // A set waits for all of its keys.
+        // A multi-key call can only be granted while all its keys are free.
         for other in &others {
             let free_too = free(tale, other);
             let both =
@@ -128,7 +128,7 @@ fn sleepers<'a>(tale: &Tale<'a>, key: &str, grants: &'a BTreeMap<&'a str, Vec<Gr
     }
 }
 
-/// The other keys of a set.
+/// Returns the other keys of a multi-key call.
 fn others_of<'a>(waiter: &Waiter<'a>, key: &str) -> Vec<&'a str> {
     match &waiter.call.op {
         Op::AcquireAll { keys, .. } => keys.iter().map(String::as_str).filter(|other| *other != key).collect(),

@@ -1,19 +1,19 @@
-//! When nothing was broken: only then can order and promptness be judged.
+//! Finds the fault-free periods of a history. Order and latency are only checked within them.
 
 use super::Tale;
 use crate::history::record::Outcome;
 
-/// For how long such a stall is felt.
+/// How long a stall still affects the system after it has ended.
 const STALL_FELT_US: u64 = 1_500_000;
 
-/// Times at which something was broken, with the time that it takes to be well again.
+/// Answers whether a period was fault-free. Each span is a fault or stall, including its recovery time, and the node that it affected.
 pub struct Calm {
     spans: Vec<(u64, u64, Option<usize>)>,
 }
 
 impl Calm {
-    /// A fault is felt for `felt_us` after its end. A clock's lock, or a look at the server, that took longer than `stall_us` shows a
-    /// machine, a node or a server that stood still.
+    /// Extends each fault by the given recovery time. A tick or a direct read that took longer than `stall_us` counts as a stall of the
+    /// machine, a node or a server.
     pub fn of(tale: &Tale, felt_us: u64, stall_us: u64) -> Self {
         let faults = tale.faults.iter().map(|fault| (fault.from_us, fault.until_us + felt_us, fault.node));
         let stalls = tale.ticks.iter().filter(|tick| {
@@ -25,17 +25,17 @@ impl Calm {
         Calm { spans: faults.chain(stalls).chain(gaps).collect() }
     }
 
-    /// Nothing was broken from `from_us` to `until_us`, anywhere.
+    /// Returns true if no fault was active anywhere from `from_us` to `until_us`.
     pub fn holds(&self, from_us: u64, until_us: u64) -> bool {
         self.spans.iter().all(|(from, until, _)| *until < from_us || until_us < *from)
     }
 
-    /// Nothing was broken that concerns this node: others may have been.
+    /// Returns true if no fault affected `node` in this period. Faults of other nodes are ignored.
     pub fn holds_for(&self, node: Option<usize>, from_us: u64, until_us: u64) -> bool {
         self.spans.iter().all(|span| !concerns(span, node) || span.1 < from_us || until_us < span.0)
     }
 
-    /// The longest part of this time in which nothing was broken that concerns this node.
+    /// Returns the longest part of this period in which no fault affected `node`.
     pub fn longest_for(&self, node: Option<usize>, from_us: u64, until_us: u64) -> (u64, u64) {
         let mut broken: Vec<(u64, u64)> =
             self.spans.iter().filter(|span| concerns(span, node)).map(|(from, until, _)| (*from, *until)).collect();

@@ -1,4 +1,4 @@
-//! Guarded data: what is read and written back under the lock loses no update, as long as nobody outstays his lease.
+//! Checks that read-modify-write updates under a lock are not lost, as long as they finish within the lease.
 
 use super::{Grant, Tale, Violation};
 use crate::history::record::{Call, Op, Write};
@@ -26,7 +26,7 @@ pub fn check(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<V
                 let story = format!("{write:?}: the data had seen a higher fence");
                 found.push(Violation { rule: "a holder was fenced off", story });
             } else if tale.losses.stands_until((write.from_us, write.until_us)) < u64::MAX {
-                // The data may have lost it, too.
+                // The server may have lost this write in a fault.
             } else if let Some(other) = wrote.insert(write.wrote, write) {
                 found.push(Violation { rule: "a lost update", story: format!("{other:?}\n    and {write:?}") });
             }
@@ -42,8 +42,8 @@ pub fn check(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<V
     }
 }
 
-/// What is read and written back under `LOCK.GUARD`, both under one fence, loses no update, whoever outstays his lease, takes locks by
-/// force or deletes them: between the two the lock was held without a break.
+/// Checks that no update is lost when both its read and its write run under `LOCK.GUARD` with one fence. This holds even with expired,
+/// forced or deleted locks, because the guards prove that the lock was held in between.
 fn guarded(tale: &Tale, found: &mut Vec<Violation>) {
     let mut by_key: BTreeMap<&str, Vec<&Write>> = BTreeMap::new();
     for write in tale.writes.iter().filter(|write| write.is_guarded) {

@@ -1,10 +1,10 @@
-//! Fences grow with every change of holder, and are never told to two.
+//! Checks that fences increase with every change of holder and are never issued to two holders.
 
 use super::{Tale, Violation, fence_of, told};
 use crate::history::record::{Call, Op, Outcome};
 use std::collections::{BTreeMap, HashMap};
 
-/// The key and the holder that a call was told a fence for.
+/// Returns the key and the owner that the call's fence was issued for.
 fn whose(call: &Call) -> (&str, &str) {
     match &call.op {
         Op::Transfer { to, .. } => (&call.key, to),
@@ -34,7 +34,7 @@ fn of_one_counter(tale: &Tale, mut grants: Vec<(&Call, i64)>, found: &mut Vec<Vi
             found.push(Violation { rule: "one fence for two", story });
         }
     }
-    // In the order in which they were asked for; beside it, what had been told by then.
+    // Visit the grants in request order, tracking the highest fence that had been returned before each request.
     grants.sort_by_key(|(call, _)| call.from_us);
     let mut by_end = grants.clone();
     by_end.sort_by_key(|(call, _)| call.until_us);
@@ -43,7 +43,7 @@ fn of_one_counter(tale: &Tale, mut grants: Vec<(&Call, i64)>, found: &mut Vec<Vi
         while let Some(before) = told_before.next_if(|(before, _)| before.until_us < call.from_us) {
             highest = highest.filter(|(_, fence)| *fence >= before.1).or(Some(before));
         }
-        // A repeat of the highest is the holder's own.
+        // A holder that acquires again keeps its older fence.
         if let Some((before, higher)) = highest
             && higher > *fence
             && !is_repeat(tale, call, *fence)
@@ -54,7 +54,7 @@ fn of_one_counter(tale: &Tale, mut grants: Vec<(&Call, i64)>, found: &mut Vec<Vi
     }
 }
 
-/// The owner had it already, or may have had: an earlier call of his was told the same, or left without an answer.
+/// Returns true if the owner may already have held this fence: an earlier call of that owner returned it, or returned no fence.
 fn is_repeat(tale: &Tale, call: &Call, fence: i64) -> bool {
     let calls = tale.calls.get(call.key.as_str()).map_or(&[][..], Vec::as_slice);
     calls.iter().take_while(|earlier| earlier.from_us < call.until_us).any(|earlier| {
@@ -64,7 +64,7 @@ fn is_repeat(tale: &Tale, call: &Call, fence: i64) -> bool {
     })
 }
 
-/// A fence that was released is told to its owner once more.
+/// Reports a fence that is returned again after it was released.
 fn used_again(tale: &Tale, found: &mut Vec<Violation>) {
     for calls in tale.calls.values() {
         for release in calls {

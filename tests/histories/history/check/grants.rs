@@ -1,52 +1,52 @@
-//! Who held what, for how long at the least.
+//! Reconstructs the grants of a history, each with a lower bound on how long it was held.
 
 use super::{TICK, Tale, fence_of};
 use crate::history::record::{Bond, Call, Op, Outcome};
 use std::collections::BTreeMap;
 
-/// A lease is told in ms by a server that rounds them, and by clocks that differ a little.
+/// Returns the tolerance for a lease's end, because the server rounds to milliseconds and clocks drift.
 fn margin_us(ttl_ms: u64) -> u64 {
     5_000 + ttl_ms
 }
 
-/// One change of holder that somebody was told of.
+/// A change of holder that was reported to a client.
 pub struct Grant<'a> {
     pub owner: &'a str,
-    /// `None` for a `SET NX`, whose value is the owner.
+    /// `None` for a `SET NX` lock, whose value is the owner.
     pub fence: Option<i64>,
-    /// The calls that were told, the first to be sent first.
+    /// The calls that returned this grant, in the order in which they were sent.
     pub calls: Vec<&'a Call>,
-    /// It was granted after the first and before the second of these.
+    /// The earliest and the latest possible time of the grant.
     pub since_us: (u64, u64),
-    /// The end of his lease, or the moment at which the server can have lost it.
+    /// The earliest end of the lease, or the first moment at which the server may have lost the grant.
     pub lease_us: u64,
-    /// Until then he certainly held it.
+    /// The owner certainly held the lock until this time.
     pub ends_us: u64,
 }
 
 impl Grant<'_> {
-    /// Until when he certainly held it, or would have but for this call.
+    /// Returns until when the lock was certainly held, ignoring the effect of `call`.
     pub fn ends_but_for(&self, tale: &Tale, calls: &[&Call], call: &Call) -> u64 {
         self.lease_us.min(first_end(tale, calls, self, Some(call.id)))
     }
 }
 
-/// The lease of a key that was in the way of a set, until the set has it all.
+/// The provisional lease of a key that a multi-key call holds while it acquires its other keys.
 const IN_THE_WAY_MS: u64 = 2000;
 
-/// All grants, by key, in the order in which they were told.
+/// Returns the grants of each key, sorted by their latest possible time.
 pub fn all<'a>(tale: &Tale<'a>) -> BTreeMap<&'a str, Vec<Grant<'a>>> {
     tale.calls.iter().map(|(key, calls)| (*key, of_key(tale, &Clock::of(tale, key), key, calls))).collect()
 }
 
-/// What the clock's fences say about time.
+/// Maps fences to times, using the tick locks (see [`TICK`]).
 struct Clock {
-    /// Fence, before it was asked for, after it was told; by fence.
+    /// Each tick's fence, request time and reply time, sorted by fence.
     ticks: Vec<(i64, u64, u64)>,
 }
 
 impl Clock {
-    /// Only ticks from the counter of `key` say anything about its fences.
+    /// Uses only the ticks that share a fence counter with `key`.
     fn of(tale: &Tale, key: &str) -> Self {
         let topology = tale.setup.topology;
         let shares_counter = |call: &&&Call| topology.counter_of(&call.key) == topology.counter_of(key);
@@ -56,10 +56,10 @@ impl Clock {
         Clock { ticks }
     }
 
-    /// A fence was given out after and before these times.
+    /// Returns the earliest and the latest time at which `fence` can have been issued.
     fn bounds(&self, fence: i64) -> (u64, u64) {
         let at = self.ticks.partition_point(|(tick, ..)| *tick < fence);
-        // The neighbours are nearly always the best; a few more cost nothing.
+        // The nearest ticks almost always give the tightest bounds, but checking a few more is cheap.
         let after = self.ticks[..at].iter().rev().take(16).map(|(_, from, _)| *from).max().unwrap_or(0);
         let before = self.ticks[at..].iter().take(16).map(|(_, _, until)| *until).min().unwrap_or(u64::MAX);
         (after, before)
@@ -85,7 +85,7 @@ fn of_key<'a>(tale: &Tale<'a>, clock: &Clock, key: &'a str, calls: &[&'a Call]) 
     grants
 }
 
-/// Who has the lock after this call, if it grants.
+/// Returns the owner that holds the lock if this call succeeds.
 fn taker(call: &Call) -> &str {
     match &call.op {
         Op::Transfer { to, .. } => to,
@@ -107,7 +107,7 @@ fn with_fence<'a>(tale: &Tale<'a>, clock: &Clock, calls: &[&'a Call], fence: i64
     let owner = taker(told[0]);
     let (after, before) = clock.bounds(fence);
     let first_told = told.iter().map(|call| call.until_us).min().unwrap_or(0);
-    // An earlier call of his that was not told may have been the one that was granted.
+    // The grant may have been made to an earlier call of the same owner that never received it.
     let is_his = |call: &&&Call| {
         matches!(call.op, Op::Acquire { .. } | Op::AcquireAll { .. })
             && call.owner == owner
@@ -116,14 +116,14 @@ fn with_fence<'a>(tale: &Tale<'a>, clock: &Clock, calls: &[&'a Call], fence: i64
     let asked = calls.iter().filter(is_his).chain(&told).map(|call| call.from_us).min().unwrap_or(0);
     let since_us = (asked.max(after), first_told.min(before));
     let mut grant = Grant { owner, fence: Some(fence), calls: told, since_us, lease_us: 0, ends_us: 0 };
-    // Until he was told, it may have been a claim, or the bridge of a set.
+    // Until the client got the reply, the grant may have been a claim or a provisional hold.
     let lost_us = tale.losses.grant_stands_until((since_us.0, first_told));
     grant.lease_us = lease_ends(tale, calls, &grant).min(lost_us);
     grant.ends_us = first_end(tale, calls, &grant, None).min(grant.lease_us);
     grant
 }
 
-/// Something that sets the lease: at some time from the first to the second of these, to so many ms.
+/// A call that set the lease to `ttl_ms`, or may have, at some time between `from_us` and `until_us`.
 struct Sets {
     from_us: u64,
     until_us: u64,
@@ -131,7 +131,7 @@ struct Sets {
     is_certain: bool,
 }
 
-/// The end of the lease if nobody ends it before: at least what the last of those who may have set it last has set.
+/// Returns the earliest expiry of the lease: the minimum over all calls that may have been the last to set it.
 fn lease_ends(tale: &Tale, calls: &[&Call], grant: &Grant) -> u64 {
     let (granted_from, fence) = (grant.since_us.0, grant.fence);
     let mut sets = Vec::new();
@@ -172,7 +172,8 @@ fn lease_ends(tale: &Tale, calls: &[&Call], grant: &Grant) -> u64 {
     ends.min().unwrap_or(granted_from)
 }
 
-/// When a call can have had its last effect upstream: its answer ends it, unless it was cut short by another of the same owner.
+/// Returns the latest time at which `call` can have taken effect upstream. That is its reply, unless the outcome is unknown or another call
+/// of the same owner interrupted it.
 fn last_effect(calls: &[&Call], call: &Call) -> u64 {
     match call.outcome {
         Outcome::Int(_) | Outcome::Ok => call.until_us,
@@ -197,7 +198,7 @@ fn last_effect(calls: &[&Call], call: &Call) -> u64 {
     }
 }
 
-/// The first moment at which anything, but for that call, may have ended this hold before its lease did.
+/// Returns the earliest time at which a call, other than the excluded one, may have ended the hold before its lease expired.
 fn first_end(tale: &Tale, calls: &[&Call], grant: &Grant, but_for: Option<u64>) -> u64 {
     let ends = calls.iter().filter(|call| Some(call.id) != but_for).filter_map(|call| {
         let is_of_owner = call.owner == grant.owner;
@@ -218,7 +219,7 @@ fn first_end(tale: &Tale, calls: &[&Call], grant: &Grant, but_for: Option<u64>) 
     ends.min().unwrap_or(u64::MAX)
 }
 
-/// When a lock that this call has tied to its connection may have been released with it.
+/// Returns the earliest time at which an `EPHEMERAL` lock of `call` may have been released because its connection ended.
 fn untied(tale: &Tale, call: &Call, grant: &Grant) -> Option<u64> {
     match &call.outcome {
         Outcome::Int(_) if fence_of(call) != grant.fence => None,

@@ -1,18 +1,18 @@
-//! One live lease per key, and the key says whose.
+//! Checks mutual exclusion: a key has at most one live lease, and its stored value names that holder.
 
 use super::{Calm, Grant, Tale, Violation, told};
 use crate::history::record::{Call, Held, Op, Outcome};
 use std::collections::{BTreeMap, HashSet};
 
-/// Nobody waits or holds for longer, so that grants further apart have nothing to do with one another.
+/// No call waits or holds for longer than this, so grants that are further apart cannot overlap.
 const APART_US: u64 = 30_000_000;
-/// After a fault a grant may take so long to find its way.
+/// How long a grant may still be delayed after a fault has ended.
 const FELT_US: u64 = 5_000_000;
-/// A machine that stands still for longer than this is no place to judge that on.
+/// A machine stall longer than this is treated as a fault.
 const STALL_US: u64 = 600_000;
-/// A lock that was given to nobody is given back at once; on a busy machine within this.
+/// A grant that reached no client must be undone within this time, even on a busy machine.
 const GHOST_US: u64 = 3_000_000;
-/// Between a client's end and the moment its node knows of it.
+/// How long a node may take to notice that a client has disconnected.
 const NOTICED_US: u64 = 500_000;
 
 pub fn check(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<Violation>) {
@@ -24,25 +24,25 @@ pub fn check(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<V
     ghosts(tale, grants, found);
 }
 
-/// `after` cannot have been granted before `before`.
+/// Returns true if `after` was certainly granted later than `before`.
 fn is_after(after: &Grant, before: &Grant) -> bool {
     let by_fence = matches!((after.fence, before.fence), (Some(after), Some(before)) if after > before);
     by_fence || before.since_us.1 < after.since_us.0
 }
 
-/// `next` was granted while `holder` certainly held it, if `next` came after `holder` at all.
+/// Returns true if `next` was granted while `holder` certainly held the lock, assuming that `next` came second.
 fn overlaps(holder: &Grant, next: &Grant) -> bool {
     next.since_us.1 < holder.ends_us
 }
 
 fn two_holders(grants: &[Grant], found: &mut Vec<Violation>) {
     for (at, one) in grants.iter().enumerate() {
-        // They are sorted by the later end of the time of their grant.
+        // The grants are sorted by their latest possible time.
         let near = grants[at + 1..].iter().take_while(|other| other.since_us.1 < one.since_us.1 + APART_US);
         for other in near {
             let one_first_is_wrong = is_after(one, other) || overlaps(one, other);
             let other_first_is_wrong = is_after(other, one) || overlaps(other, one);
-            // Where fence and time contradict one another that is wrong enough, and said elsewhere.
+            // The fence check already reports a contradiction between fence order and time order.
             let contradict = is_after(one, other) && is_after(other, one);
             if one_first_is_wrong && other_first_is_wrong && !contradict {
                 let story = format!("{}\n    and {}", tells(one), tells(other));
@@ -64,7 +64,7 @@ fn tells(grant: &Grant) -> String {
     )
 }
 
-/// What the value of a key says.
+/// A parsed lock value.
 #[derive(Debug, PartialEq)]
 pub enum Says<'a> {
     Lock { owner: &'a str, fence: i64, is_claim: bool },
@@ -89,7 +89,7 @@ fn not_in_the_key(grants: &[Grant], held: &[&Held], found: &mut Vec<Violation>) 
         }
         let told_us = grant.calls.iter().map(|call| call.until_us).min().unwrap_or(0);
         let is_his = |held: &Held| match held.value.as_deref().map(read) {
-            // Until he is told it may be a claim for him.
+            // Until the owner gets its reply, the value may still be a claim.
             Some(Says::Lock { fence, is_claim, .. }) => {
                 Some(fence) == grant.fence && (!is_claim || held.last_us.0 < told_us)
             }
@@ -114,7 +114,7 @@ fn not_in_the_key(grants: &[Grant], held: &[&Held], found: &mut Vec<Violation>) 
     }
 }
 
-/// A lock that nobody was told of, long after everybody who had asked for it under that name had gone.
+/// Reports a lock that no client received and that stayed held long after all of its owner's calls had ended.
 fn ghosts(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<Violation>) {
     let calm = Calm::of(tale, FELT_US, STALL_US);
     for (key, held) in &tale.held {
@@ -129,8 +129,8 @@ fn ghosts(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<Viol
                 _ => false,
             };
             let asked: Vec<&Call> = calls.iter().filter(asked).copied().collect();
-            // Who was told that he has not got it cannot have it any more; who hung up can have been told in time, but for what was
-            // granted long after.
+            // An owner whose call was refused must not hold the lock. One that disconnected may, unless the grant came well after the
+            // disconnect.
             let refused_us = asked.iter().map(|call| call.until_us).max().unwrap_or(0);
             let lasts_us = held.last_us.0.saturating_sub(held.first_us.1.max(refused_us));
             if fences.contains(&fence) || lasts_us < GHOST_US || !calm.holds(given_after, held.last_us.1) {
@@ -141,7 +141,7 @@ fn ghosts(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<Viol
                 Outcome::Unknown if matches!(call.op, Op::Acquire { .. } | Op::AcquireAll { .. }) => {
                     tale.closed_us(call.conn).is_some_and(|closed| closed + NOTICED_US < given_after)
                 }
-                // Nobody knows.
+                // The call's outcome is unknown.
                 _ => false,
             };
             if asked.iter().all(had_gone) {

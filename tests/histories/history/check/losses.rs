@@ -1,16 +1,16 @@
-//! What the server had lost, and what that excuses. A lock is a key: what is lost of the server's data is lost of the locks, for
-//! exactly those keys and grants that can have been lost with it. Fences are excused by nothing.
+//! Data losses of the server, and which anomalies they excuse.
 //!
-//! - *Everything* (a server that came back empty, or was flushed): what was granted or written before the loss was over is gone from
-//!   its beginning on.
-//! - *The newest* (a replica took over): what was executed before the loss began has stayed. What can have been executed while it
-//!   lasted may be undone: a grant or a write is gone, an extension is, and a lock that had been released may be held once more, by the
-//!   owner and under the fence that it had, until the end of its lease.
-//! - *The unconfirmed* (the same with `wait_replicas`): as the newest, but no grant that a client received is gone.
+//! A lock is a key, so it can be lost with the server's data. Only the keys and grants that a loss can have affected are excused. Fence
+//! violations are never excused.
+//!
+//! - *Everything* (the server restarted empty or was flushed): whatever was written before the fault ended may be gone from its start.
+//! - *Newest* (a replica took over): writes from before the fault survive, and those during it may be undone. A grant, extension or data
+//!   write can vanish, and a released lock can reappear with its old owner and fence until its lease ends.
+//! - *Unconfirmed* (a failover with `wait_replicas`): like *Newest*, but grants that a client received survive.
 
 use crate::history::record::{Loss, Record};
 
-/// All losses of a history.
+/// The data losses in a history.
 pub struct Losses(Vec<Span>);
 
 struct Span {
@@ -34,12 +34,12 @@ impl Losses {
         self.0.is_empty()
     }
 
-    /// Until when something certainly stands that was written between these times, if nobody changes it.
+    /// Returns until when a write made in this interval certainly survives.
     pub fn stands_until(&self, written_us: (u64, u64)) -> u64 {
         self.first_loss(written_us, false)
     }
 
-    /// The same for a grant that its client received.
+    /// Like [`Self::stands_until`], for a grant that its client received.
     pub fn grant_stands_until(&self, written_us: (u64, u64)) -> u64 {
         self.first_loss(written_us, true)
     }
@@ -56,7 +56,7 @@ impl Losses {
         self.0.iter().filter(takes).map(|span| span.from_us).min().unwrap_or(u64::MAX)
     }
 
-    /// What was done between these times can have been undone, so that what it had changed is as before.
+    /// Returns true if a failover may have rolled back an operation that ran in this interval.
     pub fn may_undo(&self, from_us: u64, until_us: u64) -> bool {
         let undoes = |span: &Span| span.what != Loss::Everything && from_us < span.until_us && until_us >= span.from_us;
         self.0.iter().any(undoes)

@@ -1,15 +1,15 @@
-//! Reads a recording and says what was wrong. Pure, and made of lower bounds only: what is called certain here follows from what the
-//! clients saw and from the clock of whoever recorded it, so that a right product is never accused, whatever the machine did.
+//! The history checker: finds violations in a recording. It uses only bounds that follow from the clients' replies and the recorder's
+//! clock, so a slow machine cannot cause false positives.
 //!
-//! - `holds`: two leases of one key at once; a key that does not say who holds it; a lock given to somebody who had gone.
-//! - `fences`: a fence that did not grow, or was told to two.
-//! - `order`: a waiter who was passed by one who came later, at no higher level.
-//! - `answers`: calls without an answer, late ones, frames nobody asked for, sleepers before a free key, leftovers.
-//! - `refusals`: a holder who was told that he is none; somebody who was none and was let through; half a set; a victim that closes no
+//! - `holds`: overlapping leases, a value that does not name the holder, and grants to disconnected clients.
+//! - `fences`: fences that do not increase or are issued twice.
+//! - `order`: a waiter that is overtaken by a later one without a higher priority.
+//! - `answers`: missing, late or unsolicited replies, waiters blocked on a free key, and leftover keys.
+//! - `refusals`: a holder that is rejected, a stale holder that is accepted, partial multi-key grants, and deadlock victims without a
 //!   cycle.
-//! - `data`: updates lost under the lock.
+//! - `data`: lost updates under the lock.
 //!
-//! What a server has lost is excused by `losses` alone.
+//! Only `losses` excuses anomalies that the server's data loss causes.
 
 mod answers;
 mod calm;
@@ -31,11 +31,11 @@ use losses::Losses;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
-/// Locks that a clock takes again and again, under a name that nobody uses twice: all locks draw their fences from one counter, so
-/// that each of these tells when a fence was given out.
+/// The key prefix of tick locks, which are acquired periodically, each time by a new owner. They share a fence counter with the other
+/// locks, so their fences show when other fences were issued.
 pub const TICK: &str = "tick:";
 
-/// One thing that must not have happened.
+/// A broken rule, with a description of the calls involved.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Violation {
     pub rule: &'static str,
@@ -48,30 +48,30 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What a run amounted to.
+/// Statistics of a checked run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
     pub calls: usize,
     pub grants: usize,
-    /// Grants to calls that had waited.
+    /// Grants to calls that had to wait.
     pub waited: usize,
     pub faults: usize,
     pub writes: usize,
-    /// Pairs of waiters whose order could be judged.
+    /// Pairs of waiters whose order could be checked.
     pub judged: usize,
-    /// Of the faults, those with which the server lost something.
+    /// Faults in which the server lost data.
     pub losses: usize,
-    /// `LOCK.GUARD`s that were answered: run, or refused.
+    /// `LOCK.GUARD` calls that were run or refused.
     pub guards: usize,
-    /// Sets of several keys that were granted.
+    /// Granted multi-key calls.
     pub sets: usize,
-    /// Waiters who were given another level.
+    /// Waiters whose priority was changed.
     pub promoted: usize,
-    /// Refused `SET NX` whose place was kept.
+    /// Refused `SET NX` calls that got a poll ticket.
     pub tickets: usize,
-    /// Operations that the foreign judge has put into an order, see `history::foreign`.
+    /// Operations that the linearizability checker examined.
     pub linearized: usize,
-    /// Keys on which it gave up.
+    /// Keys on which the linearizability checker gave up.
     pub undecided: usize,
 }
 
@@ -93,10 +93,10 @@ impl std::ops::AddAssign for Count {
     }
 }
 
-/// A recording, sorted for looking things up.
+/// A recording, indexed for lookups.
 struct Tale<'a> {
     setup: Setup,
-    /// By key, in the order in which they were sent.
+    /// The calls on each key, in the order in which they were sent.
     calls: BTreeMap<&'a str, Vec<&'a Call>>,
     ticks: Vec<&'a Call>,
     closed: HashMap<u64, &'a Closed>,
@@ -144,13 +144,13 @@ impl<'a> Tale<'a> {
         tale
     }
 
-    /// When the client closed the connection; `None` if it did not, as far as is known.
+    /// Returns when the client closed the connection, if that was recorded.
     fn closed_us(&self, conn: u64) -> Option<u64> {
         self.closed.get(&conn).map(|closed| closed.from_us)
     }
 }
 
-/// Everything that was wrong, and how much was looked at.
+/// Checks a history, and returns its violations and statistics.
 pub fn check(history: &[Record]) -> (Vec<Violation>, Count) {
     let tale = Tale::of(history);
     let mut found = Vec::new();
@@ -167,7 +167,7 @@ pub fn check(history: &[Record]) -> (Vec<Violation>, Count) {
 impl Tale<'_> {
     fn amounts_to(&self, grants: &BTreeMap<&str, Vec<Grant>>, judged: usize) -> Count {
         let calls: Vec<&Call> = self.calls.values().flatten().copied().collect();
-        // A call of several keys was written down for each of them.
+        // A multi-key call has one record per key, so count distinct IDs.
         let many = |is_it: &dyn Fn(&Call) -> bool| {
             calls.iter().filter(|call| is_it(call)).map(|call| call.id).collect::<HashSet<u64>>().len()
         };
@@ -198,7 +198,7 @@ impl Tale<'_> {
     }
 }
 
-/// For how long a call of this kind may wait.
+/// Returns how long the operation is allowed to wait.
 fn wait_us(op: &Op) -> u64 {
     match op {
         Op::Acquire { wait_ms, .. } | Op::AcquireAll { wait_ms, .. } | Op::SetNx { wait_ms, .. } => wait_ms * 1000,
@@ -206,7 +206,7 @@ fn wait_us(op: &Op) -> u64 {
     }
 }
 
-/// A call as a story tells it.
+/// Formats a call for a violation report.
 fn told(call: &Call) -> String {
     let node = call.node.map_or("around".into(), |node| format!("node {node}"));
     let (from, until) = (call.from_us as f64 / 1000.0, call.until_us as f64 / 1000.0);
@@ -216,7 +216,7 @@ fn told(call: &Call) -> String {
     )
 }
 
-/// The fence that this call was told, if it was granted one.
+/// Returns the fence that the call was granted, if any.
 fn fence_of(call: &Call) -> Option<i64> {
     match (&call.op, &call.outcome) {
         (Op::Acquire { .. } | Op::AcquireAll { .. } | Op::Transfer { .. }, Outcome::Int(fence)) => Some(*fence),

@@ -1,28 +1,28 @@
-//! The line: higher level first, then who came first, over all nodes. Judged only where nothing was broken, and only between those
-//! who were seen waiting.
+//! Checks the grant order across all nodes: higher priority first, then arrival order. Only fault-free periods and waiters that were
+//! observed in the queue are checked.
 
 use super::waiters::{self, Waiter};
 use super::{Calm, Grant, Tale, Violation, told};
 use crate::history::record::{Op, Outcome, Topology};
 use std::collections::BTreeMap;
 
-/// After a fault a line may take so long to be in order again.
+/// How long a queue may take to regain its order after a fault has ended.
 const FELT_US: u64 = 5_000_000;
-/// A machine that stands still for longer than this is no place to judge that on.
+/// A machine stall longer than this is treated as a fault.
 const STALL_US: u64 = 250_000;
-/// The longest that a node which is not broken takes to notice that a claim of its own is gone.
+/// The longest time that a healthy node takes to notice that its claim was deleted.
 const TAKEN_FELT_US: u64 = 1_000_000;
-/// The longest that such a node takes to register a waiter upstream under the level that he was given.
+/// The longest time that a healthy node takes to register a waiter's new priority upstream.
 const PROMOTED_FELT_US: u64 = 400_000;
 
-/// Returns how many pairs of waiters could be judged.
+/// Returns how many pairs of waiters could be checked.
 pub fn check<'a>(tale: &Tale<'a>, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>, found: &mut Vec<Violation>) -> usize {
     let calm = Calm::of(tale, FELT_US, STALL_US);
     let mut judged = 0;
     for (key, grants) in grants {
         let waiters = waiters::all(tale, key, grants);
         for first in waiters.iter().filter(|waiter| waiter.seen_us.is_some()) {
-            // In order of arrival at the recorder: whoever came much later has nothing to do with this one.
+            // Skip calls that were sent after the first waiter had finished.
             for second in waiters.iter().filter(|second| second.call.from_us < first.until_us.max(first.told_us)) {
                 // A quorum promises order within one node only.
                 if tale.setup.topology == Topology::Quorum && first.call.node != second.call.node {
@@ -51,8 +51,8 @@ pub fn check<'a>(tale: &Tale<'a>, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>,
     judged
 }
 
-/// Somebody deleted the key, or took it by force. A waiter of another node to whom it had just been handed, and who had not confirmed
-/// that yet, is not registered upstream until his node has noticed: others may pass him in that moment (see `docs/testing.md`).
+/// Returns true if the key was deleted or forced in this period. A waiter with an unconfirmed claim then has no upstream registration until
+/// its node notices, and others may overtake it meanwhile (see `docs/testing.md`).
 fn was_taken_away(tale: &Tale, key: &str, from_us: u64, until_us: u64) -> bool {
     tale.calls.get(key).into_iter().flatten().any(|call| {
         let takes = matches!(call.op, Op::Del | Op::Force) && !matches!(call.outcome, Outcome::Int(..=0));
@@ -60,30 +60,30 @@ fn was_taken_away(tale: &Tale, key: &str, from_us: u64, until_us: u64) -> bool {
     })
 }
 
-/// `Some(true)` where `second` was granted the key before `first`, who certainly stood before him; `None` where that cannot be told.
+/// Returns whether `second` was granted the key before `first`, or `None` if that is unknown or `first` was not certainly ahead.
 fn was_passed(first: &Waiter, second: &Waiter) -> Option<bool> {
     let seen_us = first.seen_us?;
     let granted = second.grant?;
     if first.call.id == second.call.id {
         return None;
     }
-    // The others' script may still go by his old level when his own node has told him of the new one.
+    // Scripts of other nodes may still use the old priority after the waiter's own node has confirmed the new one.
     let settled = first.settled.filter(|(since_us, _)| since_us + PROMOTED_FELT_US < second.decided_us);
     let settled = settled.map(|(_, level)| level).filter(|_| first.levels.0 != first.levels.1);
     let (level, highest) = (settled.unwrap_or(first.levels.0), second.levels.1);
-    // He stood in line before the other was granted anything, and his rank is the better one.
+    // `first` is ahead if it was queued earlier with at least the same priority, or has a higher one and was queued before the grant.
     let came_first = seen_us < second.call.from_us && level >= highest;
     let is_above = level > highest && seen_us < second.decided_us;
     if !came_first && !is_above {
         return None;
     }
     let by_fence = first.grant.and_then(|grant| Some(granted.fence? < grant.fence?));
-    // An answer to the other that came while the first one certainly still waited.
+    // `second` got its grant while `first` was certainly still waiting.
     let in_time = granted.since_us.1 < first.until_us;
     match by_fence {
         Some(passed) => Some(passed),
         None if in_time => Some(true),
-        // He left, or who came first is not known.
+        // `first` left the queue, or the order is unknown.
         None => first.grant.and_then(|grant| (grant.since_us.1 < granted.since_us.0).then_some(false)),
     }
 }

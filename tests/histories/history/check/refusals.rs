@@ -1,5 +1,5 @@
-//! Who holds a lock is not told that he does not, and who does not hold it is not let through; a set is granted as a whole; no victim
-//! without a cycle; and who stands in line is found there.
+//! Checks refusals: a holder is never rejected and a stale holder never accepted, multi-key grants are atomic, deadlock victims are part of
+//! a cycle, and a queued waiter can be found.
 
 use super::grants::Grant;
 use super::waiters;
@@ -8,9 +8,9 @@ use crate::history::people::is_fenced;
 use crate::history::record::{Call, Op, Outcome};
 use std::collections::BTreeMap;
 
-/// After a fault, nodes may take one another for dead for so long.
+/// How long nodes may still consider one another dead after a fault has ended.
 const FELT_US: u64 = 5_000_000;
-/// A machine that stands still for longer than this is no place to ask who waits where.
+/// A machine stall longer than this is treated as a fault.
 const STALL_US: u64 = 150_000;
 
 pub fn check<'a>(tale: &Tale<'a>, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>, found: &mut Vec<Violation>) {
@@ -33,12 +33,12 @@ pub fn check<'a>(tale: &Tale<'a>, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>,
     victims(tale, found);
 }
 
-/// The grant stood from before this call until after it, as far as others had a hand in it.
+/// Returns true if the grant was held throughout `call`, ignoring the effect of the call itself.
 fn stands(tale: &Tale, calls: &[&Call], grant: &Grant, call: &Call) -> bool {
     grant.since_us.1 < call.from_us && call.until_us < grant.ends_but_for(tale, calls, call)
 }
 
-/// The call was told that this grant of its owner's was none.
+/// Returns true if `call` was rejected although its owner certainly held `grant`.
 fn is_turned_away(tale: &Tale, calls: &[&Call], grant: &Grant, call: &Call) -> bool {
     let is_under = |fence: &Option<i64>| grant.fence.is_some() && (fence.is_none() || *fence == grant.fence);
     let is_none = match (&call.op, &call.outcome) {
@@ -51,7 +51,7 @@ fn is_turned_away(tale: &Tale, calls: &[&Call], grant: &Grant, call: &Call) -> b
     is_none && (call.owner == grant.owner || matches!(call.op, Op::Guard { .. })) && stands(tale, calls, grant, call)
 }
 
-/// Why a command that ran under `LOCK.GUARD` should not have.
+/// Returns the reason why a `LOCK.GUARD` that ran should have been refused, if there is one.
 fn was_let_through(tale: &Tale, calls: &[&Call], grants: &[Grant], call: &Call) -> Option<String> {
     let Op::Guard { fence, .. } = call.op else { return None };
     if !matches!(call.outcome, Outcome::Int(_) | Outcome::Ok | Outcome::Nil) {
@@ -59,7 +59,7 @@ fn was_let_through(tale: &Tale, calls: &[&Call], grants: &[Grant], call: &Call) 
     }
     let was_past = |grant: &&Grant| {
         let is_anothers = grant.fence != Some(fence) && grant.since_us.1 < call.from_us;
-        // What the server has lost since may be under the older fence once more.
+        // If a failover rolled back the newer grant, the older fence may be valid again.
         let is_older =
             grant.fence.is_some_and(|other| other > fence) && !tale.losses.may_undo(grant.since_us.0, grant.since_us.1);
         is_anothers && (is_older || call.until_us < grant.ends_us)
@@ -76,7 +76,7 @@ fn was_let_through(tale: &Tale, calls: &[&Call], grants: &[Grant], call: &Call) 
     calls.iter().find(was_released).map(|release| format!("it had been released: {}", told(release)))
 }
 
-/// `LOCK.PROMOTE` of somebody who certainly stood in line.
+/// Reports a `LOCK.PROMOTE` that did not find a waiter that was certainly queued.
 fn not_found<'a>(tale: &Tale<'a>, calm: &Calm, key: &str, grants: &'a [Grant<'a>], found: &mut Vec<Violation>) {
     let calls = tale.calls.get(key).map_or(&[][..], Vec::as_slice);
     let is_nil = |call: &&&Call| matches!((&call.op, &call.outcome), (Op::Promote { .. }, Outcome::Nil));
@@ -98,7 +98,7 @@ fn not_found<'a>(tale: &Tale<'a>, calm: &Calm, key: &str, grants: &'a [Grant<'a>
     }
 }
 
-/// Sets are granted as a whole; and whoever lets go of one lets go of all that he certainly holds.
+/// Checks that multi-key grants are atomic, and that `LOCK.RELEASEALL` releases every key that the owner certainly holds.
 fn sets(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<Violation>) {
     let mut by_id: BTreeMap<u64, Vec<&Call>> = BTreeMap::new();
     let of_several = |call: &&Call| matches!(call.op, Op::AcquireAll { .. } | Op::ReleaseAll { .. });
@@ -128,7 +128,7 @@ fn sets(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<Violat
     }
 }
 
-/// Whoever held nothing, on a connection that held nothing, cannot have closed a cycle.
+/// Reports deadlock victims that cannot have been in a cycle, because neither their owner nor their connection held a lock.
 fn victims(tale: &Tale, found: &mut Vec<Violation>) {
     let all = || tale.calls.values().flatten().copied();
     let is_victim = |call: &&Call| matches!(&call.outcome, Outcome::Error(error) if error.contains("DEADLOCK"));
@@ -152,7 +152,7 @@ fn victims(tale: &Tale, found: &mut Vec<Violation>) {
     }
 }
 
-/// What this call may have taken had been let go by then.
+/// Returns true if the lock that `taken` may have acquired was certainly released before `by_us`.
 fn had_ended(tale: &Tale, taken: &Call, taker: &str, by_us: u64) -> bool {
     tale.calls.get(taken.key.as_str()).into_iter().flatten().any(|call| {
         let ends = matches!(call.op, Op::Release { .. } | Op::CompareAndDelete);

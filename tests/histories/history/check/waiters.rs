@@ -1,34 +1,34 @@
-//! Who certainly stood in line, from when until when, and at which level.
+//! Reconstructs the waiters of a key: when each was certainly queued, and with which priority.
 
 use super::{Grant, Tale, fence_of, wait_us};
 use crate::history::record::{Call, Op, Outcome};
 use std::collections::BTreeMap;
 
-/// A call that asked for the lock, or a poller's calls that follow one another.
+/// A call that requested the lock, or a sequence of polls by one client.
 pub struct Waiter<'a> {
-    /// The first of its calls.
+    /// The waiter's first call.
     pub call: &'a Call,
-    /// The lowest level that it can have had, and the highest.
+    /// The lowest and the highest priority level that the waiter can have had.
     pub levels: (u8, u8),
-    /// From then on it certainly had this level.
+    /// The waiter's final priority level, and the time from which it certainly applied.
     pub settled: Option<(u64, u8)>,
-    /// From then on it certainly stood in line, because LOCK.POSITION said so, or because a poller had been refused.
+    /// The time from which the waiter was certainly queued, as shown by `LOCK.POSITION` or by a refused poll.
     pub seen_us: Option<u64>,
-    /// Until then it certainly had neither been granted nor left.
+    /// Until this time the waiter had certainly neither been granted the lock nor left.
     pub until_us: u64,
-    /// Not before then it was decided that it gets the lock, if it did.
+    /// The earliest time at which the lock can have been assigned to the waiter.
     pub decided_us: u64,
-    /// When it had its last answer.
+    /// When the waiter got its last reply.
     pub told_us: u64,
-    /// Its grant, if it was the first to be told of it.
+    /// The waiter's grant, if its call was the first to return that grant.
     pub grant: Option<&'a Grant<'a>>,
 }
 
-/// The level of a `SET NX` whose rule names none.
+/// The priority level of a `SET NX` whose rule sets none.
 const NORMAL: u8 = 1;
 
-/// Everybody who asked for the key. Owners who asked more than once at a time, or who may have kept an older place, are left out
-/// where that could matter: `place_kept_us` is for how long a place outlives its client.
+/// Returns the waiters of `key`. Calls are skipped if the same owner has a concurrent call, or a recent one whose position may still be
+/// reserved.
 pub fn all<'a>(tale: &Tale<'a>, key: &str, grants: &'a [Grant<'a>]) -> Vec<Waiter<'a>> {
     let calls: &[&'a Call] = tale.calls.get(key).map_or(&[], Vec::as_slice);
     let mut by_owner: BTreeMap<&str, Vec<&'a Call>> = BTreeMap::new();
@@ -54,12 +54,12 @@ fn grant_of<'a>(call: &Call, grants: &'a [Grant<'a>]) -> Option<&'a Grant<'a>> {
     grants.iter().find(|grant| grant.calls.first().is_some_and(|first| first.id == call.id))
 }
 
-/// `calls` are those of its owner.
+/// Builds the waiter for a single call. `calls` are all calls of its owner.
 fn one<'a>(tale: &Tale<'a>, calls: &[&'a Call], call: &'a Call, grants: &'a [Grant<'a>]) -> Option<Waiter<'a>> {
     let wait_us = wait_us(&call.op);
     let kept_us = tale.setup.place_kept_ms * 1000 + 2_000_000;
     let is_near = |other: &&&Call| other.from_us <= call.until_us && other.until_us + kept_us >= call.from_us;
-    // He may stand where an older call of his stood, hold what that one was granted, or have been passed by his own newer one.
+    // With another call of the same owner nearby, this one may inherit its position or grant, or be overtaken by it.
     let is_alone = !calls.iter().filter(|other| other.id != call.id && asks(&other.op)).any(|other| is_near(&other));
     if !is_alone {
         return None;
@@ -71,13 +71,13 @@ fn one<'a>(tale: &Tale<'a>, calls: &[&'a Call], call: &'a Call, grants: &'a [Gra
             && other.from_us > call.from_us
             && other.until_us < call.until_us
     });
-    // A set of several keys leaves a line that it has waited in when another key is in its way.
+    // A multi-key call leaves this queue when another of its keys is unavailable.
     let stays = wait_us > 0 && !matches!(&call.op, Op::AcquireAll { keys, .. } if keys.len() > 1);
     let seen_us = seen.map(|position| position.until_us).min().filter(|_| stays);
     let gives_up = |op: &Op| matches!(op, Op::Cancel | Op::Release { .. } | Op::ReleaseAll { .. });
     let given_up = calls.iter().filter(|other| gives_up(&other.op) && other.from_us >= call.from_us);
     let given_up = given_up.filter(|other| other.from_us <= call.until_us);
-    // An earlier one may still have been on its way.
+    // An earlier cancel or release may still be in flight.
     let lingers = calls.iter().any(|other| {
         gives_up(&other.op)
             && other.from_us < call.from_us
@@ -98,7 +98,7 @@ fn one<'a>(tale: &Tale<'a>, calls: &[&'a Call], call: &'a Call, grants: &'a [Gra
     Some(Waiter { call, levels, settled, seen_us, until_us, decided_us, told_us: call.until_us, grant })
 }
 
-/// The levels that a waiter can have had, and the last one, with the time from which on he certainly had that.
+/// Returns the range of priority levels that a waiter can have had, and its final level with the time from which that certainly applied.
 fn levels(calls: &[&Call], call: &Call) -> ((u8, u8), Option<(u64, u8)>) {
     let own = match call.op {
         Op::Acquire { level, .. } | Op::AcquireAll { level, .. } => level,
@@ -110,23 +110,23 @@ fn levels(calls: &[&Call], call: &Call) -> ((u8, u8), Option<(u64, u8)>) {
         }
         _ => None,
     });
-    // One that nobody answered may strike late.
+    // A promotion without a reply may take effect at any later time.
     let promoted =
         promoted.filter(|(other, _)| !matches!(other.outcome, Outcome::Int(_)) || other.until_us >= call.from_us);
     let (mut levels, mut settled) = ((own, own), Some((call.from_us, own)));
     for (other, level) in promoted {
         levels = (levels.0.min(level), levels.1.max(level));
-        // They are in the order in which they were sent.
+        // The promotions are in the order in which they were sent.
         let is_after = settled.is_some_and(|(since_us, _)| since_us < other.from_us);
         settled = (is_after && matches!(other.outcome, Outcome::Int(_))).then_some((other.until_us, level));
     }
     (levels, settled)
 }
 
-/// A poller whose first call this is, and whose refused calls keep his place, at the node where he asked, for `ticket_ms` each.
+/// Builds the waiter for a poller whose first poll is `call`. Each refused poll reserves its position on that node for `ticket_ms`.
 fn poller<'a>(calls: &[&'a Call], call: &'a Call, grants: &'a [Grant<'a>]) -> Option<Waiter<'a>> {
     let is_first = calls.iter().find(|other| asks(&other.op)).is_some_and(|first| first.id == call.id);
-    // Whoever was told by this name to leave, or to stand elsewhere, is left out.
+    // Skip pollers that other commands, such as a cancel or a promotion, may have affected.
     if !is_first
         || calls.iter().any(|other| !matches!(other.op, Op::SetNx { ticket_ms: 1.., .. } | Op::CompareAndDelete))
     {
@@ -137,7 +137,7 @@ fn poller<'a>(calls: &[&'a Call], call: &'a Call, grants: &'a [Grant<'a>]) -> Op
         _ => None,
     });
     let (mut until_us, mut seen_us, mut last, mut keeps) = (call.from_us, None, call, true);
-    // The lock may have been kept for him from his last refusal on.
+    // The lock may have been reserved for the poller at any time since its last refused poll.
     let mut decided_us = call.from_us;
     for (poll, ticket_us) in polls {
         last = poll;

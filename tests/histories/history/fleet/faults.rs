@@ -1,4 +1,4 @@
-//! The faults of a fleet. Each run plays all of them, in an order drawn from the seed. Every error is a real server's own.
+//! Faults of multi-server upstreams. Each run injects all of them, in an order chosen by the seed. All errors come from real servers.
 
 use super::{Fleet, HASTY_MS, until};
 use crate::history::faults::Parts;
@@ -12,9 +12,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 const STOPPED_FOR: Duration = Duration::from_secs(3);
-/// Ballast makes loading slow and the append-only file long: so many keys of 2 KB.
+/// The number of 2 KB filler keys that slow down loading and enlarge the append-only file.
 const BALLAST_KEYS: u32 = 20;
-/// Less than the ballast, and enough for the `nodes.conf` without which a cluster node exits.
+/// The file size limit of a "full" disk: less than the filler keys need, but enough for `nodes.conf`, without which a cluster node exits.
 const DISK_BYTES: &str = "16384";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum Trouble {
     Killed,
     /// `SIGSTOP` of a master.
     Stopped,
-    /// Links lose everything, and neither end sees a FIN.
+    /// Links drop all traffic, and neither end sees a FIN.
     BlackHole,
     HalfClosed,
     SlowReplies,
@@ -58,7 +58,7 @@ impl Trouble {
         all
     }
 
-    /// The error codes that show that Lockgate has met it.
+    /// Returns the error codes that show that the fault has reached Lockgate.
     fn codes(self, topology: Topology) -> &'static [&'static str] {
         match self {
             Self::ReadOnly if topology == Topology::Cluster => &["MOVED"],
@@ -82,7 +82,7 @@ impl Trouble {
 }
 
 impl Fleet {
-    /// Plays each fault on a master of one of `keys`, and leaves everything whole. A fault whose error did not reach Lockgate is repeated.
+    /// Injects and repairs each fault on the master of one of `keys`. A fault whose error did not reach Lockgate is repeated.
     pub fn break_everything(&self, parts: &Parts, keys: &[String], mut rng: Rng) {
         let mut troubles = Trouble::all(self.topology);
         rng.shuffle(&mut troubles);
@@ -116,7 +116,7 @@ impl Fleet {
         parts.recorder.note(Record::Fault(Fault { what, node: None, from_us, until_us, loses }));
     }
 
-    /// Replicas have everything up to now, so a failover can lose only what follows.
+    /// Waits for the replicas to catch up, so that a failover can lose only later writes, and shortens the failure timeout.
     fn allow_failover(&self) {
         self.is_failing_over.store(true, Ordering::SeqCst);
         let wait = format!("WAIT {} 1000", self.replicas());
@@ -166,7 +166,7 @@ impl Fleet {
         self.with_server(master, if forgets { RedisServer::restart_empty } else { RedisServer::restart });
     }
 
-    /// Hits one node's links to the master, both nodes' links to it, or one node's links to all servers.
+    /// Breaks one node's links to the master, both nodes' links to it, or one node's links to all servers.
     fn break_links(&self, trouble: Trouble, master: usize, lasts: Duration, rng: &mut Rng) {
         let of_node = &self.gates[rng.usize(..self.gates.len())];
         let gates: Vec<&Gate> = match rng.u8(..3) {

@@ -1,11 +1,11 @@
-//! Reads keys on the servers themselves, bypassing Lockgate.
+//! Reads keys directly from the servers, bypassing Lockgate.
 
 use super::{Fleet, POLL_EVERY, until};
 use crate::history::record::Topology;
 use lockgate_testkit::{PATIENCE, Reply, Wire};
 use std::sync::atomic::Ordering;
 
-/// Keeps a connection to each server.
+/// Reads keys over one connection per server.
 pub struct Looker<'a> {
     fleet: &'a Fleet,
     wires: Vec<Option<Wire>>,
@@ -16,7 +16,7 @@ impl<'a> Looker<'a> {
         Self { fleet, wires: fleet.all().map(|_| None).collect() }
     }
 
-    /// The values of these keys; `None` while it is not clear whose answer counts.
+    /// Returns the values of `keys`, or `None` while no server is authoritative, as during a failover.
     pub fn values(&mut self, keys: &[String]) -> Option<Vec<Reply>> {
         let fleet = self.fleet;
         let is_clear = || !fleet.is_failing_over.load(Ordering::SeqCst);
@@ -29,7 +29,7 @@ impl<'a> Looker<'a> {
             Topology::Sentinel => self.get(self.fleet.master.load(Ordering::SeqCst), key),
             Topology::Cluster => self.fleet.all().find_map(|server| self.get(server, key)),
             _ => {
-                // Free on all masters, or held on a majority with no other value anywhere.
+                // A quorum's value is certain if the key is free on all masters, or held on a majority with no other value anywhere.
                 let mut held: Vec<Reply> =
                     self.fleet.all().map(|server| self.get(server, key)).collect::<Option<_>>()?;
                 held.retain(|value| *value != Reply::Nil);
@@ -53,7 +53,7 @@ impl Fleet {
         until("the key can be read", || Looker::at(self).value(key))
     }
 
-    /// What `lists` finds on all masters, given a way to ask each.
+    /// Calls the closure for each master with a function that runs commands there, and concatenates the results.
     pub fn on_masters(&self, lists: impl Fn(&mut dyn FnMut(&[&str]) -> Reply) -> Vec<String>) -> Vec<String> {
         std::thread::sleep(POLL_EVERY);
         self.masters().into_iter().flat_map(|master| lists(&mut |words| self.must(master, &words.join(" ")))).collect()

@@ -1,5 +1,5 @@
-//! An upstream of several servers: a master under Sentinels, a cluster, or a quorum. Each Lockgate node reaches each server through a relay
-//! of its own. The servers talk to each other directly.
+//! A multi-server upstream: a master with Sentinels, a cluster, or a quorum. Each Lockgate node reaches each server through a separate
+//! relay. The servers connect to each other directly.
 
 mod faults;
 mod looks;
@@ -22,21 +22,21 @@ use std::time::Duration;
 /// An election may take this long on a busy machine.
 const SETTLES_WITHIN: Duration = Duration::from_secs(90);
 const POLL_EVERY: Duration = Duration::from_millis(50);
-/// A server is down after this many ms of silence while a fault is meant to cause a failover.
+/// The failure detection timeout while a fault is meant to cause a failover.
 const HASTY_MS: &str = "1000";
-/// The same at all other times, so that a busy machine causes no failover that the recording does not show.
+/// The failure detection timeout at all other times. It is long, so that a busy machine causes no unrecorded failover.
 const PATIENT_MS: &str = "60000";
 
 pub struct Fleet {
     topology: Topology,
-    /// Every replica has a grant before its client does.
+    /// Whether `wait_replicas` is set, so that all replicas have a grant before its client does.
     waits_for_replicas: bool,
     members: Mutex<Members>,
     sockets: Vec<PathBuf>,
-    /// By Lockgate node: a relay to each server, then one to each Sentinel.
+    /// For each Lockgate node, a relay to each server and then one to each Sentinel.
     gates: Vec<Vec<Gate>>,
     taps: Vec<Arc<Tap>>,
-    /// The server that the Sentinels have agreed on.
+    /// The index of the master that the Sentinels agree on.
     master: AtomicUsize,
     is_failing_over: AtomicBool,
 }
@@ -72,7 +72,7 @@ impl Members {
 
 impl Fleet {
     pub fn start(topology: Topology, kind: ServerKind, waits_for_replicas: bool) -> Self {
-        // Servers inherit this: a write beyond their file size limit fails as on a full disk, instead of killing them.
+        // The servers inherit this signal mask, so exceeding the file size limit fails like a full disk instead of killing them.
         SigSet::from(Signal::SIGXFSZ).thread_block().unwrap();
         let mut members = Members::start(topology, kind);
         let mut ports: Vec<u16> = members.servers().iter().map(RedisServer::port).collect();
@@ -108,7 +108,7 @@ impl Fleet {
         }
     }
 
-    /// Top-level lines for its configuration.
+    /// Returns the top-level lines for a node's configuration.
     pub fn config(&self) -> String {
         match self.topology {
             Topology::Quorum => "max_ttl = \"4s\"\ndefault_ttl = \"4s\"\n".into(),
@@ -160,7 +160,7 @@ impl Fleet {
         self.all().filter(|server| self.says(*server, "INFO replication", "role:master")).collect()
     }
 
-    /// The first master that serves `key`, if there is one now.
+    /// Returns the first master that currently serves `key`.
     fn master_of(&self, key: &str) -> Option<usize> {
         let serves = |server: &usize| matches!(self.run(*server, &[&format!("EXISTS {key}")]), Some(Reply::Int(_)));
         self.masters().into_iter().find(serves)
@@ -184,7 +184,7 @@ impl Fleet {
         }
     }
 
-    /// Waits until all agree on the masters and each master has its replicas. No failover begins after that.
+    /// Waits until all servers agree on the masters and each master has its replicas. No failover starts after that.
     fn settle(&self) {
         until("the servers agree", || self.is_settled().then_some(()));
         self.set_down_after(PATIENT_MS);
@@ -216,7 +216,7 @@ impl Fleet {
     }
 }
 
-/// Polls slowly enough to leave the processor to the servers.
+/// Waits for a condition, polling slowly enough to leave the CPU to the servers.
 #[track_caller]
 fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let found = within(SETTLES_WITHIN, || {

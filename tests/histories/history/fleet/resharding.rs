@@ -1,4 +1,4 @@
-//! Slots that move while clients use them, in a cluster whose masters may have changed.
+//! Slot migrations and planned failovers under load, in a cluster whose masters may have changed.
 
 use super::{Fleet, until};
 use fastrand::Rng;
@@ -28,7 +28,7 @@ impl Fleet {
         until("the cluster agrees on the moved slot", || self.cluster_agrees().then_some(()));
     }
 
-    /// No server suspects another, and all know the same masters, with the same epochs and slots.
+    /// Returns true if no node is flagged as failing and all see the same masters, epochs and slots.
     pub(super) fn cluster_agrees(&self) -> bool {
         let view = |server| {
             let nodes = self.must(server, "CLUSTER NODES").text();
@@ -43,14 +43,14 @@ impl Fleet {
         first.is_some() && self.all().skip(1).all(|server| view(server) == first)
     }
 
-    /// The replica of `master` takes over, as planned.
+    /// Runs a planned failover to the replica of `master`.
     pub(super) fn swap_with_replica(&self, master: usize) {
         let follows = format!("master_port:{}\r", self.with_server(master, |server| server.port()));
         let replica =
             until("it has a replica", || self.all().find(|server| self.says(*server, "INFO replication", &follows)));
         let mut polls = 0;
         until("the replica takes over", || {
-            // The cluster gives up on it after five seconds.
+            // Repeat the request, because the cluster aborts a manual failover after five seconds.
             if polls % 100 == 0 {
                 self.run(replica, &["CLUSTER FAILOVER"]);
             }

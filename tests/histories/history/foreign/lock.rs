@@ -1,4 +1,4 @@
-//! One fenced lock as a sequential object: what each told outcome demands of its state, and what it makes of it.
+//! The sequential specification of a fenced lock: which states allow each observed outcome, and the state that follows.
 
 use std::cell::Cell;
 use todc_utils::specifications::Specification;
@@ -9,62 +9,62 @@ pub type Owner = u32;
 /// Who holds the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Holder {
-    /// The history does not tell.
+    /// The history does not determine the holder.
     Unknown,
     Free,
     Held {
         owner: Owner,
         /// `None` for a lock taken by `SET NX`.
         fence: Option<i64>,
-        /// The lease does not end before this, in µs of the recording.
+        /// The earliest end of the lease, in µs since the start of the recording.
         lasts_us: u64,
     },
 }
 
-/// The lock.
+/// The state of the model lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     holder: Holder,
-    /// The highest fence told so far, and to whom.
+    /// The highest fence issued so far, and its owner.
     top: (i64, Owner),
 }
 
-/// What one call was told, or may have done.
+/// The observed or possible effect of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
-    /// It was granted under a new fence, or under the one that its owner holds already.
+    /// The lock was granted with a new fence, or with the one that the owner already holds.
     Granted { owner: Owner, fence: Option<i64> },
-    /// `from` gave it to `owner`, who was told of the fence.
+    /// `from` transferred the lock to `owner` with a new fence.
     Transferred { from: Owner, owner: Owner, fence: i64 },
-    /// The owner was told that the lease was set.
+    /// The owner's lease was extended.
     Extended { owner: Owner, fence: Option<i64> },
-    /// The owner was told that it was released.
+    /// The owner released the lock.
     Released { owner: Owner, fence: Option<i64> },
     /// A command ran under this fence.
     Guarded { fence: i64 },
-    /// The lock was taken away from its holder, whoever that was.
+    /// The lock was forced or deleted, regardless of its holder.
     Freed,
-    /// If that owner holds it (under that fence, where one is named), it may have been released.
+    /// The lock may have been released, if this owner holds it (with this fence, if given).
     MayRelease { owner: Owner, fence: Option<i64> },
-    /// If that owner holds it, its lease may have been set anew.
+    /// The lease may have been replaced, if this owner holds the lock.
     MayShorten { owner: Owner },
-    /// If that owner holds it, it may be another's now.
+    /// The lock may have been transferred, if this owner holds it.
     MayPass { owner: Owner },
-    /// From here on the history does not tell who holds it.
+    /// The holder is unknown from this point on.
     Lost,
 }
 
-/// One operation with what time says about it.
+/// An operation on the model lock, with its time bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub what: What,
-    /// It took effect no later than this, in µs.
+    /// The latest time at which the operation can have taken effect.
     pub until_us: u64,
-    /// The lease that it sets lasts at least until then, in µs.
+    /// The earliest end of the lease that the operation sets.
     pub lasts_us: u64,
-    /// Its owner may hold the lock without having been told.
+    /// The owner may hold the lock through a grant that it never received.
     pub may_hold_untold: bool,
-    /// The server lost data around it: only its fence is judged.
+    /// The server lost data around this operation, so only its fence is checked.
     pub is_soft: bool,
 }
 
@@ -72,17 +72,17 @@ thread_local! {
     static STEPS_LEFT: Cell<u64> = const { Cell::new(u64::MAX) };
 }
 
-/// The search that begins now may take so many steps.
+/// Sets the step budget for the next search on this thread.
 pub fn begin_search(steps: u64) {
     STEPS_LEFT.set(steps);
 }
 
-/// The search took more steps than it may: its verdict says nothing.
+/// Returns true if the search used up its budget, which makes its result meaningless.
 pub fn is_exhausted() -> bool {
     STEPS_LEFT.get() == 0
 }
 
-/// The lock as todc-utils wants to see it.
+/// The lock's `Specification` for todc-utils.
 pub struct FencedLock;
 
 impl Specification for FencedLock {
@@ -97,7 +97,7 @@ impl Specification for FencedLock {
         let left = STEPS_LEFT.get();
         STEPS_LEFT.set(left.saturating_sub(1));
         if left == 0 {
-            // Everything fits from here on, so that the search ends.
+            // Accept every operation once the budget is used up, so that the search ends.
             return (true, *state);
         }
         match state.after(operation) {
@@ -108,14 +108,14 @@ impl Specification for FencedLock {
 }
 
 impl State {
-    /// `None` where the operation's outcome cannot be told in this state.
+    /// Returns the state after `operation`, or `None` if its outcome is impossible in this state.
     fn after(&self, operation: &Operation) -> Option<State> {
         let Operation { what, lasts_us, may_hold_untold, is_soft, .. } = *operation;
         let held = |owner, fence| Holder::Held { owner, fence, lasts_us };
         let mut after = *self;
         match what {
             What::Granted { owner, fence: Some(fence) } if (fence, owner) == self.top => {
-                // A call that its owner's other call brings to its end sets no lease of its own.
+                // A call that is completed by another call of the same owner does not set a lease.
                 after.holder = match self.holder {
                     Holder::Held { fence: Some(present), .. } if present == fence => self.shortened(lasts_us),
                     Holder::Unknown => Holder::Held { owner, fence: Some(fence), lasts_us: 0 },
@@ -180,7 +180,7 @@ impl State {
         }
     }
 
-    /// It is free, or its lease can have ended before the operation did.
+    /// Returns true if the lock is free, or its lease can have expired before the operation ended.
     fn may_be_free(&self, operation: &Operation) -> bool {
         match self.holder {
             Holder::Unknown | Holder::Free => true,

@@ -1,9 +1,8 @@
-//! A judge that is not ours: the WGL linearizability checker of todc-utils, asked whether what the clients of each key were told can
-//! have happened in some order on one fenced lock ([`lock`]). It shares nothing with `history::check` but the recording.
+//! An independent check with the WGL linearizability checker of todc-utils: can the replies for each key be explained by some order of
+//! operations on one fenced lock ([`lock`])? It shares only the recording with `history::check`.
 //!
-//! What the recording leaves open is resolved in the product's favour: a call without an answer may have acted at any later moment,
-//! a lease may have ended at any time after its shortest possible end, and around a moment at which the server lost data only fences
-//! are judged. So a right product is never accused.
+//! Uncertainty is resolved in Lockgate's favour, so there are no false positives. An unanswered call may take effect at any later time, a
+//! lease may end at any time after its earliest expiry, and only fences are checked around a data loss.
 
 mod lock;
 mod translate;
@@ -15,19 +14,19 @@ use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use translate::Timed;
 
-/// Steps of the search after which a key counts as undecided; a history that is linearizable takes a few for each call.
+/// The number of search steps after which a key counts as undecided. A linearizable history takes a few per call.
 const STEPS_MAX: u64 = 3_000_000;
 
-/// How much was judged.
+/// Statistics of a linearizability check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Judged {
-    /// Operations of all keys.
+    /// The number of operations on all keys.
     pub operations: usize,
-    /// Keys whose search was given up.
+    /// The number of keys whose search exceeded the step budget.
     pub undecided: usize,
 }
 
-/// Judges the history of each key.
+/// Checks the history of each key for linearizability.
 pub fn judge(history: &[Record]) -> (Vec<Violation>, Judged) {
     let (mut found, mut judged) = (Vec::new(), Judged::default());
     for (key, operations) in translate::by_key(history) {
@@ -66,7 +65,7 @@ fn decide(operations: &[Timed]) -> Verdict {
     }
 }
 
-/// Calls and responses in the order of time. At one moment calls come first, so that what touches is concurrent.
+/// Returns call and response events in time order. On a tie calls come first, so that adjacent operations count as concurrent.
 fn actions(operations: &[Timed]) -> Vec<(usize, Action<lock::Operation>)> {
     let mut events: Vec<(u64, bool, usize)> = Vec::with_capacity(operations.len() * 2);
     for (process, timed) in operations.iter().enumerate() {
@@ -81,7 +80,7 @@ fn actions(operations: &[Timed]) -> Vec<(usize, Action<lock::Operation>)> {
     events.into_iter().map(action).collect()
 }
 
-/// The end of the shortest beginning of a wrong history that is wrong already; its last operations are what a person looks at.
+/// Finds the shortest prefix of the history that is not linearizable, and returns its last operations for the report.
 fn shortest_wrong(operations: &[Timed]) -> Vec<Timed> {
     const SHOWN: usize = 12;
     let mut by_end: Vec<&Timed> = operations.iter().collect();

@@ -1,4 +1,4 @@
-//! Histories made by hand: what must pass, and what the foreign judge must not let pass.
+//! Tests the linearizability check on valid and invalid synthetic histories.
 
 use super::judge;
 use crate::history::record::{Bond, Call, Fault, Loss, Op, Outcome, Record};

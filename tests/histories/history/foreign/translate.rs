@@ -1,4 +1,4 @@
-//! From a recording to operations on a fenced lock, key by key.
+//! Translates a recording into operations on the model lock, per key.
 
 use super::lock::{Operation, Owner, What};
 use crate::history::check::TICK;
@@ -6,14 +6,14 @@ use crate::history::record::{Bond, Call, Fault, Loss, Op, Outcome, Record};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
-/// What was sent and not answered acts no later than this after its end was seen: by then its link has been ended upstream.
+/// An unanswered call takes effect at most this long after it ended, because by then its upstream link has been killed.
 const ACTS_WITHIN_US: u64 = 15_000_000;
-/// After a failover an older holder may be back until the end of its lease; none is longer than this.
+/// After a failover, a previous holder may reappear until its lease ends. No lease is longer than this.
 const RETURNS_WITHIN_US: u64 = 15_000_000;
-/// The lease of a key that waits for the rest of its set.
+/// The provisional lease of a key that a multi-key call holds while it acquires its other keys.
 const PENDING_MS: u64 = 2000;
 
-/// An operation and the time within which it took effect.
+/// An operation and the interval in which it took effect.
 #[derive(Clone, Debug)]
 pub struct Timed {
     pub operation: Operation,
@@ -23,7 +23,7 @@ pub struct Timed {
 }
 
 impl Timed {
-    /// The same as far as it is known at that moment: what had not ended by then may come later.
+    /// Truncates the operation at `cut_us`. If it had not ended by then, only its fence is checked.
     pub fn cut_at(&self, cut_us: u64) -> Timed {
         let mut cut = self.clone();
         if self.until_us > cut_us {
@@ -41,7 +41,7 @@ impl fmt::Display for Timed {
     }
 }
 
-/// The operations of each key, but for the clock's.
+/// Returns the operations of each key, except the tick keys.
 pub fn by_key(history: &[Record]) -> BTreeMap<&str, Vec<Timed>> {
     let mut calls: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
     for record in history {
@@ -55,7 +55,7 @@ pub fn by_key(history: &[Record]) -> BTreeMap<&str, Vec<Timed>> {
     calls.into_iter().map(|(key, calls)| (key, scene.operations(&calls))).collect()
 }
 
-/// What else was recorded.
+/// The faults and disconnects of a recording, and its end time.
 struct Scene<'a> {
     faults: Vec<&'a Fault>,
     closed_us: HashMap<u64, u64>,
@@ -133,7 +133,7 @@ impl<'a> Scene<'a> {
         })
     }
 
-    /// A lock that is tied to a connection may go with it, or with its node.
+    /// Returns the possible release of an `EPHEMERAL` lock when its connection closes or a fault occurs.
     fn end_of_ephemeral(&self, owners: &mut Owners, call: &Call) -> Option<Timed> {
         let (Op::Acquire { bond: Bond::Ephemeral, .. }, Outcome::Int(fence)) = (&call.op, &call.outcome) else {
             return None;
@@ -151,14 +151,14 @@ fn plain(what: What, until_us: u64) -> Operation {
     Operation { what, until_us, lasts_us: 0, may_hold_untold: false, is_soft: false }
 }
 
-/// What a call demands and does; `None` for what neither changes the lock nor tells of it.
+/// Returns the effect of a call, or `None` if it neither changes nor observes the lock.
 fn what(owners: &mut Owners, call: &Call, is_answered: bool) -> Option<What> {
     let owner = owners.number(&call.owner);
     Some(match (&call.op, &call.outcome) {
         (Op::Acquire { .. } | Op::AcquireAll { .. }, Outcome::Int(fence)) => {
             What::Granted { owner, fence: Some(*fence) }
         }
-        // The owner's own lock may have a new lease all the same.
+        // Even a failed acquire may have replaced the lease of a lock that the owner already holds.
         (Op::Acquire { .. } | Op::AcquireAll { .. }, _) => What::MayShorten { owner },
         (Op::SetNx { .. }, Outcome::Ok) => What::Granted { owner, fence: None },
         (Op::Transfer { to, .. }, Outcome::Int(fence)) => {
@@ -179,7 +179,7 @@ fn what(owners: &mut Owners, call: &Call, is_answered: bool) -> Option<What> {
     })
 }
 
-/// The earliest end of the lease that this call can have set. Servers round milliseconds, and clocks differ a little.
+/// Returns the earliest end of the lease that this call can have set, allowing for millisecond rounding and clock drift.
 fn lasts_us(call: &Call) -> u64 {
     let ttl_ms = match &call.op {
         Op::Acquire { ttl_ms, .. }
@@ -193,7 +193,7 @@ fn lasts_us(call: &Call) -> u64 {
     (call.from_us + ttl_ms * 1000).saturating_sub(5_000 + ttl_ms)
 }
 
-/// Another call of that owner may have been granted the lock without being told, before this one ended.
+/// Returns true if the owner may have been granted the lock, without receiving the grant, before `call` ended.
 fn may_hold_untold(calls: &[&Call], call: &Call) -> bool {
     calls.iter().any(|other| {
         let asks = match &other.op {
@@ -208,7 +208,7 @@ fn may_hold_untold(calls: &[&Call], call: &Call) -> bool {
     })
 }
 
-/// Owners as numbers.
+/// Assigns a number to each owner name.
 #[derive(Default)]
 struct Owners(HashMap<String, Owner>);
 

@@ -1,4 +1,4 @@
-//! What a server's losses excuse, and what they do not.
+//! Tests which anomalies a data loss excuses.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn a_lock_that_was_lost_with_everything_may_be_granted_anew() {
     let next = |story: Story, fence| story.granted("bob", 1000, 1002, 1000, fence);
     next(story().lost(Loss::Everything, 500, 600), 2).passes();
     next(story().fault(500, 600), 2).fails_by("two holders");
-    // It was lost after bob had it, or before ann had.
+    // The loss came after bob's grant, or before ann's.
     next(story().lost(Loss::Everything, 1100, 1200), 2).fails_by("two holders");
     let late = Story::begins().lost(Loss::Everything, 0, 10).granted("ann", 20, 22, 5000, 1);
     next(late, 2).fails_by("two holders");
@@ -29,10 +29,10 @@ fn only_the_newest_is_lost_with_a_master() {
     let story = |from_ms| Story::begins().granted("ann", from_ms, from_ms + 2, 5000, 1).lost(Loss::Newest, 500, 600);
     let next = |story: Story| story.granted("bob", 1000, 1002, 1000, 2);
     next(story(550)).passes();
-    // It had been replicated, or was given by the new master.
+    // The grant was replicated before the failover, or made by the new master.
     next(story(300)).fails_by("two holders");
     next(story(650)).fails_by("two holders");
-    // Told of at 550, as a claim it can have been there before: its lease was a claim's then.
+    // A grant reported at 550 ms may have been replicated only as a claim, with a claim's short lease.
     let waited = |told_ms| Story::begins().tick(450, 455, 2).call("ann", asks(5000, 5000), 0, told_ms, Outcome::Int(1));
     let next = |story: Story| story.granted("bob", 2000, 2002, 1000, 3);
     next(waited(550).lost(Loss::Newest, 500, 600)).passes();

@@ -1,4 +1,4 @@
-//! Histories made by hand: good ones that must pass, and for each kind of wrong at least one that must be caught.
+//! Tests the checker on synthetic histories: valid ones must pass, and each kind of violation must be detected.
 
 mod losses;
 mod order;
@@ -9,7 +9,7 @@ use super::check;
 use crate::history::record::{Bond, Call, Closed, End, Fault, Held, Loss, Op, Outcome, Record, Setup, Stray, Write};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A history told in ms.
+/// Builds a history from times in milliseconds.
 struct Story(Vec<Record>);
 
 const KEY: &str = "k";
@@ -36,7 +36,7 @@ impl Story {
         self
     }
 
-    /// A call of both keys, with what it came to for each.
+    /// Adds a call on both keys, with one outcome per key.
     fn several(mut self, owner: &str, op: &Op, (from_ms, until_ms): (u64, u64), outcomes: [Outcome; 2]) -> Self {
         let id = self.0.len() as u64;
         for (key, outcome) in SEVERAL.into_iter().zip(outcomes) {
@@ -48,7 +48,7 @@ impl Story {
         self
     }
 
-    /// The last call was about that key.
+    /// Changes the key of the last call.
     fn at(mut self, key: &str) -> Self {
         if let Some(Record::Call(call)) = self.0.last_mut() {
             call.key = key.into();
@@ -56,7 +56,7 @@ impl Story {
         self
     }
 
-    /// The last call went to that node.
+    /// Changes the node of the last call.
     fn through(mut self, node: usize) -> Self {
         if let Some(Record::Call(call)) = self.0.last_mut() {
             call.node = Some(node);
@@ -72,7 +72,7 @@ impl Story {
         self.call(owner, Op::Release { fence: Some(fence) }, from_ms, until_ms, Outcome::Int(1))
     }
 
-    /// It waited from then until then, was seen waiting in between, was granted the lock, and soon released it.
+    /// Adds a call that waits, is observed in the queue, is granted, and releases the lock shortly afterwards.
     fn waited(self, owner: &str, level: u8, (from_ms, seen_ms, until_ms): (u64, u64, u64), fence: i64) -> Self {
         let asks = Op::Acquire { ttl_ms: 1000, wait_ms: 5000, level, bond: Bond::None };
         self.call(owner, asks, from_ms, until_ms, Outcome::Int(fence)).seen(owner, seen_ms).released(
@@ -113,7 +113,7 @@ impl Story {
         self
     }
 
-    /// The server lost something then.
+    /// Adds a fault in which the server loses data.
     fn lost(mut self, what: Loss, from_ms: u64, until_ms: u64) -> Self {
         self = self.fault(from_ms, until_ms);
         if let Some(Record::Fault(fault)) = self.0.last_mut() {
@@ -122,7 +122,7 @@ impl Story {
         self
     }
 
-    /// As `wrote`, but under `LOCK.GUARD`.
+    /// Adds a data write under `LOCK.GUARD`.
     fn wrote_guarded(mut self, fence: i64, from_ms: u64, until_ms: u64, read: i64) -> Self {
         self = self.wrote(fence, from_ms, until_ms, read, true);
         if let Some(Record::Write(write)) = self.0.last_mut() {
@@ -158,13 +158,13 @@ impl Story {
         assert!(found.is_empty(), "{found:#?}");
     }
 
-    /// That is wrong with it, and nothing else.
+    /// Asserts that the history violates this rule and no other.
     #[track_caller]
     fn fails_by(self, rule: &str) {
         self.fails_by_all(&[rule]);
     }
 
-    /// Just these are wrong with it.
+    /// Asserts that the history violates exactly these rules.
     #[track_caller]
     fn fails_by_all(self, rules: &[&str]) {
         let found = check(&self.0).0;
@@ -181,7 +181,7 @@ fn value(owner: &str, fence: i64, call: &str) -> String {
     format!("{owner}\x1f{fence}\x1f1\x1f1700000000000\x1fa:{call}\x1f")
 }
 
-// ---- Two holders.
+// ---- Mutual exclusion.
 
 #[test]
 fn one_after_the_other_is_good() {
@@ -189,7 +189,7 @@ fn one_after_the_other_is_good() {
         .granted("ann", 0, 2, 1000, 1)
         .released("ann", 10, 12, 1)
         .granted("bob", 11, 13, 1000, 2)
-        // Bob's lease runs out.
+        // Bob's lease expires.
         .granted("cat", 1000, 1015, 1000, 3)
         .passes();
 }
@@ -281,14 +281,14 @@ fn plain_and_other_locks_exclude_one_another() {
 
 #[test]
 fn a_waiters_lease_counts_from_when_it_can_have_been_granted() {
-    // Asked at 0, told at 3000: nobody can say that the lease of 1000 ms did not begin and end in between …
+    // Requested at 0 ms and answered at 3000 ms, the 1000 ms lease may have started and expired in between.
     let story = || Story::begins().call("ann", asks(1000, 5000), 0, 3000, Outcome::Int(5));
     story().granted("bob", 3001, 3005, 1000, 6).passes();
-    // … unless the clock was given a lower fence shortly before.
+    // A tick with a lower fence shortly before the reply rules that out.
     story().tick(2900, 2910, 4).granted("bob", 3001, 3005, 1000, 6).fails_by("two holders");
 }
 
-// ---- What the key says.
+// ---- Stored values.
 
 #[test]
 fn a_key_that_is_not_the_holders_is_caught() {
@@ -323,7 +323,7 @@ fn a_lock_left_with_somebody_who_was_refused_is_caught() {
         )
     };
     story(Outcome::Nil).fails_by("given to the gone");
-    // It may have been granted, and is then her own until its lease is over.
+    // After an error the lock may have been granted, and then stays with ann until its lease ends.
     story(Outcome::Error("UNAVAILABLE".into())).fails_by("an error out of nowhere");
 }
 
@@ -366,13 +366,13 @@ fn a_holder_who_asks_again_keeps_his_fence_and_nobody_after_a_release_does() {
 fn who_was_seen_waiting_first_goes_first() {
     Story::begins().waited("ann", 1, (0, 100, 500), 5).waited("bob", 1, (200, 300, 600), 6).passes();
     Story::begins().waited("ann", 1, (0, 100, 600), 6).waited("bob", 1, (200, 300, 500), 5).fails_by("passed in line");
-    // Nobody knows who came first.
+    // The arrival order is unknown.
     Story::begins().waited("ann", 1, (0, 250, 600), 6).waited("bob", 1, (200, 300, 500), 5).passes();
 }
 
 #[test]
 fn a_higher_level_goes_first_whoever_came_first() {
-    // The clock shows that the lock came free long after both stood in line.
+    // The tick shows that the lock became free long after both were queued.
     let story = |ann, bob| {
         let story = Story::begins().tick(390, 395, 4);
         story.waited("ann", ann, (0, 100, 600), 6).waited("bob", bob, (200, 300, 500), 5)
@@ -391,11 +391,11 @@ fn who_gave_up_in_vain_was_passed_too() {
     story(Outcome::Nil).fails_by("passed in line");
     story(Outcome::Nil).call("eve", Op::Position, 0, 1, Outcome::Nil).fails_by("passed in line");
     story(Outcome::Nil).call("ann", Op::Cancel, 220, 230, Outcome::Int(1)).passes();
-    // Whom a claim was taken from by force stands at the end of the line until his node knows.
+    // A waiter whose claim was deleted loses its position until its node notices.
     story(Outcome::Nil).call("", Op::Del, 210, 211, Outcome::Int(1)).passes();
 }
 
-// ---- Answers.
+// ---- Replies.
 
 #[test]
 fn calls_without_an_answer_late_ones_and_answers_too_many_are_caught() {
@@ -414,7 +414,7 @@ fn a_sleeper_before_a_free_key_is_caught() {
     story(0).seen("ann", 100).held(None, 200, 4000).fails_by("a sleeper before a free key");
     story(0).seen("ann", 100).held(None, 200, 2500).passes();
     story(0).held(None, 200, 4000).fault(1500, 1600).passes();
-    // Not seen waiting, but nothing was in its way.
+    // The call was never observed in the queue, but had enough time to get there.
     story(0).held(None, 200, 4000).fails_by("a sleeper before a free key");
 }
 
@@ -443,7 +443,7 @@ fn a_lost_update_is_caught() {
     story().wrote(1, 10, 20, 0, true).wrote(2, 70, 80, 0, true).fails_by("a lost update");
     story().wrote(1, 10, 20, 0, true).wrote(2, 70, 80, 1, true).and(end(1)).fails_by("a lost update");
     story().wrote(1, 10, 20, 0, false).fails_by("a holder was fenced off");
-    // Written after the lease: the fence is there to refuse it.
+    // This write came after the lease, so the fence check rightly refused it.
     story().wrote(2, 70, 80, 0, true).wrote(1, 990, 1200, 1, false).and(end(1)).passes();
 }
 

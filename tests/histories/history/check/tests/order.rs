@@ -1,4 +1,4 @@
-//! Waiters who are given another level, and pollers with tickets.
+//! Tests the order check with priority changes and poll tickets.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn polls() -> Op {
 
 #[test]
 fn who_was_given_a_higher_level_goes_first() {
-    // Bob came second, and was given a higher level long before the clock saw the lock come free.
+    // Bob arrived second, but was promoted long before the lock became free.
     let story = |ann, bob, promoted_ms| {
         Story::begins()
             .tick(2390, 2395, 4)
@@ -18,7 +18,7 @@ fn who_was_given_a_higher_level_goes_first() {
     };
     story(2600, 2500, 400).passes();
     story(2500, 2600, 400).fails_by("passed in line");
-    // His own node knew of it, the others perhaps not yet.
+    // Other nodes may not have seen the promotion yet.
     story(2500, 2600, 2000).passes();
 }
 
@@ -34,7 +34,7 @@ fn who_was_given_a_lower_level_or_perhaps_any_may_be_passed() {
     story(None).fails_by("passed in line");
     story(Some(Outcome::Int(2))).passes();
     story(Some(Outcome::Unknown)).passes();
-    // It changed nothing.
+    // A nil reply means that the priority did not change.
     story(Some(Outcome::Nil)).fails_by("passed in line");
 }
 
@@ -49,7 +49,7 @@ fn a_waiter_who_is_not_found_is_caught() {
             Outcome::Nil,
         )
     };
-    // She may have been granted the lock since, or not have stood in line yet.
+    // Ann may not have been queued yet, or may already have been granted the lock.
     story(50).passes();
     story(596).passes();
     let told = |story: Story| story.tick(500, 502, 5);
@@ -68,10 +68,10 @@ fn a_refused_poller_keeps_his_place_as_long_as_his_ticket() {
     let passes_him = |story: Story, from_ms| story.granted("bob", from_ms, from_ms + 5, 10, 1);
     passes_him(story(400, 0), 600).fails_by("passed in line");
     passes_him(story(400, 0), 900).passes();
-    // He came too late, or elsewhere.
+    // The second poll came too late, or went to another node.
     passes_him(story(600, 0), 650).passes();
     passes_him(story(400, 1), 600).passes();
-    // Another poller stands behind him.
+    // A later poller must not overtake the first.
     story(400, 0).call("w", polls(), 450, 455, Outcome::Ok).fails_by("passed in line");
 }
 
@@ -88,7 +88,7 @@ fn the_lock_is_kept_for_a_poller_from_before_others_came() {
             .call("v", Op::CompareAndDelete, 410, 415, Outcome::Int(1))
             .tick(450, 452, 5)
     };
-    // It was his when she came; or else she should have had it.
+    // The lock may have been reserved for the poller before ann arrived. Otherwise ann should have got it first.
     story(50).passes();
     story(200).fails_by("passed in line");
 }

@@ -1,4 +1,4 @@
-//! Sets of several keys, guards, and refusals.
+//! Tests the checks of multi-key calls, guards and refusals.
 
 use super::*;
 
@@ -33,7 +33,7 @@ fn a_set_excludes_others_at_each_of_its_keys() {
             .granted("bob", 500, 502, 1000, 3)
             .at(key)
             .passes();
-        // Nobody knows whose it was that one.
+        // The reply counts one released key, although ann held both.
         story()
             .granted("ann", 120, 122, 300, 4)
             .at("elsewhere")
@@ -104,14 +104,14 @@ fn a_set_sleeps_only_where_all_its_keys_are_free() {
     with(Some("v"), 300, 5000).passes();
 }
 
-// ---- Guards, and others that are refused.
+// ---- Guards and other refusals.
 
 #[test]
 fn a_guard_that_refuses_the_holder_is_caught() {
     let story =
         |from_ms| Story::begins().granted("ann", 0, 2, 1000, 1).call("ann", guard(1), from_ms, from_ms + 5, fenced());
     story(500).fails_by("a holder was turned away");
-    // Her lease may have been over.
+    // Ann's lease may already have expired.
     story(994).passes();
     Story::begins().granted("ann", 0, 2, 1000, 2).call("ann", guard(1), 500, 505, fenced()).passes();
 }
@@ -122,7 +122,7 @@ fn a_guard_that_lets_one_of_the_past_through_is_caught() {
     let story = || Story::begins().granted("ann", 0, 2, 100, 1);
     ran(story()).passes();
     ran(story().granted("bob", 300, 302, 50, 2)).fails_by("a guard let one of the past through");
-    // It may have run just before.
+    // The guard may have run just before bob's grant.
     ran(story()).granted("bob", 503, 504, 50, 2).passes();
     ran(story().released("ann", 50, 52, 1)).fails_by("a guard let one of the past through");
     let plain = Op::SetNx { ttl_ms: 1000, wait_ms: 0, ticket_ms: 0 };
@@ -136,7 +136,7 @@ fn a_guarded_update_that_is_lost_is_caught() {
         let guarded = BTreeMap::from([(KEY.to_owned(), number)]);
         Record::End(End { guarded, ..End::default() })
     };
-    // However late it came: the lock was still held then, or it would not have run.
+    // A guarded write counts however late it is, because it only runs while the lock is held.
     story().wrote_guarded(2, 2000, 2010, 1).and(end(2)).passes();
     story().wrote_guarded(2, 2000, 2010, 0).fails_by("a guarded update was lost");
     story().wrote_guarded(2, 2000, 2010, 1).and(end(1)).fails_by("a guarded update was lost");
