@@ -1,5 +1,5 @@
-//! Unmodified clients and lock libraries that use `SET NX`, through two Lockgate nodes on one server: with a `wait` they are
-//! queued and never poll, without one they poll as ever. The scripts are in `tests/clients/`.
+//! Unmodified `SET NX` lock libraries against two Lockgate nodes. If the rule has a `wait` they queue without polling; otherwise they poll
+//! as usual. The client scripts are in `tests/clients/`.
 
 use lockgate_testkit::relay::Relay;
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools, within};
@@ -7,18 +7,18 @@ use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Longer than any test, shorter than a client's patience where the script sets that.
+/// Rules whose `wait` is longer than any test, but shorter than the client timeout that the scripts set.
 const QUEUED: &str = "[[lock_keys]]\nmatch = '*lock:*'\nwait = '50s'\n[[lock_keys]]\nmatch = '*:lock'\nwait = '50s'\n";
-/// redis-py gives up a reply after five seconds unless it is told otherwise.
+/// Rules whose `wait` is below redis-py's default reply timeout of five seconds.
 const QUEUED_BRIEFLY: &str =
     "[[lock_keys]]\nmatch = '*lock:*'\nwait = '4s'\n[[lock_keys]]\nmatch = '*:lock'\nwait = '4s'\n";
 
-/// Workers of `tests/clients/*/order.*`.
+/// The number of workers in `tests/clients/*/order.*`.
 const IN_LINE: usize = 6;
-/// Workers times rounds of `tests/clients/*/workers.*`.
+/// The total number of acquisitions (workers times rounds) in `tests/clients/*/workers.*`.
 const COUNTED: usize = 96;
 
-/// Two nodes on one server, and a door to both.
+/// Two nodes on one server, behind a round-robin relay.
 struct Nodes {
     relay: Relay,
     nodes: [Lockgate; 2],
@@ -36,11 +36,11 @@ impl Nodes {
         self.relay.addr().port().to_string()
     }
 
-    /// Waits until so many clients of both nodes together wait for locks.
+    /// Waits until `key` has `count` waiters across both nodes.
     #[track_caller]
     fn await_waiters(&self, key: &str, count: usize) {
         let mut look = self.nodes[0].wire();
-        // A client whose call is still on its way has not arrived.
+        // A call that is still in flight does not count as a waiter yet.
         eventually(&format!("{count} clients wait"), || {
             let waiters = look.run(&format!("LOCK.INFO {key}")).field("waiters");
             (waiters == Reply::Int(count as i64)).then_some(())
@@ -60,7 +60,7 @@ fn script(name: &str) -> Command {
     python
 }
 
-/// Waits for a good end (at most a minute); returns what was written.
+/// Waits up to a minute for the process to exit successfully, and returns its output.
 #[track_caller]
 fn ends_well(mut child: Child) -> String {
     drop(child.stdin.take());
@@ -92,7 +92,7 @@ fn start(command: &mut Command) -> Child {
         .expect("scripts/setup-tests.sh has run")
 }
 
-/// Workers ask one after the other, alternately through both nodes, for a lock that is held; then it comes free.
+/// Queues workers on a held lock, alternating between the nodes, then frees the lock and checks the grant order.
 #[track_caller]
 fn are_granted_in_arrival_order_without_polling(name: &str, library: &str, key: &str) {
     let nodes = Nodes::with(ServerKind::Redis70, QUEUED);
@@ -111,7 +111,7 @@ fn are_granted_in_arrival_order_without_polling(name: &str, library: &str, key: 
     assert_eq!(nodes.relay.tries(), IN_LINE, "SET NX commands that the clients sent");
 }
 
-/// Eight workers count to 96 under the lock; returns how often they asked for it.
+/// Runs eight workers that count to 96 under the lock, and returns the number of lock attempts.
 #[track_caller]
 fn tries_to_count(kind: ServerKind, config: &str, name: &str, variant: &str) -> usize {
     let nodes = Nodes::with(kind, config);
@@ -158,7 +158,7 @@ libraries! {
     pottery: "order.py" "pottery" "redlock:order", "pottery_redlock.py" "", QUEUED_BRIEFLY;
 }
 
-/// A waiting call yields, so that the other parts of a program that share its client are not held up.
+/// A waiting `SET NX` yields to later commands, so that it does not block other users of a shared connection.
 #[test]
 fn ioredis_shared_by_a_whole_program_is_not_held_up_by_a_wait() {
     let server = RedisServer::start();
@@ -178,7 +178,7 @@ fn ioredis_shared_by_a_whole_program_is_not_held_up_by_a_wait() {
     }
 }
 
-/// A node ends while a library waits in its queue: it is told no, reconnects to another node, and gets the lock there.
+/// When a node shuts down, a waiting library gets nil, reconnects to another node, and acquires the lock there.
 #[test]
 fn libraries_that_wait_while_a_node_ends_get_their_lock_from_another_one() {
     let programs = [

@@ -1,5 +1,5 @@
-//! Nodes that are killed, stopped or replaced in every moment of a hand-over: whoever waits on a living node waits no longer than the
-//! node timeout for it, nothing is lost, and nothing stays behind.
+//! Kills, suspends or replaces nodes at each stage of a hand-over. Waiters on the surviving nodes are delayed by at most the node timeout,
+//! no update is lost, and no keys are left behind.
 
 use lockgate_testkit::holder::{Hold, Holder};
 use lockgate_testkit::{Circle, PATIENCE, RedisServer, Reply, ServerKind, Wire, eventually};
@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 const KEY: &str = "orders:1";
-/// `nodes.timeout` as it is by default, and what a busy machine may need to do anything at all.
+/// The default of `nodes.timeout`.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const SLACK: Duration = Duration::from_secs(1);
 
-/// Node 0 hands a lock to node 1 once, so that the server knows the scripts by name.
+/// Hands a lock from node 0 to node 1 once, so that the server has the scripts cached.
 fn warm_up(circle: &Circle) {
     circle.client(0).acquires("warm:1", "ann");
     let mut bob = circle.waits(1, "warm:1", "bob", "");
@@ -24,7 +24,7 @@ fn warm_up(circle: &Circle) {
     bob.releases("warm:1", "bob");
 }
 
-/// The grant comes within the node timeout from `since`.
+/// Asserts that the grant arrives within the node timeout after `since`, and returns the fence.
 #[track_caller]
 fn assert_granted_soon(client: &mut Wire, since: Instant) -> i64 {
     let fence = client.is_granted();
@@ -49,7 +49,7 @@ fn a_killed_node_with_the_best_waiters_of_many_keys_holds_up_nobody_for_long() {
         }
         circle.nodes[2].kill();
         let killed = Instant::now();
-        // Half of them at once, so that the dead node is handed locks; half when nobody has heard of it for a while.
+        // Release half of the keys at once, so that they are handed to the dead node, and the rest after it is considered dead.
         for (number, key) in keys.iter().enumerate() {
             if number == keys.len() / 2 {
                 eventually("it counts as dead", || {
@@ -126,8 +126,8 @@ fn a_node_that_dies_while_its_confirmation_is_on_its_way_holds_up_nobody_for_lon
 
 #[test]
 fn a_node_that_dies_about_to_answer_has_granted_and_the_owner_learns_of_it_elsewhere() {
-    // The upstream has made the claim a lock, and nobody can tell whether the client was told. It is his, as with a client that dies
-    // behind its SET NX: by its lease, or by asking again.
+    // The upstream has confirmed the claim, and it is unknown whether the client got the reply. As for a client that dies after its `SET
+    // NX`, the lock stays the owner's until the lease ends, and a repeated acquire returns it.
     let server = RedisServer::start();
     let holder = Holder::before(server.addr(), b"\r\nconfirm\r\n");
     let mut circle = Circle::last_by(server, 2, &holder.url());
@@ -179,7 +179,7 @@ fn a_lost_confirmation_whose_node_lives_is_found_again() {
         eventually("it is on its way", || (holder.held() > before).then_some(()));
         holder.hold(Hold::Nothing);
         if hold == Hold::Request {
-            // It never comes, and what was handed to him goes on meanwhile; he stays the next one.
+            // The confirmation never arrives, so the lock passes to the next waiter. Bob keeps the first position.
             cat.is_granted();
             holder.cut();
             bob.still_waits();
@@ -205,7 +205,7 @@ fn a_node_that_begins_anew_under_its_name_right_after_a_crash_takes_its_turn_aga
     let _lost = circle.waits(1, KEY, "bob", "");
     let mut cat = circle.waits(0, KEY, "cat", "");
     circle.restart(1);
-    // What it had registered in its earlier life is still there.
+    // The registrations of the node's previous process still exist.
     let released = Instant::now();
     let mut dan = circle.client(1);
     dan.ask_line(&format!("LOCK.ACQUIRE {KEY} dan WAIT 60000"));
@@ -215,7 +215,7 @@ fn a_node_that_begins_anew_under_its_name_right_after_a_crash_takes_its_turn_aga
     dan.still_waits();
     circle.client(1).releases(KEY, "cat");
     dan.is_granted();
-    // And with the ghost at the head of the queue, nobody waiting in the new life.
+    // Repeat with the stale registration at the head of the queue, and no waiter on the restarted node.
     let _lost = circle.waits(1, KEY, "eve", "PRIORITY high");
     let mut fay = circle.waits(0, KEY, "fay", "");
     circle.restart(1);
@@ -248,7 +248,7 @@ fn a_node_that_stood_still_goes_on_with_its_waiters() {
         circle.companions().iter().all(|name| !name.starts_with("lockgate:q:")).then_some(())
     });
     circle.go_on(1);
-    // He comes after its waiters had come, and finds them before himself as soon as they are there again.
+    // Fay arrives later, so the resumed node's waiters are ahead of her once they are registered again.
     circle.await_waiters(0, KEY, 2);
     eventually("they are registered again", || {
         (circle.companions().iter().filter(|name| name.contains(":q:")).count() == 2).then_some(())
@@ -266,7 +266,7 @@ fn a_node_that_stood_still_goes_on_with_its_waiters() {
     circle.assert_nothing_stays();
 }
 
-/// Takes the lock, raises a counter that no atomic step protects, and releases, so many times.
+/// Runs `rounds` cycles of acquire, non-atomic counter increment, and release.
 fn count_up(client: &mut Wire, owner: &str, rounds: usize, options: &str) {
     for _ in 0..rounds {
         client.ask_line(&format!("LOCK.ACQUIRE {KEY} {owner} WAIT 60000 TTL 60000 {options}"));
@@ -312,7 +312,7 @@ fn workers_lose_no_count_while_a_node_stands_still_and_goes_on() {
     circle.assert_nothing_stays();
 }
 
-/// A client in a process of its own, which takes the lock and keeps it until it is killed.
+/// A client process that acquires the lock and holds it until it is killed.
 struct Victim {
     child: Child,
     said: BufReader<std::process::ChildStdout>,
@@ -369,7 +369,7 @@ fn eight_workers_on_two_nodes_and_clients_that_are_killed_share_one_lock() {
                 at_work.fetch_sub(1, Ordering::SeqCst);
             });
         }
-        // Some are killed while they wait, some while they hold it; a lease of a minute is nobody's hope.
+        // Kill some clients while they wait and some while they hold the lock. The lease is too long for expiry to free it in time.
         for number in 0.. {
             if at_work.load(Ordering::SeqCst) == 0 && number >= 12 {
                 break;
@@ -387,7 +387,7 @@ fn eight_workers_on_two_nodes_and_clients_that_are_killed_share_one_lock() {
     circle.assert_nothing_stays();
 }
 
-/// Dice that a test can throw again.
+/// A seeded random number generator, for reproducible runs.
 struct Dice(u64);
 
 impl Dice {
@@ -397,7 +397,7 @@ impl Dice {
     }
 }
 
-/// A worker who goes to another node when his own is gone, and asks again as the same owner.
+/// A worker that reconnects to another node when its own fails, and retries as the same owner.
 struct Wanderer<'a> {
     doors: &'a [Mutex<SocketAddr>],
     owner: String,
@@ -406,7 +406,7 @@ struct Wanderer<'a> {
 }
 
 impl Wanderer<'_> {
-    /// The reply to that, on whichever node; `None` when it was lost with its node.
+    /// Sends a command to any node. Returns `None` if the connection fails before the reply.
     fn try_ask(&mut self, line: &str) -> Option<Reply> {
         let client = match &mut self.client {
             Some(client) => client,
@@ -428,7 +428,7 @@ impl Wanderer<'_> {
         reply.filter(|reply| !matches!(reply, Reply::Error(_)))
     }
 
-    /// Takes the lock again and again, and counts up under it, until `is_over`. Returns how often.
+    /// Repeatedly acquires the lock and increments the counter until the stop flag is set. Returns the number of increments.
     fn counts_up(mut self, holds: &Mutex<(Option<String>, i64)>, is_over: &AtomicBool) -> i64 {
         let owner = self.owner.clone();
         let mut count = 0;
@@ -451,7 +451,7 @@ impl Wanderer<'_> {
             };
             self.ask(&format!("SET counter {}", before + 1));
             count += 1;
-            // From when it is on its way the next one may have it.
+            // The next waiter may get the lock as soon as the release is sent.
             holds.lock().unwrap().0 = None;
             self.ask(&format!("LOCK.RELEASE {KEY} {owner} FENCE {fence}"));
         }
@@ -514,7 +514,7 @@ fn whatever_befalls_the_nodes_one_at_a_time_has_the_lock_under_ever_higher_fence
     circle.assert_nothing_stays();
 }
 
-/// Ends what runs beside a test, also when the test fails.
+/// Sets a stop flag on drop, so that background threads end even if the test panics.
 struct Over<'a>(&'a AtomicBool);
 
 impl Drop for Over<'_> {

@@ -1,21 +1,21 @@
-//! Deadlocks (SPEC 5): found wherever they close, one call of each ended, and never one where there is none.
+//! Deadlock detection: every cycle is found and broken by failing exactly one call, and there are no false positives.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, Stage, Wire, eventually, within};
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
-/// A heartbeat that a test need not wait for, and a timeout that a busy machine keeps.
+/// A fast heartbeat, and a node timeout that is long enough for a busy machine.
 const BEATS: &str = "[nodes]\nheartbeat = \"100ms\"\ntimeout = \"3s\"\n";
-/// Within this a deadlock is broken. The product promises a second; the machine that runs the tests may be busy.
+/// The deadline for breaking a deadlock. Lockgate promises one second, but the test machine may be busy.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
-/// For so long nothing must happen where there is no deadlock: several rounds of the search.
+/// How long to watch for false positives. It covers several detection rounds.
 const QUIET_FOR: Duration = Duration::from_millis(900);
 
 fn lockgate(server: &RedisServer, name: &str, more: &str) -> Lockgate {
     Lockgate::before_with(server, &format!("{BEATS}id = \"{name}\"\n{more}"))
 }
 
-/// So many nodes on one server that know one another.
+/// Starts `N` nodes on one server, and waits until they have discovered one another.
 fn nodes<const N: usize>(server: &RedisServer, more: &str) -> [Lockgate; N] {
     let nodes = std::array::from_fn(|number| lockgate(server, &format!("n{number}"), more));
     await_one_another(&nodes);
@@ -32,7 +32,7 @@ fn await_one_another(nodes: &[Lockgate]) {
     }
 }
 
-/// A client who holds these locks as that owner.
+/// Returns a new client that holds `keys` as `owner`.
 #[track_caller]
 fn holding(on: &Lockgate, owner: &str, keys: &[&str]) -> Wire {
     let mut client = on.wire();
@@ -42,7 +42,7 @@ fn holding(on: &Lockgate, owner: &str, keys: &[&str]) -> Wire {
     client
 }
 
-/// Waits until that many stand in line for `key`.
+/// Waits until `key` has exactly `count` waiters.
 #[track_caller]
 fn await_waiters(on: &Lockgate, key: &str, count: i64) {
     let mut look = on.wire();
@@ -51,12 +51,12 @@ fn await_waiters(on: &Lockgate, key: &str, count: i64) {
     });
 }
 
-/// What has come for a waiting call, if anything has.
+/// Returns the reply to a waiting call, if it has arrived.
 fn came(client: &mut Wire) -> Option<Reply> {
     client.try_frame(Duration::from_millis(1)).ok().map(|frame| Reply::parse(&frame))
 }
 
-/// The one of these clients who is told something first, and what.
+/// Waits for the first of `clients` to get a reply, and returns its index and the reply.
 #[track_caller]
 fn first_told(clients: &mut [&mut Wire]) -> (usize, String) {
     let told = within(FOUND_WITHIN, || {
@@ -80,7 +80,7 @@ fn history(on: &Lockgate, count: &str) -> Vec<(String, String, String)> {
     entries.iter().map(|entry| (text(entry, "cycle"), text(entry, "victim"), text(entry, "policy"))).collect()
 }
 
-/// Nobody is told anything, and nothing is found.
+/// Asserts that no client gets a reply and no deadlock is reported for a while.
 #[track_caller]
 fn all_is_quiet(on: &Lockgate, clients: &mut [&mut Wire]) {
     let end = Instant::now() + QUIET_FOR;
@@ -103,7 +103,7 @@ fn two_that_wait_for_each_other_are_found_and_the_one_who_waits_on_goes_on() {
     let (victim, line) = first_told(&mut [&mut a, &mut b]);
     assert!(begun.elapsed() < Duration::from_secs(1), "found after {:?}", begun.elapsed());
     assert_eq!((victim, line.as_str()), (0, "DEADLOCK a -> orders:1 -> b -> orders:2 -> a"), "the latest of equals");
-    // The victim keeps its locks, and can let go of them.
+    // The victim keeps its locks and can release them.
     assert_eq!(stage.holder("orders:2").as_deref(), Some("a"));
     b.still_waits();
     a.releases("orders:2", "a");
@@ -112,7 +112,7 @@ fn two_that_wait_for_each_other_are_found_and_the_one_who_waits_on_goes_on() {
     assert_eq!(found.len(), 1);
     assert_eq!(found[0], (line.strip_prefix("DEADLOCK ").unwrap().into(), "a".into(), "lowest_priority".into()));
     assert_eq!(stage.client().run("LOCK.STATS").field("deadlocks"), Reply::Int(1));
-    // And the same two can do it again.
+    // The same two owners can keep locking afterwards.
     b.waits_for("orders:3", "b");
     b.is_granted();
     a.waits_for("orders:2", "a");
@@ -131,7 +131,7 @@ fn five_parties_in_a_ring_lose_one_call_and_no_more() {
     }
     let (victim, line) = first_told(&mut ring.iter_mut().collect::<Vec<_>>());
     assert_eq!((victim, line.as_str()), (4, "DEADLOCK o4 -> k0 -> o0 -> k1 -> o1 -> k2 -> o2 -> k3 -> o3 -> k4 -> o4"));
-    // The others get their locks one after the other, as each lets go.
+    // The others are granted in turn as each one releases.
     ring[4].releases("k4", "o4");
     for who in (0..4).rev() {
         ring[who].is_granted();
@@ -240,7 +240,7 @@ fn a_set_nx_in_a_cycle_gets_nil_early() {
     let rule =
         "[[lock_keys]]\nmatch = \"lock:*\"\nwait = \"60s\"\nwait_while_holding = true\npriority = \"critical\"\n";
     let stage = Stage::with(rule);
-    // Two connections by SET NX alone.
+    // A cycle of two connections that only use `SET NX`.
     let (mut x, mut y) = (stage.client(), stage.client());
     assert_eq!(x.run("SET lock:1 v1 NX PX 60000"), Reply::Simple("OK".into()));
     assert_eq!(y.run("SET lock:2 v2 NX PX 60000"), Reply::Simple("OK".into()));
@@ -251,7 +251,7 @@ fn a_set_nx_in_a_cycle_gets_nil_early() {
     x.still_waits();
     assert_eq!(y.run("DEL lock:2"), Reply::Int(1));
     assert_eq!(x.reply(), Reply::Simple("OK".into()));
-    // One of them as an owner: the SET NX gives way, whatever its level.
+    // In a cycle with a `LOCK.ACQUIRE`, the `SET NX` is the victim regardless of priority.
     let mut a = holding(&stage.lockgate, "a", &["orders:1", "lock:3"]);
     assert_eq!(y.run("SET lock:4 v4 NX PX 60000"), Reply::Simple("OK".into()));
     y.ask_line("SET lock:3 w3 NX PX 60000");
@@ -270,13 +270,13 @@ fn calls_of_two_owners_on_one_connection_do_not_wait_for_ever() {
     let stage = Stage::new();
     let mut shared = stage.client();
     shared.acquires("k", "a");
-    // b's call stands before the release it waits for.
+    // b's call is pipelined ahead of the release that it waits for.
     shared.waits_for("k", "b");
     shared.ask_line("LOCK.RELEASE k a");
     let line = shown(&shared.reply());
     assert!(line.starts_with("DEADLOCK b -> k -> a -> connection ") && line.ends_with(" -> b"), "{line}");
     assert_eq!(shared.reply(), Reply::Int(1), "and now the release has run");
-    // The release may also come when the call has waited for a while, and in pieces, with others before it.
+    // The release may also arrive later, in several packets, and behind other commands.
     shared.acquires("k", "a");
     shared.waits_for("k", "b");
     stage.await_waiters("k", 1);
@@ -285,7 +285,7 @@ fn calls_of_two_owners_on_one_connection_do_not_wait_for_ever() {
     shared.send(b"$1\r\na\r\n");
     assert!(shown(&shared.reply()).starts_with("DEADLOCK b -> k -> a"));
     assert_eq!((shared.reply(), shared.reply()), (Reply::Simple("PONG".into()), Reply::Int(1)));
-    // A SET NX that waits gets nil.
+    // A waiting `SET NX` gets nil instead of an error.
     let stage = Stage::with("[[lock_keys]]\nmatch = \"lock:*\"\nwait = \"60s\"\nyield = false\n");
     let mut shared = stage.client();
     shared.acquires("lock:k", "a");
@@ -317,13 +317,13 @@ fn through_connections_that_several_owners_share_a_longer_cycle_is_found() {
     let (mut one, mut two) = (x.wire(), y.wire());
     one.acquires("k1", "a");
     two.acquires("k2", "c");
-    // a's release stands behind b, who waits for c, whose release stands behind d, who waits for a.
+    // a's release is pipelined behind b, which waits for c. c's release is pipelined behind d, which waits for a.
     one.waits_for("k2", "b");
     one.ask_line("LOCK.RELEASE k1 a");
     await_waiters(&y, "k2", 1);
     two.waits_for("k1", "d");
     two.ask_line("LOCK.RELEASE k2 c");
-    // The other one goes on as soon as the release behind the victim has run.
+    // The other call is granted once the release behind the victim has run.
     let line = shown(&two.reply());
     assert!(line.starts_with("DEADLOCK d -> k1 -> a -> connection ") && line.ends_with(" of n1 -> d"), "{line}");
     assert_eq!(two.reply(), Reply::Int(1));
@@ -343,7 +343,7 @@ fn acquireall_waits_as_any_other_call_and_holds_nothing_meanwhile() {
     assert_eq!(stage.holder("k3"), None);
     a.releases("k1", "a");
     b.is_granted();
-    // Those who ask for all of them at once, in any order, never wait for each other.
+    // `LOCK.ACQUIREALL` calls never deadlock with each other, whatever their key order.
     let (mut c, mut d) = (stage.client(), stage.client());
     for _ in 0..20 {
         c.ask_line("LOCK.ACQUIREALL 3 m1 m2 m3 c WAIT 60000");
@@ -372,7 +372,7 @@ fn a_waiter_behind_a_higher_one_is_not_deadlocked_until_that_one_holds_the_lock(
     a.waits_for("k", "a");
     stage.await_waiters("k", 2);
     c_too.ask_line("LOCK.PRIORITY k2 c high WAIT 60000");
-    // a waits behind c, and c for a; but h has the lock, and it could still be a whom he lets pass.
+    // a is queued behind c, and c waits for a. This is no deadlock yet, because h holds the lock and a could still get it first.
     all_is_quiet(on, &mut [&mut a, &mut c, &mut c_too]);
     h.releases("k", "h");
     c.is_granted();
@@ -382,12 +382,13 @@ fn a_waiter_behind_a_higher_one_is_not_deadlocked_until_that_one_holds_the_lock(
     c_too.is_granted();
 }
 
-/// Two owners who deadlock: a took its first lock first and holds three, b began to wait first, at a lower level for `low`.
+/// Creates a deadlock of two owners and returns its victim under `policy`. a acquired first and holds three locks, b started waiting first,
+/// and the owner `low` has the lower priority.
 fn victim_of(policy: &str, low: &str) -> (String, String) {
     let server = RedisServer::start();
     let [x, y] = nodes(&server, &format!("[deadlock]\nvictim = \"{policy}\"\n"));
     let mut a = holding(&x, "a", &["k1", "a2", "a3"]);
-    // Told apart by the ms in which they were taken.
+    // Acquisition times have millisecond resolution.
     std::thread::sleep(Duration::from_millis(5));
     let mut b = holding(&y, "b", &["k2"]);
     let level = |owner: &str| if owner == low { "low" } else { "normal" };
@@ -413,7 +414,7 @@ fn each_policy_has_its_victim() {
     }
 }
 
-/// A node that stands still is asked until it answers: without what it has granted, the other one would be the victim.
+/// A suspended node is queried until it answers. Without its lock counts, the wrong owner would be the victim.
 #[test]
 fn fewest_locks_are_counted_over_all_nodes_or_not_yet() {
     let server = RedisServer::start();
@@ -506,10 +507,10 @@ fn an_owner_who_acts_in_several_places_does_not_deadlock_with_himself() {
     let server = RedisServer::start();
     let [x, y] = nodes(&server, "");
     let (mut one, mut two) = (holding(&x, "a", &["k1"]), holding(&y, "a", &["k2"]));
-    // Each asks for what the other thread of his has: it is his already.
+    // Each connection requests the lock that the same owner holds on the other one, which succeeds at once.
     assert!(one.run("LOCK.ACQUIRE k2 a WAIT 60000").int() > 0);
     assert!(two.run("LOCK.ACQUIRE k1 a WAIT 60000").int() > 0);
-    // He waits in two places, and somebody else waits for him.
+    // The owner waits on two connections, and another owner waits for it.
     let _b = holding(&x, "b", &["k3", "k4"]);
     let mut c = y.wire();
     one.waits_for("k3", "a");
@@ -522,14 +523,14 @@ fn an_owner_who_acts_in_several_places_does_not_deadlock_with_himself() {
 fn waits_that_end_in_time_are_no_deadlock() {
     let stage = Stage::new();
     let on = &stage.lockgate;
-    // A wait that runs out before anybody could have looked twice, over and over.
+    // These waits time out before the detector can have seen the cycle twice.
     let (mut a, mut b) = (holding(on, "a", &["k1"]), holding(on, "b", &["k2"]));
     for _ in 0..20 {
         a.ask_line("LOCK.ACQUIRE k2 a WAIT 25");
         b.ask_line("LOCK.ACQUIRE k1 b WAIT 25");
         assert_eq!((a.reply(), b.reply()), (Reply::Nil, Reply::Nil));
     }
-    // Owners who let go over another connection as soon as they wait.
+    // These owners release on another connection right after they start waiting.
     for _ in 0..20 {
         let mut free = stage.client();
         a.waits_for("k2", "a");
@@ -548,7 +549,7 @@ fn waits_that_end_in_time_are_no_deadlock() {
 
 #[test]
 fn a_cycle_that_dissolves_before_it_was_seen_twice_costs_nobody_his_call() {
-    /// Sooner than that nobody believes in a cycle.
+    /// The detector never confirms a cycle in less than this time.
     const DISSOLVED_WITHIN: Duration = Duration::from_millis(30);
     let stage = Stage::new();
     let mut counted = 0;
@@ -560,14 +561,14 @@ fn a_cycle_that_dissolves_before_it_was_seen_twice_costs_nobody_his_call() {
         a.waits_for(&k2, &ann);
         stage.await_waiters(&k2, 1);
         let begun = Instant::now();
-        // b would be the victim; over another connection he lets go of what a waits for.
+        // b would be the victim, but releases the lock that a waits for on another connection.
         b.waits_for(&k1, &bob);
         if round % 2 == 0 {
             stage.await_waiters(&k1, 1);
         }
         free.releases(&k2, &bob);
         if begun.elapsed() > DISSOLVED_WITHIN {
-            // The machine stood still, and there may have been a deadlock.
+            // The machine stalled, so the cycle may have lasted long enough to count.
             continue;
         }
         a.is_granted();
@@ -590,20 +591,20 @@ fn a_hold_that_ended_upstream_without_a_word_is_not_believed() {
     let (mut a, mut b) = (holding(&stage.lockgate, "a", &["k1"]), holding(&stage.lockgate, "b", &["k2"]));
     a.waits_for("k2", "a");
     stage.await_waiters("k2", 1);
-    // Around Lockgate the lock goes to somebody else.
+    // Replace the holder directly on the server.
     assert_eq!(stage.bypass().run("SET k1 stranger PX 60000"), Reply::Simple("OK".into()));
     b.waits_for("k1", "b");
     all_is_quiet(&stage.lockgate, &mut [&mut a, &mut b]);
 }
 
-/// One client of the random traffic: it takes some of the locks, by `LOCK.ACQUIRE`, by `SET NX`, or the rest of
-/// them at once, and lets go of all. Returns how often it was told of a deadlock.
+/// Runs one client of the random workload. Each round takes some locks with `LOCK.ACQUIRE`, `SET NX` or `LOCK.ACQUIREALL`, and releases
+/// them all. Returns the number of `DEADLOCK` errors.
 fn wander(on: &Lockgate, number: usize, seed: u64, is_ordered: bool, rounds: usize) -> usize {
     let mut random = fastrand::Rng::with_seed(seed + number as u64);
     let (mut client, owner) = (on.wire(), format!("o{number}"));
     let mut told = 0;
     for round in 0..rounds {
-        // What all write tells nobody who holds a lock: then deadlocks are seldom found, and none must be found where none is.
+        // If all clients write the same value, it does not identify the holder. That must not cause false positives.
         let value = if is_ordered { "1".to_owned() } else { format!("{owner}-{round}") };
         let mut keys: Vec<String> = (0..5).filter(|_| random.bool()).map(|key| format!("t{key}")).collect();
         if !is_ordered {
@@ -650,7 +651,7 @@ fn wander(on: &Lockgate, number: usize, seed: u64, is_ordered: bool, rounds: usi
 fn random_traffic_with_ordered_keys_has_no_deadlock_and_with_any_order_it_ends_all_the_same() {
     let server = RedisServer::start();
     let rule = "[[lock_keys]]\nmatch = \"t*\"\nwait = \"20s\"\nwait_while_holding = true\n";
-    // Rules stand before tables.
+    // The rules must precede the `[nodes]` table in the file.
     let nodes: [Lockgate; 2] =
         std::array::from_fn(|number| Lockgate::before_with(&server, &format!("{rule}{BEATS}id = \"n{number}\"\n")));
     await_one_another(&nodes);
@@ -664,7 +665,7 @@ fn random_traffic_with_ordered_keys_has_no_deadlock_and_with_any_order_it_ends_a
             wanderers.into_iter().map(|wanderer| wanderer.join().unwrap()).sum()
         })
     };
-    // A connection that meets the value it wrote itself believes that it holds the lock, and gets nil; nobody else is turned away.
+    // With ordered keys no owner gets a `DEADLOCK` error. A `SET NX` that finds a value which its own connection wrote only gets nil.
     assert_eq!(all(true, 150), 0, "seed {seed}");
     assert_eq!(history(&nodes[0], ""), [], "seed {seed}");
     let ended = all(false, 15);

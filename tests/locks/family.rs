@@ -1,4 +1,4 @@
-//! The lock commands beside acquire and release: each promise of theirs, through the binary.
+//! The documented guarantees of the `LOCK.*` commands other than acquire and release.
 
 use lockgate_resp::commands::LOCK_COMMANDS;
 use lockgate_testkit::{Circle, Reply, ServerKind, Stage, Wire, command, eventually};
@@ -63,7 +63,7 @@ fn a_guarded_reply_is_the_commands_own_byte_for_byte() {
                 "EVAL return{err='MINE_no'} 0",
                 "EVAL return(9007199254740993) 0",
                 "SCAN 0 MATCH none",
-                // Errors too, those of a command that is wrong among them.
+                // Errors must match too, including those of malformed commands.
                 "HGET text f",
                 "INCR text",
                 "GET",
@@ -183,7 +183,7 @@ fn writes_under_a_guard_keep_the_order_of_the_fences() {
                     let fence = client.run(&format!("LOCK.ACQUIRE orders:1 {owner} WAIT 60000")).int();
                     let push = guarded(fence, &format!("RPUSH log {fence}"));
                     assert!(client.call(&push).starts_with(b":"));
-                    // On its way while the lock goes on to the next.
+                    // These writes race with the hand-over to the next holder.
                     late.send(&[command(&push), command(&push), command(&push)].concat());
                     client.releases("orders:1", &owner);
                     for _ in 0..3 {
@@ -262,7 +262,7 @@ fn a_transferred_lock_is_renewed_and_released_for_its_old_holder_no_more() {
     ann.run("LOCK.TRANSFER orders:1 ann bob TTL 60000");
     drop(ann);
     assert_eq!(stage.client().run("LOCK.INFO orders:1").field("owner"), Reply::bulk("bob"));
-    // Over another connection, too, and nobody is told of a loss.
+    // The same holds for a transfer on another connection, and no `lock.lost` is pushed.
     let (mut ann, mut other) = (stage.client3(), stage.client());
     ann.run("LOCK.ACQUIRE orders:2 ann TTL 1000 KEEPALIVE");
     assert!(other.run("LOCK.TRANSFER orders:2 ann bob TTL 1000").int() > 0);
@@ -342,7 +342,7 @@ fn a_forced_lock_goes_to_the_next_in_line_and_its_holder_is_told() {
 
 // ---- LOCK.LIST
 
-/// Every page of it.
+/// Returns the locks from all pages of `LOCK.LIST`.
 fn listed(client: &mut Wire, options: &str) -> Vec<Reply> {
     let (mut cursor, mut all) = ("0".to_owned(), Vec::new());
     loop {
@@ -366,7 +366,7 @@ fn keys_of(locks: &[Reply]) -> Vec<String> {
 
 #[test]
 fn all_locks_of_a_database_are_listed_and_nothing_else() {
-    // A busy machine takes longer than the usual lease for all of this.
+    // On a busy machine this test takes longer than the default lease.
     let stage = Stage::with("default_ttl = '1h'\n");
     let mut bypass = stage.bypass();
     let mut client = stage.client();
@@ -472,7 +472,7 @@ fn keys_that_the_owner_holds_keep_their_fence_and_stay_his_when_the_rest_fails()
     let info = ann.run("LOCK.INFO b");
     assert!(info.field("ttl").int() > 50_000, "a fresh lease");
     assert_eq!(info.field("meta"), Reply::bulk("note"));
-    // And again: safe to repeat.
+    // Repeating the call returns the same fences.
     assert_eq!(fences(&ann.run("LOCK.ACQUIREALL 3 a b c ann")), all);
 }
 
@@ -490,17 +490,17 @@ fn a_renewed_lock_is_renewed_on_when_it_is_asked_for_together_with_others() {
     ann.releases("a", "ann");
 }
 
-/// Found by day 3726.
+/// Regression test for process simulation seed 3726.
 #[test]
 fn locks_taken_together_are_not_tied_by_what_tied_an_older_hold() {
     let stage = Stage::new();
     let mut ann = stage.client();
     ann.run("LOCK.ACQUIRE a ann TTL 60000 EPHEMERAL").int();
-    // The connection has not noticed it yet, when its owner takes the lock anew, and asks for it once more.
+    // The owner acquires the lock again, twice, before its connection has noticed the forced release.
     assert_eq!(stage.client().run("LOCK.FORCE a"), Reply::Int(1));
     let first = fences(&ann.run("LOCK.ACQUIREALL 2 a b ann TTL 60000"));
     assert_eq!(fences(&ann.run("LOCK.ACQUIREALL 2 a c ann TTL 60000"))[0], first[0]);
-    // One that is its own shows when the end of the connection has been dealt with.
+    // The release of this ephemeral marker lock shows that the disconnect has been processed.
     ann.run("LOCK.ACQUIRE marker ann TTL 60000 EPHEMERAL").int();
     drop(ann);
     stage.await_free("marker");
@@ -537,7 +537,7 @@ fn a_wait_for_many_ends_in_nil_and_leaves_nothing() {
     stage.await_waiters("b", 1);
     assert_eq!(ann.run("LOCK.CANCEL b many"), Reply::Int(1));
     assert_eq!(many.reply(), Reply::Nil);
-    // CLIENT UNBLOCK, and a client that leaves.
+    // The wait also ends on `CLIENT UNBLOCK` and on a disconnect.
     let id = many.run("CLIENT ID").int();
     many.ask_line("LOCK.ACQUIREALL 2 a b many WAIT 60000");
     stage.await_waiters("b", 1);
@@ -587,7 +587,7 @@ fn crowds_that_want_overlapping_keys_all_get_their_turn() {
                 }
             });
         }
-        // And among them some that want one key, in the ordinary way.
+        // Add clients that each wait for a single key.
         for worker in 0..3 {
             let mut client = stage.client();
             scope.spawn(move || {
@@ -732,7 +732,7 @@ fn the_statistics_count_what_happened() {
         assert!(number("p50") <= number("p95") && number("p95") <= number("p99") && number("p99") <= number("max"));
         assert!(number("average") > 0.0 && number("average") <= number("max"), "{spread:?}");
     }
-    // SET NX on a lock key counts as well.
+    // `SET NX` on a lock key is counted too.
     for reply in [Reply::Simple("OK".into()), Reply::Nil] {
         assert_eq!(ann.run("SET lock:2 token NX PX 60000"), reply);
     }
@@ -745,7 +745,7 @@ fn the_statistics_count_what_happened() {
     assert_eq!(rule.field("granted"), Reply::Int(2));
     let role = stats.field("roles").items()[0].clone();
     assert_eq!((role.field("role").text(), role.field("requests").int()), ("default".into(), 5));
-    // In RESP2 the same as flat arrays and texts.
+    // RESP2 returns the same data as flat arrays and strings.
     let flat = ann.run("LOCK.STATS");
     assert!(matches!(flat.field("wait_ms").field("p99"), Reply::Bulk(_)), "{flat:?}");
 }
@@ -838,9 +838,9 @@ fn help_names_every_lock_command() {
     assert!(stage.client().run("LOCK.HELP me").is_error("ERR wrong number of arguments for 'lock.help' command"));
 }
 
-// ---- What holds for all of them.
+// ---- Rules for all lock commands
 
-/// A call of each command that would be taken outside of a transaction.
+/// One valid call of each lock command.
 const ONE_OF_EACH: [&str; 26] = [
     "LOCK.ACQUIRE k ann",
     "LOCK.PRIORITY k ann high",
@@ -932,7 +932,7 @@ fn who_may_not_rule_the_upstream_does_not_rule_lockgate() {
 
 // ---- `lock.lost`
 
-/// The push that tells of a lost lock.
+/// Reads a `lock.lost` push, and returns its key, owner and reason.
 fn told_of_loss(client: &mut Wire) -> (String, String, String) {
     let push = client.reply();
     let Reply::Push(parts) = &push else { panic!("a push was expected, not {push:?}") };
@@ -968,7 +968,7 @@ fn who_holds_a_renewed_lock_is_told_at_once_that_it_was_forced() {
     let mut ann = circle.client(0);
     ann.run("HELLO 3");
     for node in 0..2 {
-        // Its first renewal is due in half an hour.
+        // The first renewal is due in half an hour, so it cannot be what detects the loss.
         ann.run("LOCK.ACQUIRE orders:1 ann TTL 3600000 KEEPALIVE");
         assert_eq!(circle.client(node).run("LOCK.FORCE orders:1"), Reply::Int(1));
         assert_eq!(told_of_loss(&mut ann).2, "freed");
@@ -995,7 +995,7 @@ fn a_client_that_speaks_resp2_is_told_nothing_it_did_not_ask_for() {
     three.run("LOCK.ACQUIRE orders:3 ann TTL 2000 KEEPALIVE");
     stage.bypass().run("DEL orders:2 orders:3");
     assert_eq!(told_of_loss(&mut three).0, "orders:3");
-    // That came later than the other one's.
+    // The RESP3 client's loss came later, so a push for this client would have arrived by now.
     two.assert_nothing_waits();
     two.call(&["HELLO", "3"]);
     two.assert_nothing_waits();
@@ -1012,7 +1012,7 @@ fn who_lets_go_himself_has_lost_nothing() {
     ann.run("LOCK.ACQUIRE marker ann TTL 3000 KEEPALIVE");
     ann.releases("a", "ann");
     other.releases("b", "ann");
-    // Asked anew over another connection, and given away.
+    // Acquiring again on another connection, or transferring the lock, is no loss either.
     other.run("LOCK.ACQUIRE c ann TTL 60000");
     assert!(other.run("LOCK.TRANSFER d ann bob TTL 60000").int() > 0);
     stage.bypass().run("DEL marker");
@@ -1028,7 +1028,7 @@ fn a_loss_is_told_between_replies_never_within_one() {
     ann.run(&format!("SET big {big}"));
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 1000 KEEPALIVE");
     stage.bypass().run("DEL orders:1");
-    // A client that always has replies to come.
+    // Keep replies outstanding at all times.
     let batch: Vec<u8> = (0..20).flat_map(|_| command(&["GET", "big"])).collect();
     ann.send(&batch);
     let mut lost = 0;

@@ -1,4 +1,4 @@
-//! Who gets a lock, what the key then says, and what the fence does.
+//! Granting locks: who gets a lock, the stored value, leases and fences.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, Stage, command, eventually};
 
@@ -77,7 +77,7 @@ fn the_holder_that_asks_again_gets_the_same_fence_and_a_fresh_lease() {
     let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 5000").int();
     assert_eq!(ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000").int(), fence);
     assert!(ann.run("PTTL orders:1").int() > 50_000);
-    // Also on another connection, and whatever it would be ready to wait.
+    // The same holds on another connection and with a `WAIT`.
     assert_eq!(stage.client().run("LOCK.ACQUIRE orders:1 ann TTL 30000 WAIT 1000").int(), fence);
     assert!(ann.run("PTTL orders:1").int() <= 30_000);
     ann.releases("orders:1", "ann");
@@ -197,7 +197,7 @@ fn a_lock_taken_by_set_nx_excludes_lock_acquire_and_the_other_way_round() {
     bob.acquires("lock:1", "bob");
     assert_eq!(ann.run("SET lock:1 ann NX PX 30000"), Reply::Nil);
     assert_eq!(ann.run("SETNX lock:1 ann"), Reply::Int(0));
-    // And for a client that knows nothing of Lockgate.
+    // The lock also excludes a client that bypasses Lockgate.
     assert_eq!(stage.bypass().run("SET lock:1 ann NX PX 30000"), Reply::Nil);
     bob.releases("lock:1", "bob");
     assert_eq!(ann.run("SET lock:1 ann NX PX 30000"), Reply::Simple("OK".into()));
@@ -255,7 +255,7 @@ fn a_string_that_is_no_lock_is_refused_and_left_alone() {
     assert_ne!(client.run("LOCK.RELEASE config:colour blue"), Reply::Int(1));
     assert_eq!(client.run("GET config:colour"), Reply::bulk("blue"));
     assert_eq!(client.run("PTTL config:colour"), Reply::Int(-1));
-    // With an expiry, or under a name that the rules call a lock, it is somebody's.
+    // A string with an expiry, or one under a lock-key rule, counts as a held lock.
     client.run("SET config:colour blue PX 60000");
     assert_eq!(client.run("LOCK.ACQUIRE config:colour ann"), Reply::Nil);
     client.run("SET lock:colour blue");
@@ -316,7 +316,7 @@ fn an_owner_with_the_separating_byte_is_refused() {
 fn large_owners_and_notes_are_kept_whole() {
     let stage = Stage::new();
     let mut client = stage.client();
-    // The most that the defaults allow.
+    // These are the largest sizes that the default limits allow.
     let (owner, note) = ("o".repeat(1024), "n".repeat(4096));
     assert!(Reply::parse(&client.call(&["LOCK.ACQUIRE", "orders:1", &owner, "META", &note])).int() > 0);
     let info = client.run("LOCK.INFO orders:1");
@@ -375,7 +375,7 @@ fn the_upstreams_own_refusals_reach_the_client() {
     client.acquires("orders:1", "ann");
 }
 
-/// Found by day 15,827.
+/// Regression test for process simulation seed 15827.
 #[test]
 fn fences_jump_on_a_new_master_even_if_another_command_has_opened_the_link() {
     for rights in ["+@all", "+@all -info"] {
@@ -384,14 +384,14 @@ fn fences_jump_on_a_new_master_even_if_another_command_has_opened_the_link() {
         bypass.run(&format!("ACL SETUSER ann on >pw ~* {rights}"));
         assert_eq!(ann.run("AUTH ann pw"), Reply::Simple("OK".into()));
         let before = ann.acquires("orders:1", "ann");
-        // Another replication ID, of which the watch link hears nothing.
+        // Change the replication ID without the watch link noticing.
         bypass.run("REPLICAOF 127.0.0.1 1");
         bypass.run("REPLICAOF NO ONE");
         bypass.run("CLIENT KILL USER ann");
         lockgate_testkit::eventually("a new link is open", || {
             (!ann.run("LOCK.INFO orders:1").is_error("")).then_some(())
         });
-        // Unlike a single lock, this does not take its place on the link for plain commands.
+        // Unlike a single-key acquire, this call is not sent inline on the link for plain commands.
         let after = ann.run("LOCK.ACQUIREALL 1 orders:2 ann").items()[0].int();
         assert!(after - before > 1 << 31, "{rights}: {after} follows {before}");
     }

@@ -1,11 +1,11 @@
-//! Acquire scripts of lock libraries are the `SET NX` that they stand for.
+//! The acquire scripts of known lock libraries are handled like the equivalent `SET NX`.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 
 const REDLOCK_5: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
 const REDISLOCK: &str = "eb0c00d98f6f33b4262419a509002884540f30be";
 const QUEUED: &str = "[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\nyield = false\n";
-/// Of the same meaning as npm's redlock, by one who wrote it himself.
+/// A user-written script that is equivalent to the acquire script of npm's redlock.
 const OWN: &str =
     "if redis.call('exists',KEYS[1])==1 then return -5 end redis.call('set',KEYS[1],ARGV[2],'PX',ARGV[1]) return 7";
 
@@ -27,13 +27,13 @@ fn a_known_script_queues_and_answers_in_its_own_words() {
         assert_eq!(bob.reply(), Reply::Int(1), "{kind:?}");
         assert_eq!(bob.run("DEL lock:a"), Reply::Int(1));
         assert_eq!(cat.reply(), Reply::Simple("OK".into()), "{kind:?}");
-        // Its holder may take it again.
+        // This script is reentrant, so a call by the holder is forwarded to the upstream.
         let again = cat.run(&format!("EVALSHA {REDISLOCK} 1 lock:a catless 3 50000"));
         assert!(is_no_script(&again), "{kind:?}: the script itself decides: {again:?}");
     }
 }
 
-/// The upstream is to run it, and does not know it.
+/// Returns true for `NOSCRIPT`, which shows that the call was forwarded to the upstream.
 fn is_no_script(reply: &Reply) -> bool {
     reply.is_error("NOSCRIPT")
 }
@@ -46,14 +46,14 @@ fn without_a_wait_it_is_refused_at_once() {
     let mut bob = stage.client();
     assert_eq!(bob.run(&format!("EVALSHA {REDLOCK_5} 1 lock:a bob 60000")), Reply::Int(0));
     assert_eq!(bob.run(&format!("EVALSHA {REDISLOCK} 1 lock:a bob 3 60000")), Reply::Nil);
-    // Other keys, several keys and other scripts are the upstream's.
+    // Calls with other keys, several keys or other scripts are forwarded.
     for line in
         [format!("EVALSHA {REDLOCK_5} 1 plain bob 60000"), format!("EVALSHA {REDLOCK_5} 2 lock:a lock:b bob 60000")]
     {
         assert!(is_no_script(&bob.run(&line)), "{line}");
     }
     assert_eq!(bob.run("EVAL return(5) 1 lock:a bob 60000"), Reply::Int(5));
-    // In a transaction it is the upstream's, too.
+    // A call in a transaction is forwarded too.
     assert_eq!(bob.run("MULTI"), Reply::Simple("OK".into()));
     assert_eq!(bob.run(&format!("EVALSHA {REDLOCK_5} 1 lock:c bob 60000")), Reply::Simple("QUEUED".into()));
     assert!(is_no_script(&bob.run("EXEC").items()[0]));

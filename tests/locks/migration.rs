@@ -1,5 +1,5 @@
-//! docs/migration.md, phase by phase and back again: programs that speak to Redis itself and programs that speak to Lockgate work on one
-//! counter all the while, under one lock.
+//! Runs the phases of docs/migration.md forwards and backwards, while direct Redis clients and Lockgate clients increment one counter under
+//! one lock.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, eventually, tools, within};
 use nix::sys::signal::Signal;
@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// How redis-py's Lock and others let go.
+/// The release script of redis-py's `Lock` and of other libraries.
 const RELEASE: &str = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
-/// The configuration of each phase, out of the page itself: what stands in its first `toml` block.
+/// Returns each phase's title and configuration, taken from the first `toml` block of its section.
 fn phases() -> Vec<(String, String)> {
     let page = std::fs::read_to_string(tools::source_dir().join("docs/migration.md")).expect("the page is there");
     let sections = page.split("\n## ").filter(|section| section.starts_with(|first: char| first.is_ascii_digit()));
@@ -22,7 +22,7 @@ fn phases() -> Vec<(String, String)> {
     sections.map(|section| phase(section).expect("a phase has a configuration")).collect()
 }
 
-/// A program as there are many: it polls with `SET NX` under a token of its own.
+/// A typical existing client, which polls with `SET NX` and a unique token.
 fn old_program(addr: SocketAddr, name: &str, is_over: &AtomicBool) -> i64 {
     let (mut client, mut done) = (Wire::connect(addr), 0);
     while !is_over.load(Ordering::Relaxed) {
@@ -45,7 +45,7 @@ fn old_program(addr: SocketAddr, name: &str, is_over: &AtomicBool) -> i64 {
     done
 }
 
-/// A new one, where Lockgate gives out locks of its own.
+/// A migrated client, which uses `LOCK.ACQUIRE`.
 fn new_program(addr: SocketAddr, name: &str, is_over: &AtomicBool) -> i64 {
     let (mut client, mut done) = (Wire::connect(addr), 0);
     while !is_over.load(Ordering::Relaxed) {
@@ -74,7 +74,7 @@ fn old_and_new_programs_exclude_one_another_in_every_phase_and_on_the_way_back()
     let file = folder.path().join("lockgate.toml");
     let phases = phases();
     assert_eq!(phases.len(), 6, "{phases:?}");
-    // Where things are is the test's business; the rest of each phase counts as it stands.
+    // The test supplies the addresses. The rest of each phase's configuration is used unchanged.
     let config = |text: &str| {
         let is_place = |line: &&str| !["upstream =", "listen =", "webhook ="].iter().any(|key| line.starts_with(key));
         text.lines().filter(is_place).collect::<Vec<_>>().join("\n")

@@ -1,4 +1,5 @@
-//! `mode = on | shadow | off`: what each does to those who wait, hold, come and poll; switched while clients work, on one node and on all.
+//! The effect of `mode = on | shadow | off` on waiters, holders, new calls and pollers, including switches under load on one node and on
+//! all.
 
 use lockgate_testkit::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually, tools};
 use nix::sys::signal::Signal;
@@ -25,7 +26,7 @@ fn off_sends_those_home_who_wait_and_takes_nothing_from_those_who_hold() {
     assert_eq!((bob.reply(), cat.reply()), (Reply::Nil, Reply::Nil));
     assert_eq!(operator.run("LOCK.HEALTH").field("mode"), Reply::bulk("off"));
     assert_eq!(operator.run("LOCK.CONFIG GET mode").field("mode"), Reply::bulk("off"));
-    // Nobody waits, and a free lock is free.
+    // Calls do not wait, but free locks are still granted.
     assert_eq!(bob.run("LOCK.ACQUIRE lock:1 bob WAIT 60000"), Reply::Nil);
     assert_eq!(cat.run("SET lock:1 cat NX PX 60000"), Reply::Nil);
     assert_eq!(bob.run("LOCK.ACQUIREALL 2 lock:1 lock:2 bob WAIT 60000"), Reply::Nil);
@@ -34,14 +35,14 @@ fn off_sends_those_home_who_wait_and_takes_nothing_from_those_who_hold() {
     assert_eq!(bob.run("LOCK.EXTEND lock:2 bob 50000"), Reply::Int(1));
     assert!(!bob.run(&format!("LOCK.GUARD lock:2 {other} SET data:{{x}} 1")).is_error("UNAVAILABLE"));
     bob.releases("lock:2", "bob");
-    // The renewal goes on: the lease grows again, twice.
+    // Renewal continues: the remaining TTL goes up again, twice.
     let mut bypass = stage.bypass();
     for _ in 0..2 {
         let low = eventually("the lease runs", || Some(bypass.run("PTTL lock:1").int()).filter(|left| *left < 1500));
         eventually("the lease is renewed", || (bypass.run("PTTL lock:1").int() > low + 100).then_some(()));
     }
     assert_eq!(stage.holder("lock:1").as_deref(), Some("ann"));
-    // And back: queues form as before.
+    // After switching back on, calls queue again.
     assert_eq!(operator.run("LOCK.CONFIG SET mode on"), ok());
     bob.waits_for("lock:1", "bob");
     stage.await_waiters("lock:1", 1);
@@ -119,7 +120,7 @@ fn switched_off_by_the_environment_every_command_is_the_upstreams() {
     lockgate.await_log("DISABLE_ENHANCED_LOCKING is set");
 }
 
-/// The figures of `LOCK.STATS` about the shadow.
+/// Returns the named shadow-mode counters from `LOCK.STATS`.
 fn shadow(client: &mut Wire, names: &[&str]) -> Vec<i64> {
     let told = client.run("LOCK.STATS").field("shadow");
     names.iter().map(|name| told.field(name).int()).collect()
@@ -135,7 +136,7 @@ fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
     }
     assert_eq!(cat.run("SETNX lock:1 c"), Reply::Int(0));
     ann.run("DEL lock:1");
-    // Whoever came later is luckier.
+    // A later client overtakes the earlier ones.
     assert_eq!(cat.run("SETNX lock:1 c"), Reply::Int(1));
     assert_eq!(
         shadow(&mut ann, &["calls", "would_wait", "polls_saved", "overtaken", "deadlocks"]),
@@ -143,18 +144,18 @@ fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
         "{:?}",
         ann.run("LOCK.STATS")
     );
-    // Each wants what the other one has.
+    // Each client requests the lock that the other holds.
     assert_eq!(bob.run("SET lock:2 b NX PX 60000"), ok());
     assert_eq!(cat.run("SET lock:2 c NX PX 60000"), Reply::Nil);
     assert_eq!(bob.run("SET lock:1 b NX PX 60000"), Reply::Nil);
     assert_eq!(shadow(&mut ann, &["deadlocks"]), [1]);
     let rules = ann.run("LOCK.STATS").field("shadow").field("rules");
     assert_eq!(rules.items()[0].field("match"), Reply::bulk("lock:*"));
-    // In a pipeline, and by a library's script.
+    // Pipelined commands keep the upstream's replies too.
     ann.send(b"*5\r\n$3\r\nSET\r\n$6\r\nlock:9\r\n$1\r\nx\r\n$2\r\nNX\r\n$2\r\nPX\r\n");
     ann.send(b"PING\r\n");
     assert_eq!(ann.frames(2), b"-ERR syntax error\r\n+PONG\r\n");
-    // Locks of Lockgate's own work as ever.
+    // `LOCK.*` commands work as usual in shadow mode.
     let fence = ann.acquires("orders:1", "ann");
     bob.waits_for("orders:1", "bob");
     stage.await_waiters("orders:1", 1);
@@ -162,7 +163,7 @@ fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
     assert!(bob.is_granted() > fence);
 }
 
-/// Takes a lock, adds one to a number that nothing else guards, and lets go, until `is_over`. How often it did.
+/// Repeatedly increments a counter non-atomically under the lock until the stop flag is set. Returns the number of increments.
 fn count_under_lock(addr: SocketAddr, name: &str, by_set_nx: bool, is_over: &AtomicBool) -> i64 {
     let mut client = Wire::connect(addr);
     let mut done = 0;

@@ -1,5 +1,5 @@
-//! One order over all nodes: priority, then arrival, handed over in the releasing step, whichever node a waiter came by and whichever
-//! releases.
+//! The grant order across nodes is priority, then arrival. The release hands the lock over atomically, whichever nodes the holder and the
+//! waiter use.
 
 use lockgate_testkit::{Circle, Reply, ServerKind, Wire, eventually};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 const KEY: &str = "orders:1";
 const QUEUED: &str = "[[lock_keys]]\nmatch = 'orders:*'\nwait = '60s'\n";
 
-/// What a reader that is told of every event of a key has seen of it, until it is asked.
+/// A subscriber to the keyspace notifications of one key.
 struct Watcher {
     events: Wire,
 }
@@ -22,7 +22,7 @@ impl Watcher {
         Self { events }
     }
 
-    /// How often the key came free so far: by a DEL, or by the end of its lease.
+    /// Returns how often the key has been deleted or has expired so far.
     fn times_free(&mut self) -> usize {
         self.events.ask_line("PING until-here");
         let mut free = 0;
@@ -38,7 +38,7 @@ impl Watcher {
     }
 }
 
-/// Ends what runs beside a test, also when the test fails.
+/// Sets a stop flag on drop, so that background threads end even if the test panics.
 struct Over<'a>(&'a AtomicBool);
 
 impl Drop for Over<'_> {
@@ -60,7 +60,7 @@ impl ReplyExt for Reply {
     }
 }
 
-/// Grants come in that order, each released by another node than the waiter's, and the key is never free in between.
+/// Asserts that the waiters are granted in `order`. The releases rotate over the nodes.
 #[track_caller]
 fn assert_granted_in_order(circle: &Circle, queue: &mut [(usize, &str, Wire)], order: &[&str]) {
     let mut holder = "ann".to_owned();
@@ -103,7 +103,7 @@ fn priority_then_arrival_decide_over_three_nodes_on_every_server() {
 
 #[test]
 fn every_node_gives_on_to_every_other_in_order_of_arrival() {
-    // Each pair of node that releases and node that waits, the releasing one with and without waiters of its own.
+    // Cover each pair of releasing and waiting node, with and without local waiters on the releasing node.
     let circle = Circle::of(3);
     circle.client(0).acquires(KEY, "ann");
     let nodes = [1, 2, 0, 2, 1, 0, 0, 1, 1, 2, 2, 0];
@@ -141,7 +141,7 @@ fn no_reader_ever_finds_the_key_free_while_it_goes_from_node_to_node() {
         let (mut holder, mut on) = ("ann".to_owned(), 0);
         let mut next = circle.waits(1, KEY, "w0", "");
         for round in 1..200 {
-            // There is always somebody: the holder leaves when the next one and the one after him stand in line.
+            // Keep the queue non-empty: the holder releases only when two more clients are waiting.
             let owner = format!("w{round}");
             let after = circle.waits(round % 2, KEY, &owner, "");
             if round % 5 == 0 {
@@ -172,7 +172,7 @@ fn set_nx_and_lock_waiters_of_several_nodes_stand_in_one_line() {
     assert_eq!(bob.reply(), Reply::Simple("OK".into()));
     assert_eq!(watcher.times_free(), 0);
     assert_eq!(circle.server.wire().run(&format!("GET {KEY}")), Reply::bulk("bob"));
-    // His client has never heard of Lockgate, and frees it around every queue.
+    // This client frees the lock with a plain `DEL`, which bypasses the queue.
     assert_eq!(bob.run(&format!("DEL {KEY}")), Reply::Int(1));
     cat.is_granted();
     circle.client(1).releases(KEY, "cat");
@@ -198,7 +198,7 @@ fn whoever_waited_longer_by_promote_after_beats_the_next_level_over_nodes() {
 
 #[test]
 fn a_newcomer_passes_no_waiter_of_another_node() {
-    // The waiter's node stands still while the key is freed around it, so that the newcomer finds it free.
+    // Suspend the waiter's node and delete the key directly, so that the newcomer finds it free.
     for newcomer in ["LOCK.ACQUIRE orders:1 new", "LOCK.ACQUIRE orders:1 new WAIT 60000", "SET orders:1 new NX"] {
         for rule in ["", QUEUED, "[[lock_keys]]\nmatch = 'orders:*'\n"] {
             if newcomer.starts_with("SET") && rule.is_empty() {
@@ -224,7 +224,8 @@ fn a_newcomer_passes_no_waiter_of_another_node() {
                 assert_eq!(new.reply(), Reply::Nil, "{newcomer} under '{rule}'");
             }
             circle.go_on(1);
-            // He stood still for longer than a claim stands, perhaps: then it is free, or the newcomer's, who gives it back.
+            // The claim may have expired during the suspension. The key is then free or held by the newcomer, so either may be granted
+            // first.
             if waits {
                 let first = eventually("one of the two has it", || {
                     [&mut bob, &mut new].into_iter().position(|who| who.try_frame(Duration::from_millis(5)).is_ok())
@@ -239,7 +240,7 @@ fn a_newcomer_passes_no_waiter_of_another_node() {
     }
 }
 
-/// A waiter leaves in some way; what is left of him is his connection.
+/// A named way for a waiter to leave the queue. The function gets the waiter's connection.
 type Leaving = (&'static str, fn(&Circle, &mut Option<Wire>));
 
 #[test]
@@ -298,7 +299,7 @@ fn a_waiter_can_be_promoted_and_looked_up_from_any_node() {
     assert_eq!(circle.client(1).run(&format!("LOCK.PROMOTE {KEY} bob low")), Reply::Int(4));
     let order = ["dan", "eve", "cat", "bob"];
     for node in 0..3 {
-        // A node that is kept from running for 200 ms is not waited for.
+        // Retry, because the reply omits a node that is stalled for 200 ms.
         eventually(&format!("{order:?} as node {node} lists it"), || {
             let queue = circle.client(node).run(&format!("LOCK.QUEUE {KEY}"));
             let owners = queue.items().iter().map(|entry| entry.field("owner").text()).collect::<Vec<String>>();

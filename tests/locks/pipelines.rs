@@ -1,5 +1,4 @@
-//! Lock commands in pipelines: they do not stop what is behind them, and everything has the effect and the answer that it has where each
-//! command waits for the answer to the one before.
+//! Lock commands in pipelines do not stall later commands, and have the same effects and replies as when they are sent one at a time.
 
 mod missing_scripts;
 
@@ -7,7 +6,7 @@ use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, co
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
 
-/// A pipeline, as its words.
+/// Generates a random pipeline, as the arguments of each command.
 fn draw(dice: &mut fastrand::Rng) -> Vec<Vec<String>> {
     (0..dice.usize(2..40)).map(|_| draw_one(dice).split(' ').map(str::to_owned).collect()).collect()
 }
@@ -34,7 +33,7 @@ fn draw_one(dice: &mut fastrand::Rng) -> String {
     }
 }
 
-/// What differs from one run to the next is left out: fences, times, and the numbers of calls.
+/// Normalizes a reply by masking what differs between runs: fences, times and call numbers.
 fn same(frame: &[u8]) -> String {
     let text = String::from_utf8_lossy(frame);
     let is_number = |word: &str| word.len() >= 9 && word.bytes().all(|byte| byte.is_ascii_digit());
@@ -52,7 +51,7 @@ fn same(frame: &[u8]) -> String {
         }
     };
     let lines = text.split("\r\n").map(|line| line.split('\x1f').map(field).collect::<Vec<_>>().join("|"));
-    // What is left of a lease, and lengths, differ as well.
+    // Remaining TTLs and bulk lengths differ too.
     lines.filter(|line| !line.starts_with('$') && line.parse::<u64>().is_err()).map(ttl).collect::<Vec<_>>().join("\n")
 }
 
@@ -84,7 +83,7 @@ fn left(stage: &Stage) -> Vec<String> {
     left
 }
 
-/// Waits until no lock is bound to a connection. The release of an ephemeral one may still be on its way.
+/// Waits until no lock is bound to a connection, because the release of an ephemeral lock is asynchronous.
 fn await_unbound(stage: &Stage) {
     let mut client = stage.client3();
     eventually("no lock is bound", || (client.run("LOCK.NODES").items()[0].field("locks").int() == 0).then_some(()));
@@ -103,7 +102,8 @@ fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted_and_on_red
     }
 }
 
-/// Pipelines flush the scripts themselves, and other clients flush or evict them before some.
+/// Compares pipelined with sequential execution. Some pipelines flush the script cache, and before others it is flushed or evicted
+/// externally.
 fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
     let [one, other] = [0, 1].map(|_| {
         let server = RedisServer::start_with(kind, &[]);
@@ -137,16 +137,16 @@ fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
     }
 }
 
-/// The first command is held upstream; a client's commands behind its locks have gone out all the same.
+/// While the first command is paused upstream, the commands behind the lock commands are still sent.
 #[test]
 fn locks_do_not_stop_the_pipeline() {
     let stage = Stage::with(RULES);
     let mut client = stage.client();
-    // The first dials the link, over the second its master is asked: these two are waited for.
+    // Warm up: the first call opens the link and the second identifies its master, and both stall the pipeline.
     for number in 0..3 {
         client.acquires(&format!("warm:{number}"), "up");
     }
-    // Whether a connection's user may run what a SET NX takes is known when the first was answered.
+    // The first `SET NX` finds out whether the connection's user may run its script.
     assert_eq!(client.run("SET lock:warm up NX PX 60000"), Reply::Simple("OK".into()));
     let mut direct = stage.bypass();
     direct.run("CLIENT PAUSE 60000 WRITE");
@@ -157,7 +157,7 @@ fn locks_do_not_stop_the_pipeline() {
         pipeline.extend(command(&["INCR", "count"]));
     }
     client.send(&pipeline);
-    // The first script is held back there, and what is behind it lies in its connection.
+    // The first script is paused, so the later commands pile up in the server's query buffer.
     lockgate_testkit::eventually("all of it is sent", || {
         let list = direct.run("CLIENT LIST").text();
         let buffered: usize = list
@@ -181,7 +181,7 @@ fn pipelined(client: &mut Wire, lines: &[String]) -> Vec<Reply> {
     lines.iter().map(|_| client.reply()).collect()
 }
 
-/// `pattern` for each number below `count`, which takes the place of `#`.
+/// Returns `pattern` with `#` replaced by each number below `count`.
 fn numbered(pattern: &str, count: usize) -> Vec<String> {
     (0..count).map(|number| pattern.replace('#', &number.to_string())).collect()
 }
@@ -192,7 +192,7 @@ fn scripts_run(direct: &mut Wire) -> u64 {
     stats.lines().filter(|line| line.starts_with("cmdstat_eval")).map(calls).sum()
 }
 
-/// Until the client's link has found out that it may batch.
+/// Waits until the client's link has started to batch lock calls.
 fn await_batching(client: &mut Wire, direct: &mut Wire) {
     eventually("forty releases take a few scripts", || {
         let before = scripts_run(direct);
@@ -244,7 +244,7 @@ fn a_forbidden_key_fails_only_its_own_call() {
                 let replies = pipelined(&mut client, &lines);
                 assert!(replies[0].int() > 0);
                 assert!(matches!(&replies[1], Reply::Error(line) if line.starts_with("NOPERM")), "{replies:?}");
-                // The batch that meets the change of rights is sent again, behind what followed it.
+                // The batch that runs into the permission change is resent, after the commands that followed it.
                 assert!(replies[2].int() == 1 || (is_restricted_late && round == 0), "{kind:?} {user} {round}");
             }
         }
@@ -262,7 +262,7 @@ fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
     let acquire = |key| command(&["LOCK.ACQUIRE", key, "doomed", "TTL", "600000"]);
     client.send(&[acquire("a"), acquire("b"), acquire("c")].concat());
     server.await_blocked(1);
-    // RESP3 has links of its own, which the paused script does not block.
+    // RESP3 clients use separate links, which the paused script does not block.
     assert_eq!(lockgate.wire3().run(&format!("CLIENT KILL ID {id}")).int(), 1);
     assert_eq!(client.until_closed(lockgate_testkit::PATIENCE), Ok(Vec::new()));
     direct.run("CLIENT UNPAUSE");

@@ -1,4 +1,4 @@
-//! How LOCK.* commands speak: options and their errors, places in a pipeline, maps, transactions, COMMAND.
+//! The protocol of the `LOCK.*` commands: options and their errors, pipelining, maps, transactions and `COMMAND`.
 
 use lockgate_testkit::{Reply, Stage, command};
 
@@ -257,7 +257,7 @@ fn in_a_transaction_lock_commands_are_refused_and_exec_aborts() {
         assert_eq!(client.run("EXEC"), aborted);
         assert_eq!(client.run("EXISTS k orders:1"), Reply::Int(0));
     }
-    // In one pipeline as well, and given up by DISCARD.
+    // The same holds in a single pipeline, and with `DISCARD`.
     client.send(
         &[
             command(&["MULTI"]),
@@ -286,7 +286,7 @@ fn locks_work_beside_watch_and_transactions() {
     client.run("MULTI");
     client.run("SET k v");
     assert_eq!(client.run("EXEC"), Reply::Array(vec![Reply::Simple("OK".into())]));
-    // A watched lock that changes hands aborts like any other key.
+    // A change to a watched lock aborts the transaction, as for any other key.
     client.run("WATCH orders:1");
     client.releases("orders:1", "ann");
     client.run("MULTI");
@@ -369,7 +369,7 @@ fn command_knows_the_lock_commands() {
     let mut three = stage.client3();
     let docs = three.call(&["COMMAND", "DOCS", "LOCK.ACQUIRE"]);
     assert!(docs.starts_with(b"%1\r\n$12\r\nlock.acquire\r\n%"), "{}", docs.escape_ascii());
-    // Together with the server's own: what redis-cli asks when it starts.
+    // `COMMAND DOCS`, which redis-cli sends at startup, lists the lock commands along with the server's.
     let docs = three.run("COMMAND DOCS");
     docs.field("get").field("summary");
     docs.field("lock.acquire").field("summary");

@@ -1,9 +1,9 @@
-//! Who waits, in which order they are served, and what becomes of those who leave.
+//! The wait queue on one node: grant order, timeouts, and waiters that leave.
 
 use lockgate_testkit::{Reply, Stage, Wire, command, eventually};
 use std::time::{Duration, Instant};
 
-/// Clients that stand in line for `key`, each in its place before the next one comes.
+/// Queues one client per owner for `key`, in order, and returns their connections.
 #[track_caller]
 fn line_up(stage: &Stage, key: &str, owners: &[&str]) -> Vec<Wire> {
     let mut clients = Vec::new();
@@ -139,8 +139,8 @@ fn a_waiter_whose_client_has_left_is_skipped() {
     queue[0].is_granted();
     drop(dan);
     queue[0].releases("orders:1", "cat");
-    // Whether dan was seen to leave before or after the release: the lock ends with nobody. (EPHEMERAL, because on a busy machine the
-    // kernel may tell of his leaving after his answer was written.)
+    // The lock ends up free whether dan's disconnect is noticed before or after the release. His call is `EPHEMERAL`, because on a busy
+    // machine the disconnect may be reported only after his grant was sent.
     stage.await_free("orders:1");
     let mut eve = stage.client();
     eve.acquires("orders:1", "eve");
@@ -175,7 +175,7 @@ fn the_newer_call_takes_over_and_the_older_one_gets_nil() {
     newer.waits_for("orders:1", "bob");
     assert_eq!(queue[0].reply(), Reply::Nil);
     stage.await_waiters("orders:1", 2);
-    // The end of the older call's connection touches nothing any more.
+    // Closing the older call's connection has no effect on the position.
     drop(queue.remove(0));
     assert_eq!(stage.client().run("LOCK.POSITION orders:1 bob"), Reply::Int(1));
     ann.releases("orders:1", "ann");
@@ -352,7 +352,7 @@ fn a_claim_is_nobodys_hold_before_it_is_confirmed() {
         }
         let listed = stage.client().run(&format!("LOCK.LIST 0 MATCH {key} COUNT 1000"));
         assert_eq!(listed.items()[1].items(), []);
-        // And another's as soon as it is.
+        // Once confirmed, the claim counts as a hold.
         stage.bypass().run(&format!("SET {key} {} PX 60000", claim.replace('?', "")));
         assert_eq!(stage.client().run(&format!("LOCK.INFO {key}")).field("held"), Reply::Int(1));
         if !waits {
@@ -403,7 +403,7 @@ fn a_wait_blocks_its_own_connection_and_no_other() {
 
 #[test]
 fn one_release_after_another_serves_everybody_who_hangs_on() {
-    // Eight connections that each take the lock, count and release, with the counter kept outside of any atomic step.
+    // Eight connections increment a counter non-atomically under the lock.
     let stage = Stage::new();
     std::thread::scope(|scope| {
         for number in 0..8 {
@@ -432,7 +432,7 @@ fn one_release_after_another_serves_everybody_who_hangs_on() {
 
 #[test]
 fn clients_that_come_and_go_in_all_ways_never_lose_the_lock() {
-    // A storm: waits that time out, connections that close, calls that are cancelled, while the lock goes round.
+    // While the lock circulates, waits time out, connections close and calls are cancelled.
     let stage = Stage::new();
     let end = Instant::now() + Duration::from_secs(3);
     std::thread::scope(|scope| {
@@ -445,7 +445,7 @@ fn clients_that_come_and_go_in_all_ways_never_lose_the_lock() {
                 while Instant::now() < end {
                     round += 1;
                     match round % 4 {
-                        // Leaves in the middle of its wait.
+                        // Disconnect while waiting.
                         0 => {
                             client.waits_for("orders:1", &owner);
                             let _ = client.try_frame(Duration::from_millis(round % 7));
@@ -459,7 +459,7 @@ fn clients_that_come_and_go_in_all_ways_never_lose_the_lock() {
                             }
                         }
                         2 => {
-                            // A name that no call of a closed connection has, which may arrive late.
+                            // Use a fresh owner name, because a call from a closed connection may still arrive.
                             let owner = format!("{owner}-{round}");
                             client.ask_line(&format!("LOCK.ACQUIRE orders:1 {owner} WAIT 60000"));
                             let cancelled = stage.client().run(&format!("LOCK.CANCEL orders:1 {owner}"));
@@ -482,7 +482,7 @@ fn clients_that_come_and_go_in_all_ways_never_lose_the_lock() {
             });
         }
     });
-    // A call whose client left may still have been granted; it is passed on, never left to its lease.
+    // A grant to a client that has disconnected must be passed on, not left to expire.
     stage.await_free("orders:1");
     stage.await_waiters("orders:1", 0);
     stage.client().acquires("orders:1", "ann");

@@ -1,4 +1,4 @@
-//! How a lock ends and how it is lengthened.
+//! Releasing and extending locks.
 
 use lockgate_testkit::{Reply, Stage, eventually};
 
@@ -21,7 +21,7 @@ fn a_release_with_a_fence_ends_only_the_grant_it_means() {
     let first = ann.acquires("orders:1", "ann");
     ann.releases("orders:1", "ann");
     let second = ann.acquires("orders:1", "ann");
-    // A retried release of the first grant, its reply lost, does not hit the second.
+    // A retried release of the first grant does not release the second.
     assert_eq!(ann.run(&format!("LOCK.RELEASE orders:1 ann FENCE {first}")), Reply::Int(0));
     assert_eq!(ann.run(&format!("LOCK.RELEASE orders:1 ann fence {second}")), Reply::Int(1));
     assert_eq!(ann.run(&format!("LOCK.RELEASE orders:1 ann FENCE {second}")), Reply::Int(-1));
@@ -101,7 +101,7 @@ fn a_release_hands_the_lock_on_in_the_same_step() {
     let mut bob = stage.client();
     bob.waits_for("orders:1", "bob");
     stage.await_waiters("orders:1", 1);
-    // The release and a look right behind it, in one pipeline: the key is never free between.
+    // A `GET` pipelined right behind the release already sees the next holder.
     ann.send(
         &[
             lockgate_testkit::command(&["LOCK.RELEASE", "orders:1", "ann"]),

@@ -1,21 +1,21 @@
-//! Nothing stays behind for a lock that is neither held nor waited for: not upstream, but for one counter, and not in the proxy.
+//! A lock that is neither held nor waited for leaves no state in the proxy, and only the fence counter upstream.
 
 use lockgate_testkit::{Circle, Reply, ServerKind, Wire, command, eventually, within};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Pairs of acquire and release; `LOCKGATE_PAIRS=10000000` for a long night, and `make test-long` asks for two millions.
+/// Returns the number of acquire/release pairs to run, which `LOCKGATE_PAIRS` overrides. `make test-long` runs two million.
 fn pairs() -> u64 {
     std::env::var("LOCKGATE_PAIRS").ok().map_or(60_000, |text| text.parse().expect("LOCKGATE_PAIRS is a number"))
 }
 
-/// On a machine that is busy with everything else a reply may take long; it is none of this test's business.
+/// The reply timeout is long, because slow replies on a busy machine are irrelevant here.
 const RULES: &str = "[links]\nreply_timeout = '60s'\n[[lock_keys]]\nmatch = 'queued:*'\nwait = '60s'\n[[lock_keys]]\nmatch = 'ticket:*'\npoll_ticket = '50ms'\n";
-/// Pairs that are under way on one connection.
+/// The number of acquire/release pairs in flight per connection.
 const PIPELINE: u64 = 250;
 const CONNECTIONS: u64 = 8;
 
-/// Takes and frees the lock of that number in some way, as commands and how their replies begin.
+/// Returns commands that acquire and free lock `number` in one of several ways, each with the expected prefix of its reply.
 fn pair(number: u64) -> Vec<(Vec<u8>, &'static [u8])> {
     let one = |line: String| command(&line.split(' ').collect::<Vec<_>>());
     let take = |options: &str| (one(format!("LOCK.ACQUIRE job:{number} ann{options}")), &b":1"[..]);
@@ -36,7 +36,7 @@ fn pair(number: u64) -> Vec<(Vec<u8>, &'static [u8])> {
         ],
         6 => vec![take(""), (one(format!("LOCK.ACQUIRE job:{number} bob WAIT 1")), b"$-1"), release()],
         7 => vec![take(""), (one(format!("DEL job:{number}")), b":1\r\n")],
-        // It is left to its lease, or to the end of its connection.
+        // These locks end by expiry, or when their connection closes.
         8 => vec![take(" TTL 1")],
         9 => vec![take(" TTL 60000 EPHEMERAL")],
         10 => vec![take(""), (one(format!("LOCK.FORCE job:{number}")), b":1\r\n")],
@@ -44,11 +44,11 @@ fn pair(number: u64) -> Vec<(Vec<u8>, &'static [u8])> {
     }
 }
 
-/// Takes and frees the locks from `first` on, so many, over one connection.
+/// Acquires and frees `count` locks, numbered from `first`.
 fn run_pairs(circle: &Circle, first: u64, count: u64) {
     let mut done = 0;
     while done < count {
-        // A connection ends now and then, and with it what is tied to it.
+        // Reconnect periodically, which releases the connection's ephemeral locks.
         let mut client = circle.client(((first + done) / PIPELINE) as usize % circle.nodes.len());
         for _ in 0..8 {
             let some = PIPELINE.min(count - done);
@@ -64,7 +64,7 @@ fn run_pairs(circle: &Circle, first: u64, count: u64) {
     }
 }
 
-/// Waits that end in every way, on a few keys of their own.
+/// Runs waits that end in every possible way, on separate keys.
 fn run_waits(circle: &Circle, keys: &str, rounds: u64) {
     let (mut ann, mut bob, mut cat, mut side) =
         (circle.client(0), circle.client(1), circle.client(0), circle.client(0));
@@ -120,7 +120,7 @@ fn weigh(circle: &Circle) -> Weight {
     Weight { keys: side.run("DBSIZE").int(), server: used_memory(&mut side), proxies }
 }
 
-/// Nobody waits, nothing is tied to a connection, and no line is left.
+/// Asserts that no node has waiters, connection-bound locks or wait queues left.
 #[track_caller]
 fn assert_idle(circle: &Circle) {
     for node in &circle.nodes {
@@ -153,7 +153,7 @@ fn a_great_many_locks_leave_one_counter_behind() {
             }
         });
     };
-    // The scripts, the counter, the buffers and what allocators keep are there from here on.
+    // Warm up, so that the baseline includes the scripts, the counter, buffers and allocator overhead.
     storm(20_000, 5);
     circle.assert_nothing_stays();
     let before = eventually("leases of the first ones have ended", || {
@@ -171,7 +171,7 @@ fn a_great_many_locks_leave_one_counter_behind() {
     let mut grown = 0;
     let settled = within(lockgate_testkit::PATIENCE, || {
         grown = weigh(&circle).server.saturating_sub(before.server);
-        // What the connections' buffers come to; a byte or two for each lock would be more.
+        // This allows for connection buffers. A leak of a byte or two per lock would exceed it.
         (grown < 400_000).then_some(())
     });
     assert!(settled.is_some(), "the server holds {grown} bytes more");
@@ -200,7 +200,7 @@ fn cleanup_brings_back_what_a_crash_has_left() {
     });
     circle.nodes[1].kill();
     circle.nodes[2].kill();
-    // Whether the leader was among the dead or not: somebody cleans, and this says when all of it is done.
+    // Some node cleans up, whether or not the leader died. Wait until all registrations are gone.
     let removed = within(Duration::from_secs(15), || match holder.run("LOCK.CLEANUP") {
         Reply::Int(_) if circle.companions().iter().all(|name| !name.starts_with("lockgate:q:")) => Some(()),
         _ => None,

@@ -1,9 +1,9 @@
-//! `SET … NX` and `SETNX` on lock keys, and the rules that say which keys those are. How calls queue is in `set_nx_queue.rs`.
+//! `SET … NX` and `SETNX` on lock keys, and the rules that define lock keys. Queueing is tested in `set_nx_queue.rs`.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually, tools};
 use nix::sys::signal::Signal;
 
-/// A rule that shows where it acts: what it takes in hand without an expiry gets one of a minute.
+/// A rule with a visible effect: a `SET NX` that it matches gets a default TTL of one minute.
 const MARKED: &str = "[[lock_keys]]\nmatch = 'lock:*'\ndefault_ttl = '60s'\n";
 
 trait WireExt {
@@ -13,7 +13,7 @@ trait WireExt {
 }
 
 impl WireExt for Wire {
-    /// Takes the free lock `key` by a `SET NX` without expiry; `true` where a rule gave it one.
+    /// Sends `SET NX` without an expiry for the free `key`. Returns true if a rule matched and added a TTL.
     #[track_caller]
     fn is_taken_in_hand(&mut self, key: &str) -> bool {
         assert_eq!(self.call(&["SET", key, "v", "NX"]), b"+OK\r\n", "{key}");
@@ -36,7 +36,7 @@ impl WireExt for Wire {
     }
 }
 
-/// Every sequence of up to `length` of these options.
+/// Returns every sequence of up to `length` `SET` options.
 fn sequences(length: usize) -> Vec<Vec<&'static str>> {
     const OPTIONS: [&str; 13] = [
         "NX",
@@ -62,7 +62,8 @@ fn sequences(length: usize) -> Vec<Vec<&'static str>> {
     all
 }
 
-/// By how much the leases on both sides may differ: the time between the two questions on a busy machine, and less than any two forms.
+/// The allowed difference between the two servers' TTLs. It covers the delay between the two reads, and is below the difference between any
+/// two expiry options.
 const LEASES_DIFFER_MS_MAX: u64 = 15_000;
 
 #[track_caller]
@@ -88,7 +89,7 @@ fn every_form_answers_as_without_lockgate(kind: ServerKind, length: usize) {
                     (seen, wire.left_ms("lock:1"))
                 });
                 assert_eq!(direct.0, through.0, "RESP{resp}: {before}; {form:?}");
-                // The two are not asked at the same time; below zero there is no lease, or no key.
+                // The TTLs are read at different times. A negative one means no expiry or no key.
                 let is_same = direct.1 == through.1
                     || direct.1.min(through.1) >= 0 && direct.1.abs_diff(through.1) < LEASES_DIFFER_MS_MAX;
                 assert!(is_same, "RESP{resp}: {before}; {form:?}: {} ms directly, {} ms through", direct.1, through.1);
@@ -158,7 +159,7 @@ fn a_rule_may_rest_or_stay_in_the_shadow_or_barge() {
         let stage = Stage::with(&format!("{MARKED}{set}\n"));
         let mut ann = stage.client();
         assert!(!ann.is_taken_in_hand("lock:1"), "{set}");
-        // In a pipeline, inline, and on an own link.
+        // The same holds in a pipeline, for inline commands and on a dedicated link.
         ann.send(b"SET lock:2 v NX\r\nPTTL lock:2\r\n");
         assert_eq!(ann.frames(2), b"+OK\r\n:-1\r\n", "{set}");
         ann.run("WATCH x");
@@ -344,7 +345,7 @@ fn a_long_value_is_a_value() {
             assert_eq!(ann.has_lease(words[1]), is_held, "{size}: longer ones pass as they are");
             ann.run(&format!("DEL {}", words[1]));
         }
-        // The same length in other forms, and behind a small command.
+        // Values of the same size also work in other forms of `SET`, and behind a small command.
         let mut sent = command(&["SET", "k", "1"]);
         sent.extend(command(&["SET", "lock:a", &value, "EX", "60"]));
         sent.extend(command(&["SET", "lock:a", "w", "NX"]));

@@ -1,18 +1,18 @@
-//! `SET … NX` and `SETNX` on lock keys whose rule has a `wait`: how they queue, how they are woken, and when they must not wait.
+//! `SET … NX` and `SETNX` on lock keys whose rule has a `wait`: queueing, wake-ups, and cases in which a call must not wait.
 
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, command, eventually};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const QUEUED: &str = "[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\n";
-/// A call stays in line although something stands behind it.
+/// A rule under which a call keeps waiting even if other commands are pipelined behind it.
 const STUBBORN: &str = "[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\nyield = false\n";
 
 fn ok() -> Reply {
     Reply::Simple("OK".into())
 }
 
-/// What a client does who has never heard of queues.
+/// Shorthands for a plain `SET NX` client that is unaware of queues.
 trait WireExt {
     fn takes(&mut self, key: &str, value: &str);
     fn asks_for(&mut self, key: &str, value: &str);
@@ -43,7 +43,7 @@ impl WireExt for Wire {
     }
 }
 
-/// Frees a key in some way.
+/// A named way to free a key.
 type Free = (&'static str, fn(&Stage));
 
 const WAYS_TO_FREE: [Free; 14] = [
@@ -136,7 +136,7 @@ fn the_order_is_that_of_arrival_over_two_nodes_as_well() {
     }
 }
 
-/// Waits until so many clients of all nodes are known to wait for `lock:1`.
+/// Waits until `lock:1` has `count` waiters across all nodes.
 #[track_caller]
 fn await_waiters(node: &Lockgate, count: i64) {
     let mut look = node.wire();
@@ -279,7 +279,7 @@ fn a_value_says_nothing_about_who_holds_the_lock() {
 
 #[test]
 fn a_try_that_does_not_wait_passes_no_waiter() {
-    // Pollers on the one node, whose rule has no wait, and a waiter on the other.
+    // Pollers use the node whose rule has no `wait`, and a waiter uses the other node.
     let server = RedisServer::start();
     let pollers = Lockgate::before(&server);
     let queue = Lockgate::before_with(&server, QUEUED);
@@ -357,7 +357,7 @@ fn client_unblock_ends_the_wait() {
 
 #[test]
 fn what_is_pipelined_behind_a_wait_comes_after_it_and_nobody_else_is_held_up() {
-    // On one worker all share its links.
+    // With one worker, all clients share the same links.
     let stage = Stage::with(&format!("workers = 1\n{STUBBORN}"));
     let mut ann = stage.client();
     ann.takes("lock:1", "ann");
@@ -428,14 +428,14 @@ fn a_waiting_set_nx_is_a_plain_one_to_a_transaction_and_to_get() {
     assert_eq!(bob.run("SET lock:1 bob NX KEEPTTL"), Reply::Nil);
 }
 
-// ---- the call that yields ----
+// ---- Yielding to later commands
 
 #[test]
 fn a_waiting_call_yields_to_what_arrives_behind_it() {
     let stage = Stage::with(QUEUED);
     stage.client().takes("lock:1", "ann");
     let mut bob = stage.client();
-    // In one pipeline, and later.
+    // The call yields to a command in the same pipeline, and to one that arrives later.
     bob.send(&[command(&["SET", "lock:1", "bob", "NX"]), command(&["ECHO", "one"])].concat());
     assert_eq!((bob.reply(), bob.reply()), (Reply::Nil, Reply::bulk("one")));
     for form in ["SET lock:1 bob NX PX 60000", "SETNX lock:1 bob"] {
@@ -447,7 +447,7 @@ fn a_waiting_call_yields_to_what_arrives_behind_it() {
         assert_eq!((bob.reply(), bob.reply()), (no, Reply::bulk("two")));
         stage.await_waiters("lock:1", 0);
     }
-    // Also to the first byte of something.
+    // The first byte of another command is enough.
     bob.asks_for("lock:1", "bob");
     stage.await_waiters("lock:1", 1);
     bob.send(b"*");
@@ -497,7 +497,7 @@ fn with_yield_false_a_call_waits_on_and_what_is_behind_it_too() {
     assert_eq!((bob.reply(), bob.reply()), (ok(), Reply::bulk("bob")));
 }
 
-// ---- the connection that must not wait ----
+// ---- Connections that must not wait
 
 #[test]
 fn a_connection_that_holds_a_lock_does_not_wait_for_another() {
@@ -507,7 +507,7 @@ fn a_connection_that_holds_a_lock_does_not_wait_for_another() {
     bob.takes("lock:2", "bob");
     bob.is_told_no_at_once("lock:1");
     assert_eq!(bob.run("SETNX lock:1 bob"), Reply::Int(0));
-    // Its own lock ends by a script, which Lockgate does not understand.
+    // Free the connection's own lock with a script that Lockgate does not recognize.
     bob.call(&["EVAL", "return redis.call('del',KEYS[1])", "1", "lock:2"]);
     bob.asks_for("lock:1", "bob");
     stage.await_waiters("lock:1", 1);
@@ -571,7 +571,7 @@ fn a_connection_with_very_many_locks_does_not_wait_any_more() {
     }
     bob.is_told_no_at_once("lock:theirs");
     bob.is_told_no_at_once("lock:299");
-    // One that took as many, but not at a time, does.
+    // A connection that took as many locks, but one at a time, still waits.
     let mut cat = stage.client();
     for number in 0..600 {
         cat.takes("lock:cats", &number.to_string());
@@ -583,7 +583,7 @@ fn a_connection_with_very_many_locks_does_not_wait_any_more() {
     stage.await_waiters("lock:theirs", 1);
 }
 
-// ---- pollers ----
+// ---- Poll tickets
 
 #[test]
 fn a_poller_with_a_ticket_keeps_its_turn() {
@@ -604,7 +604,7 @@ fn a_poller_with_a_ticket_keeps_its_turn() {
 fn a_poller_whose_wait_runs_out_keeps_its_position() {
     let stage = Stage::with("[[lock_keys]]\nmatch = 'lock:*'\nwait = '200ms'\npoll_ticket = '60s'\n");
     stage.client().takes("lock:1", "ann");
-    // Each call waits for 200 ms. The later rounds come in another order than the first.
+    // Each call waits for 200 ms. Later rounds poll in a different order than the first.
     for poller in ["bob", "cat", "dan", "dan", "cat", "bob", "cat"] {
         assert_eq!(stage.client().run(&format!("SET lock:1 {poller} NX PX 60000")), Reply::Nil);
     }
@@ -656,9 +656,9 @@ fn a_ticket_ends() {
     });
 }
 
-// ---- where the queue cannot be kept ----
+// ---- Fallback when queueing is impossible
 
-/// A client who may SET and GET and little else: no script can run in his name.
+/// Returns a client whose user may not run scripts.
 #[track_caller]
 fn without_scripts(stage: &Stage) -> Wire {
     stage.bypass().run("ACL SETUSER plain on >pw ~* +@all -@scripting");
@@ -688,7 +688,7 @@ fn without_fallback_it_is_refused() {
     assert_eq!(stage.bypass().run("EXISTS lock:1"), Reply::Int(0));
 }
 
-/// Nobody would tell who waits that the key is free: what Lockgate itself asks is refused.
+/// The upstream rejects Lockgate's own credentials, so no notification could wake a waiter.
 #[test]
 fn before_an_upstream_that_is_of_no_use_nobody_waits() {
     let server = RedisServer::start();

@@ -1,4 +1,4 @@
-//! The lock commands mean the same on a cluster and on a quorum as on one server, although a call for several keys takes several steps there.
+//! Lock commands behave on a cluster and on a quorum as on a single server, although multi-key calls take several steps there.
 
 use lockgate_testkit::{Cluster, Lockgate, Quorum, Reply, ServerKind, Stage, Wire, eventually};
 use std::collections::HashMap;

@@ -1,22 +1,21 @@
-//! What LOCK.* takes for a lock and what it leaves alone; that a lock which somebody waits for is never free in between; that an owner does
-//! not wait for himself; what the statistics count.
+//! Edge cases: which keys `LOCK.*` treats as locks, atomic hand-overs, one owner on several nodes, and consistent statistics.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 
-// ---- What is a lock.
+// ---- What counts as a lock
 
-/// What may stand under a key, and whether `LOCK.*` may take it for a lock.
+/// What a key contains, which determines whether `LOCK.*` treats it as a lock.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Kind {
-    /// Nothing.
+    /// The key does not exist.
     Free,
-    /// A lock, by its form or by its key's rule.
+    /// A lock, recognized by its value's format or by a lock-key rule.
     Lock,
-    /// A string of another form, outside the rules, that has an expiry: an unknown client's lock, or a session.
+    /// Another string with an expiry and no matching rule, such as a foreign lock or a session.
     Lease,
-    /// A string without expiry, of another form and outside the rules.
+    /// Another string with no expiry and no matching rule.
     Data,
-    /// No string.
+    /// A value that is not a string.
     OtherType,
 }
 
@@ -37,7 +36,7 @@ const KINDS: [(&str, &str, Kind); 14] = [
     ("lock:k", "HSET lock:k ann 1", Kind::OtherType),
 ];
 
-/// Commands on the key `@`, by somebody else and by the owner whose name stands there.
+/// Commands on the placeholder key `@`, sent by another owner and by the owner that the value names.
 const COMMANDS: [&str; 17] = [
     "LOCK.ACQUIRE @ bob",
     "LOCK.ACQUIRE @ bob WAIT 30",
@@ -146,9 +145,9 @@ fn who_takes_a_lock_by_force_and_from_whom_stands_in_the_log() {
     });
 }
 
-// ---- Never free in between.
+// ---- Atomic hand-over
 
-/// Lockgate before a server that tells of keys, and a connection that hears of every deletion of `k`.
+/// Starts a fixture with keyspace notifications, and returns it with a subscriber to the events of `k`.
 fn told_of_deletions() -> (Stage, Wire) {
     let stage = Stage::new();
     stage.bypass().run("CONFIG SET notify-keyspace-events KEA");
@@ -157,7 +156,7 @@ fn told_of_deletions() -> (Stage, Wire) {
     (stage, ear)
 }
 
-/// What has happened to `k` so far, in order.
+/// Returns the keyspace events of `k` so far, in order.
 fn happened(stage: &Stage, ear: &mut Wire) -> Vec<String> {
     stage.bypass().run("PUBLISH __keyspace@0__:k end");
     let mut events = Vec::new();
@@ -170,7 +169,7 @@ fn happened(stage: &Stage, ear: &mut Wire) -> Vec<String> {
     }
 }
 
-/// Ends the hold of the client that it is given.
+/// Ends the hold of the given client.
 type End = Box<dyn Fn(&mut Wire)>;
 
 #[test]
@@ -222,12 +221,12 @@ fn a_grant_that_meets_nobody_goes_to_the_next_in_one_step() {
         cat.waits_for("k", "cat");
         eventually("cat waits", || (ann.run("LOCK.POSITION k cat") == Reply::Int(2)).then_some(()));
         happened(&stage, &mut ear);
-        // He leaves in the moment of the hand-over: sometimes before it, sometimes after.
+        // Bob's disconnect races with the hand-over.
         ann.ask_line("LOCK.RELEASE k ann");
         bob.finish();
         assert_eq!(ann.reply(), Reply::Int(1));
         if bob.try_frame(lockgate_testkit::PATIENCE).is_ok_and(|frame| frame.starts_with(b":")) {
-            // The grant was there before he had left: the lock is his.
+            // The grant arrived before the disconnect, so bob holds the lock.
             assert_eq!(ann.run("LOCK.RELEASE k bob"), Reply::Int(1), "round {round}");
         }
         let is_granted = cat.try_frame(lockgate_testkit::PATIENCE);
@@ -239,7 +238,7 @@ fn a_grant_that_meets_nobody_goes_to_the_next_in_one_step() {
     }
 }
 
-// ---- One owner on several nodes.
+// ---- One owner on several nodes
 
 struct Nodes {
     gates: Vec<Lockgate>,
@@ -289,7 +288,7 @@ fn an_owner_who_waits_on_several_nodes_is_told_on_all_of_them() {
         let mut look = nodes.wire(1);
         assert_eq!(look.run("LOCK.INFO k").field("fence"), Reply::Int(fences[0]));
         assert_eq!(look.run("LOCK.INFO k").field("waiters"), Reply::Int(0));
-        // Locks are not counted: the first release ends it for all of them.
+        // Holds are not counted: the first release frees the lock for all of the owner's calls.
         calls[0].releases("k", "ann");
         assert_eq!(nodes.server.wire().run("EXISTS k"), Reply::Int(0));
     }
@@ -312,7 +311,7 @@ fn a_release_ends_the_owners_calls_on_all_nodes_and_none_that_comes_later() {
         assert_eq!(ann.run("LOCK.RELEASE k ann FENCE 5"), Reply::Int(0), "one of the past ends nothing");
         calls.iter_mut().for_each(Wire::still_waits);
         assert_eq!(ann.run("LOCK.RELEASE k ann"), Reply::Int(0));
-        // Her next call overtakes what is still on its way.
+        // Ann's next call may overtake the release's messages to the other nodes.
         let mut next = nodes.wire((round + 1) % 3);
         next.waits_for("k", "ann");
         for call in &mut calls {
@@ -383,9 +382,9 @@ fn what_one_connection_keeps_alive_stays_so_when_the_owners_other_call_is_told()
     other.releases("k", "ann");
 }
 
-// ---- Statistics.
+// ---- Statistics
 
-/// What was answered so far, over all nodes.
+/// Counts of the replies received so far, across all nodes.
 #[derive(Default)]
 struct Answered {
     asked: i64,
@@ -432,7 +431,7 @@ fn every_release_that_is_counted_belongs_to_a_hold_that_is() {
     for seed in 0..4 {
         let server = RedisServer::start();
         let mut bypass = server.wire();
-        // Holds of before the start.
+        // Create holds that predate the nodes.
         for key in ["a", "b"] {
             bypass.run(&format!("SET {key} ann\x1f17\x1f1\x1f1700000000000\x1fn:1\x1f PX 600000"));
         }

@@ -1,4 +1,4 @@
-//! Locks when something ends: the client, Lockgate, or the server behind it.
+//! Locks when the client, Lockgate or the upstream server goes away.
 
 mod lease_loss;
 
@@ -95,14 +95,14 @@ fn while_the_upstream_is_away_calls_end_quickly_and_waiting_ones_go_on() {
     for line in ["LOCK.ACQUIRE orders:2 cat", "LOCK.RELEASE orders:1 ann", "LOCK.INFO orders:1"] {
         let begun = Instant::now();
         let reply = eventually("the call is refused", || {
-            // A connection whose link broke in the middle may be closed; a new one is told what is wrong.
+            // A connection whose link broke mid-request may be closed, so use a new one to get the error.
             stage.client().try_reply(line)
         });
         assert!(reply.is_error("UNAVAILABLE"), "{line}: {reply:?}");
         assert!(begun.elapsed() < Duration::from_secs(8), "{line}: {:?}", begun.elapsed());
     }
     bob.still_waits();
-    // The server comes back without its data: the lock is lost, and the waiter is next.
+    // The server restarts empty, so the lock is lost and the waiter gets it.
     stage.server.restart();
     bob.is_granted();
     assert_eq!(stage.holder("orders:1").as_deref(), Some("bob"));
@@ -131,7 +131,7 @@ fn lockgate_starts_without_its_upstream_and_serves_when_it_comes() {
     assert!(reply.is_error("UNAVAILABLE"), "{reply:?}");
     server.restart();
     let stage = Stage { lockgate, server };
-    // Every thread of Lockgate finds it by itself.
+    // Each worker thread connects to the upstream independently.
     for number in 0..8 {
         eventually("the lock is granted", || {
             let reply = stage.client().try_reply(&format!("LOCK.ACQUIRE orders:{number} ann"))?;
@@ -147,7 +147,7 @@ fn a_broken_link_loses_no_waiter() {
     ann.acquires("orders:1", "ann");
     bob.waits_for("orders:1", "bob");
     stage.await_waiters("orders:1", 1);
-    // Every link of Lockgate is cut at once; this connection itself stays.
+    // Kill all of Lockgate's links at once.
     stage.bypass().run("CLIENT KILL TYPE normal SKIPME yes");
     let mut cat = stage.client();
     let released = eventually("the release goes through", || {
@@ -174,7 +174,7 @@ fn keepalive_renews_the_lease_for_as_long_as_the_connection_lives() {
     });
     assert_eq!(ann.run("LOCK.INFO orders:1").field("fence"), Reply::Int(fence));
     drop(ann);
-    // Nobody renews it any more, and nobody frees it before its time.
+    // After the disconnect the lock is neither renewed nor released, so it expires.
     eventually("the lease ends", || (bob.run("EXISTS orders:1") == Reply::Int(0)).then_some(()));
 }
 
@@ -245,7 +245,7 @@ fn the_end_of_an_ephemeral_connection_frees_no_lock_of_another() {
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000 EPHEMERAL").int();
     ann.releases("orders:1", "ann");
     bob.acquires("orders:1", "bob");
-    // The same owner on a newer connection, too, holds on his own account.
+    // A hold that the same owner acquired again on a newer connection also survives.
     ann.run("LOCK.ACQUIRE orders:2 ann TTL 60000 EPHEMERAL").int();
     let mut newer = stage.client();
     newer.acquires("orders:2", "ann");

@@ -1,8 +1,9 @@
-//! A grant is told only when replicas have it (`wait_replicas`): on a real master with two replicas, of which some stop or go.
+//! With `wait_replicas`, a grant is reported only once the replicas have it. The tests use a real master with two replicas, which are
+//! suspended or killed.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 
-/// A master and two replicas that follow it.
+/// A master with two replicas, and a Lockgate in front of it.
 struct Group {
     master: RedisServer,
     replicas: Vec<RedisServer>,
@@ -122,7 +123,7 @@ fn a_waiter_whose_grant_replicas_do_not_have_is_told_so_and_the_next_may_have_it
     assert_eq!(ann.run("LOCK.RELEASE lock:1 ann"), Reply::Int(1), "a release waits for nobody");
     is_refused(&bob.reply(), "lock:1");
     group.replicas[1].thaw();
-    // By then his own second may be over, too.
+    // Cat's own one-second wait for the replicas may have timed out by then too.
     match cat.reply() {
         Reply::Int(fence) => assert!(fence > 0),
         other => is_refused(&other, "lock:1"),

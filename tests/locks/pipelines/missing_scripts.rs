@@ -1,9 +1,9 @@
-//! The upstream may lose a script at any moment. Commands still run in the order of their pipeline.
+//! Commands run in pipeline order even though the upstream can lose a cached script at any moment.
 
 use super::{await_batching, numbered, pipelined};
 use lockgate_testkit::{Cluster, Quorum, Reply, ServerKind, Stage, Wire, command, eventually};
 
-/// Makes a server that keeps 500 scripts of `EVAL` drop all that it has.
+/// Evicts all cached scripts from a server that keeps only 500 `EVAL` scripts.
 pub fn evict_scripts(direct: &mut Wire) {
     let salt = fastrand::u32(..);
     let scripts = (0..600).flat_map(|number| command(&["EVAL", &format!("return {number}--{salt}"), "0"]));
@@ -11,7 +11,7 @@ pub fn evict_scripts(direct: &mut Wire) {
     direct.frames(600);
 }
 
-/// Commands and their replies, in which each shows whether the one before it has run. A fence is `fence`.
+/// Returns pipelines with their expected replies, each of which shows that the previous command has run. `fence` stands for any fence.
 fn steps() -> Vec<Vec<(String, &'static str)>> {
     let many = |pattern: &str, reply| numbered(pattern, 70).into_iter().map(move |line| (line, reply));
     let exists = format!("EXISTS {}", numbered("lock:{a}:#", 70).join(" "));
@@ -36,7 +36,7 @@ fn shown(reply: &Reply) -> String {
     }
 }
 
-/// Runs every pipeline of [`steps`] twice while the scripts are there, and then after `lose_scripts`.
+/// Runs every pipeline of [`steps`] twice with the scripts cached, and once after `lose_scripts`.
 #[track_caller]
 fn assert_in_order(client: &mut Wire, mut lose_scripts: impl FnMut()) {
     for round in 0..3 {
@@ -64,7 +64,7 @@ fn a_flushed_script_reorders_nothing() {
     for kind in [ServerKind::Redis62, ServerKind::Redis70].into_iter().filter(|kind| kind.is_installed()) {
         let stage = Stage::on(kind);
         assert_in_order(&mut stage.client3(), || drop(stage.bypass().run("SCRIPT FLUSH")));
-        // Without SCRIPT, and with calls that are not batched.
+        // Repeat as a user that may not run `SCRIPT` and whose calls are not batched.
         stage.bypass().run("ACL SETUSER few on >pw ~lock:* ~lockgate:* +@all -script");
         let mut client = stage.client();
         client.run("AUTH few pw");
@@ -117,7 +117,7 @@ fn a_command_that_arrives_while_a_script_is_in_flight_runs_behind_it() {
     assert_eq!([client.reply(), client.reply(), client.reply()].each_ref().map(shown), ["OK", "t", "1"]);
 }
 
-/// The other masters are a majority, and a client's next command goes to the first.
+/// The other masters form a majority without the first, where the client's next command runs, so a retry there would be reordered.
 #[test]
 fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
     let quorum = Quorum::with(ServerKind::Redis70, "", "workers = 1\n");

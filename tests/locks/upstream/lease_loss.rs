@@ -1,4 +1,4 @@
-//! `lock.lost` does not wait for the upstream. `src/proxy/simulation/lease_loss.rs` checks its timing to the millisecond.
+//! `lock.lost` is pushed even while the upstream is unresponsive. The process simulation checks its exact timing.
 
 use lockgate_testkit::{
     Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, Stage, Watched, Wire, command, eventually,
@@ -8,7 +8,7 @@ fn expired(key: &str) -> Reply {
     Reply::Push(["lock.lost", key, "ann", "expired"].map(Reply::bulk).into())
 }
 
-/// A new connection that holds `key` with a short lease.
+/// Returns a new connection that holds `key` with a short lease.
 fn holder(lockgate: &Lockgate, key: &str, bond: &str) -> Wire {
     let mut ann = lockgate.wire3();
     let acquire = format!("LOCK.ACQUIRE {key} ann TTL 3000 WAIT 10000 {bond}");
