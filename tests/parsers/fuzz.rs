@@ -1,7 +1,7 @@
-//! Bytes that somebody may send, or write into a file, to whatever reads them: the kept ones of `fuzz/corpus/`, and variations by a seed. `cargo fuzz`
-//! finds more of them (docs/testing.md).
+//! Runs every fuzz target on its corpus in `fuzz/corpus/` and on seeded mutations of it. `cargo fuzz` extends the corpus (see
+//! docs/testing.md).
 
-// `cargo fuzz` finds its targets by name.
+// The lookup by name is only used by `cargo fuzz`.
 #[allow(dead_code)]
 #[path = "../../fuzz/src/lib.rs"]
 mod targets;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::scanner_common::{Dice, number_from_env};
 use targets::Target;
 
-/// Faults in any thread, also those that Lockgate outlives.
+/// The number of panics in any thread, including those that Lockgate recovers from.
 static FAULTS: AtomicUsize = AtomicUsize::new(0);
 
 fn corpus(target: &Target) -> Vec<Vec<u8>> {
@@ -31,7 +31,7 @@ fn holds(target: &Target, data: &[u8], story: &str) {
     assert!(outcome.is_ok() && faults == 0, "{} {story}: b\"{}\"", target.name, data.escape_ascii());
 }
 
-/// For so long each of them is played with variations; `FUZZ_SECONDS` is the long form.
+/// How long each target runs on mutated input, unless `FUZZ_SECONDS` is set.
 const SECONDS: u64 = 2;
 
 fn plays(target: &Target) {

@@ -1,6 +1,6 @@
-//! The scanners against every way to cut a stream, and against `redis-protocol`.
+//! Tests the RESP scanners with arbitrarily split streams, and against the `redis-protocol` crate.
 
-// In a test a panic is the way to tell.
+// Tests report failures by panicking.
 
 use crate::scanner_common::{Dice, rounds};
 use lockgate_resp::protocol::args::{args, encode_command};
@@ -14,7 +14,7 @@ use proptest::prelude::*;
 
 const LIMITS: RequestLimits = RequestLimits { args_max: i32::MAX as u64, bulk_max: 512 << 20, unauthenticated: false };
 
-/// A reply as a server might make it.
+/// A generated server reply.
 #[derive(Clone, Debug)]
 enum Reply {
     Simple(Vec<u8>),
@@ -79,7 +79,7 @@ impl Reply {
         out
     }
 
-    /// The kind byte, behind attributes.
+    /// Returns the type byte, skipping attributes.
     fn kind(&self) -> u8 {
         match self {
             Reply::Attributed(_, reply) => reply.kind(),
@@ -88,7 +88,7 @@ impl Reply {
     }
 }
 
-/// `decoded` is what `reply` says. Numbers that only RESP3 has come as they were written.
+/// Returns true if `decoded` represents `reply`. RESP3-only number types are compared as text.
 fn is_same(decoded: &Value<'_>, reply: &Reply) -> bool {
     let all = |decoded: &[Value<'_>], replies: &[Reply]| {
         decoded.len() == replies.len() && decoded.iter().zip(replies).all(|(decoded, reply)| is_same(decoded, reply))
@@ -118,7 +118,7 @@ fn is_same(decoded: &Value<'_>, reply: &Reply) -> bool {
 }
 
 fn line() -> impl Strategy<Value = Vec<u8>> {
-    // Any bytes but the pair CR LF, and a CR at the end would make one.
+    // A line must not contain CR LF or end in CR, so replace every CR.
     vec(any::<u8>(), 0..40)
         .prop_map(|bytes| bytes.into_iter().map(|byte| if byte == b'\r' { b'\n' } else { byte }).collect())
 }
@@ -142,7 +142,7 @@ fn resp2() -> impl Strategy<Value = Reply> {
     scalar(&["$-1\r\n", "*-1\r\n"]).prop_recursive(5, 40, 8, |inner| vec(inner, 0..8).prop_map(Reply::Array))
 }
 
-/// What `redis-protocol` can have as a key.
+/// Generates the types that `redis-protocol` accepts as map keys.
 fn key() -> impl Strategy<Value = Reply> {
     prop_oneof![line().prop_map(Reply::Simple), blob().prop_map(Reply::Bulk), any::<i64>().prop_map(Reply::Integer)]
 }
@@ -164,7 +164,7 @@ fn resp3() -> impl Strategy<Value = Reply> {
             vec(inner.clone(), 0..8).prop_map(Reply::Push),
             entries().prop_map(Reply::Map),
             (entries(), inner.clone()).prop_map(|(attributes, reply)| match reply {
-                // Attributes of attributes are legal but `redis-protocol` knows none.
+                // Nested attributes are legal, but `redis-protocol` does not support them.
                 reply @ (Reply::Attributed(..) | Reply::Null(_)) => reply,
                 reply => Reply::Attributed(attributes, Box::new(reply)),
             }),
@@ -172,7 +172,7 @@ fn resp3() -> impl Strategy<Value = Reply> {
     })
 }
 
-/// What a decoder says of the front of the input.
+/// A decoder's result for the start of the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Frame(usize),
@@ -204,7 +204,7 @@ fn scanned(input: &[u8]) -> Verdict {
     }
 }
 
-/// Ends and heads of the frames in a stream that comes in these pieces, and whether it turned out to be no replies.
+/// Scans `input` in chunks of these lengths. Returns each frame's end offset and head, and whether scanning failed.
 fn replies_in(input: &[u8], pieces: impl IntoIterator<Item = usize>) -> (Vec<(usize, FrameHead)>, bool) {
     let mut scanner = ReplyScanner::new();
     let mut frames = Vec::new();
@@ -227,7 +227,7 @@ fn replies_in(input: &[u8], pieces: impl IntoIterator<Item = usize>) -> (Vec<(us
     (frames, false)
 }
 
-/// The commands in a stream that comes in these pieces (each with the place it begins at), and the error that ends them.
+/// Scans `input` in chunks of these lengths. Returns each command with its start offset, and the error that ended the scan.
 fn requests_in(
     input: &[u8],
     pieces: impl IntoIterator<Item = usize>,
@@ -255,7 +255,7 @@ fn requests_in(
     (frames, None)
 }
 
-/// As [`requests_in`], but each piece of an unfinished command is passed on at once: where the commands end.
+/// Like [`requests_in`], but forwards each chunk of an incomplete command immediately. Returns where the commands end.
 fn request_ends_passing_on(
     input: &[u8],
     pieces: impl IntoIterator<Item = usize>,
@@ -286,7 +286,7 @@ fn words() -> impl Strategy<Value = Vec<Vec<u8>>> {
     vec(vec(any::<u8>(), 0..30), 1..6)
 }
 
-/// A command's bytes, its arguments, and whether they are multibulk.
+/// Generates a command's bytes, its arguments, and whether it is in multibulk form.
 fn command() -> impl Strategy<Value = (Vec<u8>, Vec<Vec<u8>>, bool)> {
     let multibulk = words().prop_map(|words| {
         let mut bytes = Vec::new();
@@ -302,7 +302,7 @@ fn command() -> impl Strategy<Value = (Vec<u8>, Vec<Vec<u8>>, bool)> {
     prop_oneof![6 => multibulk, 2 => inline, 1 => empty]
 }
 
-/// Checks a stream of replies against an oracle, whole and cut at every byte.
+/// Checks a stream of replies against an oracle, both whole and split at every byte.
 fn check_replies(replies: &[Reply], oracle: fn(&[u8]) -> Verdict) -> Result<(), TestCaseError> {
     let mut stream = Vec::new();
     let mut ends = Vec::new();
@@ -414,7 +414,7 @@ fn stream_of(from: &[&[u8]], dice: &mut Dice) -> Vec<u8> {
     (0..1 + dice.below(4)).flat_map(|_| dice.pick(from).to_vec()).collect()
 }
 
-/// Where both take the bytes for a frame they agree on its end, and neither asks for more where the other is content.
+/// Asserts that the scanner and the oracle agree on frame ends, and that neither needs more input for a frame that the other accepts.
 fn assert_agreement(input: &[u8], oracle: fn(&[u8]) -> Verdict, story: &str) {
     let mut from = 0;
     while from < input.len() {
@@ -425,7 +425,7 @@ fn assert_agreement(input: &[u8], oracle: fn(&[u8]) -> Verdict, story: &str) {
                 from += ours;
             }
             (Verdict::Refused, _) | (_, Verdict::Refused) | (Verdict::More, Verdict::More) => return,
-            // It reads four bytes before it sees that so many cannot be there.
+            // For a verbatim string, the oracle reads four bytes before it checks the length.
             (Verdict::Frame(_), Verdict::More) if memchr::memchr(b'=', rest).is_some() => return,
             (ours, theirs) => panic!("{story}: {ours:?}, oracle {theirs:?}: {}", rest.escape_ascii()),
         }
@@ -454,7 +454,7 @@ fn mutated_replies_end_where_redis_protocol_says() {
     }
 }
 
-/// The fast path counts what the other one tells.
+/// Asserts that the fast `scan` counts the same frames as scanning them one by one.
 fn assert_scan_agrees(input: &[u8], whole: &(Vec<(usize, FrameHead)>, bool), cuts: Vec<usize>, story: &str) {
     let mut scanner = ReplyScanner::new();
     let (mut from, mut frames, mut is_refused) = (0, 0, false);
@@ -472,7 +472,7 @@ fn assert_scan_agrees(input: &[u8], whole: &(Vec<(usize, FrameHead)>, bool), cut
     assert!(frames <= whole.0.len() && (is_refused || frames == whole.0.len()), "{story}: {}", input.escape_ascii());
 }
 
-/// Whatever the scanner takes for a frame decodes, but for what only a decoder looks at; and the two tell the same of it.
+/// Asserts that a scanned frame decodes, apart from errors that only the decoder checks, and that its head matches the decoded value.
 fn assert_decoded(reply: &[u8], head: &FrameHead, story: &str) {
     match frame::decode(reply) {
         Ok(value) => {
@@ -491,7 +491,7 @@ fn assert_decoded(reply: &[u8], head: &FrameHead, story: &str) {
                 assert_eq!(head.last_integer, Some(integer), "{story}: {}", reply.escape_ascii());
             }
         }
-        // A verbatim string needs room for its format.
+        // A verbatim string must be long enough for its format prefix.
         Err(error) => assert_eq!(error, ReplyError::BadNumber(b'='), "{story}: {}", reply.escape_ascii()),
     }
 }

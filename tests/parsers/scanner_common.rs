@@ -1,12 +1,12 @@
-//! Chance with a seed, and the ways in which bytes go wrong.
+//! Seeded random numbers and input mutations for the parser tests.
 
 use std::env;
 
-/// The same seed gives the same numbers (splitmix64).
+/// A seeded random number generator (splitmix64).
 pub struct Dice(u64);
 
 impl Dice {
-    /// `LOCKGATE_FUZZ_SEED`, or always the same.
+    /// Returns a generator and its seed, which is `LOCKGATE_FUZZ_SEED` or a fixed default.
     pub fn seeded() -> (Self, u64) {
         let seed = number_from_env("LOCKGATE_FUZZ_SEED").unwrap_or(0x10C6_6A7E);
         (Dice(seed), seed)
@@ -20,7 +20,7 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`; 0 where that is 0.
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
         (self.roll() % bound.max(1) as u64) as usize
     }
@@ -33,7 +33,7 @@ impl Dice {
         &from[self.below(from.len())]
     }
 
-    /// One of any kind, most often of a kind that parsers care for.
+    /// Returns a random byte, biased towards those that are significant in RESP.
     pub fn byte(&mut self) -> u8 {
         if self.one_in(3) {
             self.roll() as u8
@@ -42,7 +42,7 @@ impl Dice {
         }
     }
 
-    /// Does a few things to `bytes` that a broken or hostile peer might.
+    /// Applies a few random mutations to `bytes`.
     pub fn mutate(&mut self, bytes: &mut Vec<u8>) {
         for _ in 0..1 + self.below(3) {
             let at = self.below(bytes.len());
@@ -64,7 +64,7 @@ impl Dice {
                 }
                 6 => {
                     let number = *self.pick(&NUMBERS);
-                    // Over the digits that follow the place.
+                    // Replace the digits at this position.
                     let digits = bytes[at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
                     bytes.splice(at..at + digits, number.bytes());
                 }
@@ -73,7 +73,7 @@ impl Dice {
         }
     }
 
-    /// Lengths of pieces that `len` bytes are cut into.
+    /// Returns random chunk lengths that add up to `len`.
     pub fn cuts(&mut self, len: usize) -> Vec<usize> {
         let mut cuts = Vec::new();
         let mut left = len;
@@ -110,7 +110,7 @@ const NUMBERS: [&str; 20] = [
     "99999999999999999999999999",
 ];
 
-/// `LOCKGATE_FUZZ_ROUNDS`, or as many as a debug build does in a few seconds.
+/// Returns `LOCKGATE_FUZZ_ROUNDS`, or `default` if it is unset.
 pub fn rounds(default: u64) -> u64 {
     number_from_env("LOCKGATE_FUZZ_ROUNDS").unwrap_or(default)
 }

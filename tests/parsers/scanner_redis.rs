@@ -1,6 +1,6 @@
-//! The request scanner against a real redis-server: the same bytes must be the same commands, and the same errors.
+//! Compares the request scanner with a real redis-server: the same bytes must yield the same commands and the same errors.
 
-// In a test a panic is the way to tell.
+// Tests report failures by panicking.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -22,7 +22,7 @@ const LIMITS: RequestLimits = RequestLimits { args_max: i32::MAX as u64, bulk_ma
 const STRANGER: RequestLimits = RequestLimits { args_max: 10, bulk_max: 16_384, unauthenticated: true };
 const LINE_MAX: usize = 64 * 1024;
 
-/// A redis-server on a unix socket in a folder of its own; both go when it is dropped.
+/// A redis-server on a unix socket in a temporary directory. Both are removed on drop.
 struct Redis {
     child: Child,
     socket: PathBuf,
@@ -52,13 +52,13 @@ impl Redis {
         redis
     }
 
-    /// Everything that is answered to `stream`, sent in these pieces, until the connection ends.
+    /// Sends `stream` in chunks of these lengths, and returns everything received until the connection closes.
     fn answers(&self, stream: &[u8], pieces: &[usize]) -> Vec<u8> {
         let mut socket = UnixStream::connect(&self.socket).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let mut rest = stream;
         for &piece in pieces {
-            // After an error Redis closes without reading on, and what it said is still to be read.
+            // Redis closes the connection after a protocol error, but its replies can still be read.
             if socket.write_all(&rest[..piece]).is_err() {
                 break;
             }
@@ -85,7 +85,7 @@ impl Drop for Redis {
     }
 }
 
-/// How many commands of `stream` will be answered, and the error that ends it.
+/// Returns how many commands of `stream` get a reply, and the protocol error that ends it, according to the scanner.
 fn predicted(stream: &[u8], limits: &RequestLimits) -> (usize, Option<ProtocolError>) {
     let mut scanner = RequestScanner::new();
     let mut rest = stream;
@@ -107,7 +107,7 @@ fn predicted(stream: &[u8], limits: &RequestLimits) -> (usize, Option<ProtocolEr
     }
 }
 
-/// The frames in what Redis answered.
+/// Splits Redis's output into frames.
 fn frames_of(answers: &[u8]) -> Vec<&[u8]> {
     let mut scanner = ReplyScanner::new();
     let mut frames = Vec::new();
@@ -138,7 +138,7 @@ fn assert_agreement(redis: &Redis, stream: &[u8], pieces: &[usize], limits: &Req
     assert!(!frames.iter().any(|frame| frame.starts_with(b"-ERR Protocol error")), "{}", story());
 }
 
-/// A command that is answered once and does no harm, whatever a mutation makes of it.
+/// Generates a command that has one reply and is harmless under any mutation.
 fn command(dice: &mut Dice) -> Vec<u8> {
     let value: Vec<u8> = (0..dice.below(30)).map(|_| dice.byte()).collect();
     let words: &[&[u8]] = match dice.below(5) {

@@ -1,9 +1,9 @@
-//! Who may do something without credentials, the upstream says: as of the moment at which a client comes, through whatever link it
-//! would go on.
+//! The upstream decides what an unauthenticated client may do. Its settings at the time when the client connects apply, whichever link the
+//! client uses.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire};
 
-/// What a client without credentials sends that would show or change something, over shared links and over one of its own.
+/// Commands that read or change data, covering both shared and dedicated links.
 const ATTEMPTS: [&str; 8] = [
     "GET k",
     "SET lock:1 v NX PX 60000",
@@ -23,7 +23,7 @@ fn no_password(admin: &mut Wire) -> bool {
     admin.call(&["CONFIG", "SET", "requirepass", ""]) == b"+OK\r\n"
 }
 
-/// A client that is let in has left links of each sort behind.
+/// Makes Lockgate open links of every kind for an admitted client.
 fn use_all_links(lockgate: &Lockgate) {
     let mut client = lockgate.wire();
     for line in ["GET k", "EVAL return(1) 0", "LOCK.ACQUIRE lock:warm ann TTL 60000", "MULTI", "GET k", "EXEC"] {
@@ -95,7 +95,7 @@ fn a_password_that_is_taken_away_lets_in_whoever_is_there() {
         assert!(is_ok(&early.run("SET lock:1 v NX")), "{kind:?}");
         assert_eq!(silent.run("GET k"), Reply::bulk("v"), "{kind:?}: it had said nothing before");
         assert_eq!(lockgate.wire().run("GET k"), Reply::bulk("v"), "{kind:?}: it comes now");
-        // What the three have used is not lent to those who come when the password is back.
+        // Once the password is set again, new clients must not inherit the links of these three.
         assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
         assert_is_kept_out(lockgate, &format!("{kind:?} again"));
     });
@@ -126,7 +126,7 @@ fn those_who_authenticate_at_once_cost_the_upstream_no_question() {
         assert!(is_ok(&client.run("AUTH pw")));
         assert_eq!(client.run("GET k"), Reply::Nil);
     };
-    // Each worker has met this user.
+    // Make sure that every worker has seen this user.
     (0..20).for_each(|_| enter());
     let mut side = server.side_wire();
     let mut hellos = || {

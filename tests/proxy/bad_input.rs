@@ -1,11 +1,12 @@
-//! Input that no well-meaning client sends: a clear error or a clean close, bounded memory, and everyone else undisturbed.
-//! What Redis answers to broken requests in its own words is compared in `recorder/talks/protocol.talk`; here is what is
-//! too large, too much or too odd for a conversation.
+//! Malformed or hostile input causes a clear error or a clean close, uses bounded memory, and does not affect other clients.
+//!
+//! `recorder/talks/protocol.talk` compares the protocol error texts with those of Redis. This file covers input that is too large or too
+//! irregular for a scripted conversation.
 
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, tools};
 use std::time::Duration;
 
-/// What a client sees that sends `bytes` and then says that it is done.
+/// Sends `bytes`, half-closes, and returns everything received. The result is `Err` if the peer does not close.
 fn outcome(addr: std::net::SocketAddr, bytes: &[u8]) -> Result<String, String> {
     let mut client = Wire::connect(addr);
     client.send_for(bytes, PATIENCE);
@@ -16,14 +17,14 @@ fn outcome(addr: std::net::SocketAddr, bytes: &[u8]) -> Result<String, String> {
     }
 }
 
-/// Redis and Lockgate answer `bytes` alike, and Lockgate closes too.
+/// Asserts that Redis and Lockgate reply identically to `bytes` and then close the connection.
 #[track_caller]
 fn is_answered_as_redis_does(stage: &Stage, bytes: &[u8]) {
     let expected = outcome(stage.server.addr(), bytes).expect("Redis closes");
     assert_eq!(outcome(stage.lockgate.addr(), bytes).as_ref(), Ok(&expected));
 }
 
-/// Somebody else's connection, and what it must still be able to do.
+/// A well-behaved client that must keep working during the test.
 struct Neighbour(Wire, i64);
 
 impl Neighbour {
@@ -53,7 +54,7 @@ fn a_hundred_thousand_nested_arrays_are_refused() {
     let stage = Stage::new();
     let mut neighbour = Neighbour::of(&stage.lockgate);
     is_answered_as_redis_does(&stage, b"*1\r\n*1\r\n");
-    // All at once the server may close in the middle of what is sent, which can cost the error on its way.
+    // When everything is sent at once, the server may close mid-send, and the reset can discard the error.
     for nested in [b"*1\r\n".repeat(100_000), b"*2\r\n$1\r\nx\r\n".repeat(100_000)] {
         let seen = outcome(stage.lockgate.addr(), &nested).expect("it closes");
         assert!(seen.is_empty() || seen.contains("Protocol error"), "{seen}");
@@ -66,7 +67,7 @@ fn a_hundred_thousand_nested_arrays_are_refused() {
 fn an_inline_request_that_never_ends_is_refused_at_64_kilobytes() {
     let stage = Stage::new();
     let mut neighbour = Neighbour::of(&stage.lockgate);
-    // One byte over and no more, so that nothing is unread when the server closes.
+    // Exceed the limit by exactly one byte, so that no input is unread when the server closes.
     is_answered_as_redis_does(&stage, &b"x".repeat(64 * 1024 + 1));
     is_answered_as_redis_does(&stage, format!("SET k {}\r\n", "v".repeat(30_000)).as_bytes());
     for endless in [b"x".repeat(10 << 20), b"*1\r\n$".iter().copied().chain(b"1".repeat(10 << 20)).collect()] {
@@ -116,7 +117,7 @@ fn a_client_that_stops_in_the_middle_of_a_request_holds_up_nobody() {
         let whole = command(&["SET", &format!("half:{number}"), &"v".repeat(size)]);
         for part in [10, 30, whole.len() / 2, whole.len() - 1] {
             let mut client = stage.client();
-            // Some of them had been in good standing and just used a shared link.
+            // Some of the clients have just used a shared link normally.
             if part % 2 == 0 {
                 client.run("PING");
             }
@@ -125,7 +126,7 @@ fn a_client_that_stops_in_the_middle_of_a_request_holds_up_nobody() {
         }
         neighbours[0].is_undisturbed();
     }
-    // They go, their requests unfinished: nothing of them was carried out, and nothing is in the way.
+    // When the clients disconnect, their incomplete requests neither run nor block anything.
     halves.clear();
     neighbours[0].is_undisturbed();
     for number in 0..6 {
@@ -201,11 +202,11 @@ fn noise_of_every_kind_leaves_lockgate_standing() {
     for round in 0..300 {
         let len = 1 + (roll() % 3000) as usize;
         let bytes: Vec<u8> = match round % 3 {
-            // Anything.
+            // Random bytes.
             0 => (0..len).map(|_| roll() as u8).collect(),
-            // What looks like the protocol.
+            // Bytes that resemble the protocol.
             1 => (0..len).map(|_| NEARLY[(roll() as usize) % NEARLY.len()]).collect(),
-            // A right pipeline with a few bytes changed.
+            // A valid pipeline with a few bytes changed.
             _ => {
                 let mut pipeline =
                     [command(&["SET", "k", "v"]), command(&["LOCK.INFO", "k"]), command(&["GET", "k"])].concat();
@@ -232,8 +233,8 @@ fn noise_of_every_kind_leaves_lockgate_standing() {
 
 #[test]
 fn a_wrong_end_of_a_bulk_string_disturbs_nobody_else() {
-    // Redis does not look at the two bytes; Valkey calls it a protocol error and close. Neither may be felt by
-    // others who share a link with the offender.
+    // Redis ignores the two terminator bytes, while Valkey reports a protocol error and closes. Neither may affect other clients of a
+    // shared link.
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
         let lockgate = Lockgate::before(&server);
@@ -253,7 +254,7 @@ fn a_thousand_connections_that_say_nothing_are_cheap() {
     let mut neighbour = Neighbour::of(&stage.lockgate);
     let silent: Vec<Wire> = (0..1000).map(|_| stage.client()).collect();
     neighbour.is_undisturbed();
-    // All of it, not the growth: an allocator takes memory in large steps. The benchmarks measure each connection's share.
+    // Check total memory, because the allocator grows in large steps. The benchmarks measure the cost per connection.
     let resident = tools::resident_bytes(stage.lockgate.pid());
     assert!(resident < 64 << 20, "{resident} bytes resident with a thousand silent connections");
     drop(silent);

@@ -1,14 +1,14 @@
-//! Everything that a client can make Lockgate keep has a number, and what lies beyond it is refused in words that say what to do, or
-//! given up, while everybody else goes on. The table is in docs/architecture.md, "Bounds".
+//! Everything that a client can make Lockgate store has a limit. Beyond it, requests get an actionable error or data is dropped, and other
+//! clients are unaffected. See "Bounds" in docs/architecture.md.
 
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, Wire, command, eventually, tools};
 use std::time::Duration;
 
 const KEY: &str = "orders:1";
-/// What a busy process may hold more than before, for whatever reason.
+/// The memory growth that is tolerated as noise, in bytes.
 const GROWTH: u64 = 24 << 20;
 
-/// A call that waits: its connection, once the queue shows `waiters` of them.
+/// Sends a waiting call, and returns its connection once the queue has `waiters` entries.
 fn waits(gate: &Lockgate, words: &[&[u8]], key: &str, waiters: usize) -> Wire {
     let mut wire = gate.wire();
     wire.ask(words);
@@ -104,7 +104,7 @@ fn all_that_waiting_calls_keep_has_a_bound() {
     for key in [KEY, &long_key, "lock:a"] {
         assert!(holder.call(&["LOCK.ACQUIRE", key, "ann"]).starts_with(b":"));
     }
-    // Keys, META and the values of SET NX count alike.
+    // Keys, `META` and `SET NX` values all count towards the limit.
     let bob = waits(&gate, &[b"LOCK.ACQUIRE", long_key.as_bytes(), b"bob", b"WAIT", b"60000"], &long_key, 1);
     let value = vec![b'v'; 40_000];
     let mut cat = waits(&gate, &[b"SET", b"lock:a", &value, b"NX", b"PX", b"60000"], "lock:a", 1);
@@ -115,14 +115,14 @@ fn all_that_waiting_calls_keep_has_a_bound() {
         let reply = String::from_utf8(gate.wire().call(words)).unwrap();
         assert!(reply.starts_with("-QUEUEFULL ") && reply.contains("limits.waiting_bytes"), "{reply}");
     }
-    // What does not have to wait is none of it, and short names still find a place.
+    // Calls that do not wait are not counted, and a small call still fits.
     assert!(
         gate.wire()
             .call(&[b"LOCK.ACQUIRE", &b"orders:2"[..], b"dan", b"WAIT", b"60000", b"META", &[b'm'; 4096]])
             .starts_with(b":")
     );
     let eve = waits(&gate, &[b"LOCK.ACQUIRE", KEY.as_bytes(), b"eve", b"WAIT", b"60000"], KEY, 1);
-    // A wait that ends makes room: by a grant, and by a client that leaves, once its place is no longer kept in mind.
+    // Space is freed by a grant, and by a disconnect once the reserved position has expired.
     assert_eq!(holder.run("LOCK.RELEASE lock:a ann"), Reply::Int(1));
     assert_eq!(cat.frame(), b"+OK\r\n");
     drop((bob, eve));
@@ -148,7 +148,8 @@ fn a_client_that_never_reads_is_closed_at_the_output_buffer_and_its_neighbours_g
     let server = RedisServer::start();
     let gate = Lockgate::before_with(&server, "workers = 1\n[limits]\noutput_buffer = \"1mb\"\n");
     let (mut neighbour, mut greedy) = (gate.wire(), gate.wire());
-    // Just too short for a link of its own; together more than sockets and the buffer hold.
+    // Each reply is just below the size that moves a client to a dedicated link. Together they exceed the socket buffers and the output
+    // limit.
     assert_eq!(neighbour.call(&[&b"SET"[..], b"long", &vec![b'v'; 250_000]]), b"+OK\r\n");
     greedy.send(&command(&["GET", "long"]).repeat(64));
     eventually("it is closed", || gate.wrote().contains("limits.output_buffer").then_some(()));
@@ -218,7 +219,7 @@ fn users_that_come_and_go_keep_a_bounded_number_of_shared_links_and_are_all_serv
         assert_eq!(session.call(&["SET", "k", &user]), b"+OK\r\n");
         sessions.push(session);
     }
-    // Whether a link is shared shows in what it did last.
+    // Recognize the shared links by their last command.
     eventually("no more than 500 shared links stand", || {
         let list = String::from_utf8(side.call(&["CLIENT", "LIST"])).unwrap();
         let shared = list.lines().filter(|line| line.contains("cmd=set")).count();
@@ -236,7 +237,7 @@ fn replies_that_wait_for_all_clients_together_have_a_bound_and_a_neighbour_is_se
     let mut neighbour = gate.wire();
     assert_eq!(neighbour.call(&[&b"SET"[..], b"long", &vec![b'v'; 250_000]]), b"+OK\r\n");
     let before = tools::resident_bytes(gate.pid());
-    // Each of them may have what it asks for; all of them may not.
+    // Each client stays within its own limit, but together they exceed the global one.
     let mut greedy: Vec<Wire> = (0..30).map(|_| gate.wire()).collect();
     for wire in &mut greedy {
         wire.send(&command(&["GET", "long"]).repeat(64));
@@ -260,7 +261,7 @@ fn of_a_long_client_name_the_beginning_is_kept() {
         assert_eq!(wire.call(&["CLIENT", "SETNAME", &name]), b"+OK\r\n");
         assert_eq!(wire.run("CLIENT GETNAME"), Reply::Bulk(kept.clone().into()));
     }
-    // Queued, it is not kept whole either.
+    // The name is also truncated while it is queued in a transaction.
     let mut queuing = gate.wire();
     assert_eq!(queuing.run("MULTI"), Reply::Simple("OK".into()));
     for _ in 0..60 {
@@ -298,12 +299,12 @@ fn channels_that_are_subscribed_to_are_counted_and_not_kept() {
         assert!(list.contains(what), "{what} in {list}");
     };
     shows(" sub=6000 psub=2 ");
-    // One of them twice, and one that was never subscribed to.
+    // Subscribe to one channel twice, and unsubscribe from an unknown one.
     wire.ask(&["SUBSCRIBE", &format!("{long}0")]);
     wire.ask(&["UNSUBSCRIBE", &format!("{long}0"), "nobody's"]);
     assert!(wire.frames(3).ends_with(b":6001\r\n"));
     shows(" sub=5999 psub=2 ");
-    // All at once would be more than the upstream has waiting for a subscriber.
+    // Unsubscribe in batches, to stay below the upstream's output limit for subscribers.
     (1000..CHANNELS).step_by(100).for_each(|first| hundred(&mut wire, "UNSUBSCRIBE", first));
     wire.ask(&["UNSUBSCRIBE"]);
     wire.ask(&["PUNSUBSCRIBE"]);

@@ -1,5 +1,5 @@
-//! Unmodified clients and lock libraries against a running Lockgate: each with eight workers on one lock and a counter
-//! that must lose no update. The scripts are in `tests/clients/`.
+//! Unmodified clients and lock libraries against Lockgate. Each runs eight workers that increment a counter under one lock and must lose no
+//! update. The scripts are in `tests/clients/`.
 
 use lockgate_testkit::{Lockgate, RedisServer, ServerKind, eventually, tools};
 use std::io::{Read, Write};
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// A script of `tests/clients` and its further arguments (after the port and the counter's name).
+/// A script in `tests/clients`, and its arguments after the port and the counter's name.
 enum Client {
     Node(&'static str, &'static str),
     Python(&'static str, &'static str),
@@ -38,7 +38,7 @@ impl Client {
         command
     }
 
-    /// Runs the eight workers; they check the counter themselves.
+    /// Runs the script's eight workers, which verify the counter themselves.
     #[track_caller]
     fn counts_without_losing_an_update(&self, kind: ServerKind) {
         let server = RedisServer::start_with(kind, &[]);
@@ -55,7 +55,7 @@ fn python() -> PathBuf {
     python
 }
 
-/// Runs to the end, which must be a good one; returns what was written.
+/// Runs the command, asserts that it succeeds, and returns its output.
 #[track_caller]
 fn run(command: Command) -> String {
     let (output, written) = finish(command, b"");
@@ -63,7 +63,7 @@ fn run(command: Command) -> String {
     written
 }
 
-/// Feeds `input`, waits for the end (at most a minute) and returns it with all that was written.
+/// Runs the command with `input` on stdin for up to a minute, and returns its result and combined output.
 #[track_caller]
 fn finish(mut command: Command, input: &[u8]) -> (Output, String) {
     let what = format!("{command:?} ends");
@@ -99,7 +99,7 @@ fn redis_cli(addr: SocketAddr, arguments: &[&str]) -> Command {
     command
 }
 
-/// What redis-cli prints for one command.
+/// Runs one command with redis-cli and returns its output.
 #[track_caller]
 fn says(addr: SocketAddr, arguments: &[&str]) -> String {
     run(redis_cli(addr, arguments)).trim_end().to_owned()
@@ -222,7 +222,7 @@ on_every_server! {
         hints.arg(tools::source_dir().join("tests/clients/python/redis_cli_hints.py"));
         hints.arg(lockgate.port().to_string());
         hints.args(["SET ", "key value ["]);
-        // The line is emptied by running it, whatever comes of it.
+        // Run the line to clear it. Its result does not matter.
         hints.args(["k v\\r", "OK"]);
         hints.args(["LOCK.ACQUIRE ", "key owner ["]);
         hints.args(["orders:1 ann\\r", "(integer)"]);
@@ -254,7 +254,7 @@ on_every_server! {
         eventually("the benchmark's connections are gone from the server", || {
             let clients = String::from_utf8_lossy(&server.side_wire().call(&["INFO", "clients"])).into_owned();
             let count = clients.lines().find_map(|line| line.strip_prefix("connected_clients:"))?.parse::<usize>().ok()?;
-            // What stays are the few links that everybody shares, and the connection that asks.
+            // Only the few shared links and this connection should remain.
             (count <= 12).then_some(())
         });
     }
@@ -275,14 +275,14 @@ on_every_server! {
     a_worker_that_dies_leaves_its_lock_to_the_next_one(kind) {
         let server = RedisServer::start_with(kind, &[]);
         let lockgate = Lockgate::before(&server);
-        // redis-cli takes the lock and is gone; the lease ends, and who waits is next.
+        // The first redis-cli acquires the lock and exits. The second gets it when the lease expires.
         let first: u64 = says(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "ann", "TTL", "300"]).parse().unwrap();
         let second: u64 = says(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "bob", "WAIT", "20000"]).parse().unwrap();
         assert!(second > first);
     }
 }
 
-/// Runs redis-benchmark, which ends badly at the first error that is answered.
+/// Runs redis-benchmark, which fails on the first error reply.
 #[track_caller]
 fn benchmark(lockgate: &Lockgate, arguments: &[&str]) -> String {
     let mut command = Command::new("redis-benchmark");
@@ -290,7 +290,7 @@ fn benchmark(lockgate: &Lockgate, arguments: &[&str]) -> String {
     run(command)
 }
 
-/// A test of the tests: without a lock the counter loses updates, so a count that is right means something.
+/// A control: without a lock the counter does lose updates, so a correct count is meaningful.
 #[test]
 fn the_counter_notices_when_there_is_no_lock() {
     let server = RedisServer::start();

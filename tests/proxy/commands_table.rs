@@ -1,4 +1,4 @@
-//! The command table and the merged `COMMAND` replies against what real servers say of themselves.
+//! Checks the command table and the merged `COMMAND` replies against real servers.
 
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{
@@ -6,14 +6,14 @@ use lockgate_resp::commands::{
 };
 use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
 
-/// The server's connection after `HELLO` with that version.
+/// Opens a direct connection that uses this protocol version.
 fn speaking(server: &RedisServer, resp: Resp) -> Wire {
     let mut wire = server.wire();
     wire.call(&["HELLO", if resp == Resp::V3 { "3" } else { "2" }]);
     wire
 }
 
-/// What a client would get for `line` through Lockgate.
+/// Returns the reply that Lockgate would send for `line`.
 fn through_lockgate(wire: &mut Wire, line: &str, resp: Resp) -> Reply {
     let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     match plan(&words, resp) {
@@ -40,7 +40,7 @@ fn each_server_and_protocol(mut check: impl FnMut(&mut Wire, Resp)) {
     });
 }
 
-/// Name and description one after the other, however the protocol writes a map.
+/// Returns the entries of a map, in its RESP2 or RESP3 form.
 fn pairs(reply: &Reply) -> Vec<(String, Reply)> {
     match reply {
         Reply::Map(pairs) => pairs.iter().map(|(name, value)| (name.text(), value.clone())).collect(),
@@ -48,8 +48,7 @@ fn pairs(reply: &Reply) -> Vec<(String, Reply)> {
     }
 }
 
-/// The kinds a reply is made of, without what it says: texts and numbers are blanked, the elements of a list are
-/// reduced to the different kinds among them, keys of maps stay.
+/// Returns the type structure of a reply. Strings and numbers are blanked, repeated element types are merged, and map keys are kept.
 fn skeleton(reply: &Reply) -> String {
     let kinds = |items: &[Reply]| {
         let mut kinds: Vec<String> = items.iter().map(skeleton).collect();
@@ -84,7 +83,7 @@ fn every_command_of_every_server_has_a_treatment_that_somebody_decided_on() {
                     .find(name.as_bytes())
                     .is_none_or(|entry| entry.handling == Handling::Dedicated(DedicatedReason::Unknown))
             })
-            // The vector sets of Redis 8 are a module, and come with flags that say enough.
+            // The vector set commands of Redis 8 come from a module, and are classified by their flags.
             .filter(|name| !name.starts_with('v'))
             .collect();
         assert!(undecided.is_empty(), "{}: {undecided:?}", server.kind().name());
@@ -103,7 +102,7 @@ fn what_was_learned_agrees_with_the_server_in_arity_keys_and_access() {
             let flags: Vec<String> = told[2].items().iter().map(Reply::text).collect();
             assert_eq!(i64::from(entry.arity), told[1].int(), "{name}");
             assert_eq!(entry.is_write(), flags.iter().any(|flag| flag == "write"), "{name}");
-            // The server calls it a reader, and holds it back with the writers.
+            // The server flags `PFCOUNT` as read-only, but pauses it like a write.
             let is_reader = name != "pfcount" && flags.iter().any(|flag| flag == "readonly");
             assert_eq!(entry.is_readonly(), is_reader, "{name}");
             let keys = [entry.first_key, entry.last_key, entry.step].map(i64::from);
@@ -149,7 +148,7 @@ fn lock_commands_stand_among_the_servers_own_in_the_same_shape() {
         let count = through_lockgate(wire, "COMMAND COUNT", resp).int();
         let theirs = wire.run("COMMAND");
         assert_eq!(all.items().len(), theirs.items().len() + LOCK_COMMANDS.len());
-        // The server's table may move between two calls, and with it the order.
+        // The order can change between two calls, because the server's table may be rehashed.
         let sorted = |entries: &[Reply]| {
             let mut texts: Vec<String> = entries.iter().map(|entry| format!("{:?}", entry.items()[0])).collect();
             texts.sort();
@@ -159,7 +158,7 @@ fn lock_commands_stand_among_the_servers_own_in_the_same_shape() {
         assert!(sorted(own) == sorted(theirs.items()), "the server's own come first");
         assert_eq!(all.items().len(), usize::try_from(count).expect("a count"));
         for (lock, spec) in all.items()[theirs.items().len()..].iter().zip(LOCK_COMMANDS) {
-            // One of the server's own whose keys stand in the same way.
+            // Compare with a server command that has the same key layout.
             let alike = match spec.keys {
                 KeyLayout::None => "echo",
                 KeyLayout::First(_) => "get",
@@ -169,7 +168,7 @@ fn lock_commands_stand_among_the_servers_own_in_the_same_shape() {
             let alike = wire.run(&format!("COMMAND INFO {alike}")).items()[0].clone();
             let mut expected = skeleton(&alike);
             if matches!(spec.keys, KeyLayout::FirstAndInner(_)) {
-                // Servers differ in how much they say of keys that they cannot tell.
+                // Servers differ in how they describe keys whose position is unknown.
                 expected = skeleton(lock);
                 assert_eq!(lock.items().len(), alike.items().len());
             }

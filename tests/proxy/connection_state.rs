@@ -1,21 +1,21 @@
-//! What a client leaves on a connection to the upstream that another client gets after it: nothing.
+//! No connection state leaks from one client to the next through a reused upstream link.
 
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
-/// One worker, so that every client is lent the links of the one before.
+/// One worker, so that each client reuses the previous client's links.
 const ONE_WORKER: &str = "workers = 1\n";
 
 fn pipeline(lines: &[&str]) -> Vec<u8> {
     lines.iter().flat_map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect()
 }
 
-/// The replies to a pipeline, one for each line.
+/// Sends `lines` as a pipeline, and returns one reply per line.
 fn run(wire: &mut Wire, lines: &[&str]) -> Vec<Reply> {
     wire.send(&pipeline(lines));
     lines.iter().map(|_| wire.reply()).collect()
 }
 
-/// What the upstream says of the connections that Lockgate has to it, once `is_so`.
+/// Waits until the upstream's `CLIENT LIST` lines for Lockgate's links satisfy the predicate, and returns them.
 #[track_caller]
 fn await_links(server: &RedisServer, what: &str, is_so: impl Fn(&str) -> bool) -> String {
     let mut side = server.side_wire();
@@ -87,7 +87,7 @@ fn a_hello_that_is_refused_after_a_part_of_it_gives_nobody_else_a_user() {
         ] {
             let mut first = lockgate.wire();
             assert_eq!(first.run("AUTH dev pw"), Reply::Simple("OK".into()));
-            // Redis 8.2 says nothing to a wrong password in a transaction: what comes next is taken for the rest of that reply.
+            // Redis 8.2 omits the reply to a wrong password in a transaction, so the next reply is parsed as part of the `EXEC` reply.
             let is_mute = kind == ServerKind::Redis82 && lines.iter().any(|line| line.contains("wrong"));
             first.send(&pipeline(lines));
             first.ask_line("ECHO end");
@@ -169,10 +169,10 @@ fn a_link_that_is_lent_on_has_no_name_database_protocol_or_flag_of_the_one_befor
             assert_eq!(first.run("RESET"), Reply::Simple("RESET".into()));
             let mut next = lockgate.wire();
             assert_eq!(run(&mut next, &["MULTI", "SET k v", "HGETALL none", "EXEC"])[3].items().len(), 2);
-            // On Redis 7.0 it has its flag still.
+            // On Redis 7.0 the link still has its flag at this point.
             drop(first);
             await_links(&server, "no link has anything of its last user", |links| {
-                // One is Lockgate's own, which tracks and is subscribed for as long as it lives.
+                // Skip the watch link, which always has tracking and subscriptions.
                 links.lines().filter(|link| link.contains(" sub=0 ")).all(|link| {
                     let flags = link.split(" flags=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap_or("");
                     !link.contains("name=leftover") && !link.contains(" db=7") && !flags.contains(['e', 't', 'x'])
@@ -226,7 +226,7 @@ fn an_upstream_without_reset_gets_its_links_closed_instead() {
 fn a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here() {
     for kind in ServerKind::ALL {
         let (server, lockgate) = setup(kind);
-        // So that the numbers of the upstream are others than ours.
+        // Make the upstream's client IDs differ from Lockgate's.
         let _more: Vec<Wire> = (0..8).map(|_| server.wire()).collect();
         let mut bystanders: Vec<Wire> = (0..6).map(|_| lockgate.wire()).collect();
         let ids: Vec<i64> = bystanders.iter_mut().map(|wire| wire.run("CLIENT ID").int()).collect();
@@ -246,7 +246,7 @@ fn a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here
         let unblock = format!("CLIENT UNBLOCK {} ERROR", ids[0]);
         assert_eq!(run(&mut killer, &["MULTI", &unblock, "EXEC"])[2], Reply::Array(vec![Reply::Int(1)]));
         assert!(blocked.reply().is_error("UNBLOCKED"));
-        // What is discarded, aborted or refused touches nobody.
+        // A transaction that is discarded, aborted or refused kills nobody.
         let kill = format!("CLIENT KILL ID {}", ids[1]);
         run(&mut killer, &["MULTI", &kill, "DISCARD"]);
         run(&mut killer, &["MULTI", &kill, "NOSUCH", "EXEC"]);
@@ -270,7 +270,7 @@ fn links_that_nobody_uses_are_in_nobodys_way() {
         assert_eq!(client.run("WATCH k"), Reply::Simple("OK".into()), "round {round}");
         assert_eq!(run(&mut client, &["MULTI", "SET k v", "EXEC"])[2].items().len(), 1);
     }
-    // In use at the same time there are no more than that.
+    // The limit applies to the links that are in use at the same time.
     let mut watching: Vec<Wire> = (0..4).map(|_| lockgate.wire()).collect();
     for client in &mut watching {
         eventually("the last one's link is free", || {
@@ -281,7 +281,7 @@ fn links_that_nobody_uses_are_in_nobodys_way() {
             is_watching.then_some(())
         });
     }
-    // What stands behind a command that got no link does not run without it.
+    // Commands that are pipelined behind one that got no link must not run.
     for first in ["WATCH k", "MULTI", "SELECT 9"] {
         let mut late = lockgate.wire();
         late.send(&pipeline(&[first, "SET behind x", "EXEC"]));

@@ -1,5 +1,5 @@
-//! The seeded differential fuzz: several sessions say anything in any order, straight to a server and through Lockgate,
-//! and each must see the same. docs/testing.md tells how a run is repeated and made longer.
+//! Seeded differential fuzzing: several sessions send random commands, directly to a server and through Lockgate, and must get the same
+//! replies. docs/testing.md explains how to repeat or extend a run.
 
 mod connection;
 mod conversation;
@@ -21,7 +21,7 @@ use self::player::Difference;
 use self::vocabulary::Topic;
 use lockgate_testkit::{ServerKind, tools};
 
-/// How many conversations the short form plays on each kind of server.
+/// The default number of conversations per kind of server.
 const SHORT: u64 = 60;
 
 fn number(name: &str) -> Option<u64> {
@@ -29,20 +29,20 @@ fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
 }
 
-/// The kinds of servers to play on: all, or the one that `DIFF_SERVER` names.
+/// Returns the kinds of server to test: all, or the one that `DIFF_SERVER` names.
 fn kinds() -> Vec<ServerKind> {
     let wanted = std::env::var("DIFF_SERVER").ok();
     ServerKind::ALL.into_iter().filter(|kind| wanted.as_ref().is_none_or(|name| name == kind.name())).collect()
 }
 
-/// The topics that `DIFF_WITHOUT` names are left out; where it is not set, what is known to differ still.
+/// Returns the topics that `DIFF_WITHOUT` excludes. If it is unset, only commands with known differences are excluded.
 fn left_out() -> Option<Vec<Topic>> {
     let names = std::env::var("DIFF_WITHOUT").ok()?;
     let all = Topic::ALL.into_iter().map(|(topic, _)| topic);
     Some(all.filter(|topic| names.split_whitespace().any(|name| name == format!("{topic:?}"))).collect())
 }
 
-/// Writes the finding down, and says where.
+/// Saves a finding to a file, and returns a message that says how to reproduce it.
 fn told(finding: &Finding, kind: ServerKind, seed: u64) -> String {
     let folder = tools::target_dir().join("differential");
     std::fs::create_dir_all(&folder).unwrap();
@@ -58,7 +58,7 @@ fn told(finding: &Finding, kind: ServerKind, seed: u64) -> String {
     )
 }
 
-/// Plays seeds until there are no more, several servers at a time; what differs.
+/// Runs all seeds, on several servers in parallel, and returns a report for each difference.
 fn play(judge: fn(ServerKind) -> Judge, seeds: std::ops::Range<u64>) -> Vec<String> {
     let workers = number("DIFF_WORKERS").unwrap_or(1);
     let goes_on = std::env::var_os("DIFF_GO_ON").is_some();
@@ -123,14 +123,14 @@ fn random_conversations_are_the_same_through_lockgate() {
     assert!(findings.is_empty(), "{} differ; the first:\n{}", findings.len(), findings[0]);
 }
 
-/// Without Lockgate: what differs here is the player's fault.
+/// A control without Lockgate: any difference here is a bug in the test harness.
 #[test]
 fn random_conversations_are_the_same_twice_without_lockgate() {
     let findings = play(Judge::of_itself, seeds(SHORT / 10));
     assert!(findings.is_empty(), "{} differ; the first:\n{}", findings.len(), findings[0]);
 }
 
-/// What was found once, and the conversation in the file that `DIFF_CASE` names.
+/// Replays the saved regression cases, or the file that `DIFF_CASE` names.
 #[test]
 fn conversations_that_differed_once_are_the_same() {
     let folder = tools::source_dir().join("tests/proxy/differential/cases");

@@ -1,4 +1,4 @@
-//! Who is let in, from where, and for how long: load balancers, limits by address, idle clients, wrong passwords.
+//! Connection admission: the PROXY protocol, per-address limits, idle timeouts and throttling of wrong passwords.
 
 use lockgate_testkit::{Certificates, Lockgate, PATIENCE, RedisServer, TlsWire, Wire, command, eventually};
 use std::io::{Read, Write};
@@ -25,21 +25,21 @@ fn a_trusted_balancer_says_whose_a_connection_is() {
     let server = RedisServer::start();
     let lockgate = Lockgate::before_with(&server, FROM_HERE);
     let mut first = lockgate.wire();
-    // The header and the first command come in one piece, and nothing of the command is lost.
+    // The header and the first command arrive in one packet, and the command must not be lost.
     let mut hello = b"PROXY TCP4 192.0.2.7 10.0.0.1 40001 7379\r\n".to_vec();
     hello.extend(command(&["PING"]));
     first.send(&hello);
     assert_eq!(first.frame(), b"+PONG\r\n");
     let list = listed(&mut first);
     assert!(list.contains(" addr=192.0.2.7:40001 laddr=10.0.0.1:7379 "), "{list}");
-    // In pieces, too.
+    // The header may also arrive byte by byte.
     let mut second = lockgate.wire();
     for byte in v2([198, 51, 100, 9], 5) {
         second.send(&[byte]);
     }
     let list = listed(&mut second);
     assert!(list.contains(" addr=198.51.100.9:5 ") && list.contains(" addr=192.0.2.7:40001 "), "{list}");
-    // A health check names nobody.
+    // A health check's header has no source address.
     let mut check = lockgate.wire();
     check.send(b"PROXY UNKNOWN\r\n");
     assert!(listed(&mut check).contains(" addr=127.0.0.1:"));
@@ -121,14 +121,14 @@ fn who_sends_nothing_is_closed_but_not_who_waits_listens_or_holds() {
     let mut never = never;
     never.set_read_timeout(Some(PATIENCE)).unwrap();
     assert_eq!(never.read(&mut [0]).unwrap(), 0, "nor may one be silent from the beginning");
-    // Three times their time is over for the others.
+    // The other clients have been idle for three times the timeout by the end of this sleep.
     std::thread::sleep(Duration::from_millis(1200));
     let mut other = lockgate.wire();
     assert_eq!(other.call(&["PUBLISH", "news", "hi"]), b":1\r\n");
     assert!(listener.frame().ends_with(b"$2\r\nhi\r\n"));
     assert_eq!(other.call(&["RPUSH", "list", "x"]), b":1\r\n");
     assert_eq!(blocked.frame(), b"*2\r\n$4\r\nlist\r\n$1\r\nx\r\n");
-    // Who has been answered has all its time from then on.
+    // A reply restarts the idle timer.
     std::thread::sleep(Duration::from_millis(150));
     assert_eq!(blocked.call(&["PING"]), b"+PONG\r\n");
     assert_eq!(holder.call(&["LOCK.RELEASE", "l", "ann"]), b":1\r\n");
@@ -152,16 +152,16 @@ fn wrong_passwords_slow_down_their_address_and_nobody_else() {
             if number % 2 == 0 { &["AUTH", "wrong"] } else { &["HELLO", "3", "AUTH", "default", "wrong"] };
         assert!(come("192.0.2.7").call(words).starts_with(b"-WRONGPASS"));
     }
-    // 50, 100, 200 and 400 ms before the fifth to the eighth.
+    // The fifth to eighth attempts are delayed by 50, 100, 200 and 400 ms.
     assert!(begun.elapsed() >= Duration::from_millis(750), "{:?}", begun.elapsed());
     let begun = Instant::now();
     assert_eq!(come("192.0.2.8").call(&["AUTH", "right"]), b"+OK\r\n");
     assert!(begun.elapsed() < Duration::from_millis(700), "{:?}", begun.elapsed());
-    // What was right before is not held up, wherever it comes from.
+    // A password that was correct before is not delayed, even from the throttled address.
     let begun = Instant::now();
     assert_eq!(come("192.0.2.7").call(&["AUTH", "right"]), b"+OK\r\n");
     assert!(begun.elapsed() < Duration::from_millis(700), "{:?}", begun.elapsed());
-    // A HELLO that may be half done is no way around it.
+    // A `HELLO` that fails after its `AUTH` option does not bypass the delay.
     let begun = Instant::now();
     let mut odd = come("192.0.2.7");
     assert!(odd.call(&["HELLO", "3", "AUTH", "default", "wrong", "NONSENSE"]).starts_with(b"-"));
@@ -183,14 +183,14 @@ fn who_has_a_link_of_its_own_guesses_no_faster() {
         for _ in 0..6 {
             assert!(wire.call(&["AUTH", "ann", "guess"]).starts_with(b"-WRONGPASS"));
         }
-        // 50 and 100 ms before the fifth and the sixth.
+        // The fifth and sixth attempts are delayed by 50 and 100 ms.
         assert!(begun.elapsed() >= Duration::from_millis(150), "{:?}", begun.elapsed());
         let told = || std::fs::read_to_string(&file).unwrap().matches("auth_failed").count();
         eventually("each has a line", || (told() == 6).then_some(()));
-        // In a transaction neither, where the reply to EXEC tells.
+        // `AUTH` in a transaction is throttled too, based on the `EXEC` reply.
         wire.send(&[command(&["MULTI"]), command(&["AUTH", "ann", "guess"]), command(&["EXEC"])].concat());
         assert!(wire.frames(3).windows(9).any(|word| word == b"WRONGPASS"));
-        // 200 ms more, counted from when the one before was wrong.
+        // The next delay is 200 ms, counted from the previous failure.
         assert!(begun.elapsed() >= Duration::from_millis(350), "{:?}", begun.elapsed());
         eventually("it has a line", || (told() == 7).then_some(()));
     }
@@ -208,7 +208,7 @@ fn many_wrong_passwords_at_once_are_refused_and_the_others_are_served() {
             let _ = stream.write_all(&command(&["AUTH", &format!("guess{round}")]));
         }
     }
-    // Each waits for its own answer before its next try, so 60 try at a time; a handful may wait.
+    // Each connection has one attempt in flight, so there are 60 at a time. Only a few may wait, and the rest are refused.
     guessing.iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
     let mut answers = Vec::new();
     eventually("tries are refused", || {

@@ -1,4 +1,4 @@
-//! What passes through Lockgate in bulk: long pipelines, large values, many connections, links that break.
+//! Forwarding under load: long pipelines, large values, many connections and broken links.
 
 use lockgate_testkit::{
     Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually, tools, within,
@@ -7,15 +7,14 @@ use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// What nobody should ever have to wait for a small command while others do what they like. Generous, because the
-/// machine that runs the tests is busy with the tests.
+/// The longest acceptable delay of a small command while other clients cause load. It is generous, because the test machine is busy.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The same where hundreds of megabytes are copied at a time.
+/// The same limit while hundreds of megabytes are being copied.
 const PAUSE_OF_A_BUSY_SERVER_MAX: Duration = Duration::from_secs(12);
 
-/// A neighbour that sends small commands for as long as `during` runs; fails when one of them was lost, or held up `pause_max` longer than
-/// the same commands sent directly to the server.
+/// Runs `during` while another client sends small commands. Panics if one of them is lost, or takes `pause_max` longer than the same
+/// commands sent directly to the server.
 #[track_caller]
 fn with_an_undisturbed_neighbour<T>(stage: &Stage, pause_max: Duration, during: impl FnOnce() -> T) -> T {
     let over = AtomicBool::new(false);
@@ -36,7 +35,7 @@ fn with_an_undisturbed_neighbour<T>(stage: &Stage, pause_max: Duration, during: 
     std::thread::scope(|scope| {
         let watch = scope.spawn(|| longest_wait(clients, "neighbour"));
         let direct = scope.spawn(|| longest_wait(bypasses, "direct"));
-        // Told also when `during` panics, or the scope would wait for ever.
+        // Set the stop flag even if `during` panics, or the scope would never end.
         struct Over<'a>(&'a AtomicBool);
         impl Drop for Over<'_> {
             fn drop(&mut self) {
@@ -82,7 +81,7 @@ fn a_pipeline_of_ten_thousand_commands_with_values_of_a_kilobyte() {
     }
     client.send(&pipeline);
     assert_eq!(client.frames(10_000), b"+OK\r\n".repeat(10_000));
-    // Ten megabytes of replies that nobody reads until the last request is sent.
+    // Ten megabytes of replies stay unread until the last request has been sent.
     let mut pipeline = Vec::new();
     for i in 0..10_000 {
         pipeline.extend(command(&["GET", &format!("k:{}", i % 100)]));
@@ -238,18 +237,18 @@ fn a_link_of_ones_own_is_given_back_when_the_state_is_gone() {
             client.run("BLPOP l 0.001");
             assert_eq!(client.run("GET k"), Reply::Nil);
         }
-        // Those who need none any more leave theirs to the next ones, although they stay connected.
+        // Clients that no longer need a dedicated link return it for reuse, although they stay connected.
         let mut others: Vec<Wire> = (0..30).map(|_| stage.client()).collect();
         for client in &mut others {
             client.run("SUBSCRIBE ch");
         }
         most = most.max(connected_clients(&stage));
     }
-    // Links of clients that left while subscribed cannot be used again, and may take a moment to go.
+    // Links of clients that disconnected while subscribed cannot be reused, and may take a moment to close.
     assert!(most <= 80, "{most} connections to the server, thirty were ever needed at a time");
 }
 
-/// How many connections the server has, but for the one that asks.
+/// Returns the number of the server's clients, excluding this query's connection.
 fn connected_clients(stage: &Stage) -> usize {
     let info = String::from_utf8_lossy(&stage.server.side_wire().call(&["INFO", "clients"])).into_owned();
     let count = info.lines().find_map(|line| line.strip_prefix("connected_clients:")).unwrap();
@@ -278,24 +277,23 @@ fn a_value_of_512_megabytes_streams_through_a_few_kilobytes() {
         let head = format!("${LEN}\r\n");
         assert_eq!(client.bytes(head.len()), head.as_bytes());
         client.swallow(LEN, |offset, bytes| {
-            // Each piece is looked at in two places: enough to see a byte that was lost or doubled.
+            // Checking both ends of each chunk is enough to detect a lost or duplicated byte.
             assert_eq!(bytes[0], byte_at(offset), "at {offset}");
             let last = bytes.len() - 1;
             assert_eq!(bytes[last], byte_at(offset + last as u64), "at {}", offset + last as u64);
         });
         assert_eq!(client.bytes(2), b"\r\n");
         client.assert_nothing_waits();
-        // The first large reply comes on a shared link, where up to `limits.output_buffer` of it waits for a client that is slower than
-        // the server.
+        // The first large reply arrives on a shared link, where up to `limits.output_buffer` of it is buffered for a slow client.
         let peak = tools::peak_resident_bytes(stage.lockgate.pid());
         assert!(peak < OUTPUT_BUFFER + (64 << 20), "{peak} bytes resident for the GET");
     });
 }
 
-/// `limits.output_buffer`, where nothing else is set.
+/// The default of `limits.output_buffer`.
 const OUTPUT_BUFFER: u64 = 256 << 20;
 
-/// What the large value holds at that place; 251 is a prime, so that pieces of a power of two are all different.
+/// Returns the large value's byte at `offset`. The period 251 is prime, so it does not align with power-of-two chunks.
 fn byte_at(offset: u64) -> u8 {
     ((offset % (1 << 20)) % 251) as u8
 }
@@ -342,7 +340,7 @@ fn broken_links_are_made_anew_and_no_reply_goes_astray() {
     let stage = Stage::new();
     let mut clients: Vec<Wire> = (0..8).map(|_| stage.client()).collect();
     for round in 0..10 {
-        // Not the side connection over the unix socket itself, but all that come over TCP.
+        // Kill all connections except this one.
         stage.server.side_wire().run("CLIENT KILL TYPE normal SKIPME yes");
         for (number, client) in clients.iter_mut().enumerate() {
             let words = format!("ECHO {number}-{round}");
@@ -355,7 +353,7 @@ fn broken_links_are_made_anew_and_no_reply_goes_astray() {
                         assert!(reply == own || reply.is_error("UNAVAILABLE"), "{reply:?}");
                         (reply == own).then_some(())
                     }
-                    // A connection whose own replies were lost on the way may only be closed.
+                    // A client whose replies were lost with the link can only be disconnected.
                     Err(_) => {
                         *client = stage.client();
                         None
@@ -407,10 +405,10 @@ fn a_subscriber_whose_link_breaks_is_closed() {
     subscriber.run("SUBSCRIBE ch");
     watcher.run("WATCH k");
     stage.server.side_wire().run("CLIENT KILL TYPE pubsub");
-    // It cannot know what it missed; a closed connection makes its library subscribe anew.
+    // The subscriber may have missed messages. Closing its connection makes its library resubscribe.
     assert!(subscriber.until_closed(PATIENCE).is_ok());
     stage.server.side_wire().run("CLIENT KILL TYPE normal SKIPME yes");
-    // What was watched is lost with the link: an EXEC that succeeded would be a lie.
+    // The watched keys are lost with the link, so `EXEC` must not succeed.
     watcher.send(&[command(&["MULTI"]), command(&["SET", "k", "v"]), command(&["EXEC"])].concat());
     let outcome = watcher.until_closed(Duration::from_secs(2));
     assert_eq!(stage.bypass().run("EXISTS k"), Reply::Int(0), "{outcome:?}");
@@ -423,7 +421,7 @@ fn a_server_that_hangs_does_not_hang_those_who_ask_for_locks() {
     client.run("SET k v");
     stage.server.freeze();
     let begun = Instant::now();
-    // How long a plain command may take is the client's to say; for a call of its own Lockgate looks whether anybody is answered.
+    // Timeouts of plain commands are left to the client. For its own lock calls, Lockgate probes the server.
     client.ask_line("LOCK.ACQUIRE orders:1 ann");
     let outcome = client.try_frame(PATIENCE);
     stage.server.thaw();
@@ -450,7 +448,7 @@ fn a_unix_socket_a_password_and_a_database_in_the_url() {
     let url = format!("redis://:p%40ss%20word@{}", server.addr());
     let lockgate = Lockgate::serve(&["--upstream", &url], None);
     let mut client = lockgate.wire();
-    // The credentials of the URL are Lockgate's own; a client must still say who it is.
+    // The URL's credentials are only for Lockgate itself. Clients must still authenticate.
     assert!(client.run("GET k").is_error("NOAUTH"));
     assert!(client.run("AUTH wrong").is_error("WRONGPASS"));
     assert_eq!(client.call(&["AUTH", "p@ss word"]), b"+OK\r\n");
@@ -468,7 +466,7 @@ fn a_password_that_changes_counts_from_then_on() {
     assert_eq!(first.run("AUTH old"), Reply::Simple("OK".into()));
     assert_eq!(first.run("SET k v"), Reply::Simple("OK".into()));
     assert_eq!(first.run("CONFIG SET requirepass new"), Reply::Simple("OK".into()));
-    // As with Redis, who is in stays in; who comes needs the new word.
+    // As with Redis, authenticated clients stay authenticated, and new ones need the new password.
     assert_eq!(first.run("GET k"), Reply::bulk("v"));
     assert!(second.run("AUTH old").is_error("WRONGPASS"));
     assert!(second.run("GET k").is_error("NOAUTH"));
@@ -483,7 +481,7 @@ fn a_client_that_reads_slowly_slows_itself_and_nobody_else() {
     let value = "v".repeat(1 << 20);
     client.call(&["SET", "big", &value]);
     with_an_undisturbed_neighbour(&stage, PAUSE_OF_A_BUSY_SERVER_MAX, || {
-        // Hundreds of megabytes of replies are asked for, and nobody reads.
+        // Request hundreds of megabytes of replies without reading them.
         let requests = command(&["GET", "big"]).repeat(400);
         let sent = client.send_for(&requests, Duration::from_millis(300));
         let mut peak = 0;
@@ -492,7 +490,7 @@ fn a_client_that_reads_slowly_slows_itself_and_nobody_else() {
             None::<()>
         });
         assert!(peak < 200 << 20, "{peak} bytes resident for one client that does not read");
-        // When it reads at last, it gets everything, as it was.
+        // When the client finally reads, it gets all replies unchanged.
         let rest = requests[sent..].to_vec();
         let mut writer = client.writer();
         let feeder = std::thread::spawn(move || writer.write_all(&rest).is_ok());
@@ -524,7 +522,7 @@ fn a_subscriber_that_never_reads_costs_bounded_memory() {
     stage.lockgate.assert_settles_below(100 << 20);
 }
 
-/// An upstream that has said its last word closes, and a client that reads slowly gets all of it.
+/// If the upstream closes after its last reply, a slow client still receives all of it.
 #[test]
 fn what_was_said_before_the_upstream_closed_reaches_a_slow_reader() {
     let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync", "no"]);

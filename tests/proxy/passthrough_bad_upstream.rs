@@ -1,11 +1,11 @@
-//! A server that answers nonsense: whatever it sends, the client who asked gets a clear error, the bytes themselves or a
-//! close, nobody else notices, and Lockgate stands.
+//! An upstream that sends malformed replies. The requesting client gets a clear error, the raw bytes or a close, other clients are
+//! unaffected, and Lockgate keeps running.
 
 use lockgate_testkit::meddler::Meddler;
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, eventually};
 use std::time::Duration;
 
-/// Asks a question that is answered with `answer` instead; then everybody else must be served rightly.
+/// Makes the upstream reply to one request with `answer`, and asserts that other clients are still served correctly.
 #[track_caller]
 fn nonsense_is_survived(answer: &[u8], close: bool) -> Vec<u8> {
     let server = RedisServer::start();
@@ -15,7 +15,7 @@ fn nonsense_is_survived(answer: &[u8], close: bool) -> Vec<u8> {
     let mut neighbour = lockgate.wire();
     assert_eq!(neighbour.run("ECHO before"), Reply::bulk("before"));
 
-    // The last question of Lockgate's own is over: what is swallowed now was the client's.
+    // Wait for Lockgate's startup requests to finish, so that the injected reply hits the client's request.
     eventually("Lockgate has learned the commands", || {
         let stats = server.side_wire().call(&["INFO", "commandstats"]);
         String::from_utf8_lossy(&stats).contains("cmdstat_command:").then_some(())
@@ -24,7 +24,7 @@ fn nonsense_is_survived(answer: &[u8], close: bool) -> Vec<u8> {
 
     let mut client = lockgate.wire();
     client.ask(&["ECHO", "please-meddle"]);
-    // One frame, a close, or in the end the client's own patience.
+    // The client gets one frame, a close or a timeout.
     let seen = match client.try_frame(Duration::from_secs(3)) {
         Ok(frame) => frame,
         Err(lockgate_testkit::wire::Silence::Closed(part) | lockgate_testkit::wire::Silence::TooLong(part)) => part,

@@ -1,10 +1,10 @@
-//! The same conversations straight to a server and through Lockgate: every client must see the same bytes.
+//! Runs the scripted conversations directly and through Lockgate. Every client must receive the same bytes.
 
 use crate::recorder::chopper::Pieces;
 use crate::recorder::{Path, compare};
 use lockgate_testkit::ServerKind;
 
-/// A seed for the random cuts: `CUT_SEED` repeats a run, otherwise the clock gives one, and a failure names it.
+/// Returns the seed for random splits: `CUT_SEED`, or one from the clock, which a failure reports.
 fn cut_seed() -> u64 {
     match std::env::var("CUT_SEED") {
         Ok(seed) => seed.parse().expect("CUT_SEED is a number"),
@@ -45,7 +45,7 @@ macro_rules! conversations {
                     compare(ServerKind::Redis70, TALKS, Path::Direct, Path::ChoppedLockgate(pieces));
                 }
 
-                /// Without Lockgate: what differs here is the recorder's fault. On one kind of server each time.
+                /// A control without Lockgate, on one kind of server per run: any difference here is a bug in the test harness.
                 #[test]
                 fn are_the_same_twice_without_lockgate() {
                     let seed = cut_seed();

@@ -1,5 +1,5 @@
-//! `links.shared = 0`: every client has a connection to the upstream of its own from its first command to its last, and all but locks
-//! goes there as it came.
+//! Relay mode (`links.shared = 0`): each client has a dedicated upstream link for its whole lifetime, and everything except lock commands
+//! is forwarded unchanged.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ fn pipeline(lines: &[&str]) -> Vec<u8> {
     lines.iter().flat_map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect()
 }
 
-/// What the upstream says of one of its connections.
+/// Returns the upstream's `CLIENT LIST` line for client `id`.
 fn upstream_says(server: &RedisServer, id: i64) -> String {
     let list = server.side_wire().run("CLIENT LIST").text();
     let found = list.lines().find(|line| line.starts_with(&format!("id={id} ")));
@@ -52,7 +52,7 @@ fn lockgate_says_nothing_on_a_clients_connection_and_closes_it_with_the_client()
     for n in 0..3 {
         client.run(&format!("SET k {n}"));
     }
-    // Lockgate's own watch may ask something meanwhile, over a connection of its own.
+    // The watch link may send commands meanwhile, so identify this client's link by its address.
     let address =
         upstream_says(&stage.server, id).split(' ').find_map(|word| word.strip_prefix("addr=")).unwrap().to_owned();
     side.run("PING");
@@ -95,7 +95,7 @@ fn a_lock_command_acts_in_the_database_and_as_the_user_that_the_client_has_come_
         assert_eq!(side.run("EXISTS a dev"), Reply::Int(0));
         side.run("SELECT 3");
         assert_eq!(side.run("EXISTS a dev"), Reply::Int(2));
-        // What was refused has changed nothing, and RESET makes it anew.
+        // A refused `SELECT` changes nothing, and `RESET` restores the defaults.
         client.run("SELECT 4711");
         assert_eq!(client.run("LOCK.INFO dev").field("owner"), Reply::bulk("me"));
         client.send(&pipeline(&[
@@ -147,7 +147,7 @@ fn where_a_password_is_asked_for_nobody_without_it_takes_a_lock() {
     }
 }
 
-/// Each is sent in one piece, directly and through Lockgate, and answered alike.
+/// Pipelines that must get the same replies directly and through Lockgate. Each is sent in one write.
 const ALIKE: &[&[&str]] = &[
     &["SUBSCRIBE a b", "PING", "GET x", "CLIENT ID", "UNSUBSCRIBE", "GET x"],
     &["SUBSCRIBE a", "PSUBSCRIBE p*", "RESET", "GET x"],
@@ -191,7 +191,7 @@ fn what_is_said_through_it_is_what_is_said_directly() {
                 while !all.ends_with(b"$3\r\nend\r\n") && !all.ends_with(b"this context\r\n") {
                     all.extend(wire.frame());
                 }
-                // The connection's own number.
+                // Mask the connection's client ID.
                 String::from_utf8(all).unwrap().replace(&format!(":{id}\r"), ":ID\r").into_bytes()
             });
             assert_eq!(said[0].escape_ascii().to_string(), said[1].escape_ascii().to_string(), "{kind:?} {lines:?}");

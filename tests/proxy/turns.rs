@@ -1,20 +1,20 @@
-//! A client with a large backlog does not delay other clients of its worker: Lockgate reads little of it before it serves them.
+//! A client with a large backlog does not delay the other clients of its worker: Lockgate reads only a little of it before serving them.
 //!
-//! The result must not depend on which process has a core. So both clients write while Lockgate is stopped, and the neighbour sends
-//! `ACL DELUSER`, which ends the flood without a round trip to the upstream. Whatever the upstream received was read before that.
+//! The result must not depend on scheduling, so both clients write while Lockgate is suspended. The second client sends `ACL DELUSER`,
+//! which ends the flood without a round trip to the upstream. Whatever the upstream received was read before that.
 
 use std::time::Duration;
 
 use lockgate_testkit::{Lockgate, RedisServer, Wire, command, eventually, tools};
 use nix::sys::signal::Signal;
 
-/// The most that may pass before the neighbour is served: four turns.
+/// The most bytes that may be forwarded before the other client is served: four task budgets.
 const PASSED_MAX: u64 = 256 << 10;
 /// Sent before Lockgate is stopped, so that a big command is already streaming.
 const HEAD: usize = 128 << 10;
 const ROUNDS: usize = 5;
 
-/// Bytes that the server has received, once it has read all that is waiting.
+/// Returns the number of bytes that the server has received, once it has read all pending input.
 fn received_bytes(direct: &mut Wire) -> u64 {
     let mut last = 0;
     eventually("the server has read everything", || {
@@ -25,7 +25,7 @@ fn received_bytes(direct: &mut Wire) -> u64 {
     })
 }
 
-/// Asserts that little of `flood`, which is `commands` whole commands, passes before a neighbour is served.
+/// Asserts that little of `flood`, which consists of `commands` commands, is forwarded before another client is served.
 fn assert_takes_turns(flood: &[u8], commands: usize) {
     let server = RedisServer::start();
     let gate = Lockgate::before_with(&server, "workers = 1\n[acl]\nusers = [\"user default on nopass ~* +@all\"]\n");
@@ -34,7 +34,7 @@ fn assert_takes_turns(flood: &[u8], commands: usize) {
         assert_eq!(neighbour.call(&["ACL", "SETUSER", "flood", "on", "nopass", "~*", "+@all"]), b"+OK\r\n");
         let mut flooder = gate.wire();
         assert_eq!(flooder.call(&["AUTH", "flood", "any"]), b"+OK\r\n");
-        // The kernel enlarges the buffers of a busy connection.
+        // Warm up, so that the kernel enlarges the connection's buffers.
         for _ in 0..4 {
             flooder.send(flood);
             flooder.frames(commands);

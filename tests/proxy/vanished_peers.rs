@@ -1,5 +1,5 @@
-//! A host that vanishes says nothing. Its connections are given up within `client_timeout` also while data is under way to it, which
-//! keepalive probes do not notice; a client that lives and does not read is let alone.
+//! Dead peer detection. Connections to a vanished host are closed within `client_timeout` even with data in flight, where TCP keepalive
+//! does not apply. A live client that does not read stays connected.
 
 use lockgate_testkit::network::{HERE, THERE, on_the_other_machine, plug_in, pull_out, with_a_network};
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, eventually};
@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 const LOCK: &str = "orders:1";
-/// What a busy machine may need to do anything at all.
+/// Extra time for a busy machine.
 const SLACK: Duration = Duration::from_secs(4);
 
 #[test]
@@ -25,7 +25,7 @@ fn an_ephemeral_lock_of_a_host_that_vanishes_while_it_is_owed_data_is_freed_with
                 client.run(&format!("LOCK.ACQUIRE {LOCK} ann TTL 600000 EPHEMERAL"));
                 client.run("SUBSCRIBE news");
                 is_ready.send(()).unwrap();
-                // It neither closes nor answers from here on.
+                // Keep the connection open, without reading or writing.
                 let _ = ended.recv();
             });
             plug_in();
@@ -100,7 +100,7 @@ fn a_client_that_lives_and_does_not_read_keeps_its_connection_and_its_lock() {
     for _ in 0..count {
         assert_eq!(side.call(&[b"PUBLISH", &b"news"[..], &message]), b":1\r\n");
     }
-    // More than any socket buffer holds stands still for several times the timeout.
+    // More data than the socket buffers hold stays unread for several timeouts.
     std::thread::sleep(Duration::from_secs(8));
     assert_eq!(side.run(&format!("EXISTS {LOCK}")), Reply::Int(1));
     for _ in 0..count {

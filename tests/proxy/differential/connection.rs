@@ -1,4 +1,4 @@
-//! The connections of the player: those of the sessions, which never wait, and that of who looks on and minds the server.
+//! The connections of a differential run: non-blocking ones for the sessions, and a control connection that inspects and resets the server.
 
 use std::io::{ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ use lockgate_testkit::reply::frame_len;
 use lockgate_testkit::wire::{Wire, read_some};
 use lockgate_testkit::{PATIENCE, within};
 
-/// Asks the kernel for `tcp_info`.
+/// The `TCP_INFO` socket option.
 #[derive(Clone, Copy, Debug)]
 struct TcpInfo;
 
@@ -28,11 +28,11 @@ mod option {
     );
 }
 
-/// One connection of a session.
+/// A non-blocking connection of a session.
 pub struct Connection {
-    /// `a1`, then `a2` after it has ended.
+    /// The session's name and a sequence number: `a1`, then `a2` after a reconnect.
     pub label: String,
-    /// This side's address as `CLIENT LIST` writes it.
+    /// The local address, formatted as in `CLIENT LIST`.
     pub addr_text: String,
     stream: TcpStream,
     came: Vec<u8>,
@@ -50,13 +50,13 @@ impl Connection {
         Self { label, addr_text, stream, came: Vec::new(), frames: Vec::new(), is_ended: false }
     }
 
-    /// Closes, whatever was still to come.
+    /// Closes the connection, discarding pending replies.
     pub fn hang_up(&mut self) {
         let _ = self.stream.shutdown(std::net::Shutdown::Both);
         self.is_ended = true;
     }
 
-    /// Waits until the other side's system knows that this one has closed: before that it may have to acknowledge what came before.
+    /// Waits until the peer's kernel has acknowledged the FIN, which may be queued behind unacknowledged data.
     pub fn is_known_to_have_hung_up(&self) {
         const FIN_WAIT_1: u8 = 4;
         within(PATIENCE, || {
@@ -65,13 +65,13 @@ impl Connection {
         });
     }
 
-    /// Sends all of it; what the other side no longer takes is lost, as with any client.
+    /// Sends all of `bytes`. Write errors are ignored.
     pub fn send(&mut self, mut bytes: &[u8]) {
         let end = Instant::now() + PATIENCE;
         while !bytes.is_empty() && Instant::now() < end {
             match self.stream.write(bytes) {
                 Ok(n) => bytes = &bytes[n..],
-                // It may be that the other side waits until we read.
+                // The peer may be blocked until its replies are read.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     self.pump();
                     wait_for(&mut [PollFd::new(&self.stream, PollFlags::OUT)], Duration::from_millis(5));
@@ -82,7 +82,7 @@ impl Connection {
         }
     }
 
-    /// Takes in what has come; true if anything has.
+    /// Reads all available bytes. Returns true if there were any, or the connection closed.
     pub fn pump(&mut self) -> bool {
         let mut any = false;
         while !self.is_ended {
@@ -91,7 +91,7 @@ impl Connection {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // A reset is how the other side closes when bytes of ours were still unread.
+                // A peer that closes with unread data causes a reset, so treat errors as EOF.
                 Err(_) => self.is_ended = true,
             }
             any = true;
@@ -102,13 +102,13 @@ impl Connection {
         any
     }
 
-    /// Bytes that are no whole frame yet.
+    /// Returns the received bytes that do not form a complete frame yet.
     pub fn rest(&self) -> &[u8] {
         &self.came
     }
 }
 
-/// Waits until one of the connections has something to say.
+/// Waits until one of the connections is readable.
 pub fn wait_for_any<'a>(connections: impl Iterator<Item = &'a Connection>, longest: Duration) {
     let mut fds: Vec<PollFd<'_>> =
         connections.filter(|c| !c.is_ended).map(|c| PollFd::new(&c.stream, PollFlags::IN)).collect();
@@ -120,14 +120,14 @@ fn wait_for(fds: &mut [PollFd<'_>], longest: Duration) {
     let _ = poll(fds, Some(&longest));
 }
 
-/// The one who looks on: a user who may do everything, and whose connection is made anew when somebody ends it.
+/// The control connection. It has all permissions, and reconnects if a session kills it.
 pub struct Control {
     addr: SocketAddr,
     user: (&'static str, &'static str),
     wire: Option<Wire>,
 }
 
-/// Somebody did not answer.
+/// The control connection got no usable reply.
 #[derive(Debug)]
 pub struct NoAnswer(pub String);
 
@@ -150,7 +150,7 @@ impl Control {
         Err(NoAnswer(why))
     }
 
-    /// The words of a line; an error is a mistake of the test.
+    /// Runs a command line, and panics on an error reply.
     #[track_caller]
     pub fn run(&mut self, line: &str) -> Vec<u8> {
         let reply = self.call(&lockgate_testkit::words::words(line)).expect("the server answers");
@@ -172,7 +172,7 @@ impl Control {
         Ok(self.wire.as_mut().expect("just connected"))
     }
 
-    /// `CLIENT LIST`, a line each.
+    /// Returns the lines of `CLIENT LIST`.
     pub fn clients(&mut self) -> Result<Vec<String>, NoAnswer> {
         let list = self.call(&["CLIENT", "LIST"])?;
         let text = String::from_utf8_lossy(&list).into_owned();
@@ -180,7 +180,7 @@ impl Control {
     }
 }
 
-/// A field of a line of `CLIENT LIST`.
+/// Returns a field of a `CLIENT LIST` line.
 pub fn field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
     line.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
 }

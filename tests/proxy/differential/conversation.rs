@@ -16,7 +16,7 @@ use std::fmt;
 
 use lockgate_testkit::words::{self, quoted};
 
-/// The name of who speaks straight to the server.
+/// The name for steps that an administrator sends directly to the server.
 pub const BOSS: &str = "boss";
 
 #[derive(Clone, PartialEq, Debug)]
@@ -33,7 +33,7 @@ pub enum Act {
     Reset,
 }
 
-/// The words of a command.
+/// The arguments of a command, starting with its name.
 pub type Command = Vec<Vec<u8>>;
 
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -47,7 +47,7 @@ impl Step {
         Self { who: who.to_owned(), act: Act::Commands(commands) }
     }
 
-    /// Its commands, if it has some.
+    /// Returns the step's commands, if it has any.
     pub fn sent(&self) -> &[Command] {
         match &self.act {
             Act::Commands(commands) => commands,

@@ -1,4 +1,4 @@
-//! From a seed to a conversation; the same seed says the same again.
+//! Generates a random conversation from a seed, deterministically.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,7 +10,7 @@ use lockgate_testkit::{ServerKind, words};
 
 const SESSIONS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// Bytes that are no array of bulk strings.
+/// Raw input that is not a complete array of bulk strings.
 const RAW: [&str; 9] = [
     "PING\r\n",
     "SET k1 inline\r\nGET k1\r\n",
@@ -23,16 +23,16 @@ const RAW: [&str; 9] = [
     "GET \"k1\r\n",
 ];
 
-/// What the generator remembers of a session, so that it says what makes sense often, not only nonsense.
+/// The generator's estimate of a session's state, used to produce mostly meaningful commands.
 #[derive(Clone, Copy, Default)]
 struct Mood {
     is_queueing: bool,
     is_silent: bool,
     is_subscribed: bool,
     is_blocked: bool,
-    /// It has said something since it was blocked, which runs when that ends.
+    /// The session has sent commands since it blocked, which run when it is unblocked.
     has_more_to_say: bool,
-    /// It has sent something since writes were paused. That may still be held back, because an `UNPAUSE` can be refused.
+    /// The session has sent commands since writes were paused. They may still be pending, because an `UNPAUSE` can be refused.
     has_spoken_in_pause: bool,
 }
 
@@ -44,25 +44,25 @@ struct Generator {
     sessions: usize,
     moods: [Mood; SESSIONS.len()],
     is_paused: bool,
-    /// Who writes the keys of locks in this pause.
+    /// The only session that may write lock keys during the current pause.
     writes_locks: Option<usize>,
-    /// Writes were paused at some time: whether that was ended depends on rights, and on transactions.
+    /// Writes have been paused at some point. Permissions and transactions make it unknown whether the pause has ended.
     was_paused: bool,
-    /// Pauses are of writes, and last until they are ended. Beside one of those a short pause of everything would last as long, and
-    /// nobody would be answered any more.
+    /// The conversation uses write pauses that last until `CLIENT UNPAUSE`. It then has no short `ALL` pauses, which would inherit that
+    /// duration and block everything.
     has_long_pauses: bool,
-    /// `CLIENT TRACKING … BCAST` is played. The server tells of written keys when it has read all that lies before it, so that each
-    /// command is a write of its own then.
+    /// The conversation uses `CLIENT TRACKING … BCAST`. The server sends those invalidations after each batch of input, so each command is
+    /// sent in a separate write.
     has_broadcasts: bool,
-    /// Whoever comes has to authenticate.
+    /// New connections must authenticate.
     wants_password: bool,
     steps: Vec<Step>,
 }
 
-/// Users whose password is right throughout.
+/// Users that can always authenticate with their password.
 const SURE_USERS: [&str; 10] = ["u1", "u3", "u4", "u5", "u7", "u8", "u9", "ua", "uc", "default"];
 
-/// The conversation of a seed, for a server of this kind, without these topics.
+/// Generates the conversation of `seed` for this kind of server, excluding the topics in `without`.
 pub fn conversation(seed: u64, kind: ServerKind, without: Option<&[Topic]>) -> Conversation {
     let topics: Vec<_> =
         Topic::ALL.into_iter().filter(|(topic, _)| !without.is_some_and(|without| without.contains(topic))).collect();
@@ -104,7 +104,7 @@ pub fn conversation(seed: u64, kind: ServerKind, without: Option<&[Topic]>) -> C
     Conversation { only_on: Vec::new(), steps }
 }
 
-/// A few topics, each as likely as the others: what only several commands of one kind bring about, in the right order, is drawn rarely among all of them.
+/// Picks a few topics with equal weights. Bugs that need several related commands in sequence are rarely hit when drawing from all topics.
 fn some_of(mut topics: Vec<(Topic, u32)>, rng: &mut Rng) -> Vec<(Topic, u32)> {
     topics.retain(|(_, weight)| *weight > 0);
     rng.shuffle(&mut topics);
@@ -113,8 +113,8 @@ fn some_of(mut topics: Vec<(Topic, u32)>, rng: &mut Rng) -> Vec<(Topic, u32)> {
     topics
 }
 
-/// Redis 8.2 does not answer a refused AUTH that comes behind anything in one write, or in a transaction: what it answers next is
-/// out of step. PING stands in for those.
+/// Replaces each `AUTH` that may fail with `PING`. Redis 8.2 sends no reply to a failed `AUTH` in a pipeline or transaction, which
+/// misaligns the later replies.
 fn without_silent_refusals(step: &mut Step) {
     let Act::Commands(commands) = &mut step.act else { return };
     for command in commands {
@@ -124,7 +124,7 @@ fn without_silent_refusals(step: &mut Step) {
                 let is_sure = SURE_USERS.iter().any(|sure| sure.as_bytes() == user);
                 !is_sure || password != b"pw"
             }
-            // The password of the default user, where one is asked for.
+            // The single-argument form authenticates the default user.
             Some([password]) => password != b"pw",
             _ => false,
         };
@@ -134,7 +134,7 @@ fn without_silent_refusals(step: &mut Step) {
     }
 }
 
-/// Redis 8.2 tells what is no command, and came while its client was blocked, only with the next bytes from there.
+/// Removes raw input from sessions that may be blocked. Redis 8.2 reports a protocol error in such input only when more bytes arrive.
 fn without_errors_behind_a_wait(steps: Vec<Step>) -> Vec<Step> {
     const WAITS: [&str; 5] = ["blpop", "brpop", "blmove", "bzpopmin", "xread"];
     let waits = |command: &Command| {
@@ -152,8 +152,8 @@ fn without_errors_behind_a_wait(steps: Vec<Step>) -> Vec<Step> {
     steps.into_iter().filter(is_told).collect()
 }
 
-/// A server that is not to answer closes a connection only where something else is about to be written to it. So what ends one, in a
-/// conversation with silence in it, is a write of its own.
+/// In conversations that use `CLIENT REPLY`, sends each `QUIT` and `CLIENT KILL` in a separate write. With replies off, a server closes a
+/// connection only if it has other output pending for it.
 fn ending_alone(steps: Vec<Step>) -> Vec<Step> {
     let says = |command: &Command, at: usize, word: &str| {
         command.get(at).is_some_and(|is| is.eq_ignore_ascii_case(word.as_bytes()))
@@ -162,9 +162,10 @@ fn ending_alone(steps: Vec<Step>) -> Vec<Step> {
     if !steps.iter().flat_map(Step::sent).any(|command| says(command, 1, "reply")) {
         return steps;
     }
-    // In a transaction an end cannot be one.
+    // A command in a transaction cannot be isolated in this way, so replace it.
     let mut steps = without_in_transactions(steps, |command, _| is(command, 1, "kill"));
-    // The line of a monitor's own command comes behind the reply to it, and is as silent. And who deletes himself stays until he is answered.
+    // Also replace `MONITOR`, whose own line is suppressed along with its reply, and `ACL DELUSER`, because a client that deletes its own
+    // user stays connected until it gets a reply.
     for step in &mut steps {
         if let Act::Commands(commands) = &mut step.act {
             commands
@@ -176,7 +177,7 @@ fn ending_alone(steps: Vec<Step>) -> Vec<Step> {
     let mut alone = Vec::new();
     for step in steps {
         match &step.act {
-            // Servers do not agree on what an empty line or a broken command means to CLIENT REPLY SKIP.
+            // Servers disagree on whether an empty line or a malformed command uses up `CLIENT REPLY SKIP`.
             Act::Raw(bytes) if !bytes.ends_with(b"\n") || bytes.starts_with(b"\r\n") || bytes.starts_with(b"*0") => {}
             Act::Commands(commands) if commands.iter().any(ends) => {
                 let writes = commands.chunk_by(|one, next| !ends(one) && !ends(next));
@@ -188,7 +189,8 @@ fn ending_alone(steps: Vec<Step>) -> Vec<Step> {
     alone
 }
 
-/// `PING` in the place of each command in a transaction that `is_wrong` there, which is told whether a `CLIENT KILL` stands before it.
+/// Replaces the commands in transactions that match the predicate with `PING`. The predicate's second argument says whether a `CLIENT KILL`
+/// precedes the command.
 fn without_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, bool) -> bool) -> Vec<Step> {
     let mut have_killed = HashMap::new();
     for step in &mut steps {
@@ -209,8 +211,8 @@ fn without_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, boo
     steps
 }
 
-/// `CLIENT KILL` and `CLIENT LIST` in a transaction are Lockgate's, and carried out when `EXEC` has run: a `PUBSUB` in it still counts the
-/// channels of whom it ends, and a list shows whose watched keys it has written.
+/// Avoids a known difference: Lockgate runs a transaction's `CLIENT KILL` and `CLIENT LIST` after `EXEC`. A later `PUBSUB` would still
+/// count the killed client's channels, and the list would show watched keys as already changed.
 fn without_order_in_transactions(steps: Vec<Step>) -> Vec<Step> {
     let somebody_watches = steps.iter().flat_map(Step::sent).any(|command| is(command, 0, "watch"));
     without_in_transactions(steps, |command, has_killed| {
@@ -222,7 +224,7 @@ fn is(command: &Command, at: usize, word: &str) -> bool {
     command.get(at).is_some_and(|is| is.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// The users, and in each database its number under `db`.
+/// Returns the setup steps, which create the users and store each database's number in its key `db`.
 fn prologue() -> Vec<Step> {
     let marks = "EVAL \"for i = 0, 15 do redis.call('SELECT', i) redis.call('SET', 'db', i) end\" 0".to_owned();
     let users = USERS.iter().map(|(name, rights)| format!("ACL SETUSER {name} reset {rights}"));
@@ -231,7 +233,7 @@ fn prologue() -> Vec<Step> {
 }
 
 impl Generator {
-    /// A session that has just connected says who it is, or says nothing of the kind.
+    /// Resets the state of a newly connected session, and possibly adds a handshake.
     fn begins(&mut self, who: usize) {
         self.moods[who] = Mood::default();
         if !self.talks_of(Topic::Connection) {
@@ -268,7 +270,7 @@ impl Generator {
             }
             7..=23 if self.talks_of(Topic::Transaction) => self.transaction(who),
             24 if self.talks_of(Topic::Pause) && !self.has_long_pauses => {
-                // One of writes under one of everything: all stand still for as long as the longer one lasts.
+                // Combine a write pause with a full pause, which blocks everything for the longer duration.
                 let pauses = ["CLIENT PAUSE 30 WRITE", "CLIENT PAUSE 3 ALL"].map(|line| self.filled(line));
                 self.says(who, pauses.into());
             }
@@ -286,7 +288,7 @@ impl Generator {
         }
     }
 
-    /// Everybody leaves, and whoever comes then has to authenticate, or has not to.
+    /// Disconnects all sessions and toggles `requirepass`.
     fn changes_password(&mut self) {
         for who in &SESSIONS[..self.sessions] {
             self.steps.push(Step { who: (*who).to_owned(), act: Act::Close });
@@ -297,7 +299,7 @@ impl Generator {
         self.steps.push(Step::commands(BOSS, words::commands(&format!("CONFIG SET requirepass {password}"))));
     }
 
-    /// A whole transaction in one write, or in several, with anything in it.
+    /// Adds a transaction with random commands, in one write or in several.
     fn transaction(&mut self, who: usize) {
         let mut commands = vec![self.filled("MULTI")];
         for _ in 0..self.rng.usize(1..=4) {
@@ -316,7 +318,7 @@ impl Generator {
         }
     }
 
-    /// Ends the state that a session is in, so that its link is lent on.
+    /// Adds a command that ends the session's current state, so that its dedicated link is reused.
     fn comes_back(&mut self, who: usize) {
         let mood = self.moods[who];
         let line = match self.rng.u32(0..4) {
@@ -349,8 +351,8 @@ impl Generator {
             is_it
         });
         let topic = topic.map_or(Topic::Data, |(topic, _)| *topic);
-        // What the two sides say of LOCK commands while writes stand still cannot be the same: one has none.
-        // Nor what is told of the keys that these are made of.
+        // The direct server has no `LOCK.*` commands, so the two sides would differ during a write pause and in the invalidations for lock
+        // keys.
         if topic == Topic::Locks && (self.was_paused || self.has_broadcasts) {
             return self.filled("PING");
         }
@@ -360,18 +362,18 @@ impl Generator {
         if template.contains("BCAST") && !self.has_broadcasts {
             return self.filled("PING");
         }
-        // A word too many or too few, now and then.
+        // Occasionally add or remove an argument.
         let mut command = self.filled(template);
         match self.rng.u32(0..60) {
-            // Redis 7.0 does what stands before it in a HELLO, and the name is upstream's then.
+            // Not for `HELLO`: Redis 7.0 applies the options before the bad one, which sets the name on the upstream connection.
             0 if command[0] != b"HELLO" => command.push(b"extra".to_vec()),
-            // Not of what would stop the clock for long.
+            // Not where dropping an argument could block the server for long.
             1 if command.len() > 1 && !matches!(topic, Topic::Blocking | Topic::Pause) => {
                 drop(command.pop());
             }
             _ => {}
         }
-        // A pause that is held back by another begins in a moment of its own.
+        // A pause that is delayed by another pause would start at an unpredictable time.
         let is_pause = command.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"pause"));
         if !self.may_pause(&command) || (is_pause && self.moods[who].has_spoken_in_pause) {
             return self.filled("PING");
@@ -380,14 +382,14 @@ impl Generator {
         command
     }
 
-    /// Whether the command is no pause, or one of those that this conversation has.
+    /// Returns false for pause-related commands that this conversation must not contain.
     fn may_pause(&self, command: &Command) -> bool {
         let words: Vec<_> = command.iter().map(|word| String::from_utf8_lossy(word)).collect();
         let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
         match words[..] {
-            // Valkey does not look at what stands behind a word too many, and pauses everything.
+            // With an extra argument, Valkey ignores the mode and pauses everything.
             ["CLIENT", "PAUSE", _, _, _, ..] if self.kind == ServerKind::Valkey91 => false,
-            // Redis 7.0 ends with a panic where somebody whom a pause holds back is unblocked.
+            // Redis 7.0 crashes when a paused client is unblocked.
             ["CLIENT", "UNBLOCK", ..] => self.kind != ServerKind::Redis70 || !self.has_long_pauses,
             ["CLIENT", "PAUSE", ms, "WRITE", ..] => ms == "0" || self.has_long_pauses,
             ["CLIENT", "PAUSE", ms, ..] if ms.parse::<u32>().is_ok_and(|ms| ms < 100_000) => !self.has_long_pauses,
@@ -395,7 +397,7 @@ impl Generator {
         }
     }
 
-    /// What the command does to the session's mood, if it is taken.
+    /// Updates the session's estimated state, assuming that the command succeeds.
     fn note(&mut self, who: usize, command: &Command) {
         let mood = &mut self.moods[who];
         mood.has_more_to_say |= mood.is_blocked;
@@ -421,7 +423,8 @@ impl Generator {
     }
 
     fn says(&mut self, who: usize, mut commands: Vec<Command>) {
-        // Of two who are woken by one another with more to say, a server lets one finish first.
+        // Avoid two blocked sessions with pending commands. If they wake each other, a server lets one finish first, which Lockgate cannot
+        // guarantee.
         let others_wait = self.moods.iter().enumerate().any(|(at, mood)| at != who && mood.has_more_to_say);
         if self.moods[who].is_blocked && others_wait {
             return;
@@ -429,11 +432,11 @@ impl Generator {
         for command in &commands {
             self.note(who, command);
         }
-        // A SET NX that Lockgate carries out takes a round trip more, in which whoever was waiting goes on with what it has sent.
+        // A `SET NX` that Lockgate handles takes an extra round trip, in which an unblocked client's pending commands can run.
         let asks_for_lock = |command: &Command| {
             command.len() > 2 && LOCK_KEY_NAMES.iter().any(|name| command[1] == name.as_bytes()) && command[0] != b"GET"
         };
-        // Of several who write such keys in a pause, a server lets those go first who came first, and Lockgate its own calls last.
+        // Allow one writer of lock keys per pause. A server resumes paused clients in arrival order, but Lockgate's own calls run last.
         if self.is_paused {
             let writes_lock = |command: &Command| {
                 command[0] != b"GET"
@@ -449,12 +452,12 @@ impl Generator {
             self.writes_locks = None;
         }
         let somebody_waits = self.is_paused || self.moods.iter().any(|mood| mood.is_blocked);
-        // And a server reads all of a write before whoever that wakes goes on.
+        // A server processes a whole write before it resumes the clients that the write unblocked.
         let somebody_goes_on = self.moods.iter().any(|mood| mood.has_more_to_say);
-        // Who is nobody again behind a RESET is held to a stranger's limits, also for what is still to be written or was read with it.
+        // After `RESET` the limits for unauthenticated clients apply, even to pending output and to input that was read with it.
         let becomes_nobody =
             self.wants_password && commands.iter().any(|command| command[0].eq_ignore_ascii_case(b"reset"));
-        // And who goes on when a pause is over, does so behind all that was sent with its end.
+        // Paused clients resume only after all commands that were sent together with the `UNPAUSE`.
         let ends_pause = self.was_paused && commands.iter().any(|command| is(command, 1, "unpause"));
         if self.has_broadcasts
             || somebody_goes_on

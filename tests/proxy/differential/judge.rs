@@ -1,4 +1,4 @@
-//! One server of each kind with and without Lockgate, and what comes of playing conversations on both.
+//! Runs conversations on a server with Lockgate and on one without, and minimizes those that differ.
 
 use std::time::{Duration, Instant};
 
@@ -9,46 +9,46 @@ use super::side::Side;
 use super::vocabulary::USERS;
 use lockgate_testkit::ServerKind;
 
-/// How long the other side may take for what has come at once on this one.
+/// How long the second side may take for a reply that the direct side sent immediately.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// The same while a conversation is made shorter, which needs many tries.
+/// The same timeout during minimization, which needs many runs.
 const SHORT_PATIENCE: Duration = Duration::from_millis(400);
-/// How often a shorter conversation is tried.
+/// The maximum number of shorter conversations to try.
 const TRIES: usize = 150;
 /// Minimizing stops after this long. A difference that depends on a race could keep it going for many minutes.
 const MINIMIZING_MAX: Duration = Duration::from_secs(60);
-/// How many conversations before it may have had a part in a difference.
+/// How many earlier conversations are kept as possible causes of a difference.
 const MEMORY: usize = 8;
 
 pub struct Judge {
     kind: ServerKind,
     direct: Side,
     other: Side,
-    /// What was played since this Lockgate began, the newest last.
+    /// The most recent conversations on this Lockgate process, oldest first.
     played: Vec<Conversation>,
 }
 
-/// A difference, and the shortest way to it.
+/// A difference and the shortest conversation that shows it.
 pub struct Finding {
     pub conversation: Conversation,
     pub says: String,
-    /// Played again from the beginning, it differs again.
+    /// Whether the difference was reproduced on a fresh Lockgate.
     pub is_certain: bool,
     pub lockgate_wrote: String,
 }
 
 impl Judge {
-    /// Lockgate against the server.
+    /// Compares Lockgate with a direct connection.
     pub fn of_lockgate(kind: ServerKind) -> Self {
         Self { kind, direct: Side::direct(kind), other: Side::through(kind), played: Vec::new() }
     }
 
-    /// The server against itself: what differs here is the player's fault.
+    /// Compares two direct servers, to test the harness itself.
     pub fn of_itself(kind: ServerKind) -> Self {
         Self { kind, direct: Side::direct(kind), other: Side::direct(kind), played: Vec::new() }
     }
 
-    /// Plays it on both sides, on what conversations before it have left of links. A difference is passed to `on_difference` before it
+    /// Runs the conversation on both sides, reusing the links that earlier ones left. A difference is passed to `on_difference` before it
     /// is minimized, which takes a while.
     pub fn judge(&mut self, conversation: &Conversation, on_difference: impl FnOnce(&Difference)) -> Option<Finding> {
         let found = self.play(conversation, PATIENCE, false)?;
@@ -75,7 +75,7 @@ impl Judge {
         found
     }
 
-    /// Both servers as in the beginning, and without the users that conversations make if all of it is to go.
+    /// Resets both servers, and optionally deletes the users that conversations create.
     fn reset(&mut self, is_all: bool) {
         let users: Vec<&str> = match is_all {
             true => USERS.iter().map(|(name, _)| *name).chain(["ub"]).collect(),
@@ -86,7 +86,7 @@ impl Judge {
         }
     }
 
-    /// Plays it with a Lockgate that has met nobody.
+    /// Runs the conversation on a freshly started Lockgate.
     pub fn play_fresh(&mut self, conversation: &Conversation, patience: Duration) -> Option<Difference> {
         self.reset(true);
         self.begin_anew();
@@ -100,7 +100,7 @@ impl Judge {
         }
     }
 
-    /// Looks for the shortest conversation, with those before it where it does not differ alone.
+    /// Minimizes the conversation. If it does not differ on its own, earlier conversations are prepended.
     fn explain(&mut self, conversation: &Conversation, found: Difference) -> Finding {
         let says = format!("step {}: {}", found.step + 1, found.says);
         let lockgate_wrote = self.other.wrote();
@@ -115,7 +115,7 @@ impl Judge {
                 let differs =
                     |shorter: &Conversation| Instant::now() < end && self.play_fresh(shorter, SHORT_PATIENCE).is_some();
                 let short = shrink::shortest(candidate.clone(), TRIES, differs);
-                // With little patience, a slow reply can pass for a difference and lead the search astray.
+                // Confirm with the full timeout, because the short one can mistake a slow reply for a difference.
                 let (conversation, says) = match self.play_fresh(&short, PATIENCE) {
                     Some(again) => (short, format!("step {}: {}", again.step + 1, again.says)),
                     None => (candidate, says),
@@ -127,7 +127,7 @@ impl Judge {
     }
 }
 
-/// Several conversations as one, with everybody's leaving between them.
+/// Concatenates conversations, with a reset between them.
 fn joined(conversations: &[Conversation]) -> Conversation {
     let reset = Step { who: String::new(), act: Act::Reset };
     let mut steps = Vec::new();
@@ -141,7 +141,7 @@ fn joined(conversations: &[Conversation]) -> Conversation {
 }
 
 impl Finding {
-    /// For a person to read, and to keep as a file.
+    /// Formats the finding as a commented case file.
     pub fn tell(&self, server: &str) -> String {
         let certainty = match self.is_certain {
             true => "the shortest conversation that differs",

@@ -1,20 +1,19 @@
-//! What may differ between the two runs of a conversation, and nothing more: ids become the names of the connections that
-//! they mean (so that a wrong one is a difference), the addresses, times and sizes of `CLIENT LIST` go, and of what a
-//! MONITOR sees only commands on data stay.
+//! Masks exactly what may differ between the two runs of a conversation. Client IDs become connection labels, so that a wrong ID is still a
+//! difference. `CLIENT LIST` loses addresses, times and sizes, and `MONITOR` output keeps only data commands.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 
 use super::vocabulary::CHANNELS;
 
-/// Ids begin above this, so that no count is taken for one.
+/// Client IDs start above this, so that no count is mistaken for an ID.
 pub const SMALLEST_ID: i64 = 300;
 
-/// Which connection has which id.
+/// Maps client IDs to connection labels.
 pub struct Ids {
     labels: HashMap<i64, String>,
-    /// The order of all clients is the server's own: it turns its list a little further each time it looks after them, by five or, where
-    /// there are no more, once round.
+    /// Whether the order of `CLIENT LIST` is unpredictable. The server's cron rotates the list by five clients per run, which keeps the
+    /// order only if there are at most five.
     are_turned: bool,
 }
 
@@ -36,17 +35,17 @@ impl Ids {
     }
 }
 
-/// The fields of `CLIENT LIST` that are about the client, not about its buffers and sockets.
+/// The `CLIENT LIST` fields that describe the client rather than its buffers and sockets.
 const CLIENT_FIELDS: [&str; 15] = [
     "watch", "id", "name", "flags", "db", "sub", "psub", "ssub", "multi", "user", "redir", "resp", "lib-name",
     "lib-ver", "capa",
 ];
 
-/// Commands on data, which reach the server in the same order on both ways.
+/// Data commands that reach the server in the same order on both sides.
 const MONITORED: [&str; 12] =
     ["get", "set", "incr", "append", "del", "lpush", "rpush", "lrange", "hset", "strlen", "publish", "echo"];
 
-/// The frame as it is compared; `None` for one that is not.
+/// Returns the masked frame, or `None` if the frame is not compared.
 pub fn masked(frame: &[u8], ids: &Ids) -> Option<Vec<u8>> {
     match monitor_line(frame) {
         Some(line) => line,
@@ -58,7 +57,7 @@ pub fn masked(frame: &[u8], ids: &Ids) -> Option<Vec<u8>> {
     }
 }
 
-/// Where `COMMAND` alone lists all of them: in the order of a hash as well, and with Lockgate's own among them.
+/// Returns the offset of a full `COMMAND` listing, which is not compared because it is in hash order and includes the `LOCK.*` commands.
 fn all_commands(frame: &[u8]) -> Option<usize> {
     const EACH: &[u8] = b"\r\n*10\r\n";
     let at = frame.windows(EACH.len()).position(|part| part == EACH)?;
@@ -67,8 +66,9 @@ fn all_commands(frame: &[u8]) -> Option<usize> {
     (count > 100).then_some(head)
 }
 
-/// Hides what differs between two servers only by their order. `UNSUBSCRIBE` alone ends subscriptions in hash order, also inside `EXEC`'s reply.
-/// A flush tells one client of each tracker that redirects to it, with that tracker's kind of null, in the order of the client list.
+/// Masks differences that only come from a server's internal order. `UNSUBSCRIBE` without arguments replies in hash order, also inside
+/// `EXEC`. After a flush, a redirect target gets one invalidation per tracking client, with that client's kind of null, in client list
+/// order.
 fn in_any_order(frame: &[u8]) -> Cow<'_, [u8]> {
     if frame == b">2\r\n$10\r\ninvalidate\r\n$-1\r\n" {
         return Cow::Borrowed(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
@@ -85,21 +85,21 @@ fn in_any_order(frame: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(lines.join("\r\n").into_bytes())
 }
 
-/// Whether the reply without Lockgate and the one through it are the same.
+/// Returns true if the direct reply and the reply through Lockgate are equivalent.
 pub fn are_equal(direct: &[u8], through: &[u8]) -> bool {
-    // Both sides of a LOCK command have one reply in its place; inside a transaction that is an error, as EXEC shows.
-    // After EXEC was not heard whole, what comes next counts as its elements.
+    // A `LOCK.*` command has one reply on both sides, but the direct server rejects it, so only the part before that error is compared.
+    // That part is not empty if the reply follows an incomplete `EXEC` reply.
     direct == through || lock_command(direct).is_some_and(|before| through.starts_with(before) && through[0] != b'>')
 }
 
-/// What stands before the place where a server says that it does not know a command which Lockgate does.
+/// Returns the part of the frame before an "unknown command" error for a `LOCK.*` command.
 fn lock_command(frame: &[u8]) -> Option<&[u8]> {
     const UNKNOWN: &[u8] = b"-err unknown command 'lock.";
     let at = frame.to_ascii_lowercase().windows(UNKNOWN.len()).position(|part| part == UNKNOWN)?;
     Some(&frame[..at])
 }
 
-/// What a client hears beside the answers to its commands.
+/// Returns true for out-of-band frames: pushes, pub/sub messages and `MONITOR` lines.
 pub fn is_aside(frame: &[u8]) -> bool {
     let is_message = [&b"*3\r\n$7\r\nmessage\r\n"[..], b"*4\r\n$8\r\npmessage\r\n", b"*3\r\n$8\r\nsmessage\r\n"];
     frame.starts_with(b">") || frame.starts_with(b"+monitor") || is_message.iter().any(|begin| frame.starts_with(begin))
@@ -135,7 +135,7 @@ fn rewritten(frame: &[u8], ids: &Ids) -> Vec<u8> {
                 out.extend_from_slice(b"\r\n");
             }
             (Some(b'-'), _) => out.extend([quoted_ids(line, ids).as_bytes(), b"\r\n"].concat()),
-            // A monitor's line falls between the elements of what EXEC answers to it.
+            // A `MONITOR` line can appear between the elements of the monitor's own `EXEC` reply.
             _ if monitor_line(&[line, b"\r\n"].concat()).is_some() => out.extend_from_slice(b"+monitor\r\n"),
             _ => out.extend([line, b"\r\n"].concat()),
         }
@@ -143,7 +143,7 @@ fn rewritten(frame: &[u8], ids: &Ids) -> Vec<u8> {
     out
 }
 
-/// An array of names of channels: in the order of a hash, and with those on which nodes of Lockgate speak. What stands behind it, too.
+/// Normalizes an array of channel names by sorting it and removing Lockgate's node channels. Also returns the input that follows it.
 fn channels<'a>(head: &[u8], mut rest: &'a [u8]) -> Option<(Vec<u8>, &'a [u8])> {
     let count: usize = std::str::from_utf8(head.strip_prefix(b"*")?).ok()?.parse().ok().filter(|count| *count > 0)?;
     let mut names = Vec::new();
@@ -164,7 +164,7 @@ fn channels<'a>(head: &[u8], mut rest: &'a [u8]) -> Option<(Vec<u8>, &'a [u8])> 
     Some((format!("*{}\r\n{shown}", names.len()).into_bytes(), rest))
 }
 
-/// An error in which what was meant for a number or an address is quoted, or, behind half a command, how long a number is.
+/// Masks the client IDs, addresses and bulk lengths that an error message quotes.
 fn quoted_ids(line: &[u8], ids: &Ids) -> String {
     let text = String::from_utf8_lossy(line).into_owned();
     let shown = |word: &str| match word.parse().ok().and_then(|id: i64| ids.label(id)) {
@@ -176,7 +176,7 @@ fn quoted_ids(line: &[u8], ids: &Ids) -> String {
     text.split('\'').map(shown).collect::<Vec<_>>().join("'")
 }
 
-/// `CLIENT LIST` and `CLIENT INFO`: the lines of the conversation's own connections.
+/// Normalizes a `CLIENT LIST` or `CLIENT INFO` reply, keeping only the conversation's own connections.
 fn clients(body: &[u8], ids: &Ids) -> Option<String> {
     let text = std::str::from_utf8(body).ok()?;
     let text = text.strip_prefix("txt:").unwrap_or(text);
@@ -204,10 +204,10 @@ fn client(line: &str, ids: &Ids) -> Option<String> {
         let (name, value) = word.split_once('=')?;
         let shown = match name {
             "id" => return label(id),
-            // Valkey counts the commands of a transaction that is none as 0 once something was watched.
+            // After a `WATCH`, Valkey reports `multi=0` even outside a transaction.
             "multi" if !is_queueing => "-1".to_owned(),
             "redir" => label(value).unwrap_or_else(|| value.to_owned()),
-            // Who was blocked is listed so until the server turns to it.
+            // The `u` (unblocked) flag stays set until the server next processes the client.
             "flags" => Some(value.replace('u', "")).filter(|flags| !flags.is_empty()).unwrap_or_else(|| "N".to_owned()),
             _ => value.to_owned(),
         };
@@ -216,7 +216,8 @@ fn client(line: &str, ids: &Ids) -> Option<String> {
     label(id).map(|_| fields.collect::<Vec<_>>().join(" "))
 }
 
-/// `+1339518083.107412 [0 127.0.0.1:60866] "GET" "k"` without time and address; `Some(None)` for one that is dropped.
+/// Removes the time and address from a line such as `+1339518083.107412 [0 127.0.0.1:60866] "GET" "k"`. Returns `Some(None)` for a line
+/// that is not compared.
 fn monitor_line(frame: &[u8]) -> Option<Option<Vec<u8>>> {
     let text = std::str::from_utf8(frame.strip_prefix(b"+")?).ok()?;
     let (time, rest) = text.split_once(" [")?;

@@ -1,4 +1,4 @@
-//! Plays a conversation on one side, step by step: one write, then everybody takes in what it brings.
+//! Runs a conversation on one side, step by step: after each write, all connections read the resulting frames.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -10,29 +10,29 @@ use super::mask::{self, Ids};
 use super::side::Side;
 use lockgate_testkit::command;
 
-/// How long `BRPOP … 0.01` takes to end by its time, for a server that looks every 2 ms.
+/// How long `BRPOP … 0.01` takes to time out on a server whose cron runs every 2 ms.
 const TIMED: Duration = Duration::from_millis(12);
 
-/// So many clients a server looks after each time, at least.
+/// The minimum number of clients that the server's cron processes per run.
 const CLIENTS_A_TURN: usize = 5;
 
-/// What all connections have seen after a step: of each how many frames, and whether it has ended.
+/// The state after a step: each connection's frame count, and whether it is closed.
 type Mark = Vec<(usize, bool)>;
 
-/// What was seen where no Lockgate was.
+/// The frames that the direct side received.
 pub struct Transcript {
-    /// The conversation's steps, and the last ones by which each session shows that nothing else was owed to it.
+    /// The conversation's steps, plus a final `ECHO` per session that shows that no other reply was pending.
     pub steps: Vec<Step>,
     labels: Vec<String>,
     frames: Vec<Vec<Vec<u8>>>,
     marks: Vec<Mark>,
-    /// By connection: somebody else ended it with what may have brought it something just before, which a server does not send any more.
+    /// For each connection, whether it was killed while a reply may have been pending, which a direct server discards.
     may_have_more: Vec<bool>,
 }
 
-/// Where the two sides differ.
+/// The first difference between the two sides.
 pub struct Difference {
-    /// After so many steps.
+    /// The index of the step.
     pub step: usize,
     pub says: String,
 }
@@ -40,18 +40,18 @@ pub struct Difference {
 struct Player<'a> {
     side: &'a mut Side,
     connections: Vec<Connection>,
-    /// Which connection a session has, or had last.
+    /// The index of each session's current or last connection.
     current: HashMap<String, usize>,
     ids: Ids,
-    /// How many commands were sent that end by their time, perhaps one behind the other.
+    /// The number of commands sent that block until a short timeout. They may run one after another.
     timed: u32,
-    /// Somebody pauses the server until further notice.
+    /// Whether the conversation pauses the server indefinitely.
     has_long_pauses: bool,
-    /// By connection: the masked frames, and how many frames were masked.
+    /// For each connection, its masked frames and the number of raw frames processed.
     seen: Vec<(Vec<Vec<u8>>, usize)>,
 }
 
-/// Plays it on a server without Lockgate.
+/// Runs the conversation on the direct side and records its transcript.
 pub fn watch(conversation: &Conversation, side: &mut Side) -> Result<Transcript, NoAnswer> {
     let mut player = Player::new(side, &conversation.steps);
     let mut steps = conversation.steps.clone();
@@ -70,8 +70,8 @@ pub fn watch(conversation: &Conversation, side: &mut Side) -> Result<Transcript,
     Ok(Transcript { steps, labels, frames, marks, may_have_more })
 }
 
-/// Whether the connection was ended together with what may have brought it a reply: in a step of another session that says more than that, or,
-/// in one of its own, by somebody whom that has unblocked.
+/// Returns true if the connection was killed while a reply may have been pending: by a multi-command step of another session, or by a
+/// client that one of its own steps unblocked.
 fn may_have_more(at: usize, label: &str, steps: &[Step], marks: &[Mark]) -> bool {
     let ends = marks.iter().position(|mark| mark.get(at).is_some_and(|(_, is_ended)| *is_ended));
     let Some(step) = ends.map(|ends| &steps[ends]) else { return false };
@@ -81,7 +81,7 @@ fn may_have_more(at: usize, label: &str, steps: &[Step], marks: &[Mark]) -> bool
     let runs_several = step.sent().iter().any(|words| says(words, 0, "exec"));
     let ends_somebody = |words: &Command| says(words, 1, "kill") || says(words, 0, "quit");
     match label.trim_end_matches(char::is_numeric) == step.who {
-        // What it has queued before counts as said in this step.
+        // Commands that the session queued earlier count as part of this step.
         true => {
             let own = || steps[..=ends.unwrap_or(0)].iter().rev().filter(|own| own.who == step.who);
             let queued = own().take_while(|own| !own.sent().iter().any(|words| says(words, 0, "multi")));
@@ -91,7 +91,7 @@ fn may_have_more(at: usize, label: &str, steps: &[Step], marks: &[Mark]) -> bool
     }
 }
 
-/// Plays it on the other side; the first difference, if there is one.
+/// Replays the transcript's steps on the other side, and returns the first difference.
 pub fn compare(transcript: &Transcript, side: &mut Side, patience: Duration) -> Option<Difference> {
     let mut player = Player::new(side, &transcript.steps);
     for (at, step) in transcript.steps.iter().enumerate() {
@@ -117,7 +117,7 @@ pub fn compare(transcript: &Transcript, side: &mut Side, patience: Duration) -> 
 impl<'a> Player<'a> {
     fn new(side: &'a mut Side, steps: &[Step]) -> Self {
         let sessions: HashSet<&str> = steps.iter().map(|step| &*step.who).filter(|who| *who != BOSS).collect();
-        // Beside them there is the one who looks on.
+        // Add one for the control connection.
         let are_turned = sessions.len() + 1 > CLIENTS_A_TURN;
         Self {
             side,
@@ -157,13 +157,13 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// The connection of a session, a new one where it has none.
+    /// Returns a session's connection, and opens one if it has none.
     fn session(&mut self, who: &str) -> Result<&mut Connection, NoAnswer> {
         let at = match self.current.get(who) {
             Some(&at) if !self.connections[at].is_ended => at,
             _ => {
                 if self.connections.is_empty() {
-                    // What was done before anybody came has taken effect everywhere.
+                    // Make sure that the setup steps have taken effect everywhere.
                     self.side.fence(true)?;
                 }
                 let count =
@@ -200,7 +200,7 @@ impl<'a> Player<'a> {
         }
     }
 
-    /// Takes in what has come; true if anything has that is compared.
+    /// Reads all available frames. Returns true if anything arrived that is compared.
     fn pump(&mut self) -> bool {
         let mut any = false;
         for (connection, (shown, count)) in self.connections.iter_mut().zip(&mut self.seen) {
@@ -215,14 +215,14 @@ impl<'a> Player<'a> {
         any
     }
 
-    /// Where nothing else tells when all has come: until the server has nothing more to say.
+    /// Waits until the server has sent everything that the step causes. Used on the direct side, where the expected frames are unknown.
     fn settle(&mut self, step: &Step) -> Result<(), NoAnswer> {
         if self.connections.is_empty() {
             return Ok(());
         }
         let bytes: usize =
             step.sent().iter().flatten().map(|word| if word == b"{big}" { 99_991 } else { word.len() }).sum();
-        // A turn of the server takes in so much of one connection.
+        // The server reads 16 KB per connection and event loop iteration.
         for _ in 0..bytes / 16_384 {
             self.side.fence(true)?;
         }
@@ -236,14 +236,14 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// Waits until the server has no client blocked in a command that ends by itself. It looks twice, because Lockgate may be just
-    /// about to send the next one.
+    /// Waits until no client is blocked in a command that times out by itself. Checks twice, because Lockgate may be about to send the next
+    /// one.
     fn await_timeouts(&mut self) -> Result<(), NoAnswer> {
         let is_timed = |line: &String| {
             field(line, "cmd").is_some_and(|name| name == "brpop" || is_flush(name))
                 && field(line, "flags").is_some_and(|flags| flags.contains('b'))
         };
-        // A command that a long pause holds back looks the same and does not end, so each gets its time only once.
+        // A command that a long pause blocks looks the same but never times out, so wait only once per command.
         let mut waits_left = if self.has_long_pauses { self.timed } else { u32::MAX };
         let mut clear = 0;
         while self.timed > 0 && clear < 2 {
@@ -261,7 +261,7 @@ impl<'a> Player<'a> {
         self.connections.iter().zip(&self.seen).map(|(c, (frames, _))| (frames.len(), c.is_ended)).collect()
     }
 
-    /// Waits for what this step has brought on the other side, and looks whether it is the same, and no more.
+    /// Waits for the frames that the step produced on the direct side, and describes any difference.
     fn follow(&mut self, transcript: &Transcript, at: usize, patience: Duration) -> Result<Option<String>, NoAnswer> {
         if self.connections.is_empty() {
             return Ok(None);
@@ -288,7 +288,7 @@ impl<'a> Player<'a> {
         Ok(says)
     }
 
-    /// A frame that is another, or one too many, or an end that is none on the other side.
+    /// Describes a different frame, an extra frame or an unexpected close, if there is one.
     fn differs(&self, transcript: &Transcript, mark: &Mark) -> Option<String> {
         for (at, (connection, (shown, _))) in self.connections.iter().zip(&self.seen).enumerate() {
             let (count, is_ended) = mark[at];
@@ -296,7 +296,7 @@ impl<'a> Player<'a> {
             let label = &connection.label;
             for (number, through) in shown.iter().enumerate() {
                 match direct.get(number) {
-                    // Whoever was cut off by another may have heard less.
+                    // A connection that another client killed may have received fewer frames on the direct side.
                     None if is_ended && (transcript.may_have_more[at] || mask::is_aside(through)) => {}
                     None => return Some(format!("{label} gets one frame more:\n  through  {}", readable(through))),
                     Some(direct) if !mask::are_equal(direct, through) => {
@@ -313,7 +313,7 @@ impl<'a> Player<'a> {
         None
     }
 
-    /// Frames and ends that have not come.
+    /// Describes a missing frame or a missing close, if there is one.
     fn misses(&self, transcript: &Transcript, mark: &Mark) -> Option<String> {
         for (at, connection) in self.connections.iter().enumerate() {
             let ((shown, _), (count, is_ended)) = (&self.seen[at], mark[at]);
@@ -330,7 +330,7 @@ impl<'a> Player<'a> {
         None
     }
 
-    /// The last steps: each session that is still there says something more. False when there is none.
+    /// Appends a final `ECHO` for each session that is still connected. Returns false if nothing was added.
     fn add_farewell(&self, steps: &mut Vec<Step>, played: usize) -> bool {
         if steps.len() > played {
             return false;
@@ -343,9 +343,9 @@ impl<'a> Player<'a> {
         !open.is_empty()
     }
 
-    /// Everybody hangs up; who is still listed after a while.
+    /// Closes all connections, and returns the clients that are still listed after a timeout.
     fn leave(&mut self) -> Result<Vec<String>, NoAnswer> {
-        // Whoever is paused is not read, and its end is not seen.
+        // The server does not read from paused clients, so it would not notice their close.
         self.side.onlooker().call(&["CLIENT", "UNPAUSE"])?;
         for connection in &mut self.connections {
             connection.hang_up();
@@ -354,7 +354,7 @@ impl<'a> Player<'a> {
     }
 }
 
-/// How many commands of the step end by their time. A flush does, too: Redis 8.2 blocks its client while a thread frees the memory.
+/// Counts the step's commands that block briefly. That includes flushes: Redis 8.2 blocks the client while a thread frees the memory.
 fn timed(step: &Step) -> u32 {
     let is_timed = |words: &&Command| {
         words.iter().any(|word| word == b"0.01")
@@ -363,7 +363,7 @@ fn timed(step: &Step) -> u32 {
     u32::try_from(step.sent().iter().filter(is_timed).count()).unwrap_or(0)
 }
 
-/// `CLIENT PAUSE` for a second or more.
+/// Returns true for a `CLIENT PAUSE` of a second or more.
 fn is_long_pause(words: &Command) -> bool {
     matches!(&words[..], [_, pause, ms, ..] if pause.eq_ignore_ascii_case(b"pause") && ms.len() > 3)
 }
@@ -372,7 +372,7 @@ fn is_flush(name: &str) -> bool {
     name.eq_ignore_ascii_case("flushdb") || name.eq_ignore_ascii_case("flushall")
 }
 
-/// Whether the step has effects of which no reply tells.
+/// Returns true if the step may have effects that no reply confirms.
 fn is_silent(step: &Step, transcript: &Transcript, at: usize) -> bool {
     let total = |mark: Option<&Mark>| mark.map_or(0, |mark| mark.iter().map(|(frames, _)| frames).sum());
     let before = at.checked_sub(1).map_or(0, |before| total(transcript.marks.get(before)));
@@ -382,7 +382,7 @@ fn is_silent(step: &Step, transcript: &Transcript, at: usize) -> bool {
     }
 }
 
-/// A frame for a person to read.
+/// Escapes and truncates a frame for display.
 pub fn readable(frame: &[u8]) -> String {
     let text = frame.escape_ascii().to_string();
     match text.char_indices().nth(1500) {

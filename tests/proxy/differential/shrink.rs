@@ -1,11 +1,11 @@
-//! The shortest conversation that still differs.
+//! Minimizes a conversation that shows a difference.
 
 use std::collections::HashSet;
 
 use super::conversation::{Act, BOSS, Command, Conversation, Step};
 use super::vocabulary::USERS;
 
-/// Drops steps and commands for as long as `differs` says that it still does; it is asked so often at most.
+/// Removes steps and commands for as long as `differs` still returns true, calling it at most `tries` times.
 pub fn shortest(
     conversation: Conversation,
     tries: usize,
@@ -36,7 +36,7 @@ pub fn shortest(
     }
 }
 
-/// Leaves out halves, then quarters, and in the end single ones.
+/// Tries to remove halves, then quarters, and finally single elements.
 fn without_chunks<T: Clone>(all: &mut Vec<T>, differs: &mut impl FnMut(&[T]) -> bool) {
     let mut chunk = all.len().div_ceil(2).max(1);
     loop {
@@ -60,8 +60,8 @@ fn commands(conversation: &Conversation) -> usize {
     conversation.steps.iter().map(|step| step.sent().len()).sum()
 }
 
-/// LOCK commands while writes stand still have no counterpart without Lockgate; a password that was right is to stay so, for Redis
-/// 8.2 does not always answer one that is wrong; and whether one is asked for changes while nobody is there.
+/// Returns false if minimization has produced a conversation whose sides may legitimately differ: one with `LOCK.*` during a write pause,
+/// `AUTH` as a user that is no longer created (Redis 8.2 may not reply), or a `requirepass` change while clients are connected.
 fn is_judgeable(conversation: &Conversation) -> bool {
     let is_there = |name: &[u8]| {
         let made = |command: &Command| command.len() > 2 && command[1] == b"SETUSER" && command[2] == name;

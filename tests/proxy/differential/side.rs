@@ -1,4 +1,4 @@
-//! The two sides: a server as it is, and one of the same kind with Lockgate before it.
+//! The two sides of a comparison: a plain server, and one of the same kind behind Lockgate.
 
 use std::net::SocketAddr;
 use std::net::TcpStream;
@@ -8,19 +8,19 @@ use super::connection::{Control, NoAnswer, field};
 use lockgate_testkit::wire::Wire;
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, ServerKind, within};
 
-/// Who minds the servers, and as whom Lockgate itself speaks to its upstream.
+/// The credentials of the control connection and, below, of Lockgate's own upstream user.
 const BOSS: (&str, &str) = ("boss", "boss-password");
 const GATE: (&str, &str) = ("gate", "gate-password");
 
-/// One worker and one shared link, so that links are lent on as often as can be.
+/// One worker and one shared link, so that links are reused as often as possible.
 const CONFIG: &str = "workers = 1\n[links]\nshared = 1\n";
 
-/// How often the one who looks on asks through Lockgate until an effect without a reply is known to be upstream. Each
-/// time is a whole round trip behind everything that was sent before, and no effect needs more round trips than this.
+/// How many `PING`s through Lockgate ensure that a command without a reply has taken effect upstream. Each is a full round trip behind all
+/// earlier commands, and no command needs more than this.
 const FENCES: usize = 12;
 
 pub struct Side {
-    /// Lockgate and the one who looks on through it; dropped before the server.
+    /// Lockgate and the control connection through it. Dropped before the server.
     gate: Option<(Control, Lockgate)>,
     pub server: RedisServer,
     pub control: Control,
@@ -35,7 +35,8 @@ impl Side {
                 boss.call(&["ACL", "SETUSER", name, "reset", "on", &format!(">{password}"), "~*", "&*", "+@all"]);
             assert_eq!(reply, b"+OK\r\n");
         }
-        // A server closes an unauthenticated client whose replies overflow its buffer, and shrinks idle buffers on a timer.
+        // Disable reply buffer resizing, which is timer-driven: a server closes an unauthenticated client whose replies overflow the
+        // buffer.
         assert_eq!(boss.call(&["DEBUG", "REPLYBUFFER", "RESIZING", "0"]), b"+OK\r\n");
         raise_ids(server.addr());
         let control = Control::new(server.addr(), BOSS);
@@ -52,7 +53,7 @@ impl Side {
         self.gate.is_none()
     }
 
-    /// A Lockgate that has met nobody yet.
+    /// Starts a fresh Lockgate, replacing the current one.
     pub fn begin_lockgate(&mut self) {
         self.gate = None;
         let url = format!("redis://{}:{}@{}", GATE.0, GATE.1, self.server.addr());
@@ -61,17 +62,17 @@ impl Side {
         self.gate = Some((Control::new(lockgate.addr(), BOSS), lockgate));
     }
 
-    /// What Lockgate has written.
+    /// Returns Lockgate's log output.
     pub fn wrote(&self) -> String {
         self.gate.as_ref().map(|(_, lockgate)| lockgate.wrote()).unwrap_or_default()
     }
 
-    /// Where clients connect.
+    /// Returns the address that sessions connect to.
     pub fn addr(&self) -> SocketAddr {
         self.gate.as_ref().map_or(self.server.addr(), |(_, lockgate)| lockgate.addr())
     }
 
-    /// The one who looks on from where the clients are.
+    /// Returns the control connection on the sessions' address: through Lockgate, if this side has one.
     pub fn onlooker(&mut self) -> &mut Control {
         match &mut self.gate {
             Some((control, _)) => control,
@@ -79,7 +80,7 @@ impl Side {
         }
     }
 
-    /// The id by which clients know the connection that comes from there.
+    /// Returns the client ID of the connection with this local address.
     pub fn id_of(&mut self, local: &str) -> Result<i64, NoAnswer> {
         for _ in 0..100 {
             let clients = self.onlooker().clients()?;
@@ -91,25 +92,25 @@ impl Side {
         Err(NoAnswer(format!("CLIENT LIST does not tell of {local}")))
     }
 
-    /// Returns once all that was sent before has been carried out upstream.
+    /// Waits until all commands sent so far have run upstream.
     pub fn fence(&mut self, is_silent: bool) -> Result<(), NoAnswer> {
         if let Some((control, _)) = &mut self.gate {
             for _ in 0..if is_silent { FENCES } else { 1 } {
                 control.call(&["PING"])?;
             }
         }
-        // The first is answered in the same turn of the server as what came just before it.
+        // Send two, because the first may be answered in the same event loop iteration as the preceding commands.
         for _ in 0..2 {
             self.control.call(&["PING"])?;
         }
         Ok(())
     }
 
-    /// Waits until nobody is connected but the one who looks on; who is, after a while.
+    /// Waits until only the control connection is left. On timeout, returns the clients that are still listed.
     pub fn is_left(&mut self) -> Result<Vec<String>, NoAnswer> {
         let mut left = Vec::new();
         let patience = Duration::from_secs(5);
-        // What a pause held back may have been another pause.
+        // Unpause on every poll, because a paused command may itself be a pause.
         let outcome = within(patience, || {
             match self.onlooker().call(&["CLIENT", "UNPAUSE"]).and_then(|_| self.onlooker().clients()) {
                 Ok(clients) if clients.len() <= 1 => Some(Ok(())),
@@ -127,7 +128,7 @@ impl Side {
         }
     }
 
-    /// The server as it was in the beginning; the users of a conversation stay unless all is to go.
+    /// Restores the server's initial state and deletes `users`.
     pub fn reset(&mut self, users: &[&str]) -> Result<(), NoAnswer> {
         for line in [
             "CLIENT UNPAUSE",
@@ -145,12 +146,12 @@ impl Side {
     }
 }
 
-/// Ids of clients grow past everything that a conversation counts.
+/// Opens throwaway connections, so that client IDs exceed any count in a conversation.
 fn raise_ids(addr: SocketAddr) {
     for _ in 0..super::mask::SMALLEST_ID {
         drop(TcpStream::connect_timeout(&addr, PATIENCE).expect("it listens"));
     }
-    // The last one has been taken in when the next one is answered.
+    // A reply on a further connection shows that all earlier ones were accepted.
     let mut wire = Wire::connect(addr);
     wire.call(&["PING"]);
 }

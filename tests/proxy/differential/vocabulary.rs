@@ -1,8 +1,7 @@
-//! What sessions say: templates of commands by topic. `%k` is a key, `%l` a lock key, `%q` a list, `%v` a value, `%n` a
-//! number, `%d` a database, `%u` a user with its password, `%w` a user's name, `%c` a channel, `%N` a name for a
-//! connection, `%s` a session's id, `%a` its address.
+//! Command templates by topic. `%k` is a key, `%l` a lock key, `%q` a list, `%v` a value, `%n` a number, `%d` a database, `%u` a user to
+//! authenticate as, `%w` a user name, `%c` a channel, `%N` a connection name, `%s` a session's client ID, and `%a` its address.
 
-/// What a command is about.
+/// A group of related command templates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Topic {
     Data,
@@ -24,7 +23,7 @@ pub enum Topic {
     Monitor,
     Locks,
     Odd,
-    /// Bytes that are no whole command, in front of the next one.
+    /// Raw or incomplete input before the next command.
     Half,
 }
 
@@ -54,7 +53,7 @@ impl Topic {
         (Half, 0),
     ];
 
-    /// What is known to differ still, and is left out unless `DIFF_WITHOUT` is set.
+    /// Templates with known differences, which are excluded unless `DIFF_WITHOUT` is set.
     pub const OPEN: &[&str] = &["CLIENT TRACKING ON REDIRECT %s NOLOOP"];
 
     pub fn templates(self) -> &'static [&'static str] {
@@ -83,7 +82,7 @@ impl Topic {
     }
 }
 
-/// The users: what each may do. All have the password `pw`, but for u0, whom nobody has made.
+/// The users and their ACL rules. All have the password `pw`. The user `u0` is deliberately never created.
 pub const USERS: [(&str, &str); 11] = [
     ("u1", "on >pw ~* &* +@all"),
     ("u2", "on >pw ~* &* +@all -multi -exec -discard"),

@@ -1,4 +1,4 @@
-//! A relay that hands every stream on in small pieces, so that whoever reads it meets frames cut at any place.
+//! A TCP relay that splits each stream into small writes, so that the reader sees frames split at arbitrary positions.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-/// How large the pieces are.
+/// How a stream is split.
 #[derive(Clone, Copy, Debug)]
 pub enum Pieces {
-    /// A cut after every byte. Of what comes in one read only the first part is cut so finely: the lists that a server
-    /// gives out at every connect are long, and a cut in their middle is like any other.
+    /// Split after every byte. This applies only to the start of each read, because the long replies at connection setup would be slow and
+    /// add no coverage.
     Single,
-    /// Pieces of 1 to 40 bytes, drawn from this seed.
+    /// Chunks of 1 to 40 bytes, chosen by this seed.
     Random(u64),
 }
 
@@ -53,7 +53,7 @@ impl Chopper {
 impl Drop for Chopper {
     fn drop(&mut self) {
         self.over.store(true, Ordering::SeqCst);
-        // A last connection wakes the accepting thread, which then sees that it is over.
+        // Wake the accept thread, so that it sees the stop flag.
         let _ = TcpStream::connect(self.addr);
         if let Some(accepts) = self.accepts.take() {
             let _ = accepts.join();
@@ -61,7 +61,7 @@ impl Drop for Chopper {
     }
 }
 
-/// One direction. The end of one side is told to the other as what it was, so that a half-close stays one.
+/// Forwards one direction on a new thread. EOF is forwarded as a half-close.
 fn relay(from: &TcpStream, to: &TcpStream, mut dice: Dice) {
     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
     to.set_nodelay(true).unwrap();
@@ -76,13 +76,13 @@ fn relay(from: &TcpStream, to: &TcpStream, mut dice: Dice) {
             while !rest.is_empty() {
                 let (piece, more) = rest.split_at(dice.piece(read - rest.len()).min(rest.len()));
                 if to.write_all(piece).is_err() {
-                    // The reader is gone. What it said before it went is still on its way in the other direction, so
-                    // the writer is heard out: closing on it now would take that away.
+                    // The receiver has closed. Keep draining the sender, because closing now would discard the data still in flight in the
+                    // other direction.
                     while from.read(&mut buffer).is_ok_and(|n| n > 0) {}
                     return;
                 }
                 if dice.pauses() {
-                    // Lets the reader run. A yield would cost a whole time slice on a busy machine.
+                    // Sleep to let the reader run. A yield would cost a whole time slice on a busy machine.
                     std::thread::sleep(std::time::Duration::from_micros(1));
                 }
                 rest = more;
@@ -92,13 +92,13 @@ fn relay(from: &TcpStream, to: &TcpStream, mut dice: Dice) {
     });
 }
 
-/// A small generator (xorshift) per stream: the same seed cuts the same stream at the same places.
+/// A per-stream xorshift generator, so that a seed always splits a stream at the same positions.
 struct Dice {
     pieces: Pieces,
     state: u64,
 }
 
-/// So much of what one read brings is handed on byte by byte.
+/// How many bytes at the start of each read are split finely.
 const SINGLE_MAX: usize = 600;
 
 impl Dice {
@@ -117,11 +117,11 @@ impl Dice {
         self.state
     }
 
-    /// How long the next piece is, `at` bytes into what was read.
+    /// Returns the length of the next chunk, which starts `at` bytes into the current read.
     fn piece(&mut self, at: usize) -> usize {
         match self.pieces {
             Pieces::Single if at < SINGLE_MAX => 1,
-            // Long replies are cut less often, or they would take all the time.
+            // Split long replies less often, to keep the test fast.
             _ if at >= SINGLE_MAX => 1 + (self.next() % 2000) as usize,
             _ => 1 + (self.next() % 40) as usize,
         }

@@ -1,17 +1,17 @@
-//! What may differ between two runs of the same conversation, and nothing more.
+//! Masks exactly what may differ between two runs of the same conversation.
 
-/// How much of a frame may differ.
+/// Which parts of a frame are masked.
 #[derive(Clone, Copy, Debug)]
 pub enum Mask {
-    /// What is another's in every run.
+    /// Only the parts that differ in every run. See [`always`].
     Always,
-    /// Every number.
+    /// All numbers.
     Digits,
-    /// All fields of CLIENT LIST but those that say who a client is and what it does.
+    /// All numbers, and the `CLIENT LIST` fields that do not describe the client's identity or state.
     ClientFields,
 }
 
-/// Fields of CLIENT LIST which every server version has, and which are about the client, not about buffers.
+/// The `CLIENT LIST` fields that all server versions have, and that describe the client rather than its buffers.
 const CLIENT_FIELDS: [&str; 12] =
     ["id", "addr", "laddr", "name", "flags", "db", "sub", "psub", "ssub", "multi", "user", "resp"];
 
@@ -29,7 +29,7 @@ fn client_fields(frame: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(frame);
     let lines = text.split('\n').map(|line| {
         let kept = line.split(' ').filter(|word| {
-            // The first field of a verbatim string stands right behind its head.
+            // In a verbatim string, the first field directly follows the format prefix.
             let word = word.strip_prefix("txt:").unwrap_or(word);
             word.split_once('=').is_none_or(|(name, _)| name.len() < 2 || CLIENT_FIELDS.contains(&name))
         });
@@ -38,7 +38,7 @@ fn client_fields(frame: &[u8]) -> Vec<u8> {
     lines.collect::<Vec<_>>().join("\n").into_bytes()
 }
 
-/// Masks what is another's in every run wherever it stands: the client's id in HELLO, and time and address in MONITOR.
+/// Masks what differs in every run: the client ID in `HELLO`, and the time and address in `MONITOR` lines.
 pub fn always(frame: &[u8]) -> Vec<u8> {
     if let Some(masked) = monitor_line(frame) {
         return masked;
@@ -57,7 +57,7 @@ pub fn always(frame: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Masks every number, for replies that are all ids, addresses, times and sizes.
+/// Masks every number, for replies that consist of IDs, addresses, times and sizes.
 pub fn digits(frame: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(frame.len());
     for &byte in frame {
@@ -70,7 +70,8 @@ pub fn digits(frame: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A monitor hears what Lockgate asks the server every few seconds, where a busy machine takes so long for a talk.
+/// Returns true if `rest` contains only `MONITOR` lines for Lockgate's periodic `PING` and `TIME`, which appear when a conversation runs
+/// slowly.
 pub fn has_only_signs_of_life(rest: &[u8]) -> bool {
     let is_one = |line: &[u8]| {
         monitor_line(line).is_some_and(|line| line.ends_with(b"] \"PING\"") || line.ends_with(b"] \"TIME\""))
@@ -79,7 +80,7 @@ pub fn has_only_signs_of_life(rest: &[u8]) -> bool {
     rest.is_empty() || text.split(|byte| *byte == b'\n').all(|line| is_one(line.strip_suffix(b"\r").unwrap_or(line)))
 }
 
-/// `+1339518083.107412 [0 127.0.0.1:60866] "GET" "k"` without time and address.
+/// Removes the time and address from a line such as `+1339518083.107412 [0 127.0.0.1:60866] "GET" "k"`.
 fn monitor_line(frame: &[u8]) -> Option<Vec<u8>> {
     let text = frame.strip_prefix(b"+")?;
     let space = text.iter().position(|&byte| byte == b' ')?;

@@ -1,5 +1,5 @@
-//! The recorder: plays a conversation straight to a server and through Lockgate to another one, and compares what every
-//! client saw, byte for byte, with only ids, addresses, times and the like masked.
+//! Runs scripted conversations directly on a server and through Lockgate, and compares each client's frames byte for byte. Only IDs,
+//! addresses, times and the like are masked.
 
 #![allow(dead_code, missing_docs, clippy::unwrap_used)]
 
@@ -17,14 +17,14 @@ use talk::Talk;
 #[derive(Clone, Copy, Debug)]
 pub enum Path {
     Direct,
-    /// Every byte stream cut into pieces on its way.
+    /// Directly, with every stream split into small chunks.
     Chopped(Pieces),
     Lockgate,
-    /// Cut on both sides of Lockgate.
+    /// Through Lockgate, with the streams split on both sides of it.
     ChoppedLockgate(Pieces),
 }
 
-/// Plays every conversation of `talks` that is meant for this kind of server both ways; fails the test with all differences.
+/// Runs each conversation that applies to this kind of server on both paths, and panics with all differences.
 #[track_caller]
 pub fn compare(kind: ServerKind, talks: &str, left: Path, right: Path) {
     let only = std::env::var("TALK").ok();
@@ -61,8 +61,8 @@ pub fn compare(kind: ServerKind, talks: &str, left: Path, right: Path) {
     );
 }
 
-/// A node tells the others once that it is there; a monitor in the talk is not to hear of it. With a server that has settings of its own it
-/// may be unable to.
+/// Waits for the node's startup announcement, so that a `MONITOR` in the conversation does not see it. Skipped for servers with custom
+/// settings, which may prevent the announcement.
 fn has_announced_itself(server: &RedisServer, talk: &Talk) {
     if talk.server_arguments.is_empty() {
         let mut wire = server.wire();

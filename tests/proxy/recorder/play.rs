@@ -1,4 +1,4 @@
-//! Plays a conversation and writes down what every client saw.
+//! Runs a scripted conversation and records the frames that each client receives.
 
 use super::mask::{self, Mask};
 use super::talk::{Step, Talk};
@@ -8,14 +8,14 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// How long a client waits for a frame it has a right to.
+/// How long a client waits for an expected frame.
 const FRAME_PATIENCE: Duration = Duration::from_secs(10);
 
-/// What was seen, a line for each step and frame.
+/// The record of a conversation, with one line per step and per frame.
 #[derive(Default)]
 pub struct Transcript {
     lines: Vec<String>,
-    /// Why the conversation could not go on, if so.
+    /// The reason why the conversation was aborted, if it was.
     pub broke_off: Option<String>,
 }
 
@@ -23,7 +23,7 @@ struct Player<'a> {
     server: &'a RedisServer,
     addr: SocketAddr,
     clients: HashMap<String, Wire>,
-    /// In the order in which they came, which is the order in which they are looked at in the end.
+    /// The clients' names in order of first use, which is also the order of the final check.
     names: Vec<String>,
     kept: HashMap<String, String>,
     transcript: Transcript,
@@ -170,8 +170,7 @@ impl Player<'_> {
         words.iter().map(fill).collect()
     }
 
-    /// In the end every client says that it is done, and what still comes for it belongs to the transcript: a reply too
-    /// many, or a connection that stays open, is a difference.
+    /// Half-closes each client and records what still arrives, so that an extra reply or a connection that stays open is a difference.
     fn look_for_leftovers(&mut self) {
         for name in self.names.clone() {
             let Some(mut client) = self.clients.remove(&name) else { continue };
@@ -191,7 +190,7 @@ impl Transcript {
         self.lines.join("\n")
     }
 
-    /// The first place where two transcripts part, with what led there; `None` when they are the same.
+    /// Describes the first difference between two transcripts, with the preceding lines. Returns `None` if they are equal.
     pub fn difference(&self, other: &Self) -> Option<String> {
         let length = self.lines.len().max(other.lines.len());
         let at = (0..length).find(|&i| self.lines.get(i) != other.lines.get(i))?;

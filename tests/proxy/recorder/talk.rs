@@ -34,13 +34,13 @@ pub struct Talk {
     pub server_arguments: Vec<String>,
     pub lockgate_config: String,
     only_on: Vec<String>,
-    /// What is seen depends on how the bytes are cut, in the server itself too.
+    /// The conversation must not run with split streams, because even a direct server's replies depend on the splits.
     pub whole: bool,
     pub steps: Vec<(String, Step)>,
 }
 
 pub enum Step {
-    /// `who`, the commands of one write, the frames to read then, and what of them may differ.
+    /// Sends commands in one write, then reads `frames` frames and applies `mask` to them.
     Call {
         who: String,
         commands: Vec<Vec<Vec<u8>>>,
@@ -162,7 +162,7 @@ fn step(line: &str) -> Step {
     }
 }
 
-/// `~3`: three frames, numbers masked.
+/// Parses a frame count with an optional mask prefix. `~3` means three frames with numbers masked.
 fn count(head: &str, default: usize) -> (usize, Mask) {
     let (digits, mask) = match head.split_at_checked(1) {
         Some(("~", digits)) => (digits, Mask::Digits),
