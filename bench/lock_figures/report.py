@@ -74,7 +74,7 @@ def judge(results: dict) -> list[Verdict]:
 def markdown(results: dict) -> str:
     about = results["about"]
     parts = [
-        f"{about['date']}, {about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}; "
+        f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}; "
         + "; ".join(about["versions"]) + f". {about['rounds']} rounds, medians.",
         table("Figures to reach", ("figure", "to reach", "measured", "reached"), [
             (verdict.figure, verdict.reach, verdict.measured, "yes" if verdict.met else "**no**") for verdict in judge(results)

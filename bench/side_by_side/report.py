@@ -48,7 +48,7 @@ def markdown(results: dict) -> str:
 def _header(results: dict) -> str:
     about, samples = results["about"], results.get("throughput", [])
     lines = [
-        f"{about['date']}, {about['cpu']}, {about['memory']}, {about['system']}.",
+        f"{about['cpu']}, {about['memory']}, {about['system']}.",
         "; ".join([f"Lockgate at commit {about['commit']}"] * ("lockgate" in results["targets"]) + about["versions"]) + ".",
     ]
     if samples:

@@ -28,7 +28,7 @@ def markdown(about: dict, loads: dict, failovers: list[dict]) -> str:
         for rate, name, masters in ((50_000, SINGLE, 1), (50_000, 1, 1), (150_000, 6, 6))
     ]
     return "\n\n".join([
-        f"{about['date']}, {about['cpu']}, {about['memory']}, {about['system']}.\n"
+        f"{about['cpu']}, {about['memory']}, {about['system']}.\n"
         f"Lockgate at commit {about['commit']}. {len(failovers)} rounds, medians.",
         table("Targets", ("figure", "target", "measured", "reached"), _targets(loads, failovers)),
         table("Sentinel failover", ("seconds to the first grant", ""), [
