@@ -1,4 +1,4 @@
-//! The admin HTTP server, asked as a browser, Prometheus, a probe and Terraform ask it.
+//! The admin HTTP server, as browsers, Prometheus, health probes and Terraform use it.
 
 use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
 use serde_json::{Value, json};
@@ -255,7 +255,7 @@ fn another_node_leads_after_an_election() {
         (admin.get("/api/cluster/status")["nodes"] == 2).then_some(())?;
         leader()
     });
-    // Asked on the leader's own node, and on the other one.
+    // Request one election on the leader's node and one on the other node.
     for _ in 0..2 {
         let told = admin.ask("POST", "/api/cluster/leader/election").json();
         assert_eq!(told["before"], before.as_str(), "{told}");
@@ -277,7 +277,7 @@ fn links_are_dialled_before_clients_need_them() {
         || server.wire().run("CLIENT LIST").text().lines().filter(|line| !line.contains("cmd=client|list")).count();
     eventually("it has settled", || (links() > 0).then_some(()));
     let dialled = admin.ask("POST", "/api/connections/warmup").json()["dialled"].as_u64().unwrap();
-    // Two workers, three links each, for plain commands and for locks; only some of them stand already.
+    // There are 12 links in all: two workers with three each for plain commands and for locks. Some were already open.
     assert!(dialled <= 12, "{dialled}");
     eventually("they stand", || (links() >= 12).then_some(()));
     assert_eq!(admin.ask("POST", "/api/connections/warmup").json(), json!({"dialled": 0}));
@@ -322,7 +322,7 @@ fn the_page_runs_no_script_but_its_own() {
     assert!(policy.contains("default-src 'none'") && policy.contains("script-src 'self'"), "{policy}");
     assert!(!policy.contains("unsafe"), "{policy}");
     assert!(!page.body.contains("://") && !page.body.contains("style=") && !page.body.contains("onclick"));
-    // All that it names is there, and of the kind that it should be.
+    // Every asset that the page references exists and is served with `nosniff`.
     let named = page.body.split(['"', '\'']).filter(|text| text.starts_with("/page/"));
     for path in named {
         let answer = admin.ask("GET", path);
@@ -375,7 +375,7 @@ fn events_come_as_a_stream() {
         stream.read_line(&mut line).unwrap();
     }
     assert!(line.contains("text/event-stream"), "{line}");
-    // What happens before the stream stands is not told.
+    // Events from before the subscription is active are not delivered.
     let told = std::thread::scope(|scope| {
         let reader = scope.spawn(move || {
             let mut line = String::new();
@@ -436,7 +436,7 @@ fn terraform_runs_queue_in_order() {
         }
         assert_eq!(admin.ask_with("DELETE", path, &[], &info(holder)).status, 200);
     });
-    // Held by another client, and then unlocked by force.
+    // Another client holds the lock, which is then force-unlocked.
     lockgate.wire().run("LOCK.ACQUIRE prod/network ann TTL 60000");
     let refused = admin.ask_with("LOCK", path, &[], &info("five"));
     assert_eq!((refused.status, &refused.json()["ID"]), (423, &json!("ann")));

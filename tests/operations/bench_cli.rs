@@ -1,4 +1,4 @@
-//! `lockgate bench`, `lockgate learn` and `lockgate top`: what is measured, what is made of what clients do, what is shown.
+//! The `lockgate bench`, `lockgate learn` and `lockgate top` subcommands.
 
 use lockgate_testkit::{Stage, eventually, tools};
 use serde_json::Value;
@@ -48,7 +48,7 @@ fn bench_needs_a_lockgate() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("unknown command"), "it says why");
 }
 
-/// Begins to watch that server; returns when it does.
+/// Starts `lockgate learn` on the server, and waits until its `MONITOR` is active.
 fn watching(addr: SocketAddr, side: &mut lockgate_testkit::wire::Wire, arguments: &[&str]) -> Child {
     let url = format!("redis://{addr}");
     let child = lockgate(&[&["learn", "--duration", "3s", "--connect", &url], arguments].concat()).spawn().unwrap();
@@ -56,7 +56,7 @@ fn watching(addr: SocketAddr, side: &mut lockgate_testkit::wire::Wire, arguments
     child
 }
 
-/// Runs a script of `tests/clients` against that server to its good end; what it wrote.
+/// Runs a script from `tests/clients`, asserts that it succeeds, and returns its stdout.
 fn client(program: &std::path::Path, script: &str, arguments: &[&str]) -> String {
     let output =
         Command::new(program).arg(tools::source_dir().join("tests/clients").join(script)).args(arguments).output();
@@ -79,7 +79,7 @@ fn learn_tells_the_locks_of_all_libraries_from_a_cache_and_other_data() {
     client(node, "node/redlock.mjs", &[&port, "counter:a", "ioredis6"]);
     client(node, "node/redis-semaphore.mjs", &[&port, "counter:b", "ioredis6"]);
     let locks: BTreeSet<&str> = told.lines().chain(["lock:redlock", "mutex:semaphore:lock"]).collect();
-    // It tells what it has seen when it is asked to end.
+    // `lockgate learn` prints its results on `SIGINT`.
     tools::signal(child.id(), nix::sys::signal::Signal::SIGINT);
     let found = json(&child.wait_with_output().unwrap());
     let found: BTreeSet<&str> = found.iter().map(|family| family["match"].as_str().unwrap()).collect();

@@ -1,4 +1,4 @@
-//! `lockgate check`, and what shells and `man` get of the command line.
+//! `lockgate check`, shell completions and man pages.
 
 mod input;
 
@@ -69,7 +69,7 @@ fn each_master_of_a_quorum_is_judged_and_a_minority_may_be_away() {
     two.wire().run("CONFIG SET maxmemory-policy allkeys-lru");
     let (code, told) = report(&url(1));
     assert!(code == Some(1) && told.contains("the first lock needs every master"), "{told}");
-    // Persistent masters count at once.
+    // Masters that are declared persistent may vote immediately.
     let (code, told) = report(&(url(1) + "?persistent=1"));
     assert_eq!(code, Some(0), "{told}");
     assert_eq!(told.matches("ok        scripts: allowed").count(), 2, "{told}");

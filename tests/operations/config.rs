@@ -1,4 +1,4 @@
-//! What can be set, where, and what is said when it is wrong.
+//! Loading the configuration from a file, the environment and flags, and the errors for invalid settings.
 
 mod spellings;
 
@@ -15,7 +15,7 @@ use lockgate_config::{
 };
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 
-/// A file, variables and flags.
+/// A builder for configuration sources: a file, environment variables and flags.
 struct Said {
     folder: tempfile::TempDir,
     sources: ConfigSources,
@@ -55,7 +55,7 @@ impl Said {
         }
     }
 
-    /// Every problem as its line, the folder's path taken off.
+    /// Asserts that loading fails, and returns the error messages without the temporary directory's path.
     #[track_caller]
     fn problems(&self) -> Vec<String> {
         let folder = format!("{}/", self.folder.path().display());
@@ -92,7 +92,7 @@ fn nothing_said_gives_the_defaults_of_the_contract() {
     assert!(config.worker_count() >= 1);
 }
 
-/// Every key of the configuration, each with another value than its default.
+/// A file that sets every key to a non-default value.
 const WHOLE_FILE: &str = r#"
 listen = "unix:///run/lockgate.sock"
 admin = "off"
@@ -463,7 +463,7 @@ fn a_reload_tells_what_changes_at_once_from_what_needs_a_restart() {
     assert_eq!(config::changes(&after, &after), config::ConfigChanges::default());
     let ruled = file("[[lock_keys]]\nmatch = 'orders:*'").loads().config;
     assert_eq!(config::changes(&before, &ruled).applied_now, ["lock_keys"]);
-    // A password is masked wherever it is shown, and still seen to change.
+    // A password change is detected even though passwords are masked in all output.
     let one = file("upstream = 'redis://:a@h'").loads().config;
     let two = file("upstream = 'redis://:b@h'").loads().config;
     assert_eq!(config::changes(&one, &two).need_restart, ["upstream"]);
@@ -603,7 +603,7 @@ fn what_can_hardly_be_meant_is_noted_with_its_line() {
         let notes = notes(text);
         assert!(notes.len() == 1 && notes[0].contains(says), "{text}: {notes:#?}");
     }
-    // Others come to the second rule; and a file with every default says nothing by them.
+    // No warning is due if other users reach the second rule, or if a file only repeats the defaults.
     assert!(notes("[[lock_keys]]\nmatch = '*'\nusers = ['bob']\n[[lock_keys]]\nmatch = 'lock:*'").is_empty());
     let defaults = notes(&config::dump_defaults());
     assert!(defaults.iter().all(|note| note.starts_with("these keys have no effect in this version")), "{defaults:#?}");

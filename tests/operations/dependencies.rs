@@ -1,11 +1,11 @@
-//! What Lockgate is made of: packages of the public registry alone, under licences that let it be given away under its own.
+//! All dependencies come from crates.io and have licences that are compatible with Lockgate's.
 
 use std::iter::Peekable;
 use std::process::Command;
 
 use serde_json::Value;
 
-/// All of them ask for no more than that their text goes along.
+/// The allowed licences. They only require that their text is included.
 const LICENCES: [&str; 10] = [
     "MIT",
     "Apache-2.0",
@@ -20,7 +20,8 @@ const LICENCES: [&str; 10] = [
 ];
 const REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
-/// An expression of SPDX: names with AND, OR (older ones write a slash) and brackets; AND holds more tightly.
+/// Returns true if an SPDX expression is satisfied by the allowed licences. `AND` binds more tightly than `OR`, which older crates write as
+/// `/`.
 fn lets_in(expression: &str) -> bool {
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ").replace(" WITH ", "_WITH_");
     any(&mut spaced.split_whitespace().peekable())

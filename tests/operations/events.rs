@@ -1,11 +1,11 @@
-//! What happens to locks, told to whoever subscribes to `lockgate:events`, on whichever node.
+//! Lock events, as delivered to subscribers of `lockgate:events` on any node.
 
 use lockgate_testkit::relay::Relay;
 use lockgate_testkit::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// A subscriber, and the events that it gets.
+/// A subscriber to lock events.
 struct Listener(Wire);
 
 impl Listener {
@@ -17,7 +17,7 @@ impl Listener {
         Listener(wire)
     }
 
-    /// The channel and the event that comes next.
+    /// Reads the next event, and returns its channel and payload.
     #[track_caller]
     fn next_on(&mut self) -> (String, Value) {
         let Reply::Push(parts) = self.0.reply() else { panic!("no push") };
@@ -34,7 +34,7 @@ impl Listener {
         self.next_on().1
     }
 
-    /// The next event is of this name, and has these fields.
+    /// Asserts that the next event has this name and these fields, and returns it.
     #[track_caller]
     fn tells(&mut self, event: &str, fields: Value) -> Value {
         let told = self.next();
@@ -95,7 +95,7 @@ fn a_lease_that_ends_is_told_though_nobody_waits() {
     listener.tells("expired", json!({"key": "orders:1", "owner": "ann", "fence": fence}));
     let took = began.elapsed();
     assert!(took >= Duration::from_millis(1000), "{took:?}");
-    // One that is extended ends later, one that is released does not.
+    // An extended lock expires later, and a released one does not expire.
     let second = ann.run("LOCK.ACQUIRE orders:2 ann TTL 1500").int();
     listener.tells("acquired", json!({"fence": second}));
     assert_eq!(ann.run("LOCK.EXTEND orders:2 ann 2500"), Reply::Int(1));
@@ -105,7 +105,7 @@ fn a_lease_that_ends_is_told_though_nobody_waits() {
     listener.tells("released", json!({"key": "orders:3"}));
     listener.tells("expired", json!({"key": "orders:2", "fence": second}));
     assert!(began.elapsed() >= took + Duration::from_millis(2490));
-    // And a lock by SET NX.
+    // A `SET NX` lock expires with an event too.
     assert_eq!(ann.run("SET lock:1 v NX PX 1000"), Reply::Simple("OK".into()));
     listener.tells("acquired", json!({"key": "lock:1", "owner": "v", "fence": null}));
     listener.tells("expired", json!({"key": "lock:1", "owner": "v", "fence": null}));
@@ -133,10 +133,10 @@ fn an_expiry_is_told_after_a_slow_grant_and_after_a_shortened_lease() {
 fn locks_that_stood_before_anybody_listened_are_told_of_when_they_end() {
     let stage = Stage::new();
     let mut ann = stage.client();
-    // They have to be found before they end, and the search rests four times as long as it looks: seconds on a busy machine.
+    // The scan must find these locks before they expire. It sleeps four times as long as it works, which takes seconds on a busy machine.
     let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 12000").int();
     assert_eq!(stage.bypass().run("SET lock:legacy host-1 NX PX 12500"), Reply::Simple("OK".into()), "around Lockgate");
-    // They are found among others, of which one step of a scan does not see all.
+    // Add enough other keys that the scan needs several steps.
     assert_eq!(stage.bypass().run("DEBUG POPULATE 2000"), Reply::Simple("OK".into()));
     let mut listener = Listener::to(&stage.lockgate, "SUBSCRIBE lockgate:events");
     listener.tells("expired", json!({"key": "orders:1", "owner": "ann", "fence": fence}));
@@ -164,7 +164,7 @@ fn a_lock_that_is_released_at_another_node_has_not_expired() {
     listener.tells("acquired", json!({"key": "orders:1"}));
     assert_eq!(there.run("LOCK.RELEASE orders:1 ann"), Reply::Int(1));
     assert!(here.run("LOCK.ACQUIRE orders:2 ann TTL 2500").int() > 0);
-    // Its end comes after that of the other would have come.
+    // The second lock expires after the first would have, so a wrong event would come first.
     let expired = std::iter::from_fn(|| Some(listener.next())).find(|told| told["event"] == "expired").unwrap();
     assert_eq!(expired["key"], "orders:2", "{expired}");
 }
@@ -213,13 +213,13 @@ fn where_nobody_listens_the_upstream_hears_nothing() {
             .unwrap_or(0u64)
     };
     let mut ann = stage.client();
-    // The node has said that it is there by then.
+    // Wait for the node's startup announcement.
     eventually("it has begun", || (ann.run("LOCK.ACQUIRE first ann").int() > 0 && published() > 0).then_some(()));
     let mut listener = Listener::to(&stage.lockgate, "SUBSCRIBE lockgate:events");
     ann.run("LOCK.ACQUIRE k ann");
     listener.tells("acquired", json!({"key": "k"}));
     drop(listener);
-    // Whoever listens around Lockgate hears what is published, and is no listener of Lockgate's.
+    // A subscriber that bypasses Lockgate sees what is published, but does not count as a listener.
     let mut around = stage.bypass();
     around.ask_line("SUBSCRIBE lockgate:events");
     around.frame();
@@ -229,7 +229,7 @@ fn where_nobody_listens_the_upstream_hears_nothing() {
         ann.run(&format!("LOCK.ACQUIRE quiet:{number} ann"));
         let _listener = Listener::to(&stage.lockgate, "SUBSCRIBE lockgate:events");
         ann.run(&format!("LOCK.ACQUIRE loud:{number} ann"));
-        // Published in order: what was to be heard of the quiet one has come before the loud one.
+        // Events are published in order, so any event for the `quiet` key precedes the one for the `loud` key.
         let mut heard = String::new();
         while !heard.contains(&format!("loud:{number}")) {
             heard += &String::from_utf8_lossy(&around.frame());
@@ -243,7 +243,7 @@ fn events_reach_who_listens_at_another_node() {
     let circle = Circle::with(ServerKind::Redis70, 2, "");
     let mut listener = Listener::to(&circle.nodes[0], "SUBSCRIBE lockgate:events");
     let mut there = circle.nodes[1].wire();
-    // What happens before the other node has heard of the listener is not told.
+    // Retry, because the other node publishes nothing until it has learned of the subscriber.
     let told = eventually("the other node tells", || {
         there.run("LOCK.ACQUIRE far ann TTL 60000");
         listener.0.try_frame(Duration::from_millis(100)).ok()

@@ -1,4 +1,4 @@
-//! `lockgate exec`: a command under a lock.
+//! `lockgate exec`, which runs a command under a lock.
 
 mod leases;
 mod processes;
@@ -26,7 +26,7 @@ fn exec_at(url: &str, options: &[&str], command: &[&str]) -> Command {
     exec
 }
 
-/// Starts a shell script under the lock; returns when it has come to `ready`.
+/// Starts a shell script under the lock, and waits until it reaches the word `ready`.
 #[track_caller]
 fn running(stage: &Stage, options: &[&str], script: &str) -> Child {
     let folder = tempfile::tempdir().unwrap();
@@ -79,13 +79,13 @@ impl Drop for JobFolder {
     }
 }
 
-/// The state letter in `/proc`; `None` once the process has exited.
+/// Returns the process's state letter from `/proc`, or `None` once it has exited.
 fn state(pid: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.chars().next().filter(|state| !matches!(state, 'Z' | 'X'))
 }
 
-/// Waits for its end; its exit code and what it wrote.
+/// Waits for the process to exit, and returns its exit code and output.
 #[track_caller]
 fn ends(mut child: Child) -> (Option<i32>, String) {
     let status = within(Duration::from_secs(20), || child.try_wait().unwrap());
@@ -170,7 +170,7 @@ fn a_lost_lock_ends_the_command() {
     assert!(lost.elapsed() < Duration::from_secs(2), "{:?}", lost.elapsed());
     assert_eq!(code, Some(1), "it is no success: {wrote}");
     assert!(wrote.contains("told") && wrote.contains("the lock 'deploy' is lost"), "{wrote}");
-    // One that does not listen is killed after the grace.
+    // A command that ignores `SIGTERM` is killed after the grace period.
     let child = running(&stage, &options, "trap '' TERM; ready; while :; do sleep 0.05; done");
     assert_eq!(stage.bypass().run("DEL deploy"), Reply::Int(1));
     let (code, wrote) = ends(child);

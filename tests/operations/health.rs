@@ -1,4 +1,4 @@
-//! How the upstream is, as `LOCK.HEALTH`, the admin server and a webhook tell it.
+//! Upstream health, as reported by `LOCK.HEALTH`, the admin server and the webhook.
 
 mod certificates;
 mod ping;
@@ -14,7 +14,7 @@ fn health(wire: &mut Wire) -> (String, i64, Vec<String>) {
     (told.field("status").text(), told.field("health_score").int(), reasons)
 }
 
-/// Waits until the only reason is that one.
+/// Waits until health has this status and exactly these reasons, and returns the score.
 #[track_caller]
 fn comes_to(wire: &mut Wire, status: &str, reasons: &[&str]) -> i64 {
     let mut last = None;
@@ -88,7 +88,7 @@ fn a_lost_replica_costs_points() {
     assert_eq!(comes_to(&mut wire, "ok", &["replicas"]), 85);
 }
 
-/// `/api/health/detailed`, which answers also while the upstream, whose rights decide about `LOCK.HEALTH`, does not.
+/// Returns `/api/health/detailed`. Unlike `LOCK.HEALTH`, which the upstream must authorize, it works while the upstream is down.
 fn told(lockgate: &Lockgate) -> serde_json::Value {
     Admin::of(lockgate).ask("GET", "/api/health/detailed").json()
 }
@@ -128,7 +128,7 @@ fn an_upstream_that_stands_still_is_noticed() {
     eventually("it is of use again", || (told(&lockgate)["health_score"].as_u64()? > 60).then_some(()));
 }
 
-/// How often the upstream was asked each of these.
+/// Returns the upstream's call count for each command.
 fn asked(direct: &mut Wire) -> Vec<(String, u64)> {
     let told = direct.run("INFO commandstats").text();
     let counts = told.lines().filter_map(|line| {
@@ -145,7 +145,7 @@ fn nothing_but_a_ping_is_sent_while_nobody_asks() {
     let mut direct = server.wire();
     let count =
         |direct: &mut Wire, name: &str| asked(direct).iter().find(|(is, _)| is == name).map_or(0, |(_, count)| *count);
-    // What belongs to the start may still come the first time.
+    // Retry, because the first interval may still include startup commands.
     eventually("two heartbeats bring nothing but a PING each", || {
         direct.run("CONFIG RESETSTAT");
         eventually("it pings", || (count(&mut direct, "ping") >= 2).then_some(()));
@@ -171,14 +171,14 @@ fn what_the_upstream_refuses_to_tell_is_not_asked_again_and_again() {
         assert_eq!(told(&lockgate)["status"], "ok");
         (refusals(&mut direct) == 1).then_some(())
     });
-    // The next looks are due.
+    // Wait for further health checks to run.
     let before = told(&lockgate)["upstream"]["round_trip_ms"].clone();
     eventually("it goes on looking", || (told(&lockgate)["upstream"]["round_trip_ms"] != before).then_some(()));
     assert_eq!(told(&lockgate)["upstream"]["server"], serde_json::Value::Null, "INFO was refused too");
     assert_eq!(refusals(&mut direct), 1);
 }
 
-/// A webhook, behind TLS where it has a certificate; each body that it gets. The first one is not taken.
+/// Starts a mock webhook, with TLS if configured, and returns its URL and the request bodies. It rejects the first request.
 fn webhook(tls: Option<Arc<rustls::ServerConfig>>) -> (String, mpsc::Receiver<serde_json::Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -196,7 +196,7 @@ fn webhook(tls: Option<Arc<rustls::ServerConfig>>) -> (String, mpsc::Receiver<se
             let mut request = Vec::new();
             let body = loop {
                 let mut some = [0; 4096];
-                // Who does not trust the certificate hangs up.
+                // A client that does not trust the certificate closes the connection.
                 let Some(count) = stream.read(&mut some).ok().filter(|count| *count > 0) else { continue 'next };
                 request.extend(&some[..count]);
                 let text = String::from_utf8_lossy(&request).into_owned();
@@ -218,7 +218,7 @@ fn webhook(tls: Option<Arc<rustls::ServerConfig>>) -> (String, mpsc::Receiver<se
     (url, told)
 }
 
-/// A connection, encrypted or not.
+/// A plain or TLS stream.
 trait Speaks: Read + Write {}
 impl<T: Read + Write> Speaks for T {}
 
@@ -249,7 +249,7 @@ fn a_webhook_is_told_once_of_a_trouble_and_once_of_its_end() {
     let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
     assert_eq!((&alert["alert"], &alert["node"], &alert["health_score"]), (&"down".into(), &"one".into(), &0.into()));
     assert!(alert["text"].as_str().unwrap().contains("Lockgate one: down"), "{alert}");
-    // Many looks later nothing more was told.
+    // Further health checks send no more alerts.
     assert!(told.recv_timeout(std::time::Duration::from_millis(1500)).is_err());
     server.restart();
     let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();

@@ -1,4 +1,4 @@
-//! `configs/`, the kit: each file before its own tool's checker, and all of it at work.
+//! The deployment files in `configs/`. Each is validated by its own tool's checker, and then tested in use.
 
 mod dashboards;
 mod node_alerts;
@@ -13,12 +13,12 @@ fn configs() -> PathBuf {
     tools::source_dir().join("configs")
 }
 
-/// A program of the tests' Python environment.
+/// Returns a command for a program in the tests' Python environment.
 fn python(name: &str) -> Command {
     Command::new(tools::target_dir().join("test-venv/bin").join(name))
 }
 
-/// Runs to a good end; returns what was written.
+/// Runs the command, asserts that it succeeds, and returns its output.
 #[track_caller]
 fn run(command: &mut Command) -> String {
     let output = command
@@ -30,7 +30,7 @@ fn run(command: &mut Command) -> String {
     said.trim_end().to_owned()
 }
 
-/// All files below `folder` whose name ends so.
+/// Returns all files below `folder` whose name has the given suffix.
 fn files(folder: &Path, end: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -45,7 +45,7 @@ fn files(folder: &Path, end: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The names that begin with `lockgate_` in a text, a histogram's without their last part.
+/// Returns the `lockgate_*` metric names in `text`, without the `_bucket` suffix of histograms.
 fn metrics_in(text: &str) -> BTreeSet<String> {
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let ours = words.filter(|word| word.starts_with("lockgate_"));
@@ -57,7 +57,7 @@ fn prometheus_and_alertmanager_take_their_files() {
     run(Command::new("promtool").args(["check", "rules"]).arg(configs().join("prometheus/alerts.yml")));
     run(Command::new("promtool").args(["test", "rules"]).arg(tools::source_dir().join("tests/kit/alerts.yml")));
     run(Command::new("amtool").arg("check-config").arg(configs().join("alertmanager/alertmanager.yml")));
-    // The token's file is there in the container only.
+    // The token file only exists in the container, so substitute a temporary one.
     let folder = tempfile::tempdir().unwrap();
     let token = folder.path().join("token");
     std::fs::write(&token, "x").unwrap();
@@ -80,7 +80,7 @@ fn compose_and_kubernetes_take_theirs() {
     run(check.arg("--strict").arg(rendered).args(files(&configs().join("kubernetes/examples"), ".yaml")));
 }
 
-/// What the chart makes of these values, or what it says against them.
+/// Renders the Helm chart with these values, and returns the manifests or the error.
 fn chart(values: &[&str]) -> Result<String, String> {
     let helm = tools::target_dir().join("test-servers/helm");
     assert!(helm.exists(), "{} is missing; tests/setup/fetch-servers.sh installs it with micromamba", helm.display());
@@ -113,7 +113,7 @@ fn the_helm_chart_makes_what_kubernetes_and_lockgate_take() {
         std::fs::write(&file, settings.join("\n")).unwrap();
         let mut check = Command::new(env!("CARGO_BIN_EXE_lockgate"));
         check.args(["config", "check", "--config"]).arg(file);
-        // Those that come from secrets and the pod have no value here.
+        // Variables that come from secrets or from the pod have no literal value, and are skipped.
         for line in rendered.lines().filter_map(|line| line.trim().strip_prefix("- { name: LOCKGATE_")) {
             if let Some((name, value)) = line.trim_end_matches(" }").split_once(", value: ") {
                 check.env(format!("LOCKGATE_{name}"), value.trim_matches('"'));
@@ -241,7 +241,7 @@ fn redis_with_the_settings_for_tls_serves_lockgate() {
     });
 }
 
-/// The compose file, in networks and file systems that the test makes (`tests/kit/stage.py`).
+/// Runs the services of the compose file in private network and mount namespaces (see `tests/kit/stage.py`).
 #[test]
 fn the_compose_file_works_as_it_lies_there() {
     let mut story = Command::new("unshare");
@@ -252,7 +252,7 @@ fn the_compose_file_works_as_it_lies_there() {
     assert!(told.ends_with("all of it works"), "{told}");
 }
 
-/// A bucket that takes signed requests only. It ends with this.
+/// A mock S3 bucket that only accepts signed requests. It is killed on drop.
 struct Bucket {
     process: Child,
     url: String,
@@ -297,7 +297,7 @@ fn backups_are_kept_encrypted_sent_away_and_come_back() {
     for round in 1..=3 {
         let said = run(backup("secret").arg("run"));
         assert!(said.contains("2 keys"), "round {round}: {said}");
-        // A name has the second in it.
+        // Backup names have a resolution of one second.
         let second = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
         let before = second();
         eventually("the next second", || (second() > before).then_some(()));
@@ -307,14 +307,14 @@ fn backups_are_kept_encrypted_sent_away_and_come_back() {
     assert_eq!((of("hourly/"), of("daily/"), of("weekly/")), (2, 1, 1), "{names}");
     assert!(std::fs::read_to_string(at("lockgate_backup_run.prom")).unwrap().contains("lockgate_backup_keys 2\n"));
 
-    // The machine is lost, and what was sent away is left.
+    // Simulate the loss of the machine, which leaves only the uploaded backups.
     std::fs::remove_dir_all(at("backups")).unwrap();
     assert_eq!(run(backup("secret").arg("list")).lines().count(), 4);
     assert!(!backup("wrong").arg("drill").output().unwrap().status.success());
     let drill = run(backup("secret").arg("drill"));
     assert!(drill.contains("can be restored: 2 keys"), "{drill}");
     run(backup("secret").arg("restore").arg(at("data")));
-    // With and without an append-only file the server finds them.
+    // The server loads the restored data both with and without an append-only file.
     for appendonly in ["yes", "no"] {
         let data = at("data").display().to_string();
         let server = RedisServer::start_with(
@@ -363,7 +363,7 @@ fn it_is_installed_as_a_package_and_removed() {
     }
     let unpacked = folder.path().join("unpacked");
     run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&unpacked));
-    // The units as systemd reads them, with the programs where they were unpacked.
+    // Verify the systemd units, with their paths pointing to the unpacked binary.
     let (there, units) = (unpacked.join("usr/bin/lockgate"), files(&unpacked.join("usr/lib/systemd/system"), ""));
     assert_eq!(units.len(), 3);
     for unit in &units {

@@ -1,4 +1,4 @@
-//! `lockgate locks`: the locks upstream, without a running Lockgate in between.
+//! `lockgate locks`, which works on the upstream directly, without a running Lockgate.
 
 use lockgate_testkit::{Reply, Stage};
 use std::io::Write;

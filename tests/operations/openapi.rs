@@ -1,4 +1,4 @@
-//! `docs/openapi.json` against the running server: each operation is asked, and its answer is one that the file declares, field by field.
+//! Checks `docs/openapi.json` against the running server: every operation is called, and each response must match its declared schema.
 
 use lockgate_testkit::admin::Answer;
 use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually, tools};
@@ -13,7 +13,7 @@ impl File {
         File(serde_json::from_str(&text).unwrap())
     }
 
-    /// All operations: method and path.
+    /// Returns the method and path of every operation.
     fn operations(&self) -> BTreeSet<(String, String)> {
         let paths = self.0["paths"].as_object().unwrap();
         let each = paths.iter().flat_map(|(path, methods)| {
@@ -22,7 +22,7 @@ impl File {
         each.collect()
     }
 
-    /// The answer is one of those that are declared.
+    /// Asserts that the response matches one that the operation declares.
     #[track_caller]
     fn allows(&self, method: &str, path: &str, answer: &Answer) {
         let what = format!("{method} {path}: {} {}", answer.status, answer.body);
@@ -34,7 +34,7 @@ impl File {
         };
         let (kind, body) = content.iter().next().unwrap();
         let header = answer.head.lines().find(|line| line.starts_with("content-type: ")).unwrap_or_default();
-        // The lock info is Terraform's own text.
+        // Terraform's lock info is returned as it was received.
         if path != "/api/terraform/{key}" {
             assert!(header.contains(kind.as_str()), "{header} instead of {kind}: {what}");
         }
@@ -43,7 +43,7 @@ impl File {
         }
     }
 
-    /// As much of JSON Schema as the file uses.
+    /// Asserts that `value` matches `schema`. Only the subset of JSON Schema that the file uses is supported.
     #[track_caller]
     fn fits(&self, value: &Value, schema: &Value, at: &str) {
         if let Some(wrong) = self.misfit(value, schema, at) {
@@ -188,7 +188,7 @@ fn the_server_answers_as_the_file_says() {
     for path in ["/readyz", "/api/health", "/api/health/detailed", "/api/locks/{key}", "/api/locks"] {
         ask("GET", path, "", "", 503);
     }
-    // A stream does not end.
+    // The event stream never ends, so it is not called here.
     asked.insert(("GET".to_owned(), "/api/events".to_owned()));
     assert_eq!(file.operations(), asked, "each operation is asked, and none that the file does not know");
 }
@@ -210,7 +210,7 @@ fn the_file_the_page_of_docs_and_the_routes_name_the_same_paths() {
         .filter_map(|rest| rest.split('"').next())
         .map(|path| path.replace("{*key}", "{key}"))
         .collect();
-    // The page's own path, and what stands behind a key, are found otherwise.
+    // The routes match `/` and the suffix after a key in other ways.
     let known: BTreeSet<String> =
         in_file.into_iter().filter(|path| path != "/" && path != "/api/locks/{key}/promote").collect();
     assert_eq!(in_routes, known);

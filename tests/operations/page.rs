@@ -1,10 +1,10 @@
-//! The page of the admin server in headless Chromium; the stories are in `tests/clients/node/page.mjs`.
+//! The admin dashboard in headless Chromium. The scenarios are in `tests/clients/node/page.mjs`.
 
 use lockgate_testkit::{Admin, Lockgate, RedisServer, tools};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Plays a story to its end.
+/// Runs one scenario and asserts that it succeeds.
 #[track_caller]
 fn plays(story: &str) {
     let folder = tools::source_dir().join("tests/clients/node");

@@ -1,4 +1,5 @@
-//! A node is replaced by another process while clients work: sockets, places in line, the audit and clients that want to be told go over to it.
+//! A new process takes over a node under load, including its sockets, queue positions, audit log, and clients that asked for maintenance
+//! notifications.
 
 use lockgate_testkit::program::Program;
 use lockgate_testkit::{Circle, Lockgate, PATIENCE, RedisServer, Reply, Wire, eventually, tools};
@@ -9,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-/// The process that takes over from `old`, which has ended by itself when this returns.
+/// Starts a process that takes over from `old`, and waits until `old` has exited successfully.
 fn successor(old: &mut Lockgate, server: &RedisServer, config: &str) -> Lockgate {
     let new = begins(old, server, config);
     assert!(old.exit().success(), "{}", old.wrote());
@@ -20,12 +21,12 @@ fn begins(old: &Lockgate, server: &RedisServer, config: &str) -> Lockgate {
     Lockgate::serve_at(&old.addr().to_string(), &["--upstream", &server.url(), "--take-over"], Some(config))
 }
 
-/// How often each kind of node is replaced; ten times is what is promised.
+/// Returns how often each kind of node is replaced. The documented guarantee is checked with `ROLLS=10`.
 fn rolls() -> usize {
     std::env::var("ROLLS").map_or(2, |rolls| rolls.parse().expect("ROLLS is a number"))
 }
 
-/// Connects, asks and leaves, again and again.
+/// Repeatedly connects, sends `PING` and disconnects. Returns the number of connections.
 fn come_and_go(addr: SocketAddr, is_over: &AtomicBool) -> usize {
     let mut came = 0;
     while !is_over.load(Ordering::Relaxed) {
@@ -39,7 +40,7 @@ fn come_and_go(addr: SocketAddr, is_over: &AtomicBool) -> usize {
 #[test]
 fn no_connection_is_refused_while_one_process_follows_another() {
     let server = RedisServer::start();
-    // Nobody is there yet: it begins as any other.
+    // With no running process to take over from, it starts normally.
     let mut node = Lockgate::serve(&["--upstream", &server.url(), "--take-over"], None);
     let addr = node.addr();
     let is_over = &AtomicBool::new(false);
@@ -81,7 +82,7 @@ fn client_libraries_do_not_notice_that_both_nodes_are_replaced_in_turn() {
     }
 }
 
-/// The name of the process that serves a client who asked for notices.
+/// Opens a connection with maintenance notifications, and returns it with the ID of the node that serves it.
 fn asks_for_notices(addr: SocketAddr) -> (Wire, String) {
     let mut client = Wire::connect(addr);
     client.run("HELLO 3");
@@ -91,7 +92,7 @@ fn asks_for_notices(addr: SocketAddr) -> (Wire, String) {
     (client, node)
 }
 
-/// node-redis moves from the connection that is told to the one it makes then, whatever that one hears meanwhile.
+/// When notified, node-redis switches to a new connection and ignores notifications on that one meanwhile.
 #[test]
 fn who_moves_at_once_meets_the_next_process_and_not_the_same_again() {
     let server = RedisServer::start();
@@ -140,7 +141,7 @@ fn whoever_waits_finds_his_place_in_the_next_process() {
         assert_eq!(client.until_closed(PATIENCE), Ok(vec![]), "a call that is to be asked again has no answer");
     }
     assert_eq!(new.wire().run("LOCK.HEALTH").field("node"), Reply::bulk("north.2"));
-    // The later one is quicker.
+    // The later waiter reconnects first.
     let mut look = new.wire();
     let mut asks = |name: &str| {
         let mut client = new.wire();
@@ -157,7 +158,7 @@ fn whoever_waits_finds_his_place_in_the_next_process() {
     cat.still_waits();
 }
 
-/// `lockgate exec` by way of that node, in a shell.
+/// Runs a shell script under `lockgate exec`, connected to `node`.
 fn exec(node: &Lockgate, script: &str) -> Child {
     let mut exec = Command::new(env!("CARGO_BIN_EXE_lockgate"));
     exec.env("LOCKGATE_CONNECT", format!("redis://{}", node.addr())).args(["exec", "deploy", "--", "sh", "-c", script]);
@@ -250,7 +251,7 @@ fn systemd_can_hand_it_the_socket_and_is_told_when_it_is_ready() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    // A copy that a child inherits.
+    // Duplicate the socket without `CLOEXEC`, so that the child inherits it.
     let inherited = fcntl(&listener, FcntlArg::F_DUPFD(10)).unwrap();
     let (notices, place) = (folder.path().join("notify"), listener.as_raw_fd());
     assert_ne!(inherited, place);

@@ -1,6 +1,6 @@
-//! Rules, users and verdicts against real servers: they are asked the same, and must answer the same.
+//! Compares Lockgate's ACL rules, users and decisions with those of real servers.
 //!
-//! `ACL_SEED=n` begins elsewhere, `ACL_ROUNDS=n` plays longer, `ACL_SERVER=redis-8.2` one server only.
+//! `ACL_SEED=n` sets the first seed, `ACL_ROUNDS=n` the number of rounds, and `ACL_SERVER=redis-8.2` selects one server.
 
 pub mod draw;
 
@@ -14,10 +14,10 @@ use lockgate_acl::{
 use lockgate_core::domain::Resp;
 use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
 
-/// As many as the servers have.
+/// The servers' default number of databases.
 const DATABASES: u32 = 16;
 
-/// A server, and Lockgate's users beside it.
+/// A real server and Lockgate's ACL state, which get the same input.
 struct Pair {
     kind: ServerKind,
     server: RedisServer,
@@ -40,7 +40,7 @@ fn dialect(kind: ServerKind) -> Dialect {
     }
 }
 
-/// Plays `rounds` with each server, each with a seed of its own.
+/// Runs `rounds` rounds against each kind of server, each round with its own seed.
 fn with_each_server(rounds: u64, extra: &[&str], mut play: impl FnMut(&mut Pair)) {
     let only = std::env::var("ACL_SERVER").ok();
     for kind in ServerKind::ALL.into_iter().filter(|kind| only.as_deref().is_none_or(|name| name == kind.name())) {
@@ -83,7 +83,7 @@ impl Pair {
         self.kind == ServerKind::Redis70
     }
 
-    /// `ACL SETUSER` on both sides.
+    /// Runs `ACL SETUSER` on both sides and compares the replies.
     fn set(&mut self, name: &[u8], rules: &[Vec<u8>]) {
         let words = [&[&b"ACL"[..], b"SETUSER", name], bytes(rules).as_slice()].concat();
         let theirs = Reply::parse(&self.wire.call(&words));
@@ -101,7 +101,7 @@ impl Pair {
         self.draw.cases += 1;
     }
 
-    /// The lines of `ACL LIST` on both sides.
+    /// Compares `ACL LIST` on both sides.
     fn compare_lists(&mut self) {
         let theirs = Reply::parse(&self.wire.call(&["ACL", "LIST"]));
         let theirs: Vec<String> = theirs.items().iter().map(Reply::text).collect();
@@ -110,7 +110,7 @@ impl Pair {
         self.draw.cases += 1;
     }
 
-    /// Redis 7.0 tells single commands in the order of a hash table whose seed changes with every start.
+    /// Normalizes ACL lines for Redis 7.0, which lists individual commands in an order that changes with every start.
     fn comparable(&self, lines: &[String]) -> Vec<String> {
         if !self.is_7_0() {
             return lines.to_vec();
@@ -124,7 +124,7 @@ impl Pair {
         lines.iter().map(sorted).collect()
     }
 
-    /// `ACL GETUSER` on both sides.
+    /// Compares `ACL GETUSER` on both sides.
     fn compare_user(&mut self, name: &[u8]) {
         let theirs = Reply::parse(&self.wire.call(&[&b"ACL"[..], b"GETUSER", name]));
         let (catalog, dialect) = (Arc::clone(self.users.catalog()), self.users.dialect());
@@ -160,7 +160,7 @@ impl Pair {
         authorize(user, catalog, Request { command, args, db, database_count: DATABASES })
     }
 
-    /// What `ACL DRYRUN` would answer.
+    /// Returns Lockgate's equivalent of the `ACL DRYRUN` reply.
     fn judged(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Reply {
         let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
         match self.judge(name, command, args, db) {
@@ -169,7 +169,7 @@ impl Pair {
         }
     }
 
-    /// Sends what the user may not do, with arguments of some kind: the refusals and what `ACL LOG` tells of them are the same.
+    /// Sends commands that the user may not run, with random arguments, and compares the errors and the `ACL LOG` entries.
     fn compare_refusals(&mut self, name: &[u8], db: u32) {
         self.wire.call(&["ACL", "LOG", "RESET"]);
         let mut wire = self.server.wire();
@@ -181,7 +181,7 @@ impl Pair {
             let args = self.draw.arguments(command);
             let args = bytes(&args);
             let CommandLookup::Command(id) = catalog.find(&args) else { continue };
-            // Some are refused before rights are looked at.
+            // The server rejects these before it checks permissions.
             let is_protected = ["debug", "module"].contains(&command.name.split('|').next().expect("a name"));
             if is_protected || !catalog.command(id).accepts_arg_count(args.len()) {
                 continue;
@@ -207,7 +207,7 @@ impl Pair {
         assert_eq!(ours.collect::<Vec<_>>(), theirs.collect::<Vec<_>>());
     }
 
-    /// Every command of the server, each with arguments of some kind, for one user.
+    /// Compares the decisions for one user on every server command, with random arguments.
     fn compare_verdicts(&mut self, name: &[u8], db: u32) {
         self.wire.call(&["SELECT", &db.to_string()]);
         let catalog = Arc::clone(self.users.catalog());
@@ -223,7 +223,7 @@ impl Pair {
         for args in asked {
             let theirs = self.wire.reply();
             let args = bytes(&args);
-            // A word behind a command may happen to be one of its subcommands.
+            // A random argument may happen to be a subcommand.
             let CommandLookup::Command(id) = catalog.find(&args) else {
                 assert!(matches!(theirs, Reply::Error(_)), "{theirs:?}");
                 continue;
@@ -285,7 +285,7 @@ fn acl_and_auth_are_answered_as_by_the_server() {
                     other => panic!("{other:?}"),
                 };
                 if line == "CAT" {
-                    // Ours comes last.
+                    // Lockgate's additional entry comes last.
                     let (ours, theirs) = (Reply::parse(&ours), Reply::parse(&theirs));
                     assert_eq!(ours.items().split_last().map(|(_, rest)| rest), Some(theirs.items()));
                 } else {
@@ -333,7 +333,7 @@ fn keys_are_those_that_the_server_finds() {
             let words = [&[&b"COMMAND"[..], b"GETKEYSANDFLAGS"], args.as_slice()].concat();
             let theirs = match Reply::parse(&pair.wire.call(&words)) {
                 Reply::Array(keys) => keys.iter().map(|key| told(&key.items()[0], key.items()[1].items())).collect(),
-                // None, or not the right number of arguments.
+                // The command has no keys, or the wrong number of arguments.
                 Reply::Error(_) => Vec::new(),
                 other => panic!("{other:?}"),
             };
@@ -353,7 +353,7 @@ fn keys_are_those_that_the_server_finds() {
     });
 }
 
-/// A key with its flags.
+/// Converts a key and its `COMMAND GETKEYSANDFLAGS` flags to the permission that it needs.
 fn told(key: &Reply, flags: &[Reply]) -> (String, KeyPermission) {
     let touch = flags.iter().fold(KeyPermission::NONE, |touch, flag| match flag.text().as_str() {
         "access" => touch.union(KeyPermission::READ),
@@ -430,7 +430,7 @@ fn rules_come_to_the_same_users_and_the_same_text() {
         for _ in 0..12 {
             let name = pair.draw.pick(&[&b"u"[..], b"v", b"", b"a b", b"\xc3\xbc", b"default"]);
             let count = 1 + pair.draw.below(3);
-            // The server must go on letting this test in.
+            // Leave the default user unchanged, so that the test keeps its access.
             let rules = if name == b"default" { Vec::new() } else { pair.rules(count) };
             pair.set(name, &rules);
             pair.compare_lists();
@@ -465,7 +465,7 @@ fn a_file_is_loaded_or_refused_as_by_the_server() {
             Err(error) => assert_eq!(Reply::Error(format!("ERR {}", text(&error))), theirs, "{}", text(&file)),
         }
         pair.draw.cases += 1;
-        // The next server starts with it.
+        // Restore the file, because the next server starts with it.
         std::fs::write(&path, START).expect("written");
     });
     let _ = std::fs::remove_file(&path);
@@ -514,7 +514,7 @@ fn what_is_known_before_an_upstream_has_told_is_what_servers_have() {
         for (_, command) in pair.users.catalog().iter() {
             let id = builtin.find_by_name(command.name.as_bytes());
             let id = id.unwrap_or_else(|| panic!("{} of {} is missing", command.name, pair.kind.name()));
-            // What the servers agree in is that of each; where they differ it is that of Redis 8.2.
+            // Where the servers differ, the built-in catalog follows Redis 8.2.
             if pair.kind == ServerKind::Redis82 {
                 assert_eq!(builtin.command(id).categories, command.categories, "{}", command.name);
                 assert_eq!(builtin.command(id).arity, command.arity, "{}", command.name);

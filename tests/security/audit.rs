@@ -1,4 +1,4 @@
-//! The audit: what it holds, how it is kept whole, and what happens where it cannot be written.
+//! The audit log: its contents, its integrity check, and the behaviour when it cannot be written.
 
 use lockgate_testkit::{Admin, Lockgate, RedisServer, eventually};
 use serde_json::Value;
@@ -12,7 +12,7 @@ fn table(file: &Path, more: &str) -> String {
 
 fn lines(file: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
-    // A read can overlap a write.
+    // Skip an incomplete last line, because a read can overlap a write.
     let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     complete.map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))).collect()
 }
@@ -52,7 +52,7 @@ fn it_holds_who_did_what_to_which_lock_and_whose_password_was_wrong() {
     assert_eq!(ann.call(&["AUTH", "ann", "secret"]), b"+OK\r\n");
     let fence: u64 =
         String::from_utf8(ann.call(&["LOCK.ACQUIRE", "l", "worker-1"])).unwrap()[1..].trim().parse().unwrap();
-    // Within 100 ms; a machine that is busy with other tests gets more.
+    // The line is due within 100 ms, but the test machine may be busy.
     let begun = Instant::now();
     eventually("the line is there", || (!lines(&file).is_empty()).then_some(()));
     assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
@@ -117,7 +117,7 @@ fn who_changes_queues_settings_or_users_is_written_down() {
         assert!(said.starts_with(reply.as_bytes()), "{command}: {}", said.escape_ascii());
     }
     assert!(waiter.frame().starts_with(b"$-1"));
-    // Cut, refused, and over without anybody's doing.
+    // Cause a shortened lease, a refusal and an expiry.
     assert_eq!(waiter.call(&["SET", "lock:x", "token", "NX", "PX", "60000"]), b"+OK\r\n");
     assert!(waiter.call(&["LOCK.ACQUIRE", "k2", "bob", "PRIORITY", "high"]).starts_with(b"-LIMIT"));
     let over = || lines(&file).iter().any(|line| line["event"] == "expired").then_some(());
@@ -161,7 +161,7 @@ fn what_was_changed_or_taken_out_is_found() {
     for number in 0..20 {
         assert!(wire.call(&["LOCK.ACQUIRE", &format!("k{number}"), "ann"]).starts_with(b":"));
     }
-    // A shutdown writes what waits.
+    // A shutdown flushes pending records.
     lockgate.terminate();
     assert!(lockgate.exit().success());
     is_whole(std::slice::from_ref(&file), 20);
@@ -176,7 +176,7 @@ fn what_was_changed_or_taken_out_is_found() {
     write(&[&kept[..5], &["nonsense"], &kept[6..]].concat());
     is_broken(std::slice::from_ref(&file), "audit.jsonl:6: the line is not an audit record");
 
-    // The next start goes on where a crash has left it, and says what was torn.
+    // After a crash, the next start continues the chain and records the torn line.
     std::fs::write(&file, kept.join("\n") + "\n{\"event\":\"acq").unwrap();
     let lockgate = Lockgate::before_with(&server, &table(&file, ""));
     assert_eq!(lockgate.wire().call(&["LOCK.RELEASE", "k1", "ann"]), b":1\r\n");
@@ -184,7 +184,7 @@ fn what_was_changed_or_taken_out_is_found() {
     let all = lines(&file);
     assert_eq!((&all[20]["event"], &all[20]["bytes"]), (&"audit_torn".into(), &13.into()));
     is_whole(std::slice::from_ref(&file), 22);
-    // It is one Lockgate's alone.
+    // A second Lockgate cannot use the same file.
     let second = Command::new(env!("CARGO_BIN_EXE_lockgate"))
         .args(["serve", "--listen", "127.0.0.1:0", "--admin", "off", "--upstream", &server.url()])
         .env("LOCKGATE_AUDIT__FILE", &file)
@@ -261,7 +261,7 @@ fn a_file_that_is_no_audit_stays_as_it_is() {
     }
 }
 
-/// A file system of its own that is full soon; `None` where this user may not mount one.
+/// A small tmpfs that fills up quickly. Mounting it needs privileges.
 struct Small(tempfile::TempDir);
 
 impl Small {
@@ -300,7 +300,7 @@ fn on_a_full_disk_nobody_gets_a_lock_or_the_gap_is_told() {
         assert!(wire.call(&["LOCK.ACQUIRE", "first", on_failure]).starts_with(b":"));
         eventually("it is written", || (lines(&file).len() == 1).then_some(()));
         disk.fill();
-        // The file's last page takes some lines yet.
+        // A few more lines still fit into the file's last page.
         let mut number = 0;
         eventually("the log says that it cannot be written", || {
             number += 1;

@@ -1,11 +1,11 @@
-//! Who may: users with differing rights on every server. What the upstream refuses somebody has no effect through Lockgate either, and
-//! the refusal is the upstream's own.
+//! Upstream ACL permissions on every kind of server. A command that the upstream would refuse has no effect through Lockgate either, and
+//! gets the upstream's own error.
 
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Every server, and Lockgate in front of it.
+/// Starts a fixture for each kind of server.
 fn stages() -> impl Iterator<Item = Stage> {
     ServerKind::ALL.into_iter().map(Stage::on)
 }
@@ -15,7 +15,7 @@ trait WireExt {
 }
 
 impl WireExt for Wire {
-    /// Becomes the user `name`, whose password is its name.
+    /// Authenticates as `name`, using the name as the password.
     #[track_caller]
     fn acting_as(mut self, name: &str) -> Self {
         assert_eq!(self.call(&["AUTH", name, name]), b"+OK\r\n");
@@ -28,7 +28,7 @@ trait StageExt {
 }
 
 impl StageExt for Stage {
-    /// Makes `name` a user with these rights alone, and its password its name.
+    /// Creates the user `name` with only these ACL rules, and its name as the password.
     #[track_caller]
     fn user(&self, name: &str, rights: &str) {
         let rules = format!("ACL SETUSER {name} reset on >{name} {rights}");
@@ -45,7 +45,7 @@ fn a_full_upstream_is_no_reason_to_close_a_users_connections() {
         let most = admin.run("CONFIG GET maxclients").items()[1].text();
         assert_eq!(admin.run("CONFIG SET maxclients 1"), Reply::Simple("OK".into()));
         assert!(admin.run("CLIENT KILL USER ann").int() >= 1);
-        // Lockgate looks whether the user is still welcome, and is turned away because there are too many clients.
+        // Lockgate's check of the user's credentials is rejected because of `maxclients`.
         let refused = || {
             let info = admin.run("INFO stats").text();
             (!info.contains("rejected_connections:0")).then_some(())
@@ -58,7 +58,7 @@ fn a_full_upstream_is_no_reason_to_close_a_users_connections() {
     }
 }
 
-/// Passwords change while clients are connected: each comes back with the new one, in its own time.
+/// Passwords are rotated while clients are connected, and each client reconnects with the new one at a different time.
 #[test]
 fn a_password_that_holds_no_more_ends_the_connections_that_came_with_it_and_no_others() {
     for stage in stages() {
@@ -104,7 +104,7 @@ fn deleting_a_user_disconnects_its_clients_and_nobody_else() {
     }
 }
 
-/// What Lockgate wants to know of a link it asks as itself, or as nobody, before the link becomes the client's.
+/// Lockgate sends its link setup queries as its own user or unauthenticated, before the link authenticates as the client.
 #[test]
 fn what_a_client_may_not_ask_is_not_asked_in_its_name() {
     for kind in ServerKind::ALL {
@@ -125,7 +125,7 @@ fn what_a_client_may_not_ask_is_not_asked_in_its_name() {
     }
 }
 
-/// A connection straight to a server of its own, and one through Lockgate to another, both as the user `ann` with these rights.
+/// A direct connection to one server and a connection through Lockgate to another, both as the user `ann` with the same permissions.
 struct Pair {
     stage: Stage,
     _alone: RedisServer,
@@ -142,7 +142,7 @@ impl Pair {
         Self { stage, _alone: alone, wires }
     }
 
-    /// What the command is answered, which must be the same both ways.
+    /// Sends the command on both connections, asserts that the replies are equal, and returns the reply.
     #[track_caller]
     fn says<W: AsRef<[u8]> + std::fmt::Debug>(&mut self, words: &[W]) -> Reply {
         let kind = self.stage.server.kind();
@@ -158,7 +158,7 @@ impl Pair {
     }
 }
 
-/// Every subcommand of `CLIENT` that Lockgate answers or acts on, in forms that the servers would carry out.
+/// A valid call of every `CLIENT` subcommand that Lockgate answers or acts on.
 const CLIENT_LINES: [&str; 22] = [
     "CLIENT ID",
     "CLIENT GETNAME",
@@ -287,7 +287,7 @@ fn what_an_error_quotes_does_not_split_the_reply() {
             ] {
                 assert!(Reply::parse(&client.call(words)).is_error("ERR"), "{words:?}");
             }
-            // A value without expiry is no lock, and the error names its key.
+            // A value without an expiry is not a lock, and the error quotes its key.
             assert_eq!(client.call(&[&b"SET"[..], odd, b"data"]), b"+OK\r\n");
             assert!(Reply::parse(&client.call(&[&b"LOCK.RELEASE"[..], odd, b"o"])).is_error("ERR"));
             assert_eq!(client.call(&["PING"]), b"+PONG\r\n", "each command had one reply");
@@ -295,14 +295,14 @@ fn what_an_error_quotes_does_not_split_the_reply() {
     }
 }
 
-/// The names of the clients that are listed.
+/// Returns the client names in a `CLIENT LIST` reply.
 fn names(listed: &Reply) -> BTreeSet<String> {
     let text = listed.text();
     let names = text.split_whitespace().filter_map(|word| word.strip_prefix("name=")).filter(|name| !name.is_empty());
     names.map(str::to_owned).collect()
 }
 
-/// What `CLIENT LIST` is asked for.
+/// Filter arguments for `CLIENT LIST`.
 const LISTED: [&str; 44] = [
     "",
     "TYPE normal",
@@ -350,7 +350,7 @@ const LISTED: [&str; 44] = [
     "TYPE normal DB 3",
 ];
 
-/// Filters of `CLIENT KILL` that hit nobody, or are none.
+/// `CLIENT KILL` filters that match no client or are invalid.
 const KILLED_BY: [&str; 9] =
     ["USER nobody", "TYPE nosuch", "ID 0", "ID 77777", "NAME nobody", "MAXAGE x", "127.0.0.1:1", "ADDR", "IDLE 0"];
 
@@ -390,7 +390,7 @@ fn filters_are_those_of_the_upstream() {
     }
 }
 
-/// The names of the fields of every line.
+/// Returns the field names of each line of a `CLIENT LIST` reply.
 fn fields(listed: &Reply) -> Vec<Vec<String>> {
     let field = |word: &str| word.split('=').next().unwrap_or_default().to_owned();
     listed.text().lines().map(|line| line.split(' ').map(field).collect()).collect()
@@ -448,7 +448,7 @@ fn what_tells_of_all_locks_needs_the_like_on_the_upstream() {
     }
 }
 
-/// The upstream's own words for a script that does what its user may not do. Each version has others.
+/// Asserts that the reply is the upstream's permission error from inside a script, whose text differs between versions.
 #[track_caller]
 fn assert_is_refused_in_a_script(reply: &Reply) {
     let Reply::Error(says) = reply else { panic!("it is not refused: {reply:?}") };
@@ -479,7 +479,7 @@ fn who_may_only_look_at_locks_changes_nobodys_wait() {
         assert_eq!(ann.run("LOCK.PROMOTE lock:1 waiter high"), Reply::Int(1));
         assert_eq!(ann.run("LOCK.CANCEL lock:1 waiter"), Reply::Int(1));
         assert_eq!(waiter.reply(), Reply::Nil);
-        // The question itself changes nothing upstream.
+        // The permission check itself writes nothing upstream.
         eventually("nobody is registered any more", || {
             (stage.bypass().run("EXISTS lockgate:q:lock:1") == Reply::Int(0)).then_some(())
         });
@@ -532,9 +532,9 @@ fn a_refused_reset_resets_nothing() {
     }
 }
 
-/// Calls that take a free lock, with rights under which they go differently, and whether they may.
+/// ACL rules, each with `SET NX` calls on free keys that those rules allow or refuse.
 const PLAIN_CALLS: [(&str, &[&str]); 9] = [
-    // All that redis-py's Lock needs.
+    // The permissions that redis-py's `Lock` needs.
     ("~* +set +get +del +eval +evalsha", &["SET lock:1 v NX PX 60000", "SETNX lock:2 v"]),
     ("~* +set", &["SET lock:1 v NX", "SETNX lock:2 v", "SET lock:3 v NX EX 60"]),
     ("~* +setnx", &["SETNX lock:1 v", "SET lock:2 v NX"]),
@@ -558,7 +558,7 @@ fn a_set_nx_asks_for_the_rights_it_asks_for_on_the_server() {
                 pair.says_line(line);
             }
         }
-        // Under rights by first argument, which Redis 7 knows for some commands.
+        // Also test first-argument permissions, which Redis 7 supports for some commands.
         let mut pair = Pair::new(kind, "~* +@scripting +exists +get +set|lock:1");
         for line in ["SET lock:1 v NX", "SET lock:2 v NX", "SETNX lock:1 v"] {
             pair.says_line(line);
@@ -584,7 +584,7 @@ fn a_setnx_that_passes_carries_its_rules_lease_all_the_same() {
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
         let gate = Lockgate::before_with(&server, RULE);
-        // Whose rights suffice for SETNX alone, for its lease, too, and for the queue.
+        // The permissions allow `SETNX` alone, then also setting a TTL, and finally queueing.
         for (number, rights) in ["+setnx", "+setnx +pexpire", "+@all -evalsha -eval", "+@all"].iter().enumerate() {
             let rules = format!("ACL SETUSER ann reset on >ann ~* {rights}");
             assert_eq!(server.wire().run(&rules), Reply::Simple("OK".into()));
@@ -592,7 +592,7 @@ fn a_setnx_that_passes_carries_its_rules_lease_all_the_same() {
             assert_eq!(ann.run(&format!("SETNX {key} v")), Reply::Int(1), "{rights}");
             let left = server.wire().run(&format!("PTTL {key}")).int();
             assert!((1..=20_000).contains(&left), "{rights}: {left}");
-            // Nor is the lease of a lock that stands touched.
+            // A refused `SETNX` does not change the holder's lease.
             server.wire().run(&format!("PEXPIRE {key} 5000"));
             assert_eq!(ann.run(&format!("SETNX {key} w")), Reply::Int(0), "{rights}");
             assert!(server.wire().run(&format!("PTTL {key}")).int() <= 5000);
@@ -624,7 +624,7 @@ fn invalidations_go_to_the_client_they_are_redirected_to_and_to_nobody_after_it(
             assert_eq!(target.reply(), told);
         };
         invalidates(&mut reader, &mut target, "k1");
-        // What would make its link as new, had nobody redirected to it.
+        // This would make the link reusable if it were not a redirect target.
         target.run("MULTI");
         target.run("EXEC");
         let mut next = stage.client3();

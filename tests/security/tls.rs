@@ -1,4 +1,4 @@
-//! TLS for clients: real ones, and what no client does.
+//! TLS for clients and for the upstream, with real client libraries and with misbehaving peers.
 
 use lockgate_testkit::{
     Certificates, Lockgate, PATIENCE, RedisServer, ServerKind, TlsWire, Wire, command, eventually, tools,
@@ -13,7 +13,7 @@ fn with_tls(server: &RedisServer, certificates: &Certificates, more: &str) -> Lo
     Lockgate::before_with(server, &certificates.tls_table(more))
 }
 
-/// Runs to a good end; returns what was written.
+/// Runs the command, asserts that it succeeds, and returns its output.
 #[track_caller]
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
@@ -40,7 +40,7 @@ fn redis_cli_redis_py_and_ioredis_work_over_tls() {
             cli.arg("--cert").arg(certificates.path("app.crt")).arg("--key").arg(certificates.path("app.key"));
         }
         assert_eq!(run(cli.args(["SET", "greeting", "hello"])), "OK");
-        // In the clear beside it, as ever.
+        // The plain listener still works.
         assert_eq!(lockgate.wire().call(&["GET", "greeting"]), b"$5\r\nhello\r\n");
         let scripts = tools::source_dir().join("tests/clients");
         let mut python = Command::new(tools::target_dir().join("test-venv/bin/python"));
@@ -67,7 +67,7 @@ fn both_versions_are_spoken_and_sessions_are_resumed() {
         let mut second = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
         assert_eq!(second.call(&["PING"]).unwrap(), b"+PONG\r\n");
         assert!(second.is_resumed(), "{number:?}");
-        // The end is said, so that a client can tell it from a connection that was cut.
+        // Lockgate sends `close_notify`, so that clients can tell a close from a truncation.
         assert_eq!(second.call(&["QUIT"]).unwrap(), b"+OK\r\n");
         assert!(second.ends_in_order());
     }
@@ -80,8 +80,7 @@ fn every_byte_comes_through_whoever_is_slow() {
     let mut wire = TlsWire::connect(lockgate.tls_addr(), &certificates.client(None)).unwrap();
     let value: String = (0..200_000).map(|number| format!("{number:05} ")).collect();
     assert_eq!(wire.call(&["SET", "big", &value]).unwrap(), b"+OK\r\n");
-    // Many replies of many sizes, none of which is read before all is asked for: the socket fills, again and again in the middle of a
-    // record.
+    // Request many replies of different sizes before reading any, so that the socket repeatedly fills up in the middle of a TLS record.
     let mut asked = Vec::new();
     let sizes: Vec<usize> = (0..3000).map(|number| (number * 7919) % 16_000 + 1).collect();
     for size in &sizes {
@@ -96,7 +95,7 @@ fn every_byte_comes_through_whoever_is_slow() {
         assert_eq!(wire.frame().unwrap(), format!("${}\r\n{echo}\r\n", echo.len()).as_bytes());
     }
     assert_eq!(wire.call(&["GET", "big"]).unwrap(), format!("${}\r\n{value}\r\n", value.len()).as_bytes());
-    // A client that closes without a word has been served all the same.
+    // A client that closes without `close_notify` is still served.
     wire.send(&command(&["SET", "last", "words"])).unwrap();
     wire.socket().shutdown(Shutdown::Write).unwrap();
     assert_eq!(wire.frame().unwrap(), b"+OK\r\n");
@@ -125,13 +124,13 @@ fn a_certificate_is_asked_for_where_authorities_are_named() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&["app"]));
     let strangers = Certificates::make(&["app"]);
     let required = with_tls(&server, &certificates, "client_ca = '{folder}/ca.crt'");
-    // With TLS 1.3 a client hears of the refusal when it reads.
+    // With TLS 1.3, a client only learns of the rejection on its first read.
     let refused = |addr, client| TlsWire::connect(addr, &client).and_then(|mut wire| wire.call(&["PING"])).is_err();
     assert!(refused(required.tls_addr(), certificates.client(None)));
     let mut wire = TlsWire::connect(required.tls_addr(), &certificates.client(Some("app"))).unwrap();
     assert_eq!(wire.call(&["PING"]).unwrap(), b"+PONG\r\n");
     assert_eq!(wire.call(&["ACL", "WHOAMI"]).unwrap(), b"$7\r\ndefault\r\n", "client_user is none");
-    // Another authority's "app" is nobody here.
+    // A certificate for "app" from another CA is rejected.
     let forged = {
         let mut roots = rustls::RootCertStore::empty();
         use rustls::pki_types::pem::PemObject;
@@ -158,7 +157,7 @@ fn who_names_a_server_is_shown_the_certificate_for_it() {
         let mut script = Command::new(tools::source_dir().join("configs/make-certs.sh"));
         run(script.arg(certificates.folder()).args(["--host", host]));
     };
-    // With its key in the same file, as HAProxy has them.
+    // Put the key into the same file, as HAProxy does.
     make("*.shop.example");
     let read = |name: &str| std::fs::read(certificates.path(name)).unwrap();
     std::fs::write(certificates.path("shop.pem"), [read("server.crt"), read("server.key")].concat()).unwrap();
@@ -222,7 +221,7 @@ fn a_certificate_says_who_its_holder_is() {
             assert!(String::from_utf8_lossy(&wire.call(&["CLIENT", "LIST"]).unwrap()).contains(" user=app "));
             assert_eq!(wire.call(&["RESET"]).unwrap(), b"+RESET\r\n");
             assert_eq!(wire.call(&["ACL", "WHOAMI"]).unwrap(), b"$3\r\napp\r\n", "it is whom it was at its coming");
-            // Whom the upstream does not know is nobody.
+            // A certificate for a user that the upstream does not know grants no access.
             let mut ghost = TlsWire::connect(lockgate.tls_addr(), &certificates.client(Some("ghost"))).unwrap();
             assert!(ghost.call(&["SET", "app:x", "1"]).unwrap().starts_with(b"-WRONGPASS"));
         }
@@ -238,7 +237,7 @@ fn changed_certificates_are_taken_over_and_bad_ones_are_not() {
     let first = standing.server_certificate();
     let shown = || TlsWire::connect(lockgate.tls_addr(), &client).unwrap().server_certificate();
 
-    // Half of a change does not count.
+    // An incomplete update is ignored.
     std::fs::write(certificates.path("server.crt"), "no certificate").unwrap();
     tools::signal(lockgate.pid(), Signal::SIGHUP);
     eventually("the log says why", || {
@@ -247,7 +246,7 @@ fn changed_certificates_are_taken_over_and_bad_ones_are_not() {
     });
     assert_eq!(shown(), first);
 
-    // Nobody has to tell Lockgate of it.
+    // Changed files are reloaded without a signal.
     certificates.make_again(&[]);
     eventually("the new certificate is shown", || (shown() != first).then_some(()));
     assert_eq!(standing.call(&["PING"]).unwrap(), b"+PONG\r\n", "who is connected stays");
@@ -261,7 +260,7 @@ fn what_is_no_handshake_ends_and_harms_nobody() {
     let client = certificates.client(None);
     let mut other = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
 
-    // Plain bytes.
+    // Plain text on the TLS port.
     let mut plain = TcpStream::connect(lockgate.tls_addr()).unwrap();
     plain.set_read_timeout(Some(PATIENCE)).unwrap();
     plain.write_all(b"*1\r\n$4\r\nPING\r\n").unwrap();
@@ -269,7 +268,7 @@ fn what_is_no_handshake_ends_and_harms_nobody() {
     let _ = plain.read_to_end(&mut answer);
     assert_eq!(answer.first(), Some(&0x15), "a TLS alert, and the end: {answer:?}");
 
-    // Handshakes that stop half-way, and one that never begins: each ends in its time.
+    // Incomplete handshakes, and one that never starts, all time out.
     let hello = client_hello(&certificates);
     let begun = Instant::now();
     let mut halves: Vec<TcpStream> = (0..hello.len())
@@ -288,7 +287,7 @@ fn what_is_no_handshake_ends_and_harms_nobody() {
         assert!(rest.is_empty() || rest[0] == 0x15, "{rest:?}");
     }
     assert!(begun.elapsed() >= Duration::from_millis(900), "they had their time");
-    // Garbage in the middle of a connection ends that one.
+    // A corrupt record closes only its own connection.
     let mut broken = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
     assert_eq!(broken.call(&["PING"]).unwrap(), b"+PONG\r\n");
     broken.socket().write_all(&[0x17, 3, 3, 0, 5, 1, 2, 3, 4, 5]).unwrap();
@@ -338,7 +337,7 @@ fn a_shutdown_does_not_wait_for_handshakes() {
     assert!(begun.elapsed() < Duration::from_secs(4), "drain_timeout is 5s");
 }
 
-/// The first bytes of a handshake.
+/// Returns the bytes of a TLS ClientHello.
 fn client_hello(certificates: &Certificates) -> Vec<u8> {
     let name = rustls::pki_types::ServerName::try_from("localhost").unwrap();
     let mut connection = rustls::ClientConnection::new(certificates.client(None), name).unwrap();
@@ -347,7 +346,7 @@ fn client_hello(certificates: &Certificates) -> Vec<u8> {
     hello
 }
 
-/// A Redis that speaks TLS alone, and wants to see a certificate.
+/// Starts a server with a TLS port that requires client certificates.
 fn redis_with_tls(certificates: &Certificates, kind: ServerKind, port: u16) -> RedisServer {
     let path = |name: &str| certificates.path(name).display().to_string();
     let (ca, cert, key, port) = (path("ca.crt"), path("server.crt"), path("server.key"), port.to_string());
@@ -377,7 +376,7 @@ fn the_upstream_is_reached_over_tls() {
         wire.ask(&["INCR", "n"]);
         assert_eq!(wire.frame(), format!(":{}\r\n", number + 1).as_bytes());
     }
-    // Locks, a transaction, a subscription: every kind of link.
+    // Use every kind of link: locks, a transaction and a subscription.
     let mut waiter = lockgate.wire();
     assert!(wire.call(&["LOCK.ACQUIRE", "l", "ann", "TTL", "60000"]).starts_with(b":"));
     waiter.ask(&["LOCK.ACQUIRE", "l", "bob", "WAIT", "60000"]);
@@ -389,7 +388,7 @@ fn the_upstream_is_reached_over_tls() {
     assert_eq!(wire.call(&["MULTI"]), b"+OK\r\n");
     assert_eq!(wire.call(&["INCR", "n"]), b"+QUEUED\r\n");
     assert_eq!(wire.call(&["EXEC"]), b"*1\r\n:201\r\n");
-    // None of it went in the clear.
+    // No link uses the plain port.
     let clients = String::from_utf8_lossy(&server.side_wire().call(&["CLIENT", "LIST"])).into_owned();
     let plain = format!("laddr=127.0.0.1:{} ", server.port());
     assert!(!clients.contains(&plain) && clients.contains(&format!(":{port} ")), "{clients}");
@@ -422,7 +421,7 @@ fn an_upstream_that_nobody_vouches_for_is_not_used() {
         assert!(answer.starts_with(b"-UNAVAILABLE"), "{}", answer.escape_ascii());
         eventually(&format!("the log says why: {why}"), || lockgate.wrote().contains(why).then_some(()));
     }
-    // A name of its own makes up for an address that the certificate does not name.
+    // `server_name` overrides the host name that is checked against the certificate.
     let lockgate = Lockgate::serve(
         &["--upstream", &format!("rediss://localhost:{port}")],
         Some(&(upstream_table(&certificates, "gate") + "server_name = '127.0.0.1'")),

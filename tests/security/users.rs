@@ -1,5 +1,5 @@
-//! Users of Lockgate's own: who comes in, what each may do on every path, and what the upstream sees of it. A plain Redis with the same users is
-//! the oracle.
+//! Lockgate's local users: authentication, permissions on every code path, and what the upstream sees of them. A plain Redis with the same
+//! users is the oracle.
 
 use std::io::Write;
 
@@ -8,14 +8,14 @@ use lockgate_acl::Catalog;
 
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
-/// The roles that come with Lockgate.
+/// The example roles that ship with Lockgate.
 const ROLES: &str = include_str!("../../configs/users.acl");
 
 fn password(user: &str) -> String {
     format!("change-me-{user}")
 }
 
-/// The configuration for these lines of users, with more of it behind them.
+/// Returns a configuration with these ACL user lines, followed by `more`.
 fn users(lines: &str, more: &str) -> String {
     let lines: Vec<String> = lines.lines().map(|line| format!("{line:?}")).collect();
     format!("[acl]\nusers = [{}]\n{more}", lines.join(", "))
@@ -30,7 +30,7 @@ fn error(text: &str) -> Reply {
     Reply::Error(text.into())
 }
 
-/// A server with the roles, and Lockgate before another one.
+/// An oracle server that has the roles itself, and a Lockgate with the same roles in front of another server.
 struct Pair {
     oracle: RedisServer,
     lockgate: Lockgate,
@@ -41,7 +41,7 @@ impl Pair {
     fn start(kind: ServerKind, roles: &str) -> Pair {
         let oracle = RedisServer::start_with(kind, &[]);
         let mut admin = oracle.wire();
-        // The default user last, as whom this is done.
+        // Change the default user last, because this connection uses it.
         let (own, others): (Vec<&str>, Vec<&str>) = roles.lines().partition(|line| line.starts_with("user default"));
         for line in others.into_iter().chain(own) {
             let words: Vec<&str> = line.split(' ').skip(1).collect();
@@ -52,7 +52,7 @@ impl Pair {
         Pair { oracle, lockgate, upstream }
     }
 
-    /// The same user on both sides: of Lockgate first.
+    /// Logs in as `user` on both sides, and returns the connections to Lockgate and to the oracle.
     fn both(&self, user: &str) -> [Wire; 2] {
         [login(self.lockgate.wire(), user), login(self.oracle.wire(), user)]
     }
@@ -104,7 +104,7 @@ fn what_a_script_does_is_judged_as_the_user_who_runs_it() {
         let words = ["EVAL", script, "1", "locks:a"];
         assert_eq!(Reply::parse(&ours.call(&words)), Reply::parse(&theirs.call(&words)), "{script}");
     }
-    // Who may run no scripts has no user there.
+    // A user that may not run scripts gets no mirror user upstream.
     login(pair.lockgate.wire(), "app");
     let known = Reply::parse(&pair.upstream.wire().call(&["ACL", "USERS"]));
     let names: Vec<String> = known.items().iter().map(Reply::text).collect();
@@ -112,7 +112,7 @@ fn what_a_script_does_is_judged_as_the_user_who_runs_it() {
     assert!(names[1].starts_with("lockgate:lockservice:"), "its rules are in the name: {names:?}");
 }
 
-/// Each server lists its commands in another order.
+/// The mirror user's name must not depend on the order of `COMMAND`, which differs between servers.
 #[test]
 fn a_user_has_the_same_name_on_every_upstream_with_the_same_commands() {
     let [one, other] = [(); 2].map(|()| {
@@ -235,7 +235,7 @@ fn where_the_upstream_makes_no_users_scripts_are_refused_and_locks_are_not() {
     assert!(login(lockgate.wire(), "admin").run("EVAL return(1) 0") == Reply::Int(1));
 }
 
-/// Every command of the server, subcommands as they are called, with as many arguments as it takes.
+/// Returns a call of every server command and subcommand, with a valid number of arguments.
 fn every_command(server: &RedisServer) -> Vec<Vec<String>> {
     let told = Reply::parse(&server.wire().call(&["COMMAND"]));
     let mut all = Vec::new();
@@ -257,7 +257,7 @@ fn every_command(server: &RedisServer) -> Vec<Vec<String>> {
     all
 }
 
-/// What the server has run or refused for anybody but Lockgate itself, by command.
+/// Returns the server's command statistics, excluding Lockgate's own commands.
 fn calls(server: &RedisServer, links_before: usize) -> Vec<String> {
     let own = [
         "info",
@@ -275,7 +275,7 @@ fn calls(server: &RedisServer, links_before: usize) -> Vec<String> {
     let mut side = server.side_wire();
     side.send(b"INFO commandstats\r\nCLIENT LIST\r\n");
     let stats = side.reply().text();
-    // Lockgate names each link that it opens, whenever that is.
+    // Lockgate sends `CLIENT SETNAME` for each link that it opens, at any time.
     let naming = format!("cmdstat_client|setname:calls={},", named_links(&side.reply()) - links_before);
     let named = |line: &&str| {
         !line.starts_with(&naming) && !own.iter().any(|name| line.starts_with(&format!("cmdstat_{name}:")))
@@ -283,7 +283,7 @@ fn calls(server: &RedisServer, links_before: usize) -> Vec<String> {
     stats.lines().filter(|line| line.starts_with("cmdstat_")).filter(named).map(str::to_owned).collect()
 }
 
-/// How many of Lockgate's links a reply to `CLIENT LIST` shows.
+/// Counts Lockgate's links in a `CLIENT LIST` reply.
 fn named_links(list: &Reply) -> usize {
     list.text().matches(" name=lockgate").count()
 }
@@ -293,7 +293,7 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
     let upstream = RedisServer::start();
     let roles = "user default reset off\nuser none on >change-me-none\nuser admin on >change-me-admin ~* &* +@all";
     let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
-    // By now Lockgate has asked what it wants to know.
+    // After this command, Lockgate has finished its startup queries.
     let mut admin = login(lockgate.wire(), "admin");
     assert_eq!(admin.run("GET a"), Reply::Nil);
     let mut commands = every_command(&upstream);
@@ -308,7 +308,7 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
         "NOSUCH x",
     ];
     commands.extend(ours.map(|line| line.split(' ').map(str::to_owned).collect()));
-    // In one write, so that no link is named in between.
+    // Send both in one write, so that no link is named in between.
     let mut side = upstream.side_wire();
     side.send(b"CLIENT LIST\r\nCONFIG RESETSTAT\r\n");
     let links = named_links(&side.reply());
@@ -318,7 +318,7 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
     for words in commands.iter().filter(|words| !free.contains(&words[0].to_ascii_lowercase().as_str())) {
         let mut none = login(lockgate.wire(), "none");
         let line = words.join(" ");
-        // Alone, inline, behind MULTI, in a pipeline, and big.
+        // Send the command alone, inline, in a transaction, in a pipeline, and with a large argument.
         let mut all = command(words);
         all.extend(format!("{line}\r\n").into_bytes());
         all.extend(command(&["MULTI"]));
@@ -376,7 +376,7 @@ fn whoever_has_not_authenticated_hears_what_redis_says() {
     }
 }
 
-/// What would block, end the connection or the server, or change how the test speaks.
+/// Returns false for commands that would block, close the connection, stop the server or change the protocol state.
 fn is_fit(name: &str) -> bool {
     const UNFIT: &[&str] = &[
         "auth",
@@ -477,7 +477,7 @@ fn a_refusal_spoils_a_transaction_and_what_was_queued_is_judged_again() {
         assert_eq!(admin.run("ACL SETUSER app -incr"), Reply::Simple("OK".into()));
     }
     both(&["EXEC", "GET app:a", "INCR app:a"]);
-    // With a watched key all of it is discarded.
+    // With a watched key, the whole transaction is discarded.
     assert_eq!(ours.run("WATCH app:a"), Reply::Simple("OK".into()));
     assert_eq!(ours.run("MULTI"), Reply::Simple("OK".into()));
     assert_eq!(ours.run("APPEND app:a x"), Reply::Simple("QUEUED".into()));
@@ -523,7 +523,7 @@ fn a_user_that_is_gone_is_closed_and_its_waiters_leave_the_queue() {
     waiters(&mut admin, 0);
     assert_eq!(narrowed.run("PING"), Reply::Simple("PONG".into()));
 
-    // A subscriber goes with its channel, and stays where others go.
+    // A subscriber is disconnected when it loses its channel, but not when other channel rules change.
     assert_eq!(narrowed.run("SUBSCRIBE news").items().len(), 3);
     assert_eq!(admin.run("ACL SETUSER b &more"), Reply::Simple("OK".into()));
     assert_eq!(admin.run("PUBLISH news x"), Reply::Int(1));
@@ -568,7 +568,7 @@ fn with_passthrough_each_user_is_itself_upstream() {
     assert_eq!(app.run("SET app:a 1"), Reply::Simple("OK".into()));
     assert!(app.run("GET app:a").text().starts_with("NOPERM"), "Lockgate does not allow it");
     assert!(app.run("SET other 1").text().starts_with("NOPERM"), "the upstream does not");
-    // The link stays after RESET where the upstream goes on knowing it.
+    // The connection keeps its dedicated link after `RESET`, because the upstream keeps this flag.
     assert_eq!(app.run("CLIENT NO-EVICT ON").text(), "OK");
     assert_eq!(app.run("RESET").text(), "RESET");
     assert_eq!(app.run("GET app:a"), Reply::bulk("1"), "it is the default user again, who may");
@@ -612,13 +612,13 @@ fn a_big_value_streams_where_its_key_is_allowed_and_is_dropped_where_not() {
     }
     assert_eq!(app.run("STRLEN app:big"), Reply::Int(20 << 20));
     assert_eq!(upstream.wire().run("EXISTS other"), Reply::Int(0));
-    // Keys behind values are seen before anything is sent.
+    // Keys that follow large values are checked before anything is forwarded.
     let half = "x".repeat(1 << 20);
     assert_eq!(Reply::parse(&app.call(&["MSET", "app:a", &half, "app:b", &half])), Reply::Simple("OK".into()));
     assert!(app.call(&["MSET", "app:a", &half, "other", &half]).starts_with(b"-NOPERM"));
 }
 
-/// What the user `app` may take, in a configuration whose users the upstream judges.
+/// Returns a configuration with the given lock limits, for users that the upstream authenticates.
 fn limits(of_app: &str) -> String {
     format!(
         "[[lock_keys]]\nmatch = \"lock:*\"\n[[lock_keys]]\nmatch = \"short:*\"\nmax_hold = \"700ms\"\n[acl.limits.default]\n{of_app}"
@@ -687,7 +687,7 @@ fn a_user_holds_so_many_locks_over_all_nodes_and_no_more() {
         assert!(wire.run("SET lock:four me NX PX 60000").is_error("LIMIT"));
     }
     assert!(matches!(a.run("LOCK.ACQUIRE one me"), Reply::Int(_)), "it is no other lock");
-    // However one ends, there is room again.
+    // A lock stops counting however it ends.
     upstream.wire().call(&["DEL", "lock:two"]);
     assert!(matches!(b.run("LOCK.ACQUIRE four me"), Reply::Int(_)));
     assert!(b.run("LOCK.ACQUIREALL 1 five me").is_error("LIMIT"));
@@ -733,7 +733,7 @@ fn a_user_has_so_many_connections_and_no_more() {
     let upstream = RedisServer::start();
     assert_eq!(upstream.wire().call(&["ACL", "SETUSER", "ann", "on", ">pw", "~*", "&*", "+@all"]), b"+OK\r\n");
     let limits = "[acl.limits.ann]\nmax_connections = 2\n";
-    // Lockgate's own users, and those of the upstream.
+    // Test both local users and upstream users.
     for config in [users("user ann on >pw ~* &* +@all", limits), limits.to_owned()] {
         let lockgate = Lockgate::before_with(&upstream, &config);
         let comes = || {
@@ -749,7 +749,7 @@ fn a_user_has_so_many_connections_and_no_more() {
             answer.escape_ascii()
         );
         assert!(third.until_closed(PATIENCE).is_ok());
-        // It is no other one that it is already, and a link of its own is no way around.
+        // Authenticating again as the same user does not count twice, and a dedicated link does not bypass the limit.
         let mut again = second.1;
         assert_eq!(again.call(&["AUTH", "ann", "pw"]), b"+OK\r\n");
         let mut other = lockgate.wire();
@@ -775,7 +775,7 @@ fn no_lock_is_held_for_longer_than_it_may_be() {
     let words: Vec<String> = told.items().iter().map(Reply::text).collect();
     assert_eq!(words, ["lock.lost", "short:a", "hung", "max_hold"]);
     assert!(held >= std::time::Duration::from_millis(650), "{held:?}");
-    // Whoever asks again, or extends, does not begin anew.
+    // Acquiring again or extending does not restart `max_hold`.
     assert!(matches!(next.run("LOCK.ACQUIRE short:b me TTL 60000"), Reply::Int(_)));
     assert!(next.run("PTTL short:b").int() <= 700);
     eventually("a part of it is over", || (next.run("PTTL short:b").int() <= 400).then_some(()));
@@ -810,7 +810,7 @@ fn refusals_keep_their_place_in_a_pipeline() {
             .collect();
         let all: Vec<u8> = lines.iter().flat_map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect();
         for wire in [&mut ours, &mut theirs] {
-            // Cut anywhere, so that what stands before a refusal has been sent or has not.
+            // Vary the splits, so that the commands before a refusal may or may not have been forwarded.
             all.chunks(1 + all.len() / (1 + round % 4)).for_each(|part| wire.send(part));
         }
         for (place, line) in lines.iter().enumerate() {

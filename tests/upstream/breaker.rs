@@ -1,4 +1,4 @@
-//! What Lockgate knows of the servers behind it: the breaker of each, who is told of it, and how much time a slow one gets.
+//! The circuit breaker of each upstream server: its states, how they are reported, and the longer timeout for a slow server.
 
 use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
 use serde_json::Value;
@@ -14,7 +14,7 @@ fn with_admin(url: &str, config: &str) -> (Lockgate, Admin) {
     (lockgate, admin)
 }
 
-/// How the breaker of the only server stands, and how often it has opened.
+/// Returns the state of the only server's breaker, and how often it has opened.
 fn breaker(admin: &Admin) -> (String, u64) {
     let told = admin.ask("GET", "/api/health/detailed").json();
     let servers = told["upstreams"].as_array().unwrap();
@@ -29,7 +29,7 @@ fn comes_to(admin: &Admin, state: &str) -> u64 {
     })
 }
 
-/// A subscriber of all events, once it is one.
+/// Subscribes to all events, retrying until that succeeds.
 fn listener(lockgate: &Lockgate) -> Wire {
     eventually("somebody can listen", || {
         let mut wire = lockgate.wire();
@@ -90,7 +90,7 @@ fn all_who_have_links_of_their_own_get_them_again_when_the_server_is_back() {
     }
 }
 
-/// In front of a server that takes its time: whatever it says comes `late`.
+/// A TCP relay that delays a server's replies.
 struct Slow {
     address: SocketAddr,
     connections: Arc<AtomicUsize>,
@@ -133,7 +133,7 @@ fn a_server_that_is_slow_and_not_away_gets_the_time_that_it_needs() {
     let config = "[links]\nreply_timeout = '200ms'\n[nodes]\nheartbeat = '100ms'\n";
     let (lockgate, _) = with_admin(&format!("redis://{}", slow.address), config);
     let mut wire = lockgate.wire();
-    // Each answer takes longer than reply_timeout: without more patience every link would be given up and dialled anew.
+    // Each reply takes longer than `reply_timeout`. Unless the timeout adapts, every link is closed and reopened.
     eventually("the links stay", || {
         let before = slow.connections.load(Ordering::SeqCst);
         for _ in 0..8 {

@@ -1,10 +1,10 @@
-//! A server that is busy with a script, or paused: calls wait for their answer as they do directly, refusals come as they are, what
-//! ends the script gets through, and nobody stands behind what is long in coming.
+//! An upstream that is busy with a script or paused. Calls wait as they would on a direct connection, errors are forwarded unchanged,
+//! `SCRIPT KILL` gets through, and unrelated commands do not queue behind blocked ones.
 
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
 use std::time::{Duration, Instant};
 
-/// Looks soon whether the server is there, and believes in it for longer than a test takes. All clients share their links.
+/// Lockgate probes a silent server early but does not give up on it during a test. All clients share their links.
 const WATCHFUL: &str = "workers = 1\n[links]\nshared = 1\nreply_timeout = '200ms'\nconnect_timeout = '30s'\n";
 
 const ENDLESS: [&str; 3] = ["EVAL", "while true do end", "0"];
@@ -13,7 +13,7 @@ fn ok() -> Reply {
     Reply::Simple("OK".into())
 }
 
-/// A server that says `-BUSY` soon, in the midst of a script that does not end, sent through Lockgate by the client returned.
+/// Starts a fixture whose server replies `-BUSY` because of an endless script. Also returns the client that sent the script.
 fn endlessly_busy() -> (Stage, Wire) {
     let stage = Stage::with(WATCHFUL);
     assert_eq!(stage.bypass().run("CONFIG SET busy-reply-threshold 100"), ok());
@@ -76,7 +76,7 @@ fn behind_an_endless_script_others_are_told_busy_at_once() {
         assert!(reply.is_error("BUSY"), "{line}: {reply:?}");
         assert!(begun.elapsed() < Duration::from_secs(5), "{line}: {:?}", begun.elapsed());
     }
-    // Another script takes another link than the one that is stuck, once that is known.
+    // Once the link is known to be stuck, another script uses a different one.
     let mut behind = Vec::new();
     eventually("another script is refused", || {
         let mut bob = stage.client();
@@ -89,7 +89,7 @@ fn behind_an_endless_script_others_are_told_busy_at_once() {
             }
         }
     });
-    // Newcomers, too.
+    // New clients get `-BUSY` too.
     for line in ["GET k", "SELECT 3"] {
         let reply = stage.client3().run(line);
         assert!(reply.is_error("BUSY"), "{line}: {reply:?}");
@@ -187,7 +187,7 @@ fn nodes_recover_after_their_heartbeats_got_busy() {
 
 #[test]
 fn nodes_recover_after_their_new_watch_links_got_busy() {
-    // The server is silent for longer than the node timeout first, as with the default settings.
+    // As with the default settings, the server is silent for longer than the node timeout before it replies `-BUSY`.
     nodes_recover_from_a_long_script("2000", 0);
 }
 
@@ -237,7 +237,7 @@ fn while_writes_are_paused_reads_go_on_and_locks_wait_for_the_end() {
     ann.acquires("orders:1", "ann");
     bob.waits_for("orders:1", "bob");
     stage.await_waiters("orders:1", 1);
-    // Around Lockgate, which is not told.
+    // Pause the server directly, so that Lockgate does not know about it.
     let mut ruler = stage.bypass();
     assert_eq!(ruler.run("CLIENT PAUSE 600000 WRITE"), ok());
     let begun = Instant::now();
@@ -247,11 +247,11 @@ fn while_writes_are_paused_reads_go_on_and_locks_wait_for_the_end() {
             wire.ask_line(line);
             wire
         });
-    // Longer than it takes to look several times whether the links are dead.
+    // Keep reading for long enough that Lockgate probes its silent links several times.
     while begun.elapsed() < Duration::from_secs(2) {
         let read = Instant::now();
         assert_eq!(reader.run("GET k"), Reply::bulk("v"));
-        // The pause itself is longer than any test.
+        // The limit can be generous, because the pause outlasts the test.
         assert!(read.elapsed() < Duration::from_secs(15), "a read waited {:?}", read.elapsed());
     }
     asked.iter_mut().for_each(Wire::still_waits);
@@ -276,7 +276,7 @@ fn behind_a_plain_write_that_is_held_back_reads_take_another_link() {
         reader.ask_line("GET k");
         match reader.try_frame(Duration::from_millis(300)) {
             Ok(_) => Some(reader),
-            // What was sent just behind the write stays there.
+            // A read that was sent right behind the write stays blocked.
             Err(_) => {
                 stuck.push(reader);
                 None
@@ -300,7 +300,7 @@ fn what_a_pause_through_lockgate_holds_back_never_shares_a_link_with_reads() {
     let mut ruler = stage.client();
     assert_eq!(ruler.run("PFADD h a"), Reply::Int(1));
     assert_eq!(ruler.run("CLIENT PAUSE 600000 WRITE"), ok());
-    // PFCOUNT reads, and may have to tell replicas; COMMAND does not say so.
+    // `PFCOUNT` may replicate and is therefore paused, although `COMMAND` flags it as read-only.
     for line in ["SET k v", "PFCOUNT h", "PUBLISH ch m", "EVAL return 0", "LOCK.ACQUIRE l ann", "SET lock:1 v NX"] {
         let mut writer = stage.client();
         writer.ask_line(line);

@@ -1,4 +1,4 @@
-//! A cluster as if it were one server: commands of all kinds, slots that move, masters that die, and locks through all of it.
+//! A cluster behind Lockgate behaves like one server, for all kinds of commands and for locks, through slot migrations and failovers.
 
 mod shards;
 mod traps;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
 
-/// The answer on a connection of its own; `None` where it was closed instead.
+/// Runs a command on a new connection. Returns `None` if the connection is closed without a reply.
 fn tried(lockgate: &Lockgate, line: &str) -> Option<Reply> {
     let mut wire = lockgate.wire();
     wire.ask_line(line);
@@ -27,7 +27,7 @@ fn a_plain_client_sees_one_server() {
         for _ in 0..50 {
             assert_eq!(ann.reply(), OK(), "{kind:?}");
         }
-        // Answers come in the order of the commands, from whichever node.
+        // Replies keep the order of the commands, whichever node serves them.
         for number in 0..50 {
             ann.ask_line(&format!("GET key:{number}"));
         }
@@ -132,7 +132,7 @@ fn transactions_have_one_slot() {
     assert!(ann.run("SET b 1").is_error("CROSSSLOT"));
     assert!(ann.run("EXEC").is_error("EXECABORT"));
     assert_eq!(ann.run("GET a"), Reply::Nil);
-    // A watched key that changes ends the transaction in nothing.
+    // A change to a watched key aborts the transaction.
     let mut bob = lockgate.wire();
     assert_eq!(
         (ann.run("WATCH w"), bob.run("SET w 1"), ann.run("MULTI"), ann.run("SET w 2")),
@@ -154,7 +154,7 @@ fn blocking_commands_block_only_their_own_client() {
     cluster.servers[cluster.master_of("list")].await_blocked(1);
     assert_eq!(bob.run("RPUSH list x"), Reply::Int(1));
     assert_eq!(ann.reply(), Reply::Array(vec![Reply::bulk("list"), Reply::bulk("x")]));
-    // A client that left gets nothing.
+    // A client that has disconnected does not consume an element.
     ann.ask_line("BLPOP list 60");
     cluster.servers[cluster.master_of("list")].await_blocked(1);
     drop(ann);
@@ -178,7 +178,7 @@ fn who_subscribes_hears_what_is_published_through_whichever_node() {
     assert_eq!(ann.reply(), Reply::Array(vec![Reply::bulk("message"), Reply::bulk("talk"), Reply::bulk("you")]));
     assert_eq!(cat.run("SPUBLISH shard one"), Reply::Int(1));
     assert_eq!(bob.reply(), Reply::Push(vec![Reply::bulk("smessage"), Reply::bulk("shard"), Reply::bulk("one")]));
-    // The sharded channel goes with its slot.
+    // A sharded subscription follows its slot.
     let to = (cluster.master_of("shard") + 1) % 3;
     cluster.moves("shard", to);
     eventually("it is heard from there", || (cat.run("SPUBLISH shard two") == Reply::Int(1)).then_some(()));
@@ -207,7 +207,7 @@ fn what_is_read_is_tracked_on_every_master() {
     }
 }
 
-/// One writer that must lose nothing while `meanwhile` happens.
+/// Increments `keys` on several connections while `meanwhile` runs, and asserts that no increment is lost.
 fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()) {
     let is_over = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -220,7 +220,7 @@ fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()
                     let mut count = 0;
                     while !is_over.load(std::sync::atomic::Ordering::Relaxed) {
                         count += 1;
-                        // In one write, and each answer is looked at.
+                        // Pipeline the increments and check every reply.
                         let all: Vec<u8> =
                             keys.iter().flat_map(|key| lockgate_testkit::command(&["INCR", key])).collect();
                         wire.send(&all);
@@ -245,7 +245,7 @@ fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()
     });
 }
 
-/// Found by cluster history 1001, where `MIGRATE` met the second copy.
+/// Regression test for cluster history seed 1001, in which `MIGRATE` found a second copy of a key.
 #[test]
 fn a_watched_key_that_has_moved_does_not_draw_writes_away_from_keys_that_have_not() {
     for kind in [ServerKind::Redis70, ServerKind::Valkey91] {
@@ -338,7 +338,7 @@ fn a_master_dies_and_its_replica_takes_over() {
         eventually("both wait", || (ann.run(&format!("LOCK.POSITION {key} {who}")) == Reply::Int(1)).then_some(()));
     }
     cluster.servers[0].kill();
-    // The others are as fast as ever.
+    // The other masters are unaffected.
     assert_eq!(lockgate.wire().run(&format!("LOCK.RELEASE {living} ann")), Reply::Int(1));
     assert!(cat.reply().int() > 0);
     eventually("the lock is released", || {
@@ -347,15 +347,15 @@ fn a_master_dies_and_its_replica_takes_over() {
     assert!(bob.reply().int() > first, "fences grow over a failover");
 }
 
-/// After so long a server has given up a `CLUSTER FAILOVER` that did not succeed.
+/// The time after which a server has aborted an unsuccessful `CLUSTER FAILOVER`.
 const FAILOVER_LASTS: Duration = Duration::from_secs(6);
 
-/// Runs a manual failover to the replica `heir`.
+/// Runs a manual failover to the given replica.
 fn promote(heir: &lockgate_testkit::RedisServer) {
     let mut asked = Instant::now() - FAILOVER_LASTS;
     eventually("it is master now", || {
         let mut wire = heir.side_wire();
-        // Servers give a try up by themselves, when they are busy with other things.
+        // Repeat the request, because a busy server may abort the failover.
         if asked.elapsed() >= FAILOVER_LASTS {
             asked = Instant::now();
             wire.run("CLUSTER FAILOVER");
@@ -389,10 +389,10 @@ fn a_master_that_was_down_is_used_again_when_it_is_promoted_later() {
 fn masters_that_hand_over_to_their_replicas_under_load_go_unnoticed() {
     let cluster = Cluster::start(ServerKind::Redis70);
     let lockgate = cluster.lockgate();
-    // All on the one that hands over: whoever writes hears of it by the answers that are on their way.
+    // Put all keys on the master that fails over, so that the writers have requests in flight there.
     let keys: Vec<String> = (0..32).map(|key| cluster.key_on(0, &format!("count{key}"))).collect();
     counts_through(&lockgate, &keys, || {
-        // There and back again.
+        // Fail over, and then back.
         for heir in [3, 0] {
             promote(&cluster.servers[heir]);
             assert_eq!(lockgate.wire().run("SET after 1"), OK());

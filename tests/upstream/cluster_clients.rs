@@ -1,4 +1,4 @@
-//! Clients that know clusters, pointed at Lockgate: they stay with it, whatever is behind it; and the command line before a cluster.
+//! Cluster-aware clients keep using Lockgate instead of connecting to the servers behind it. Also tests the command line against a cluster.
 
 use lockgate_testkit::{Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, eventually, tools};
 use std::io::Write;
@@ -129,7 +129,7 @@ fn the_command_line_lists_what_is_held_on_most_masters_of_a_quorum() {
     let places: Vec<String> = quorum.masters.iter().map(|master| master.addr().to_string()).collect();
     let url = format!("redis-quorum://{}", places.join(","));
     assert!(quorum.lockgate.wire().run("LOCK.ACQUIRE job ann TTL 600000").int() > 0);
-    // One master alone says so.
+    // A lock on only one master is not listed.
     quorum.masters[0].side_wire().run("SET lock:stray w PX 600000");
     for _ in 0..2 {
         let list = told(&lockgate(&url, &["locks", "list"], b""));

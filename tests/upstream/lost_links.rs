@@ -1,11 +1,11 @@
-//! Links that are lost with something unanswered on them: what was sent there must not run when everybody has given it up.
+//! Links that are lost with requests in flight. Such a request must not run after its caller has given up on it.
 
 use lockgate_testkit::holder::{Hold, Holder};
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
-/// Requests with this in them are kept.
+/// The relay delays requests that contain this key.
 const WORD: &str = "orders:late";
-/// One worker, so that all clients share its links, and a patience that a test need not wait for.
+/// One worker, so that all clients share links, and short timeouts.
 const SETTINGS: &str = "workers = 1\n[links]\nreply_timeout = \"1s\"\nconnect_timeout = \"2s\"\n";
 
 struct Scene {
@@ -27,14 +27,14 @@ impl Scene {
         Scene { server, holder, lockgate }
     }
 
-    /// The server has the scripts, so that each call is one request.
+    /// Loads the scripts, so that each later call is a single request.
     fn warmed_up(self, client: &mut Wire) -> Self {
         client.acquires("warm", "ann");
         client.releases("warm", "ann");
         self
     }
 
-    /// The client's request is on its way, and stays there.
+    /// Sends `request`, and waits until the relay has intercepted it.
     fn keeps(&self, client: &mut Wire, request: &[u8]) {
         self.holder.hold(Hold::Later);
         client.send(request);
@@ -42,7 +42,7 @@ impl Scene {
         self.holder.hold(Hold::Nothing);
     }
 
-    /// What was kept reaches the server, if that still listens.
+    /// Delivers the delayed request, if the server has not closed its connection.
     fn lets_go(&self) {
         self.holder.let_go();
         eventually("what was late has come", || (self.holder.late() == 1).then_some(()));
@@ -61,7 +61,7 @@ fn acquire() -> Vec<u8> {
     command(&["LOCK.ACQUIRE", WORD, "ann", "TTL", "600000"])
 }
 
-/// The call is asked again over another link, and the lock taken and released there.
+/// Asserts that the call is granted through a retry on another link, and releases the lock.
 fn is_granted_and_releases(client: &mut Wire) {
     client.is_granted();
     client.releases(WORD, "ann");
@@ -85,7 +85,7 @@ fn what_lies_on_a_silent_link_never_runs_once_its_caller_was_told() {
     let mut ann = scene.lockgate.wire();
     let scene = scene.warmed_up(&mut ann);
     scene.keeps(&mut ann, &acquire());
-    // Nothing breaks: the link is given up because another one is answered and this one is not.
+    // The link does not break. Lockgate abandons it because it stays silent while a probe gets a reply.
     is_granted_and_releases(&mut ann);
     scene.lets_go();
     assert_eq!(scene.value(), Reply::Nil, "a lock that nobody knows of");
@@ -164,7 +164,7 @@ fn numbers_of_another_life_of_the_server_are_left_alone() {
     scene.holder.shut(true);
     scene.server.kill();
     scene.server.restart();
-    // Strangers get the numbers that the lost links had.
+    // Let unrelated clients take the client IDs that the lost links had.
     let mut strangers = Vec::new();
     while strangers.last_mut().is_none_or(|stranger: &mut Wire| stranger.run("CLIENT ID").int() <= most.unwrap()) {
         strangers.push(Wire::connect(scene.server.addr()));
@@ -177,7 +177,7 @@ fn numbers_of_another_life_of_the_server_are_left_alone() {
     }
 }
 
-/// With users of its own for Lockgate and for clients; neither the one nor the other may everything.
+/// Starts a server with separate restricted users for Lockgate and for clients.
 fn server_with_users(service: &str) -> RedisServer {
     let server = RedisServer::start_with(ServerKind::Redis70, &[]);
     let mut admin = server.side_wire();

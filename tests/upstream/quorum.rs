@@ -1,4 +1,4 @@
-//! Locks by majority of three independent masters.
+//! Locks on a quorum of three independent masters.
 
 mod commands;
 mod health;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
 
-/// The three masters say the same.
+/// Returns the `holders` result for three masters that agree.
 fn everywhere(who: Option<&str>) -> Vec<Option<String>> {
     vec![who.map(str::to_owned); 3]
 }
@@ -73,7 +73,7 @@ fn one_of_three_may_be_killed() {
         let mut ann = quorum.lockgate.wire();
         let before = ann.acquires("old", "ann");
         quorum.masters[dead].kill();
-        // Whoever comes now, and whoever was there.
+        // Test both a new connection and an existing one.
         for mut wire in [quorum.lockgate.wire(), ann] {
             assert!(wire.acquires("job", "bob") > before, "without {dead}");
             assert_eq!(wire.run("LOCK.ACQUIRE job cat"), Reply::Nil);
@@ -104,7 +104,7 @@ fn one_that_stands_still_holds_up_nobody() {
         }
         println!("100 steps without master {frozen}: {:?}", begun.elapsed());
         quorum.masters[frozen].thaw();
-        // What it does late stands for nobody.
+        // The requests that the resumed master runs late leave no lock behind.
         eventually("nothing is left there", || (quorum.holders("job") == everywhere(None)).then_some(()));
     }
 }
@@ -113,13 +113,13 @@ fn one_that_stands_still_holds_up_nobody() {
 fn a_master_that_comes_back_empty_does_not_say_that_a_lock_is_free() {
     let mut quorum = Quorum::with(ServerKind::Redis70, "", "max_ttl = \"4s\"\ndefault_ttl = \"4s\"");
     let mut ann = quorum.lockgate.wire();
-    // It stands on the first two only.
+    // Take the lock on the first two masters only.
     ann.acquires("other", "ann");
     quorum.masters[2].kill();
     ann.acquires("job", "ann");
     quorum.masters[1].restart_empty();
     quorum.masters[2].restart();
-    // Two masters know nothing of it; one of them is not asked.
+    // Two masters do not have the lock, but the one that restarted empty may not vote.
     let refused = ann.run("LOCK.ACQUIRE job bob");
     assert!(!matches!(refused, Reply::Int(_)), "{refused:?}");
     eventually("it counts again", || matches!(ann.run("LOCK.ACQUIRE job bob"), Reply::Int(_)).then_some(()));
@@ -166,7 +166,7 @@ fn who_does_not_answer_grants_nothing() {
     let mut ann = quorum.lockgate.wire();
     assert_eq!(take(&mut ann, "ann"), OK());
     eventually("all have it", || (quorum.holders("lock:1") == everywhere(Some("ann"))).then_some(()));
-    // One has forgotten it, and one is away.
+    // One master has lost the lock, and another is down.
     quorum.masters[1].side_wire().run("DEL lock:1");
     quorum.masters[2].kill();
     let mut bob = quorum.lockgate.wire();
@@ -182,7 +182,7 @@ fn a_library_that_signals_beside_its_lock_frees_it_everywhere() {
     let release = "redis.call('del',KEYS[2]) redis.call('lpush',KEYS[2],1) redis.call('del',KEYS[1]) return 1";
     assert_eq!(ann.call(&["EVAL", release, "2", "lock:job", "lock-signal:job"]), b":1\r\n");
     eventually("nobody has it", || (quorum.holders("lock:job") == everywhere(None)).then_some(()));
-    // More than is read at once.
+    // The command is larger than one read.
     let keys: Vec<String> = (0..3000).map(|number| format!("lock:{number:030}")).collect();
     assert_eq!(ann.call(&["SET", &keys[2999], "ann", "NX"]), b"+OK\r\n");
     let names: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
@@ -222,7 +222,7 @@ fn a_shutdown_while_the_first_master_is_away_stops_no_other_master() {
     }
 }
 
-/// A script of `tests/clients`, to its good end.
+/// Runs a script from `tests/clients`, and asserts that it counts to 96 without losing an update.
 #[track_caller]
 fn counts(command: &mut Command) {
     let output = command.output().unwrap();
@@ -285,15 +285,15 @@ fn locks_are_listed_once_each() {
     assert_eq!(keys.len(), 30);
 }
 
-/// A quorum that has given its first lock, so that all masters count.
+/// Starts a quorum and grants a first lock, so that all masters may vote.
 fn founded() -> Quorum {
     let quorum = Quorum::start();
     holds_everywhere(&quorum, "first", "first");
     quorum
 }
 
-/// Takes a lock that every master has under its final fence. A grant needs only a majority: a master whose link is still being opened can get the
-/// round that raises the fence before the first one, and then ends up without the lock.
+/// Takes a lock that every master stores with its final fence. A grant needs only a majority: a master whose link is still connecting can
+/// get the second round before the first, and then lacks the lock.
 fn holds_everywhere(quorum: &Quorum, key: &str, owner: &str) -> i64 {
     let mut wire = quorum.lockgate.wire();
     eventually("all have it", || {
@@ -316,7 +316,7 @@ fn await_holder(quorum: &Quorum, key: &str, owner: Option<&str>) {
     });
 }
 
-/// The commands that clients send to `server` about the key `job` while `acts`, without those that scripts run.
+/// Counts the commands on the key `job` that `server` receives while the closure runs, excluding those inside scripts.
 fn requests_about_job(server: &RedisServer, acts: impl FnOnce()) -> usize {
     let mut monitor = server.side_wire();
     monitor.run("MONITOR");
@@ -389,14 +389,14 @@ fn a_deadlock_needs_each_of_its_locks_on_a_majority() {
     await_holder(&quorum, "lock:1", Some("v1"));
     assert_eq!(bob.run("DEL lock:1"), Reply::Int(1));
     await_holder(&quorum, "lock:1", None);
-    // One master has missed that release, and another cannot say that it got it.
+    // One master has missed the release, and another that got it is down.
     quorum.masters[0].side_wire().run("SET lock:1 v1 PX 60000");
     quorum.masters[2].kill();
     bob.waits_for("job", "bob");
     eventually("bob waits", || (ann.run("LOCK.QUEUE job").items().len() == 1).then_some(()));
     assert_eq!(ann.run("LOCK.ACQUIRE lock:1 ann WAIT 1000"), Reply::Nil);
     bob.still_waits();
-    // Two masters make it a hold.
+    // On two masters, the value counts as a hold.
     quorum.masters[1].side_wire().run("SET lock:1 v1 PX 60000");
     let reply = ann.run("LOCK.ACQUIRE lock:1 ann WAIT 60000");
     assert!(reply.is_error("DEADLOCK"), "{reply:?}");
@@ -408,7 +408,7 @@ fn five_masters_bear_the_loss_of_two_and_persistent_ones_count_at_once() {
     let mut quorum = Quorum::of((0..5).map(start).collect(), "persistent=1", "");
     let first = holds_everywhere(&quorum, "job", "ann");
     quorum.masters[3..].iter_mut().for_each(RedisServer::kill);
-    // Through another node than the one that gave it.
+    // Release through a different node than the one that granted the lock.
     quorum.another("").wire().releases("job", "ann");
     quorum.masters[2].shut_down();
     quorum.masters[2].restart();

@@ -1,4 +1,4 @@
-//! A master that Sentinels name, and who takes its place when it has gone.
+//! Master discovery and failover with Sentinel.
 
 use lockgate_testkit::sentinels::{NAME, Passwords, Sentinel};
 use lockgate_testkit::{Certificates, Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Watched, Wire, eventually};
@@ -7,7 +7,7 @@ use std::time::Instant;
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
 
-/// The answer on a connection of its own; `None` where it was closed instead, as one is whose command may have run on the old master.
+/// Runs a command on a new connection. Returns `None` if it is closed, which happens when the command may have run on the old master.
 fn tried(lockgate: &Lockgate, line: &str) -> Option<Reply> {
     let mut wire = lockgate.wire();
     wire.ask_line(line);
@@ -120,7 +120,7 @@ fn a_master_that_was_frozen_and_comes_back_is_written_to_no_more() {
     });
     watched.servers[0].thaw();
     let mut writes = 0;
-    // As long as the old one takes itself for a master, and a while behind that.
+    // Keep writing for as long as the old master still considers itself the master.
     eventually("the old master follows the new one", || {
         assert_eq!(lockgate.wire().run(&format!("SET after:{writes} x")), OK());
         writes += 1;
@@ -135,12 +135,12 @@ fn a_master_that_was_frozen_and_comes_back_is_written_to_no_more() {
 #[test]
 fn sentinels_that_are_gone_or_unknown_to_the_url_do_not_matter() {
     let mut watched = Watched::start(ServerKind::Redis70);
-    // The first place of the URL is empty, and the third Sentinel is in none.
+    // Nothing listens at the URL's first address, and the URL lists only one of the three Sentinels.
     let places =
         format!("127.0.0.1:{},127.0.0.1:{}", lockgate_testkit::server::free_port(), watched.sentinels[1].port());
     let lockgate = Lockgate::serve(&["--upstream", &watched.url_of(&places)], None);
     assert_eq!(lockgate.wire().run("SET k v"), OK());
-    // Those that the URL names are gone; the one that they knew tells of the failover.
+    // Once the listed Sentinels are gone, Lockgate relies on those that it discovered through them.
     watched.sentinels[1].wire().run(&format!("SENTINEL SET {NAME} quorum 1"));
     let next = eventually("another server is the master", || watched.planned_failover());
     watched.sentinels[1].kill();
@@ -197,7 +197,7 @@ fn without_a_master_it_starts_says_so_and_begins_when_there_is_one() {
     assert!(pinged.status.success(), "{pinged:?}");
 }
 
-/// Two independent servers, a Sentinel that names the first, and a Lockgate that holds commands for as long as a test takes.
+/// Starts two independent servers, a Sentinel that reports the first, and a Lockgate that holds commands for longer than a test takes.
 fn switched_by_hand() -> ([RedisServer; 2], Sentinel, Lockgate) {
     let servers = [RedisServer::start(), RedisServer::start()];
     let sentinel = Sentinel::alone(servers[0].port(), "");
@@ -293,7 +293,7 @@ fn a_failed_master_that_returns_during_the_promotion_gets_no_write() {
     assert_eq!((ann.run("SET k 1"), bob.run("SET lock:1 bob NX PX 60000")), (OK(), OK()));
     old.kill();
     eventually("it is missed", || lockgate.wrote().contains("the upstream is down").then_some(()));
-    // Held for the old master, then through the time without any.
+    // This command is held while the old master is down, and then while there is no master.
     bob.ask_line("SET lock:2 bob NX PX 60000");
     sentinel.wire().run(&format!("SENTINEL SET {NAME} quorum 1 failover-timeout 60000"));
     eventually("Lockgate knows of it", || lockgate.wrote().contains("replacing the master").then_some(()));

@@ -1,9 +1,9 @@
-//! Clients that ask Sentinels for their master, pointed at Lockgate: they stay with it, and hear of no server behind it.
+//! Sentinel-aware clients that are pointed at Lockgate keep using it, and never learn the addresses of the servers behind it.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools};
 use std::process::Command;
 
-/// The script's output; it has to end well.
+/// Runs the command, asserts that it succeeds, and returns its output.
 #[track_caller]
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();

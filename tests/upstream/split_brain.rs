@@ -1,5 +1,5 @@
-//! The network between two machines is cut: on each side there is a node, and a server that takes itself for the master. Two clients hold one lock
-//! then, as they may on any Redis; the fence tells the present one from the one of the past.
+//! A network partition with a node and a master on each side. Two clients then hold the same lock, as with any Redis, and the fence
+//! identifies the current holder.
 
 mod refused_writes;
 
@@ -11,7 +11,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-/// An address that leads to the master, whichever it is, as a virtual one does.
+/// A relay that acts as a virtual IP address for the current master.
 struct Place {
     addr: SocketAddr,
     master: Arc<Mutex<SocketAddr>>,
@@ -50,13 +50,13 @@ impl Place {
     }
 }
 
-/// What the other machine is told to do.
+/// A command for the thread on the remote host.
 enum Step {
-    /// Somebody waits there for the lock.
+    /// A client there waits for the lock.
     Waits,
-    /// The replica there is made the master.
+    /// The replica there is promoted.
     Promoted,
-    /// The two sides see each other again: whoever comes with this fence is turned away.
+    /// The partition has healed, and this stale fence must be rejected.
     Healed(i64),
 }
 

@@ -1,5 +1,5 @@
-//! The upstream goes away and comes back: what was not sent is held, what was sent ends its connection as a Redis that restarts
-//! ends it, and `LOCK.*` is told at once.
+//! Upstream outages. Unsent commands are held, a command that was already sent closes its connection as a Redis restart would, and `LOCK.*`
+//! calls fail immediately.
 
 use lockgate_testkit::program::Program;
 use lockgate_testkit::relay::Relay;
@@ -8,15 +8,15 @@ use lockgate_testkit::wire::Silence;
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, Stage, Wire, eventually, tools};
 use std::time::{Duration, Instant};
 
-/// Held for longer than any test takes.
+/// Commands are held for longer than any test takes.
 const HELD: &str = "[links]\nhold = '60s'\n";
-/// Held for a time that a test can wait for.
+/// Commands are held briefly.
 const BRIEFLY: &str = "[links]\nhold = '300ms'\n";
-/// Not held, and told so.
+/// Commands get an error instead of a closed connection.
 const TOLD: &str = "when_away = 'error'\n[links]\nhold = '300ms'\n";
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
 
-/// A stage whose server has just gone, which Lockgate knows.
+/// Starts a fixture, kills its server, and waits until Lockgate has noticed.
 fn deserted(config: &str) -> Stage {
     let mut stage = Stage::with(config);
     assert_eq!(stage.client().run("SET k v"), OK());
@@ -50,7 +50,7 @@ fn is_closed_without_a_word(wire: &mut Wire) {
     }
 }
 
-/// Of every kind: shared, answered here over the upstream, on a link of its own, a lock by SET NX, a handshake.
+/// One command for each code path: shared link, local reply that needs the upstream, dedicated link, `SET NX` lock, and handshake.
 const KINDS: [&str; 8] = [
     "GET new",
     "COMMAND COUNT",
@@ -143,7 +143,7 @@ fn how_things_are_is_told_while_the_upstream_is_away_to_those_who_may_know() {
     assert_eq!((health.field("status").text(), health.field("health_score").int()), ("down".to_owned(), 0));
     assert_eq!(stage.client().run("LOCK.STATS").field("health_score"), Reply::Int(0));
     assert_eq!(stage.client().run("LOCK.NODES").items().len(), 1);
-    // Nobody says whether they may, so they are told at once that they have to ask again.
+    // The upstream cannot authorize these commands, so they fail immediately.
     for line in ["LOCK.CONFIG SET mode off", "LOCK.CONFIG GET mode", "LOCK.SLOWLOG LEN", "LOCK.FORCE k", "LOCK.GRAPH"] {
         assert!(stage.client().run(line).is_error("UNAVAILABLE"), "{line}");
     }
@@ -161,7 +161,7 @@ fn where_what_was_sent_may_have_run_the_connection_ends() {
     stage.server.kill();
     is_closed_without_a_word(&mut ann);
     is_closed_without_a_word(&mut own);
-    // Nothing of his was under way.
+    // Bob had no request in flight, so his connection survives.
     stage.server.restart();
     assert_eq!(bob.run("GET k"), Reply::Nil);
 }
@@ -180,7 +180,7 @@ fn what_came_before_the_loss_is_still_delivered() {
         let calls = stage.bypass().run("INFO commandstats").text();
         calls.lines().any(|line| line.starts_with("cmdstat_echo:calls=")).then_some(())
     });
-    // A server writes its replies at the end of a turn, and may have told the count before that: one turn later they are written.
+    // The server writes replies at the end of an event loop iteration, so one more round trip ensures that they are sent.
     stage.bypass().run("PING");
     stage.server.freeze();
     ann.ask_line("GET k");
@@ -206,7 +206,7 @@ fn what_is_held_for_many_stays_small() {
     let mut crowd: Vec<Wire> = (0..50).map(|_| stage.client()).collect();
     let some = lockgate_testkit::command(&["SET", "k", &"x".repeat(10_000)]).repeat(1000);
     for wire in &mut crowd {
-        // It takes a part, and then no more.
+        // Lockgate reads part of the input and then stops.
         let taken = wire.send_for(&some, Duration::from_millis(100));
         assert!(taken < some.len());
     }
@@ -214,7 +214,7 @@ fn what_is_held_for_many_stays_small() {
     assert!(grown < 40 << 20, "{grown} bytes for 50 clients with 10 MB each");
 }
 
-/// The same program once on the server itself and once through Lockgate, over a restart that takes so long.
+/// Runs the same program directly and through Lockgate, and asserts that both survive server restarts.
 fn rides_out(program: impl Fn(&str) -> Program) {
     let mut server = RedisServer::start();
     let lockgate = Lockgate::before(&server);
@@ -222,7 +222,7 @@ fn rides_out(program: impl Fn(&str) -> Program) {
     for _ in 0..2 {
         programs.iter().for_each(Program::goes_on);
         server.kill();
-        // The time for which it is away is what this test is about.
+        // The length of the outage is what this test is about, so sleep for a fixed time.
         std::thread::sleep(Duration::from_millis(1300));
         server.restart();
         programs.iter().for_each(Program::goes_on);
@@ -256,7 +256,7 @@ fn a_master_that_is_replaced_behind_its_address_is_left_although_its_links_stand
     assert_eq!(owns.run("WATCH k"), OK());
     assert!(matches!(shares.run("LOCK.ACQUIRE lock ann TTL 60000 KEEPALIVE"), Reply::Int(_)));
     eventually("the replica has it all", || (new.wire().run("EXISTS lock") == Reply::Int(1)).then_some(()));
-    // What a managed Redis does, or a Service that selects the master: the name leads elsewhere, and nobody closes anything.
+    // Like a managed Redis or a Kubernetes Service, point the address at the new master without closing any connection.
     new.wire().run("REPLICAOF NO ONE");
     address.turns_to(new.addr());
     old.wire().run(&format!("REPLICAOF 127.0.0.1 {}", new.port()));
@@ -274,7 +274,7 @@ fn a_first_retry_delay_above_the_longest_pause_causes_no_panic() {
     stage.server.await_watch_link();
     let mut client = stage.client();
     client.acquires("k", "ann");
-    // A lock command that is unanswered when its link breaks makes Lockgate look for that link.
+    // A lock command in flight when its link breaks makes Lockgate search for that link to kill it.
     stage.server.side_wire().run("CLIENT PAUSE 60000 WRITE");
     client.send(&lockgate_testkit::command(&["LOCK.ACQUIRE", "other", "ann"]));
     stage.server.await_blocked(1);

@@ -1,4 +1,4 @@
-//! An upstream that answers and is of no use all the same: named once in the log, by `lockgate ping`, and to those who would wait.
+//! An upstream that responds but is unusable is reported once in the log, by `lockgate ping`, and to calls that would wait.
 
 use lockgate_testkit::server::ServerKind;
 use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, eventually};
@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Which calls would wait for what does not come.
+/// Calls that cannot work without a usable upstream.
 const WAITING: [&str; 4] = [
     "LOCK.ACQUIRE orders:1 ann WAIT 600000",
     "LOCK.ACQUIRE orders:1 ann KEEPALIVE",
@@ -25,7 +25,8 @@ fn ping(lockgate: &Lockgate, url: &str) -> Output {
     command.args(["ping", "--timeout", "10s", "--listen", &address, "--upstream", url]).output().unwrap()
 }
 
-/// Named in one ERROR line, by `lockgate ping`, and by each call that would wait, which a client sends after `login`.
+/// Asserts that the problem is reported in one ERROR line, by `lockgate ping`, and to each call that would wait. The client sends `login`
+/// first.
 #[track_caller]
 fn is_named(lockgate: &Lockgate, url: &str, login: Option<&str>, what: &str) {
     eventually("the log names it", || lockgate.wrote().contains(what).then_some(()));
@@ -44,7 +45,7 @@ fn is_named(lockgate: &Lockgate, url: &str, login: Option<&str>, what: &str) {
     assert_eq!(lines, 1, "one ERROR line");
 }
 
-/// Within a second or two of being put right it serves as if nothing had been.
+/// Asserts that Lockgate recovers shortly after the upstream has been fixed.
 #[track_caller]
 fn is_mended(lockgate: &Lockgate, url: &str, login: Option<&str>) {
     let mut ann = lockgate.wire();
@@ -86,7 +87,7 @@ fn a_call_that_waits_when_it_is_found_is_told() {
     assert!(matches!(ann.run("LOCK.ACQUIRE orders:1 ann TTL 600000"), Reply::Int(1..)));
     ann.waits_for("orders:1", "bob");
     assert_eq!(side.run("ACL SETUSER gate resetpass >other"), Reply::Simple("OK".into()));
-    // The watch link has to be dialled again.
+    // Force the watch link to reconnect.
     assert!(matches!(side.run("CLIENT KILL USER gate"), Reply::Int(1..)));
     eventually("the log names it", || lockgate.wrote().contains("refuses the user or password").then_some(()));
     let reply = ann.reply();
@@ -128,7 +129,7 @@ fn a_user_who_may_not_run_scripts_is_named_until_he_may() {
     is_mended(&lockgate, &url, None);
 }
 
-/// What a client hears that is not let in, and then its connection ends.
+/// Asserts that a new client gets this error and is then disconnected.
 #[track_caller]
 fn is_turned_away(lockgate: &Lockgate, what: &str) {
     for line in ["PING", "LOCK.ACQUIRE orders:1 ann WAIT 600000", "MULTI"] {
@@ -157,7 +158,7 @@ fn who_comes_while_the_upstream_is_full_hears_so_and_the_others_go_on() {
     }
 }
 
-/// A server in protected mode, as those who come from another machine see it.
+/// A mock of a server in protected mode, as remote clients see it.
 struct Protected {
     addr: SocketAddr,
     is_over: Arc<AtomicBool>,

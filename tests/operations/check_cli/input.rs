@@ -1,4 +1,4 @@
-//! Files and URLs as people write them, through the binary and against real servers.
+//! Files and URLs with common real-world quirks, tested through the binary against real servers.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -13,7 +13,7 @@ use lockgate_testkit::{
     Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Stage, TlsWire, eventually, tools,
 };
 
-/// The exit code, and standard output and error together.
+/// Runs the binary in `folder`, and returns its exit code and its combined stdout and stderr.
 fn run_in(folder: &Path, arguments: &[&str], input: &[u8]) -> (i32, String) {
     let binary = std::env::var_os("LOCKGATE_BINARY").unwrap_or(env!("CARGO_BIN_EXE_lockgate").into());
     let mut command = Command::new(binary);
@@ -28,7 +28,7 @@ fn run(arguments: &[&str]) -> (i32, String) {
     run_in(Path::new("/"), arguments, b"")
 }
 
-/// `config check` of `toml` in `folder`.
+/// Writes `toml` to a file in `folder` and runs `lockgate config check` on it.
 fn check_config(folder: &Path, toml: &str) -> (i32, String) {
     fs::write(folder.join("lockgate.toml"), toml).unwrap();
     run_in(folder, &["config", "check", "--config", "lockgate.toml"], b"")
@@ -41,7 +41,7 @@ fn assert_says(text: &str, parts: &[&str]) {
     }
 }
 
-/// `text` as Notepad and as PowerShell's `>` save it, with blank lines at the end.
+/// Encodes `text` as Notepad and as PowerShell's `>` would save it, with trailing blank lines.
 fn saved_on_windows(text: &str) -> [Vec<u8>; 2] {
     let text = format!("\u{feff}{}\r\n\r\n", text.replace('\n', "\r\n"));
     [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()]

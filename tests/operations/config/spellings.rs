@@ -1,4 +1,4 @@
-//! Values as people and other programs write them give the same configuration as clean ones, or an error that names the cause.
+//! Alternative spellings of values give the same configuration as the canonical ones, or an error that names the cause.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use proptest::prelude::*;
@@ -92,7 +92,7 @@ const URL_FORMS: [&str; 7] = [
     "redis-sentinel://a,b/main?sentinel_password={}&sentinel_user=u",
 ];
 
-/// The URL `form` with `password` in it, as it is displayed, and the password that was read.
+/// Parses the URL `form` with `password` inserted, and returns its display form and the parsed password.
 fn read_with(form: &str, password: &str) -> (String, Option<String>) {
     let upstream = upstream(&form.replace("{}", password)).unwrap_or_else(|error| panic!("{form} {password}: {error}"));
     let read = match &upstream {

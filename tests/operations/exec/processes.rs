@@ -109,7 +109,7 @@ fn a_signal_at_any_moment_of_the_start_leaves_the_lock_free() {
     let stage = Stage::new();
     for round in 0..40 {
         let wrapper = exec(&stage, &["--ttl", "10m"], &["sleep", "600"]).spawn().unwrap();
-        // Only varies the moment; the result must be the same for all.
+        // The sleep only varies the timing. The result must be the same for every delay.
         std::thread::sleep(std::time::Duration::from_millis(round));
         tools::signal(wrapper.id(), if round % 2 == 0 { Signal::SIGTERM } else { Signal::SIGKILL });
         ends(wrapper);

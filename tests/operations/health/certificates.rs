@@ -115,7 +115,7 @@ fn every_other_tls_file_is_monitored_too() {
     );
     let _server = RedisServer::start_with(ServerKind::Redis70, &arguments.split(' ').collect::<Vec<_>>());
     let (old_ca, key) = (issuer.certificate("ca", "authority", -30, -1), issuer.read("server.key"));
-    // A retired CA beside its successor is no problem.
+    // An expired CA is no problem if its successor is in the same file.
     let both_cas = old_ca.clone() + &issuer.read("ca.crt");
     let files = [
         ("more.pem", issuer.certificate("server", "leaf", -9, -1) + &key, issuer.read("server.crt") + &key),

@@ -7,14 +7,14 @@ use std::process::Command;
 
 const UPSTREAM_DOWN: &str = "Lockgate answers, but its upstream does not";
 const SHORT_HOLD: &str = "[links]\nhold = '100ms'\n";
-/// With these, the node itself sends `NOAUTH`.
+/// With local users, the node itself replies `NOAUTH`.
 const OWN_USERS: &str = "[acl]\nusers = ['user default on >pw ~* &* +@all']\n";
 
 pub fn lockgate_command() -> Command {
     Command::new(std::env::var_os("LOCKGATE_BINARY").unwrap_or(env!("CARGO_BIN_EXE_lockgate").into()))
 }
 
-/// The exit code and standard error of a command line.
+/// Runs a `lockgate` command line, and returns its exit code and stderr.
 fn run(line: &str) -> (Option<i32>, String) {
     let output = lockgate_command().args(line.split(' ')).output().unwrap();
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The least time for which the load holds, and waits for, each lock.
+/// The minimum time for which the load holds, and waits for, each lock.
 const HOLD: Duration = Duration::from_millis(110);
 const ROUNDS: usize = 4;
 /// The largest ratio of two neighbouring bucket bounds, and so the largest error of a quantile.
@@ -94,8 +94,8 @@ fn start_prometheus(folder: &Path, nodes: &[Lockgate], pushgateway: &HttpServer)
     HttpServer::start(Command::new("prometheus").current_dir(folder).args(paths))
 }
 
-/// Ann holds a lock while Bob waits on the other node, and then Bob holds it. Returns the longest turn in seconds, which no hold or
-/// wait can exceed.
+/// Runs rounds in which ann holds a lock while bob waits on the other node, and then bob holds it. Returns the longest round in seconds,
+/// which bounds every hold and wait.
 fn run_load(nodes: &[Lockgate]) -> f64 {
     let (mut ann, mut bob) = (nodes[0].wire(), nodes[1].wire());
     let mut longest = Duration::ZERO;
@@ -136,7 +136,7 @@ fn expectation(title: &str, legend: &str, longest_s: f64) -> (&'static str, Rang
         ("Commands", _) => ("ops", 0.1..=1000.0),
         ("Locks held", "{{instance}}, renewed") => exactly(0.0),
         ("Locks held" | "Upstream" | "Last run" | "Persistence of the upstream", _) => exactly(1.0),
-        // The fruit, and perhaps the leader's key.
+        // The `fruit` key, and possibly the leader key.
         ("Keys", _) => ("short", 1.0..=2.0),
         ("Nodes that answer", _) => exactly(2.0),
         ("Health", _) => ("short", 50.0..=100.0),

@@ -6,7 +6,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::process::Command;
 
-/// Scrapes, 15 s apart, for which a state lasts: longer than the `for` of the node alerts.
+/// How many scrapes, 15 s apart, each state lasts. It exceeds the `for` of the node alerts.
 const SCRAPES_PER_STATE: usize = 12;
 /// How long service discovery still lists a node that is gone, in scrapes.
 const STALE_TARGET_SCRAPES: usize = 2;
@@ -67,7 +67,7 @@ impl Recording {
     }
 }
 
-/// One scrape stands for minutes, so it must not be one that caught a stall of the test machine.
+/// Returns a scrape that shows no effects of a machine stall, because one scrape is replayed for minutes.
 fn settled_samples(node: &Lockgate, nodes: usize) -> BTreeMap<String, String> {
     eventually(&format!("the node sees {nodes} nodes and a healthy upstream"), || {
         let page = Admin::of(node).ask("GET", "/metrics").body;

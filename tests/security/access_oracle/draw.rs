@@ -1,10 +1,10 @@
-//! Random rules, files and arguments, from a seed.
+//! Generates random ACL rules, ACL files and command arguments from a seed.
 
 use lockgate_acl::{Catalog, Command, Dialect};
 
 pub struct Draw {
     dice: fastrand::Rng,
-    /// Comparisons made with it.
+    /// The number of comparisons made so far.
     pub cases: u64,
 }
 
@@ -145,7 +145,7 @@ impl Draw {
         self.below(number) == 0
     }
 
-    /// So many rules of any kind, some of them wrong.
+    /// Generates `count` rules of any kind, some of them invalid.
     pub fn rules(&mut self, catalog: &Catalog, dialect: Dialect, count: usize) -> Vec<Vec<u8>> {
         let mut rules = Vec::new();
         for _ in 0..count {
@@ -176,7 +176,7 @@ impl Draw {
         &command.name
     }
 
-    /// A rule for rights that is well formed, though it may contradict others.
+    /// Generates a well-formed permission rule, which may conflict with others.
     fn right(&mut self, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
         let sign = self.pick(&["+", "+", "-"]);
         let text = match self.below(12) {
@@ -202,9 +202,9 @@ impl Draw {
         text.into_bytes()
     }
 
-    /// An ACL file with some lines that are wrong.
+    /// Generates an ACL file with some invalid lines.
     pub fn file(&mut self, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
-        // The default user stays, or the test would be shut out.
+        // Keep the default user, or the test would lose access.
         let mut lines: Vec<Vec<u8>> = vec![b"user default on nopass ~* &* +@all".to_vec()];
         for _ in 0..self.below(5) {
             let name = self.pick(&["u", "v", "w", "w", "default", "u\tx", "", "y"]);
@@ -225,7 +225,7 @@ impl Draw {
                 }
             }
             if self.one_in(12) {
-                // A bracket that stays open is looked for only where nothing stands before it: servers die of others.
+                // Use an unclosed selector only as a line's first rule, because servers crash on it elsewhere.
                 line = format!("user {name} (+get ~x").into_bytes();
             }
             if self.one_in(12) {
@@ -246,7 +246,7 @@ impl Draw {
         file
     }
 
-    /// The command's own words, and as many arguments as it takes, of any kind.
+    /// Generates the command's name and a valid number of random arguments.
     pub fn arguments(&mut self, command: &Command) -> Vec<Vec<u8>> {
         let mut args: Vec<Vec<u8>> = command.name.split('|').map(|word| word.as_bytes().to_vec()).collect();
         let least = usize::try_from(command.arity.unsigned_abs()).expect("few");
@@ -255,7 +255,7 @@ impl Draw {
             let pool = self.pick(&[KEYS, KEYS, KEYS, NUMBERS, WORDS]);
             args.push(self.pick(pool).as_bytes().to_vec());
         }
-        // Where a count stands it is a good one more often than not.
+        // Often put a valid key count where commands expect one.
         for place in 1..3.min(args.len()) {
             if self.one_in(3) && args.len() > place + 1 && !command.name.contains('|') {
                 args[place] = (1 + self.below(args.len() - place - 1)).to_string().into_bytes();

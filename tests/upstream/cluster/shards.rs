@@ -1,9 +1,9 @@
-//! What has to work on each master, and while another one hangs or is down.
+//! Features that must work on every master of a cluster, also while another master hangs or is down.
 
 use super::OK;
 use lockgate_testkit::{Admin, Cluster, Lockgate, Reply, ServerKind, command, eventually};
 
-/// The cluster itself notices no failure while a test runs.
+/// A node timeout so long that the cluster detects no failure during a test.
 const NO_FAILOVER: [&str; 2] = ["--cluster-node-timeout", "600000"];
 
 #[test]
@@ -66,7 +66,7 @@ fn databases_of_a_cluster_have_their_own_keys_locks_and_invalidations() {
     assert_eq!([ann.run("SELECT 2"), ann.run("MSET a 2 b 2"), bob.run("SET a 0")], [OK(), OK(), OK()]);
     assert_eq!((ann.run("DBSIZE"), bob.run("DBSIZE")), (Reply::Int(2), Reply::Int(1)));
     assert!(ann.run("LOCK.ACQUIRE l ann TTL 600000").int() > 0 && bob.run("LOCK.ACQUIRE l bob TTL 600000").int() > 0);
-    // What was read before a SELECT stays tracked. Lockgate's hints for waiters rely on that.
+    // Keys that were read before a `SELECT` stay tracked. Lockgate's change notifications for waiters rely on that.
     assert_eq!([cat.run("CLIENT TRACKING ON"), cat.run("GET a"), cat.run("SELECT 2")], [OK(), Reply::bulk("0"), OK()]);
     assert_eq!(bob.run("SET a 1"), OK());
     assert_eq!(cat.reply().items()[1].items(), [Reply::bulk("a")]);
@@ -136,7 +136,7 @@ fn the_slow_log_and_running_snapshots_of_every_master_are_shown() {
         assert!(entries.items().iter().any(|entry| entry.items()[3].items().get(1) == Some(&Reply::bulk(&key))));
         direct.run("BGSAVE");
         let info = ann.run("INFO persistence").text();
-        // This ends the snapshot.
+        // `FLUSHALL` aborts the snapshot.
         direct.run("FLUSHALL");
         assert!(info.contains("rdb_bgsave_in_progress:1"), "{info}");
         eventually("it has ended", || ann.run("INFO").text().contains("rdb_bgsave_in_progress:0").then_some(()));

@@ -1,10 +1,10 @@
-//! Faults that other cluster proxies have had. `tests/bite/bites.toml` puts each of them back.
+//! Bugs that other cluster proxies have had. `tests/bite/bites.toml` injects each of them.
 
 use super::OK;
 use lockgate_testkit::{Cluster, Lockgate, Reply, ServerKind, Wire, command, eventually};
 use std::collections::BTreeSet;
 
-/// Two masters, and a client of a Lockgate that has seen both.
+/// Starts two masters and a Lockgate, and returns them with a client that has reached both masters.
 fn start(config: &str) -> (Cluster, Lockgate, Wire) {
     let cluster = Cluster::with(ServerKind::Redis70, 2, false, &["--cluster-node-timeout", "60000"]);
     let lockgate = cluster.lockgate_with(&format!("workers = 1\n{config}"));
@@ -13,7 +13,7 @@ fn start(config: &str) -> (Cluster, Lockgate, Wire) {
     (cluster, lockgate, wire)
 }
 
-/// Sends the lines in one write.
+/// Sends `lines` in one write and returns the replies.
 fn pipeline(wire: &mut Wire, lines: &[&str]) -> Vec<Reply> {
     wire.send(&lines.iter().flat_map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect::<Vec<_>>());
     lines.iter().map(|_| wire.reply()).collect()
@@ -33,7 +33,7 @@ fn no_redirect_reaches_a_transaction() {
     assert_eq!((ann.run("MULTI"), ann.run("INCR k").text()), (OK(), "QUEUED".into()));
     cluster.moves("k", 1 - cluster.master_of("k"));
     assert_eq!(ann.run("EXEC").items(), ints(&[4]));
-    // A watch does not survive the move of its key.
+    // A `WATCH` does not survive the migration of its key.
     assert_eq!(ann.run("WATCH k"), OK());
     cluster.begins_to_move("k", 1 - cluster.master_of("k")).keys();
     assert_eq!(pipeline(&mut ann, &["WATCH k", "MULTI", "INCR k", "EXEC"])[3], Reply::Nil);
@@ -97,13 +97,13 @@ fn a_script_is_loaded_where_ask_points_and_once_on_each_master() {
     let digest = ann.run("SCRIPT LOAD return(7)").text();
     let newcomer = cluster.add_master();
     cluster.begins_to_move("k", newcomer);
-    // What client libraries do.
+    // Reload the script after `NOSCRIPT`, as client libraries do.
     eventually("the new master runs it", || {
         assert!(ann.run(&format!("EVALSHA {digest} 1 k")).is_error("NOSCRIPT"));
         assert_eq!(ann.run("SCRIPT LOAD return(7)").text(), digest);
         (ann.run(&format!("EVALSHA {digest} 1 k")) == Reply::Int(7)).then_some(())
     });
-    // A master that got this twice would refuse it.
+    // A master would reject a second `FUNCTION LOAD` of the same library.
     let library = "#!lua name=l\nredis.register_function('f', function() return 8 end)";
     assert_eq!(Reply::parse(&ann.call(&["FUNCTION", "LOAD", library])).text(), "l");
     assert_eq!(ann.run("FCALL f 1 k"), Reply::Int(8));

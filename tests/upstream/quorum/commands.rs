@@ -1,4 +1,4 @@
-//! A client's own commands on lock keys: decided by a majority or refused, while data stays on the first master.
+//! Plain Redis commands on lock keys are decided by a majority or refused, while data stays on the first master.
 
 use super::*;
 
@@ -112,7 +112,7 @@ fn a_transaction_takes_renews_and_releases_a_lock_on_every_master() {
         assert_eq!(bob.run("PEXPIRE lock:n 400000"), Reply::Int(1));
         on_all("PTTL lock:n", |ms| ms > 300_000);
         assert_eq!(pipeline(&mut ann, &["MULTI", "DEL lock:n", "EXEC"]), Reply::Nil, "the watched key has changed");
-        // As StackExchange.Redis does it.
+        // Use a transaction, as StackExchange.Redis does.
         for (write, line, is_right) in [
             ("PEXPIRE lock:n 900000", "PTTL lock:n", (|ms| ms > 400_000) as fn(i64) -> bool),
             ("DEL lock:n", "EXISTS lock:n", |count| count == 0),

@@ -14,7 +14,7 @@ fn with_admin() -> Quorum {
     quorum
 }
 
-/// The exit status and all output of a `lockgate` command.
+/// Runs a `lockgate` command, and returns whether it succeeded and all its output.
 fn run_cli(arguments: &[&str]) -> (bool, String) {
     let binary = std::env::var_os("LOCKGATE_BINARY").unwrap_or(env!("CARGO_BIN_EXE_lockgate").into());
     let output = Command::new(binary).args(arguments).output().unwrap();

@@ -1,9 +1,10 @@
-//! The classical objections to Redlock. Each scene ends with two clients that both believe they hold the lock. Only the fence tells them apart.
+//! The well-known objections to Redlock. Each scenario ends with two clients that both believe they hold the lock, and only the fence tells
+//! them apart.
 
 use super::*;
 use lockgate_testkit::Lockgate;
 
-/// A storage that refuses a fence below the highest that it has seen.
+/// A storage service that rejects any fence below the highest that it has seen.
 struct Storage(RedisServer);
 
 impl Storage {
@@ -22,7 +23,7 @@ fn assert_fenced_off(stale: i64, fresh: i64) {
     assert!(!storage.accepts(stale));
 }
 
-/// To a lock, a clock that jumps ahead is an early expiry. The quorum's simulation moves the clocks themselves.
+/// Simulates a forward clock jump as an early expiry. The quorum simulation tests real clock jumps.
 fn clock_jumps(master: &RedisServer) {
     assert_eq!(master.side_wire().run("PEXPIREAT job 1"), Reply::Int(1));
 }
@@ -40,7 +41,7 @@ fn a_clock_jump_that_breaks_the_majority_makes_a_second_holder_with_a_higher_fen
     assert_eq!(ann.run("LOCK.EXTEND job ann 60000"), Reply::Int(0));
 }
 
-/// The first holder does nothing until its lease has expired and another has the lock. Returns both fences.
+/// Lets the first holder pause until its lease has expired and another client has the lock. Returns both fences.
 fn pauses(lockgate: &Lockgate) -> (i64, i64) {
     let mut ann = lockgate.wire();
     let stale = ann.run("LOCK.ACQUIRE job ann TTL 500 WAIT 15000").int();

@@ -1,4 +1,4 @@
-//! Bugs of other Redlock implementations, and what a lost round can leave behind.
+//! Bugs of other Redlock implementations, and state that a failed voting round can leave behind.
 
 mod guard;
 
@@ -28,7 +28,7 @@ fn a_lease_that_ends_between_two_rounds_is_named_as_the_reason() {
     let lockgate = lockgate_testkit::Lockgate::serve(&["--upstream", &url], Some("workers = 1"));
     let mut ann = lockgate.wire();
     ann.acquires("warm", "ann");
-    // A master without its counter asks for a higher fence, which takes a second round.
+    // A master without its counter requires a higher fence, which takes a second round.
     for master in &masters {
         let mut wire = master.side_wire();
         wire.run("KEYS lockgate:fence*").items().iter().for_each(|key| drop(wire.run(&format!("DEL {}", key.text()))));
@@ -122,7 +122,7 @@ fn a_lost_round_on_a_restarted_master_does_not_outvote_the_holder_that_it_forgot
     let mut quorum = founded();
     holds_everywhere(&quorum, "job", "ann");
     quorum.masters[1].restart_empty();
-    // Say the third master never had the lock, and bob's node died before it could undo its round.
+    // Simulate that the third master never had the lock, and that bob's node died before undoing its failed round.
     for master in &quorum.masters[1..] {
         master.side_wire().call(&["SET", "job", "bob\x1f5\x1f1\x1f1\x1fdead:1\x1f", "PX", "60000"]);
     }
@@ -130,7 +130,7 @@ fn a_lost_round_on_a_restarted_master_does_not_outvote_the_holder_that_it_forgot
     assert!(!matches!(reply, Reply::Int(_)), "{reply:?}");
 }
 
-/// Waits until the node has links to all masters again, and says that none of them counts.
+/// Waits until the node has reconnected to all masters and reports that the restart guard excludes all of them.
 fn await_all_excluded(client: &mut Wire) {
     eventually("all masters are excluded", || match client.run("LOCK.ACQUIRE job bob") {
         Reply::Error(text) => text.contains("3 of 3 restarted and excluded").then_some(()),

@@ -1,4 +1,4 @@
-//! A server that refuses a plain write refuses Lockgate's scripts too, with the same error. Redis 6.2 needs help with both.
+//! A server that refuses a plain write also refuses Lockgate's scripts, with the same error. Redis 6.2 needs workarounds for both.
 
 #![allow(clippy::unwrap_used)]
 
@@ -69,7 +69,8 @@ fn assert_unchanged(server: &RedisServer) {
     assert!(direct.run("PTTL lock:{a}:held").int() <= 600_000);
 }
 
-/// `client` is granted nothing while `servers` lack replicas, and works again afterwards. The first of them has the slot of `a`.
+/// Asserts that `client` is granted nothing while `servers` lack replicas, and works again afterwards. The first server has the slot of
+/// `a`.
 fn obeys_min_replicas(client: &mut Wire, servers: &[&RedisServer]) {
     let fence = hold(client);
     servers.iter().for_each(|server| configure(server, "min-replicas-to-write 1"));
@@ -205,7 +206,7 @@ fn without_memory_grants_get_the_plain_error_and_holders_can_let_go() {
         assert!(plain.is_error("OOM"), "{plain:?}");
         assert_refused(&mut client, &grants(), |reply| *reply == plain);
         assert_unchanged(&stage.server);
-        // The server lets a script that has released a lock write more.
+        // The server ignores `maxmemory` after a script's first write, such as a release in the same batch.
         for number in 0..20 {
             let release = command(&["LOCK.RELEASE", &format!("lock:{number}"), "ann"]);
             let taken =
@@ -246,7 +247,7 @@ fn a_demoted_redis_62_is_recognized() {
     let (mut client, mut of_fixed) = (following.wire(), fixed.wire());
     hold(&mut client);
     hold(&mut of_fixed);
-    // Its port accepts connections and never answers.
+    // A fake master that accepts connections and never replies.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     old.side_wire().run(&format!("REPLICAOF 127.0.0.1 {}", silent.local_addr().unwrap().port()));
     let refused = of_fixed.run("LOCK.EXTEND lock:{a}:held ann 900000");

@@ -57,7 +57,7 @@ fn await_end_of_guards(quorum: &Quorum, db: u8) {
     eventually("the guards are over", || quorum.masters.iter().all(is_over).then_some(()));
 }
 
-/// A node whose links lead to the current runs.
+/// Starts another node that is connected to the masters' current processes.
 fn idle_node(quorum: &Quorum, config: &str, db: u8) -> (Lockgate, Wire) {
     let node = quorum.another(config);
     let mut wire = client(&node, db);
@@ -76,7 +76,8 @@ fn idle_node(quorum: &Quorum, config: &str, db: u8) -> (Lockgate, Wire) {
     (node, wire)
 }
 
-/// A slow machine may outlast the short lease, and a link may still be reconnecting. A guard is never the reason.
+/// Asserts that a lock is eventually granted. Errors from a slow machine or a reconnecting link are retried, but a restart guard fails the
+/// test.
 #[track_caller]
 fn assert_locks_without_a_guard(client: &mut Wire) {
     eventually("a lock is granted", || match try_lock(client) {
