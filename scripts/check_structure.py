@@ -15,13 +15,15 @@ ROOT = Path(__file__).resolve().parent.parent
 TEST_CRATES = {"sim", "testkit"}
 MAX_METHODS = 80
 USE = r"\buse ([\w:{},*\s]+);"
+INHERENT_IMPL = re.compile(r"^impl(?:<[^\n]*?>)? (\w+)(?:<[^\n]*>)? \{\n(.*?)^\}", re.MULTILINE | re.DOTALL)
+METHOD = re.compile(r"^    (?:pub(?:\(.*?\))? )?(?:const |async )?fn ", re.MULTILINE)
 
 ModulePath = tuple[str, ...]
 
 
 def product_code(file: Path) -> str:
     """The file without its unit tests and comments."""
-    return re.sub(r"^\s*//.*", "", file.read_text().partition("#[cfg(test)]\nmod tests {")[0], flags=re.M)
+    return re.sub(r"^\s*//.*", "", file.read_text().partition("#[cfg(test)]\nmod tests {")[0], flags=re.MULTILINE)
 
 
 def expand(tree: str) -> Iterator[str]:
@@ -87,9 +89,9 @@ class Crate:
     def method_counts(self) -> Counter[tuple[ModulePath, str]]:
         counts: Counter[tuple[ModulePath, str]] = Counter()
         for module, code in self.code.items():
-            for name, block in re.findall(r"^impl(?:<[^\n]*?>)? (\w+)(?:<[^ ]*>)? \{\n(.*?)^\}", code, re.M | re.S):
+            for name, block in INHERENT_IMPL.findall(code):
                 owner = self.resolve(module, f"self::{name}") or ()
-                counts[owner, name] += len(re.findall(r"^    (?:pub\S* )?(?:const |async )?fn ", block, re.M))
+                counts[owner, name] += len(METHOD.findall(block))
         return counts
 
 
