@@ -121,7 +121,7 @@ fn who_sends_nothing_is_closed_but_not_who_waits_listens_or_holds() {
     let mut never = never;
     never.set_read_timeout(Some(PATIENCE)).unwrap();
     assert_eq!(never.read(&mut [0]).unwrap(), 0, "nor may one be silent from the beginning");
-    // The other clients have been idle for three times the timeout by the end of this sleep.
+    // Let the remaining clients stay idle for well over the timeout.
     std::thread::sleep(Duration::from_millis(1200));
     let mut other = lockgate.wire();
     assert_eq!(other.call(&["PUBLISH", "news", "hi"]), b":1\r\n");

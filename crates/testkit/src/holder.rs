@@ -12,7 +12,7 @@ pub enum Hold {
     Nothing,
     /// Drop the request and all later ones on its connection.
     Request,
-    /// Delay the request until [`Holder::let_go`], even if its sender disconnects meanwhile.
+    /// Delay the request until the test delivers it, even if its sender disconnects meanwhile.
     Later,
     /// Forward the request, but drop all further replies on its connection.
     Replies,
@@ -39,7 +39,7 @@ struct State {
 }
 
 impl Holder {
-    /// Starts a relay to `target`, which forwards everything until [`Holder::hold`] is called.
+    /// Starts a relay to `target`, which forwards everything until the test sets an interception mode.
     pub fn before(target: SocketAddr, word: &[u8]) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let addr = listener.local_addr().unwrap();

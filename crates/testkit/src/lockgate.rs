@@ -53,7 +53,7 @@ impl Lockgate {
         Self::serve_binary(binary.as_ref(), listen, arguments, config, variables)
     }
 
-    /// Like [`Self::serve_as`], but runs the given binary.
+    /// Like [`Self::serve_at`], with the given binary and additional environment variables.
     #[track_caller]
     pub fn serve_binary(
         binary: &Path,
@@ -99,7 +99,7 @@ impl Lockgate {
                 let _ = child.kill();
                 let _ = child.wait();
                 let said = wrote.lock().unwrap().clone();
-                panic!("lockgate did not come to listen ({other:?}); it wrote:\n{said}");
+                panic!("lockgate did not start listening ({other:?}); it wrote:\n{said}");
             }
         }
     }
@@ -172,7 +172,7 @@ impl Lockgate {
         let _ = self.child.wait();
     }
 
-    /// Waits until resident memory falls below `limit_bytes`, and panics if it does not within `PATIENCE`.
+    /// Waits until resident memory falls below `limit_bytes`, and panics if it does not within the default timeout.
     #[track_caller]
     pub fn assert_settles_below(&self, limit_bytes: u64) {
         let mut last = 0;

@@ -10,7 +10,7 @@ pub const HERE: &str = "10.77.0.1";
 /// The address of the remote host.
 pub const THERE: &str = "10.77.0.2";
 
-/// Runs `story` in a child process with its own network namespace. `test` is the calling test's name, without its module.
+/// Runs the closure in a child process with its own network namespace. `test` is the calling test's name, without its module.
 pub fn with_a_network(test: &str, story: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         ip("link set lo up");
@@ -28,7 +28,7 @@ pub fn with_a_network(test: &str, story: impl FnOnce()) {
     assert!(report.contains("ok. 1 passed"), "{test} failed in its network, see above\n{report}");
 }
 
-/// Runs `there` on a thread in the remote host's namespace, with that end of the link up.
+/// Runs the closure on a thread in the remote host's namespace, with that end of the link up.
 pub fn on_the_other_machine<T: Send + 'static>(
     there: impl FnOnce() -> T + Send + 'static,
 ) -> std::thread::JoinHandle<T> {
@@ -53,7 +53,7 @@ pub fn plug_in() {
     ip("link set cable up");
 }
 
-/// Restores the link after [`pull_out`]. TCP then retransmits what was sent meanwhile.
+/// Restores the link after it was taken down. TCP then retransmits what was sent meanwhile.
 pub fn plug_in_again() {
     ip("link set cable up");
 }

@@ -27,7 +27,7 @@ impl Sentinel {
         Self::start(ServerKind::Redis70, master, &Passwords::default(), more)
     }
 
-    /// Like [`Self::alone`], on the given port.
+    /// Starts a single Sentinel, without a quorum, on the given port.
     pub fn alone_at(port: u16, master: u16, more: &str) -> Self {
         Self::start_on([port], ServerKind::Redis70, master, &Passwords::default(), more)
     }

@@ -65,7 +65,7 @@ impl Stage {
             let told =
                 [&told[..], &["LOCK.INFO", "LOCK.QUEUE"].map(|word| self.client().run(&format!("{word} {key}")))]
                     .concat();
-            panic!("'{key}' is not free in the end: {told:?}");
+            panic!("'{key}' is still not free: {told:?}");
         }
     }
 
@@ -109,7 +109,7 @@ impl Wire {
     pub fn still_waits(&mut self) {
         // A short timeout is enough: a reply caused by an earlier step of the test would already have arrived.
         if let Ok(frame) = self.try_frame(std::time::Duration::from_millis(30)) {
-            panic!("it no longer waits: {:?}", Reply::parse(&frame));
+            panic!("the call was answered: {:?}", Reply::parse(&frame));
         }
     }
 }

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 /// The timeout for something that should happen immediately. It is long enough for a heavily loaded machine.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Polls until the closure returns `Some`, and returns its value. Panics with the given description after [`PATIENCE`].
+/// Polls until the closure returns `Some`, and returns its value. Panics with the given description after the default timeout.
 #[track_caller]
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     match within(PATIENCE, &mut look) {
         Some(found) => found,
-        None => panic!("this never came to be within {PATIENCE:?}: {what}"),
+        None => panic!("timed out after {PATIENCE:?} waiting until: {what}"),
     }
 }
 

@@ -246,7 +246,7 @@ impl Wire {
         let marker = format!("nothing-waits-{:?}", Instant::now());
         let reply = self.call(&["PING", &marker]);
         let text = String::from_utf8_lossy(&reply).into_owned();
-        assert!(text.contains(&marker), "something else had come: {text:?}");
+        assert!(text.contains(&marker), "an unread reply was pending: {text:?}");
     }
 
     fn hand_out(&mut self, len: usize) {
@@ -298,7 +298,7 @@ impl Wire {
 impl Silence {
     pub fn describe(&self) -> String {
         match self {
-            Self::TooLong(part) => format!("nothing whole came in time, only {:?}", String::from_utf8_lossy(part)),
+            Self::TooLong(part) => format!("timed out after receiving only {:?}", String::from_utf8_lossy(part)),
             Self::Closed(part) => format!("the connection was closed after {:?}", String::from_utf8_lossy(part)),
         }
     }

@@ -1,16 +1,16 @@
-//! A conversation as text, one step a line:
+//! The text format of a differential test case, with one step per line:
 //!
 //! ```text
-//! # a remark
-//! only on: redis-8.2 valkey-9.1        where it is played
-//! boss: ACL SETUSER u1 on >p1          straight to the server, by somebody who may do everything
-//! a: MULTI ; CLIENT KILL ID {b} ; EXEC session a sends commands in one write; {b} is b's id, {b.addr} its address
-//! a> "*2\r\n$3\r\nGET"                 sends the bytes as they are
-//! a.close                              a hangs up; its next step connects anew
-//! reset                                everybody hangs up, and the server is as in the beginning
+//! # a comment
+//! only on: redis-8.2 valkey-9.1        the servers on which it runs
+//! boss: ACL SETUSER u1 on >p1          sent directly to the server by an administrator
+//! a: MULTI ; CLIENT KILL ID {b} ; EXEC session a sends commands in one write; {b} is b's client ID, {b.addr} its address
+//! a> "*2\r\n$3\r\nGET"                 session a sends raw bytes
+//! a.close                              session a disconnects; its next step reconnects
+//! reset                                all sessions disconnect, and the server is reset
 //! ```
 //!
-//! A session connects with its first step, and again after its connection has ended. `{big}` is a value of 100 KB.
+//! A session connects with its first step, and again after its connection has closed. `{big}` is a 100 KB value.
 
 use std::fmt;
 

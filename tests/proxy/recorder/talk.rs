@@ -1,29 +1,29 @@
-//! Conversations as text, one step a line:
+//! The text format of scripted conversations, with one step per line:
 //!
 //! ```text
-//! == A title that is a sentence        begins a conversation, with servers of its own
+//! == A title that is a sentence        starts a conversation, on fresh servers
 //! server: --requirepass secret         arguments for the server
 //! lockgate: max_queue = 3              a line for Lockgate's configuration
-//! only on: redis-8.2 valkey-9.1        where this conversation is played
-//! whole: because …                     not played with cut streams, for this reason
-//! # a remark
+//! only on: redis-8.2 valkey-9.1        the servers on which it runs
+//! whole: because …                     does not run with split streams, for this reason
+//! # a comment
 //! a: SET k "v\r\n"                     client a sends a command and reads one frame
 //! a:3 SUBSCRIBE x y z                  … and reads three; `a:0` reads none
 //! a:~ TIME                             … and every number in the frames is masked
-//! a:% CLIENT LIST                      … and only the fields are kept that say who a client is and what it does
-//! a: SET k v ; GET k ; BOGUS           a pipeline in one write, one frame a command (`;` alone is the separator)
-//! a> "PING\r\n"                        sends the bytes as they are
-//! a< 2                                 reads two frames more (`a<` one, `a< ~2` masked)
-//! a<until text                         reads frames, drops those without `text`, keeps the first with it
-//! a=id CLIENT ID                       keeps the integer that comes, for use as {id}
-//! a? :1 :: PUBSUB NUMPAT               asks again until the frame contains `:1`
-//! a.finish                             a says that it sends nothing more
-//! a.close                              a is gone
+//! a:% CLIENT LIST                      … and only the fields about a client's identity and state are kept
+//! a: SET k v ; GET k ; BOGUS           a pipeline in one write, one frame per command (`;` alone is the separator)
+//! a> "PING\r\n"                        sends raw bytes
+//! a< 2                                 reads two more frames (`a<` one, `a< ~2` masked)
+//! a<until text                         discards frames until one contains `text`
+//! a=id CLIENT ID                       stores the integer reply, for use as {id}
+//! a? :1 :: PUBSUB NUMPAT               repeats the command until the frame contains `:1`
+//! a.finish                             shuts down the write half of the connection
+//! a.close                              closes the connection
 //! a.closed                             reads until the server closes
 //! blocked 2                            waits until two clients are blocked in the server
 //! ```
 //!
-//! Words are those of redis-cli (`common/words.rs`).
+//! Arguments use the quoting rules of redis-cli.
 
 use super::mask::Mask;
 use lockgate_testkit::ServerKind;

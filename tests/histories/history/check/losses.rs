@@ -39,7 +39,7 @@ impl Losses {
         self.first_loss(written_us, false)
     }
 
-    /// Like [`Self::stands_until`], for a grant that its client received.
+    /// Returns until when a grant that was made in this interval, and that its client received, certainly survives.
     pub fn grant_stands_until(&self, written_us: (u64, u64)) -> u64 {
         self.first_loss(written_us, true)
     }

@@ -4,7 +4,7 @@
 //! - `holds`: overlapping leases, a value that does not name the holder, and grants to disconnected clients.
 //! - `fences`: fences that do not increase or are issued twice.
 //! - `order`: a waiter that is overtaken by a later one without a higher priority.
-//! - `answers`: missing, late or unsolicited replies, waiters blocked on a free key, and leftover keys.
+//! - `liveness`: missing, late or unsolicited replies, waiters blocked on a free key, and leftover keys.
 //! - `refusals`: a holder that is rejected, a stale holder that is accepted, partial multi-key grants, and deadlock victims without a
 //!   cycle.
 //! - `data`: lost updates under the lock.

@@ -52,7 +52,7 @@ pub fn check<'a>(tale: &Tale<'a>, grants: &'a BTreeMap<&'a str, Vec<Grant<'a>>>,
 }
 
 /// Returns true if the key was deleted or forced in this period. A waiter with an unconfirmed claim then has no upstream registration until
-/// its node notices, and others may overtake it meanwhile (see `docs/testing.md`).
+/// its node notices, and others may overtake it meanwhile (see `docs/testing/histories.md`).
 fn was_taken_away(tale: &Tale, key: &str, from_us: u64, until_us: u64) -> bool {
     tale.calls.get(key).into_iter().flatten().any(|call| {
         let takes = matches!(call.op, Op::Del | Op::Force) && !matches!(call.outcome, Outcome::Int(..=0));
