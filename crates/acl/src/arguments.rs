@@ -1,15 +1,9 @@
 //! Parses ACL arguments exactly as Redis does: integers, NUL-terminated strings and quoted argument lists.
 
-/// Parses an integer in the canonical form that Redis requires.
-pub(super) fn parse_integer(text: &[u8]) -> Option<i64> {
-    let digits = text.strip_prefix(b"-").unwrap_or(text);
-    let is_canonical = match digits {
-        [b'0'] => text.len() == 1,
-        [b'1'..=b'9', rest @ ..] => rest.iter().all(u8::is_ascii_digit),
-        _ => false,
-    };
-    if is_canonical { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
-}
+use crate::dialect::Dialect;
+pub(super) use lockgate_resp::protocol::inline::truncate_at_nul;
+use lockgate_resp::protocol::inline::{is_whitespace, split_at_terminators};
+pub(super) use lockgate_resp::protocol::number::parse as parse_integer;
 
 /// Parses like C's `atoi`: optional whitespace, an optional sign, then digits. Returns 0 if there are no digits.
 pub(super) fn parse_leading_integer(text: &[u8]) -> i64 {
@@ -26,78 +20,54 @@ pub(super) fn parse_leading_integer(text: &[u8]) -> i64 {
     if is_negative { -number } else { number }
 }
 
-/// Truncates `text` at its first NUL, as Redis does when it treats an argument as a C string.
-pub(super) fn truncate_at_nul(text: &[u8]) -> &[u8] {
-    memchr::memchr(0, text).map_or(text, |end| &text[..end])
-}
-
 /// Whether `text` contains whitespace (C's `isspace`) or a NUL. Neither is allowed in user names and patterns.
 pub(super) fn has_whitespace_or_nul(text: &[u8]) -> bool {
     text.iter().any(|byte| is_whitespace(*byte) || *byte == 0)
 }
 
-fn is_whitespace(byte: u8) -> bool {
-    matches!(byte, b' ' | b'\t'..=b'\r')
-}
-
 /// Splits `line` at whitespace, honouring quotes like Redis' `sdssplitargs`. Returns `None` for unbalanced quotes.
 pub(super) fn split_quoted(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let line = truncate_at_nul(line);
-    let (mut args, mut at) = (Vec::new(), 0);
-    loop {
-        while line.get(at).is_some_and(|byte| is_whitespace(*byte)) {
-            at += 1;
-        }
-        if at == line.len() {
-            return Some(args);
-        }
-        let mut arg = Vec::new();
-        while let Some(&byte) = line.get(at).filter(|byte| !is_whitespace(**byte)) {
-            at += 1;
-            match byte {
-                b'"' | b'\'' => at = read_quoted(line, at, byte, &mut arg)?,
-                _ => arg.push(byte),
+    split_at_terminators(line, is_whitespace).ok()
+}
+
+/// Joins each parenthesized selector that spans several arguments into one rule. The error is the index of an unclosed `(`.
+pub(super) fn merge_selector_args(rules: &[&[u8]], dialect: Dialect) -> Result<Vec<Vec<u8>>, usize> {
+    let mut merged = Vec::new();
+    let mut open: Option<(usize, Vec<u8>)> = None;
+    for (at, rule) in rules.iter().enumerate() {
+        let opens = rule.starts_with(b"(") && !rule.ends_with(b")");
+        match open.take() {
+            _ if opens && dialect.nested_paren_restarts_selector => open = Some((at, rule.to_vec())),
+            None if opens => open = Some((at, rule.to_vec())),
+            None => merged.push(rule.to_vec()),
+            Some((from, mut text)) => {
+                text.push(b' ');
+                text.extend_from_slice(truncate_at_nul(rule));
+                match rule.ends_with(b")") {
+                    true => merged.push(text),
+                    false => open = Some((from, text)),
+                }
             }
         }
-        args.push(arg);
+    }
+    match open {
+        Some((from, _)) => Err(from),
+        None => Ok(merged),
     }
 }
 
-/// Reads a quoted string, starting just after the opening quote. Returns the index after the closing quote, which must end the argument.
-fn read_quoted(line: &[u8], mut at: usize, quote: u8, arg: &mut Vec<u8>) -> Option<usize> {
-    loop {
-        match (*line.get(at)?, line.get(at + 1)) {
-            (b'\\', Some(b'\'')) if quote == b'\'' => {
-                arg.push(b'\'');
-                at += 2;
-            }
-            (b'\\', Some(&escape)) if quote == b'"' => at = read_escape(line, at, escape, arg),
-            (byte, after) if byte == quote => {
-                return after.is_none_or(|after| is_whitespace(*after)).then_some(at + 1);
-            }
-            (byte, _) => {
-                arg.push(byte);
-                at += 1;
-            }
-        }
-    }
+/// Replaces line breaks with spaces, because an error reply must be a single line.
+pub(super) fn to_single_line(mut text: Vec<u8>) -> Vec<u8> {
+    text.iter_mut().filter(|byte| matches!(byte, b'\r' | b'\n')).for_each(|byte| *byte = b' ');
+    text
 }
 
-fn read_escape(line: &[u8], at: usize, escape: u8, arg: &mut Vec<u8>) -> usize {
-    let digit = |at: usize| line.get(at).and_then(|byte| char::from(*byte).to_digit(16));
-    if let (b'x', Some(high), Some(low)) = (escape, digit(at + 2), digit(at + 3)) {
-        arg.extend(u8::try_from(high * 16 + low));
-        return at + 4;
-    }
-    arg.push(match escape {
-        b'n' => b'\n',
-        b'r' => b'\r',
-        b't' => b'\t',
-        b'b' => 8,
-        b'a' => 7,
-        other => other,
-    });
-    at + 2
+/// Removes the bytes in `blanks` from both ends of `text`.
+pub(super) fn trim<'a>(text: &'a [u8], blanks: &[u8]) -> &'a [u8] {
+    let is_blank = |byte: &u8| blanks.contains(byte);
+    let start = text.iter().position(|byte| !is_blank(byte)).unwrap_or(text.len());
+    let end = text.iter().rposition(|byte| !is_blank(byte)).map_or(start, |end| end + 1);
+    &text[start..end]
 }
 
 #[cfg(test)]

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use super::arguments::parse_integer;
-use super::catalog::CommandLookup;
-use super::decision::{Request, authorize};
-use super::log::{AclLog, LogEntry};
-use super::password::{GENPASS_BITS_MAX, genpass};
-use super::replies;
-use super::user::User;
-use super::users::{DEFAULT_USER, Users};
+use crate::arguments::parse_integer;
+use crate::checks::decision::{Request, authorize};
+use crate::commands::catalog::CommandLookup;
+use crate::log::{AclLog, LogEntry};
+use crate::replies;
+use crate::rules::password::{GENPASS_BITS_MAX, genpass};
+use crate::rules::user::User;
+use crate::users::{DEFAULT_USER, Users};
 use lockgate_core::domain::Resp;
+use lockgate_resp::commands::errors::wrong_arity_error;
 use lockgate_resp::protocol::frame;
 
 /// The connection that runs an `ACL` command.
@@ -40,9 +41,7 @@ pub enum AclCommandResult {
 }
 
 fn error_reply(text: impl AsRef<[u8]>) -> AclCommandResult {
-    let mut out = Vec::new();
-    frame::error([b"ERR ", text.as_ref()].concat(), &mut out);
-    AclCommandResult::Reply(out)
+    reply_with(|out| frame::error([b"ERR ", text.as_ref()].concat(), out))
 }
 
 /// Redis' error for an unknown subcommand, or for one with the wrong number of arguments.
@@ -65,7 +64,7 @@ pub fn execute_acl(
     let catalog = Arc::clone(users.catalog());
     match catalog.find(args) {
         CommandLookup::Command(id) if !catalog.command(id).accepts_arg_count(args.len()) => {
-            return error_reply(format!("wrong number of arguments for '{}' command", catalog.command(id).name));
+            return reply_with(|out| frame::error(wrong_arity_error(&catalog.command(id).name), out));
         }
         CommandLookup::Command(_) => {}
         CommandLookup::UnknownSubcommand(_) | CommandLookup::UnknownCommand => {
@@ -163,7 +162,7 @@ fn dry_run(name: &[u8], args: &[&[u8]], caller: AclCaller<'_>, users: &Users) ->
     };
     let command = catalog.command(id);
     if !command.accepts_arg_count(args.len()) {
-        return error_reply(format!("wrong number of arguments for '{}' command", command.name));
+        return reply_with(|out| frame::error(wrong_arity_error(&command.name), out));
     }
     match authorize(user, catalog, Request { command: id, args, db: caller.db, database_count: caller.database_count })
     {

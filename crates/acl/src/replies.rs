@@ -1,9 +1,9 @@
 //! Encodes the replies to `ACL` subcommands.
 
-use super::describe::SelectorText;
-use super::dialect::Dialect;
-use super::log::LogEntry;
-use super::users::Users;
+use crate::dialect::Dialect;
+use crate::log::LogEntry;
+use crate::rules::describe::SelectorText;
+use crate::users::Users;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 

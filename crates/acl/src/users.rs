@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::arguments::{has_whitespace_or_nul, truncate_at_nul};
-use super::catalog::Catalog;
-use super::decision::is_unrestricted;
-use super::dialect::Dialect;
-use super::file;
-use super::user::User;
+use crate::arguments::{has_whitespace_or_nul, merge_selector_args, to_single_line, truncate_at_nul};
+use crate::checks::decision::is_unrestricted;
+use crate::commands::catalog::Catalog;
+use crate::dialect::Dialect;
+use crate::rules::file;
+use crate::rules::user::User;
 
 /// The name of the user that a new connection starts as.
 pub const DEFAULT_USER: &[u8] = b"default";
@@ -35,7 +35,7 @@ impl Users {
     }
 
     /// Adds an unrestricted default user if there is no default user yet.
-    pub(super) fn add_default(&mut self) {
+    fn add_default(&mut self) {
         if self.by_name.contains_key(DEFAULT_USER) {
             return;
         }
@@ -49,7 +49,10 @@ impl Users {
     /// Parses an ACL file or inline configuration; `name` identifies the source in errors. If any line is invalid, all errors are returned
     /// and no user is loaded. A missing default user is added with all permissions.
     pub fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dialect) -> Result<Users, Vec<u8>> {
-        file::load(text, name, catalog, dialect)
+        let by_name = file::parse(text, name, &catalog, dialect)?;
+        let mut users = Users { catalog, dialect, by_name };
+        users.add_default();
+        Ok(users)
     }
 
     /// Whether the default user is enabled, needs no password and has all permissions.
@@ -66,12 +69,8 @@ impl Users {
         self.dialect
     }
 
-    pub(super) fn insert(&mut self, user: User) {
+    fn insert(&mut self, user: User) {
         self.by_name.insert(user.name().into(), Arc::new(user));
-    }
-
-    pub(super) fn contains(&self, name: &[u8]) -> bool {
-        self.by_name.contains_key(name)
     }
 
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
@@ -150,34 +149,9 @@ impl Users {
     }
 }
 
-/// Joins each parenthesized selector that spans several arguments into one rule. The error is the index of an unclosed `(`.
-pub(super) fn merge_selector_args(rules: &[&[u8]], dialect: Dialect) -> Result<Vec<Vec<u8>>, usize> {
-    let mut merged = Vec::new();
-    let mut open: Option<(usize, Vec<u8>)> = None;
-    for (at, rule) in rules.iter().enumerate() {
-        let opens = rule.starts_with(b"(") && !rule.ends_with(b")");
-        match open.take() {
-            _ if opens && dialect.nested_paren_restarts_selector => open = Some((at, rule.to_vec())),
-            None if opens => open = Some((at, rule.to_vec())),
-            None => merged.push(rule.to_vec()),
-            Some((from, mut text)) => {
-                text.push(b' ');
-                text.extend_from_slice(truncate_at_nul(rule));
-                match rule.ends_with(b")") {
-                    true => merged.push(text),
-                    false => open = Some((from, text)),
-                }
-            }
-        }
+impl User {
+    /// Creates an unnamed user without permissions, for the catalog and dialect of `users`.
+    pub fn without_permissions(users: &Users) -> User {
+        User::new(b"", users.catalog(), users.dialect())
     }
-    match open {
-        Some((from, _)) => Err(from),
-        None => Ok(merged),
-    }
-}
-
-/// Replaces line breaks with spaces, because an error reply must be a single line.
-pub(super) fn to_single_line(mut text: Vec<u8>) -> Vec<u8> {
-    text.iter_mut().filter(|byte| matches!(byte, b'\r' | b'\n')).for_each(|byte| *byte = b' ');
-    text
 }

@@ -1,8 +1,8 @@
 //! The built-in table of commands in Redis 6.2+ and Valkey 7.2+, each with an explicitly chosen handling. Newer commands are added from the
 //! upstream's `COMMAND` reply (see [`CommandTable::from_command_reply`](super::CommandTable::from_command_reply)).
 
+use super::flags::CommandFlags;
 use super::handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand, SubscriptionKind};
-use super::table::CommandFlags;
 
 /// A built-in command definition. The upstream's arity, key positions and flags take precedence once they are known.
 pub(super) struct BuiltinCommand {
@@ -60,25 +60,16 @@ const fn by_args(
 }
 
 const fn local(name: &'static str, command: LocalCommand, arity: i32) -> BuiltinCommand {
-    BuiltinCommand {
-        name,
-        handling: Handling::Local(command),
-        effect: ConnectionEffect::None,
-        arity,
-        flags: N,
-        keys: [0, 0, 0],
-    }
+    BuiltinCommand { handling: Handling::Local(command), ..shared(name, arity, N, [0, 0, 0]) }
 }
 
 const fn disconnect(name: &'static str) -> BuiltinCommand {
-    BuiltinCommand {
-        name,
-        handling: Handling::Disconnect,
-        effect: ConnectionEffect::None,
-        arity: -1,
-        flags: N,
-        keys: [0, 0, 0],
-    }
+    BuiltinCommand { handling: Handling::Disconnect, ..shared(name, -1, N, [0, 0, 0]) }
+}
+
+/// Defines a command that changes the connection's subscriptions.
+const fn subscription(name: &'static str, effect: ConnectionEffect, arity: i32, keys: [i32; 3]) -> BuiltinCommand {
+    dedicated(name, DedicatedReason::Subscribe, effect, arity, N, keys)
 }
 
 /// Commands that concern the connection itself.
@@ -117,63 +108,21 @@ pub(super) const DEDICATED_LINK_COMMANDS: &[BuiltinCommand] = &[
     dedicated("multi", DedicatedReason::Transaction, ConnectionEffect::Multi, 1, N, [0, 0, 0]),
     dedicated("pfdebug", DedicatedReason::Admin, ConnectionEffect::None, 3, W, [2, 2, 1]),
     dedicated("pfselftest", DedicatedReason::Admin, ConnectionEffect::None, 1, N, [0, 0, 0]),
-    dedicated(
-        "psubscribe",
-        DedicatedReason::Subscribe,
-        ConnectionEffect::Subscribe(SubscriptionKind::Pattern),
-        -2,
-        N,
-        [0, 0, 0],
-    ),
+    subscription("psubscribe", ConnectionEffect::Subscribe(SubscriptionKind::Pattern), -2, [0, 0, 0]),
     dedicated("psync", DedicatedReason::Replication, ConnectionEffect::Replication, -3, N, [0, 0, 0]),
-    dedicated(
-        "punsubscribe",
-        DedicatedReason::Subscribe,
-        ConnectionEffect::Unsubscribe(SubscriptionKind::Pattern),
-        -1,
-        N,
-        [0, 0, 0],
-    ),
+    subscription("punsubscribe", ConnectionEffect::Unsubscribe(SubscriptionKind::Pattern), -1, [0, 0, 0]),
     dedicated("readonly", DedicatedReason::ClientFlags, ConnectionEffect::SetFlag, 1, N, [0, 0, 0]),
     dedicated("replconf", DedicatedReason::Replication, ConnectionEffect::Replication, -1, N, [0, 0, 0]),
     dedicated("replicaof", DedicatedReason::Admin, ConnectionEffect::None, 3, N, [0, 0, 0]),
     dedicated("save", DedicatedReason::Admin, ConnectionEffect::None, 1, N, [0, 0, 0]),
     dedicated("shutdown", DedicatedReason::Kill, ConnectionEffect::None, -1, N, [0, 0, 0]),
     dedicated("slaveof", DedicatedReason::Admin, ConnectionEffect::None, 3, N, [0, 0, 0]),
-    dedicated(
-        "ssubscribe",
-        DedicatedReason::Subscribe,
-        ConnectionEffect::Subscribe(SubscriptionKind::Shard),
-        -2,
-        N,
-        [1, -1, 1],
-    ),
-    dedicated(
-        "subscribe",
-        DedicatedReason::Subscribe,
-        ConnectionEffect::Subscribe(SubscriptionKind::Plain),
-        -2,
-        N,
-        [0, 0, 0],
-    ),
-    dedicated(
-        "sunsubscribe",
-        DedicatedReason::Subscribe,
-        ConnectionEffect::Unsubscribe(SubscriptionKind::Shard),
-        -1,
-        N,
-        [1, -1, 1],
-    ),
+    subscription("ssubscribe", ConnectionEffect::Subscribe(SubscriptionKind::Shard), -2, [1, -1, 1]),
+    subscription("subscribe", ConnectionEffect::Subscribe(SubscriptionKind::Plain), -2, [0, 0, 0]),
+    subscription("sunsubscribe", ConnectionEffect::Unsubscribe(SubscriptionKind::Shard), -1, [1, -1, 1]),
     dedicated("sync", DedicatedReason::Replication, ConnectionEffect::Replication, 1, N, [0, 0, 0]),
     dedicated("trimslots", DedicatedReason::Admin, ConnectionEffect::None, -5, W, [0, 0, 0]),
-    dedicated(
-        "unsubscribe",
-        DedicatedReason::Subscribe,
-        ConnectionEffect::Unsubscribe(SubscriptionKind::Plain),
-        -1,
-        N,
-        [0, 0, 0],
-    ),
+    subscription("unsubscribe", ConnectionEffect::Unsubscribe(SubscriptionKind::Plain), -1, [0, 0, 0]),
     dedicated("vadd", DedicatedReason::Module, ConnectionEffect::None, -1, W, [1, 1, 1]),
     dedicated("vsim", DedicatedReason::Module, ConnectionEffect::None, -1, R, [1, 1, 1]),
     dedicated("wait", DedicatedReason::Wait, ConnectionEffect::Wait, 3, N, [0, 0, 0]),

@@ -5,6 +5,7 @@
 //! no effect and the client gets that error.
 
 use crate::protocol::args::encode_command;
+pub use crate::protocol::number::parse as parse_integer;
 
 /// A client ID that no server ever assigns.
 const UNUSED_CLIENT_ID: &[u8] = b"9223372036854775807";
@@ -134,12 +135,6 @@ pub fn truncate_name(name: &[u8]) -> &[u8] {
 /// Whether servers accept this client name or attribute value: printable ASCII without spaces, possibly empty.
 pub fn is_valid_client_name(arg: &[u8]) -> bool {
     arg.iter().all(|byte| (b'!'..=b'~').contains(byte))
-}
-
-/// Parses an integer in the canonical form that Redis requires.
-pub fn parse_integer(text: &[u8]) -> Option<i64> {
-    let number: i64 = std::str::from_utf8(text).ok()?.parse().ok()?;
-    (number.to_string().as_bytes() == text).then_some(number)
 }
 
 #[cfg(test)]

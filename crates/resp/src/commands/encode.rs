@@ -23,11 +23,6 @@ impl EntryFormat {
         EntryFormat { resp, field_count: 10, has_subcommand_set: true, has_display_text: true }
     }
 
-    /// Detects the format from the `COMMAND INFO` entry at the start of `entry`.
-    pub fn from_info_entry(resp: Resp, entry: &[u8]) -> Result<EntryFormat, MalformedReply> {
-        EntryFormat::from_info_entries(resp, entry, 1)
-    }
-
     /// Detects the format from up to `count` entries, stopping at the first command without subcommands, which shows the empty list's type.
     pub fn from_info_entries(resp: Resp, entries: &[u8], count: usize) -> Result<EntryFormat, MalformedReply> {
         let mut cursor = Cursor::new(entries);
@@ -196,17 +191,10 @@ fn argument(out: &mut FrameWriter, argument: &Argument, format: EntryFormat) {
     }
 }
 
-/// Encodes one element of a `COMMAND LIST` reply.
-pub(super) fn name(spec: &LockSpec) -> Vec<u8> {
+/// Encodes the elements of a `COMMAND GETKEYS` or `COMMAND LIST` reply.
+pub(super) fn bulk_strings(strings: &[&[u8]]) -> Vec<u8> {
     let mut out = FrameWriter::new(Resp::V2);
-    out.bulk(spec.name.as_bytes());
-    out.bytes
-}
-
-/// Encodes the elements of a `COMMAND GETKEYS` reply.
-pub(super) fn keys(keys: &[&[u8]]) -> Vec<u8> {
-    let mut out = FrameWriter::new(Resp::V2);
-    keys.iter().for_each(|key| out.bulk(key));
+    strings.iter().for_each(|string| out.bulk(string));
     out.bytes
 }
 

@@ -124,7 +124,7 @@ const NO_KEYS_ERROR: &[u8] = b"-ERR The command has no key arguments\r\n";
 /// Plans `COMMAND GETKEYS` or `GETKEYSANDFLAGS` for a `LOCK.*` command. `inner` holds the arguments after that command's name.
 fn keys(args: &[&[u8]], spec: &'static LockSpec, inner: &[&[u8]], resp: Resp) -> IntrospectionPlan {
     let elements = |keys: &[&[u8]], flags: &[&str]| match args[1].len() {
-        7 => encode::keys(keys),
+        7 => encode::bulk_strings(keys),
         _ => encode::keys_and_flags(keys, flags, resp),
     };
     let list = |keys: &[&[u8]], flags: &[&str]| {
@@ -229,7 +229,7 @@ fn merge_list(upstream: &[u8], lock_commands: &[&LockSpec]) -> Result<Vec<u8>, M
     let from_upstream = cursor.read_aggregate_len()?;
     let mut reply = encode::aggregate_header(from_upstream + lock_commands.len(), false, Resp::V2);
     reply.extend_from_slice(&upstream[cursor.position()..]);
-    reply.extend(lock_commands.iter().flat_map(|spec| encode::name(spec)));
+    reply.extend(lock_commands.iter().flat_map(|spec| encode::bulk_strings(&[spec.name.as_bytes()])));
     Ok(reply)
 }
 
@@ -252,7 +252,7 @@ fn merge_named_info(upstream: &[u8], requested: &[RequestedCommand], resp: Resp)
         return Err(MalformedReply { offset: upstream.len() });
     }
     // The sample's entry is nil if that command was renamed or disabled.
-    let entry_format = EntryFormat::from_info_entry(resp, sample).unwrap_or(EntryFormat::newest(resp));
+    let entry_format = EntryFormat::from_info_entries(resp, sample, 1).unwrap_or(EntryFormat::newest(resp));
     let mut from_upstream = from_upstream.iter();
     let mut reply = encode::aggregate_header(requested.len(), false, resp);
     for requested in requested {

@@ -3,28 +3,10 @@
 
 use sha1_smol::Sha1;
 
-use super::set_nx::{SetNxArgs, SetNxForm, parse_positive};
+pub use super::set_nx::{LockScriptReplies, LockScriptReply};
+use super::set_nx::{SetNxArgs, SetNxForm};
+use crate::protocol::number::parse_bounded;
 use lockgate_core::domain::SetNxExpiry;
-
-/// A call with a longer lease is forwarded unchanged, because Lua numbers cannot represent the lease exactly.
-const LEASE_MAX_MS: u64 = (1 << 53) - 1;
-
-/// A value that a lock script returns.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
-pub enum LockScriptReply {
-    Ok,
-    Nil,
-    Integer(i64),
-}
-
-/// The replies of a lock script for each outcome.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
-pub struct LockScriptReplies {
-    /// The reply when the lock was acquired.
-    pub granted: LockScriptReply,
-    /// The reply when another owner holds the lock.
-    pub refused: LockScriptReply,
-}
 
 /// Describes a script that acquires one lock, like `SET key value NX PX ms`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -112,10 +94,9 @@ impl LockScripts {
             return None;
         }
         let value = arguments.get(script.value_index - 1)?;
-        let lease_ms =
-            parse_positive_u64(arguments.get(script.ttl_index - 1)?).filter(|ms| (1..=LEASE_MAX_MS).contains(ms))?;
+        let lease_ms = parse_bounded(arguments.get(script.ttl_index - 1)?, 1)?;
         let token = match script.token_length_index {
-            Some(at) => Some(value.get(..usize::try_from(parse_positive_u64(arguments.get(at - 1)?)?).ok()?)?),
+            Some(at) => Some(value.get(..usize::try_from(parse_bounded(arguments.get(at - 1)?, 1)?).ok()?)?),
             None => None,
         };
         let call =
@@ -150,10 +131,6 @@ pub fn parse_sha1(text: &[u8]) -> Option<[u8; 20]> {
         *byte = digit(pair[0])? * 16 + digit(pair[1])?;
     }
     Some(digest)
-}
-
-fn parse_positive_u64(text: &[u8]) -> Option<u64> {
-    u64::try_from(parse_positive(text)?).ok()
 }
 
 #[cfg(test)]

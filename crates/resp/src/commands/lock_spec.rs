@@ -1,6 +1,9 @@
 //! Metadata for the `LOCK.*` commands, as reported by `COMMAND` and `COMMAND DOCS` and used by redis-cli for completion and hints. To add a
 //! command, add an entry to [`LOCK_COMMANDS`].
 
+pub use super::argument::{Argument, ArgumentKind};
+use super::argument::{keyword, option, optional, repeated, required, subcommand};
+
 /// Metadata for one `LOCK.*` command.
 #[derive(Debug)]
 pub struct LockSpec {
@@ -36,69 +39,8 @@ pub enum KeyLayout {
     FirstAndInner(&'static [&'static str]),
 }
 
-/// An argument description for `COMMAND DOCS`.
-#[derive(Debug)]
-pub struct Argument {
-    /// Unique within the command.
-    pub name: &'static str,
-    /// The placeholder shown in redis-cli hints.
-    pub display: &'static str,
-    pub kind: ArgumentKind,
-    /// The keyword that precedes the value, or for [`ArgumentKind::Token`] the keyword itself.
-    pub token: Option<&'static str>,
-    pub is_optional: bool,
-    /// Whether the argument can be repeated.
-    pub is_multiple: bool,
-}
-
-/// The type of an argument in `COMMAND DOCS`.
-#[derive(Debug)]
-pub enum ArgumentKind {
-    Key,
-    /// A binary-safe string.
-    String,
-    Integer,
-    /// A keyword without a value.
-    Token,
-    /// A glob pattern.
-    Pattern,
-    /// Exactly one of the nested arguments.
-    OneOf(&'static [Argument]),
-    /// All of the nested arguments, in order.
-    Block(&'static [Argument]),
-}
-
 /// The command group, as in redis-cli's `HELP @lock`.
 pub const GROUP: &str = "lock";
-
-const fn required(name: &'static str, kind: ArgumentKind) -> Argument {
-    Argument { name, display: name, kind, token: None, is_optional: false, is_multiple: false }
-}
-
-const fn repeated(name: &'static str, kind: ArgumentKind) -> Argument {
-    Argument { name, display: name, kind, token: None, is_optional: false, is_multiple: true }
-}
-
-const fn option(token: &'static str, name: &'static str, display: &'static str, kind: ArgumentKind) -> Argument {
-    Argument { name, display, kind, token: Some(token), is_optional: true, is_multiple: false }
-}
-
-const fn keyword(name: &'static str, token: &'static str) -> Argument {
-    Argument {
-        name,
-        display: name,
-        kind: ArgumentKind::Token,
-        token: Some(token),
-        is_optional: false,
-        is_multiple: false,
-    }
-}
-
-/// Describes a subcommand and its arguments.
-const fn subcommand(name: &'static str, token: &'static str, arguments: &'static [Argument]) -> Argument {
-    let kind = ArgumentKind::Block(arguments);
-    Argument { name, display: name, kind, token: Some(token), is_optional: false, is_multiple: false }
-}
 
 const KEY: Argument = required("key", ArgumentKind::Key);
 const OWNER: Argument = required("owner", ArgumentKind::String);
@@ -112,18 +54,18 @@ const TTL: Argument = option("TTL", "ttl-ms", "ms", ArgumentKind::Integer);
 const WAIT: Argument = option("WAIT", "wait-ms", "ms", ArgumentKind::Integer);
 const PRIORITY: Argument = option("PRIORITY", "level", "level", LEVELS);
 const META: Argument = option("META", "text", "text", ArgumentKind::String);
-const BINDING: Argument = Argument {
-    name: "binding",
-    display: "binding",
-    kind: ArgumentKind::OneOf(&[keyword("keepalive", "KEEPALIVE"), keyword("ephemeral", "EPHEMERAL")]),
-    token: None,
-    is_optional: true,
-    is_multiple: false,
-};
+const BINDING: Argument =
+    optional("binding", ArgumentKind::OneOf(&[keyword("keepalive", "KEEPALIVE"), keyword("ephemeral", "EPHEMERAL")]));
 const FENCE: Argument = option("FENCE", "fence", "fence", ArgumentKind::Integer);
 const COUNT: Argument = option("COUNT", "count", "count", ArgumentKind::Integer);
 const NUMKEYS: Argument = required("numkeys", ArgumentKind::Integer);
 const KEYS: Argument = repeated("key", ArgumentKind::Key);
+const EXTEND_ARGS: &[Argument] = &[KEY, OWNER, required("ttl", ArgumentKind::Integer), FENCE];
+const OPTIONAL_ARGS: Argument = Argument { is_multiple: true, ..optional("arg", ArgumentKind::String) };
+const SETTINGS: &[Argument] = &[repeated(
+    "data",
+    ArgumentKind::Block(&[required("name", ArgumentKind::String), required("value", ArgumentKind::String)]),
+)];
 
 // All are `noscript` and `no_multi`: Lockgate executes these commands, so they cannot run in an upstream script or transaction.
 const BLOCKING_FLAGS: &[&str] = &["write", "denyoom", "noscript", "blocking", "no_multi"];
@@ -371,7 +313,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         arguments: &[required(
             "subcommand",
             ArgumentKind::OneOf(&[
-                subcommand("get", "GET", &[SLOWLOG_COUNT]),
+                subcommand("get", "GET", &[optional("count", ArgumentKind::Integer)]),
                 keyword("reset", "RESET"),
                 keyword("len", "LEN"),
             ]),
@@ -463,28 +405,8 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
             "subcommand",
             ArgumentKind::OneOf(&[
                 subcommand("get", "GET", &[repeated("pattern", ArgumentKind::Pattern)]),
-                subcommand(
-                    "set",
-                    "SET",
-                    &[repeated(
-                        "data",
-                        ArgumentKind::Block(&[
-                            required("name", ArgumentKind::String),
-                            required("value", ArgumentKind::String),
-                        ]),
-                    )],
-                ),
-                subcommand(
-                    "setall",
-                    "SETALL",
-                    &[repeated(
-                        "data",
-                        ArgumentKind::Block(&[
-                            required("name", ArgumentKind::String),
-                            required("value", ArgumentKind::String),
-                        ]),
-                    )],
-                ),
+                subcommand("set", "SET", SETTINGS),
+                subcommand("setall", "SETALL", SETTINGS),
             ]),
         )],
         returns: "GET: a map of names and values; SET: OK; SETALL: OK once all nodes have applied it.",
@@ -502,24 +424,6 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         returns: "An array of lines.",
     },
 ];
-
-const EXTEND_ARGS: &[Argument] = &[KEY, OWNER, required("ttl", ArgumentKind::Integer), FENCE];
-const OPTIONAL_ARGS: Argument = Argument {
-    name: "arg",
-    display: "arg",
-    kind: ArgumentKind::String,
-    token: None,
-    is_optional: true,
-    is_multiple: true,
-};
-const SLOWLOG_COUNT: Argument = Argument {
-    name: "count",
-    display: "count",
-    kind: ArgumentKind::Integer,
-    token: None,
-    is_optional: true,
-    is_multiple: false,
-};
 
 /// Looks up a `LOCK.*` command by name, ignoring case.
 pub fn lock_command(name: &[u8]) -> Option<&'static LockSpec> {
@@ -539,7 +443,7 @@ impl KeyLayout {
 impl LockSpec {
     /// Whether the command accepts `args` arguments, including its name.
     pub fn accepts_arg_count(&self, args: usize) -> bool {
-        super::table::arity_allows(self.arity, args)
+        super::errors::arity_allows(self.arity, args)
     }
 }
 

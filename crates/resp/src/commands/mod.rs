@@ -2,10 +2,14 @@
 //! entries of Lockgate's own commands. This module does no I/O. See `docs/passthrough.md` for the rationale.
 
 mod arg_dependent;
+mod argument;
 mod builtin;
 pub mod client;
+pub mod command_reply;
 pub mod cursor;
 mod encode;
+pub mod errors;
+mod flags;
 pub mod glob;
 mod handling;
 pub mod introspect;
@@ -19,8 +23,10 @@ pub mod set_nx;
 mod table;
 
 pub use arg_dependent::{client_effect, is_reserved_channel, resolve};
+pub use command_reply::CommandTableError;
 pub use cursor::MalformedReply;
+pub use flags::CommandFlags;
 pub use handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand, SubscriptionKind};
 pub use introspect::{CommandMerge, IntrospectionPlan, plan};
 pub use lock_spec::{KeyLayout, LOCK_COMMANDS, LockSpec, lock_command};
-pub use table::{CommandEntry, CommandFlags, CommandTable, CommandTableError};
+pub use table::{CommandEntry, CommandTable};

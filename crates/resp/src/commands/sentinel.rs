@@ -1,6 +1,7 @@
 //! Emulates Sentinel discovery: Lockgate reports itself as the master and the other nodes as Sentinels. Also replaces upstream addresses in
 //! `INFO` and `ROLE` replies with Lockgate's.
 
+use super::errors::wrong_arity_error;
 use crate::protocol::frame::{self, Value};
 use lockgate_core::domain::Resp;
 
@@ -79,8 +80,7 @@ impl SentinelView<'_> {
                 | b"ckquorum",
                 ..,
             ) => {
-                let subcommand = String::from_utf8_lossy(&subcommand).into_owned();
-                frame::error(format!("ERR wrong number of arguments for 'sentinel|{subcommand}' command"), &mut out);
+                frame::error(wrong_arity_error(format!("sentinel|{}", subcommand.escape_ascii())), &mut out);
             }
             _ => frame::error(UNSUPPORTED_SUBCOMMAND_ERROR, &mut out),
         }
@@ -161,7 +161,8 @@ pub fn hide_addresses(reply: Vec<u8>, own: &AdvertisedAddress) -> Vec<u8> {
     let hidden = match frame::decode(&reply) {
         Ok(Value::Array(role)) => rewrite_role(&role, own),
         Ok(text) if matches!(reply.first(), Some(b'$' | b'=')) => {
-            text.as_bytes().and_then(|text| rewrite_info(text, own)).map(|text| encode_like(&reply, &text))
+            let resp = if reply.starts_with(b"=") { Resp::V3 } else { Resp::V2 };
+            text.as_bytes().and_then(|text| rewrite_info(text, own)).map(|text| frame::text_bytes(&text, resp))
         }
         _ => None,
     };
@@ -242,19 +243,6 @@ fn rewrite_info_line(line: &[u8], own: &AdvertisedAddress) -> Option<String> {
         _ => field.to_owned(),
     });
     Some(format!("{name}:{}", fields.collect::<Vec<_>>().join(",")))
-}
-
-/// Encodes `text` with the same type as `reply`: a RESP3 verbatim string or a bulk string.
-fn encode_like(reply: &[u8], text: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    if reply.first() != Some(&b'=') {
-        frame::bulk(text, &mut out);
-        return out;
-    }
-    out.extend_from_slice(format!("={}\r\ntxt:", text.len() + 4).as_bytes());
-    out.extend_from_slice(text);
-    out.extend_from_slice(b"\r\n");
-    out
 }
 
 #[cfg(test)]

@@ -6,11 +6,25 @@
 //! SETNX key value
 //! ```
 
-use super::lock_scripts::LockScriptReplies;
+use crate::protocol::number::{NUMBER_MAX, parse_bounded};
 use lockgate_core::domain::SetNxExpiry;
 
-/// A command with a larger expiry is forwarded unchanged, because Lua numbers cannot represent the expiry exactly.
-const TIME_MAX_MS: i64 = (1 << 53) - 1;
+/// A value that a lock script returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+pub enum LockScriptReply {
+    Ok,
+    Nil,
+    Integer(i64),
+}
+
+/// The replies of a lock script for each outcome.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+pub struct LockScriptReplies {
+    /// The reply when the lock was acquired.
+    pub granted: LockScriptReply,
+    /// The reply when another owner holds the lock.
+    pub refused: LockScriptReply,
+}
 
 /// The command that a `SET NX` call came from, which determines its reply format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,15 +99,14 @@ impl ExpiryOption {
         }
     }
 
-    /// Converts the option's value to an expiry. Returns `None` if Redis would reject it or it exceeds [`TIME_MAX_MS`].
+    /// Converts the option's value to an expiry. Returns `None` if Redis would reject it or Lua cannot represent it exactly.
     fn to_expiry(self, time: &[u8]) -> Option<SetNxExpiry> {
-        let time = parse_positive(time)?;
+        let time = parse_bounded(time, 1)?;
         let ms = match self {
             ExpiryOption::Px | ExpiryOption::PxAt => time,
             ExpiryOption::Ex | ExpiryOption::ExAt => time.checked_mul(1000)?,
         };
-        let ms = u64::try_from(ms).ok().filter(|_| ms <= TIME_MAX_MS)?;
-        Some(match self {
+        (ms <= NUMBER_MAX).then_some(match self {
             ExpiryOption::Px | ExpiryOption::Ex => SetNxExpiry::AfterMs(ms),
             ExpiryOption::PxAt | ExpiryOption::ExAt => SetNxExpiry::AtUnixMs(ms),
         })
@@ -107,12 +120,6 @@ fn truncate_at_nul(arg: &[u8]) -> &[u8] {
         Some(end) => &arg[..end],
         None => arg,
     }
-}
-
-/// Parses a positive integer in the canonical form that Redis requires.
-pub(super) fn parse_positive(text: &[u8]) -> Option<i64> {
-    let is_canonical = text.first()? != &b'0' && text.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(text).ok().filter(|_| is_canonical)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -1,84 +1,14 @@
 //! The command lookup table. It is consulted for every command, so a name is packed into two `u64`s and found in one or two hash probes.
 
 use std::collections::HashMap;
-use std::fmt;
 
 use super::builtin::{self, BuiltinCommand};
-use super::cursor::{Cursor, MalformedReply, Token};
+use super::command_reply::{CommandTableError, EntryHeader, read_entry_count};
+use super::cursor::{Cursor, MalformedReply};
+use super::errors::arity_allows;
+use super::flags::CommandFlags;
 use super::handling::{ConnectionEffect, DedicatedReason, Handling, LocalCommand};
 use super::lock_spec::{LOCK_COMMANDS, LockSpec};
-
-/// The subset of `COMMAND` flags that Lockgate uses.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct CommandFlags(u16);
-
-impl CommandFlags {
-    pub const NONE: CommandFlags = CommandFlags(0);
-    /// The command may modify data.
-    pub const WRITE: CommandFlags = CommandFlags(1);
-    /// The command only reads data.
-    pub const READONLY: CommandFlags = CommandFlags(1 << 1);
-    /// The key positions depend on other arguments; `COMMAND GETKEYS` finds them.
-    pub const MOVABLE_KEYS: CommandFlags = CommandFlags(1 << 2);
-    pub const BLOCKING: CommandFlags = CommandFlags(1 << 3);
-    pub const PUBSUB: CommandFlags = CommandFlags(1 << 4);
-    /// Not allowed in scripts.
-    pub const NO_SCRIPT: CommandFlags = CommandFlags(1 << 5);
-    pub const ADMIN: CommandFlags = CommandFlags(1 << 6);
-    /// Not allowed in transactions.
-    pub const NO_MULTI: CommandFlags = CommandFlags(1 << 7);
-    /// Allowed before `AUTH`.
-    pub const NO_AUTH: CommandFlags = CommandFlags(1 << 8);
-    /// The command is provided by a module.
-    pub const MODULE: CommandFlags = CommandFlags(1 << 9);
-    /// The command runs in constant or logarithmic time.
-    pub const FAST: CommandFlags = CommandFlags(1 << 10);
-    /// A read that may be propagated to replicas, so `CLIENT PAUSE … WRITE` blocks it. `COMMAND` does not report this flag.
-    pub const MAY_REPLICATE: CommandFlags = CommandFlags(1 << 11);
-
-    /// Whether all flags in `other` are set.
-    pub const fn contains(self, other: CommandFlags) -> bool {
-        self.0 & other.0 == other.0
-    }
-
-    /// Whether any flag in `other` is set.
-    pub const fn intersects(self, other: CommandFlags) -> bool {
-        self.0 & other.0 != 0
-    }
-
-    #[must_use]
-    pub const fn intersection(self, others: CommandFlags) -> CommandFlags {
-        CommandFlags(self.0 & others.0)
-    }
-
-    #[must_use]
-    pub const fn union(self, other: CommandFlags) -> CommandFlags {
-        CommandFlags(self.0 | other.0)
-    }
-
-    fn from_name(name: &[u8]) -> CommandFlags {
-        match name {
-            b"write" => CommandFlags::WRITE,
-            b"readonly" => CommandFlags::READONLY,
-            b"movablekeys" => CommandFlags::MOVABLE_KEYS,
-            b"blocking" => CommandFlags::BLOCKING,
-            b"pubsub" => CommandFlags::PUBSUB,
-            b"noscript" => CommandFlags::NO_SCRIPT,
-            b"admin" => CommandFlags::ADMIN,
-            b"no_multi" => CommandFlags::NO_MULTI,
-            b"no_auth" => CommandFlags::NO_AUTH,
-            b"module" => CommandFlags::MODULE,
-            b"fast" => CommandFlags::FAST,
-            _ => CommandFlags::NONE,
-        }
-    }
-}
-
-impl fmt::Debug for CommandFlags {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Flags({:#b})", self.0)
-    }
-}
 
 /// The metadata of one command in a [`CommandTable`].
 #[derive(Clone, Debug)]
@@ -115,22 +45,6 @@ impl CommandEntry {
     pub fn accepts_arg_count(&self, args: usize) -> bool {
         arity_allows(self.arity, args)
     }
-}
-
-/// Whether a command with this arity accepts `args` arguments, including its name.
-pub(super) fn arity_allows(arity: i32, args: usize) -> bool {
-    let min_args = arity.unsigned_abs() as usize;
-    if arity < 0 { args >= min_args } else { args == min_args }
-}
-
-/// The reason why a command table could not be built from a `COMMAND` reply.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum CommandTableError {
-    /// The upstream rejected `COMMAND`, for example because of its ACL or because it is still loading.
-    #[error("the upstream refused COMMAND: {0}")]
-    Refused(String),
-    #[error("invalid COMMAND reply from the upstream: {0}")]
-    Malformed(#[from] MalformedReply),
 }
 
 /// All commands that the upstream and Lockgate know.
@@ -176,12 +90,7 @@ impl CommandTable {
             .map(|entry| (entry.name.clone(), entry.clone()))
             .collect();
         let mut cursor = Cursor::new(upstream_command_reply);
-        let count = match cursor.next().map_err(CommandTableError::Malformed)? {
-            Token::Array(count) => count,
-            Token::Error(text) => return Err(CommandTableError::Refused(String::from_utf8_lossy(text).into_owned())),
-            _ => return Err(CommandTableError::Malformed(MalformedReply { offset: 0 })),
-        };
-        for _ in 0..count.min(ENTRIES_MAX) {
+        for _ in 0..read_entry_count(&mut cursor)?.min(ENTRIES_MAX) {
             let Some(reported) = read_entry(&mut cursor)? else { continue };
             let entry = match known.get(&reported.name) {
                 Some(builtin_entry) => {
@@ -302,17 +211,8 @@ impl From<&LockSpec> for CommandEntry {
 
 impl From<&BuiltinCommand> for CommandEntry {
     fn from(known: &BuiltinCommand) -> Self {
-        let [first_key, last_key, step] = known.keys;
-        CommandEntry {
-            name: known.name.into(),
-            handling: known.handling,
-            effect: known.effect,
-            arity: known.arity,
-            first_key,
-            last_key,
-            step,
-            flags: known.flags,
-        }
+        let BuiltinCommand { name, handling, effect, arity, flags, keys: [first_key, last_key, step] } = *known;
+        CommandEntry { name: name.into(), handling, effect, arity, first_key, last_key, step, flags }
     }
 }
 
@@ -321,37 +221,16 @@ fn exists_without_listing(entry: &CommandEntry) -> bool {
     matches!(entry.handling, Handling::Disconnect | Handling::Local(LocalCommand::Lock | LocalCommand::Quit))
 }
 
-/// Parses one entry of a `COMMAND` reply. Returns `None` if its name is empty, too long or not UTF-8.
+/// Parses one entry of a `COMMAND` reply, with the handling of an unknown command. Returns `None` if its name is empty, too long or not
+/// UTF-8.
 fn read_entry(cursor: &mut Cursor<'_>) -> Result<Option<CommandEntry>, MalformedReply> {
-    let fields = cursor.read_aggregate_len()?;
-    if fields < 6 {
-        return Err(MalformedReply { offset: cursor.position() });
-    }
-    let name = cursor.read_text()?.to_ascii_lowercase();
-    let arity = cursor.read_int()?;
-    let mut flags = CommandFlags::NONE;
-    for _ in 0..cursor.read_aggregate_len()? {
-        flags = flags.union(CommandFlags::from_name(cursor.read_text()?));
-    }
-    let (first_key, last_key, step) = (cursor.read_int()?, cursor.read_int()?, cursor.read_int()?);
-    for _ in 6..fields {
-        cursor.skip()?;
-    }
-    let Ok(name) = String::from_utf8(name) else { return Ok(None) };
-    if name.is_empty() || name.len() > NAME_MAX_BYTES {
-        return Ok(None);
-    }
-    let to_i32 = |number: i64| i32::try_from(number).unwrap_or_default();
-    Ok(Some(CommandEntry {
-        name: name.into(),
-        handling: Handling::Dedicated(DedicatedReason::Unknown),
-        effect: ConnectionEffect::PermanentState,
-        arity: to_i32(arity),
-        first_key: to_i32(first_key),
-        last_key: to_i32(last_key),
-        step: to_i32(step),
-        flags,
-    }))
+    let EntryHeader { name, arity, flags, keys, mut remaining_fields } = EntryHeader::read(cursor)?;
+    remaining_fields.try_for_each(|_| cursor.skip())?;
+    let name = str::from_utf8(name).ok().filter(|name| (1..=NAME_MAX_BYTES).contains(&name.len()));
+    let [first_key, last_key, step] = keys.map(|number| i32::try_from(number).unwrap_or_default());
+    let (handling, effect) = (Handling::Dedicated(DedicatedReason::Unknown), ConnectionEffect::PermanentState);
+    let name = name.map(|name| name.to_ascii_lowercase().into());
+    Ok(name.map(|name| CommandEntry { name, handling, effect, arity, first_key, last_key, step, flags }))
 }
 
 /// Prefixes of module commands that reply immediately from the main thread, even if they are not flagged `fast`.
@@ -377,19 +256,12 @@ fn classify_unknown(reported: CommandEntry) -> CommandEntry {
     let replies_immediately = !reported.flags.contains(CommandFlags::MODULE)
         || reported.flags.contains(CommandFlags::FAST)
         || is_main_thread_module_command(&reported.name);
-    match (is_plain_data_command, replies_immediately) {
-        (true, true) => CommandEntry { handling: Handling::Shared, effect: ConnectionEffect::None, ..reported },
-        (true, false) => CommandEntry {
-            handling: Handling::Dedicated(DedicatedReason::Module),
-            effect: ConnectionEffect::None,
-            ..reported
-        },
-        (false, _) => CommandEntry {
-            handling: Handling::Dedicated(DedicatedReason::Unknown),
-            effect: ConnectionEffect::PermanentState,
-            ..reported
-        },
-    }
+    let handling = match (is_plain_data_command, replies_immediately) {
+        (true, true) => Handling::Shared,
+        (true, false) => Handling::Dedicated(DedicatedReason::Module),
+        (false, _) => return reported,
+    };
+    CommandEntry { handling, effect: ConnectionEffect::None, ..reported }
 }
 
 /// Packs a name of up to 16 bytes into two lowercase `u64`s. Uses overlapping reads instead of a byte loop, because it runs for every

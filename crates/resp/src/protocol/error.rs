@@ -1,7 +1,5 @@
 //! Errors for malformed requests and replies.
 
-use std::borrow::Cow;
-
 use thiserror::Error;
 
 /// A malformed client request. Like Redis, Lockgate replies with the reason and closes the connection.
@@ -38,25 +36,13 @@ pub enum ProtocolError {
 
 impl ProtocolError {
     /// The exact bytes that Redis writes after `-ERR Protocol error: `. They can include a byte from the client, so they may not be UTF-8.
-    pub fn message(&self) -> Cow<'static, [u8]> {
-        let text: &'static str = match *self {
+    pub fn message(&self) -> Vec<u8> {
+        match *self {
             // A line break would end the reply early.
-            ProtocolError::ExpectedBulk(b'\r' | b'\n') => "expected '$', got ' '",
-            ProtocolError::ExpectedBulk(got) => {
-                let mut text = b"expected '$', got '".to_vec();
-                text.extend([got, b'\'']);
-                return text.into();
-            }
-            ProtocolError::InlineTooLong => "too big inline request",
-            ProtocolError::UnbalancedQuotes => "unbalanced quotes in request",
-            ProtocolError::CountLineTooLong => "too big mbulk count string",
-            ProtocolError::LengthLineTooLong => "too big bulk count string",
-            ProtocolError::InvalidCount => "invalid multibulk length",
-            ProtocolError::UnauthenticatedCount => "unauthenticated multibulk length",
-            ProtocolError::InvalidLength => "invalid bulk length",
-            ProtocolError::UnauthenticatedLength => "unauthenticated bulk length",
-        };
-        text.as_bytes().into()
+            ProtocolError::ExpectedBulk(b'\r' | b'\n') => b"expected '$', got ' '".to_vec(),
+            ProtocolError::ExpectedBulk(got) => [b"expected '$', got '".as_slice(), &[got, b'\'']].concat(),
+            _ => self.to_string().into_bytes(),
+        }
     }
 
     /// Appends the whole error reply to `out`.

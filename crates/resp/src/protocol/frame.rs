@@ -38,12 +38,15 @@ pub fn bulk(bytes: impl AsRef<[u8]>, out: &mut Vec<u8>) {
 
 /// Encodes human-readable text like `INFO` does: a verbatim string in RESP3, a bulk string in RESP2.
 pub fn text(text: &str, resp: Resp) -> Vec<u8> {
-    let mut out = Vec::new();
-    match resp {
-        Resp::V2 => bulk(text, &mut out),
-        Resp::V3 => out.extend_from_slice(format!("={}\r\ntxt:{text}\r\n", text.len() + 4).as_bytes()),
-    }
-    out
+    text_bytes(text.as_bytes(), resp)
+}
+
+/// Like [`text`], for text that may not be UTF-8.
+pub fn text_bytes(text: &[u8], resp: Resp) -> Vec<u8> {
+    let (kind, format): (u8, &[u8]) = if resp == Resp::V3 { (b'=', b"txt:") } else { (b'$', b"") };
+    let mut header = Vec::new();
+    push_length_line(kind, format.len() + text.len(), &mut header);
+    [&header, format, text, b"\r\n"].concat()
 }
 
 /// Appends a null in place of a string or an integer.

@@ -3,7 +3,8 @@
 use super::error::ProtocolError;
 
 /// Whether `byte` separates arguments. A closing quote must be followed by such a byte.
-pub(super) fn is_whitespace(byte: u8) -> bool {
+#[inline]
+pub fn is_whitespace(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | 0x0B | 0x0C | b'\r')
 }
 
@@ -12,19 +13,25 @@ pub(super) fn is_arg_terminator(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0)
 }
 
+/// Truncates `text` at its first NUL, as Redis does when it treats an argument as a C string.
+pub fn truncate_at_nul(text: &[u8]) -> &[u8] {
+    memchr::memchr(0, text).map_or(text, |end| &text[..end])
+}
+
 /// Splits an inline command into arguments. The line ending is optional.
 ///
 /// Double quotes support `\n \r \t \b \a \xHH` and take any other escaped byte literally. Single quotes support only `\'`. A quote may open
 /// inside an argument, but the closing quote must end the argument. As in Redis, a NUL byte ends the line.
-///
-/// # Errors
-/// [`ProtocolError::UnbalancedQuotes`].
 pub fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
-    let line = &line[..memchr::memchr(0, line).unwrap_or(line.len())];
+    split_at_terminators(line, is_arg_terminator)
+}
+
+/// Like [`split`], where `is_terminator` selects the whitespace that ends an unquoted argument.
+pub fn split_at_terminators(line: &[u8], is_terminator: fn(u8) -> bool) -> Result<Vec<Vec<u8>>, ProtocolError> {
     let mut args = Vec::new();
-    let mut rest = line;
+    let mut rest = truncate_at_nul(line);
     while let Some(start) = rest.iter().position(|&byte| !is_whitespace(byte)) {
-        let (arg, len) = parse_arg(&rest[start..])?;
+        let (arg, len) = parse_arg(&rest[start..], is_terminator)?;
         args.push(arg);
         rest = &rest[start + len..];
     }
@@ -32,13 +39,12 @@ pub fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
 }
 
 /// Parses the argument at the start of `input`. Returns it with the number of bytes consumed.
-fn parse_arg(input: &[u8]) -> Result<(Vec<u8>, usize), ProtocolError> {
+fn parse_arg(input: &[u8], is_terminator: fn(u8) -> bool) -> Result<(Vec<u8>, usize), ProtocolError> {
     let unquoted_len =
-        input.iter().position(|&byte| is_arg_terminator(byte) || matches!(byte, b'"' | b'\'')).unwrap_or(input.len());
+        input.iter().position(|&byte| is_terminator(byte) || matches!(byte, b'"' | b'\'')).unwrap_or(input.len());
     let mut arg = input[..unquoted_len].to_vec();
     let quoted_len = match input.get(unquoted_len) {
-        Some(b'"') => read_double_quoted(&input[unquoted_len + 1..], &mut arg)?,
-        Some(b'\'') => read_single_quoted(&input[unquoted_len + 1..], &mut arg)?,
+        Some(&quote @ (b'"' | b'\'')) => read_quoted(&input[unquoted_len + 1..], quote, &mut arg)?,
         _ => return Ok((arg, unquoted_len)),
     };
     let len = unquoted_len + 1 + quoted_len;
@@ -48,33 +54,19 @@ fn parse_arg(input: &[u8]) -> Result<(Vec<u8>, usize), ProtocolError> {
     Ok((arg, len))
 }
 
-/// Unescapes a double-quoted string into `arg`. Returns the number of bytes consumed, including the closing quote.
-fn read_double_quoted(input: &[u8], arg: &mut Vec<u8>) -> Result<usize, ProtocolError> {
+/// Unescapes the text after an opening `quote` into `arg`. Returns the number of bytes consumed, including the closing quote.
+fn read_quoted(input: &[u8], quote: u8, arg: &mut Vec<u8>) -> Result<usize, ProtocolError> {
     let mut at = 0;
     loop {
-        let (byte, len) = match input[at..] {
-            [b'\\', b'x', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+        let (byte, len) = match (quote, &input[at..]) {
+            (b'"', &[b'\\', b'x', high, low, ..]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
                 (hex_digit(high) << 4 | hex_digit(low), 4)
             }
-            [b'\\', escaped, ..] => (unescape(escaped), 2),
-            [b'"', ..] => return Ok(at + 1),
-            [byte, ..] => (byte, 1),
-            [] => return Err(ProtocolError::UnbalancedQuotes),
-        };
-        arg.push(byte);
-        at += len;
-    }
-}
-
-/// Like [`read_double_quoted`], for single quotes.
-fn read_single_quoted(input: &[u8], arg: &mut Vec<u8>) -> Result<usize, ProtocolError> {
-    let mut at = 0;
-    loop {
-        let (byte, len) = match input[at..] {
-            [b'\\', b'\'', ..] => (b'\'', 2),
-            [b'\'', ..] => return Ok(at + 1),
-            [byte, ..] => (byte, 1),
-            [] => return Err(ProtocolError::UnbalancedQuotes),
+            (b'"', &[b'\\', escaped, ..]) => (unescape(escaped), 2),
+            (b'\'', [b'\\', b'\'', ..]) => (b'\'', 2),
+            (_, &[byte, ..]) if byte == quote => return Ok(at + 1),
+            (_, &[byte, ..]) => (byte, 1),
+            (_, []) => return Err(ProtocolError::UnbalancedQuotes),
         };
         arg.push(byte);
         at += len;

@@ -1,7 +1,7 @@
 //! Parses and formats decimal integers in the canonical form that Redis requires.
 
 /// Parses a canonical integer: no plus sign, leading zero, `-0` or whitespace.
-pub(super) fn parse(text: &[u8]) -> Option<i64> {
+pub fn parse(text: &[u8]) -> Option<i64> {
     let (is_negative, digits) = match text {
         [b'0'] => return Some(0),
         [b'-', digits @ ..] => (true, digits),
@@ -19,6 +19,22 @@ pub(super) fn parse(text: &[u8]) -> Option<i64> {
         value = value.checked_mul(10)?.checked_sub(i64::from(digit - b'0'))?;
     }
     if is_negative { Some(value) } else { value.checked_neg() }
+}
+
+/// Durations and fences stay below 2^53, so that Lua and clients with floating-point numbers represent them exactly.
+pub(crate) const NUMBER_MAX: u64 = (1 << 53) - 1;
+
+/// Parses an integer from `min` to [`NUMBER_MAX`].
+pub(crate) fn parse_bounded(text: &[u8], min: u64) -> Option<u64> {
+    parse_unsigned(text).filter(|value| (min..=NUMBER_MAX).contains(value))
+}
+
+/// Parses a canonical unsigned integer: no sign, whitespace or leading zeros.
+pub(crate) fn parse_unsigned(text: &[u8]) -> Option<u64> {
+    if matches!(text, [] | [b'0', _, ..]) {
+        return None;
+    }
+    text.iter().try_fold(0u64, |value, byte| value.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into()))
 }
 
 /// Most digits that the fast path accepts. Enough for any real length, and adding 2 for the CRLF cannot overflow.

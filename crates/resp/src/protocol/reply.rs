@@ -104,9 +104,6 @@ impl ReplyScanner {
 
     /// Scans until `frames_max` top-level frames have ended or the input is exhausted. `consumed` is then the end of the last counted frame
     /// or the whole input, respectively.
-    ///
-    /// # Errors
-    /// The input is not valid RESP.
     pub fn scan(&mut self, input: &[u8], frames_max: u32) -> Result<ScanProgress, ReplyError> {
         let (mut consumed, mut frames) = (0, 0);
         while frames < frames_max && consumed < input.len() {
@@ -126,9 +123,6 @@ impl ReplyScanner {
     }
 
     /// Scans at most one frame. Returns the number of bytes consumed and whether the frame ended.
-    ///
-    /// # Errors
-    /// The input is not valid RESP.
     #[inline]
     pub fn scan_one(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
         match (self.is_at_boundary() && !input.is_empty()).then(|| complete_scalar_len(input)).flatten() {
@@ -138,9 +132,6 @@ impl ReplyScanner {
     }
 
     /// Scans at most one frame. Returns the number of bytes consumed, and the frame's summary if the frame ended.
-    ///
-    /// # Errors
-    /// The input is not valid RESP.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self, input: &[u8]) -> Result<(usize, Option<FrameHead>), ReplyError> {
         let (used, has_ended) = self.read_frame(input)?;

@@ -34,11 +34,11 @@ pub use acquire::{AcquireArgs, ConnectionBinding, TransferArgs};
 pub use multi_key::{AcquireAllArgs, KEYS_MAX};
 pub use operator::{ConfigArgs, ListArgs, SlowLogArgs};
 
+use super::errors::wrong_arity_error;
 use super::lock_spec::lock_command;
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
 use values::{
     parse_count, parse_fence, parse_level, parse_owner, parse_single_option, parse_ttl, unknown_command_error,
-    wrong_arity_error,
 };
 
 /// A parsed `LOCK.*` command, classified by the component that executes it.
@@ -346,15 +346,15 @@ impl LockCommand {
 fn split_command_name<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(&'static str, &'b [&'a [u8]]), String> {
     let spec = args.first().and_then(|name| lock_command(name)).ok_or_else(|| unknown_command_error(args))?;
     if !spec.accepts_arg_count(args.len()) {
-        return Err(wrong_arity_error(spec.name.as_bytes()));
+        return Err(wrong_arity_error(spec.name));
     }
     Ok((spec.name, &args[1..]))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::values::NUMBER_MAX;
     use super::*;
+    use crate::protocol::number::NUMBER_MAX;
 
     fn parse(line: &str) -> Result<LockCommand, String> {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();

@@ -3,7 +3,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::values::{parse_bounded, parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error};
+use super::values::{parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error};
+use crate::protocol::number::parse_bounded;
 use lockgate_core::domain::{OwnerId, PriorityLevel};
 
 /// Maximum number of keys per command. They are acquired in one script, which blocks the upstream while it runs.

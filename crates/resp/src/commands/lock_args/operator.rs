@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::values::{parse_count, parse_unsigned, set_once, syntax_error, unknown_subcommand_error, wrong_arity_error};
+use super::values::{parse_count, set_once, syntax_error, unknown_subcommand_error};
+use crate::commands::errors::wrong_arity_error;
+use crate::protocol::number::parse_unsigned;
 
 /// The arguments of `LOCK.LIST`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,7 +64,7 @@ impl SlowLogArgs {
             (b"reset", []) => Ok(SlowLogArgs::Reset),
             (b"len", []) => Ok(SlowLogArgs::Len),
             (keyword @ (b"get" | b"reset" | b"len"), _) => {
-                Err(wrong_arity_error(&[b"lock.slowlog|", keyword].concat()))
+                Err(wrong_arity_error(format!("lock.slowlog|{}", keyword.escape_ascii())))
             }
             _ => Err(unknown_subcommand_error(args[0])),
         }
@@ -95,7 +97,7 @@ impl ConfigArgs {
                 Ok(if keyword == b"set" { ConfigArgs::Set(pairs) } else { ConfigArgs::SetAll(pairs) })
             }
             (keyword @ (b"get" | b"set" | b"setall"), _) => {
-                Err(wrong_arity_error(&[b"lock.config|", keyword].concat()))
+                Err(wrong_arity_error(format!("lock.config|{}", keyword.escape_ascii())))
             }
             _ => Err(unknown_subcommand_error(args[0])),
         }

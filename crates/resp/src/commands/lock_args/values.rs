@@ -1,9 +1,9 @@
 //! Parsers for individual `LOCK.*` arguments, and the error messages for invalid ones.
 
+use crate::commands::errors;
+use crate::protocol::inline::truncate_at_nul;
+use crate::protocol::number::{NUMBER_MAX, parse_bounded};
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
-
-/// Durations and fences stay below 2^53, so that clients with floating-point numbers represent them exactly.
-pub(super) const NUMBER_MAX: u64 = (1 << 53) - 1;
 
 /// Parses an owner: any bytes except 0x1F. An empty owner is rejected because it usually comes from an unset variable, and two such clients
 /// would share their locks.
@@ -61,52 +61,24 @@ pub(super) fn parse_single_option<'a>(name: &str, options: &[&'a [u8]]) -> Resul
     }
 }
 
-/// Parses an integer from `min` to [`NUMBER_MAX`].
-pub(super) fn parse_bounded(text: &[u8], min: u64) -> Option<u64> {
-    parse_unsigned(text).filter(|value| (min..=NUMBER_MAX).contains(value))
-}
-
-/// Parses a canonical unsigned integer: no sign, whitespace or leading zeros.
-pub(super) fn parse_unsigned(text: &[u8]) -> Option<u64> {
-    if matches!(text, [] | [b'0', _, ..]) {
-        return None;
-    }
-    text.iter().try_fold(0u64, |value, byte| value.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into()))
-}
-
 /// Redis' syntax error, extended with the offending argument: an unknown or repeated option, or one without its value.
 pub(super) fn syntax_error(arg: &[u8]) -> String {
     const PREVIEW_MAX_BYTES: usize = 64;
     format!("ERR syntax error at '{}'", sanitize_for_error(arg, PREVIEW_MAX_BYTES))
 }
 
-/// Redis' arity error. `name` is lowercase, and has the form `command|subcommand` for a subcommand.
-pub(super) fn wrong_arity_error(name: &[u8]) -> String {
-    format!("ERR wrong number of arguments for '{}' command", name.escape_ascii())
-}
-
 /// Redis' unknown-subcommand error, pointing to `LOCK.HELP`.
 pub(super) fn unknown_subcommand_error(arg: &[u8]) -> String {
-    const PREVIEW_MAX_BYTES: usize = 128;
-    format!("ERR unknown subcommand '{}'. Try LOCK.HELP.", sanitize_for_error(arg, PREVIEW_MAX_BYTES))
+    format!("ERR unknown subcommand '{}'. Try LOCK.HELP.", sanitize_for_error(arg, errors::PREVIEW_MAX_BYTES))
 }
 
-/// Redis' unknown-command error, truncated as Redis truncates it.
 pub(super) fn unknown_command_error(args: &[&[u8]]) -> String {
-    const PREVIEW_MAX_BYTES: usize = 128;
-    let name = sanitize_for_error(args.first().copied().unwrap_or_default(), PREVIEW_MAX_BYTES);
-    let mut args_preview = String::new();
-    for arg in args.iter().skip(1) {
-        if args_preview.len() >= PREVIEW_MAX_BYTES {
-            break;
-        }
-        args_preview += &format!("'{}' ", sanitize_for_error(arg, PREVIEW_MAX_BYTES - args_preview.len()));
-    }
-    format!("ERR unknown command '{name}', with args beginning with: {args_preview}")
+    let error = errors::unknown_command_error(args, |arg, len| sanitize_for_error(arg, len).into_bytes());
+    String::from_utf8_lossy(&error).into_owned()
 }
 
 /// Prepares an argument for an error message: truncates it at `len` bytes or at a NUL, like C's `%s`, and replaces line breaks.
 fn sanitize_for_error(bytes: &[u8], len: usize) -> String {
-    let end = memchr::memchr(0, bytes).unwrap_or(bytes.len()).min(len);
+    let end = truncate_at_nul(bytes).len().min(len);
     String::from_utf8_lossy(&bytes[..end]).replace(['\r', '\n'], " ")
 }

@@ -50,7 +50,7 @@ impl std::fmt::Debug for PasswordHash {
 }
 
 /// Whether `password` matches any of `hashes`. Always compares all of them, so that timing reveals nothing.
-pub(super) fn matches_any_hash(password: &[u8], hashes: &[PasswordHash]) -> bool {
+pub(crate) fn matches_any_hash(password: &[u8], hashes: &[PasswordHash]) -> bool {
     let given = PasswordHash::from_password(password);
     hashes.iter().fold(Choice::from(0), |found, hash| found | hash.constant_time_eq(&given)).into()
 }
@@ -72,8 +72,7 @@ pub fn genpass(bits: i64, fill: impl FnOnce(&mut [u8])) -> Option<String> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|digit| char::from(DIGITS[usize::from(digit)])).collect()
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -1,16 +1,18 @@
 //! Parses ACL files, which have one `user name rule…` line per user. The errors of all lines are reported together.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::arguments::{has_whitespace_or_nul, truncate_at_nul};
-use super::catalog::Catalog;
-use super::dialect::Dialect;
 use super::rule::RuleError;
 use super::user::User;
-use super::users::{Users, merge_selector_args};
+use crate::arguments::{has_whitespace_or_nul, merge_selector_args, trim, truncate_at_nul};
+use crate::commands::catalog::Catalog;
+use crate::dialect::Dialect;
 
-pub(super) fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dialect) -> Result<Users, Vec<u8>> {
-    let mut users = Users::empty(Arc::clone(&catalog), dialect);
+type UsersByName = BTreeMap<Box<[u8]>, Arc<User>>;
+
+pub(crate) fn parse(text: &[u8], name: &str, catalog: &Catalog, dialect: Dialect) -> Result<UsersByName, Vec<u8>> {
+    let mut users = UsersByName::new();
     let mut errors = Vec::new();
     for (number, line) in (1..).zip(truncate_at_nul(text).split(|byte| *byte == b'\n')) {
         let line = trim(line, b" \t\r\n");
@@ -20,17 +22,16 @@ pub(super) fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dial
         let tokens: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         match parse_user_line(&tokens, &users) {
             Ok((user_name, rules)) => {
-                let mut user = User::new(user_name, &catalog, dialect);
-                let line_errors = apply_rules(&mut user, rules, &catalog, dialect);
+                let mut user = User::new(user_name, catalog, dialect);
+                let line_errors = apply_rules(&mut user, rules, catalog, dialect);
                 line_errors.iter().for_each(|line_error| line_error.append_message(name, number, &mut errors));
                 // Insert the user even if it has errors, so that a duplicate name is still detected.
-                users.insert(user);
+                users.insert(user_name.into(), Arc::new(user));
             }
             Err(line_error) => line_error.append_message(name, number, &mut errors),
         }
     }
     if errors.is_empty() {
-        users.add_default();
         return Ok(users);
     }
     errors
@@ -76,12 +77,12 @@ impl LineError {
 }
 
 /// Validates a line's `user name` prefix and returns the name and the rules.
-fn parse_user_line<'l>(tokens: &'l [&'l [u8]], known: &Users) -> Result<(&'l [u8], &'l [&'l [u8]]), LineError> {
+fn parse_user_line<'l>(tokens: &'l [&'l [u8]], known: &UsersByName) -> Result<(&'l [u8], &'l [&'l [u8]]), LineError> {
     let [b"user", name, rules @ ..] = tokens else { return Err(LineError::MissingUserKeyword) };
     if has_whitespace_or_nul(name) {
         return Err(LineError::BadName(name.to_vec()));
     }
-    if known.contains(name) {
+    if known.contains_key(*name) {
         return Err(LineError::Duplicate(name.to_vec()));
     }
     Ok((name, rules))
@@ -102,11 +103,4 @@ fn apply_rules(user: &mut User, rules: &[&[u8]], catalog: &Catalog, dialect: Dia
         }
     }
     line_errors
-}
-
-fn trim<'a>(text: &'a [u8], blanks: &[u8]) -> &'a [u8] {
-    let is_blank = |byte: &u8| blanks.contains(byte);
-    let start = text.iter().position(|byte| !is_blank(byte)).unwrap_or(text.len());
-    let end = text.iter().rposition(|byte| !is_blank(byte)).map_or(start, |end| end + 1);
-    &text[start..end]
 }

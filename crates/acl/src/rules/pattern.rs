@@ -4,7 +4,7 @@ use lockgate_resp::commands::glob;
 
 /// A glob pattern with its precomputed matching strategy.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct AclPattern {
+pub(crate) struct AclPattern {
     text: Box<[u8]>,
     kind: PatternKind,
 }

@@ -1,79 +1,12 @@
 //! Finds the keys of a command and the permissions that they need, using the key specifications from `COMMAND`.
 
-use super::arguments::parse_integer;
 use super::custom_keys::CustomKeyFinder;
-
-/// A set of ACL key permissions (read, write), either required by a command or granted by a rule.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct KeyPermission(u8);
-
-impl KeyPermission {
-    /// The command neither reads nor modifies the key's data.
-    pub const NONE: KeyPermission = KeyPermission(0);
-    /// The command returns or copies the key's data.
-    pub const READ: KeyPermission = KeyPermission(1);
-    /// The command modifies the key's data.
-    pub const WRITE: KeyPermission = KeyPermission(1 << 1);
-    pub const READ_WRITE: KeyPermission = KeyPermission(3);
-
-    /// Whether this set includes all permissions in `other`.
-    pub const fn contains(self, other: KeyPermission) -> bool {
-        self.0 & other.0 == other.0
-    }
-
-    #[must_use]
-    pub const fn union(self, other: KeyPermission) -> KeyPermission {
-        KeyPermission(self.0 | other.0)
-    }
-}
-
-/// A key argument of a command.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct KeyRef {
-    /// The argument index; the command name has index 0.
-    pub arg_index: usize,
-    /// The permission that the command needs on this key.
-    pub permission: KeyPermission,
-}
-
-/// The number of keys that [`KeyRefs`] stores without allocating.
-const INLINE_KEYS_MAX: usize = 8;
-
-/// The keys of a command, in the order in which Redis checks them.
-#[derive(Clone, Debug, Default)]
-pub struct KeyRefs {
-    inline: [KeyRef; INLINE_KEYS_MAX],
-    count: usize,
-    spilled: Vec<KeyRef>,
-}
-
-impl KeyRefs {
-    pub(super) fn push(&mut self, at: usize, permission: KeyPermission) {
-        let key = KeyRef { arg_index: at, permission };
-        if self.spilled.is_empty() && self.count < INLINE_KEYS_MAX {
-            self.inline[self.count] = key;
-        } else {
-            if self.spilled.is_empty() {
-                self.spilled.extend_from_slice(&self.inline);
-            }
-            self.spilled.push(key);
-        }
-        self.count += 1;
-    }
-
-    fn clear(&mut self) {
-        self.count = 0;
-        self.spilled.clear();
-    }
-
-    pub fn as_slice(&self) -> &[KeyRef] {
-        if self.spilled.is_empty() { &self.inline[..self.count] } else { &self.spilled }
-    }
-}
+use super::key_refs::{KeyPermission, KeyRefs};
+use crate::arguments::parse_integer;
 
 /// The `begin_search` step of a key specification: where the search for keys starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum BeginSearch {
+pub(crate) enum BeginSearch {
     /// At a fixed argument index.
     Index(i64),
     /// After a keyword, which is searched for starting at `from`. A negative `from` counts from the end and searches backwards.
@@ -86,7 +19,7 @@ pub(super) enum BeginSearch {
 
 /// The `find_keys` step of a key specification: which arguments after the start are keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum FindKeys {
+pub(crate) enum FindKeys {
     /// Keys run to `last`, which is relative to the first key or, if negative, to the end. A nonzero `limit` restricts them to 1/`limit` of
     /// the remaining arguments.
     Range {
@@ -105,7 +38,7 @@ pub(super) enum FindKeys {
 
 /// A key specification as reported by `COMMAND`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct KeySpec {
+pub(crate) struct KeySpec {
     pub permission: KeyPermission,
     /// Whether the argument is routed like a key without being one, such as a shard channel.
     pub is_not_key: bool,
@@ -121,6 +54,30 @@ pub(super) struct KeySpec {
 struct SpecMismatch;
 
 impl KeySpec {
+    /// A specification without flags.
+    pub fn new(begin: BeginSearch, find: FindKeys) -> KeySpec {
+        KeySpec {
+            permission: KeyPermission::NONE,
+            is_not_key: false,
+            is_incomplete: false,
+            has_variable_flags: false,
+            begin,
+            find,
+        }
+    }
+
+    /// Applies one of the key specification flags reported by `COMMAND`.
+    pub fn apply_flag(&mut self, flag: &[u8]) {
+        match flag {
+            b"access" => self.permission = self.permission.union(KeyPermission::READ),
+            b"insert" | b"update" | b"delete" => self.permission = self.permission.union(KeyPermission::WRITE),
+            b"not_key" => self.is_not_key = true,
+            b"incomplete" => self.is_incomplete = true,
+            b"variable_flags" => self.has_variable_flags = true,
+            _ => {}
+        }
+    }
+
     fn find(&self, args: &[&[u8]], keys: &mut KeyRefs) -> Result<(), SpecMismatch> {
         let Some(first) = self.start_index(args)? else { return Ok(()) };
         let count = i64::try_from(args.len()).map_err(|_| SpecMismatch)?;
@@ -173,7 +130,7 @@ impl KeySpec {
 
 /// Locates a command's keys, using its key specifications or a command-specific finder.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct KeyFinder {
+pub(crate) struct KeyFinder {
     specs: Box<[KeySpec]>,
     custom_finder: Option<CustomKeyFinder>,
     prefers_specs: bool,
@@ -231,7 +188,7 @@ impl KeyFinder {
             if specs.all(|spec| spec.find(args, &mut keys).is_ok()) {
                 return keys;
             }
-            keys.clear();
+            keys = KeyRefs::default();
         }
         if let Some(custom_finder) = self.custom_finder {
             custom_finder.find(args, &mut keys);

@@ -1,15 +1,14 @@
 //! Authorizes a partially received command from its complete arguments, so that a value of up to 512 MB can be streamed instead of
 //! buffered.
 
-use super::catalog::Catalog;
-use super::channels::ChannelUsage;
 use super::decision::{Denial, Request, authorize_with_keys};
-use super::keys::{KeyPermission, KeyRefs};
-use super::user::User;
+use crate::commands::catalog::Catalog;
+use crate::commands::channels::ChannelUsage;
+use crate::rules::user::User;
 
-/// Like [`super::authorize`], where `request.args` holds only the first of `count` arguments. Returns `None` if the decision depends on the
+/// Like [`crate::authorize`], where `request.args` holds only the first of `count` arguments. Returns `None` if the decision depends on the
 /// rest.
-pub(super) fn authorize_prefix(
+pub(crate) fn authorize_prefix(
     user: &User,
     catalog: &Catalog,
     request: Request<'_>,
@@ -41,13 +40,4 @@ pub(super) fn authorize_prefix(
     let decision = authorize_with_keys(user, catalog, request, Some(keys));
     // The key permissions were a worst-case assumption, so a denial is not final.
     if is_worst_case && decision.is_err() { None } else { Some(decision) }
-}
-
-/// A key list with the single key at index `at`, or `None` if that argument is not among the `seen` ones received so far.
-pub(super) fn single_key(at: usize, seen: usize, permission: KeyPermission) -> Option<KeyRefs> {
-    let mut keys = KeyRefs::default();
-    (at < seen).then(|| {
-        keys.push(at, permission);
-        keys
-    })
 }

@@ -1,10 +1,10 @@
 //! Formats permissions as ACL rules for `ACL LIST`, `ACL GETUSER` and `ACL SAVE`. Parsing the output restores the same permissions.
 
-use super::catalog::{Catalog, CommandId};
-use super::category::Categories;
-use super::dialect::Dialect;
-use super::keys::KeyPermission;
 use super::selector::{AllowedCommands, KeyPattern, Selector};
+use crate::commands::catalog::{Catalog, CommandId};
+use crate::commands::category::Categories;
+use crate::commands::key_refs::KeyPermission;
+use crate::dialect::Dialect;
 
 /// The `ACL GETUSER` fields of one selector.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -17,7 +17,7 @@ pub struct SelectorText {
 }
 
 impl SelectorText {
-    pub(super) fn from_selector(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> SelectorText {
+    pub(crate) fn from_selector(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> SelectorText {
         let keys =
             if selector.all_keys { b"~*".to_vec() } else { join_with_spaces(selector.keys.iter().map(key_rule)) };
         let channels = match selector.all_channels {
@@ -33,14 +33,14 @@ impl SelectorText {
 }
 
 /// Formats the rules that recreate `selector`, on one line.
-pub(super) fn rules(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
+pub(crate) fn rules(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
     let mut tokens = resource_rules(selector);
     tokens.push(command_rules(&selector.commands, catalog, dialect));
     join_with_spaces(tokens.into_iter())
 }
 
 /// The key, channel and database rules of `selector`.
-pub(super) fn resource_rules(selector: &Selector) -> Vec<Vec<u8>> {
+pub(crate) fn resource_rules(selector: &Selector) -> Vec<Vec<u8>> {
     let mut tokens: Vec<Vec<u8>> = Vec::new();
     if selector.all_keys {
         tokens.push(b"~*".to_vec());

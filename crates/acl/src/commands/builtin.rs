@@ -1,14 +1,14 @@
 //! The built-in command list (Redis 8.2, Redis 7.0 and Valkey 9.1), used to parse ACL rules before the upstream's `COMMAND` reply is known.
 
 use super::command_info::CommandInfo;
-use super::keys::{BeginSearch, FindKeys, KeyPermission, KeySpec};
+use super::keys::{BeginSearch, FindKeys, KeySpec};
 
 /// One command per line: name, arity, flags, categories, and key specifications as `flags/begin_search/find_keys`. The data comes from real
 /// `COMMAND` replies, and a test compares it with them.
 const LIST: &str = include_str!("builtin.txt");
 
 /// Parses the built-in list, nesting subcommands under their parents.
-pub(super) fn commands() -> Vec<CommandInfo> {
+pub(crate) fn commands() -> Vec<CommandInfo> {
     let mut all: Vec<CommandInfo> = Vec::new();
     for info in LIST.lines().filter_map(parse_line) {
         let parent = info.name.split_once('|').map(|(parent, _)| parent);
@@ -32,10 +32,8 @@ fn parse_line(line: &str) -> Option<CommandInfo> {
         categories,
         is_no_auth: has("no_auth"),
         is_module: has("module"),
-        has_opaque_keys: false,
         specs: fields.filter_map(parse_key_spec).collect(),
-        subcommands: Vec::new(),
-        nested_command_index: None,
+        ..CommandInfo::default()
     })
 }
 
@@ -52,14 +50,7 @@ fn parse_key_spec(text: &str) -> Option<KeySpec> {
         (Some("count"), &[index, first, step]) => FindKeys::Count { index, first, step },
         _ => FindKeys::Unknown,
     };
-    let mut spec = KeySpec {
-        permission: KeyPermission::NONE,
-        is_not_key: false,
-        is_incomplete: false,
-        has_variable_flags: false,
-        begin,
-        find,
-    };
+    let mut spec = KeySpec::new(begin, find);
     flags.split('+').for_each(|flag| spec.apply_flag(flag.as_bytes()));
     Some(spec)
 }

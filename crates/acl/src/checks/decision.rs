@@ -1,13 +1,13 @@
 //! Decides whether a user may run a command. Allocates only for commands with many keys.
 
-use super::catalog::{Catalog, Command, CommandId, CommandLookup};
-use super::channels::ChannelUsage;
-use super::dialect::Dialect;
-use super::keys::KeyRefs;
-use super::log::Reason;
-use super::selector::Selector;
-use super::user::User;
-use super::users::to_single_line;
+use crate::arguments::to_single_line;
+use crate::commands::catalog::{Catalog, Command, CommandId, CommandLookup};
+use crate::commands::channels::ChannelUsage;
+use crate::commands::key_refs::KeyRefs;
+use crate::dialect::Dialect;
+use crate::log::Reason;
+use crate::rules::selector::Selector;
+use crate::rules::user::User;
 
 /// A command to authorize.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +45,7 @@ pub struct Denial {
 
 /// Checks whether `user` may run `request`. A single selector must allow the command with all its keys, channels and databases.
 pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(), Denial> {
-    authorize_single(user, catalog, request)?;
+    authorize_with_keys(user, catalog, request, None)?;
     let Some(nested_index) = catalog.command(request.command).nested_command_index else { return Ok(()) };
     let args = request.args.get(nested_index..).unwrap_or_default();
     let CommandLookup::Command(command) = catalog.find(args) else {
@@ -61,7 +61,7 @@ pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result
     if catalog.command(command).nested_command_index.is_some() {
         return Ok(());
     }
-    authorize_single(user, catalog, Request { command, args, ..request }).map_err(|denied| Denial {
+    authorize_with_keys(user, catalog, Request { command, args, ..request }, None).map_err(|denied| Denial {
         arg_index: denied.arg_index + nested_index,
         command_start: nested_index,
         ..denied
@@ -76,12 +76,8 @@ pub fn is_unrestricted(user: &User) -> bool {
         .any(|selector| selector.commands.all && selector.all_keys && selector.all_channels && selector.all_databases)
 }
 
-fn authorize_single(user: &User, catalog: &Catalog, request: Request<'_>) -> Result<(), Denial> {
-    authorize_with_keys(user, catalog, request, None)
-}
-
 /// Authorizes one command, ignoring any nested command. `keys` holds its keys if they are already known.
-pub(super) fn authorize_with_keys(
+pub(crate) fn authorize_with_keys(
     user: &User,
     catalog: &Catalog,
     request: Request<'_>,

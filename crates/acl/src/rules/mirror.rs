@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use super::catalog::{Catalog, ImplicitAccess};
-use super::command_info::is_lockgate_command;
-use super::decision::is_unrestricted;
 use super::describe;
 use super::selector::{AllowedCommands, Selector};
 use super::user::User;
+use crate::checks::decision::is_unrestricted;
+use crate::commands::catalog::{Catalog, ImplicitAccess};
+use crate::commands::command_info::is_lockgate_command;
 
 /// Commands that Lockgate itself sends on a client's links. Allowing them gives scripts no access to data.
 const LINK_MANAGEMENT_RULES: [&[u8]; 7] =

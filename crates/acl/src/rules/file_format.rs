@@ -46,9 +46,7 @@ fn is_blank(byte: &u8) -> bool {
 }
 
 fn trim(text: &[u8]) -> &[u8] {
-    let is_content = |byte: &u8| !is_blank(byte) && *byte != b'\r';
-    let start = text.iter().position(is_content).unwrap_or(text.len());
-    &text[start..text.iter().rposition(is_content).map_or(start, |last| last + 1)]
+    crate::arguments::trim(text, b" \t\r")
 }
 
 /// Splits a line into rules and comment. `#<hash>` is a rule, so a trailing comment needs a space after its `#`. A hash that is separated

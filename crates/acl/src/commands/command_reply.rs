@@ -1,24 +1,21 @@
 //! Parses the parts of a `COMMAND` reply that ACL rules need: names, categories, key specifications and subcommands.
 
 use super::command_info::CommandInfo;
-use super::keys::{BeginSearch, FindKeys, KeyPermission, KeySpec};
-use lockgate_resp::commands::CommandTableError;
+use super::key_refs::KeyPermission;
+use super::keys::{BeginSearch, FindKeys, KeySpec};
+use lockgate_resp::commands::command_reply::{EntryHeader, read_entry_count};
 use lockgate_resp::commands::cursor::{Cursor, MalformedReply, Token};
+use lockgate_resp::commands::{CommandFlags, CommandTableError};
 
 /// Limit on the number of commands, and of subcommands per command. No real server comes close.
 const COMMANDS_MAX: usize = 10_000;
 
 /// Parses a RESP2 or RESP3 `COMMAND` reply. The result is sorted by name, because a server's hash table order can change while it runs.
-pub(super) fn parse_commands(reply: &[u8]) -> Result<Vec<CommandInfo>, CommandTableError> {
+pub(crate) fn parse_commands(reply: &[u8]) -> Result<Vec<CommandInfo>, CommandTableError> {
     let mut cursor = Cursor::new(reply);
-    let count = match cursor.next().map_err(CommandTableError::Malformed)? {
-        Token::Array(count) => count,
-        Token::Error(text) => return Err(CommandTableError::Refused(String::from_utf8_lossy(text).into_owned())),
-        _ => return Err(CommandTableError::Malformed(MalformedReply { offset: 0 })),
-    };
     let mut all = Vec::new();
-    for _ in 0..count.min(COMMANDS_MAX) {
-        all.extend(parse_entry(&mut cursor, true).map_err(CommandTableError::Malformed)?);
+    for _ in 0..read_entry_count(&mut cursor)?.min(COMMANDS_MAX) {
+        all.extend(parse_entry(&mut cursor, true)?);
     }
     sort_by_name(&mut all);
     Ok(all)
@@ -31,24 +28,9 @@ fn sort_by_name(entries: &mut [CommandInfo]) {
 
 /// Parses one entry, which has 7 fields before Redis 7.0 and 10 since. Returns `None` if its name is not UTF-8.
 fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Option<CommandInfo>, MalformedReply> {
-    let fields = cursor.read_aggregate_len()?;
-    if fields < 6 {
-        return Err(MalformedReply { offset: cursor.position() });
-    }
-    let name = cursor.read_text()?;
-    let arity = i32::try_from(cursor.read_int()?).unwrap_or_default();
-    let (mut is_no_auth, mut is_module, mut is_movable) = (false, false, false);
-    for _ in 0..cursor.read_aggregate_len()? {
-        match cursor.read_text()? {
-            b"no_auth" => is_no_auth = true,
-            b"module" => is_module = true,
-            b"movablekeys" => is_movable = true,
-            _ => {}
-        }
-    }
-    let key_range = [cursor.read_int()?, cursor.read_int()?, cursor.read_int()?];
+    let EntryHeader { name, arity, flags, keys, remaining_fields } = EntryHeader::read(cursor)?;
     let (mut categories, mut specs, mut subcommands) = (Vec::new(), Vec::new(), Vec::new());
-    for field in 6..fields {
+    for field in remaining_fields.clone() {
         match field {
             6 => {
                 for _ in 0..cursor.read_aggregate_len()? {
@@ -69,19 +51,16 @@ fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Op
             _ => cursor.skip()?,
         }
     }
-    if fields < 9 {
-        specs.extend(legacy_key_spec(key_range));
+    if !remaining_fields.contains(&8) {
+        specs.extend(legacy_key_spec(keys));
     }
-    let Ok(name) = std::str::from_utf8(name) else { return Ok(None) };
-    let name: Box<str> = name.into();
-    let has_opaque_keys = is_module && is_movable;
-    Ok(Some(CommandInfo {
-        name,
+    Ok(str::from_utf8(name).ok().map(|name| CommandInfo {
+        name: name.into(),
         arity,
         categories,
-        is_no_auth,
-        is_module,
-        has_opaque_keys,
+        is_no_auth: flags.contains(CommandFlags::NO_AUTH),
+        is_module: flags.contains(CommandFlags::MODULE),
+        has_opaque_keys: flags.contains(CommandFlags::MODULE.union(CommandFlags::MOVABLE_KEYS)),
         specs,
         subcommands,
         nested_command_index: None,
@@ -91,25 +70,13 @@ fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Op
 /// Builds a key specification from the first key, last key and step of a server before Redis 7.0. The access type is unknown, so both read
 /// and write permission are required.
 fn legacy_key_spec([first, last, step]: [i64; 3]) -> Option<KeySpec> {
-    (first > 0).then(|| KeySpec {
-        permission: KeyPermission::READ_WRITE,
-        is_not_key: false,
-        is_incomplete: false,
-        has_variable_flags: false,
-        begin: BeginSearch::Index(first),
-        find: FindKeys::Range { last: if last < 0 { last } else { last - first }, step, limit: 0 },
-    })
+    let find = FindKeys::Range { last: if last < 0 { last } else { last.saturating_sub(first) }, step, limit: 0 };
+    (first > 0)
+        .then(|| KeySpec { permission: KeyPermission::READ_WRITE, ..KeySpec::new(BeginSearch::Index(first), find) })
 }
 
 fn parse_key_spec(cursor: &mut Cursor<'_>) -> Result<KeySpec, MalformedReply> {
-    let mut spec = KeySpec {
-        permission: KeyPermission::NONE,
-        is_not_key: false,
-        is_incomplete: false,
-        has_variable_flags: false,
-        begin: BeginSearch::Unknown,
-        find: FindKeys::Unknown,
-    };
+    let mut spec = KeySpec::new(BeginSearch::Unknown, FindKeys::Unknown);
     for _ in 0..cursor.read_aggregate_len()? / 2 {
         match cursor.read_text()? {
             b"flags" => {

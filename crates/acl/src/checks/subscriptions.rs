@@ -1,6 +1,6 @@
 //! Rechecks a connection's subscriptions when its user's permissions change.
 
-use super::user::User;
+use crate::rules::user::User;
 
 /// Whether a connection may keep its subscriptions after its user changes from `before` to `after`. As in Redis, the subscriptions are not
 /// checked if all previous channel rules still exist.

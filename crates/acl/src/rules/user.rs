@@ -1,14 +1,13 @@
 //! An ACL user: its enabled flag, passwords and selectors.
 
-use super::arguments::{split_quoted, truncate_at_nul};
-use super::catalog::{Catalog, CommandLookup};
 use super::describe::{self, SelectorText};
-use super::dialect::{Dialect, SanitizePayloadMode};
-use super::keys::KeyPermission;
 use super::password::{PasswordHash, matches_any_hash};
 use super::rule::RuleError;
 use super::selector::Selector;
-use super::users::Users;
+use crate::arguments::{split_quoted, truncate_at_nul};
+use crate::commands::catalog::{Catalog, CommandLookup};
+use crate::commands::key_refs::KeyPermission;
+use crate::dialect::{Dialect, SanitizePayloadMode};
 
 /// An ACL user. A new user is disabled and has no permissions.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -20,11 +19,11 @@ pub struct User {
     sanitize_payload: Option<bool>,
     passwords: Vec<PasswordHash>,
     /// The root selector, followed by the parenthesized ones.
-    pub(super) selectors: Vec<Selector>,
+    pub(crate) selectors: Vec<Selector>,
 }
 
 impl User {
-    pub(super) fn new(name: &[u8], catalog: &Catalog, dialect: Dialect) -> User {
+    pub(crate) fn new(name: &[u8], catalog: &Catalog, dialect: Dialect) -> User {
         User {
             name: name.into(),
             is_enabled: false,
@@ -33,11 +32,6 @@ impl User {
             passwords: Vec::new(),
             selectors: vec![Selector::deny_all(catalog)],
         }
-    }
-
-    /// Creates an unnamed user without permissions.
-    pub fn without_permissions(users: &Users) -> User {
-        User::new(b"", users.catalog(), users.dialect())
     }
 
     pub fn name(&self) -> &[u8] {
@@ -74,14 +68,14 @@ impl User {
     }
 
     /// Whether any selector allows reading `key` in the database `db`.
-    pub(super) fn can_read_key(&self, key: &[u8], db: u32) -> bool {
+    pub(crate) fn can_read_key(&self, key: &[u8], db: u32) -> bool {
         self.selectors
             .iter()
             .any(|selector| selector.allows_database(db) && selector.allows_key(key, KeyPermission::READ))
     }
 
     /// Whether a single selector allows both this command and reading all keys.
-    pub(super) fn can_read_all_keys(&self, args: &[&[u8]], catalog: &Catalog) -> bool {
+    pub(crate) fn can_read_all_keys(&self, args: &[&[u8]], catalog: &Catalog) -> bool {
         let CommandLookup::Command(id) = catalog.find(args) else { return false };
         self.selectors.iter().any(|selector| selector.commands.allows(id, args) && selector.can_read_all_keys())
     }
@@ -112,14 +106,14 @@ impl User {
     }
 
     /// Reapplies the command rules to a new catalog.
-    pub(super) fn set_catalog(&mut self, catalog: &Catalog, dialect: Dialect) {
+    pub(crate) fn set_catalog(&mut self, catalog: &Catalog, dialect: Dialect) {
         for selector in &mut self.selectors {
             selector.commands.set_catalog(catalog, dialect);
         }
     }
 
     /// Applies one ACL rule. A parenthesized selector counts as one rule.
-    pub(super) fn apply(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
+    pub(crate) fn apply(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         let Some(&first) = rule.first() else { return Ok(()) };
         match truncate_at_nul(rule).to_ascii_lowercase().as_slice() {
             b"on" => self.is_enabled = true,

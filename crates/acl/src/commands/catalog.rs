@@ -1,7 +1,6 @@
 //! The command catalog for ACL checks. Each subcommand is a separate entry with its own categories and keys.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, Hasher};
+use foldhash::HashMap;
 
 use super::builtin;
 use super::category::{Categories, CategoryNames};
@@ -9,15 +8,17 @@ use super::channels::ChannelUsage;
 use super::command_info::{self, CommandInfo};
 use super::command_reply;
 use super::databases::DatabaseScope;
-use super::keys::{KeyFinder, KeyRefs};
+use super::key_refs::KeyRefs;
+use super::keys::KeyFinder;
 use lockgate_resp::commands::CommandTableError;
+use lockgate_resp::commands::errors::arity_allows;
 
 /// The index of a command in its [`Catalog`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CommandId(u16);
 
 impl CommandId {
-    pub(super) fn index(self) -> usize {
+    pub(crate) fn index(self) -> usize {
         usize::from(self.0)
     }
 }
@@ -32,24 +33,24 @@ pub struct Command {
     pub categories: Categories,
     /// Whether the command needs no permission and is allowed before `AUTH`.
     pub is_no_auth: bool,
-    pub(super) is_module: bool,
+    pub(crate) is_module: bool,
     /// Whether only the command's module can locate its keys.
-    pub(super) has_opaque_keys: bool,
-    pub(super) parent: Option<CommandId>,
-    pub(super) subcommands: Vec<CommandId>,
+    pub(crate) has_opaque_keys: bool,
+    pub(crate) parent: Option<CommandId>,
+    pub(crate) subcommands: Vec<CommandId>,
     /// Lockgate commands that a rule for this command also allows or denies.
-    pub(super) inheriting_commands: Vec<CommandId>,
-    pub(super) keys: KeyFinder,
-    pub(super) channels: Option<ChannelUsage>,
-    pub(super) database_scope: DatabaseScope,
+    pub(crate) inheriting_commands: Vec<CommandId>,
+    pub(crate) keys: KeyFinder,
+    pub(crate) channels: Option<ChannelUsage>,
+    pub(crate) database_scope: DatabaseScope,
     /// The argument index of a nested command (`LOCK.GUARD`), which is authorized as well.
-    pub(super) nested_command_index: Option<usize>,
-    pub(super) implicit_access: ImplicitAccess,
+    pub(crate) nested_command_index: Option<usize>,
+    pub(crate) implicit_access: ImplicitAccess,
 }
 
 /// Data that a command can access without naming it in its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum ImplicitAccess {
+pub(crate) enum ImplicitAccess {
     #[default]
     None,
     /// Keys selected by a pattern: `SORT … BY` and `SORT … GET`.
@@ -77,8 +78,7 @@ impl Command {
 
     /// Whether Redis accepts `args` arguments for this command, including its name.
     pub fn accepts_arg_count(&self, args: usize) -> bool {
-        let min_args = self.arity.unsigned_abs() as usize;
-        if self.arity < 0 { args >= min_args } else { args == min_args }
+        arity_allows(self.arity, args)
     }
 }
 
@@ -94,10 +94,10 @@ pub enum CommandLookup {
 }
 
 /// All commands of an upstream, plus Lockgate's own.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
     commands: Vec<Command>,
-    by_name: HashMap<Box<[u8]>, CommandId, BuildHasherDefault<NameHasher>>,
+    by_name: HashMap<Box<[u8]>, CommandId>,
     categories: CategoryNames,
     /// Whether this is the built-in catalog, which lacks the commands of the upstream's modules.
     is_builtin: bool,
@@ -133,19 +133,13 @@ impl Catalog {
     }
 
     fn from_infos(info: impl Iterator<Item = CommandInfo>) -> Catalog {
-        let mut catalog = Catalog {
-            commands: Vec::new(),
-            by_name: HashMap::default(),
-            categories: CategoryNames::default(),
-            is_builtin: false,
-        };
+        let mut catalog = Catalog::default();
         info.for_each(|command| catalog.add(command));
         catalog
     }
 
-    fn add(&mut self, info: CommandInfo) {
-        let CommandInfo { subcommands, .. } = &info;
-        let subcommands = subcommands.clone();
+    fn add(&mut self, mut info: CommandInfo) {
+        let subcommands = std::mem::take(&mut info.subcommands);
         let Some(parent) = self.add_entry(info, None) else { return };
         for subcommand in subcommands {
             if let Some(id) = self.add_entry(subcommand, Some(parent)) {
@@ -219,7 +213,7 @@ impl Catalog {
     }
 
     /// Whether a rule may use this unknown name, because it could belong to a module of an upstream that has not been queried yet.
-    pub(super) fn may_belong_to_module(&self, name: &[u8]) -> bool {
+    pub(crate) fn may_belong_to_module(&self, name: &[u8]) -> bool {
         self.is_builtin
             && match name.strip_prefix(b"@") {
                 Some(category) => MODULE_CATEGORIES.iter().any(|known| category.eq_ignore_ascii_case(known.as_bytes())),
@@ -259,33 +253,6 @@ impl Catalog {
             Some(sub) => CommandLookup::Command(*sub),
             None => CommandLookup::UnknownSubcommand(id),
         }
-    }
-}
-
-/// An FNV-1a hasher. It is sufficient because names are short and only the upstream chooses the table's keys.
-#[derive(Clone, Copy)]
-struct NameHasher(u64);
-
-impl Default for NameHasher {
-    fn default() -> Self {
-        NameHasher(0xcbf2_9ce4_8422_2325)
-    }
-}
-
-impl Hasher for NameHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-        }
-    }
-
-    fn write_usize(&mut self, number: usize) {
-        self.0 ^= number as u64;
-    }
-
-    fn finish(&self) -> u64 {
-        // The hash table uses the upper bits, which FNV mixes poorly.
-        self.0 ^ self.0.rotate_left(32)
     }
 }
 

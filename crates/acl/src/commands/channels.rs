@@ -2,7 +2,7 @@
 
 /// How a command uses channels. Unsubscribing needs no permission, so it has no variant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum ChannelUsage {
+pub(crate) enum ChannelUsage {
     /// The command publishes to its first argument.
     Published,
     /// Every argument is a channel to subscribe to.

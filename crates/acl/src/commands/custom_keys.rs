@@ -1,12 +1,11 @@
 //! Command-specific key extraction for cases that key specifications cannot describe, like Redis' `getkeys` procedures.
 
-use super::arguments::parse_leading_integer;
-use super::keys::{KeyPermission, KeyRefs};
-use super::prefix::single_key;
+use super::key_refs::{KeyPermission, KeyRefs};
+use crate::arguments::parse_leading_integer;
 
 /// A command-specific way to find keys without key specifications.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum CustomKeyFinder {
+pub(crate) enum CustomKeyFinder {
     /// A `numkeys` argument gives the number of keys that follow.
     Counted {
         store: Option<usize>,
@@ -46,16 +45,17 @@ impl CustomKeyFinder {
         })
     }
 
-    /// See [`super::keys::KeyFinder::find_in_prefix`].
+    /// See `KeyFinder::find_in_prefix`.
     pub fn find_in_prefix(self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
-        match self {
+        let (permission, is_worst_case) = match self {
+            CustomKeyFinder::Set if count <= 3 => (KeyPermission::WRITE, false),
             // The required key permission depends on options, which may not have arrived yet.
-            CustomKeyFinder::Set if count <= 3 => Some((single_key(1, seen.len(), KeyPermission::WRITE)?, false)),
-            CustomKeyFinder::Set | CustomKeyFinder::BitField => {
-                Some((single_key(1, seen.len(), KeyPermission::READ_WRITE)?, true))
-            }
-            _ => None,
-        }
+            CustomKeyFinder::Set | CustomKeyFinder::BitField => (KeyPermission::READ_WRITE, true),
+            _ => return None,
+        };
+        let mut keys = KeyRefs::default();
+        keys.push(1, permission);
+        (seen.len() > 1).then_some((keys, is_worst_case))
     }
 
     pub fn find(self, args: &[&[u8]], keys: &mut KeyRefs) {

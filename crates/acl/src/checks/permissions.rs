@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use super::catalog::{Catalog, Command, CommandLookup, ImplicitAccess};
 use super::decision::{Denial, Request, authorize, is_unrestricted};
-use super::log::Reason;
 use super::prefix::authorize_prefix;
-use super::user::User;
-use super::users::{Users, to_single_line};
+use crate::arguments::to_single_line;
+use crate::commands::catalog::{Catalog, Command, CommandLookup, ImplicitAccess};
+use crate::log::Reason;
+use crate::rules::user::User;
+use crate::users::Users;
 use lockgate_core::domain::Db;
+use lockgate_resp::commands::errors::{self, PREVIEW_MAX_BYTES, wrong_arity_error};
 use lockgate_resp::protocol::args::args;
 
 /// Commands with up to this many arguments are authorized without allocating.
@@ -61,7 +63,7 @@ pub enum PrefixDecision<T> {
 }
 
 impl<T> PrefixDecision<T> {
-    pub(super) fn map<U>(self, make: impl FnOnce(T) -> U) -> PrefixDecision<U> {
+    pub(crate) fn map<U>(self, make: impl FnOnce(T) -> U) -> PrefixDecision<U> {
         match self {
             PrefixDecision::Permitted(value) => PrefixDecision::Permitted(make(value)),
             PrefixDecision::Refused(refusal) => PrefixDecision::Refused(refusal),
@@ -117,7 +119,7 @@ impl ClientPermissions {
     }
 
     /// Authorizes a complete multibulk command in the database `db`.
-    pub(super) fn authorize(&self, command: &[u8], db: Db) -> Result<(), Box<Refusal>> {
+    pub(crate) fn authorize(&self, command: &[u8], db: Db) -> Result<(), Box<Refusal>> {
         if self.is_unrestricted && self.is_authenticated {
             return Ok(());
         }
@@ -168,7 +170,7 @@ impl ClientPermissions {
     }
 
     /// Whether `command` runs a script or function.
-    pub(super) fn runs_script(&self, command: &[u8]) -> bool {
+    pub(crate) fn runs_script(&self, command: &[u8]) -> bool {
         let (argv, catalog) = (args(command).take(2).collect::<Vec<_>>(), self.users.catalog());
         matches!(catalog.find(&argv), CommandLookup::Command(id) if catalog.command(id).implicit_access == ImplicitAccess::Script)
     }
@@ -176,7 +178,7 @@ impl ClientPermissions {
     /// Checks the arity, then that the connection is authenticated if the command requires it.
     fn check_arity_and_auth(&self, command: &Command, arg_count: usize) -> Result<(), Box<Refusal>> {
         if !command.accepts_arg_count(arg_count) {
-            return Err(refusal(format!("ERR wrong number of arguments for '{}' command", command.name)));
+            return Err(refusal(wrong_arity_error(&command.name)));
         }
         if !self.is_authenticated && !command.is_no_auth {
             return Err(refusal(NOAUTH));
@@ -210,7 +212,7 @@ impl ClientPermissions {
         }
     }
 
-    pub(super) fn authorize_prefix(&self, bytes: &[u8], count: usize, db: Db) -> PrefixDecision<()> {
+    pub(crate) fn authorize_prefix(&self, bytes: &[u8], count: usize, db: Db) -> PrefixDecision<()> {
         if self.is_unrestricted && self.is_authenticated {
             return PrefixDecision::Permitted(());
         }
@@ -240,7 +242,6 @@ impl ClientPermissions {
 
 /// Redis' error for an unknown command or subcommand.
 fn unknown_command_error(argv: &[&[u8]], catalog: &Catalog) -> Vec<u8> {
-    const PREVIEW_MAX_BYTES: usize = 128;
     let truncate = |arg: &[u8], max_len: usize| arg[..arg.len().min(max_len)].to_vec();
     let name = argv.first().copied().unwrap_or_default();
     if let CommandLookup::UnknownSubcommand(_) = catalog.find(argv) {
@@ -248,21 +249,7 @@ fn unknown_command_error(argv: &[&[u8]], catalog: &Catalog) -> Vec<u8> {
         return [b"ERR unknown subcommand '", arg.as_slice(), b"'. Try ", &name.to_ascii_uppercase(), b" HELP."]
             .concat();
     }
-    let mut args_preview = Vec::new();
-    for arg in argv.iter().skip(1) {
-        if args_preview.len() >= PREVIEW_MAX_BYTES {
-            break;
-        }
-        let arg = truncate(arg, PREVIEW_MAX_BYTES - args_preview.len());
-        args_preview.extend([b"'", arg.as_slice(), b"' "].concat());
-    }
-    [
-        b"ERR unknown command '",
-        truncate(name, PREVIEW_MAX_BYTES).as_slice(),
-        b"', with args beginning with: ",
-        &args_preview,
-    ]
-    .concat()
+    errors::unknown_command_error(argv, truncate)
 }
 
 /// Returns the first `SORT` option, `BY` or `GET`, that reads other keys by pattern.

@@ -1,12 +1,12 @@
 //! Determines which databases a command accesses, for `db=` rules. `COMMAND` does not report this, so the classification was derived by
 //! testing every command on Valkey 9.1.
 
-use super::arguments::parse_integer;
 use super::category::Categories;
+use crate::arguments::parse_integer;
 
 /// The databases that a command accesses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum DatabaseScope {
+pub(crate) enum DatabaseScope {
     NoDatabase,
     /// The connection's selected database.
     Current,

@@ -1,16 +1,16 @@
 //! ACL selectors: sets of allowed commands, keys, channels and databases. A user has a root selector, plus one per parenthesized rule.
 
-use super::arguments::{has_whitespace_or_nul, truncate_at_nul};
-use super::catalog::{Catalog, CommandId};
-use super::category::Categories;
-use super::dialect::Dialect;
-use super::keys::KeyPermission;
 use super::pattern::AclPattern;
 use super::rule::RuleError;
+use crate::arguments::{has_whitespace_or_nul, truncate_at_nul};
+use crate::commands::catalog::{Catalog, CommandId};
+use crate::commands::category::Categories;
+use crate::commands::key_refs::KeyPermission;
+use crate::dialect::Dialect;
 
 /// A bit set with one bit per command in a catalog.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(super) struct CommandBitSet(Vec<u64>);
+pub(crate) struct CommandBitSet(Vec<u64>);
 
 impl CommandBitSet {
     fn all(commands: usize, value: bool) -> CommandBitSet {
@@ -31,14 +31,14 @@ impl CommandBitSet {
 
 /// A `+name` or `-name` rule as it was given. The name is a command, or a category with its `@` prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct CommandRule {
+pub(crate) struct CommandRule {
     pub allows: bool,
     pub name: Box<[u8]>,
 }
 
 /// The commands that a selector allows.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct AllowedCommands {
+pub(crate) struct AllowedCommands {
     /// Whether all commands are allowed, so that the bit set need not be checked.
     pub all: bool,
     /// Whether the rules start with `+@all`, which also allows commands that the upstream adds later.
@@ -200,14 +200,14 @@ impl AllowedCommands {
 
 /// A key pattern and the permissions that it grants.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct KeyPattern {
+pub(crate) struct KeyPattern {
     pub permission: KeyPermission,
     pub pattern: AclPattern,
 }
 
 /// A set of allowed commands, keys, channels and databases.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Selector {
+pub(crate) struct Selector {
     pub commands: AllowedCommands,
     pub all_keys: bool,
     pub keys: Vec<KeyPattern>,

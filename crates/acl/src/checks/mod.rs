@@ -1,0 +1,7 @@
+//! Decides whether a user may run a command or stay subscribed.
+
+pub(crate) mod authorizer;
+pub(crate) mod decision;
+pub(crate) mod permissions;
+pub(crate) mod prefix;
+pub(crate) mod subscriptions;

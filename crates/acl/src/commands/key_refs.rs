@@ -1,0 +1,50 @@
+//! The key arguments of a command, and the permissions that they need.
+
+use smallvec::SmallVec;
+
+/// A set of ACL key permissions (read, write), either required by a command or granted by a rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct KeyPermission(u8);
+
+impl KeyPermission {
+    /// The command neither reads nor modifies the key's data.
+    pub const NONE: KeyPermission = KeyPermission(0);
+    /// The command returns or copies the key's data.
+    pub const READ: KeyPermission = KeyPermission(1);
+    /// The command modifies the key's data.
+    pub const WRITE: KeyPermission = KeyPermission(1 << 1);
+    pub const READ_WRITE: KeyPermission = KeyPermission(3);
+
+    /// Whether this set includes all permissions in `other`.
+    pub const fn contains(self, other: KeyPermission) -> bool {
+        self.0 & other.0 == other.0
+    }
+
+    #[must_use]
+    pub const fn union(self, other: KeyPermission) -> KeyPermission {
+        KeyPermission(self.0 | other.0)
+    }
+}
+
+/// A key argument of a command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct KeyRef {
+    /// The argument index; the command name has index 0.
+    pub arg_index: usize,
+    /// The permission that the command needs on this key.
+    pub permission: KeyPermission,
+}
+
+/// The keys of a command, in the order in which Redis checks them. Up to eight need no allocation.
+#[derive(Clone, Debug, Default)]
+pub struct KeyRefs(SmallVec<[KeyRef; 8]>);
+
+impl KeyRefs {
+    pub(crate) fn push(&mut self, arg_index: usize, permission: KeyPermission) {
+        self.0.push(KeyRef { arg_index, permission });
+    }
+
+    pub fn as_slice(&self) -> &[KeyRef] {
+        &self.0
+    }
+}

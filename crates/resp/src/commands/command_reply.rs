@@ -1,0 +1,50 @@
+//! The start of a `COMMAND` reply and of its entries, which the command table and the ACL catalog both read.
+
+use super::cursor::{Cursor, MalformedReply, Token};
+use super::flags::CommandFlags;
+
+/// The reason why a command table could not be built from a `COMMAND` reply.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum CommandTableError {
+    /// The upstream rejected `COMMAND`, for example because of its ACL or because it is still loading.
+    #[error("the upstream refused COMMAND: {0}")]
+    Refused(String),
+    #[error("invalid COMMAND reply from the upstream: {0}")]
+    Malformed(#[from] MalformedReply),
+}
+
+/// Reads the header of a RESP2 or RESP3 `COMMAND` reply.
+pub fn read_entry_count(cursor: &mut Cursor<'_>) -> Result<usize, CommandTableError> {
+    match cursor.next()? {
+        Token::Array(count) => Ok(count),
+        Token::Error(text) => Err(CommandTableError::Refused(String::from_utf8_lossy(text).into_owned())),
+        _ => Err(MalformedReply { offset: 0 }.into()),
+    }
+}
+
+/// The fields that an entry has in every server version.
+pub struct EntryHeader<'a> {
+    pub name: &'a [u8],
+    pub arity: i32,
+    pub flags: CommandFlags,
+    /// First key, last key and key step.
+    pub keys: [i64; 3],
+    /// The indices of the entry's remaining fields, which the caller must read or skip.
+    pub remaining_fields: std::ops::Range<usize>,
+}
+
+impl<'a> EntryHeader<'a> {
+    pub fn read(cursor: &mut Cursor<'a>) -> Result<Self, MalformedReply> {
+        let fields = cursor.read_aggregate_len()?;
+        if fields < 6 {
+            return Err(MalformedReply { offset: cursor.position() });
+        }
+        let (name, arity) = (cursor.read_text()?, i32::try_from(cursor.read_int()?).unwrap_or_default());
+        let mut flags = CommandFlags::NONE;
+        for _ in 0..cursor.read_aggregate_len()? {
+            flags = flags.union(CommandFlags::from_name(cursor.read_text()?));
+        }
+        let keys = [cursor.read_int()?, cursor.read_int()?, cursor.read_int()?];
+        Ok(EntryHeader { name, arity, flags, keys, remaining_fields: 6..fields })
+    }
+}

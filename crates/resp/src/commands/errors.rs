@@ -1,0 +1,31 @@
+//! The checks that Redis makes before it runs any command, with its wording. Error texts have no leading `-`.
+
+use std::fmt::Display;
+
+/// Redis quotes at most this many bytes of a name or of the arguments.
+pub const PREVIEW_MAX_BYTES: usize = 128;
+
+/// Whether a command with this arity accepts `args` arguments, including its name.
+#[inline]
+pub fn arity_allows(arity: i32, args: usize) -> bool {
+    let min_args = arity.unsigned_abs() as usize;
+    if arity < 0 { args >= min_args } else { args == min_args }
+}
+
+/// `name` is lowercase, and has the form `command|subcommand` for a subcommand.
+pub fn wrong_arity_error(name: impl Display) -> String {
+    format!("ERR wrong number of arguments for '{name}' command")
+}
+
+/// `preview` returns the text to quote for at most the given number of bytes of an argument.
+pub fn unknown_command_error(args: &[&[u8]], preview: fn(&[u8], usize) -> Vec<u8>) -> Vec<u8> {
+    let name = preview(args.first().copied().unwrap_or_default(), PREVIEW_MAX_BYTES);
+    let mut quoted = Vec::new();
+    for arg in args.iter().skip(1) {
+        if quoted.len() >= PREVIEW_MAX_BYTES {
+            break;
+        }
+        quoted.extend([b"'", preview(arg, PREVIEW_MAX_BYTES - quoted.len()).as_slice(), b"' "].concat());
+    }
+    [b"ERR unknown command '", name.as_slice(), b"', with args beginning with: ", &quoted].concat()
+}

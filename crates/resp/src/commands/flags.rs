@@ -1,0 +1,67 @@
+//! The flags that `COMMAND` reports for a command.
+
+/// The subset of `COMMAND` flags that Lockgate uses.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct CommandFlags(u16);
+
+impl CommandFlags {
+    pub const NONE: CommandFlags = CommandFlags(0);
+    /// The command may modify data.
+    pub const WRITE: CommandFlags = CommandFlags(1);
+    /// The command only reads data.
+    pub const READONLY: CommandFlags = CommandFlags(1 << 1);
+    /// The key positions depend on other arguments; `COMMAND GETKEYS` finds them.
+    pub const MOVABLE_KEYS: CommandFlags = CommandFlags(1 << 2);
+    pub const BLOCKING: CommandFlags = CommandFlags(1 << 3);
+    pub const PUBSUB: CommandFlags = CommandFlags(1 << 4);
+    /// Not allowed in scripts.
+    pub const NO_SCRIPT: CommandFlags = CommandFlags(1 << 5);
+    pub const ADMIN: CommandFlags = CommandFlags(1 << 6);
+    /// Not allowed in transactions.
+    pub const NO_MULTI: CommandFlags = CommandFlags(1 << 7);
+    /// Allowed before `AUTH`.
+    pub const NO_AUTH: CommandFlags = CommandFlags(1 << 8);
+    /// The command is provided by a module.
+    pub const MODULE: CommandFlags = CommandFlags(1 << 9);
+    /// The command runs in constant or logarithmic time.
+    pub const FAST: CommandFlags = CommandFlags(1 << 10);
+    /// A read that may be propagated to replicas, so `CLIENT PAUSE … WRITE` blocks it. `COMMAND` does not report this flag.
+    pub const MAY_REPLICATE: CommandFlags = CommandFlags(1 << 11);
+
+    /// Whether all flags in `other` are set.
+    pub const fn contains(self, other: CommandFlags) -> bool {
+        self.0 & other.0 == other.0
+    }
+
+    /// Whether any flag in `other` is set.
+    pub const fn intersects(self, other: CommandFlags) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    #[must_use]
+    pub const fn intersection(self, others: CommandFlags) -> CommandFlags {
+        CommandFlags(self.0 & others.0)
+    }
+
+    #[must_use]
+    pub const fn union(self, other: CommandFlags) -> CommandFlags {
+        CommandFlags(self.0 | other.0)
+    }
+
+    pub(super) fn from_name(name: &[u8]) -> CommandFlags {
+        match name {
+            b"write" => CommandFlags::WRITE,
+            b"readonly" => CommandFlags::READONLY,
+            b"movablekeys" => CommandFlags::MOVABLE_KEYS,
+            b"blocking" => CommandFlags::BLOCKING,
+            b"pubsub" => CommandFlags::PUBSUB,
+            b"noscript" => CommandFlags::NO_SCRIPT,
+            b"admin" => CommandFlags::ADMIN,
+            b"no_multi" => CommandFlags::NO_MULTI,
+            b"no_auth" => CommandFlags::NO_AUTH,
+            b"module" => CommandFlags::MODULE,
+            b"fast" => CommandFlags::FAST,
+            _ => CommandFlags::NONE,
+        }
+    }
+}
