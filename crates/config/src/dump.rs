@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use super::keys::{KEYS, RULE_KEYS, SCRIPT_KEYS};
-use super::{Config, LoadedConfig, RuleConfig, ScriptConfig, USER_LIMIT_KEYS, UserLimitsConfig};
+use super::keys::{KEYS, Key, RULE_KEYS, SCRIPT_KEYS, USER_LIMIT_KEYS};
+use super::{Config, LoadedConfig, RuleConfig, UserLimitsConfig};
 
 /// The effective configuration, with the origin of each value in a comment. Passwords are masked.
 pub fn dump(loaded: &LoadedConfig) -> String {
@@ -26,14 +26,20 @@ fn render_config(
     for key in KEYS {
         let (key_table, name) = key.name.rsplit_once('.').unwrap_or(("", key.name));
         if key_table != table {
+            let mut write_table = |header: &str, key: &str, pairs: Vec<String>| {
+                let _ = write!(out, "\n{header}{}\n", trailing_comment(key));
+                out.extend(pairs.into_iter().map(|pair| pair + "\n"));
+            };
+            // The rules go before the first table, because `lock_keys = []` after a header would belong to that table.
             if table.is_empty() {
-                // The rules go between the top-level keys and the first table, because `lock_keys = []` after a header would belong to that
-                // table.
-                out.push_str(&rules(&config.lock_keys, trailing_comment("lock_keys")));
-                out.push_str(&scripts(&config.lock_scripts, &trailing_comment("lock_scripts")));
-            }
-            if table == "acl" {
-                out.push_str(&limits(config, &trailing_comment("acl.limits")));
+                if config.lock_keys.is_empty() {
+                    write_table("lock_keys = []", "lock_keys", Vec::new());
+                }
+                rule_tables(config).for_each(|pairs| write_table("[[lock_keys]]", "lock_keys", pairs));
+                script_tables(config).for_each(|pairs| write_table("[[lock_scripts]]", "lock_scripts", pairs));
+            } else if table == "acl" {
+                limit_tables(config)
+                    .for_each(|(name, pairs)| write_table(&format!("[acl.limits.{name}]"), "acl.limits", pairs));
             }
             table = key_table;
             let _ = write!(out, "\n[{table}]\n");
@@ -49,37 +55,44 @@ fn render_config(
     out
 }
 
-fn limits(config: &Config, trailing_comment: &str) -> String {
-    let mut out = String::new();
-    let unset = UserLimitsConfig::default();
-    for (name, limits) in &config.acl.limits {
-        let _ = write!(out, "\n[acl.limits.{}]{trailing_comment}\n", toml::Value::String(name.clone()));
-        for key in USER_LIMIT_KEYS.iter().filter(|key| !(key.is_equal)(limits, &unset)) {
-            let _ = writeln!(out, "{} = {}", key.name, (key.show)(limits));
-        }
-    }
-    out
+/// The `key = value` pairs of one table, without those that are the same in `unset`.
+fn assignments<C>(keys: &[Key<C>], table: &C, unset: Option<&C>) -> Vec<String> {
+    let set = keys.iter().filter(|key| !unset.is_some_and(|unset| (key.is_equal)(table, unset)));
+    set.map(|key| format!("{} = {}", key.name, (key.show)(table))).collect()
 }
 
-fn rules(rules: &[RuleConfig], trailing_comment: String) -> String {
-    let mut out = String::new();
-    let unset = RuleConfig::matching("");
-    for rule in rules {
-        let _ = write!(out, "\n[[lock_keys]]{trailing_comment}\n");
-        for key in RULE_KEYS.iter().filter(|key| !(key.is_equal)(rule, &unset)) {
-            let _ = writeln!(out, "{} = {}", key.name, (key.show)(rule));
-        }
-    }
-    if rules.is_empty() { format!("\nlock_keys = []{trailing_comment}\n") } else { out }
+fn rule_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
+    config.lock_keys.iter().map(|rule| assignments(RULE_KEYS, rule, Some(&RuleConfig::matching(""))))
 }
 
-fn scripts(scripts: &[ScriptConfig], trailing_comment: &str) -> String {
-    let mut out = String::new();
-    for script in scripts {
-        let _ = write!(out, "\n[[lock_scripts]]{trailing_comment}\n");
-        for key in SCRIPT_KEYS {
-            let _ = writeln!(out, "{} = {}", key.name, (key.show)(script));
-        }
+fn script_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
+    config.lock_scripts.iter().map(|script| assignments(SCRIPT_KEYS, script, None))
+}
+
+/// Each user's quoted name and limits.
+fn limit_tables(config: &Config) -> impl Iterator<Item = (toml::Value, Vec<String>)> {
+    let table = |limits: &UserLimitsConfig| assignments(USER_LIMIT_KEYS, limits, Some(&UserLimitsConfig::default()));
+    config.acl.limits.iter().map(move |(name, limits)| (toml::Value::String(name.clone()), table(limits)))
+}
+
+/// Every key with its value on one line, as `LOCK.CONFIG GET` shows it.
+pub(super) fn inline_values(config: &Config) -> Vec<(&'static str, String)> {
+    let inline = |pairs: Vec<String>| format!("{{ {} }}", pairs.join(", "));
+    let list = |tables: Vec<String>| format!("[{}]", tables.join(", "));
+    let limits = limit_tables(config).map(|(name, pairs)| format!("{name} = {}", inline(pairs)));
+    let tables = [
+        ("lock_keys", list(rule_tables(config).map(inline).collect())),
+        ("lock_scripts", list(script_tables(config).map(inline).collect())),
+        ("acl.limits", inline(limits.collect())),
+    ];
+    KEYS.iter().map(|key| (key.name, unquote((key.show)(config)))).chain(tables).collect()
+}
+
+/// Removes the TOML quotes from a string value. Other values are returned unchanged.
+fn unquote(formatted: String) -> String {
+    let table: Option<toml::Table> = format!("v = {formatted}").parse().ok();
+    match table.as_ref().and_then(|table| table.get("v")) {
+        Some(toml::Value::String(text)) => text.clone(),
+        _ => formatted,
     }
-    out
 }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use super::setting::{Setting, read_in_range};
 use super::tree::TreeValue;
 use super::units::MAX_DURATION;
-use super::{ByteSize, Config, RuleConfig, ScriptConfig};
+use super::{ByteSize, Config, RuleConfig, ScriptConfig, UserLimitsConfig};
 
 /// Describes one configuration key of the struct `C`.
 pub struct Key<C: 'static> {
@@ -40,43 +41,38 @@ pub enum Applies {
 /// Defines a [`Key`], as in `key!("links.shared", links.shared, 0 => 64, "Description.")`. The optional range is inclusive.
 macro_rules! key {
     ($name:literal, $($field:ident).+, $description:literal) => {
-        key!(@ AtStart $name, $($field).+, $description, |value| $crate::setting::Setting::read(value))
+        key!(@ AtStart $name, $($field).+, $description, |value| Setting::read(value))
     };
     ($name:literal, $($field:ident).+, $least:expr => $most:expr, $description:literal) => {
-        key!(@ AtStart $name, $($field).+, $description, |value| $crate::setting::read_in_range(value, $least, $most))
+        key!(@ AtStart $name, $($field).+, $description, |value| read_in_range(value, $least, $most))
     };
     (at run time $name:literal, $($field:ident).+, $description:literal) => {
-        key!(@ AtRunTime $name, $($field).+, $description, |value| $crate::setting::Setting::read(value))
+        key!(@ AtRunTime $name, $($field).+, $description, |value| Setting::read(value))
     };
     (at run time $name:literal, $($field:ident).+, $least:expr => $most:expr, $description:literal) => {
-        key!(@ AtRunTime $name, $($field).+, $description, |value| $crate::setting::read_in_range(value, $least, $most))
+        key!(@ AtRunTime $name, $($field).+, $description, |value| read_in_range(value, $least, $most))
     };
     (with reload $name:literal, $($field:ident).+, $description:literal) => {
-        key!(@ WithReload $name, $($field).+, $description, |value| $crate::setting::Setting::read(value))
-    };
-    (later $name:literal, $($field:ident).+, $description:literal) => {
-        key!(@ Later $name, $($field).+, $description, |value| $crate::setting::Setting::read(value))
+        key!(@ WithReload $name, $($field).+, $description, |value| Setting::read(value))
     };
     (later $name:literal, $($field:ident).+, $least:expr => $most:expr, $description:literal) => {
-        key!(@ Later $name, $($field).+, $description, |value| $crate::setting::read_in_range(value, $least, $most))
+        key!(@ Later $name, $($field).+, $description, |value| read_in_range(value, $least, $most))
     };
     (@ $applies:ident $name:literal, $($field:ident).+, $description:literal, |$value:ident| $read:expr) => {
-        $crate::keys::Key {
+        Key {
             name: $name,
             description: $description,
-            applies: $crate::keys::Applies::$applies,
+            applies: Applies::$applies,
             set: |config, $value| {
                 config.$($field).+ = $read?;
                 Ok(())
             },
-            show: |config| $crate::setting::Setting::show(&config.$($field).+),
+            show: |config| Setting::show(&config.$($field).+),
             is_equal: |a, b| a.$($field).+ == b.$($field).+,
             copy: |to, from| to.$($field).+ = from.$($field).+.clone(),
         }
     };
 }
-
-pub(super) use key;
 
 const MS: Duration = Duration::from_millis(1);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -344,6 +340,19 @@ pub const SCRIPT_KEYS: &[Key<ScriptConfig>] = &[
     key!("granted", granted, "The script's reply on success: OK, nil or a number."),
     key!("refused", refused, "The script's reply if the lock is held."),
 ];
+
+/// The keys of `[acl.limits.NAME]`.
+pub const USER_LIMIT_KEYS: &[Key<UserLimitsConfig>] = &[
+    key!("max_priority", max_priority, "Highest priority that the user may request; empty allows any."),
+    key!("max_ttl", max_ttl, "Maximum lease; 0s uses the global max_ttl."),
+    key!("max_hold", max_hold, "Maximum hold time, including renewals; 0s means no limit."),
+    key!("max_locks", max_locks, "Maximum locks held across all nodes; 0 means no limit."),
+    key!("max_waiting", max_waiting, "Maximum waiting calls per node; 0 means no limit."),
+    key!("max_connections", max_connections, "Maximum connections per node; 0 means no limit."),
+];
+
+/// The keys whose value is a list or a map of tables.
+pub(super) const TABLE_KEYS: [&str; 3] = ["lock_keys", "lock_scripts", "acl.limits"];
 
 /// The environment variable that sets `key`, such as `LOCKGATE_LINKS__SHARED` for `links.shared`.
 pub(super) fn variable_of(key: &str) -> String {

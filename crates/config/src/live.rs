@@ -1,15 +1,12 @@
 //! The effective configuration: the startup values plus later changes by SIGHUP or `LOCK.CONFIG SET`.
 
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
 
-use parking_lot::{Mutex, MutexGuard};
-
-use super::keys::{Applies, KEYS, Key, RULE_KEYS, SCRIPT_KEYS};
-use super::load::{duration_conflict_message, duration_conflicts, set_list};
+use super::keys::{Applies, KEYS, Key};
+use super::load::reader::set_list;
+use super::load::validate::duration_conflicts;
 use super::tree::TreeValue;
-use super::{
-    Config, ConfigChanges, Mode, RuleConfig, ScriptConfig, USER_LIMIT_KEYS, UserLimitsConfig, changes, suggest,
-};
+use super::{Config, ConfigChanges, Mode, changes, dump, suggest};
 
 /// A callback that applies a changed configuration.
 type ChangeListener = Box<dyn Fn(&Config) + Send + Sync>;
@@ -44,22 +41,17 @@ impl LiveConfig {
 
     /// Calls `read` with the current configuration.
     pub fn read<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
-        read(&self.config())
+        read(&self.config.lock())
     }
 
     /// Every key with its value in configuration syntax, with secrets masked.
     pub fn values(&self) -> Vec<(&'static str, String)> {
-        let config = self.config();
-        let mut values: Vec<_> = KEYS.iter().map(|key| (key.name, unquote((key.show)(&config)))).collect();
-        values.push(("lock_keys", rules(&config.lock_keys)));
-        values.push(("lock_scripts", scripts(&config.lock_scripts)));
-        values.push(("acl.limits", limits(&config.acl.limits)));
-        values
+        dump::inline_values(&self.config.lock())
     }
 
     /// Atomically sets keys that can change at run time. The error is one sentence that includes the fix.
     pub fn set<N: AsRef<str>, V: AsRef<str>>(&self, pairs: &[(N, V)]) -> Result<(), String> {
-        let mut config = self.config();
+        let mut config = self.config.lock();
         let mut updated = config.clone();
         let mut seen: Vec<&str> = Vec::new();
         for (name, value) in pairs {
@@ -76,8 +68,8 @@ impl LiveConfig {
         if updated.forwards_lock_commands && updated.mode != Mode::Off {
             return Err("mode stays off, since DISABLE_ENHANCED_LOCKING is set; unset it and restart".to_owned());
         }
-        if let Some((small, large)) = duration_conflicts(&updated).into_iter().next() {
-            return Err(duration_conflict_message(small, large));
+        if let Some((_, message)) = duration_conflicts(&updated).into_iter().next() {
+            return Err(message);
         }
         *config = updated;
         self.notify_listeners(&config);
@@ -86,7 +78,7 @@ impl LiveConfig {
 
     /// Applies the keys of a reloaded configuration that can change at run time, and returns all keys that differ.
     pub fn reload(&self, updated: &Config) -> ConfigChanges {
-        let mut config = self.config();
+        let mut config = self.config.lock();
         let changes = changes(&config, updated);
         for key in KEYS.iter().filter(|key| matches!(key.applies, Applies::AtRunTime | Applies::WithReload)) {
             (key.copy)(&mut config, updated);
@@ -97,10 +89,6 @@ impl LiveConfig {
         self.notify_listeners(&config);
         self.reload_listeners.lock().iter().for_each(|listener| listener(&config));
         changes
-    }
-
-    fn config(&self) -> MutexGuard<'_, Config> {
-        self.config.lock()
     }
 
     fn notify_listeners(&self, config: &Config) {
@@ -142,45 +130,6 @@ fn needs_restart_message(name: &str) -> String {
     format!("{name} cannot change while Lockgate runs; change the configuration file and restart")
 }
 
-/// Removes the TOML quotes from a string value. Other values are returned unchanged.
-fn unquote(formatted: String) -> String {
-    let table: Option<toml::Table> = format!("v = {formatted}").parse().ok();
-    match table.as_ref().and_then(|table| table.get("v")) {
-        Some(toml::Value::String(text)) => text.clone(),
-        _ => formatted,
-    }
-}
-
-/// Formats the rules as an inline TOML array, omitting keys that are not set.
-fn rules(rules: &[RuleConfig]) -> String {
-    let unset = RuleConfig::matching("");
-    let rule = |rule: &RuleConfig| {
-        let set = RULE_KEYS.iter().filter(|key| !(key.is_equal)(rule, &unset));
-        let fields: Vec<String> = set.map(|key| format!("{} = {}", key.name, (key.show)(rule))).collect();
-        format!("{{ {} }}", fields.join(", "))
-    };
-    format!("[{}]", rules.iter().map(rule).collect::<Vec<_>>().join(", "))
-}
-
-fn limits(limits: &BTreeMap<String, UserLimitsConfig>) -> String {
-    let unset = UserLimitsConfig::default();
-    let user = |(name, limits): (&String, &UserLimitsConfig)| {
-        let set = USER_LIMIT_KEYS.iter().filter(|key| !(key.is_equal)(limits, &unset));
-        let fields: Vec<String> = set.map(|key| format!("{} = {}", key.name, (key.show)(limits))).collect();
-        format!("{} = {{ {} }}", toml::Value::String(name.clone()), fields.join(", "))
-    };
-    format!("{{ {} }}", limits.iter().map(user).collect::<Vec<_>>().join(", "))
-}
-
-fn scripts(scripts: &[ScriptConfig]) -> String {
-    let script = |script: &ScriptConfig| {
-        let fields: Vec<String> =
-            SCRIPT_KEYS.iter().map(|key| format!("{} = {}", key.name, (key.show)(script))).collect();
-        format!("{{ {} }}", fields.join(", "))
-    };
-    format!("[{}]", scripts.iter().map(script).collect::<Vec<_>>().join(", "))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -202,7 +151,7 @@ mod tests {
         for list in LIST_KEYS {
             live.set(&[(list, value(&live, list))]).unwrap();
         }
-        assert_eq!(*live.config(), Config::default());
+        assert_eq!(*live.config.lock(), Config::default());
         assert!(value(&live, "lock_keys").starts_with("[{ match = \"lock:*\" }, "), "{}", value(&live, "lock_keys"));
     }
 

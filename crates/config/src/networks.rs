@@ -2,10 +2,12 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 /// A set of IP networks, optionally including unix socket peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks {
-    ranges: Vec<(IpAddr, u8)>,
+    ranges: Vec<IpNet>,
     /// The set includes peers on a unix socket.
     pub includes_unix: bool,
 }
@@ -19,17 +21,16 @@ impl Networks {
                 networks.includes_unix = true;
                 continue;
             }
-            let (address, bits) =
-                entry.split_once('/').map_or((entry.as_str(), None), |(address, bits)| (address, Some(bits)));
-            let address: Option<IpAddr> = address.parse().ok();
-            let max_bits = if address.is_some_and(|address| address.is_ipv4()) { 32 } else { 128 };
-            let bits = bits.map_or(Some(max_bits), |bits| bits.parse().ok().filter(|bits| *bits <= max_bits));
-            let (Some(address), Some(bits)) = (address, bits) else {
-                return Err(format!(
-                    "invalid address '{entry}'; use \"10.0.0.7\", \"10.0.0.0/8\", \"fd00::/8\" or \"unix\""
-                ));
+            // `IpNet`'s own parser accepts leading zeros in an IPv4 address, which some programs read as octal.
+            let range = match entry.split_once('/') {
+                Some((address, bits)) => {
+                    address.parse().ok().and_then(|address| IpNet::new(address, bits.parse().ok()?).ok())
+                }
+                None => entry.parse::<IpAddr>().ok().map(IpNet::from),
             };
-            networks.ranges.push((address, bits));
+            networks.ranges.push(range.ok_or_else(|| {
+                format!("invalid address '{entry}'; use \"10.0.0.7\", \"10.0.0.0/8\", \"fd00::/8\" or \"unix\"")
+            })?);
         }
         Ok(networks)
     }
@@ -40,24 +41,13 @@ impl Networks {
 
     /// Whether `address` is in one of the networks. An IPv4-mapped IPv6 address is treated as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let address = address.to_canonical();
-        self.ranges.iter().any(|(network, bits)| match (network, address) {
-            (IpAddr::V4(network), IpAddr::V4(address)) => {
-                let differing_bits = network.to_bits() ^ address.to_bits();
-                differing_bits.checked_shr(32 - u32::from(*bits)).unwrap_or(0) == 0
-            }
-            (IpAddr::V6(network), IpAddr::V6(address)) => {
-                let differing_bits = network.to_bits() ^ address.to_bits();
-                differing_bits.checked_shr(128 - u32::from(*bits)).unwrap_or(0) == 0
-            }
-            _ => false,
-        })
+        self.ranges.iter().any(|range| range.contains(&address.to_canonical()))
     }
 
     pub(super) fn to_strings(&self) -> Vec<String> {
-        let format_range = |(address, bits): &(IpAddr, u8)| match (address, bits) {
-            (IpAddr::V4(_), 32) | (IpAddr::V6(_), 128) => address.to_string(),
-            _ => format!("{address}/{bits}"),
+        let format_range = |range: &IpNet| match range.prefix_len() == range.max_prefix_len() {
+            true => range.addr().to_string(),
+            false => range.to_string(),
         };
         self.ranges.iter().map(format_range).chain(self.includes_unix.then(|| "unix".to_owned())).collect()
     }
@@ -81,7 +71,7 @@ mod tests {
         assert_eq!(networks.to_strings(), ["10.0.0.0/8", "192.0.2.7", "fd00::/8", "unix"]);
         let all = parse(&["0.0.0.0/0"]).expect("a valid network");
         assert!(all.contains("203.0.113.9".parse().expect("an address")) && !all.includes_unix);
-        for bad in ["10.0.0.0/33", "10.0.0", "", "::1/129", "host", "10.0.0.0/x"] {
+        for bad in ["10.0.0.0/33", "10.0.0", "010.0.0.0/8", "", "::1/129", "host", "10.0.0.0/x"] {
             assert!(parse(&[bad]).is_err_and(|message| message.contains("10.0.0.0/8")), "{bad}");
         }
     }

@@ -65,41 +65,38 @@ fn quoted(text: &str) -> String {
 
 /// Implements [`Setting`] for an enum whose values are case-insensitive keywords.
 macro_rules! keyword_setting {
-    ($kind:ty, $write:literal, $($word:literal => $variant:expr),+) => {
+    ($kind:ident: $($word:literal => $variant:ident),+) => {
         impl Setting for $kind {
             fn read(value: &TreeValue) -> Result<Self, String> {
-                let TreeValue::Text(text) = value else { return Err(invalid_value(value, $write)) };
-                match text.trim().to_ascii_lowercase().as_str() {
-                    $($word => Ok($variant),)+
-                    _ => Err(invalid_value(value, $write)),
-                }
+                read_keyword(value, &[$($word),+]).map(|index| [$($kind::$variant),+][index])
             }
             fn show(&self) -> String {
-                $(if *self == $variant { return concat!('"', $word, '"').to_owned(); })+
-                String::new()
+                quoted(match self { $($kind::$variant => $word),+ })
             }
         }
     };
 }
 
-keyword_setting!(Mode, "\"on\", \"shadow\" or \"off\"", "on" => Mode::On, "shadow" => Mode::Shadow, "off" => Mode::Off);
-keyword_setting!(DeadlockModeConfig, "\"detect\", \"prevent\" or \"off\"",
-    "detect" => DeadlockModeConfig::Detect, "prevent" => DeadlockModeConfig::Prevent, "off" => DeadlockModeConfig::Off);
-keyword_setting!(VictimConfig, "\"lowest_priority\", \"youngest\", \"fewest_locks\" or \"requester\"",
-    "lowest_priority" => VictimConfig::LowestPriority, "youngest" => VictimConfig::Youngest,
-    "fewest_locks" => VictimConfig::FewestLocks, "requester" => VictimConfig::Requester);
-keyword_setting!(UnavailablePolicy, "\"close\" or \"error\"", "close" => UnavailablePolicy::Close, "error" => UnavailablePolicy::Error);
-keyword_setting!(ClientAuth, "\"required\" or \"optional\"",
-    "required" => ClientAuth::Required, "optional" => ClientAuth::Optional);
-keyword_setting!(ClientUserField, "\"none\", \"cn\" or \"san\"",
-    "none" => ClientUserField::None, "cn" => ClientUserField::Cn, "san" => ClientUserField::San);
-keyword_setting!(UpstreamAuth, "\"service\" or \"passthrough\"",
-    "service" => UpstreamAuth::Service, "passthrough" => UpstreamAuth::Passthrough);
-keyword_setting!(AuditFailurePolicy, "\"refuse\" or \"drop\"", "refuse" => AuditFailurePolicy::Refuse, "drop" => AuditFailurePolicy::Drop);
-keyword_setting!(LogFormat, "\"text\" or \"json\"", "text" => LogFormat::Text, "json" => LogFormat::Json);
-keyword_setting!(LogLevel, "\"error\", \"warn\", \"info\", \"debug\", \"trace\" or \"off\"",
-    "off" => LogLevel::Off, "error" => LogLevel::Error, "warn" => LogLevel::Warn, "info" => LogLevel::Info,
-    "debug" => LogLevel::Debug, "trace" => LogLevel::Trace);
+/// The index of `value` in `keywords`.
+fn read_keyword(value: &TreeValue, keywords: &[&str]) -> Result<usize, String> {
+    let matches = |word: &&str| matches!(value, TreeValue::Text(text) if text.trim().eq_ignore_ascii_case(word));
+    keywords.iter().position(matches).ok_or_else(|| {
+        let (last, others) = keywords.split_last().unwrap_or((&"", &[]));
+        invalid_value(value, &format!("\"{}\" or \"{last}\"", others.join("\", \"")))
+    })
+}
+
+keyword_setting!(Mode: "on" => On, "shadow" => Shadow, "off" => Off);
+keyword_setting!(DeadlockModeConfig: "detect" => Detect, "prevent" => Prevent, "off" => Off);
+keyword_setting!(VictimConfig:
+    "lowest_priority" => LowestPriority, "youngest" => Youngest, "fewest_locks" => FewestLocks, "requester" => Requester);
+keyword_setting!(UnavailablePolicy: "close" => Close, "error" => Error);
+keyword_setting!(ClientAuth: "required" => Required, "optional" => Optional);
+keyword_setting!(ClientUserField: "none" => None, "cn" => Cn, "san" => San);
+keyword_setting!(UpstreamAuth: "service" => Service, "passthrough" => Passthrough);
+keyword_setting!(AuditFailurePolicy: "refuse" => Refuse, "drop" => Drop);
+keyword_setting!(LogFormat: "text" => Text, "json" => Json);
+keyword_setting!(LogLevel: "error" => Error, "warn" => Warn, "info" => Info, "debug" => Debug, "trace" => Trace, "off" => Off);
 
 impl Setting for Option<PriorityLevel> {
     fn read(value: &TreeValue) -> Result<Self, String> {
@@ -131,12 +128,8 @@ impl Setting for Option<Address> {
 
 impl Setting for ScriptSha1 {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let TreeValue::Text(text) = value else {
-            return Err(invalid_value(value, "the 40 hexadecimal digits of a SHA1"));
-        };
-        parse_sha1(text.trim().as_bytes())
-            .map(ScriptSha1)
-            .ok_or_else(|| invalid_value(value, "the 40 hexadecimal digits of a SHA1"))
+        let sha1 = String::read(value).ok().and_then(|text| parse_sha1(text.trim().as_bytes()));
+        sha1.map(ScriptSha1).ok_or_else(|| invalid_value(value, "the 40 hexadecimal digits of a SHA1"))
     }
     fn show(&self) -> String {
         quoted(&self.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>())

@@ -60,7 +60,7 @@ pub fn secret_warning(secret: &str) -> Option<&'static str> {
         Some("the secret has several lines, and all of them count, including comments; keep only the secret")
     } else if secret.trim() != secret {
         Some("the secret begins or ends with whitespace, which counts as part of it; remove it if that is unintended")
-    } else if super::without_quotes(secret) != secret {
+    } else if super::address::without_quotes(secret) != secret {
         Some("the secret is enclosed in quotes, which count as part of it; remove them if that is unintended")
     } else {
         None

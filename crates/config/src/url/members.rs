@@ -36,15 +36,7 @@ impl QuorumMembers {
 impl fmt::Display for QuorumMembers {
     /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = self.first();
-        f.write_str(if first.is_tls { "rediss-quorum://" } else { "redis-quorum://" })?;
-        first.fmt_credentials(f)?;
-        for (index, endpoint) in self.endpoints.iter().enumerate() {
-            write!(f, "{}{}", if index > 0 { "," } else { "" }, endpoint.address)?;
-        }
-        if first.db != 0 {
-            write!(f, "/{}", first.db)?;
-        }
+        self.first().fmt_group(f, "quorum", self.endpoints.iter().map(|endpoint| &endpoint.address), "")?;
         if self.are_persistent { f.write_str("?persistent=1") } else { Ok(()) }
     }
 }

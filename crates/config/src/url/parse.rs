@@ -1,18 +1,20 @@
 //! Turns an upstream URL, a bare address or a .NET connection string into an [`Upstream`].
 
+use super::address::{socket_path, split_port, without_quotes};
 use super::credentials::{self, UrlPassword, decode};
 use super::options::{self, UrlOptions, is_option};
 use super::scheme::{Scheme, UpstreamKind};
-use super::{
-    Address, AddressError, ClusterSeeds, DEFAULT_PORT, DEFAULT_SENTINEL_PORT, Endpoint, QuorumMembers, Secret,
-    Sentinels, Upstream, UrlError, socket_path, split_port, without_quotes,
-};
+use super::{Address, AddressError, ClusterSeeds, Endpoint, QuorumMembers, Secret, Sentinels, Upstream, UrlError};
 
+/// The Redis port if the URL has none.
+pub const DEFAULT_PORT: u16 = 6379;
+/// The Sentinel port if the URL has none.
+pub const DEFAULT_SENTINEL_PORT: u16 = 26379;
 /// The port of a .NET connection string that has `ssl=True` and no port.
 const DOTNET_TLS_PORT: u16 = 6380;
 
 /// An upstream, and the names of the options that were ignored.
-pub(super) type ParsedUrl = (Upstream, Vec<&'static str>);
+type ParsedUrl = (Upstream, Vec<&'static str>);
 
 /// The pieces of a URL, for one choice of where its credentials end.
 struct UrlParts<'a> {
@@ -25,7 +27,19 @@ struct UrlParts<'a> {
     options: UrlOptions,
 }
 
-pub(super) fn parse(text: &str) -> Result<ParsedUrl, UrlError> {
+impl Upstream {
+    /// Reads a URL, a bare address or a .NET connection string. Empty and `embedded` mean the embedded server.
+    pub fn parse(url: &str) -> Result<Upstream, UrlError> {
+        parse(url).map(|(upstream, _)| upstream)
+    }
+
+    /// The options in `url` that only tune a client library, and have no effect here.
+    pub fn ignored_options(url: &str) -> Vec<&'static str> {
+        parse(url).map(|(_, ignored)| ignored).unwrap_or_default()
+    }
+}
+
+fn parse(text: &str) -> Result<ParsedUrl, UrlError> {
     let trimmed = without_quotes(text.trim_start_matches('\u{feff}').trim());
     if text.is_empty() || trimmed.eq_ignore_ascii_case("embedded") {
         return Ok((Upstream::Embedded, Vec::new()));

@@ -16,12 +16,7 @@ pub struct ClusterSeeds {
 impl fmt::Display for ClusterSeeds {
     /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.template.is_tls { "rediss-cluster://" } else { "redis-cluster://" })?;
-        self.template.fmt_credentials(f)?;
-        for (index, address) in self.addresses.iter().enumerate() {
-            write!(f, "{}{address}", if index > 0 { "," } else { "" })?;
-        }
-        if self.template.db == 0 { Ok(()) } else { write!(f, "/{}", self.template.db) }
+        self.template.fmt_group(f, "cluster", self.addresses.iter(), "")
     }
 }
 

@@ -3,8 +3,9 @@
 use base64::Engine;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
+use super::Secret;
+use super::address::{strip_prefix_ignoring_case, without_quotes};
 use super::credentials::{self, UrlPassword, decode};
-use super::{Secret, strip_prefix_ignoring_case, without_quotes};
 
 /// The expected URL format, for error messages.
 const EXPECTED_FORMAT: &str = "http:// or https://host[:port]/path, optionally with user:password@ before the host";

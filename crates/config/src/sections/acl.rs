@@ -5,8 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::keys::{Key, key};
-use super::tree::{TreeValue, parse_variable};
+use crate::tree::{TreeValue, parse_variable};
 use lockgate_acl::normalize_acl;
 use lockgate_core::domain::PriorityLevel;
 
@@ -56,10 +55,10 @@ impl AclLines {
     }
 
     /// The lines with passwords and password hashes masked.
-    pub(super) fn masked(&self) -> Vec<String> {
-        let mask_rule = |mask_rule: &str| match mask_rule.chars().next() {
+    pub(crate) fn masked(&self) -> Vec<String> {
+        let mask_rule = |rule: &str| match rule.chars().next() {
             Some(sign @ ('>' | '<' | '#' | '!')) => format!("{sign}***"),
-            _ => mask_rule.to_owned(),
+            _ => rule.to_owned(),
         };
         let text = self.text();
         text.lines()
@@ -69,7 +68,7 @@ impl AclLines {
     }
 
     /// Accepts a list of lines, or a single string from the environment that contains a TOML list or newline-separated lines.
-    pub(super) fn from_value(value: &TreeValue) -> Option<AclLines> {
+    pub(crate) fn from_value(value: &TreeValue) -> Option<AclLines> {
         match value {
             TreeValue::Text(text) if text.trim_start().starts_with('[') => {
                 Self::from_value(&parse_variable("", text).ok()?.value)
@@ -120,13 +119,3 @@ pub struct UserLimitsConfig {
     /// Maximum connections per node.
     pub max_connections: usize,
 }
-
-/// The keys of `[acl.limits.NAME]`.
-pub const USER_LIMIT_KEYS: &[Key<UserLimitsConfig>] = &[
-    key!("max_priority", max_priority, "Highest priority that the user may request; empty allows any."),
-    key!("max_ttl", max_ttl, "Maximum lease; 0s uses the global max_ttl."),
-    key!("max_hold", max_hold, "Maximum hold time, including renewals; 0s means no limit."),
-    key!("max_locks", max_locks, "Maximum locks held across all nodes; 0 means no limit."),
-    key!("max_waiting", max_waiting, "Maximum waiting calls per node; 0 means no limit."),
-    key!("max_connections", max_connections, "Maximum connections per node; 0 means no limit."),
-];

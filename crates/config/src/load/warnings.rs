@@ -1,90 +1,90 @@
-//! Warnings about settings that are probably mistakes: unreachable rules, capped durations and keys without effect. Each warning has a
-//! source location. None prevents startup.
+//! Warnings about settings that are probably mistakes: an exposed listener, unreachable rules, capped durations and keys without
+//! effect. None prevents startup.
 
-use std::collections::HashMap;
-
-use super::keys::KEYS;
-use super::tree::{ConfigProblem, Origin};
-use super::{Config, DeadlockModeConfig, Mode, RuleConfig, units};
+use super::diagnostics::Diagnostics;
 use crate::url::Upstream;
+use crate::{Applies, Config, ConfigProblem, DeadlockModeConfig, KEYS, Mode, Origin, RuleConfig, units};
 
-/// Detects a key that is set but has no effect because of another setting.
-struct IneffectiveKey {
-    key: &'static str,
-    is_ineffective: fn(&Config) -> bool,
-    message: &'static str,
-}
-
-const INEFFECTIVE_KEYS: &[IneffectiveKey] = &[
-    IneffectiveKey {
-        key: "admin_token",
-        is_ineffective: |config| config.admin.is_none(),
-        message: "has no effect because admin is \"off\"; give admin an address, or remove this key",
-    },
-    IneffectiveKey {
-        key: "admin_benchmark",
-        is_ineffective: |config| config.admin.is_none(),
-        message: "has no effect because admin is \"off\"; give admin an address, or remove this key",
-    },
-    IneffectiveKey {
-        key: "data_dir",
-        is_ineffective: |config| config.upstream != Upstream::Embedded,
-        message: "has no effect because upstream is set; only the embedded server uses it",
-    },
-    IneffectiveKey {
-        key: "deadlock.victim",
-        is_ineffective: |config| config.deadlock.mode != DeadlockModeConfig::Detect,
-        message: "has no effect because deadlock.mode is not \"detect\"; change the mode, or remove this key",
-    },
-    IneffectiveKey {
-        key: "limits.proxy_trusted",
-        is_ineffective: |config| !config.limits.proxy_protocol && !config.limits.proxy_trusted.is_empty(),
-        message: "has no effect because limits.proxy_protocol is false; enable it, or remove this key",
-    },
-    IneffectiveKey {
-        key: "tls.client_crl",
-        is_ineffective: |config| config.tls.client_ca.is_none(),
-        message: "has no effect because tls.client_ca is not set; set it, or remove this key",
-    },
-    IneffectiveKey {
-        key: "audit.max_size",
-        is_ineffective: |config| config.audit.file.is_none(),
-        message: "has no effect because audit.file is not set; set it, or remove this key",
-    },
-    IneffectiveKey {
-        key: "audit.keep",
-        is_ineffective: |config| config.audit.file.is_none(),
-        message: "has no effect because audit.file is not set; set it, or remove this key",
-    },
-    IneffectiveKey {
-        key: "audit.on_failure",
-        is_ineffective: |config| config.audit.file.is_none(),
-        message: "has no effect because audit.file is not set; set it, or remove this key",
-    },
-];
-
-/// Returns all warnings. `rule_origins` has the source location of each `lock_keys` rule, in order.
-pub(super) fn collect_warnings(
-    config: &Config,
-    origins: &HashMap<&'static str, Origin>,
-    rule_origins: &[Origin],
-) -> Vec<ConfigProblem> {
-    let (mut warnings, default): (Vec<ConfigProblem>, _) = (Vec::new(), Config::default());
-    for IneffectiveKey { key, is_ineffective, message } in INEFFECTIVE_KEYS {
+pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
+    let Diagnostics { origins, rule_origins, ignored_options, warnings, .. } = diagnostics;
+    warn_about_exposed_listener(config, warnings);
+    if !ignored_options.is_empty() {
+        warnings.push(format!(
+            "upstream: ignoring these options of client libraries: {}; timeouts and pool sizes are set in [links]",
+            ignored_options.join(", ")
+        ));
+    }
+    let default = Config::default();
+    for (key, reason) in ineffective_keys(config) {
         // A key set to its default is not reported: `config dump --defaults` produces a file that sets every key.
-        let is_default =
-            KEYS.iter().find(|known| known.name == *key).is_none_or(|key| (key.is_equal)(config, &default));
+        let is_default = KEYS.iter().any(|known| known.name == key && (known.is_equal)(config, &default));
         // The systemd unit and container images set `data_dir` through the environment, whatever the upstream is.
-        let is_set_by_deployment = |origin: &Origin| *key == "data_dir" && matches!(origin, Origin::Environment(_));
-        let should_warn = |origin: &&Origin| !is_default && is_ineffective(config) && !is_set_by_deployment(origin);
-        if let Some(origin) = origins.get(key).filter(should_warn) {
-            warnings.push(ConfigProblem {
-                origin: origin.clone(),
-                key: Some((*key).to_owned()),
-                message: (*message).to_owned(),
-            });
+        let is_set_by_deployment = |origin: &Origin| key == "data_dir" && matches!(origin, Origin::Environment(_));
+        if let Some(origin) = origins.get(key).filter(|origin| !is_default && !is_set_by_deployment(origin)) {
+            let message = format!("has no effect because {reason}");
+            warnings.push(ConfigProblem { origin: origin.clone(), key: Some(key.to_owned()), message }.to_string());
         }
     }
+    warnings.extend(rule_warnings(config, rule_origins).iter().map(ToString::to_string));
+    let unimplemented = KEYS.iter().filter(|key| key.applies == Applies::Later && origins.contains_key(key.name));
+    let unimplemented: Vec<&str> = unimplemented.map(|key| key.name).collect();
+    if !unimplemented.is_empty() {
+        warnings.push(format!("these keys have no effect in this version: {}", unimplemented.join(", ")));
+    }
+}
+
+fn warn_about_exposed_listener(config: &Config, warnings: &mut Vec<String>) {
+    let listen = &config.listen;
+    if !listen.is_exposed() {
+        return;
+    }
+    if config.upstream == Upstream::Embedded {
+        warnings.push(format!(
+            "listen is {listen} and the embedded upstream has no password: any client that can reach this port \
+             has full access; use a firewall, or an upstream that requires passwords"
+        ));
+    }
+    if config.trust_clients {
+        warnings.push(format!(
+            "listen is {listen} and trust_clients is true: any client that can reach this port gets the upstream \
+             URL's credentials"
+        ));
+    }
+    let fix = match config.listen_tls {
+        None => "set listen_tls and [tls], and keep listen on the loopback",
+        Some(_) => "keep listen on the loopback, since listen_tls serves remote clients",
+    };
+    warnings.push(format!("listen is {listen}, without TLS: passwords and data are readable on the network; {fix}"));
+}
+
+/// The keys that another setting makes ineffective, each with the reason and the fix.
+fn ineffective_keys(config: &Config) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let no_admin = config.admin.is_none().then_some("admin is \"off\"; give admin an address, or remove this key");
+    let external =
+        (config.upstream != Upstream::Embedded).then_some("upstream is set; only the embedded server uses it");
+    let no_detection = (config.deadlock.mode != DeadlockModeConfig::Detect)
+        .then_some("deadlock.mode is not \"detect\"; change the mode, or remove this key");
+    let no_proxy =
+        (!config.limits.proxy_protocol).then_some("limits.proxy_protocol is false; enable it, or remove this key");
+    let no_ca = config.tls.client_ca.is_none().then_some("tls.client_ca is not set; set it, or remove this key");
+    let no_audit = config.audit.file.is_none().then_some("audit.file is not set; set it, or remove this key");
+    let keys = [
+        ("admin_token", no_admin),
+        ("admin_benchmark", no_admin),
+        ("data_dir", external),
+        ("deadlock.victim", no_detection),
+        ("limits.proxy_trusted", no_proxy),
+        ("tls.client_crl", no_ca),
+        ("audit.max_size", no_audit),
+        ("audit.keep", no_audit),
+        ("audit.on_failure", no_audit),
+    ];
+    keys.into_iter().filter_map(|(key, reason)| Some((key, reason?)))
+}
+
+/// `rule_origins` has the source location of each `lock_keys` rule, in order.
+fn rule_warnings(config: &Config, rule_origins: &[Origin]) -> Vec<ConfigProblem> {
+    let mut warnings = Vec::new();
     for (index, rule) in config.lock_keys.iter().enumerate() {
         let origin = rule_origins.get(index).cloned().unwrap_or(Origin::Default);
         let mut warn = |key: &str, message: String| {

@@ -1,0 +1,53 @@
+//! Merges the file, the environment and the flags into a validated [`Config`], or returns every problem with its location and fix.
+
+mod diagnostics;
+pub(crate) mod reader;
+pub(crate) mod sources;
+pub(crate) mod validate;
+mod warnings;
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use self::diagnostics::Diagnostics;
+use self::sources::{CONFIG_FILE_VARIABLE, ConfigSources};
+use crate::{Config, ConfigProblem, Origin};
+
+/// A validated configuration, with the origins of its values and any warnings.
+#[derive(Clone, Debug)]
+pub struct LoadedConfig {
+    pub config: Config,
+    /// The configuration file that was read, if any.
+    pub file: Option<PathBuf>,
+    /// The origin of each key that was set explicitly.
+    pub origins: HashMap<&'static str, Origin>,
+    /// Warnings about settings that are valid but probably unintended.
+    pub warnings: Vec<String>,
+}
+
+impl LoadedConfig {
+    /// Creates a problem for `key`, located where the key was set.
+    pub fn problem(&self, key: &str, message: String) -> ConfigProblem {
+        ConfigProblem {
+            origin: self.origins.get(key).cloned().unwrap_or(Origin::Default),
+            key: Some(key.to_owned()),
+            message,
+        }
+    }
+}
+
+/// Loads and validates the configuration. Reports all problems, not only the first.
+pub fn load(sources: &ConfigSources) -> Result<LoadedConfig, Vec<ConfigProblem>> {
+    let (loaded, problems) = load_partial(sources);
+    if problems.is_empty() { Ok(loaded) } else { Err(problems) }
+}
+
+/// [`load`] for further checks of an invalid configuration. Keys with a problem keep their defaults.
+pub fn load_partial(sources: &ConfigSources) -> (LoadedConfig, Vec<ConfigProblem>) {
+    let file = sources.flags.config.clone().or_else(|| sources.variable(CONFIG_FILE_VARIABLE).map(PathBuf::from));
+    let (mut config, mut diagnostics) = reader::read(file.as_deref(), sources);
+    validate::validate(&mut config, &mut diagnostics);
+    warnings::add_warnings(&config, &mut diagnostics);
+    let Diagnostics { origins, problems, warnings, .. } = diagnostics;
+    (LoadedConfig { config, file, origins, warnings }, problems)
+}

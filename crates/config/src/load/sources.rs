@@ -1,0 +1,40 @@
+//! The flags and environment variables from which the configuration is loaded.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+/// Names the configuration file if `--config` is not given.
+pub(super) const CONFIG_FILE_VARIABLE: &str = "LOCKGATE_CONFIG";
+/// The URL of the running Lockgate that subcommands connect to.
+pub const CONNECT_VARIABLE: &str = "LOCKGATE_CONNECT";
+
+/// The command line flags that affect the configuration. `None` means that the flag was not given.
+#[derive(Clone, Debug, Default)]
+pub struct CliFlags {
+    pub config: Option<PathBuf>,
+    pub listen: Option<String>,
+    pub admin: Option<String>,
+    pub upstream: Option<String>,
+}
+
+/// The inputs from which the configuration is loaded.
+#[derive(Clone, Debug, Default)]
+pub struct ConfigSources {
+    pub flags: CliFlags,
+    /// The whole environment, because `${VAR}` may name any variable.
+    pub environment: HashMap<String, String>,
+}
+
+impl ConfigSources {
+    /// Combines the flags with this process's environment. Variables that are not valid UTF-8 are skipped.
+    pub fn from_process(flags: CliFlags) -> Self {
+        let text = |os: std::ffi::OsString| os.into_string().ok();
+        let environment = std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect();
+        ConfigSources { flags, environment }
+    }
+
+    /// Reads an environment variable. An empty one counts as unset, because Compose files often leave variables empty.
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        self.environment.get(name).map(String::as_str).filter(|value| !value.is_empty())
+    }
+}

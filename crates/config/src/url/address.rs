@@ -1,0 +1,135 @@
+//! TCP and unix socket addresses.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use thiserror::Error;
+
+/// Maximum length of a unix socket path in bytes: `sun_path` holds 108, including the terminating NUL.
+pub const SOCKET_PATH_MAX: usize = 107;
+
+/// An address to connect to or to listen on.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Address {
+    Tcp {
+        /// A host name, an IPv4 address, or an IPv6 address without brackets.
+        host: String,
+        /// For a listener, 0 selects a free port.
+        port: u16,
+    },
+    Unix(PathBuf),
+    /// The address is not known yet, for the given reason. No connection is attempted.
+    Unresolved(Arc<str>),
+}
+
+impl Address {
+    /// Whether other hosts can reach a listener on this address.
+    pub(crate) fn is_exposed(&self) -> bool {
+        matches!(self, Address::Tcp { host, .. } if host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
+    }
+
+    /// Reads `host:port`, `[ipv6]:port` or `unix:///path`, as `listen` takes it.
+    pub fn parse(text: &str) -> Result<Self, AddressError> {
+        let text = without_quotes(text.trim());
+        if let Some(path) = strip_prefix_ignoring_case(text, "unix://") {
+            return socket_path(path).map(Address::Unix);
+        }
+        let text = strip_prefix_ignoring_case(text, "tcp://").unwrap_or(text);
+        if text.contains(['/', '@', '=']) {
+            return Err(AddressError::InvalidFormat);
+        }
+        match split_port(text)? {
+            (host, Some(port)) if !host.is_empty() => Ok(Address::Tcp { host, port }),
+            (host, Some(port)) if host.is_empty() => Err(AddressError::NoHost { port }),
+            (host, _) => match host.parse() {
+                Ok(port) => Err(AddressError::NoHost { port }),
+                Err(_) => Err(AddressError::NoPort),
+            },
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::Tcp { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
+            Address::Tcp { host, port } => write!(f, "{host}:{port}"),
+            Address::Unix(path) => write!(f, "unix://{}", path.display()),
+            Address::Unresolved(_) => write!(f, "an unknown address"),
+        }
+    }
+}
+
+/// Why an address is invalid.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum AddressError {
+    /// A bare port, or `:port`.
+    #[error("has no host; use \"127.0.0.1:{port}\" for this machine only, or \"0.0.0.0:{port}\" for all interfaces")]
+    NoHost { port: u16 },
+    /// A bare host.
+    #[error("has no port; use host:port, for example \"127.0.0.1:7379\"")]
+    NoPort,
+    /// The port is not a valid number. Holds the text.
+    #[error("has '{0}' where the port should be; use a number from 0 to 65535")]
+    Port(String),
+    /// A missing `]`, or text other than a port after it.
+    #[error("has an IPv6 address without proper brackets; write it as \"[::1]:7379\"")]
+    Brackets,
+    /// An IPv6 address that is not in brackets at all.
+    #[error("looks like an IPv6 address; put it in brackets: \"[::1]:7379\"")]
+    NeedsBrackets,
+    /// A URL with another scheme, or a bare path.
+    #[error("is not an address; use host:port, for example \"127.0.0.1:7379\", or unix:///path/to.sock")]
+    InvalidFormat,
+    /// `unix://` without an absolute path.
+    #[error("needs an absolute path after unix://, for example unix:///run/lockgate.sock")]
+    SocketPath,
+    /// The path is longer than [`SOCKET_PATH_MAX`].
+    #[error("has a socket path of {length} bytes; the system allows at most {SOCKET_PATH_MAX}")]
+    SocketPathLength {
+        /// The path's length in bytes.
+        length: usize,
+    },
+}
+
+/// `text` without the quotes that `docker --env-file` and similar tools leave around a value.
+pub(super) fn without_quotes(text: &str) -> &str {
+    ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote)).unwrap_or(text)
+}
+
+pub(super) fn strip_prefix_ignoring_case<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
+    text.split_at_checked(prefix.len()).filter(|(head, _)| head.eq_ignore_ascii_case(prefix)).map(|(_, rest)| rest)
+}
+
+/// Splits `host[:port]`, and removes the brackets of an IPv6 address.
+pub(super) fn split_port(location: &str) -> Result<(String, Option<u16>), AddressError> {
+    let (host, port) = if let Some(rest) = location.strip_prefix('[') {
+        let (host, after) = rest.split_once(']').ok_or(AddressError::Brackets)?;
+        match after.strip_prefix(':') {
+            Some(port) => (host, Some(port)),
+            None if after.is_empty() => (host, None),
+            None => return Err(AddressError::Brackets),
+        }
+    } else {
+        match location.rsplit_once(':') {
+            Some((host, _)) if host.contains(':') => return Err(AddressError::NeedsBrackets),
+            Some((host, port)) => (host, Some(port)),
+            None => (location, None),
+        }
+    };
+    let port = match port {
+        Some(digits) => Some(digits.parse().map_err(|_| AddressError::Port(digits.to_owned()))?),
+        None => None,
+    };
+    Ok((host.to_owned(), port))
+}
+
+pub(super) fn socket_path(path: &str) -> Result<PathBuf, AddressError> {
+    match path.len() {
+        length if length > SOCKET_PATH_MAX => Err(AddressError::SocketPathLength { length }),
+        length if length < 2 || !path.starts_with('/') => Err(AddressError::SocketPath),
+        _ => Ok(PathBuf::from(path)),
+    }
+}
