@@ -4,22 +4,23 @@
 mod alerts;
 mod certificates;
 mod masters;
+mod measurements;
 mod probe;
 mod score;
 mod server_info;
 mod votes;
 pub mod webhook;
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use alerts::{Alert, AlertTracker};
 pub use masters::{LockDistribution, MasterList, ProbedMasters, combine_reports};
+pub use measurements::{HealthLimits, PoolUsage, UpstreamMeasurements};
 pub use probe::Prober;
 pub use score::{HealthReason, HealthReport, HealthStatus, compute_report};
 pub use server_info::ServerInfo;
@@ -34,77 +35,12 @@ use lockgate_upstream::servers::{ServerStatus, Servers};
 const MAX_ROUND_TRIPS: usize = 12;
 /// How many connection failures are recorded.
 const MAX_FAILURES: usize = 100;
-/// How long a connection failure lowers the score, in ms.
-pub(crate) const FAILURE_WINDOW_MS: u64 = 60_000;
 /// `INFO` is polled for this long after a client last requested health details, in ms.
 const DEMAND_WINDOW_MS: u64 = 60_000;
 /// How long a health request waits for a fresh `INFO` reply.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a denied command is not sent again, in ms. Each denial adds an entry to the upstream's ACL LOG.
 const DENIED_BACKOFF_MS: u64 = 600_000;
-
-/// The thresholds for lowering the health score and for sending alerts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HealthLimits {
-    /// How often `INFO` is polled while health details are in demand, in ms.
-    pub check_interval_ms: u64,
-    /// A longer round trip lowers the score, in ms.
-    pub timeout_threshold_ms: u64,
-    /// Memory use of at least this percentage of `maxmemory` lowers the score.
-    pub memory_threshold: u8,
-    /// More slow commands than this between two checks lower the score.
-    pub max_slow_queries: u64,
-    /// An alert is sent after this many consecutive checks with a worse status.
-    pub error_threshold: u32,
-    /// A recovery is reported after this many consecutive checks with a better status.
-    pub recovery_threshold: u32,
-}
-
-impl Default for HealthLimits {
-    fn default() -> Self {
-        HealthLimits {
-            check_interval_ms: 5000,
-            timeout_threshold_ms: 1000,
-            memory_threshold: 80,
-            max_slow_queries: 10,
-            error_threshold: 5,
-            recovery_threshold: 3,
-        }
-    }
-}
-
-/// The measurements of one upstream server from which its score is computed.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct UpstreamMeasurements {
-    /// Why the server is unreachable; `None` while the watch link is connected.
-    pub unavailable_reason: Option<String>,
-    /// Why the server cannot grant locks although it replies, as found by its probe.
-    pub unusable_reason: Option<&'static str>,
-    /// Whether the server was ever reached.
-    pub was_connected: bool,
-    /// The latest round-trip times in µs, oldest first.
-    pub round_trips_us: VecDeque<u64>,
-    /// When the oldest unanswered probe was sent.
-    pub probe_sent_at: Option<MonotonicTime>,
-    /// The times at which links or connection attempts failed.
-    pub failures: VecDeque<MonotonicTime>,
-    /// The latest `INFO` reply and when it arrived.
-    pub details: Option<(MonotonicTime, ServerInfo)>,
-    /// The highest number of replicas seen so far.
-    pub max_replicas_seen: u64,
-    /// The ID of the newest slow log entry.
-    pub last_slow_log_id: Option<i64>,
-    /// The number of slow commands between the last two checks.
-    pub slow_commands: Option<u64>,
-}
-
-/// The number of dedicated links in use, and their limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PoolUsage {
-    pub used: u64,
-    /// The limit; 0 if unknown.
-    pub max: u64,
-}
 
 /// The health record of one upstream, shared by all threads.
 #[derive(Debug, Default)]
@@ -179,17 +115,17 @@ impl Health {
 
     /// Records that the watch link or probe is connected.
     pub fn mark_connected(&self) {
-        let mut measurements = self.measurements();
+        let mut measurements = self.measurements.lock();
         (measurements.unavailable_reason, measurements.was_connected, measurements.probe_sent_at) = (None, true, None);
     }
 
     fn set_unusable(&self, reason: Option<&'static str>) {
-        self.measurements().unusable_reason = reason;
+        self.measurements.lock().unusable_reason = reason;
     }
 
     /// Records that the connection was lost or could not be established.
     pub fn record_failure(&self, reason: &str, now: MonotonicTime) {
-        let mut measurements = self.measurements();
+        let mut measurements = self.measurements.lock();
         (measurements.unavailable_reason, measurements.probe_sent_at) = (Some(reason.to_owned()), None);
         if measurements.failures.len() == MAX_FAILURES {
             measurements.failures.pop_front();
@@ -199,12 +135,12 @@ impl Health {
 
     /// Records that a probe was sent, which the upstream should answer immediately.
     pub fn record_probe_sent(&self, now: MonotonicTime) {
-        self.measurements().probe_sent_at.get_or_insert(now);
+        self.measurements.lock().probe_sent_at.get_or_insert(now);
     }
 
     /// Records the reply to the probe that was sent at `sent_at`.
     pub fn record_probe_reply(&self, sent_at: MonotonicTime, now: MonotonicTime) {
-        let mut measurements = self.measurements();
+        let mut measurements = self.measurements.lock();
         measurements.probe_sent_at = None;
         if measurements.round_trips_us.len() == MAX_ROUND_TRIPS {
             measurements.round_trips_us.pop_front();
@@ -214,7 +150,7 @@ impl Health {
 
     /// Returns the commands to send if a poll is due, and records the poll as started.
     pub fn take_due_queries(&self, now: MonotonicTime) -> Option<HealthQueries> {
-        let mut poll_state = self.poll_state();
+        let mut poll_state = self.poll_state.lock();
         let within =
             |at: Option<MonotonicTime>, ms: u64| at.is_some_and(|at| now.since_us(at) < ms.saturating_mul(1000));
         let is_in_demand = poll_state.always_poll || within(poll_state.requested_at, DEMAND_WINDOW_MS);
@@ -231,9 +167,9 @@ impl Health {
 
     /// Records the reply to `INFO`; `None` if the command was denied.
     pub fn record_info(&self, info: Option<&str>, now: MonotonicTime) {
-        let Some(info) = info else { return self.poll_state().info_denied_at = Some(now) };
+        let Some(info) = info else { return self.poll_state.lock().info_denied_at = Some(now) };
         let details = ServerInfo::parse(info);
-        let mut measurements = self.measurements();
+        let mut measurements = self.measurements.lock();
         measurements.max_replicas_seen = measurements.max_replicas_seen.max(details.replicas);
         measurements.details = Some((now, details));
         drop(measurements);
@@ -242,8 +178,8 @@ impl Health {
 
     /// Records the ID of the newest slow log entry, which is -1 for an empty log; `None` if the command was denied.
     pub fn record_slow_log_id(&self, newest: Option<i64>, now: MonotonicTime) {
-        let Some(newest) = newest else { return self.poll_state().slow_log_denied_at = Some(now) };
-        let mut measurements = self.measurements();
+        let Some(newest) = newest else { return self.poll_state.lock().slow_log_denied_at = Some(now) };
+        let mut measurements = self.measurements.lock();
         // IDs start again from 0 after a server restart, so the difference can be negative.
         measurements.slow_commands =
             measurements.last_slow_log_id.map(|last| u64::try_from(newest - last).unwrap_or(0));
@@ -252,12 +188,12 @@ impl Health {
 
     /// Keeps polling for details even if no client requests them.
     pub fn enable_constant_polling(&self) {
-        self.poll_state().always_poll = true;
+        self.poll_state.lock().always_poll = true;
     }
 
     /// Records a request for details, which starts polling and keeps it going for later requests.
     pub fn request_details(&self, now: MonotonicTime) {
-        self.poll_state().requested_at = Some(now);
+        self.poll_state.lock().requested_at = Some(now);
         self.details_requested.notify_one();
     }
 
@@ -266,13 +202,14 @@ impl Health {
         let details_received = self.details_received.notified();
         self.request_details(now);
         let has_fresh_details = self
-            .measurements()
+            .measurements
+            .lock()
             .details
             .as_ref()
             .is_some_and(|(at, _)| now.since_us(*at) < self.limits.check_interval_ms.saturating_mul(1000));
         if !has_fresh_details
-            && self.measurements().unavailable_reason.is_none()
-            && self.poll_state().info_denied_at.is_none()
+            && self.measurements.lock().unavailable_reason.is_none()
+            && self.poll_state.lock().info_denied_at.is_none()
         {
             // On a timeout, the report uses the details that are already known.
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, details_received).await;
@@ -286,7 +223,7 @@ impl Health {
 
     /// Computes the health report from the current measurements.
     pub fn report(&self, incompatibility: Option<String>, now: MonotonicTime) -> HealthReport {
-        compute_report(&self.measurements(), incompatibility.as_deref(), self.pool(), &self.limits, now)
+        compute_report(&self.measurements.lock(), incompatibility.as_deref(), self.pool(), &self.limits, now)
     }
 
     /// The use of dedicated upstream connections.
@@ -295,14 +232,6 @@ impl Health {
             used: used.load(Ordering::Relaxed) as u64,
             max: *max as u64,
         })
-    }
-
-    fn measurements(&self) -> MutexGuard<'_, UpstreamMeasurements> {
-        self.measurements.lock()
-    }
-
-    fn poll_state(&self) -> MutexGuard<'_, PollState> {
-        self.poll_state.lock()
     }
 }
 
@@ -354,7 +283,7 @@ mod tests {
         let counts: Vec<_> = [7, 7, 12, 1]
             .map(|newest| {
                 health.record_slow_log_id(Some(newest), at(0));
-                health.measurements().slow_commands
+                health.measurements.lock().slow_commands
             })
             .into();
         assert_eq!(counts, [None, Some(0), Some(5), Some(0)]);

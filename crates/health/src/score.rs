@@ -1,7 +1,10 @@
 //! Computes the health score and its reasons from the measurements. No I/O.
 
-use super::{FAILURE_WINDOW_MS, HealthLimits, PoolUsage, ServerInfo, UpstreamMeasurements};
+use super::{HealthLimits, PoolUsage, ServerInfo, UpstreamMeasurements};
 use lockgate_core::domain::MonotonicTime;
+
+/// How long a connection failure lowers the score, in ms.
+const FAILURE_WINDOW_MS: u64 = 60_000;
 
 /// The overall health status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use lockgate_core::domain::MonotonicTime;
@@ -45,7 +45,7 @@ impl VoteChecks {
 
     /// Stores the result of the check that began at `started`.
     pub fn publish(&self, problems: VoteProblems, started: MonotonicTime) {
-        *self.latest() = Some((started, problems));
+        *self.latest.lock() = Some((started, problems));
         self.results.notify_waiters();
     }
 
@@ -60,7 +60,7 @@ impl VoteChecks {
 
     /// Requests a check if the latest is older than `age_ms`, and returns whether it did.
     pub fn request_if_older(&self, age_ms: u64, now: MonotonicTime) -> bool {
-        let is_old = self.latest().as_ref().is_none_or(|(at, _)| now.since_us(*at) / 1000 >= age_ms);
+        let is_old = self.latest.lock().as_ref().is_none_or(|(at, _)| now.since_us(*at) / 1000 >= age_ms);
         if is_old {
             self.requests.notify_one();
         }
@@ -69,7 +69,7 @@ impl VoteChecks {
 
     /// The latest problems, with the guards counted down to `now`.
     pub fn problems(&self, now: MonotonicTime) -> VoteProblems {
-        let Some((at, mut problems)) = self.latest().clone() else { return Vec::new() };
+        let Some((at, mut problems)) = self.latest.lock().clone() else { return Vec::new() };
         problems.retain_mut(|(_, problem)| match problem {
             VoteProblem::Guarded { left_ms, .. } => {
                 *left_ms = left_ms.saturating_sub(now.since_us(at) / 1000);
@@ -78,9 +78,5 @@ impl VoteChecks {
             VoteProblem::Refusing(_) => true,
         });
         problems
-    }
-
-    fn latest(&self) -> MutexGuard<'_, Option<(MonotonicTime, VoteProblems)>> {
-        self.latest.lock()
     }
 }

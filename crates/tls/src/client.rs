@@ -1,14 +1,13 @@
 //! TLS for upstream connections, configured by `[upstream_tls]` and reloaded when its files change.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-use super::files::{FileStamps, crypto_provider, read_certificates, read_certified_key, read_root_store};
+use super::files::{crypto_provider, read_certificates, read_certified_key, read_root_store};
+use super::reload::{Built, Reloadable};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use lockgate_config::{Config, UpstreamTlsConfig};
 
@@ -16,13 +15,7 @@ use lockgate_config::{Config, UpstreamTlsConfig};
 pub struct ClientTls {
     settings: UpstreamTlsConfig,
     server_name: Option<ServerName<'static>>,
-    current: Mutex<LoadedClientConfig>,
-}
-
-struct LoadedClientConfig {
-    config: Arc<ClientConfig>,
-    periods: Vec<ValidityPeriod>,
-    stamps: FileStamps,
+    current: Reloadable<ClientConfig>,
 }
 
 impl std::fmt::Debug for ClientTls {
@@ -38,9 +31,8 @@ impl ClientTls {
             .server_name
             .as_ref()
             .map(|name| ServerName::try_from(name.clone()).map_err(|_| TlsError::InvalidServerName(name.clone())));
-        let stamps = FileStamps::stat(&files(settings));
-        let (config, periods) = build_config(settings)?;
-        let current = Mutex::new(LoadedClientConfig { config, periods, stamps });
+        let files = [&settings.cert, &settings.key, &settings.ca].into_iter().flatten().cloned().collect();
+        let current = Reloadable::load(files, || build_config(settings))?;
         Ok(Arc::new(ClientTls { settings: settings.clone(), server_name: server_name.transpose()?, current }))
     }
 
@@ -66,43 +58,25 @@ impl ClientTls {
     pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
         // Reloads changed files, so that health recovers without waiting for a new link.
         self.config();
-        self.current.lock().periods.clone()
+        self.current.periods()
     }
 
     /// The current configuration, reloaded first if the files have changed. New links are rare, so checking the files each time is cheap.
     fn config(&self) -> Arc<ClientConfig> {
-        let stamps = FileStamps::stat(&files(&self.settings));
-        let mut current = self.current.lock();
-        if current.stamps != stamps {
-            current.stamps = stamps;
-            match build_config(&self.settings) {
-                Ok((config, periods)) => {
-                    (current.config, current.periods) = (config, periods);
-                    tracing::info!("reloaded the upstream certificates; new links use them");
-                }
-                Err(error) => {
-                    tracing::error!("could not reload the upstream certificates; keeping the old ones: {error}");
-                }
-            }
+        match self.current.reload(|| build_config(&self.settings)) {
+            Ok(false) => {}
+            Ok(true) => tracing::info!("reloaded the upstream certificates; new links use them"),
+            Err(error) => tracing::error!("could not reload the upstream certificates; keeping the old ones: {error}"),
         }
-        current.config.clone()
+        self.current.config()
     }
 }
 
-fn files(settings: &UpstreamTlsConfig) -> Vec<&PathBuf> {
-    [&settings.cert, &settings.key, &settings.ca].into_iter().flatten().collect()
-}
-
-fn build_config(settings: &UpstreamTlsConfig) -> Result<(Arc<ClientConfig>, Vec<ValidityPeriod>), TlsError> {
+fn build_config(settings: &UpstreamTlsConfig) -> Result<Built<ClientConfig>, TlsError> {
     let mut periods = Vec::new();
     let roots = match &settings.ca {
         Some(path) => {
-            periods.extend(ValidityPeriod::parse_all(
-                TlsRole::Authority,
-                "upstream_tls.ca",
-                path,
-                &read_certificates(path)?,
-            ));
+            periods = ValidityPeriod::parse_all(TlsRole::Authority, "upstream_tls.ca", path, &read_certificates(path)?);
             read_root_store(path)?
         }
         None => system_root_store()?,

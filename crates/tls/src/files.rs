@@ -1,7 +1,5 @@
-//! Reads certificates and keys from PEM files, and detects changes to those files.
+//! Reads certificates and keys from PEM files.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -21,21 +19,6 @@ const FILE_MAX_MB: u64 = 1;
 /// The provider of the cipher suites and key exchanges for TLS 1.2 and 1.3.
 pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
-}
-
-/// The modification time, size and inode of each file. Equal stamps mean that the files are unchanged.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct FileStamps(Vec<Option<[i64; 4]>>);
-
-impl FileStamps {
-    /// Follows symlinks, so that swapping a directory through a symlink counts as a change.
-    pub(super) fn stat(files: &[impl AsRef<Path>]) -> FileStamps {
-        let stamps = files.iter().map(|path| {
-            let meta = fs::metadata(path).ok()?;
-            Some([meta.mtime(), meta.mtime_nsec(), meta.size().cast_signed(), meta.ino().cast_signed()])
-        });
-        FileStamps(stamps.collect())
-    }
 }
 
 /// Reads the PEM items in a file. Fails if there are none.

@@ -4,14 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{ServerConfig, ServerConnection};
 
 use super::certificate::UserNameSource;
-use super::files::{
-    FileStamps, crypto_provider, read_certificates, read_certified_key, read_revocation_lists, read_root_store,
-};
+use super::files::{crypto_provider, read_certificates, read_certified_key, read_revocation_lists, read_root_store};
+use super::reload::{Built, Reloadable};
 use super::sni::{NamedCertificate, SniResolver};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use lockgate_config::{ClientAuth, ClientUserField, ListenerTlsConfig};
@@ -22,14 +20,7 @@ const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The TLS server configuration, shared by all workers.
 pub struct ServerTls {
     settings: ListenerTlsConfig,
-    current: Mutex<LoadedServerConfig>,
-}
-
-struct LoadedServerConfig {
-    config: Arc<ServerConfig>,
-    periods: Vec<ValidityPeriod>,
-    /// The file stamps at the last load, whether or not it succeeded.
-    stamps: FileStamps,
+    current: Reloadable<ServerConfig>,
 }
 
 impl std::fmt::Debug for ServerTls {
@@ -41,21 +32,19 @@ impl std::fmt::Debug for ServerTls {
 impl ServerTls {
     /// Loads the files named in `settings`.
     pub fn load(settings: &ListenerTlsConfig) -> Result<Arc<ServerTls>, TlsError> {
-        // Stat before reading, so that a concurrent change triggers another reload.
-        let stamps = FileStamps::stat(&files(settings));
-        let (config, periods) = build_config(settings)?;
-        let current = Mutex::new(LoadedServerConfig { config, periods, stamps });
+        let files = [&settings.cert, &settings.key, &settings.client_ca, &settings.client_crl].into_iter().flatten();
+        let files = files.cloned().chain(settings.more_certs.iter().map(PathBuf::from)).collect();
+        let current = Reloadable::load(files, || build_config(settings))?;
         Ok(Arc::new(ServerTls { settings: settings.clone(), current }))
     }
 
     /// Starts the handshake with a client.
     pub fn start_handshake(&self, stream: tokio::net::TcpStream) -> Result<Handshake, TlsError> {
-        let config = self.current.lock().config.clone();
-        Ok(Handshake::new(stream, ServerConnection::new(config)?))
+        Ok(Handshake::new(stream, ServerConnection::new(self.current.config())?))
     }
 
     pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
-        self.current.lock().periods.clone()
+        self.current.periods()
     }
 
     /// The field of a client certificate that holds the user name.
@@ -69,20 +58,10 @@ impl ServerTls {
 
     /// Reloads the files if they have changed. An error is logged once, and the previous configuration stays in use.
     pub fn reload_if_changed(&self) {
-        let stamps = FileStamps::stat(&files(&self.settings));
-        let mut current = self.current.lock();
-        if current.stamps == stamps {
-            return;
-        }
-        current.stamps = stamps;
-        match build_config(&self.settings) {
-            Ok((config, periods)) => {
-                (current.config, current.periods) = (config, periods);
-                tracing::info!("reloaded the server certificates; new connections use them");
-            }
-            Err(error) => {
-                tracing::error!("could not reload the server certificates; keeping the old ones: {error}");
-            }
+        match self.current.reload(|| build_config(&self.settings)) {
+            Ok(false) => {}
+            Ok(true) => tracing::info!("reloaded the server certificates; new connections use them"),
+            Err(error) => tracing::error!("could not reload the server certificates; keeping the old ones: {error}"),
         }
     }
 }
@@ -100,12 +79,7 @@ pub fn spawn_reload_thread(tls: &Arc<ServerTls>) -> std::io::Result<()> {
     Ok(())
 }
 
-fn files(settings: &ListenerTlsConfig) -> Vec<&Path> {
-    let single = [&settings.cert, &settings.key, &settings.client_ca, &settings.client_crl];
-    single.into_iter().flatten().map(PathBuf::as_path).chain(settings.more_certs.iter().map(Path::new)).collect()
-}
-
-fn build_config(settings: &ListenerTlsConfig) -> Result<(Arc<ServerConfig>, Vec<ValidityPeriod>), TlsError> {
+fn build_config(settings: &ListenerTlsConfig) -> Result<Built<ServerConfig>, TlsError> {
     let (cert, key) = match (&settings.cert, &settings.key) {
         (Some(cert), Some(key)) => (cert, key),
         (Some(_), None) => return Err(TlsError::MissingSetting { given: "tls.cert", missing: "tls.key" }),
@@ -117,12 +91,7 @@ fn build_config(settings: &ListenerTlsConfig) -> Result<(Arc<ServerConfig>, Vec<
         None => builder.with_no_client_auth(),
         Some(path) => {
             let mut verifier = WebPkiClientVerifier::builder_with_provider(read_root_store(path)?, crypto_provider());
-            periods.extend(ValidityPeriod::parse_all(
-                TlsRole::Authority,
-                "tls.client_ca",
-                path,
-                &read_certificates(path)?,
-            ));
+            periods = ValidityPeriod::parse_all(TlsRole::Authority, "tls.client_ca", path, &read_certificates(path)?);
             if settings.client_auth == ClientAuth::Optional {
                 verifier = verifier.allow_unauthenticated();
             }
@@ -141,20 +110,13 @@ fn build_config(settings: &ListenerTlsConfig) -> Result<(Arc<ServerConfig>, Vec<
         }
     };
     let default_cert = read_certified_key(cert, key)?;
-    let additional = settings.more_certs.iter().map(Path::new);
-    let additional = additional
-        .map(|combined_file| read_certified_key(combined_file, combined_file))
-        .collect::<Result<Vec<_>, _>>()?;
     periods.extend(ValidityPeriod::parse_all(TlsRole::Listener, "tls.cert", cert, &default_cert.cert));
-    for (path, certified) in settings.more_certs.iter().zip(&additional) {
-        periods.extend(ValidityPeriod::parse_all(
-            TlsRole::Listener,
-            "tls.more_certs",
-            Path::new(path),
-            &certified.cert,
-        ));
+    let mut additional = Vec::new();
+    for path in settings.more_certs.iter().map(Path::new) {
+        let certified = read_certified_key(path, path)?;
+        periods.extend(ValidityPeriod::parse_all(TlsRole::Listener, "tls.more_certs", path, &certified.cert));
+        additional.push(NamedCertificate::new(certified));
     }
-    let additional = additional.into_iter().map(NamedCertificate::new).collect();
     let mut config =
         builder.with_cert_resolver(Arc::new(SniResolver { default_cert: Arc::new(default_cert), additional }));
     // Use new ticket keys on each load, so that a session accepted under the previous CAs cannot be resumed.

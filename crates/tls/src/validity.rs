@@ -1,28 +1,8 @@
 //! The validity periods of the certificates and revocation lists that are in use.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
-
-use super::{ClientTls, ServerTls};
-
-/// The TLS configurations of a node.
-#[derive(Debug, Default)]
-pub struct TlsConfigs {
-    /// For clients.
-    pub listener: Option<Arc<ServerTls>>,
-    /// For the upstream.
-    pub upstream: Option<Arc<ClientTls>>,
-}
-
-impl TlsConfigs {
-    /// The periods of everything that is loaded, file by file. The system's CAs are left out.
-    pub fn periods(&self) -> Vec<ValidityPeriod> {
-        let listener = self.listener.iter().flat_map(|tls| tls.periods());
-        listener.chain(self.upstream.iter().flat_map(|tls| tls.periods())).collect()
-    }
-}
 
 /// What a file is used for, which determines the effect of being outside its validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,8 @@
 //! `WaitQueue` is created. As soon as another call is involved, the state is converted into an equivalent queue.
 
 use super::event::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantStep, RankInput};
-use super::wait_queue::{QueueSettings, WaitQueue};
+use super::settings::QueueSettings;
+use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
 
 /// A fast-path call whose attempt is in flight.

@@ -12,6 +12,7 @@ mod queries;
 pub mod rank;
 mod rank_tree;
 mod reports;
+mod settings;
 mod slab;
 mod state;
 pub mod victim;
@@ -27,7 +28,8 @@ pub use event::{
 pub use fast_path::FastPathCall;
 pub use positions::MIN_UNIQUE_VALUE_BYTES;
 pub use queries::Waiter;
-pub use wait_queue::{QueueSettings, WaitQueue};
+pub use settings::QueueSettings;
+pub use wait_queue::WaitQueue;
 
 #[cfg(test)]
 mod deadlock_tests;

@@ -25,9 +25,8 @@ impl Rank {
     /// Levels are strict if `promote_after_us` is 0. Otherwise each level counts as arriving `promote_after_us` earlier, so a waiter beats
     /// one of the next higher level that arrived more than that much later.
     pub fn new(level: PriorityLevel, position: QueuePosition, promote_after_us: u64) -> Self {
-        let below_critical = PriorityLevel::Critical.number() - level.number();
-        let bonus_us = i64::from(level.number()).saturating_mul(saturating_i64(promote_after_us));
-        let tier = if promote_after_us == 0 { below_critical } else { 0 };
+        let RankParts { tier, bonus_us, below_critical } = rank_parts(level, promote_after_us);
+        let bonus_us = saturating_i64(bonus_us);
         let (tier, bonus_us) = if injected_bug("levels-not-strict") {
             (0, bonus_us.max(i64::from(level.number())))
         } else {

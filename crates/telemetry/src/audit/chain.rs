@@ -1,7 +1,7 @@
 //! The hash chain of the audit log: each line contains the SHA-256 hash of the previous line.
 
-use serde_json::{Value, json};
 use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
 
 /// The `prev` hash of the first line.
 pub(super) const GENESIS_HASH: &str = "0000000000000000000000000000000000000000000000000000000000000000";

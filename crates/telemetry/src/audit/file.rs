@@ -15,10 +15,6 @@ use super::chain::{self, ChainLink};
 /// How many bytes at the end of a file are searched for its last line.
 const TAIL_BYTES: u64 = 1 << 20;
 
-/// A write or rotation failed.
-#[derive(Debug)]
-pub(super) struct WriteError(pub io::Error);
-
 /// An open audit log file, exclusively locked by this process.
 pub(super) struct AuditFile {
     path: PathBuf,
@@ -39,9 +35,7 @@ impl AuditFile {
         file.set_len(length)?;
         let mut opened = AuditFile { path: path.to_owned(), file, length, last_link, max_size_bytes, keep };
         if torn_bytes > 0 {
-            opened
-                .append(&mut VecDeque::from([chain::torn_line_record(torn_bytes)]))
-                .map_err(|WriteError(error)| error)?;
+            opened.append(&mut VecDeque::from([chain::torn_line_record(torn_bytes)]))?;
         }
         Ok(opened)
     }
@@ -51,7 +45,7 @@ impl AuditFile {
     }
 
     /// Writes `objects` as chained lines and removes those that were written. After an error, the rest stay in `objects`.
-    pub fn append(&mut self, objects: &mut VecDeque<String>) -> Result<(), WriteError> {
+    pub fn append(&mut self, objects: &mut VecDeque<String>) -> io::Result<()> {
         while !objects.is_empty() {
             let (mut text, mut last_link, mut count) = (String::new(), self.last_link.clone(), 0);
             for object in objects.iter() {
@@ -64,13 +58,13 @@ impl AuditFile {
                 (last_link, count) = (link, count + 1);
             }
             if count == 0 {
-                self.rotate().map_err(WriteError)?;
+                self.rotate()?;
                 continue;
             }
             if let Err(error) = self.file.write_all(text.as_bytes()) {
                 // Remove a partially written line.
                 let _ = self.file.set_len(self.length);
-                return Err(WriteError(error));
+                return Err(error);
             }
             self.length += text.len() as u64;
             self.last_link = last_link;

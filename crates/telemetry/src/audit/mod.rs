@@ -15,11 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use self::file::{AuditFile, WriteError};
+use self::file::AuditFile;
 use crate::rate_limit::LogRateLimiter;
 use lockgate_config as config;
 use lockgate_config::AuditFailurePolicy;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 /// Maximum number of queued records. Further records are dropped, and their count is written to the log.
 const MAX_QUEUED_RECORDS: usize = 100_000;
@@ -104,7 +104,7 @@ impl AuditWriter {
 
 impl Drop for AuditWriter {
     fn drop(&mut self) {
-        self.audit.queue().is_closing = true;
+        self.audit.queue.lock().is_closing = true;
         self.audit.wakeup.notify_one();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -113,13 +113,9 @@ impl Drop for AuditWriter {
 }
 
 impl AuditLog {
-    fn queue(&self) -> MutexGuard<'_, AuditQueue> {
-        self.queue.lock()
-    }
-
     /// Queues a JSON object for writing. Never waits for the disk.
     pub fn append(&self, object: String) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if queue.lines.len() >= MAX_QUEUED_RECORDS {
             queue.dropped += 1;
             return;
@@ -139,7 +135,7 @@ impl AuditLog {
         loop {
             match open() {
                 Ok(file) => return Some(file),
-                Err(_) if self.queue().is_closing => return None,
+                Err(_) if self.queue.lock().is_closing => return None,
                 Err(_) => std::thread::sleep(OPEN_RETRY_INTERVAL),
             }
         }
@@ -147,7 +143,7 @@ impl AuditLog {
 
     fn run_writer(&self, mut file: AuditFile) {
         loop {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             while queue.lines.is_empty() && queue.dropped == 0 && !queue.is_closing {
                 self.wakeup.wait(&mut queue);
             }
@@ -156,7 +152,7 @@ impl AuditLog {
             drop(queue);
             let is_written = self.write_batch(&mut file, lines, dropped);
             if is_closing {
-                let queue = self.queue();
+                let queue = self.queue.lock();
                 let missing = queue.lines.len() as u64 + queue.dropped;
                 if !is_written && missing > 0 {
                     tracing::error!(missing, "the last audit records could not be written before shutdown");
@@ -179,13 +175,13 @@ impl AuditLog {
         }
         let outcome = file.append(&mut lines);
         self.is_failing.store(outcome.is_err(), Ordering::Relaxed);
-        let Err(WriteError(error)) = outcome else { return true };
+        let Err(error) = outcome else { return true };
         static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
         if let Some(times) = LOG_LIMITER.record() {
             let path = file.path().display().to_string();
             tracing::error!(%error, times, path, on_failure = self.on_failure.name(), "the audit log cannot be written");
         }
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if dropped > 0 {
             // Remove the gap record, and put its count back.
             lines.pop_back();

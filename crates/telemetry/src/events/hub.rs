@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::attribution::Attribution;
@@ -178,7 +178,7 @@ impl EventHub {
 
     fn queue_for_webhook(&self, to_json: impl FnOnce() -> Option<String>) {
         if let Some(outbox) = self.webhook.get()
-            && to_json().is_some_and(|to_json| outbox.push(to_json))
+            && to_json().is_some_and(|json| outbox.push(json))
         {
             self.dropped_count.fetch_add(1, Ordering::Relaxed);
         }
@@ -229,7 +229,7 @@ impl EventHub {
         if self.has_subscribers() {
             return self.enqueue(outgoing, at_ms);
         }
-        let breaker_events = &mut self.unsent().breaker_events;
+        let breaker_events = &mut self.unsent.lock().breaker_events;
         if breaker_events.len() == MAX_RETAINED_BREAKER_EVENTS {
             breaker_events.pop_front();
         }
@@ -237,7 +237,7 @@ impl EventHub {
     }
 
     fn enqueue(&self, outgoing: OutgoingEvent, at_ms: u64) {
-        let mut unsent = self.unsent();
+        let mut unsent = self.unsent.lock();
         if unsent.events.len() >= self.max_unsent.load(Ordering::Relaxed) {
             unsent.events.pop_front();
             unsent.dropped = Some((unsent.dropped.map_or(1, |(count, _)| count + 1), at_ms));
@@ -254,7 +254,7 @@ impl EventHub {
 
     /// Takes the oldest unsent event. If events were dropped before it, a `dropped` event with their count is returned first.
     pub fn take_next(&self, now_ms: u64) -> Option<OutgoingEvent> {
-        let mut unsent = self.unsent();
+        let mut unsent = self.unsent.lock();
         if self.has_subscribers() {
             while let Some((at_ms, outgoing)) = unsent.breaker_events.pop_front() {
                 if now_ms.saturating_sub(at_ms) <= BREAKER_EVENT_RETENTION_MS {
@@ -267,10 +267,6 @@ impl EventHub {
             return Some(OutgoingEvent { key: None, text });
         }
         unsent.events.pop_front()
-    }
-
-    fn unsent(&self) -> MutexGuard<'_, UnsentEvents> {
-        self.unsent.lock()
     }
 
     /// How many events were dropped because they arrived faster than they could be sent.

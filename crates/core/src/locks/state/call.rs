@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::domain::{Fence, MonotonicTime};
 use crate::locks::event::{AcquireRequest, AcquireResult, Grant, OfferedWaiter, ValueSpec};
 use crate::locks::rank::{QueuePosition, Rank};
-use crate::locks::wait_queue::QueueSettings;
+use crate::locks::settings::QueueSettings;
 use crate::testing::injected_bug;
 
 /// One call. `stage` is what the client sees. The other fields can outlive the answer, because scripts may still be in flight.

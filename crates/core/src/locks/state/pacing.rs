@@ -1,7 +1,7 @@
 //! Backoff that keeps a wait queue from flooding the upstream when its jobs fail or change nothing.
 
 use crate::domain::MonotonicTime;
-use crate::locks::wait_queue::QueueSettings;
+use crate::locks::settings::QueueSettings;
 use crate::testing::injected_bug;
 
 /// How many consecutive checks may make no progress before the backoff starts.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use crate::domain::{FastMap, MonotonicTime};
 use crate::locks::event::Actor;
 use crate::locks::rank::QueuePosition;
-use crate::locks::wait_queue::QueueSettings;
+use crate::locks::settings::QueueSettings;
 
 /// Holds at most one position per actor, and no more positions than the queue limit.
 #[derive(Debug, Default)]

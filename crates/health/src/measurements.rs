@@ -1,0 +1,69 @@
+//! The inputs of the health score: what was measured, and the thresholds.
+
+use std::collections::VecDeque;
+
+use super::ServerInfo;
+use lockgate_core::domain::MonotonicTime;
+
+/// The thresholds for lowering the health score and for sending alerts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthLimits {
+    /// How often `INFO` is polled while health details are in demand, in ms.
+    pub check_interval_ms: u64,
+    /// A longer round trip lowers the score, in ms.
+    pub timeout_threshold_ms: u64,
+    /// Memory use of at least this percentage of `maxmemory` lowers the score.
+    pub memory_threshold: u8,
+    /// More slow commands than this between two checks lower the score.
+    pub max_slow_queries: u64,
+    /// An alert is sent after this many consecutive checks with a worse status.
+    pub error_threshold: u32,
+    /// A recovery is reported after this many consecutive checks with a better status.
+    pub recovery_threshold: u32,
+}
+
+impl Default for HealthLimits {
+    fn default() -> Self {
+        HealthLimits {
+            check_interval_ms: 5000,
+            timeout_threshold_ms: 1000,
+            memory_threshold: 80,
+            max_slow_queries: 10,
+            error_threshold: 5,
+            recovery_threshold: 3,
+        }
+    }
+}
+
+/// The measurements of one upstream server from which its score is computed.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct UpstreamMeasurements {
+    /// Why the server is unreachable; `None` while the watch link is connected.
+    pub unavailable_reason: Option<String>,
+    /// Why the server cannot grant locks although it replies, as found by its probe.
+    pub unusable_reason: Option<&'static str>,
+    /// Whether the server was ever reached.
+    pub was_connected: bool,
+    /// The latest round-trip times in µs, oldest first.
+    pub round_trips_us: VecDeque<u64>,
+    /// When the oldest unanswered probe was sent.
+    pub probe_sent_at: Option<MonotonicTime>,
+    /// The times at which links or connection attempts failed.
+    pub failures: VecDeque<MonotonicTime>,
+    /// The latest `INFO` reply and when it arrived.
+    pub details: Option<(MonotonicTime, ServerInfo)>,
+    /// The highest number of replicas seen so far.
+    pub max_replicas_seen: u64,
+    /// The ID of the newest slow log entry.
+    pub last_slow_log_id: Option<i64>,
+    /// The number of slow commands between the last two checks.
+    pub slow_commands: Option<u64>,
+}
+
+/// The number of dedicated links in use, and their limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PoolUsage {
+    pub used: u64,
+    /// The limit; 0 if unknown.
+    pub max: u64,
+}
