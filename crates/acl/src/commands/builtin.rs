@@ -58,6 +58,7 @@ fn parse_key_spec(text: &str) -> Option<KeySpec> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::KeyPermission;
 
     #[test]
     fn every_line_parses() {

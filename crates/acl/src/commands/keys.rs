@@ -200,6 +200,7 @@ impl KeyFinder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::KeyRef;
 
     #[test]
     fn a_key_with_variable_flags_is_found() {
