@@ -12,8 +12,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::query::Query;
+use super::response::{error_response, reply_json, reply_response};
 use super::state::SharedState;
-use super::{error_response, json as as_json, reply_response};
 use lockgate_config::units::parse_duration;
 use lockgate_engine::LockReply;
 
@@ -24,23 +24,22 @@ const MAX_BENCHMARK_DURATION: Duration = Duration::from_secs(10);
 const MAX_LATENCY_US: u64 = 60_000_000;
 
 /// `/api/cluster/status`: totals over all Lockgate nodes.
-pub(super) async fn cluster_status(State(shared): State<SharedState>) -> Response {
-    let admin = &shared.0;
-    let nodes = match admin.run_lock_command(None, vec![b"LOCK.NODES".to_vec()]).await {
-        nodes @ LockReply::Array(_) => as_json::from_reply(&nodes),
+pub(super) async fn cluster_status(State(admin): State<SharedState>) -> Response {
+    let nodes = match admin.run_lock_command(None, &[b"LOCK.NODES"]).await {
+        nodes @ LockReply::Array(_) => reply_json(&nodes),
         other => return reply_response(&other),
     };
-    let coordinator = admin.handle.lock_service();
-    let report = coordinator.health_report();
+    let lock_service = admin.handle.lock_service();
+    let report = lock_service.health_report();
     let leader = nodes.as_array().into_iter().flatten().find(|node| node["is_leader"] == 1);
     let sum = |field: &str| nodes.as_array().into_iter().flatten().filter_map(|node| node[field].as_u64()).sum::<u64>();
     Json(json!({
-        "node": coordinator.node(),
+        "node": lock_service.node(),
         "nodes": nodes.as_array().map_or(0, Vec::len),
         "leader": leader.map_or(Value::Null, |node| node["id"].clone()),
         "waiters": sum("waiters"),
         "renewed_locks": sum("locks"),
-        "mode": coordinator.mode().name(),
+        "mode": lock_service.mode().name(),
         "status": report.status.name(),
         "health_score": report.score,
     }))
@@ -48,14 +47,14 @@ pub(super) async fn cluster_status(State(shared): State<SharedState>) -> Respons
 }
 
 /// Moves leadership to another node, if there is one.
-pub(super) async fn elect_leader(State(shared): State<SharedState>) -> Response {
-    let (before, leader) = shared.0.handle.lock_service().force_election().await;
+pub(super) async fn elect_leader(State(admin): State<SharedState>) -> Response {
+    let (before, leader) = admin.handle.lock_service().force_election().await;
     Json(json!({ "before": before.as_deref(), "leader": leader.as_deref() })).into_response()
 }
 
 /// Opens the shared upstream links ahead of their first use.
-pub(super) async fn warm_up_links(State(shared): State<SharedState>) -> Response {
-    Json(json!({ "dialled": shared.0.handle.warm_up().await })).into_response()
+pub(super) async fn warm_up_links(State(admin): State<SharedState>) -> Response {
+    Json(json!({ "dialled": admin.handle.warm_up().await })).into_response()
 }
 
 /// Query parameters of `/api/benchmark`.
@@ -84,8 +83,7 @@ impl Drop for BenchmarkGuard {
 }
 
 /// Acquires and releases one lock in a loop, and reports the latencies.
-pub(super) async fn benchmark(State(shared): State<SharedState>, Query(query): Query<BenchQuery>) -> Response {
-    let admin = &shared.0;
+pub(super) async fn benchmark(State(admin): State<SharedState>, Query(query): Query<BenchQuery>) -> Response {
     if !admin.is_benchmark_enabled {
         return error_response(StatusCode::FORBIDDEN, "benchmarks are disabled; set admin_benchmark = true");
     }
@@ -103,11 +101,11 @@ pub(super) async fn benchmark(State(shared): State<SharedState>, Query(query): Q
     let started_at = Instant::now();
     while started_at.elapsed() < duration {
         for (args, latencies) in [
-            (&["LOCK.ACQUIRE", BENCHMARK_KEY, &owner, "TTL", "10000"][..], &mut acquire),
-            (&["LOCK.RELEASE", BENCHMARK_KEY, &owner], &mut release),
+            (&["LOCK.ACQUIRE", BENCHMARK_KEY, &owner, "TTL", "10000"].map(str::as_bytes)[..], &mut acquire),
+            (&["LOCK.RELEASE", BENCHMARK_KEY, &owner].map(str::as_bytes), &mut release),
         ] {
             let sent_at = Instant::now();
-            match admin.run_lock_command(None, args.iter().map(|arg| arg.as_bytes().to_vec()).collect()).await {
+            match admin.run_lock_command(None, args).await {
                 LockReply::Integer(number) if number > 0 => {}
                 LockReply::Error(line) => return reply_response(&LockReply::Error(line)),
                 _ => return error_response(StatusCode::CONFLICT, "another node is running a benchmark"),

@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::error_response;
+use super::response::error_response;
 use super::state::{AdminJob, SharedState};
 use lockgate_engine::LockService;
 use lockgate_telemetry::events::{SubscriptionGuard, SystemEvent, system_event_json};
@@ -32,14 +32,14 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 static STREAM_PERMITS: Semaphore = Semaphore::const_new(MAX_STREAMS);
 
 /// Replies once the subscription is in place, so the reader gets every later event of this node.
-pub(super) async fn stream(State(shared): State<SharedState>) -> Response {
+pub(super) async fn stream(State(admin): State<SharedState>) -> Response {
     let Ok(permit) = STREAM_PERMITS.try_acquire() else {
         return error_response(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
     };
     let (event_tx, event_rx) = mpsc::channel::<String>(MAX_BUFFERED_EVENTS);
-    let mut subscriptions = SubscriptionGuard::new(shared.0.handle.lock_service().events());
+    let mut subscriptions = SubscriptionGuard::new(admin.handle.lock_service().events());
     subscriptions.subscribe(EVENTS_CHANNEL, false);
-    let coordinator = shared.0.handle.lock_service().clone();
+    let lock_service = admin.handle.lock_service().clone();
     let (subscribed_tx, subscribed_rx) = oneshot::channel();
     let job: AdminJob = Box::new(move |router| {
         Box::pin(async move {
@@ -54,11 +54,11 @@ pub(super) async fn stream(State(shared): State<SharedState>) -> Response {
                 () = event_tx.closed() => {}
                 // A former master gets no more events; the reader reconnects.
                 () = links.demoted() => {}
-                () = forward_events(link, coordinator, &event_tx) => {}
+                () = forward_events(link, lock_service, &event_tx) => {}
             }
         })
     });
-    if shared.0.jobs.send(job).is_err() {
+    if admin.jobs.send(job).is_err() {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, "shutting down");
     }
     if let Ok(Some(reason)) = subscribed_rx.await {
@@ -82,7 +82,7 @@ async fn subscribe(links: &Rc<Links>) -> Result<WatchLink<()>, String> {
 }
 
 /// Forwards published events to the reader until the link is lost or the reader disconnects.
-async fn forward_events(mut link: WatchLink<()>, coordinator: Arc<LockService>, event_tx: &mpsc::Sender<String>) {
+async fn forward_events(mut link: WatchLink<()>, lock_service: Arc<LockService>, event_tx: &mpsc::Sender<String>) {
     let mut dropped_count = 0;
     loop {
         let received = tokio::select! {
@@ -90,7 +90,7 @@ async fn forward_events(mut link: WatchLink<()>, coordinator: Arc<LockService>, 
             permit = event_tx.reserve(), if dropped_count > 0 => {
                 let Ok(permit) = permit else { return };
                 let notice = SystemEvent::Dropped { count: std::mem::take(&mut dropped_count) };
-                permit.send(system_event_json(&notice, coordinator.node(), coordinator.unix_ms()));
+                permit.send(system_event_json(&notice, lock_service.node(), lock_service.unix_ms()));
                 continue;
             }
             received = link.recv() => received,

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::state::SharedState;
 use super::stats::pool_stats_json;
@@ -13,8 +13,7 @@ use lockgate_health::{HealthReport, HealthStatus, ServerInfo};
 use lockgate_upstream::servers::ServerStatus;
 
 /// Whether Lockgate can grant locks.
-pub(super) async fn readyz(State(shared): State<SharedState>) -> Response {
-    let admin = &shared.0;
+pub(super) async fn readyz(State(admin): State<SharedState>) -> Response {
     let not_ready = |message: &str| (StatusCode::SERVICE_UNAVAILABLE, format!("{message}\n")).into_response();
     if admin.handle.is_draining() {
         return not_ready("shutting down");
@@ -23,41 +22,40 @@ pub(super) async fn readyz(State(shared): State<SharedState>) -> Response {
 }
 
 /// The health score and its reasons. The status is 503 if no lock can be granted.
-pub(super) async fn health(State(shared): State<SharedState>) -> Response {
-    let report = shared.0.handle.lock_service().fresh_health_report().await;
-    health_response(&report, summary(&shared, &report))
+pub(super) async fn health(State(admin): State<SharedState>) -> Response {
+    let report = admin.handle.lock_service().fresh_health_report().await;
+    health_response(&report, summary(&admin, &report))
 }
 
 /// Like [`health`], plus details of the upstream servers, the link pool, locks and nodes.
-pub(super) async fn detailed_health(State(shared): State<SharedState>) -> Response {
-    let coordinator = shared.0.handle.lock_service();
-    let report = coordinator.fresh_health_report().await;
-    let mut summary = summary(&shared, &report);
-    let stats = coordinator.metrics();
-    summary.insert("upstream".to_owned(), upstream_json(&report));
-    let servers = coordinator.health_by_server(&report);
-    summary.insert("upstreams".to_owned(), servers.iter().map(|(state, report)| server_json(state, report)).collect());
-    summary.insert("pool".to_owned(), pool_stats_json(&shared));
-    summary.insert("locks".to_owned(), json!({ "active": stats.active_locks, "queue_depth": stats.queue_depth }));
-    summary.insert("nodes".to_owned(), json!(stats.nodes));
+pub(super) async fn detailed_health(State(admin): State<SharedState>) -> Response {
+    let lock_service = admin.handle.lock_service();
+    let report = lock_service.fresh_health_report().await;
+    let mut summary = summary(&admin, &report);
+    let stats = lock_service.metrics();
+    summary["upstream"] = upstream_json(&report);
+    let servers = lock_service.health_by_server(&report);
+    summary["upstreams"] = servers.iter().map(|(state, report)| server_json(state, report)).collect();
+    summary["pool"] = pool_stats_json(&admin);
+    summary["locks"] = json!({ "active": stats.active_locks, "queue_depth": stats.queue_depth });
+    summary["nodes"] = json!(stats.nodes);
     health_response(&report, summary)
 }
 
-fn health_response(report: &HealthReport, summary: Map<String, Value>) -> Response {
+fn health_response(report: &HealthReport, summary: Value) -> Response {
     let status = if report.status == HealthStatus::Down { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
-    (status, Json(Value::Object(summary))).into_response()
+    (status, Json(summary)).into_response()
 }
 
-fn summary(shared: &SharedState, report: &HealthReport) -> Map<String, Value> {
-    let mut summary = Map::new();
-    let mut insert = |name: &str, value: Value| summary.insert(name.to_owned(), value);
-    insert("status", json!(report.status.name()));
-    insert("health_score", json!(report.score));
-    insert("reasons", report.reasons.iter().map(reason).collect());
-    insert("mode", json!(shared.0.handle.lock_service().mode().name()));
-    insert("node", json!(shared.0.handle.lock_service().node()));
-    insert("version", json!(env!("CARGO_PKG_VERSION")));
-    summary
+fn summary(admin: &SharedState, report: &HealthReport) -> Value {
+    json!({
+        "status": report.status.name(),
+        "health_score": report.score,
+        "reasons": report.reasons.iter().map(reason).collect::<Value>(),
+        "mode": admin.handle.lock_service().mode().name(),
+        "node": admin.handle.lock_service().node(),
+        "version": env!("CARGO_PKG_VERSION"),
+    })
 }
 
 /// One upstream server: its circuit breaker, score and measurements.

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::query::Query;
+use super::response::{reply_json, reply_response};
 use super::state::SharedState;
-use super::{json as as_json, reply_response};
 use lockgate_core::domain::Db;
 use lockgate_engine::LockReply;
 
@@ -30,20 +30,22 @@ pub(super) struct ListQuery {
 }
 
 /// Scans until the page is full, the scan ends or the steps are used up.
-pub(super) async fn list_locks(State(shared): State<SharedState>, Query(query): Query<ListQuery>) -> Response {
+pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Query<ListQuery>) -> Response {
     let count = query.count.unwrap_or(DEFAULT_PAGE_SIZE).min(MAX_PAGE_SIZE);
-    let mut options: Vec<Vec<u8>> = Vec::new();
-    for (option, value) in [("MATCH", query.glob), ("OWNER", query.owner), ("COUNT", Some(count.to_string()))] {
-        options.extend(value.into_iter().flat_map(|value| [option.into(), value.into_bytes()]));
+    let (count_text, mut options) = (count.to_string(), Vec::new());
+    for (option, value) in
+        [("MATCH", query.glob.as_ref()), ("OWNER", query.owner.as_ref()), ("COUNT", Some(&count_text))]
+    {
+        options.extend(value.map(|value| [option.as_bytes(), value.as_bytes()]).into_iter().flatten());
     }
     let (mut cursor, mut locks) = (query.cursor.unwrap_or_else(|| "0".to_owned()), Vec::new());
     for _ in 0..MAX_SCAN_STEPS {
-        let command = [&[b"LOCK.LIST".to_vec(), cursor.clone().into_bytes()], options.as_slice()].concat();
-        let step = shared.0.run_lock_command(query.db, command).await;
+        let command = [&[b"LOCK.LIST", cursor.as_bytes()], options.as_slice()].concat();
+        let step = admin.run_lock_command(query.db, &command).await;
         match parse_page(&step) {
             Some((next, page)) => {
                 cursor = String::from_utf8_lossy(next).into_owned();
-                locks.extend(page.iter().map(as_json::from_reply));
+                locks.extend(page.iter().map(reply_json));
             }
             None if locks.is_empty() => return reply_response(&step),
             // The request for the next page reports the error.

@@ -13,8 +13,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::query::Query;
+use super::response::{error_response, reply_json, reply_response};
 use super::state::SharedState;
-use super::{error_response, json as as_json, reply_response};
 use lockgate_config::units::parse_duration;
 use lockgate_core::domain::Db;
 use lockgate_engine::LockReply;
@@ -42,34 +42,24 @@ fn key_from_request(query: &LockQuery, path: &str, prefix: &str, suffix: &str) -
     query.key.clone().map(String::into_bytes).or_else(|| (!key.is_empty()).then(|| percent_decode_str(key).collect()))
 }
 
-fn to_args(args: &[&[u8]]) -> Vec<Vec<u8>> {
-    args.iter().map(|arg| arg.to_vec()).collect()
-}
-
 /// Inspects a lock (`GET`), force-releases it (`DELETE`) or promotes a waiter (`POST …/promote`).
 pub(super) async fn handle_lock(
-    State(shared): State<SharedState>,
+    State(admin): State<SharedState>,
     uri: Uri,
     Query(query): Query<LockQuery>,
     method: Method,
 ) -> Response {
-    let admin = &shared.0;
     if method == Method::POST {
         let Some(key) = key_from_request(&query, uri.path(), LOCKS_PREFIX, "/promote") else {
-            return error_response(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "method not allowed; to promote a waiter, POST to …/promote",
-            );
+            let message = "method not allowed; to promote a waiter, POST to …/promote";
+            return error_response(StatusCode::METHOD_NOT_ALLOWED, message);
         };
         let (Some(owner), Some(level)) = (&query.owner, &query.level) else {
-            return error_response(
-                StatusCode::BAD_REQUEST,
-                "missing owner or level; use ?owner=…&level=low|normal|high|critical",
-            );
+            let message = "missing owner or level; use ?owner=…&level=low|normal|high|critical";
+            return error_response(StatusCode::BAD_REQUEST, message);
         };
-        let promoted = admin
-            .run_lock_command(query.db, to_args(&[b"LOCK.PROMOTE", &key, owner.as_bytes(), level.as_bytes()]))
-            .await;
+        let promoted =
+            admin.run_lock_command(query.db, &[b"LOCK.PROMOTE", &key, owner.as_bytes(), level.as_bytes()]).await;
         return match promoted {
             LockReply::Integer(position) => Json(json!({ "place": position })).into_response(),
             LockReply::Nil => error_response(StatusCode::NOT_FOUND, "that owner is not waiting for this lock"),
@@ -80,19 +70,19 @@ pub(super) async fn handle_lock(
         return error_response(StatusCode::NOT_FOUND, "no such path");
     };
     if method == Method::DELETE {
-        return match admin.run_lock_command(query.db, to_args(&[b"LOCK.FORCE", &key])).await {
+        return match admin.run_lock_command(query.db, &[b"LOCK.FORCE", &key]).await {
             LockReply::Integer(1) => Json(json!({ "forced": true })).into_response(),
             LockReply::Integer(_) => error_response(StatusCode::NOT_FOUND, "this lock is not held"),
             other => reply_response(&other),
         };
     }
-    let info = admin.run_lock_command(query.db, to_args(&[b"LOCK.INFO", &key])).await;
-    let queue = admin.run_lock_command(query.db, to_args(&[b"LOCK.QUEUE", &key])).await;
+    let info = admin.run_lock_command(query.db, &[b"LOCK.INFO", &key]).await;
+    let queue = admin.run_lock_command(query.db, &[b"LOCK.QUEUE", &key]).await;
     match (&info, &queue) {
         (LockReply::Map(_), LockReply::Array(_)) => {
-            let mut body = as_json::from_reply(&info);
+            let mut body = reply_json(&info);
             if let Value::Object(fields) = &mut body {
-                fields.insert("queue".to_owned(), as_json::from_reply(&queue));
+                fields.insert("queue".to_owned(), reply_json(&queue));
             }
             Json(body).into_response()
         }
@@ -103,7 +93,7 @@ pub(super) async fn handle_lock(
 /// The locking API of Terraform's and OpenTofu's HTTP backend: `LOCK` and `UNLOCK`, or `POST` and `DELETE`. The body is JSON lock info. Its
 /// `ID` becomes the owner, and the whole body is stored as the lock's meta.
 pub(super) async fn handle_terraform(
-    State(shared): State<SharedState>,
+    State(admin): State<SharedState>,
     uri: Uri,
     Query(query): Query<LockQuery>,
     method: Method,
@@ -120,10 +110,8 @@ pub(super) async fn handle_terraform(
         "LOCK" | "POST" => true,
         "UNLOCK" | "DELETE" => false,
         _ => {
-            return error_response(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "method not allowed; use LOCK (or POST) or UNLOCK (or DELETE)",
-            );
+            let message = "method not allowed; use LOCK (or POST) or UNLOCK (or DELETE)";
+            return error_response(StatusCode::METHOD_NOT_ALLOWED, message);
         }
     };
     let info: Option<Value> = serde_json::from_slice(&body).ok();
@@ -133,19 +121,13 @@ pub(super) async fn handle_terraform(
         return error_response(StatusCode::BAD_REQUEST, message);
     }
     if is_lock {
-        terraform_lock(&shared, &key, &query, id, &body).await
+        terraform_lock(&admin, &key, &query, id, &body).await
     } else {
-        terraform_unlock(&shared, &key, &query, id).await
+        terraform_unlock(&admin, &key, &query, id).await
     }
 }
 
-async fn terraform_lock(
-    shared: &SharedState,
-    key: &[u8],
-    query: &LockQuery,
-    id: Option<&str>,
-    body: &[u8],
-) -> Response {
+async fn terraform_lock(admin: &SharedState, key: &[u8], query: &LockQuery, id: Option<&str>, body: &[u8]) -> Response {
     let Some(id) = id else {
         return error_response(StatusCode::BAD_REQUEST, "the body must be JSON lock info with an ID");
     };
@@ -154,65 +136,42 @@ async fn terraform_lock(
     let (Some(ttl), Some(wait)) = times else {
         return error_response(StatusCode::BAD_REQUEST, "invalid wait or ttl; use a duration such as 60s");
     };
-    let admin = &shared.0;
-    let acquire = to_args(&[
-        b"LOCK.ACQUIRE",
-        key,
-        id.as_bytes(),
-        b"TTL",
-        ttl.as_bytes(),
-        b"WAIT",
-        wait.as_bytes(),
-        b"META",
-        body,
-    ]);
-    match admin.run_lock_command(query.db, acquire).await {
+    let acquire =
+        [b"LOCK.ACQUIRE", key, id.as_bytes(), b"TTL", ttl.as_bytes(), b"WAIT", wait.as_bytes(), b"META", body];
+    match admin.run_lock_command(query.db, &acquire).await {
         LockReply::Integer(_) => StatusCode::OK.into_response(),
-        LockReply::Nil => match admin.run_lock_command(query.db, to_args(&[b"LOCK.INFO", key])).await {
-            LockReply::Map(fields) => (StatusCode::LOCKED, holder_lock_info(&fields)).into_response(),
-            other => reply_response(&other),
-        },
+        LockReply::Nil => holder_response(admin, key, query.db, StatusCode::LOCKED).await,
         other => reply_response(&other),
     }
 }
 
-/// The holder's lock info as Terraform sent it. For any other holder, lock info is built from the owner name.
-fn holder_lock_info(fields: &[(&'static str, LockReply)]) -> String {
-    let field = |name: &str| fields.iter().find(|(known, _)| *known == name).map(|(_, value)| value);
-    if let Some(LockReply::Bulk(meta)) = field("meta")
-        && let Ok(info) = serde_json::from_slice::<Value>(meta)
-        && info.get("ID").is_some()
-    {
-        return info.to_string();
-    }
-    let owner = field("owner").map_or(Value::Null, as_json::from_reply);
-    json!({ "ID": owner, "Info": "held by another client of Lockgate", "Who": owner }).to_string()
+/// Responds with the holder's lock info as Terraform sent it. For any other holder, lock info is built from the owner name.
+async fn holder_response(admin: &SharedState, key: &[u8], db: Option<Db>, status: StatusCode) -> Response {
+    let reply = admin.run_lock_command(db, &[b"LOCK.INFO", key]).await;
+    let LockReply::Map(_) = reply else { return reply_response(&reply) };
+    let lock = reply_json(&reply);
+    let sent = lock["meta"].as_str().and_then(|meta| serde_json::from_str::<Value>(meta).ok());
+    let built = || json!({ "ID": lock["owner"], "Info": "held by another client of Lockgate", "Who": lock["owner"] });
+    (status, sent.filter(|info| info.get("ID").is_some()).unwrap_or_else(built).to_string()).into_response()
 }
 
-async fn terraform_unlock(shared: &SharedState, key: &[u8], query: &LockQuery, id: Option<&str>) -> Response {
-    let admin = &shared.0;
+async fn terraform_unlock(admin: &SharedState, key: &[u8], query: &LockQuery, id: Option<&str>) -> Response {
     // `terraform force-unlock` sends no body.
     let Some(id) = id else {
-        return match admin.run_lock_command(query.db, to_args(&[b"LOCK.FORCE", key])).await {
+        return match admin.run_lock_command(query.db, &[b"LOCK.FORCE", key]).await {
             LockReply::Integer(_) => StatusCode::OK.into_response(),
             other => reply_response(&other),
         };
     };
-    match admin.run_lock_command(query.db, to_args(&[b"LOCK.RELEASE", key, id.as_bytes()])).await {
+    match admin.run_lock_command(query.db, &[b"LOCK.RELEASE", key, id.as_bytes()]).await {
         // -1 means that the lock was already free, which counts as success.
         LockReply::Integer(1 | -1) => StatusCode::OK.into_response(),
-        LockReply::Integer(_) => match admin.run_lock_command(query.db, to_args(&[b"LOCK.INFO", key])).await {
-            LockReply::Map(fields) => (StatusCode::CONFLICT, holder_lock_info(&fields)).into_response(),
-            other => reply_response(&other),
-        },
+        LockReply::Integer(_) => holder_response(admin, key, query.db, StatusCode::CONFLICT).await,
         other => reply_response(&other),
     }
 }
 
 fn duration_arg_ms(text: Option<&str>, default: Duration) -> Option<String> {
-    let duration = match text {
-        Some(text) => parse_duration(text)?,
-        None => default,
-    };
+    let duration = text.map_or(Some(default), parse_duration)?;
     Some(duration.as_millis().to_string())
 }

@@ -110,19 +110,13 @@ impl Collector for MetricsSnapshot {
         self.tls.encode(&mut encoder)?;
         let results = stats.outcomes.iter().map(|(result, count)| (*result, *count));
         family(&mut encoder, "lock_results", "Lock requests by result", "result", results)?;
-        let shadow = stats.shadow.named_counts().into_iter();
-        family(
-            &mut encoder,
-            "shadow",
-            "What queueing would have done to SET NX requests in shadow mode",
-            "what",
-            shadow,
-        )?;
+        let help = "What queueing would have done to SET NX requests in shadow mode";
+        family(&mut encoder, "shadow", help, "what", stats.shadow.named_counts().into_iter())?;
         let commands = self.commands.iter().copied();
         family(&mut encoder, "commands", "Client commands by processing path", "path", commands)?;
         let taken = self.dedicated_links_by_reason.iter().copied();
         family(&mut encoder, "sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken)?;
-        self.upstreams(&mut encoder)?;
+        self.encode_breakers(&mut encoder)?;
         for (name, help, buckets) in [
             ("lock_acquisition_duration_seconds", "Time from request to grant", &stats.acquisition),
             ("lock_wait_seconds", "Wait time of requests that may wait, granted or not", &stats.wait),
@@ -137,7 +131,7 @@ impl Collector for MetricsSnapshot {
 
 impl MetricsSnapshot {
     /// Encodes the circuit breaker metrics, with one series for each server that has been part of the topology.
-    fn upstreams(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    fn encode_breakers(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let label = |upstream: &ServerStatus| [("upstream", upstream.server.clone())];
         let help = "Circuit breaker state: 0 closed, 1 half-open, 2 open";
         let mut family = encoder.encode_descriptor("upstream_breaker", help, None, MetricType::Gauge)?;

@@ -5,12 +5,12 @@ mod actions;
 mod auth;
 mod events;
 mod health;
-mod json;
 mod list;
 mod locks;
 mod metrics;
 mod page;
 mod query;
+mod response;
 mod serve;
 mod state;
 mod stats;
@@ -23,20 +23,19 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use axum::Router as Routes;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{any, get, post};
-use axum::{Json, Router as Routes};
-use serde_json::json;
+use axum::response::Response;
+use axum::routing::{MethodFilter, MethodRouter, any, get, on, post};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 
 use self::auth::AdminAuth;
+use self::response::{error_response, reply_response};
 use self::state::{AdminJob, AdminState, SharedState};
 use lockgate_config::url::Address;
-use lockgate_engine::LockReply;
 use lockgate_proxy::ProxyHandle;
 
 /// The admin server could not start.
@@ -105,7 +104,7 @@ fn run(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (jobs, mut job_rx) = mpsc::unbounded_channel::<AdminJob>();
     let proxy = handle.clone();
-    let routes = routes(Arc::new((AdminState { handle, jobs, is_benchmark_enabled }, auth)));
+    let routes = routes(Arc::new(AdminState { handle, jobs, auth, is_benchmark_enabled }));
     LocalSet::new().block_on(&runtime, async move {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let router = proxy.router();
@@ -122,7 +121,7 @@ fn run(
     })
 }
 
-fn routes(shared: SharedState) -> Routes {
+fn routes(admin: SharedState) -> Routes {
     Routes::new()
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(health::readyz))
@@ -130,24 +129,15 @@ fn routes(shared: SharedState) -> Routes {
         .route("/api/health", get(health::health))
         .route("/api/health/detailed", get(health::detailed_health))
         .route("/api/latency", get(stats::latency))
-        .route("/api/stats", get(async |shared: State<SharedState>| command_response(&shared, &[b"LOCK.STATS"]).await))
-        .route("/api/graph", get(async |shared: State<SharedState>| command_response(&shared, &[b"LOCK.GRAPH"]).await))
-        .route(
-            "/api/deadlocks",
-            get(async |shared: State<SharedState>| command_response(&shared, &[b"LOCK.DEADLOCKS"]).await),
-        )
-        .route(
-            "/api/cluster/nodes",
-            get(async |shared: State<SharedState>| command_response(&shared, &[b"LOCK.NODES"]).await),
-        )
+        .route("/api/stats", command_route(MethodFilter::GET, "LOCK.STATS"))
+        .route("/api/graph", command_route(MethodFilter::GET, "LOCK.GRAPH"))
+        .route("/api/deadlocks", command_route(MethodFilter::GET, "LOCK.DEADLOCKS"))
+        .route("/api/cluster/nodes", command_route(MethodFilter::GET, "LOCK.NODES"))
         .route("/api/cluster/status", get(actions::cluster_status))
         .route("/api/cluster/leader/election", post(actions::elect_leader))
         .route("/api/connections/warmup", post(actions::warm_up_links))
         .route("/api/benchmark", post(actions::benchmark))
-        .route(
-            "/api/cleanup",
-            post(async |shared: State<SharedState>| command_response(&shared, &[b"LOCK.CLEANUP"]).await),
-        )
+        .route("/api/cleanup", command_route(MethodFilter::POST, "LOCK.CLEANUP"))
         .route("/api/locks", get(list::list_locks))
         .route("/api/locks/{*key}", get(locks::handle_lock).delete(locks::handle_lock).post(locks::handle_lock))
         .route("/api/queue-status", get(stats::queues))
@@ -157,17 +147,17 @@ fn routes(shared: SharedState) -> Routes {
         .merge(page::routes())
         .fallback(async || error_response(StatusCode::NOT_FOUND, "no such path; docs/http-api.md lists them"))
         .method_not_allowed_fallback(async || error_response(StatusCode::METHOD_NOT_ALLOWED, "method not allowed"))
-        .layer(from_fn_with_state(shared.clone(), authorize))
-        .with_state(shared)
+        .layer(from_fn_with_state(admin.clone(), authorize))
+        .with_state(admin)
 }
 
-async fn authorize(State(shared): State<SharedState>, request: Request, next: Next) -> Response {
+async fn authorize(State(admin): State<SharedState>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
-    let Some((status, message)) = shared.1.rejection(request.method(), path, request.headers()) else {
+    let Some((status, message)) = admin.auth.rejection(request.method(), path, request.headers()) else {
         return next.run(request).await;
     };
     if status == StatusCode::UNAUTHORIZED && request.headers().contains_key(header::AUTHORIZATION) {
-        shared.0.audit_wrong_token();
+        admin.audit_wrong_token();
     }
     let mut response = error_response(status, message);
     // Makes the browser prompt for the token (as the password of any user) and send it with all of the dashboard's requests.
@@ -177,22 +167,9 @@ async fn authorize(State(shared): State<SharedState>, request: Request, next: Ne
     response
 }
 
-/// The JSON error response that all endpoints use.
-fn error_response(status: StatusCode, message: &str) -> Response {
-    (status, Json(json!({ "error": message }))).into_response()
-}
-
-/// Converts a `LOCK.*` reply to a response, and maps errors to HTTP status codes.
-fn reply_response(lock_reply: &LockReply) -> Response {
-    let LockReply::Error(line) = lock_reply else { return Json(json::from_reply(lock_reply)).into_response() };
-    let status = match line.split(' ').next().unwrap_or_default() {
-        "ERR" | "WRONGTYPE" => StatusCode::BAD_REQUEST,
-        "QUEUEFULL" | "LIMIT" => StatusCode::TOO_MANY_REQUESTS,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    error_response(status, line)
-}
-
-async fn command_response(shared: &SharedState, args: &[&[u8]]) -> Response {
-    reply_response(&shared.0.run_lock_command(None, args.iter().map(|arg| arg.to_vec()).collect()).await)
+/// A route that runs a `LOCK.*` command without arguments.
+fn command_route(method: MethodFilter, name: &'static str) -> MethodRouter<SharedState> {
+    on(method, async move |State(admin): State<SharedState>| {
+        reply_response(&admin.run_lock_command(None, &[name.as_bytes()]).await)
+    })
 }

@@ -60,7 +60,7 @@ pub(super) fn routes() -> Routes<SharedState> {
     FILES.into_iter().fold(Routes::new(), |routes, file| {
         routes.route(
             file.path,
-            get(async move |State(shared): State<SharedState>| {
+            get(async move |State(admin): State<SharedState>| {
                 let headers = [
                     (header::CONTENT_TYPE, file.kind),
                     (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
@@ -71,7 +71,7 @@ pub(super) fn routes() -> Routes<SharedState> {
                     (header::CACHE_CONTROL, "no-cache"),
                 ];
                 match file.path {
-                    "/" => (headers, file.text.replace("{default_db}", &shared.0.handle.default_db().to_string()))
+                    "/" => (headers, file.text.replace("{default_db}", &admin.handle.default_db().to_string()))
                         .into_response(),
                     _ => (headers, file.text).into_response(),
                 }

@@ -6,7 +6,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 
-use super::error_response;
+use super::response::error_response;
 
 /// Like axum's `Query`, but rejects with the API's JSON error format.
 pub(super) struct Query<T>(pub T);

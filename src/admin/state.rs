@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
+use super::auth::AdminAuth;
 use lockgate_acl::Authorizer;
 use lockgate_core::domain::Db;
 use lockgate_engine::{Keepalives, LockReply, RequestContext};
@@ -31,60 +32,51 @@ tokio::task_local! {
 pub(super) type AdminJob = Box<dyn FnOnce(Rc<Router>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
 /// Gives the HTTP handlers access to the proxy and the lock service.
-#[derive(Clone)]
 pub(super) struct AdminState {
     pub handle: ProxyHandle,
     pub jobs: mpsc::UnboundedSender<AdminJob>,
+    pub auth: AdminAuth,
     /// The `admin_benchmark` setting.
     pub is_benchmark_enabled: bool,
 }
 
 impl AdminState {
     /// Runs one `LOCK.*` command in `db` (default: the upstream URL's). Dropping the future cancels the call like a client disconnect.
-    pub async fn run_lock_command(&self, db: Option<Db>, args: Vec<Vec<u8>>) -> LockReply {
+    pub async fn run_lock_command(&self, db: Option<Db>, args: &[&[u8]]) -> LockReply {
+        let command = match LockCommand::parse(args) {
+            Ok(command) => command,
+            Err(line) => return LockReply::Error(line),
+        };
         let (db, session) = (db.unwrap_or_else(|| self.handle.default_db()), CLIENT_ID.get());
-        let coordinator = self.handle.lock_service().clone();
+        let lock_service = self.handle.lock_service().clone();
         let pending = self.run_on_admin_thread(async move |router: Rc<Router>| {
-            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-            match LockCommand::parse(&args) {
-                Ok(command) => {
-                    let service = router.service_caller(db);
-                    let (caller, keepalives) = (service.clone(), Keepalives::default());
-                    let authorizer = Authorizer::Upstream;
-                    let context = RequestContext {
-                        db,
-                        session,
-                        user: ADMIN_USER.into(),
-                        caller,
-                        service,
-                        keepalives,
-                        authorizer,
-                    };
-                    coordinator.run(&context, command).await
-                }
-                Err(line) => LockReply::Error(line),
-            }
+            let service = router.service_caller(db);
+            let (caller, keepalives) = (service.clone(), Keepalives::default());
+            let authorizer = Authorizer::Upstream;
+            let context =
+                RequestContext { db, session, user: ADMIN_USER.into(), caller, service, keepalives, authorizer };
+            lock_service.run(&context, command).await
         });
         pending.await.unwrap_or_else(|| LockReply::Error(unavailable::SHUTTING_DOWN.into()))
     }
 
     /// Writes a wrong `admin_token` to the audit log.
     pub fn audit_wrong_token(&self) {
-        let (coordinator, by) =
+        let (lock_service, by) =
             (self.handle.lock_service(), EventClient { session: CLIENT_ID.get(), user: ADMIN_USER.into() });
-        coordinator.events().emit_audit_event(&AuditEvent::AuthFailed, &by, coordinator.unix_ms());
+        lock_service.events().emit_audit_event(&AuditEvent::AuthFailed, &by, lock_service.unix_ms());
     }
 
     /// Whether the upstream can grant locks, or why not.
     pub async fn readiness(&self) -> Result<(), String> {
-        let coordinator = self.handle.lock_service();
-        if coordinator.has_several_masters() {
-            let report = coordinator.fresh_health_report().await;
+        let lock_service = self.handle.lock_service();
+        if lock_service.has_several_masters() {
+            let report = lock_service.fresh_health_report().await;
             let cause = report.reasons.into_iter().next().filter(|_| report.status == HealthStatus::Down);
             return cause.map_or(Ok(()), |cause| Err(cause.message));
         }
         let is_reachable = self.ping_upstream().await;
-        match coordinator.unusable_reason() {
+        match lock_service.unusable_reason() {
             Some(reason) => Err(reason),
             None if is_reachable => Ok(()),
             None => Err("the upstream does not answer".to_owned()),
@@ -121,4 +113,4 @@ impl AdminState {
 }
 
 /// The axum state of every route.
-pub(super) type SharedState = Arc<(AdminState, super::auth::AdminAuth)>;
+pub(super) type SharedState = Arc<AdminState>;

@@ -7,10 +7,11 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::metrics;
 use super::query::Query;
+use super::response::{error_response, reply_json};
 use super::state::SharedState;
 use super::tls_metrics::TlsMetrics;
-use super::{error_response, json as as_json, metrics};
 use lockgate_engine::{Buckets, LockReply};
 use lockgate_telemetry::events::bytes_to_json;
 
@@ -21,10 +22,10 @@ const MAX_DETAILED_QUEUES: usize = 20;
 const MAX_NEXT_WAITERS: &[u8] = b"6";
 
 /// `/metrics`: the Prometheus scrape endpoint.
-pub(super) async fn scrape(State(shared): State<SharedState>, headers: HeaderMap) -> Response {
-    const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-    let handle = &shared.0.handle;
+pub(super) async fn scrape(State(admin): State<SharedState>, headers: HeaderMap) -> Response {
+    const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+    let handle = &admin.handle;
     handle.lock_service().refresh_votes().await;
     let report = handle.lock_service().upstream_report();
     let scrape = metrics::MetricsSnapshot {
@@ -38,16 +39,12 @@ pub(super) async fn scrape(State(shared): State<SharedState>, headers: HeaderMap
             periods: handle.lock_service().health().validity_periods(),
             now_s: (handle.lock_service().unix_ms() / 1000).cast_signed(),
         },
-        is_ready: shared.0.readiness().await.is_ok(),
+        is_ready: admin.readiness().await.is_ok(),
         upstreams: handle.lock_service().health_by_server(&report).into_iter().map(|(server, _)| server).collect(),
     };
     match scrape.to_openmetrics(report) {
-        Ok(text) if accepts_openmetrics(&headers) => {
-            ([(header::CONTENT_TYPE, OPENMETRICS_CONTENT_TYPE)], text).into_response()
-        }
-        Ok(text) => {
-            ([(header::CONTENT_TYPE, PROMETHEUS_CONTENT_TYPE)], metrics::to_prometheus_text(&text)).into_response()
-        }
+        Ok(text) if accepts_openmetrics(&headers) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
+        Ok(text) => ([(header::CONTENT_TYPE, PROMETHEUS)], metrics::to_prometheus_text(&text)).into_response(),
         Err(_) => error_response(StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics"),
     }
 }
@@ -59,8 +56,8 @@ fn accepts_openmetrics(headers: &HeaderMap) -> bool {
 }
 
 /// `/api/latency`: this node's latency histograms.
-pub(super) async fn latency(State(shared): State<SharedState>) -> Response {
-    let stats = shared.0.handle.lock_service().metrics();
+pub(super) async fn latency(State(admin): State<SharedState>) -> Response {
+    let stats = admin.handle.lock_service().metrics();
     Json(json!({
         "acquisition": histogram_json(&stats.acquisition),
         "wait": histogram_json(&stats.wait),
@@ -86,35 +83,31 @@ pub(super) struct QueueStatusQuery {
 }
 
 /// The queues of all nodes.
-pub(super) async fn queues(State(shared): State<SharedState>, Query(query): Query<QueueStatusQuery>) -> Response {
-    let admin = &shared.0;
+pub(super) async fn queues(State(admin): State<SharedState>, Query(query): Query<QueueStatusQuery>) -> Response {
     let listing = admin.handle.lock_service().queues(MAX_QUEUES).await;
     let mut entries = Vec::with_capacity(listing.queues.len());
     for (index, (key, waiting)) in listing.queues.iter().enumerate() {
-        let mut queue = Map::new();
-        queue.insert("db".to_owned(), json!(key.db));
-        queue.insert("key".to_owned(), bytes_to_json(&key.name));
-        queue.insert("waiters".to_owned(), json!(waiting));
+        let mut queue = json!({ "db": key.db, "key": bytes_to_json(&key.name), "waiters": waiting });
         if index < query.show.min(MAX_DETAILED_QUEUES) {
-            let args = [b"LOCK.QUEUE", &*key.name, b"COUNT", MAX_NEXT_WAITERS].map(<[u8]>::to_vec).to_vec();
+            let args = [b"LOCK.QUEUE", &*key.name, b"COUNT", MAX_NEXT_WAITERS];
             // If `LOCK.QUEUE` fails, the queue is listed without its waiters.
-            if let waiters @ LockReply::Array(_) = admin.run_lock_command(Some(key.db), args).await {
-                queue.insert("next".to_owned(), as_json::from_reply(&waiters));
+            if let waiters @ LockReply::Array(_) = admin.run_lock_command(Some(key.db), &args).await {
+                queue["next"] = reply_json(&waiters);
             }
         }
-        entries.push(Value::Object(queue));
+        entries.push(queue);
     }
     let silent: Vec<&str> = listing.silent.iter().map(|node| &**node).collect();
     Json(json!({ "queue_depth": listing.depth, "queues": entries, "silent_nodes": silent })).into_response()
 }
 
 /// `/api/pool-stats`: the number of clients and dedicated links.
-pub(super) async fn pool_stats(State(shared): State<SharedState>) -> Response {
-    Json(pool_stats_json(&shared)).into_response()
+pub(super) async fn pool_stats(State(admin): State<SharedState>) -> Response {
+    Json(pool_stats_json(&admin)).into_response()
 }
 
-pub(super) fn pool_stats_json(shared: &SharedState) -> Value {
-    let handle = &shared.0.handle;
+pub(super) fn pool_stats_json(admin: &SharedState) -> Value {
+    let handle = &admin.handle;
     let taken: Map<_, _> =
         handle.dedicated_link_counts().into_iter().map(|(reason, count)| (reason.to_owned(), json!(count))).collect();
     json!({ "clients": handle.client_count(), "own_links": handle.dedicated_links_in_use(), "own_links_taken": taken })

@@ -75,17 +75,16 @@ pub fn serve(options: &ServeOptions) -> Result<(), ServeError> {
     loaded.warnings.iter().for_each(|note| tracing::warn!("{note}"));
     file_limit::raise_open_file_limit(&loaded.config);
 
-    let (pending_take_over, mut startup) = inherit_sockets(options.take_over, &mut loaded.config)?;
-    let loaded_origins = loaded.origins.clone();
+    let (pending_take_over, mut inheritance) = inherit_sockets(options.take_over, &mut loaded.config)?;
     let config = Arc::new(loaded.config.clone());
-    let (embedded, authority) = prepare_upstream(&config)?;
+    let (embedded, master_source) = prepare_upstream(&config)?;
     let live = Arc::new(LiveConfig::new(loaded.config));
     let logger = Arc::clone(&log);
     live.on_change(move |config| logger.set_level(config.log.level));
-    let mut running = proxy::start(Arc::clone(&config), Arc::clone(&live), authority, &mut startup)?;
-    let is_explicit = loaded_origins.contains_key("admin");
-    let mut admin = start_admin(&config, is_explicit, running.handle(), &mut startup)?;
-    for address in startup.inherited.remaining_addresses() {
+    let mut running = proxy::start(Arc::clone(&config), Arc::clone(&live), master_source, &mut inheritance)?;
+    let is_explicit = loaded.origins.contains_key("admin");
+    let mut admin = start_admin(&config, is_explicit, running.handle(), &mut inheritance)?;
+    for address in inheritance.inherited.remaining_addresses() {
         tracing::warn!("ignoring the inherited socket on {address}: it does not match listen, listen_tls or admin");
     }
     running.wait_for_master();
@@ -124,17 +123,17 @@ fn inherit_sockets(
     should_take_over: bool,
     config: &mut Config,
 ) -> Result<(Option<PendingTakeOver>, Inheritance), ServeError> {
-    let mut startup = Inheritance::default();
-    startup.inherited.add_systemd_sockets(systemd_sockets());
+    let mut inheritance = Inheritance::default();
+    inheritance.inherited.add_systemd_sockets(systemd_sockets());
     if !should_take_over {
-        return Ok((None, startup));
+        return Ok((None, inheritance));
     }
     let address = proxy::canonical_address(&config.listen);
     let Some((pending_take_over, sockets)) =
         take_over::take_over(&address, || proxy::is_address_in_use(&config.listen)).map_err(ServeError::TakeOver)?
     else {
         tracing::info!("no Lockgate listens on {address}: there is nothing to take over");
-        return Ok((None, startup));
+        return Ok((None, inheritance));
     };
     if config.upstream == Upstream::Embedded {
         let why = "the embedded server stops with it; give both processes an external upstream";
@@ -145,13 +144,13 @@ fn inherit_sockets(
         sockets = sockets.len(),
         "taking over from the Lockgate on {address}"
     );
-    startup.inherited.extend(sockets);
-    startup.has_predecessor = true;
+    inheritance.inherited.extend(sockets);
+    inheritance.has_predecessor = true;
     // Both processes run for a while, and node IDs must be unique.
     if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == pending_take_over.node) {
         *id = format!("{id}{SUCCESSOR_ID_SUFFIX}");
     }
-    Ok((Some(pending_take_over), startup))
+    Ok((Some(pending_take_over), inheritance))
 }
 
 /// The sockets passed by systemd socket activation (`LISTEN_FDS`).
@@ -201,16 +200,11 @@ fn start_admin(
     config: &Config,
     is_explicit: bool,
     handle: ProxyHandle,
-    startup: &mut Inheritance,
+    inheritance: &mut Inheritance,
 ) -> Result<Option<AdminServer>, AdminError> {
     let Some(address) = &config.admin else { return Ok(None) };
-    match admin::start(
-        address,
-        startup.inherited.take_tcp(address),
-        config.admin_token.as_ref().map(|token| token.0.clone()),
-        config.admin_benchmark,
-        handle,
-    ) {
+    let token = config.admin_token.as_ref().map(|token| token.0.clone());
+    match admin::start(address, inheritance.inherited.take_tcp(address), token, config.admin_benchmark, handle) {
         Ok(admin) => {
             tracing::info!(address = %admin.address(), "the admin server is listening");
             Ok(Some(admin))

@@ -1,4 +1,5 @@
 //! Service state notifications for systemd (`Type=notify`). Nothing is sent unless `NOTIFY_SOCKET` is set.
+//! The `sd-notify` crate is not used, because it cannot send to an abstract socket (`@name`).
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
