@@ -184,7 +184,7 @@ pub(super) enum LocksCommand {
     /// List the held locks
     List {
         #[command(flatten)]
-        wanted: LockFilterArgs,
+        filter: LockFilter,
         /// Print JSON lines, like export
         #[arg(long)]
         json: bool,
@@ -192,7 +192,7 @@ pub(super) enum LocksCommand {
     /// Write the held locks to standard output as JSON lines
     Export {
         #[command(flatten)]
-        wanted: LockFilterArgs,
+        filter: LockFilter,
     },
     /// Create locks from JSON lines on standard input; existing keys are skipped
     ///
@@ -207,19 +207,13 @@ pub(super) enum LocksCommand {
 }
 
 #[derive(Args)]
-pub(super) struct LockFilterArgs {
+pub(super) struct LockFilter {
     /// Only keys that match, as in KEYS
     #[arg(long = "match", value_name = "GLOB")]
-    pattern: Option<String>,
+    pub pattern: Option<String>,
     /// Only locks held by this owner
     #[arg(long, value_name = "OWNER")]
-    owner: Option<String>,
-}
-
-impl From<LockFilterArgs> for super::locks::LockFilter {
-    fn from(filter: LockFilterArgs) -> Self {
-        Self { pattern: filter.pattern, owner: filter.owner }
-    }
+    pub owner: Option<String>,
 }
 
 impl Default for CliCommand {

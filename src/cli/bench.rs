@@ -2,7 +2,6 @@
 //! `SET NX`. Each connection runs on its own thread.
 
 use std::io::{self, IsTerminal};
-use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -10,11 +9,10 @@ use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use super::client::{BlockingClient, ServerTarget};
+use super::client::{BlockingClient, ServerTarget, unexpected_reply};
+use super::output::{Outcome, print, print_json_array};
 use super::table::format_table;
-use super::{EXIT_FAILURE, print};
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_telemetry::log::print_error;
 
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +58,7 @@ impl BenchPhase {
     }
 }
 
-/// The results of one phase. Histogram values are in µs.
+/// The results of one phase, or of one connection in it. Histogram values are in µs.
 struct PhaseResult {
     /// Time from request to grant.
     acquire_latency_us: Histogram<u64>,
@@ -69,6 +67,20 @@ struct PhaseResult {
     locks: u64,
     commands: u64,
     elapsed: Duration,
+}
+
+impl PhaseResult {
+    fn new() -> Self {
+        // The upper bound, one minute, exceeds any wait in the benchmark.
+        let empty = Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are in order");
+        PhaseResult {
+            acquire_latency_us: empty.clone(),
+            hand_over_us: empty,
+            locks: 0,
+            commands: 0,
+            elapsed: Duration::ZERO,
+        }
+    }
 }
 
 /// State shared by the threads of one phase.
@@ -87,20 +99,13 @@ impl PhaseState {
 }
 
 /// Runs all phases and prints the results as a table or as JSON.
-pub(super) fn bench(bench: &BenchOptions) -> ExitCode {
+pub(super) fn bench(bench: &BenchOptions) -> Outcome {
     let mut results = Vec::new();
     for phase in [BenchPhase::Uncontended, BenchPhase::Queued, BenchPhase::Polling] {
-        match run_phase(bench, phase) {
-            Ok(result) => results.push((phase, result)),
-            Err(error) => {
-                print_error(format_args!("{}: {}", bench.server, bench.server.diagnose_error(error)));
-                return ExitCode::from(EXIT_FAILURE);
-            }
-        }
+        results.push((phase, run_phase(bench, phase).map_err(|error| bench.server.report_error(error))?));
     }
     if bench.as_json {
-        let results = results.iter().map(|(phase, result)| as_json(*phase, result)).collect();
-        return print(&format!("{}\n", serde_json::Value::Array(results)));
+        return print_json_array(results.iter().map(|(phase, result)| as_json(*phase, result)));
     }
     print(&format_report(bench, &results))
 }
@@ -122,7 +127,7 @@ fn run_phase(bench: &BenchOptions, phase: BenchPhase) -> io::Result<PhaseResult>
                 let result = worker.run();
                 // An error in one thread stops the others.
                 shared.should_stop.fetch_or(result.is_err(), Ordering::SeqCst);
-                result.map(|()| worker)
+                result.map(|()| worker.result)
             })
         });
         let threads: Vec<_> = threads.collect();
@@ -130,20 +135,16 @@ fn run_phase(bench: &BenchOptions, phase: BenchPhase) -> io::Result<PhaseResult>
         threads
             .into_iter()
             .map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a benchmark thread panicked"))))
-            .collect::<io::Result<Vec<BenchWorker<'_>>>>()
+            .collect::<io::Result<Vec<PhaseResult>>>()
     })?;
-    let elapsed = shared.started_at.elapsed();
-    let (mut waits, mut gaps) = (new_histogram(), new_histogram());
-    let (mut locks, mut commands) = (0, 0);
-    for worker in results {
-        waits
-            .add(&worker.acquire_latency_us)
-            .and_then(|()| gaps.add(&worker.hand_over_us))
-            .map_err(io::Error::other)?;
-        locks += worker.locks;
-        commands += worker.commands;
+    let mut total = PhaseResult { elapsed: shared.started_at.elapsed(), ..PhaseResult::new() };
+    for result in results {
+        total.acquire_latency_us.add(result.acquire_latency_us).map_err(io::Error::other)?;
+        total.hand_over_us.add(result.hand_over_us).map_err(io::Error::other)?;
+        total.locks += result.locks;
+        total.commands += result.commands;
     }
-    Ok(PhaseResult { acquire_latency_us: waits, hand_over_us: gaps, locks, commands, elapsed })
+    Ok(total)
 }
 
 /// Waits for the phase's duration, with a progress bar on a terminal, and then stops the threads.
@@ -163,11 +164,6 @@ fn wait_with_progress(bench: &BenchOptions, phase: BenchPhase, shared: &PhaseSta
     bar.finish_and_clear();
 }
 
-fn new_histogram() -> Histogram<u64> {
-    // The upper bound, one minute, exceeds any wait in the benchmark.
-    Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are in order")
-}
-
 /// The benchmark loop and measurements of one connection.
 struct BenchWorker<'a> {
     options: &'a BenchOptions,
@@ -176,10 +172,7 @@ struct BenchWorker<'a> {
     client: BlockingClient,
     key: String,
     owner: String,
-    acquire_latency_us: Histogram<u64>,
-    hand_over_us: Histogram<u64>,
-    locks: u64,
-    commands: u64,
+    result: PhaseResult,
 }
 
 impl<'a> BenchWorker<'a> {
@@ -197,18 +190,7 @@ impl<'a> BenchWorker<'a> {
             BenchPhase::Polling => format!("lockgate-bench:{process}:polled"),
         };
         let owner = format!("bench-{process}-{number}");
-        BenchWorker {
-            options: bench,
-            phase,
-            shared,
-            client,
-            key,
-            owner,
-            acquire_latency_us: new_histogram(),
-            hand_over_us: new_histogram(),
-            locks: 0,
-            commands: 0,
-        }
+        BenchWorker { options: bench, phase, shared, client, key, owner, result: PhaseResult::new() }
     }
 
     fn run(&mut self) -> io::Result<()> {
@@ -239,15 +221,16 @@ impl<'a> BenchWorker<'a> {
 
     /// Records a grant, holds the lock briefly if it is contended, and releases it.
     fn hold_and_release(&mut self, started_at: Instant) -> io::Result<()> {
-        self.acquire_latency_us.saturating_record(to_micros(started_at.elapsed()));
-        self.locks += 1;
+        self.result.acquire_latency_us.saturating_record(to_micros(started_at.elapsed()));
+        self.result.locks += 1;
         self.shared.locks.fetch_add(1, Ordering::Relaxed);
         if self.phase == BenchPhase::Uncontended {
             return self.release();
         }
         let released = self.shared.last_release_ns.load(Ordering::SeqCst);
         if released > 0 {
-            self.hand_over_us
+            self.result
+                .hand_over_us
                 .saturating_record(to_micros(Duration::from_nanos(self.shared.now_ns().saturating_sub(released))));
         }
         std::thread::sleep(HOLD_TIME);
@@ -257,51 +240,37 @@ impl<'a> BenchWorker<'a> {
         Ok(())
     }
 
-    fn call(&mut self, args: &[&[u8]]) -> io::Result<Vec<u8>> {
-        self.commands += 1;
-        self.client.send(args)?;
-        self.client.read_reply(Instant::now() + REPLY_TIMEOUT)
+    /// Sends the command that consists of `name`, this worker's key and owner, and `options`.
+    fn call(&mut self, name: &[&str], options: &[&str]) -> io::Result<Vec<u8>> {
+        self.result.commands += 1;
+        let args = [name, &[self.key.as_str(), self.owner.as_str()], options].concat();
+        let args: Vec<&[u8]> = args.into_iter().map(str::as_bytes).collect();
+        self.client.call(&args, Instant::now() + REPLY_TIMEOUT)
     }
 
     fn acquire(&mut self, wait_ms: &str) -> io::Result<bool> {
-        let (key, owner) = (self.key.clone(), self.owner.clone());
-        let args: [&[u8]; 7] = [
-            b"LOCK.ACQUIRE",
-            key.as_bytes(),
-            owner.as_bytes(),
-            b"TTL",
-            LEASE_MS.as_bytes(),
-            b"WAIT",
-            wait_ms.as_bytes(),
-        ];
-        let reply = self.call(&args)?;
+        let reply = self.call(&["LOCK.ACQUIRE"], &["TTL", LEASE_MS, "WAIT", wait_ms])?;
         match decode(&reply) {
             Ok(Value::Integer(_)) => Ok(true),
             Ok(Value::Null) => Ok(false),
-            Ok(Value::Error(line)) => Err(io::Error::other(String::from_utf8_lossy(line).into_owned())),
-            _ => Err(io::Error::other("unexpected reply; is this a Lockgate server?")),
+            _ => Err(unexpected_reply(&reply)),
         }
     }
 
     fn release(&mut self) -> io::Result<()> {
-        let (key, owner) = (self.key.clone(), self.owner.clone());
         match self.phase {
-            BenchPhase::Polling => {
-                self.call(&[b"EVAL", RELEASE_SCRIPT.as_bytes(), b"1", key.as_bytes(), owner.as_bytes()]).map(drop)
-            }
-            _ => self.call(&[b"LOCK.RELEASE", key.as_bytes(), owner.as_bytes()]).map(drop),
+            BenchPhase::Polling => self.call(&["EVAL", RELEASE_SCRIPT, "1"], &[]).map(drop),
+            _ => self.call(&["LOCK.RELEASE"], &[]).map(drop),
         }
     }
 
     /// Retries `SET NX` with pauses, as lock libraries do. Returns `false` if the phase ends first.
     fn poll_set_nx(&mut self) -> io::Result<bool> {
-        let (key, owner) = (self.key.clone(), self.owner.clone());
-        let args: [&[u8]; 6] = [b"SET", key.as_bytes(), owner.as_bytes(), b"NX", b"PX", LEASE_MS.as_bytes()];
         while !self.shared.should_stop.load(Ordering::Relaxed) {
-            let reply = self.call(&args)?;
+            let reply = self.call(&["SET"], &["NX", "PX", LEASE_MS])?;
             match decode(&reply) {
                 Ok(Value::Simple(_)) => return Ok(true),
-                Ok(Value::Error(line)) => return Err(io::Error::other(String::from_utf8_lossy(line).into_owned())),
+                Ok(Value::Error(_)) => return Err(unexpected_reply(&reply)),
                 // Jitter keeps the clients from retrying in lockstep.
                 _ => std::thread::sleep(POLL_INTERVAL.mul_f64(0.5 + fastrand::f64())),
             }

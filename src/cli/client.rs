@@ -12,6 +12,7 @@ use rustls::{ClientConnection, StreamOwned};
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_tls::ClientTls;
 
@@ -74,18 +75,11 @@ impl BlockingClient {
     fn connect(endpoint: &Endpoint, tls: Option<&ClientTls>, timeout: Duration) -> io::Result<BlockingClient> {
         let stream = match &endpoint.address {
             Address::Tcp { host, port } => {
-                let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve");
-                let mut connected = None;
-                for socket_address in (host.as_str(), *port).to_socket_addrs()? {
-                    match TcpStream::connect_timeout(&socket_address, timeout) {
-                        Ok(stream) => {
-                            connected = Some(stream);
-                            break;
-                        }
-                        Err(error) => last_error = error,
-                    }
+                let mut stream = Err(io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve"));
+                for address in (host.as_str(), *port).to_socket_addrs()? {
+                    stream = stream.or_else(|_| TcpStream::connect_timeout(&address, timeout));
                 }
-                let stream = connected.ok_or(last_error)?;
+                let stream = stream?;
                 stream.set_nodelay(true)?;
                 match tls.filter(|_| endpoint.is_tls) {
                     None => ClientStream::Tcp(stream),
@@ -109,20 +103,21 @@ impl BlockingClient {
             let user = endpoint.user.as_deref().unwrap_or("default");
             hello.extend([b"AUTH", user.as_bytes(), password.as_bytes()]);
         }
-        self.send(&hello)?;
-        let reply = self.read_reply(deadline)?;
+        let reply = self.call(&hello, deadline)?;
         if reply.first() == Some(&b'-') {
             let hint = endpoint.rejection_hint(&reply).map(|hint| format!(" Note: {hint}")).unwrap_or_default();
             return Err(io::Error::other(escape(reply[1..].trim_ascii_end()) + &hint));
         }
         if endpoint.db != 0 {
-            self.send(&[b"SELECT", endpoint.db.to_string().as_bytes()])?;
-            let reply = self.read_reply(deadline)?;
-            if reply.first() == Some(&b'-') {
-                return Err(io::Error::other(String::from_utf8_lossy(&reply[1..]).trim_end().to_owned()));
-            }
+            check_reply(&self.call(&[b"SELECT", endpoint.db.to_string().as_bytes()], deadline)?)?;
         }
         Ok(self)
+    }
+
+    /// Sends one command and returns its reply as raw RESP.
+    pub(super) fn call(&mut self, args: &[&[u8]], deadline: Instant) -> io::Result<Vec<u8>> {
+        self.send(args)?;
+        self.read_reply(deadline)
     }
 
     pub(super) fn send(&mut self, args: &[&[u8]]) -> io::Result<()> {
@@ -194,4 +189,19 @@ impl AsFd for BlockingClient {
             ClientStream::Unix(stream) => stream.as_fd(),
         }
     }
+}
+
+/// The error text, if `reply` is an error.
+pub(super) fn error_text(reply: &[u8]) -> Option<String> {
+    decode(reply).ok().as_ref().and_then(Value::as_error).map(|line| String::from_utf8_lossy(line).into_owned())
+}
+
+/// Fails with the server's message if `reply` is an error.
+pub(super) fn check_reply(reply: &[u8]) -> io::Result<()> {
+    error_text(reply).map_or(Ok(()), |line| Err(io::Error::other(line)))
+}
+
+/// The error for a reply to `LOCK.*` that is not of the expected type.
+pub(super) fn unexpected_reply(reply: &[u8]) -> io::Error {
+    io::Error::other(error_text(reply).unwrap_or_else(|| "unexpected reply; is this a Lockgate server?".to_owned()))
 }

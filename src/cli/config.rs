@@ -2,11 +2,10 @@
 
 use std::io;
 use std::path::Path;
-use std::process::ExitCode;
 
 use nix::unistd::{AccessFlags, access};
 
-use super::{print, report_config_problems};
+use super::output::{Outcome, load_config, print, report_config_problems};
 use lockgate_config as config;
 use lockgate_config::url::Upstream;
 use lockgate_config::{ConfigProblem, ConfigSources, LoadedConfig};
@@ -21,7 +20,7 @@ use lockgate_upstream::embedded;
 const CONVENTIONAL_FILE_NAME: &str = "lockgate.toml";
 
 /// Loads everything that `serve` loads before it listens, and changes nothing.
-pub(super) fn check(sources: &ConfigSources) -> ExitCode {
+pub(super) fn check(sources: &ConfigSources) -> Outcome {
     let (mut loaded, mut problems) = config::load_partial(sources);
     check_resources(&mut loaded, &mut problems);
     note_missing_file(&loaded);
@@ -30,7 +29,7 @@ pub(super) fn check(sources: &ConfigSources) -> ExitCode {
         if let Some(file) = &loaded.file {
             print_error(format_args!("the configuration is not valid ({})", file.display()));
         }
-        return code;
+        return Err(code);
     }
     for note in &loaded.warnings {
         print_error(format_args!("note: {note}"));
@@ -39,14 +38,8 @@ pub(super) fn check(sources: &ConfigSources) -> ExitCode {
     print(&format!("the configuration is valid{}\n", escape(file_note)))
 }
 
-pub(super) fn dump(sources: &ConfigSources, defaults: bool) -> ExitCode {
-    if defaults {
-        return print(&config::dump_defaults());
-    }
-    match config::load(sources) {
-        Ok(loaded) => print(&config::dump(&loaded)),
-        Err(problems) => report_config_problems(&problems),
-    }
+pub(super) fn dump(sources: &ConfigSources, defaults: bool) -> Outcome {
+    print(&if defaults { config::dump_defaults() } else { config::dump(&load_config(sources)?) })
 }
 
 fn note_missing_file(loaded: &LoadedConfig) {

@@ -2,9 +2,11 @@
 //! commands during an outage and then disconnects.
 
 use std::io;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use super::client::ServerTarget;
+use super::output::fail;
 
 /// What every subcommand prints about a live node during an outage.
 pub(super) const UPSTREAM_DOWN_MESSAGE: &str = "Lockgate answers, but its upstream does not";
@@ -16,9 +18,7 @@ impl ServerTarget {
     /// connection limit is alive.
     pub(super) fn check_alive(&self, timeout: Duration) -> io::Result<()> {
         let deadline = Instant::now() + timeout;
-        let mut client = self.connect_without_handshake(timeout)?;
-        client.send(&[b"QUIT"])?;
-        client.read_reply(deadline).map(drop)
+        self.connect_without_handshake(timeout)?.call(&[b"QUIT"], deadline).map(drop)
     }
 
     /// Replaces `error`, which ended an exchange with this node, if an upstream outage is its cause.
@@ -33,11 +33,14 @@ impl ServerTarget {
         }
     }
 
+    /// Prints the diagnosed `error` with the node's address.
+    pub(super) fn report_error(&self, error: io::Error) -> ExitCode {
+        fail(format_args!("{self}: {}", self.diagnose_error(error)))
+    }
+
     fn ping_upstream(&self) -> io::Result<()> {
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let mut client = self.connect(PROBE_TIMEOUT)?;
-        client.send(&[b"PING"])?;
-        client.read_reply(deadline).map(drop)
+        self.connect(PROBE_TIMEOUT)?.call(&[b"PING"], deadline).map(drop)
     }
 }
 

@@ -1,21 +1,18 @@
 //! `lockgate ping`: checks that a running Lockgate and its upstream reply, and that the upstream is usable for locks.
 
 use std::io;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use super::client::{BlockingClient, ServerTarget};
+use super::client::ServerTarget;
 use super::outage::{UPSTREAM_DOWN_MESSAGE, is_unanswered};
-use super::{EXIT_FAILURE, print, report_config_problems};
-use lockgate_config as config;
+use super::output::{Outcome, fail, load_config, print};
 use lockgate_config::ConfigSources;
 use lockgate_config::url::{Address, Endpoint, Upstream};
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_telemetry::log::print_error;
 use lockgate_tls::ClientTls;
 use lockgate_upstream::cluster::ClusterSeeds;
 use lockgate_upstream::connect::Connector;
@@ -35,25 +32,17 @@ enum UpstreamCheck {
 }
 
 /// Checks the node of this configuration and its upstream, within `timeout` in total.
-pub(super) fn ping(sources: &ConfigSources, timeout: Duration) -> ExitCode {
-    let config = match config::load(sources) {
-        Ok(loaded) => loaded.config,
-        Err(problems) => return report_config_problems(&problems),
-    };
-    let connector = match ClientTls::for_upstream(&config) {
-        Ok(tls) => Connector::with_tls(tls),
-        Err(error) => return finish(Err(error.to_string())),
-    };
+pub(super) fn ping(sources: &ConfigSources, timeout: Duration) -> Outcome {
+    let config = load_config(sources)?.config;
+    let connector = Connector::with_tls(ClientTls::for_upstream(&config).map_err(fail)?);
     let server = ServerTarget { endpoint: Endpoint::at(connect_address(config.listen)), tls: None };
     let deadline = Instant::now() + timeout;
-    if let Err(reason) = check_node(&server, timeout) {
-        return finish(Err(reason));
-    }
+    check_node(&server, timeout).map_err(fail)?;
     let (reply, upstream) = std::thread::scope(|scope| {
         let upstream = scope.spawn(|| check_upstream(&config.upstream, &connector, time_left(deadline)));
         let reply = server
             .connect_without_handshake(time_left(deadline))
-            .and_then(|mut client| call(&mut client, b"PING", deadline));
+            .and_then(|mut client| client.call(&[b"PING"], deadline));
         (reply.map(|reply| reply_text(&reply)), upstream.join().unwrap_or(UpstreamCheck::Passed))
     });
     finish(match (reply, upstream) {
@@ -71,33 +60,27 @@ pub(super) fn ping(sources: &ConfigSources, timeout: Duration) -> ExitCode {
 }
 
 /// Pings the given Lockgate as an authenticated client. With `is_strict`, its upstream must also be healthy.
-pub(super) fn ping_server(server: &ServerTarget, timeout: Duration, is_strict: bool) -> ExitCode {
+pub(super) fn ping_server(server: &ServerTarget, timeout: Duration, is_strict: bool) -> Outcome {
     let deadline = Instant::now() + timeout;
     let exchange = || {
         let mut client = server.connect(time_left(deadline))?;
         // Health comes first: during an outage PING gets no reply that explains it.
-        if is_strict && let Some(problem) = health_problem(&call(&mut client, b"LOCK.HEALTH", deadline)?) {
+        if is_strict && let Some(problem) = health_problem(&client.call(&[b"LOCK.HEALTH"], deadline)?) {
             return Err(io::Error::other(problem));
         }
-        let reply = reply_text(&call(&mut client, b"PING", deadline)?);
+        let reply = reply_text(&client.call(&[b"PING"], deadline)?);
         if reply.starts_with('-') { Err(io::Error::other(reply)) } else { Ok(reply) }
     };
     finish(check_node(server, timeout).and_then(|()| exchange().map_err(|error| failure_message(server, &error))))
 }
 
 /// `--live`: checks only the node, for probes that restart it.
-pub(super) fn ping_live(server: &ServerTarget, timeout: Duration) -> ExitCode {
+pub(super) fn ping_live(server: &ServerTarget, timeout: Duration) -> Outcome {
     finish(check_node(server, timeout).map(|()| "+OK".to_owned()))
 }
 
-fn finish(outcome: Result<String, String>) -> ExitCode {
-    match outcome {
-        Ok(reply) => print(&format!("{reply}\n")),
-        Err(reason) => {
-            print_error(reason);
-            ExitCode::from(EXIT_FAILURE)
-        }
-    }
+fn finish(outcome: Result<String, String>) -> Outcome {
+    print(&format!("{}\n", outcome.map_err(fail)?))
 }
 
 fn check_node(server: &ServerTarget, timeout: Duration) -> Result<(), String> {
@@ -122,14 +105,8 @@ fn failure_message(server: &ServerTarget, error: &io::Error) -> String {
 /// What `LOCK.HEALTH` reports, if a client without a password may run it.
 fn reason_from_node(server: &ServerTarget) -> Option<String> {
     let deadline = Instant::now() + HEALTH_QUERY_TIMEOUT;
-    let reply =
-        call(&mut server.connect_without_handshake(HEALTH_QUERY_TIMEOUT).ok()?, b"LOCK.HEALTH", deadline).ok()?;
+    let reply = server.connect_without_handshake(HEALTH_QUERY_TIMEOUT).ok()?.call(&[b"LOCK.HEALTH"], deadline).ok()?;
     health_problem(&reply).filter(|_| !reply.starts_with(b"-"))
-}
-
-fn call(client: &mut BlockingClient, command: &[u8], deadline: Instant) -> io::Result<Vec<u8>> {
-    client.send(&[command])?;
-    client.read_reply(deadline)
 }
 
 /// The time until `deadline`. Never zero, which sockets reject as a timeout.

@@ -12,27 +12,13 @@ pub(super) fn format_table(headers: &[&str], right_aligned: &[usize], rows: &[Ve
         })
         .collect();
     let line = |cells: &[&str]| {
-        let mut output = String::new();
-        for (column, cell) in cells.iter().enumerate() {
-            let gap = " ".repeat(widths[column] - char_count(cell));
-            if column > 0 {
-                output.push_str("  ");
-            }
-            if right_aligned.contains(&column) {
-                output.push_str(&gap);
-                output.push_str(cell);
-            } else {
-                output.push_str(cell);
-                output.push_str(&gap);
-            }
-        }
-        output.trim_end().to_owned() + "\n"
+        let padded = cells.iter().zip(&widths).enumerate().map(|(column, (cell, width))| {
+            if right_aligned.contains(&column) { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+        });
+        padded.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
     };
-    let mut output = line(headers);
-    for row in rows {
-        output.push_str(&line(&row.iter().map(String::as_str).collect::<Vec<_>>()));
-    }
-    output
+    let body = rows.iter().map(|row| line(&row.iter().map(String::as_str).collect::<Vec<_>>()));
+    line(headers) + &body.collect::<String>()
 }
 
 /// Formats a duration with at most two units, such as `1m01s`.

@@ -1,41 +1,23 @@
-//! Direct connections to the configured upstream, for subcommands that bypass Lockgate.
+//! Finds and connects to the masters of the configured upstream, for subcommands that bypass Lockgate.
 
-use std::cell::RefCell;
-use std::future::ready;
 use std::io;
-use std::process::ExitCode;
-use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::client::{BlockingClient, ServerTarget};
-use super::{EXIT_FAILURE, report_config_problems};
-use lockgate_config as config;
-use lockgate_config::url::{Address, Endpoint, Upstream};
+use super::client::ServerTarget;
+use super::direct::{DirectConnection, REPLY_TIMEOUT};
+use super::output::{Outcome, fail, load_config};
+use lockgate_config::url::{Address, Endpoint, QuorumMembers, Upstream};
 use lockgate_config::{Config, ConfigSources};
-use lockgate_core::domain::Db;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::companion::KeyLayout;
-use lockgate_telemetry::log::print_error;
 use lockgate_tls::ClientTls;
-use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::cluster::ClusterSeeds;
 use lockgate_upstream::cluster::identity::ClusterIdentity;
 use lockgate_upstream::cluster::map::{ClusterView, SlotMap};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::connect::Connector;
 use lockgate_upstream::{embedded, sentinel};
-
-/// Timeout for connecting and for each reply.
-pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A blocking connection to one upstream server.
-#[derive(Clone)]
-pub(super) struct DirectConnection {
-    client: Rc<RefCell<BlockingClient>>,
-    /// The database of the URL.
-    pub db: Db,
-}
 
 /// One connection to each master that stores locks.
 pub(super) struct LockMasters {
@@ -49,15 +31,11 @@ pub(super) struct LockMasters {
 
 impl LockMasters {
     /// Loads the configuration and connects to its upstream. Prints any error to standard error.
-    pub(super) fn open(sources: &ConfigSources) -> Result<(Config, LockMasters), ExitCode> {
-        let config = config::load(sources).map_err(|problems| report_config_problems(&problems))?.config;
-        match LockMasters::connect(&config) {
-            Ok(masters) => Ok((config, masters)),
-            Err(reason) => {
-                print_error(format_args!("could not query the upstream: {reason}"));
-                Err(ExitCode::from(EXIT_FAILURE))
-            }
-        }
+    pub(super) fn open(sources: &ConfigSources) -> Outcome<(Config, LockMasters)> {
+        let config = load_config(sources)?.config;
+        let masters =
+            LockMasters::connect(&config).map_err(|reason| fail(format!("could not query the upstream: {reason}")))?;
+        Ok((config, masters))
     }
 
     fn connect(config: &Config) -> Result<LockMasters, String> {
@@ -65,39 +43,26 @@ impl LockMasters {
             DirectConnection::connect(server, REPLY_TIMEOUT)
                 .map_err(|error| format!("could not connect to {server}: {error}"))
         };
-        match &config.upstream {
+        let tls = load_upstream_tls(config)?;
+        let (connections, required_votes, slots) = match &config.upstream {
             Upstream::Cluster(seeds) => {
-                let tls = load_upstream_tls(config)?;
                 let slots = fetch_slot_map(seeds, &tls, REPLY_TIMEOUT)?;
-                let connections =
-                    cluster_masters(seeds, &slots, &tls).iter().map(connect_to).collect::<Result<_, _>>()?;
-                Ok(LockMasters { connections, required_votes: 1, slots: Some(slots) })
+                let masters = cluster_masters(seeds, &slots, &tls);
+                (masters.iter().map(connect_to).collect::<Result<_, _>>()?, 1, Some(slots))
             }
             Upstream::Quorum(members) => {
-                let tls = load_upstream_tls(config)?;
-                let servers = members
-                    .endpoints
-                    .iter()
-                    .map(|endpoint| ServerTarget { endpoint: endpoint.clone(), tls: tls.clone() });
                 let (connections, failures): (Vec<_>, Vec<_>) =
-                    servers.map(|server| connect_to(&server)).partition(Result::is_ok);
+                    quorum_masters(members, &tls).iter().map(connect_to).partition(Result::is_ok);
                 let required_votes = members.endpoints.len() / 2 + 1;
                 if connections.len() < required_votes {
                     let reason: Vec<String> = failures.into_iter().filter_map(Result::err).collect();
                     return Err(format!("too few quorum masters are reachable: {}", reason.join("; ")));
                 }
-                Ok(LockMasters {
-                    connections: connections.into_iter().flatten().collect(),
-                    required_votes,
-                    slots: None,
-                })
+                (connections.into_iter().flatten().collect(), required_votes, None)
             }
-            _ => Ok(LockMasters {
-                connections: vec![connect_to(&resolve_master(config)?)?],
-                required_votes: 1,
-                slots: None,
-            }),
-        }
+            _ => (vec![connect_to(&resolve_master(config, tls)?)?], 1, None),
+        };
+        Ok(LockMasters { connections, required_votes, slots })
     }
 
     /// The master that serves `key`.
@@ -124,10 +89,7 @@ pub(super) fn fetch_slot_map(
         if !identity.needs_vote(&views) {
             break;
         }
-        let server = ServerTarget {
-            endpoint: Endpoint { address: address.clone(), ..seeds.template.clone() },
-            tls: tls.clone(),
-        };
+        let server = cluster_node(seeds, address, tls);
         let result =
             DirectConnection::connect(&server, timeout).and_then(|connection| connection.query(&["CLUSTER", "NODES"]));
         let view = result.map_err(|error| error.to_string()).and_then(|reply| match decode(&reply) {
@@ -157,11 +119,15 @@ pub(super) fn cluster_masters(
     slots: &SlotMap,
     tls: &Option<Arc<ClientTls>>,
 ) -> Vec<ServerTarget> {
-    let masters = slots.masters.iter().map(|master| ServerTarget {
-        endpoint: Endpoint { address: master.address.clone(), ..seeds.template.clone() },
-        tls: tls.clone(),
-    });
-    masters.collect()
+    slots.masters.iter().map(|master| cluster_node(seeds, &master.address, tls)).collect()
+}
+
+fn cluster_node(seeds: &ClusterSeeds, address: &Address, tls: &Option<Arc<ClientTls>>) -> ServerTarget {
+    ServerTarget { endpoint: Endpoint { address: address.clone(), ..seeds.template.clone() }, tls: tls.clone() }
+}
+
+pub(super) fn quorum_masters(members: &QuorumMembers, tls: &Option<Arc<ClientTls>>) -> Vec<ServerTarget> {
+    members.endpoints.iter().map(|endpoint| ServerTarget { endpoint: endpoint.clone(), tls: tls.clone() }).collect()
 }
 
 /// The TLS settings for the upstream, or `None` if it does not use TLS.
@@ -169,85 +135,26 @@ pub(super) fn load_upstream_tls(config: &Config) -> Result<Option<Arc<ClientTls>
     ClientTls::for_upstream(config).map_err(|error| error.to_string())
 }
 
-impl DirectConnection {
-    /// Connects within `timeout`.
-    pub(super) fn connect(server: &ServerTarget, timeout: Duration) -> io::Result<DirectConnection> {
-        let client = server.connect(timeout)?;
-        Ok(DirectConnection { client: Rc::new(RefCell::new(client)), db: server.endpoint.db })
-    }
-
-    /// Pipelines the commands and returns their raw replies in order.
-    pub(super) fn pipeline<W: AsRef<[u8]>>(&self, commands: &[Vec<W>]) -> io::Result<Vec<Vec<u8>>> {
-        let mut client = self.client.borrow_mut();
-        for args in commands {
-            let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
-            client.send(&args)?;
-        }
-        commands.iter().map(|_| client.read_reply(Instant::now() + REPLY_TIMEOUT)).collect()
-    }
-
-    /// Subscribes to a channel and unsubscribes again. Returns the raw confirmation or error.
-    pub(super) fn probe_subscribe(&self, channel: &str) -> io::Result<Vec<u8>> {
-        let mut client = self.client.borrow_mut();
-        client.send(&[b"SUBSCRIBE", channel.as_bytes()])?;
-        let reply = client.read_frame(Instant::now() + REPLY_TIMEOUT)?;
-        if reply.first() == Some(&b'>') {
-            client.send(&[b"UNSUBSCRIBE", channel.as_bytes()])?;
-            client.read_frame(Instant::now() + REPLY_TIMEOUT)?;
-        }
-        Ok(reply)
-    }
-
-    /// Sends one command and returns its raw reply.
-    pub(super) fn query<W: AsRef<[u8]>>(&self, args: &[W]) -> io::Result<Vec<u8>> {
-        let mut client = self.client.borrow_mut();
-        let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
-        client.send(&args)?;
-        client.read_reply(Instant::now() + REPLY_TIMEOUT)
-    }
-}
-
-/// Blocks inside `call` and returns a future that is already complete.
-impl Caller for DirectConnection {
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-        let mut client = self.client.borrow_mut();
-        ready(match client.send_raw(&request) {
-            Err(error) => Err(CallError::Unavailable(error.to_string())),
-            Ok(()) => {
-                client.read_reply(Instant::now() + REPLY_TIMEOUT).map_err(|error| CallError::Lost(error.to_string()))
-            }
-        })
-    }
-}
-
 /// Runs a future to completion on a temporary single-threaded runtime.
 pub(super) fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work))
 }
 
-/// Resolves the configured upstream's master, or the first one if there are several.
-pub(super) fn resolve_master(config: &Config) -> Result<ServerTarget, String> {
-    let tls = load_upstream_tls(config)?;
+/// Resolves the master of an upstream that has only one.
+pub(super) fn resolve_master(config: &Config, tls: Option<Arc<ClientTls>>) -> Result<ServerTarget, String> {
     let endpoint = match &config.upstream {
         Upstream::Standalone(endpoint) => endpoint.clone(),
-        Upstream::Quorum(members) => members.first().clone(),
         Upstream::Embedded => {
             let socket = embedded::running_socket(config.data_dir.as_deref())
                 .ok_or("no embedded upstream is running in this data directory; set one with --upstream")?;
             Endpoint::at(Address::Unix(socket))
-        }
-        Upstream::Cluster(seeds) => {
-            let slots = fetch_slot_map(seeds, &tls, REPLY_TIMEOUT)?;
-            return cluster_masters(seeds, &slots, &tls)
-                .into_iter()
-                .next()
-                .ok_or_else(|| "the cluster has no master".to_owned());
         }
         Upstream::Sentinel(sentinels) => {
             let connector = Connector::with_tls(tls.clone());
             block_on(sentinel::find_master(sentinels, &connector, REPLY_TIMEOUT))
                 .map_err(|error| error.to_string())??
         }
+        Upstream::Quorum(_) | Upstream::Cluster(_) => return Err("the upstream has several masters".to_owned()),
     };
     Ok(ServerTarget { endpoint, tls })
 }

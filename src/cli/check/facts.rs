@@ -4,12 +4,12 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use super::findings::ServerFacts;
+use crate::cli::client::error_text;
+use crate::cli::direct::{DirectConnection, ScannedString};
 use crate::cli::table::escape_truncated;
-use crate::cli::upstream::DirectConnection;
 use lockgate_core::domain::WallClock;
 use lockgate_engine::Rules;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_store::companion;
 use lockgate_store::value::LockValue;
 use lockgate_upstream::incompatibility::{is_cluster, script_probe_command};
 
@@ -103,50 +103,25 @@ fn read_config(facts: &mut ServerFacts, connection: &DirectConnection) -> io::Re
 
 /// Scans for locks without an expiry, up to the time limit.
 fn scan_locks_without_expiry(facts: &mut ServerFacts, connection: &DirectConnection, rules: &Rules) -> io::Result<()> {
-    let started_at = Instant::now();
-    let mut cursor = b"0".to_vec();
-    loop {
-        let args: [&[u8]; 6] = [b"SCAN", &cursor, b"COUNT", b"500", b"TYPE", b"string"];
-        let reply = connection.query(&args)?;
-        let Ok(Value::Array(parts)) = decode(&reply) else { return Ok(()) };
-        let (Some(next), Some(Value::Array(keys))) = (parts.first().and_then(Value::as_bytes), parts.get(1)) else {
-            return Ok(());
-        };
-        let keys: Vec<&[u8]> =
-            keys.iter().filter_map(Value::as_bytes).filter(|key| !companion::is_reserved(key)).collect();
-        let commands: Vec<Vec<&[u8]>> =
-            keys.iter().flat_map(|key| [vec![&b"PTTL"[..], key], vec![&b"GETRANGE"[..], key, b"0", b"8191"]]).collect();
-        let replies = connection.pipeline(&commands)?;
-        for (key, replies) in keys.iter().zip(replies.chunks_exact(2)) {
-            let (Ok(Value::Integer(-1)), Ok(Value::Bulk(value))) = (decode(&replies[0]), decode(&replies[1])) else {
-                continue;
-            };
+    let (started_at, mut cursor) = (Instant::now(), b"0".to_vec());
+    while let Ok(page) = connection.scan_strings(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)? {
+        for ScannedString { key, value, .. } in page.strings.iter().filter(|string| string.ttl_ms.is_none()) {
             if LockValue::parse(value).is_some() || rules.find(key, b"").is_some() {
-                facts.locks_without_expiry.1 += 1;
-                if facts.locks_without_expiry.0.len() < MAX_SAMPLE_KEYS {
-                    facts.locks_without_expiry.0.push(escape_truncated(key, 60));
-                }
+                let (samples, count) = &mut facts.locks_without_expiry;
+                *count += 1;
+                samples.extend((samples.len() < MAX_SAMPLE_KEYS).then(|| escape_truncated(key, 60)));
             }
         }
-        if next == b"0" {
-            return Ok(());
-        }
+        let Some(next) = page.next else { break };
         if started_at.elapsed() > SCAN_TIME_LIMIT {
             facts.is_scan_truncated = true;
-            return Ok(());
+            break;
         }
-        cursor = next.to_vec();
+        cursor = next;
     }
+    Ok(())
 }
 
 fn number(text: Option<&[u8]>) -> Option<u64> {
     std::str::from_utf8(text?).ok()?.parse().ok()
-}
-
-/// The error text, if the reply is an error.
-fn error_text(reply: &[u8]) -> Option<String> {
-    match decode(reply) {
-        Ok(Value::Error(line)) => Some(String::from_utf8_lossy(line).into_owned()),
-        _ => None,
-    }
 }

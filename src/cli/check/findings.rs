@@ -88,36 +88,33 @@ pub(super) fn evaluate(facts: &ServerFacts) -> Vec<Finding> {
     all.extend(check_latency(facts));
     all.extend(check_expiry(facts));
     if facts.is_config_get_refused {
-        all.push(finding(
-            Severity::Note,
-            "settings",
-            "CONFIG GET is refused".into(),
-            "appendfsync, save, min-replicas-to-write and timeout were not checked",
-        ));
+        let advice = "appendfsync, save, min-replicas-to-write and timeout were not checked";
+        all.push(finding(Severity::Note, "settings", "CONFIG GET is refused", advice));
     }
     all
 }
 
-fn finding(severity: Severity, topic: &'static str, message: String, advice: &'static str) -> Finding {
-    Finding { severity, topic, message, advice }
+pub(super) fn finding(
+    severity: Severity,
+    topic: &'static str,
+    message: impl Into<String>,
+    advice: &'static str,
+) -> Finding {
+    Finding { severity, topic, message: message.into(), advice }
 }
 
 fn version(facts: &ServerFacts) -> Finding {
     let name = if facts.is_valkey { "Valkey" } else { "Redis" };
     let min_version = if facts.is_valkey { (7, 2) } else { (6, 2) };
     match facts.version {
-        None => finding(
-            Severity::Note,
-            "version",
-            "not reported by the server".into(),
-            "Redis 6.2 and Valkey 7.2, and later, are supported",
-        ),
-        Some(version) if version < min_version => finding(
-            Severity::Blocker,
-            "version",
-            format!("{name} {}.{}", version.0, version.1),
-            "use Redis 6.2 or Valkey 7.2, or later: the scripts need commands that this server lacks",
-        ),
+        None => {
+            let advice = "Redis 6.2 and Valkey 7.2, and later, are supported";
+            finding(Severity::Note, "version", "not reported by the server", advice)
+        }
+        Some(version) if version < min_version => {
+            let advice = "use Redis 6.2 or Valkey 7.2, or later: the scripts need commands that this server lacks";
+            finding(Severity::Blocker, "version", format!("{name} {}.{}", version.0, version.1), advice)
+        }
         Some((major, minor)) => finding(Severity::Ok, "version", format!("{name} {major}.{minor}"), ""),
     }
 }
@@ -125,127 +122,99 @@ fn version(facts: &ServerFacts) -> Finding {
 fn check_role(facts: &ServerFacts) -> Option<Finding> {
     if facts.is_replica {
         let advice = "use its master or Sentinels (redis-sentinel://): a replica accepts no writes";
-        return Some(finding(Severity::Blocker, "role", "a replica".into(), advice));
+        return Some(finding(Severity::Blocker, "role", "a replica", advice));
     }
     let advice = "use redis-cluster:// instead of redis://, or keys on other nodes are unreachable";
-    facts.is_cluster.then(|| finding(Severity::Blocker, "role", "a node of a cluster".into(), advice))
+    facts.is_cluster.then(|| finding(Severity::Blocker, "role", "a node of a cluster", advice))
 }
 
 fn check_memory(facts: &ServerFacts) -> Finding {
     const TOPIC: &str = "memory";
     let (Some(max_bytes), Some(policy)) = (facts.maxmemory, &facts.maxmemory_policy) else {
-        return finding(
-            Severity::Note,
-            TOPIC,
-            "the server does not report its maxmemory-policy".into(),
-            "make sure it is noeviction: an evicted lock can be granted twice",
-        );
+        let advice = "make sure it is noeviction: an evicted lock can be granted twice";
+        return finding(Severity::Note, TOPIC, "the server does not report its maxmemory-policy", advice);
     };
     let evicts = policy != "noeviction";
     if evicts && max_bytes > 0 {
         let message = format!("maxmemory {max_bytes} with maxmemory-policy {policy}");
-        return finding(
-            Severity::Blocker,
-            TOPIC,
-            message,
-            "set maxmemory-policy noeviction, or give locks a server of their own: an evicted lock can be granted twice",
-        );
+        let advice = "set maxmemory-policy noeviction, or give locks a server of their own: an evicted lock can be granted twice";
+        return finding(Severity::Blocker, TOPIC, message, advice);
     }
     if evicts {
         let message = format!("maxmemory-policy {policy}, without a maxmemory");
-        return finding(
-            Severity::Note,
-            TOPIC,
-            message,
-            "set noeviction before setting maxmemory: an evicted lock can be granted twice",
-        );
+        let advice = "set noeviction before setting maxmemory: an evicted lock can be granted twice";
+        return finding(Severity::Note, TOPIC, message, advice);
     }
     match facts.used_memory {
-        Some(used) if max_bytes > 0 && used > max_bytes / 5 * 4 => finding(
-            Severity::Warning,
-            TOPIC,
-            format!("{} % of maxmemory is used", used.saturating_mul(100) / max_bytes),
-            "raise maxmemory, or delete data: a full server refuses locks",
-        ),
-        _ => finding(Severity::Ok, TOPIC, "nothing is evicted".into(), ""),
+        Some(used) if max_bytes > 0 && used > max_bytes / 5 * 4 => {
+            let advice = "raise maxmemory, or delete data: a full server refuses locks";
+            finding(
+                Severity::Warning,
+                TOPIC,
+                format!("{} % of maxmemory is used", used.saturating_mul(100) / max_bytes),
+                advice,
+            )
+        }
+        _ => finding(Severity::Ok, TOPIC, "nothing is evicted", ""),
     }
 }
 
 fn check_persistence(facts: &ServerFacts) -> Finding {
     const TOPIC: &str = "persistence";
     match (facts.has_aof, facts.has_rdb, facts.fsync.as_deref()) {
-        (Some(true), _, Some("no")) => finding(
-            Severity::Warning,
-            TOPIC,
-            "appendonly yes, appendfsync no".into(),
-            "set appendfsync everysec: a power failure can lose the locks of the last 30 seconds",
-        ),
-        (Some(true), _, _) => finding(Severity::Ok, TOPIC, "appendonly yes".into(), ""),
-        (Some(false), Some(true), _) => finding(
-            Severity::Warning,
-            TOPIC,
-            "snapshots only".into(),
-            "set appendonly yes: a restart loses the locks granted since the last snapshot, so they can be granted twice",
-        ),
-        (Some(false), Some(false), _) => finding(
-            Severity::Warning,
-            TOPIC,
-            "none".into(),
-            "set appendonly yes: a restart frees every lock while the holders keep working",
-        ),
-        _ => finding(Severity::Note, TOPIC, "not reported by the server".into(), "make sure appendonly is yes"),
+        (Some(true), _, Some("no")) => {
+            let advice = "set appendfsync everysec: a power failure can lose the locks of the last 30 seconds";
+            finding(Severity::Warning, TOPIC, "appendonly yes, appendfsync no", advice)
+        }
+        (Some(true), _, _) => finding(Severity::Ok, TOPIC, "appendonly yes", ""),
+        (Some(false), Some(true), _) => {
+            let advice = "set appendonly yes: a restart loses the locks granted since the last snapshot, so they can be granted twice";
+            finding(Severity::Warning, TOPIC, "snapshots only", advice)
+        }
+        (Some(false), Some(false), _) => {
+            let advice = "set appendonly yes: a restart frees every lock while the holders keep working";
+            finding(Severity::Warning, TOPIC, "none", advice)
+        }
+        _ => finding(Severity::Note, TOPIC, "not reported by the server", "make sure appendonly is yes"),
     }
 }
 
 fn replicas(facts: &ServerFacts) -> Finding {
     const TOPIC: &str = "replicas";
     match (facts.replicas, facts.min_replicas) {
-        (Some(0), _) => {
-            finding(Severity::Note, TOPIC, "none".into(), "no other server can take over if this one fails")
+        (Some(0), _) => finding(Severity::Note, TOPIC, "none", "no other server can take over if this one fails"),
+        (Some(count), Some(0)) => {
+            let advice = "set min-replicas-to-write 1 and min-replicas-max-lag 10: a partitioned master keeps granting locks that are lost in the failover";
+            finding(Severity::Warning, TOPIC, format!("{count}, with min-replicas-to-write 0"), advice)
         }
-        (Some(count), Some(0)) => finding(
-            Severity::Warning,
-            TOPIC,
-            format!("{count}, with min-replicas-to-write 0"),
-            "set min-replicas-to-write 1 and min-replicas-max-lag 10: a partitioned master keeps granting locks that are lost in the failover",
-        ),
         (Some(count), _) => finding(Severity::Ok, TOPIC, count.to_string(), ""),
-        (None, _) => finding(Severity::Note, TOPIC, "not reported by the server".into(), ""),
+        (None, _) => finding(Severity::Note, TOPIC, "not reported by the server", ""),
     }
 }
 
 fn check_scripts(facts: &ServerFacts) -> Finding {
     match &facts.script_error {
-        Some(line) => finding(
-            Severity::Blocker,
-            "scripts",
-            line.clone(),
-            "grant the URL's user the permissions listed in docs/operations.md: all lock operations are scripts",
-        ),
-        None => finding(Severity::Ok, "scripts", "allowed".into(), ""),
+        Some(line) => {
+            let advice =
+                "grant the URL's user the permissions listed in docs/operations.md: all lock operations are scripts";
+            finding(Severity::Blocker, "scripts", line.clone(), advice)
+        }
+        None => finding(Severity::Ok, "scripts", "allowed", ""),
     }
 }
 
 fn check_notifications(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = Vec::new();
     if let Some(line) = &facts.tracking_error {
-        all.push(finding(
-            Severity::Warning,
-            "tracking",
-            line.clone(),
-            "allow CLIENT TRACKING: without it a lock that is released directly on the upstream is detected up to 500 ms later",
-        ));
+        let advice = "allow CLIENT TRACKING: without it a lock that is released directly on the upstream is detected up to 500 ms later";
+        all.push(finding(Severity::Warning, "tracking", line.clone(), advice));
     }
     if let Some(line) = &facts.subscribe_error {
-        all.push(finding(
-            Severity::Warning,
-            "pub/sub",
-            line.clone(),
-            "allow SUBSCRIBE and PUBLISH on lockgate:*: without them nodes cannot communicate",
-        ));
+        let advice = "allow SUBSCRIBE and PUBLISH on lockgate:*: without them nodes cannot communicate";
+        all.push(finding(Severity::Warning, "pub/sub", line.clone(), advice));
     }
     if all.is_empty() {
-        all.push(finding(Severity::Ok, "hints", "tracking and pub/sub are allowed".into(), ""));
+        all.push(finding(Severity::Ok, "hints", "tracking and pub/sub are allowed", ""));
     }
     all
 }
@@ -253,12 +222,8 @@ fn check_notifications(facts: &ServerFacts) -> Vec<Finding> {
 fn check_connections(facts: &ServerFacts) -> Option<Finding> {
     if let Some(seconds) = facts.idle_timeout_s.filter(|seconds| *seconds > 0) {
         let message = format!("timeout {seconds}");
-        return Some(finding(
-            Severity::Warning,
-            "connections",
-            message,
-            "set timeout 0: the server closes idle connections, which forces Lockgate to reconnect",
-        ));
+        let advice = "set timeout 0: the server closes idle connections, which forces Lockgate to reconnect";
+        return Some(finding(Severity::Warning, "connections", message, advice));
     }
     let (max_clients, connected) = (facts.max_clients?, facts.clients?);
     let message = format!("{connected} of maxclients {max_clients}");
@@ -271,13 +236,16 @@ fn check_connections(facts: &ServerFacts) -> Option<Finding> {
 
 fn check_clock(facts: &ServerFacts) -> Finding {
     match facts.clock_ahead_ms {
-        None => finding(Severity::Note, "clock", "not reported by the server".into(), ""),
-        Some(ahead) if ahead.abs() > 1000 => finding(
-            Severity::Warning,
-            "clock",
-            format!("{} s {} this machine's", ahead.abs() / 1000, if ahead > 0 { "ahead of" } else { "behind" }),
-            "run NTP on both: the skew affects PXAT, EXAT and log times (but not TTL leases)",
-        ),
+        None => finding(Severity::Note, "clock", "not reported by the server", ""),
+        Some(ahead) if ahead.abs() > 1000 => {
+            let advice = "run NTP on both: the skew affects PXAT, EXAT and log times (but not TTL leases)";
+            finding(
+                Severity::Warning,
+                "clock",
+                format!("{} s {} this machine's", ahead.abs() / 1000, if ahead > 0 { "ahead of" } else { "behind" }),
+                advice,
+            )
+        }
         Some(ahead) => {
             finding(Severity::Ok, "clock", format!("within {} ms of this machine's", ahead.abs().max(1)), "")
         }
@@ -293,12 +261,8 @@ fn check_latency(facts: &ServerFacts) -> Option<Finding> {
         to_millis(*longest)
     );
     Some(if *median > Duration::from_millis(10) {
-        finding(
-            Severity::Warning,
-            "latency",
-            message,
-            "move Lockgate closer to its upstream: each lock takes at least one round trip",
-        )
+        let advice = "move Lockgate closer to its upstream: each lock takes at least one round trip";
+        finding(Severity::Warning, "latency", message, advice)
     } else {
         finding(Severity::Ok, "latency", message, "")
     })
@@ -316,12 +280,8 @@ fn check_expiry(facts: &ServerFacts) -> Option<Finding> {
             .then(|| finding(Severity::Note, "expiry", format!("no lock without an expiry{partial_note}"), ""));
     }
     let message = format!("{count} without expiry{partial_note}: {}", names.join(", "));
-    Some(finding(
-        Severity::Warning,
-        "expiry",
-        message,
-        "a crashed holder keeps such a lock forever: set default_ttl in its rule, and release it with 'lockgate locks force'",
-    ))
+    let advice = "a crashed holder keeps such a lock forever: set default_ttl in its rule, and release it with 'lockgate locks force'";
+    Some(finding(Severity::Warning, "expiry", message, advice))
 }
 
 #[cfg(test)]

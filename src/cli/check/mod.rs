@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::client::ServerTarget;
-use super::upstream::{DirectConnection, cluster_masters, fetch_slot_map, load_upstream_tls, resolve_master};
-use super::{EXIT_FAILURE, print, report_config_problems};
-use findings::{Finding, Severity, evaluate};
-use lockgate_config as config;
+use super::direct::DirectConnection;
+use super::output::{EXIT_FAILURE, Outcome, load_config, print, print_json_array};
+use super::upstream::{cluster_masters, fetch_slot_map, load_upstream_tls, quorum_masters, resolve_master};
+use findings::{Finding, Severity, evaluate, finding};
 use lockgate_config::url::{Sentinels, Upstream};
 use lockgate_config::{Config, ConfigSources};
-use lockgate_core::text::{escape, escape_json};
+use lockgate_core::text::escape;
 use lockgate_engine::Rules;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_tls::ClientTls;
@@ -30,30 +30,26 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Checks the upstream and prints the findings as text or as a JSON array. Exits with 1 if there is a blocker.
-pub(super) fn check(sources: &ConfigSources, as_json: bool) -> ExitCode {
-    let config = match config::load(sources) {
-        Ok(loaded) => loaded.config,
-        Err(problems) => return report_config_problems(&problems),
-    };
+pub(super) fn check(sources: &ConfigSources, as_json: bool) -> Outcome {
+    let config = load_config(sources)?.config;
     let by_server = check_all_servers(&config, Instant::now() + CHECK_TIMEOUT);
-    let report = if as_json {
+    let printed = if as_json {
         let entries = by_server.iter().flat_map(|(server, all)| {
             all.iter().map(move |Finding { severity, topic, message, advice }| {
                 let level = severity.name().to_lowercase();
                 json!({"level": level, "about": topic, "says": message, "advice": advice, "server": server})
             })
         });
-        escape_json(&format!("{}\n", serde_json::Value::Array(entries.collect())))
+        print_json_array(entries)
     } else {
         let format_server = |(server, all): &ServerFindings| {
             let heading = server.as_ref().map(|server| format!("\n{server}\n")).unwrap_or_default();
-            heading + &all.iter().map(|finding| format_finding(finding).to_string()).collect::<String>()
+            heading + &all.iter().map(format_finding).collect::<String>()
         };
-        format!("upstream: {}\n{}", config.upstream, by_server.iter().map(format_server).collect::<String>())
+        print(&format!("upstream: {}\n{}", config.upstream, by_server.iter().map(format_server).collect::<String>()))
     };
-    let print_status = print(&report);
     let has_blocker = by_server.iter().flat_map(|(_, all)| all).any(|finding| finding.severity == Severity::Blocker);
-    if has_blocker { ExitCode::from(EXIT_FAILURE) } else { print_status }
+    if has_blocker { Err(ExitCode::from(EXIT_FAILURE)) } else { printed }
 }
 
 /// The findings for one server, with its address if there are several servers.
@@ -65,11 +61,10 @@ fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> 
     let tls = load_upstream_tls(config).ok().flatten();
     match &config.upstream {
         Upstream::Quorum(members) => {
-            let servers =
-                members.endpoints.iter().map(|endpoint| ServerTarget { endpoint: endpoint.clone(), tls: tls.clone() });
-            let servers: Vec<ServerTarget> = servers.collect();
-            let start =
-                |server: ServerTarget| spawn_with_deadline(deadline, move || quorum::read_voter_state(&server).ok());
+            let servers = quorum_masters(members, &tls);
+            let start = |server: ServerTarget| {
+                spawn_with_deadline(deadline, move || quorum::read_voter_state(&server, CONNECT_TIMEOUT).ok())
+            };
             let votes: Vec<_> = servers.iter().cloned().map(start).collect();
             let mut all = check_in_parallel(servers.clone(), rules, deadline);
             downgrade_unreachable_minority(&mut all);
@@ -101,21 +96,12 @@ fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> 
 
 /// Reports whether every cluster slot has a master.
 fn slot_coverage_finding(slots: &SlotMap) -> Finding {
-    let message = format!("{} masters", slots.masters.len());
-    match slots.is_complete() {
-        true => Finding {
-            severity: Severity::Ok,
-            topic: "cluster",
-            message: format!("{message} serve all slots"),
-            advice: "",
-        },
-        false => Finding {
-            severity: Severity::Blocker,
-            topic: "cluster",
-            message: format!("{message}, but some slots have no master"),
-            advice: "start the missing master, or run redis-cli --cluster fix: keys in these slots cannot be locked",
-        },
+    let count = slots.masters.len();
+    if slots.is_complete() {
+        return finding(Severity::Ok, "cluster", format!("{count} masters serve all slots"), "");
     }
+    let advice = "start the missing master, or run redis-cli --cluster fix: keys in these slots cannot be locked";
+    finding(Severity::Blocker, "cluster", format!("{count} masters, but some slots have no master"), advice)
 }
 
 /// Connects to one server and evaluates its settings.
@@ -132,12 +118,8 @@ fn check_server(server: Result<ServerTarget, String>, rules: &Rules) -> Vec<Find
 }
 
 fn unreachable_finding(reason: &str) -> Finding {
-    Finding {
-        severity: Severity::Blocker,
-        topic: "upstream",
-        message: format!("check failed: {reason}"),
-        advice: "make sure it is running and that 'upstream' has the right address and password",
-    }
+    let advice = "make sure it is running and that 'upstream' has the right address and password";
+    finding(Severity::Blocker, "upstream", format!("check failed: {reason}"), advice)
 }
 
 /// Starts `work` on a thread; the returned function waits for its result until the deadline. A stuck thread ends with the process.
@@ -153,7 +135,9 @@ fn spawn_with_deadline<T: Send + 'static>(
 /// Starts to check the only master.
 fn spawn_master_check(config: &Config, rules: &Rules, deadline: Instant) -> impl FnOnce() -> Vec<Finding> {
     let (config, rules) = (config.clone(), rules.clone());
-    let result = spawn_with_deadline(deadline, move || check_server(resolve_master(&config), &rules));
+    let result = spawn_with_deadline(deadline, move || {
+        check_server(load_upstream_tls(&config).and_then(|tls| resolve_master(&config, tls)), &rules)
+    });
     || result().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])
 }
 
@@ -192,17 +176,11 @@ fn fetch_slots_from_any_seed(
 
 /// Unreachable quorum masters are only a warning while a majority is reachable.
 fn downgrade_unreachable_minority(all: &mut [ServerFindings]) {
-    let is_unreachable =
-        |(_, server_findings): &ServerFindings| server_findings.iter().any(|finding| finding.topic == "upstream");
-    let unreachable_count = all.iter().filter(|server| is_unreachable(server)).count();
-    if unreachable_count * 2 < all.len() {
-        for finding in all
-            .iter_mut()
-            .flat_map(|(_, server_findings)| server_findings)
-            .filter(|finding| finding.topic == "upstream")
-        {
-            finding.severity = Severity::Warning;
-        }
+    let server_count = all.len();
+    let findings = all.iter_mut().flat_map(|(_, findings)| findings);
+    let unreachable: Vec<_> = findings.filter(|finding| finding.topic == "upstream").collect();
+    if unreachable.len() * 2 < server_count {
+        unreachable.into_iter().for_each(|finding| finding.severity = Severity::Warning);
     }
 }
 
@@ -219,8 +197,8 @@ fn check_sentinels(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>, deadline
         let (server, name) = (ServerTarget { endpoint, tls: tls.clone() }, sentinels.name.clone());
         spawn_with_deadline(deadline, move || {
             let mut client = server.connect(CONNECT_TIMEOUT).ok()?;
-            client.send(&[b"SENTINEL", b"MASTER", name.as_bytes()]).ok()?;
-            let reply = client.read_reply(Instant::now() + CONNECT_TIMEOUT).ok()?;
+            let reply =
+                client.call(&[b"SENTINEL", b"MASTER", name.as_bytes()], Instant::now() + CONNECT_TIMEOUT).ok()?;
             matches!(decode(&reply), Ok(Value::Map(_) | Value::Array(_))).then_some(())
         })
     };

@@ -3,10 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use super::CONNECT_TIMEOUT;
 use super::findings::{Finding, Severity};
 use crate::cli::client::ServerTarget;
-use crate::cli::upstream::DirectConnection;
+use crate::cli::direct::DirectConnection;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::companion;
 use lockgate_upstream::incompatibility::{Incompatibility, script_probe_command};
@@ -40,8 +39,8 @@ impl VoterState {
 }
 
 /// Reads the voting state of one master.
-pub(super) fn read_voter_state(server: &ServerTarget) -> io::Result<VoterState> {
-    let connection = DirectConnection::connect(server, CONNECT_TIMEOUT)?;
+pub(super) fn read_voter_state(server: &ServerTarget, connect_timeout: Duration) -> io::Result<VoterState> {
+    let connection = DirectConnection::connect(server, connect_timeout)?;
     let text = |value: &Value<'_>| value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned());
     let call_for_text =
         |args: &[&[u8]]| connection.query(args).map(|reply| decode(&reply).ok().as_ref().and_then(text));

@@ -11,10 +11,12 @@ use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp, getpid, getppid, setsid};
 
 use super::lock::LockTarget;
+use super::messages::{print_diagnostic, report_failure};
+use super::process_tree;
 use super::signals::{ReceivedSignal, shell_status};
 use super::wrapper::Handoff;
-use super::{escaped, print_diagnostic, process_tree, report_failure};
-use crate::cli::EXIT_USAGE;
+use crate::cli::output::EXIT_USAGE;
+use lockgate_core::text::escape;
 
 /// The hidden subcommand that unblocks signals and then execs the user's command. Children inherit this process's blocked signals, and only
 /// the child itself can unblock them.
@@ -136,7 +138,7 @@ pub(in crate::cli) fn run_trampoline(command: &[OsString]) -> ExitCode {
         return report_failure(&format!("cannot unblock signals: {error}"));
     }
     let error = Command::new(program).args(arguments).env_remove(SUPERVISOR_VARIABLE).exec();
-    print_diagnostic(&format!("cannot run {}: {error}", escaped(&program.to_string_lossy())));
+    print_diagnostic(&format!("cannot run {}: {error}", escape(&*program.to_string_lossy())));
     // The exit codes that a shell uses for "not found" and "cannot execute".
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
 }

@@ -1,20 +1,22 @@
 //! Acquires the lock for `lockgate exec`, keeps it while Lockgate nodes are replaced, and releases it.
 
+use std::ffi::OsString;
 use std::io::{self, IsTerminal, PipeReader, Write};
+use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use nix::poll::{PollFd, PollFlags, ppoll};
+use nix::sys::socket::{Shutdown, shutdown};
 use nix::unistd::gethostname;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::{Shutdown, shutdown};
 
-use super::super::client::{BlockingClient, ServerTarget};
-use super::super::table::{escape_truncated, format_duration_ms};
-use super::{ExecOptions, escaped};
+use crate::cli::client::{BlockingClient, ServerTarget, unexpected_reply};
+use crate::cli::table::{escape_truncated, format_duration_ms};
 use lockgate_config::units::parse_duration;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::domain::WallClock;
+use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Timeout for connecting, and for a reply beyond the call's own `WAIT`.
@@ -29,6 +31,17 @@ const POSITION_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long `exec` tries to reach a node again while the command runs.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The options of `lockgate exec`.
+#[derive(Clone)]
+pub(in crate::cli) struct ExecOptions {
+    pub key: String,
+    pub wait: Duration,
+    pub ttl: Duration,
+    pub grace: Duration,
+    pub priority: Option<String>,
+    pub command: Vec<OsString>,
+}
 
 /// Why the lock was not acquired.
 pub(super) enum AcquireError {
@@ -73,10 +86,7 @@ impl LockTarget {
         args.extend(fence.iter().flat_map(|fence| [b"FENCE", fence.as_bytes()]));
         let mut is_retry = false;
         loop {
-            let release = |mut client: BlockingClient| {
-                client.send(&args)?;
-                client.read_reply(deadline)
-            };
+            let release = |mut client: BlockingClient| client.call(&args, deadline);
             let reply = client.take().map_or_else(|| self.server.connect(RECONNECT_TIMEOUT), Ok).and_then(release);
             match reply.as_deref().map(decode) {
                 // An earlier attempt may have succeeded without a reply.
@@ -92,10 +102,8 @@ impl LockTarget {
 
     /// For a user who may not run `LOCK.RELEASE`: repeats the call as `EPHEMERAL`, and closes the connection.
     fn release_by_disconnect(&self) -> ReleaseOutcome {
-        let repeat = |mut client: BlockingClient| {
-            client.send(&[b"LOCK.ACQUIRE", self.options.key.as_bytes(), self.owner.as_bytes(), b"EPHEMERAL"])?;
-            client.read_reply(Instant::now() + RECONNECT_TIMEOUT)
-        };
+        let args = [b"LOCK.ACQUIRE", self.options.key.as_bytes(), self.owner.as_bytes(), b"EPHEMERAL"];
+        let repeat = |mut client: BlockingClient| client.call(&args, Instant::now() + RECONNECT_TIMEOUT);
         match self.server.connect(RECONNECT_TIMEOUT).and_then(repeat).as_deref().map(decode) {
             Ok(Ok(Value::Integer(_))) => ReleaseOutcome::Released,
             Ok(Ok(Value::Null)) => ReleaseOutcome::NotHeld,
@@ -145,15 +153,11 @@ pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLo
 
 /// Whether a call that returned nil after `waited` was cut short by the server's `max_wait`.
 fn reached_max_wait(client: &mut BlockingClient, waited: Duration) -> bool {
-    let mut get_max_wait = || {
-        client.send(&[b"LOCK.CONFIG", b"GET", b"max_wait"])?;
-        client.read_reply(Instant::now() + REPLY_TIMEOUT)
+    let Ok(reply) = client.call(&[b"LOCK.CONFIG", b"GET", b"max_wait"], Instant::now() + REPLY_TIMEOUT) else {
+        return false;
     };
-    let Ok(reply) = get_max_wait() else { return false };
-    let max_wait = decode(&reply).ok().and_then(|config| {
-        let text = std::str::from_utf8(config.get("max_wait")?.as_bytes()?).ok()?.to_owned();
-        parse_duration(text.trim_matches('"'))
-    });
+    let max_wait =
+        decode(&reply).ok().and_then(|config| parse_duration(config.get("max_wait")?.as_str()?.trim_matches('"')));
     max_wait.is_some_and(|max_wait| waited + Duration::from_millis(1) >= max_wait)
 }
 
@@ -167,7 +171,7 @@ fn request_lock(
 ) -> Result<ExecLock, AcquireError> {
     let LockTarget { options: exec, owner, .. } = target;
     let disconnected = |error: io::Error| AcquireError::Disconnected(format!("{}: {error}", target.server));
-    // Subscribes to `MOVING` pushes. Lockgate replies with an error, but still records the request (`proxy/session/moving.rs`).
+    // Subscribes to `MOVING` pushes. Lockgate replies with an error, but still records the request.
     client.send(&[b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"]).map_err(disconnected)?;
     client.read_reply(Instant::now() + reply_timeout).map_err(disconnected)?;
     let (ttl, wait_ms) = (exec.ttl.as_millis().to_string(), wait.as_millis().to_string());
@@ -192,8 +196,7 @@ fn request_lock(
         Ok(Value::Error(line)) if line.starts_with(b"UNAVAILABLE shutting down") => {
             Err(AcquireError::Disconnected(String::from_utf8_lossy(line).into_owned()))
         }
-        Ok(Value::Error(line)) => Err(AcquireError::Refused(String::from_utf8_lossy(line).into_owned())),
-        _ => Err(AcquireError::Refused("unexpected reply; is this a Lockgate server?".to_owned())),
+        _ => Err(AcquireError::Refused(unexpected_reply(&reply).to_string())),
     }
 }
 
@@ -210,7 +213,7 @@ fn reply_unless_cancelled(
             reply => return reply.map(Some),
         }
         if !wait_for_input(client, cancel, Some(deadline)) {
-            let _ = shutdown(&*client, Shutdown::Write);
+            let _ = shutdown(client.as_fd().as_raw_fd(), Shutdown::Write);
             let _ = client.read_reply(Instant::now() + RECONNECT_TIMEOUT);
             return Ok(None);
         }
@@ -220,11 +223,10 @@ fn reply_unless_cancelled(
 /// Waits until `client` has input or `deadline` has come. Returns `false` once the other end of `cancel` is closed. The client buffers
 /// input, so this must follow a read that has timed out.
 pub(super) fn wait_for_input(client: &BlockingClient, cancel: &PipeReader, deadline: Option<Instant>) -> bool {
-    let timeout =
-        deadline.and_then(|deadline| Timespec::try_from(deadline.saturating_duration_since(Instant::now())).ok());
-    let mut fds = [PollFd::new(cancel, PollFlags::IN), PollFd::new(client, PollFlags::IN)];
-    let _ = poll(&mut fds, timeout.as_ref());
-    fds[0].revents().is_empty()
+    let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()).into());
+    let mut fds = [cancel.as_fd(), client.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+    let _ = ppoll(&mut fds, timeout, None);
+    fds[0].any() == Some(false)
 }
 
 /// Why a hold could not be continued on another connection.
@@ -280,16 +282,12 @@ impl PositionDisplay {
             let mut was_shown = false;
             let Ok(mut client) = server.connect(REPLY_TIMEOUT) else { return };
             while !stop_flag.load(Ordering::SeqCst) {
-                let mut call = |args: &[&[u8]]| {
-                    client.send(args)?;
-                    client.read_reply(Instant::now() + REPLY_TIMEOUT)
-                };
+                let mut call = |args: &[&[u8]]| client.call(args, Instant::now() + REPLY_TIMEOUT);
                 let Ok(reply) = call(&[b"LOCK.POSITION", key.as_bytes(), owner.as_bytes()]) else { break };
                 if let Ok(Value::Integer(position @ 1..)) = decode(&reply) {
                     let Ok(info) = call(&[b"LOCK.INFO", key.as_bytes()]) else { break };
                     let holder = describe_holder(&info, WallClock::default().unix_us() / 1000).unwrap_or_default();
-                    let line =
-                        format!("\r\x1b[Klockgate: waiting for '{}', position {position}{holder}", escaped(&key));
+                    let line = format!("\r\x1b[Klockgate: waiting for '{}', position {position}{holder}", escape(&key));
                     let _ = io::stderr().write_all(line.as_bytes());
                     was_shown = true;
                 }

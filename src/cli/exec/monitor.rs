@@ -6,9 +6,9 @@ use std::io::{self, PipeReader};
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
+use super::event::SupervisorEvent;
 use super::lease::{ConfirmedLease, LockLoss};
 use super::lock::{self, AcquireError, ExecLock, LockTarget, READ_TIMEOUT, REPLY_TIMEOUT, ReconnectError};
-use super::supervisor::SupervisorEvent;
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Maximum interval between checks that the lock is still held. It bounds how long a command runs without the lock.

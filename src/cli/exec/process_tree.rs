@@ -2,12 +2,14 @@
 //! continue without the lock either.
 
 use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use nix::sys::prctl;
 use nix::unistd::{Pid, getpid};
 use rustix::io::Errno;
-use rustix::process::{WaitId, WaitIdOptions, WaitOptions, WaitStatus, wait, waitid};
+use rustix::process::{WaitId, WaitIdOptions, WaitOptions, wait, waitid};
 
 /// The pause between two scans of `/proc` while processes are being stopped.
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(50);
@@ -22,7 +24,7 @@ pub(super) struct ProcessEntry {
 /// The result of [`reap`].
 pub(super) struct ReapResult {
     /// The exit status of the given child, if it has exited.
-    pub status: Option<WaitStatus>,
+    pub status: Option<ExitStatus>,
     /// A subreaper without children has no descendants. Unlike a scan of `/proc`, this cannot miss a process that is forking.
     pub has_children: bool,
 }
@@ -37,7 +39,9 @@ pub(super) fn reap(child: Pid) -> ReapResult {
     let mut status = None;
     loop {
         match wait(WaitOptions::NOHANG) {
-            Ok(Some((pid, exited))) if pid.as_raw_nonzero().get() == child.as_raw() => status = Some(exited),
+            Ok(Some((pid, exited))) if pid.as_raw_nonzero().get() == child.as_raw() => {
+                status = Some(ExitStatus::from_raw(exited.as_raw()))
+            }
             Ok(Some(_)) => {}
             other => return ReapResult { status, has_children: !matches!(other, Err(Errno::CHILD)) },
         }

@@ -1,14 +1,14 @@
 //! Signal handling that the wrapper and the supervisor share.
 
 use std::io;
-use std::process::ExitCode;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitCode, ExitStatus};
 
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, raise};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use rustix::process::WaitStatus;
 
-use crate::cli::EXIT_FAILURE;
+use crate::cli::output::EXIT_FAILURE;
 
 /// The signals that are forwarded to the command.
 pub(super) const FORWARDED_SIGNALS: [Signal; 6] =
@@ -87,7 +87,7 @@ pub(super) fn exit_by_signal(signal: Signal) -> ExitCode {
 }
 
 /// An exit status as a shell reports it.
-pub(super) fn shell_status(status: WaitStatus) -> u8 {
-    let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
+pub(super) fn shell_status(status: ExitStatus) -> u8 {
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_FAILURE)
 }

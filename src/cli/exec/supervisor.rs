@@ -12,32 +12,23 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 
+use super::event::SupervisorEvent;
 use super::job::{START_SIGNAL, SupervisedJob};
 use super::lease::{ConfirmedLease, JobAction, LockLoss, StopSchedule};
-use super::lock::{AcquireError, LockTarget, REPLY_TIMEOUT, ReleaseOutcome};
+use super::lock::{AcquireError, ExecOptions, LockTarget, REPLY_TIMEOUT, ReleaseOutcome};
+use super::messages::{print_diagnostic, report_failure};
 use super::signals::{self, ReceivedSignal, SignalReader};
 use super::wrapper::{Handoff, SUPERVISOR_NAME};
-use super::{ExecOptions, escaped, monitor, print_diagnostic, process_tree, report_failure};
-use crate::cli::EXIT_FAILURE;
+use super::{monitor, process_tree};
 use crate::cli::client::ServerTarget;
+use crate::cli::output::EXIT_FAILURE;
 use lockgate_config::units::format_duration;
+use lockgate_core::text::escape;
 
 /// Exit code for a wait that timed out: `EX_TEMPFAIL` from `sysexits.h`.
 const EXIT_WAIT_TIMED_OUT: u8 = 75;
 /// How long a release may delay the exit after a loss or an interrupted wait.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// What the other threads report to the main thread.
-pub(super) enum SupervisorEvent {
-    Signal(ReceivedSignal),
-    ChildExited,
-    WrapperDied,
-    NotAcquired(AcquireError),
-    Acquired { fence: i64 },
-    Confirmed(ConfirmedLease),
-    Lost(LockLoss),
-    Released(ReleaseOutcome),
-}
 
 struct JobSupervisor {
     target: Arc<LockTarget>,
@@ -103,7 +94,7 @@ impl JobSupervisor {
     }
 
     fn escaped_key(&self) -> String {
-        escaped(&self.target.options.key)
+        escape(&self.target.options.key)
     }
 
     /// Waits for the lock and for a confirmed lease that is long enough to start the job.
@@ -127,7 +118,7 @@ impl JobSupervisor {
                 Some(SupervisorEvent::NotAcquired(
                     AcquireError::Refused(reason) | AcquireError::Disconnected(reason),
                 )) => {
-                    return Err(report_failure(&escaped(&reason)));
+                    return Err(report_failure(&escape(&reason)));
                 }
                 Some(SupervisorEvent::Signal(ReceivedSignal { signal, .. })) if !signals::is_ignored(signal) => {
                     self.release(CLEANUP_TIMEOUT);
@@ -137,7 +128,7 @@ impl JobSupervisor {
                     self.release(CLEANUP_TIMEOUT);
                     return Err(ExitCode::from(EXIT_FAILURE));
                 }
-                Some(SupervisorEvent::Lost(loss)) => break escaped(loss.reason()),
+                Some(SupervisorEvent::Lost(loss)) => break escape(loss.reason()),
                 None => break "its lease could not be confirmed in time; check Lockgate, or raise --ttl".to_owned(),
                 Some(_) => {}
             }
@@ -232,7 +223,7 @@ impl JobSupervisor {
     fn report_loss(&mut self, loss: &LockLoss) {
         if self.reporter.is_none() {
             let message =
-                format!("the lock '{}' is lost ({}); stopping the command", self.escaped_key(), escaped(loss.reason()));
+                format!("the lock '{}' is lost ({}); stopping the command", self.escaped_key(), escape(loss.reason()));
             self.reporter = thread::Builder::new().spawn(move || print_diagnostic(&message)).ok();
         }
     }

@@ -2,20 +2,20 @@
 
 use std::io::{self, PipeWriter, Write};
 use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitCode, ExitStatus};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpid, getsid};
-use rustix::process::WaitStatus;
 
-use super::lock::{self, LockTarget};
+use super::lock::{self, ExecOptions, LockTarget};
+use super::messages::report_failure;
 use super::process_tree::{self, ProcessEntry};
 use super::signals::{self, FORWARDED_SIGNALS, SignalReader};
-use super::{ExecOptions, escaped, report_failure};
 use crate::cli::client::ServerTarget;
+use lockgate_core::text::escape;
 
 /// The supervisor's name in `ps`. It does not contain "lockgate", so killing `exec` by name leaves it to clean up.
 pub(super) const SUPERVISOR_NAME: &std::ffi::CStr = c"lock-supervisor";
@@ -49,17 +49,17 @@ pub(super) fn run(exec: &ExecOptions, server: impl FnOnce() -> Result<ServerTarg
     process_tree::become_subreaper()?;
     let (supervisor, mut pipe) = spawn_supervisor(&owner)?;
     let (status, was_interrupted) = forward_signals(&reader, supervisor, &mut pipe);
-    let signal = status.terminating_signal().and_then(|signal| Signal::try_from(signal).ok());
+    let signal = status.signal().and_then(|signal| Signal::try_from(signal).ok());
     if let Some(signal) = signal.filter(|signal| FORWARDED_SIGNALS.contains(signal)) {
         return Ok(signals::exit_by_signal(signal));
     }
-    if status.signaled() {
+    if status.signal().is_some() {
         kill_orphans(supervisor, &inherited);
         if let Ok(server) = server() {
             let target = LockTarget { options: exec.clone(), server, owner };
             target.release(None, None, Instant::now() + RELEASE_TIMEOUT);
         }
-        return Ok(report_failure(&format!("the supervisor of '{}' died; the command was killed", escaped(&exec.key))));
+        return Ok(report_failure(&format!("the supervisor of '{}' died; the command was killed", escape(&exec.key))));
     }
     let code = signals::shell_status(status);
     // A shell continues its script or loop after Ctrl-C unless its child dies of SIGINT.
@@ -81,7 +81,7 @@ fn spawn_supervisor(owner: &str) -> io::Result<(Pid, PipeWriter)> {
 }
 
 /// Returns the supervisor's status, and whether there was a SIGINT.
-fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter) -> (WaitStatus, bool) {
+fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter) -> (ExitStatus, bool) {
     let is_session_leader = getsid(None) == Ok(getpid());
     let mut was_interrupted = false;
     loop {

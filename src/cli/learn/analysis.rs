@@ -1,5 +1,6 @@
 //! Detects lock keys in observed traffic: keys that are set with NX, deleted again, and not used as data.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::monitor_line::MonitorLine;
@@ -246,15 +247,12 @@ impl TrafficAnalysis {
         }
         let mut groups: Vec<KeyGroup> = by_pattern
             .into_iter()
-            .filter(|(pattern, keys)| is_lock(pattern, keys.iter().map(|(_, key)| *key)))
+            .filter(|(pattern, keys)| is_lock(pattern, keys))
             .map(|(pattern, keys)| self.summarize_group(pattern, &keys))
             .collect();
-        let queued: HashSet<String> = self.queued_keys.iter().map(|name| self::pattern(name)).collect();
-        for pattern in queued
-            .into_iter()
-            .filter(|pattern| !groups.iter().any(|group| group.pattern == *pattern))
-            .collect::<Vec<_>>()
-        {
+        let mut queued: HashSet<String> = self.queued_keys.iter().map(|name| self::pattern(name)).collect();
+        queued.retain(|pattern| !groups.iter().any(|group| group.pattern == *pattern));
+        for pattern in queued {
             let names: Vec<&Vec<u8>> = self.queued_keys.iter().filter(|name| self::pattern(name) == pattern).collect();
             groups.push(KeyGroup {
                 example: names.iter().min().map(|name| (*name).clone()).unwrap_or_default(),
@@ -266,13 +264,7 @@ impl TrafficAnalysis {
                 is_queued: true,
             });
         }
-        groups.sort_by(|one, other| {
-            (other.failed_attempts, other.acquired, &one.pattern).cmp(&(
-                one.failed_attempts,
-                one.acquired,
-                &other.pattern,
-            ))
-        });
+        groups.sort_by_key(|group| (Reverse((group.failed_attempts, group.acquired)), group.pattern.clone()));
         groups
     }
 
@@ -292,26 +284,14 @@ impl TrafficAnalysis {
 }
 
 /// Keys are locks if they are set with NX to an owner name, are released again, and are not used as data.
-fn is_lock<'a>(pattern: &str, keys: impl Iterator<Item = &'a KeyStats>) -> bool {
-    let (mut attempts, mut acquired, mut releases, mut compare_and_deletes, mut data_accesses, mut reads, mut values) =
-        (0, 0, 0, 0, 0, 0, 0);
-    let mut contended_attempts = 0;
-    let mut has_long_values = false;
-    for key in keys {
-        attempts += key.attempts;
-        contended_attempts += key.contended_attempts;
-        acquired += key.acquired;
-        releases += key.releases;
-        compare_and_deletes += key.compare_and_deletes;
-        data_accesses += key.data_accesses;
-        reads += key.reads;
-        values += key.values.len() as u64;
-        has_long_values |= key.has_long_values;
-    }
-    if attempts == 0 || data_accesses > 0 || has_long_values {
+fn is_lock(pattern: &str, keys: &[(&Vec<u8>, &KeyStats)]) -> bool {
+    let sum = |count: fn(&KeyStats) -> u64| keys.iter().map(|(_, key)| count(key)).sum::<u64>();
+    let (attempts, acquired, releases) = (sum(|key| key.attempts), sum(|key| key.acquired), sum(|key| key.releases));
+    let (reads, values) = (sum(|key| key.reads), sum(|key| key.values.len() as u64));
+    if attempts == 0 || keys.iter().any(|(_, key)| key.data_accesses > 0 || key.has_long_values) {
         return false;
     }
-    if compare_and_deletes > 0 {
+    if sum(|key| key.compare_and_deletes) > 0 {
         return true;
     }
     // A key that is read more often than it is set is probably a cache entry.
@@ -320,7 +300,7 @@ fn is_lock<'a>(pattern: &str, keys: impl Iterator<Item = &'a KeyStats>) -> bool 
         return !is_read || releases > 0 || attempts > acquired;
     }
     // A scheduled job's lock: the other hosts fail to set it, and it is never read or deleted.
-    if releases == 0 && reads == 0 && contended_attempts >= acquired {
+    if releases == 0 && reads == 0 && sum(|key| key.contended_attempts) >= acquired {
         return true;
     }
     // Locks have varying values, whereas "done" markers share one. Locks are nearly always deleted, markers only sometimes. An uncontended

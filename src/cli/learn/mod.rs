@@ -5,21 +5,19 @@ mod analysis;
 mod monitor_line;
 
 use std::io::{self, IsTerminal};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use serde_json::json;
 
-use super::client::ServerTarget;
+use super::client::{ServerTarget, check_reply};
+use super::output::{Outcome, print, print_json_array};
 use super::table::{escape_truncated, format_duration_ms, format_table};
-use super::{EXIT_FAILURE, print};
 use analysis::{KeyGroup, TrafficAnalysis};
 use lockgate_core::text::escape_json;
 use lockgate_engine::Rules;
 use lockgate_telemetry::events::bytes_to_json;
-use lockgate_telemetry::log::print_error;
 use monitor_line::MonitorLine;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,24 +30,14 @@ const WAIT_ADVICE: &str =
     "# Keep 'wait' below your clients' read timeout. A try-lock on a held key also blocks for that long.";
 
 /// Watches for `duration` and prints the report. Keys that the configured `rules` already match are marked as such.
-pub(super) fn learn(server: &ServerTarget, duration: Duration, rules: &Rules, as_json: bool) -> ExitCode {
-    match observe_traffic(server, duration) {
-        Ok(analysis) if as_json => print(&escape_json(&format!("{}\n", report_json(&analysis, rules)))),
-        Ok(analysis) => print(&format_report(&analysis, rules)),
-        Err(error) => {
-            print_error(format_args!("{server}: {}", server.diagnose_error(error)));
-            ExitCode::from(EXIT_FAILURE)
-        }
-    }
+pub(super) fn learn(server: &ServerTarget, duration: Duration, rules: &Rules, as_json: bool) -> Outcome {
+    let analysis = observe_traffic(server, duration).map_err(|error| server.report_error(error))?;
+    if as_json { print_json_array(report_json(&analysis, rules)) } else { print(&format_report(&analysis, rules)) }
 }
 
 fn observe_traffic(server: &ServerTarget, duration: Duration) -> io::Result<TrafficAnalysis> {
     let mut client = server.connect(CONNECT_TIMEOUT)?;
-    client.send(&[b"MONITOR"])?;
-    let reply = client.read_reply(Instant::now() + CONNECT_TIMEOUT)?;
-    if reply.first() == Some(&b'-') {
-        return Err(io::Error::other(String::from_utf8_lossy(&reply[1..]).trim_end().to_owned()));
-    }
+    check_reply(&client.call(&[b"MONITOR"], Instant::now() + CONNECT_TIMEOUT)?)?;
     if io::stderr().is_terminal() {
         eprintln!(
             "watching {server} for {}; press Ctrl-C to stop early and print the report",
@@ -140,8 +128,8 @@ fn format_report(analysis: &TrafficAnalysis, rules: &Rules) -> String {
     out
 }
 
-fn report_json(analysis: &TrafficAnalysis, rules: &Rules) -> serde_json::Value {
-    let groups = analysis.lock_groups().into_iter().map(|group| {
+fn report_json(analysis: &TrafficAnalysis, rules: &Rules) -> impl Iterator<Item = serde_json::Value> {
+    analysis.lock_groups().into_iter().map(|group| {
         json!({
             "match": group.pattern,
             "example": bytes_to_json(&group.example),
@@ -152,6 +140,5 @@ fn report_json(analysis: &TrafficAnalysis, rules: &Rules) -> serde_json::Value {
             "queued": group.is_queued,
             "rule": matching_rule(&group, rules),
         })
-    });
-    serde_json::Value::Array(groups.collect())
+    })
 }

@@ -1,5 +1,7 @@
 //! Parses one line of `MONITOR` output.
 
+use lockgate_resp::protocol::inline;
+
 /// A command that a client or a script ran.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MonitorLine {
@@ -22,7 +24,7 @@ impl MonitorLine {
         let end = memchr::memmem::find(rest, b"] \"")?;
         let mut head = std::str::from_utf8(&rest[..end]).ok()?.splitn(2, ' ');
         let (db, source) = (head.next()?.parse().ok()?, head.next()?);
-        let mut args = parse_quoted_args(&rest[end + 1..])?;
+        let mut args = inline::split(&rest[end + 1..]).ok()?;
         args.first_mut()?.make_ascii_uppercase();
         Some(MonitorLine { at_us, db, is_from_script: source == "lua", args })
     }
@@ -32,49 +34,6 @@ fn parse_timestamp_us(text: &[u8]) -> Option<u64> {
     let (secs, micros) = std::str::from_utf8(text).ok()?.split_once('.')?;
     let micros = format!("{micros:0<6}");
     secs.parse::<u64>().ok()?.checked_mul(1_000_000)?.checked_add(micros.get(..6)?.parse().ok()?)
-}
-
-/// Parses double-quoted arguments, with the escape sequences that `MONITOR` writes.
-fn parse_quoted_args(mut text: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let mut args = Vec::new();
-    loop {
-        text = text.trim_ascii_start();
-        if text.is_empty() {
-            return Some(args);
-        }
-        let mut rest = text.strip_prefix(b"\"")?;
-        let mut arg = Vec::new();
-        loop {
-            rest = match rest {
-                [b'"', rest @ ..] => {
-                    text = rest;
-                    break;
-                }
-                [b'\\', b'x', high, low, rest @ ..] => {
-                    let digits = [*high, *low];
-                    arg.push(u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?);
-                    rest
-                }
-                [b'\\', escaped, rest @ ..] => {
-                    arg.push(match escaped {
-                        b'n' => b'\n',
-                        b'r' => b'\r',
-                        b't' => b'\t',
-                        b'a' => 7,
-                        b'b' => 8,
-                        other => *other,
-                    });
-                    rest
-                }
-                [byte, rest @ ..] => {
-                    arg.push(*byte);
-                    rest
-                }
-                [] => return None,
-            };
-        }
-        args.push(arg);
-    }
 }
 
 #[cfg(test)]

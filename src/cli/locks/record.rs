@@ -39,21 +39,16 @@ impl LockRecord {
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let mut object = Map::new();
-        object.insert("key".into(), bytes_to_json(&self.key));
-        object.insert("owner".into(), bytes_to_json(&self.owner));
-        object.insert("ttl_ms".into(), json!(self.ttl_ms));
         let (fence, level, at, meta) = match &self.kind {
             LockKind::SetNx => (Value::Null, Value::Null, Value::Null, Value::Null),
             LockKind::Fenced { fence, level, acquired_at_ms, meta } => {
                 (json!(fence.map(|fence| fence.0)), json!(level.name()), json!(acquired_at_ms), bytes_to_json(meta))
             }
         };
-        object.insert("fence".into(), fence);
-        object.insert("priority".into(), level);
-        object.insert("meta".into(), meta);
-        object.insert("acquired_at".into(), at);
-        Value::Object(object)
+        json!({
+            "key": bytes_to_json(&self.key), "owner": bytes_to_json(&self.owner), "ttl_ms": self.ttl_ms,
+            "fence": fence, "priority": level, "meta": meta, "acquired_at": at,
+        })
     }
 
     /// Parses one line. Without `fence` the lock gets a new one; with `"fence": null` it is a `SET NX` lock.
@@ -127,13 +122,8 @@ fn number_field(object: &Map<String, Value>, name: &str) -> Result<Option<u64>, 
         Some(value) => {
             // Exports of SQL databases and spreadsheets quote large numbers, or write 60000.0.
             let digits = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().to_owned());
-            digits
-                .strip_suffix(".0")
-                .unwrap_or(&digits)
-                .parse()
-                .ok()
-                .map(Some)
-                .ok_or_else(|| format!("has a {name} that is not a non-negative integer"))
+            let number = digits.strip_suffix(".0").unwrap_or(&digits).parse();
+            number.map(Some).map_err(|_| format!("has a {name} that is not a non-negative integer"))
         }
     }
 }

@@ -4,17 +4,15 @@ mod snapshot;
 mod view;
 
 use std::io::{self, IsTerminal};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 use serde_json::json;
 
 use super::client::{BlockingClient, ServerTarget};
+use super::output::{Outcome, print, print_json_array};
 use super::table::format_table;
-use super::{EXIT_FAILURE, print};
 use lockgate_core::domain::WallClock;
-use lockgate_core::text::escape_json;
 use lockgate_telemetry::events::bytes_to_json;
 use lockgate_telemetry::log::print_error;
 use snapshot::{LockRow, Snapshot, fetch_snapshot};
@@ -23,29 +21,23 @@ use view::{KeyPress, LOCK_HEADERS, TopView, lock_cells};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the live view until the user quits, or prints one snapshot for JSON output or without a terminal.
-pub(super) fn top(server: &ServerTarget, interval: Duration, as_json: bool) -> ExitCode {
-    let result = match !as_json && io::stdout().is_terminal() && io::stdin().is_terminal() {
-        true => run_live_view(server, interval).map(|()| ExitCode::SUCCESS),
-        false => print_once(server, as_json),
-    };
-    match result {
-        Ok(code) => code,
-        Err(error) => {
-            print_error(format_args!("{server}: {}", server.diagnose_error(error)));
-            ExitCode::from(EXIT_FAILURE)
-        }
+pub(super) fn top(server: &ServerTarget, interval: Duration, as_json: bool) -> Outcome {
+    if !as_json && io::stdout().is_terminal() && io::stdin().is_terminal() {
+        return run_live_view(server, interval).map_err(|error| server.report_error(error));
     }
+    print_once(server, as_json)
 }
 
 fn now_ms() -> u64 {
     WallClock::default().unix_us() / 1000
 }
 
-fn print_once(server: &ServerTarget, as_json: bool) -> io::Result<ExitCode> {
+fn print_once(server: &ServerTarget, as_json: bool) -> Outcome {
     let mut view = TopView::new(server.to_string());
-    view.snapshot = fetch_snapshot(&mut server.connect(CONNECT_TIMEOUT)?, None, now_ms())?;
+    let snapshot = server.connect(CONNECT_TIMEOUT).and_then(|mut client| fetch_snapshot(&mut client, None, now_ms()));
+    view.snapshot = snapshot.map_err(|error| server.report_error(error))?;
     if let Some(error) = view.snapshot.list_error.take() {
-        return Err(io::Error::other(error));
+        return Err(server.report_error(io::Error::other(error)));
     }
     if view.snapshot.is_truncated {
         print_error("the list is truncated; 'lockgate locks list' prints all locks");
@@ -58,10 +50,10 @@ fn print_once(server: &ServerTarget, as_json: bool) -> io::Result<ExitCode> {
                 "ttl_ms": ttl_ms, "held_ms": held_ms, "meta": bytes_to_json(meta),
             })
         });
-        return Ok(print(&escape_json(&format!("{}\n", serde_json::Value::Array(locks.collect())))));
+        return print_json_array(locks);
     }
     let rows: Vec<Vec<String>> = view.visible_locks().into_iter().map(|lock| lock_cells(lock).to_vec()).collect();
-    Ok(print(&format_table(&LOCK_HEADERS, &[2, 6], &rows)))
+    print(&format_table(&LOCK_HEADERS, &[2, 6], &rows))
 }
 
 fn run_live_view(server: &ServerTarget, interval: Duration) -> io::Result<()> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
-use crate::cli::client::BlockingClient;
+use crate::cli::client::{BlockingClient, unexpected_reply};
 use crate::cli::ping::health_problem;
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
@@ -104,12 +104,14 @@ fn fetch_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now_ms: u64
         let reply = call(client, &[b"LOCK.LIST", &cursor, b"COUNT", b"1000"])?;
         if reply.starts_with(b"-") {
             snapshot.is_truncated = true;
-            snapshot.list_error = Some(reply_error(&reply).to_string());
+            snapshot.list_error = Some(unexpected_reply(&reply).to_string());
             break;
         }
-        let Value::Array(parts) = decode(&reply).map_err(io::Error::other)? else { return Err(reply_error(&reply)) };
+        let Value::Array(parts) = decode(&reply).map_err(io::Error::other)? else {
+            return Err(unexpected_reply(&reply));
+        };
         let (Some(next), Some(Value::Array(locks))) = (parts.first().and_then(Value::as_bytes), parts.get(1)) else {
-            return Err(reply_error(&reply));
+            return Err(unexpected_reply(&reply));
         };
         snapshot.locks.extend(locks.iter().filter_map(|lock| parse_lock(lock, now_ms)));
         if next == b"0" {
@@ -140,19 +142,11 @@ fn add_contended(client: &mut BlockingClient, snapshot: &mut Snapshot, now_ms: u
 }
 
 fn call(client: &mut BlockingClient, args: &[&[u8]]) -> io::Result<Vec<u8>> {
-    client.send(args)?;
-    client.read_reply(Instant::now() + REPLY_TIMEOUT)
-}
-
-fn reply_error(reply: &[u8]) -> io::Error {
-    match decode(reply) {
-        Ok(Value::Error(line)) => io::Error::other(String::from_utf8_lossy(line).into_owned()),
-        _ => io::Error::other("unexpected reply; is this a Lockgate server?"),
-    }
+    client.call(args, Instant::now() + REPLY_TIMEOUT)
 }
 
 fn apply_stats(snapshot: &mut Snapshot, reply: &[u8]) -> io::Result<()> {
-    let Ok(fields @ Value::Map(_)) = decode(reply) else { return Err(reply_error(reply)) };
+    let Ok(fields @ Value::Map(_)) = decode(reply) else { return Err(unexpected_reply(reply)) };
     let count = |name: &str| number(&fields, name).unwrap_or(0);
     snapshot.version = text_field(&fields, "version");
     snapshot.uptime_s = count("uptime");
@@ -160,7 +154,7 @@ fn apply_stats(snapshot: &mut Snapshot, reply: &[u8]) -> io::Result<()> {
     snapshot.timeouts = count("timeouts");
     snapshot.deadlocks = count("deadlocks");
     snapshot.waiting = count("queue_depth");
-    if let Some(times) = field(&fields, "hand_over_ms") {
+    if let Some(times) = fields.get("hand_over_ms") {
         snapshot.hand_over_p50 = text_field(times, "p50");
         snapshot.hand_over_p99 = text_field(times, "p99");
     }
@@ -200,17 +194,12 @@ fn parse_edge(value: &Value<'_>) -> WaitEdge {
     }
 }
 
-fn field<'a, 'b>(map: &'a Value<'b>, name: &str) -> Option<&'a Value<'b>> {
-    let Value::Map(pairs) = map else { return None };
-    pairs.iter().find(|(key, _)| key.as_bytes() == Some(name.as_bytes())).map(|(_, value)| value)
-}
-
 fn bytes_field(map: &Value<'_>, name: &str) -> Option<Vec<u8>> {
-    field(map, name)?.as_bytes().map(<[u8]>::to_vec)
+    map.get(name)?.as_bytes().map(<[u8]>::to_vec)
 }
 
 fn text_field(map: &Value<'_>, name: &str) -> String {
-    match field(map, name) {
+    match map.get(name) {
         Some(Value::Double(digits)) => String::from_utf8_lossy(digits).into_owned(),
         Some(Value::Integer(number)) => number.to_string(),
         Some(value) => value.as_bytes().map(escape).unwrap_or_default(),
@@ -219,7 +208,7 @@ fn text_field(map: &Value<'_>, name: &str) -> String {
 }
 
 fn number(map: &Value<'_>, name: &str) -> Option<u64> {
-    match field(map, name)? {
+    match map.get(name)? {
         Value::Integer(number) => u64::try_from(*number).ok(),
         value => std::str::from_utf8(value.as_bytes()?).ok()?.parse().ok(),
     }

@@ -2,10 +2,11 @@
 
 use std::io::{ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::socket::getsockopt;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use lockgate_testkit::reply::frame_len;
 use lockgate_testkit::wire::{Wire, read_some};
@@ -74,7 +75,7 @@ impl Connection {
                 // The peer may be blocked until its replies are read.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     self.pump();
-                    wait_for(&mut [PollFd::new(&self.stream, PollFlags::OUT)], Duration::from_millis(5));
+                    wait_for(&mut [PollFd::new(self.stream.as_fd(), PollFlags::POLLOUT)], Duration::from_millis(5));
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(_) => return,
@@ -111,13 +112,12 @@ impl Connection {
 /// Waits until one of the connections is readable.
 pub fn wait_for_any<'a>(connections: impl Iterator<Item = &'a Connection>, longest: Duration) {
     let mut fds: Vec<PollFd<'_>> =
-        connections.filter(|c| !c.is_ended).map(|c| PollFd::new(&c.stream, PollFlags::IN)).collect();
+        connections.filter(|c| !c.is_ended).map(|c| PollFd::new(c.stream.as_fd(), PollFlags::POLLIN)).collect();
     wait_for(&mut fds, longest);
 }
 
 fn wait_for(fds: &mut [PollFd<'_>], longest: Duration) {
-    let longest = Timespec { tv_sec: 0, tv_nsec: longest.as_nanos().min(999_999_999) as _ };
-    let _ = poll(fds, Some(&longest));
+    let _ = ppoll(fds, Some(longest.min(Duration::from_secs(1)).into()), None);
 }
 
 /// The control connection. It has all permissions, and reconnects if a session kills it.

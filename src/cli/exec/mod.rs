@@ -8,38 +8,28 @@
 //! - The *job* is the command with all its descendants. It stays in the wrapper's process group, so the terminal and the shell's job
 //!   control treat it as if it had been started directly.
 
+mod event;
 mod job;
 mod lease;
 mod lock;
+mod messages;
 mod monitor;
 mod process_tree;
 mod signals;
 mod supervisor;
 mod wrapper;
 
-use std::ffi::OsString;
-use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 pub(super) use self::job::{TRAMPOLINE, run_trampoline};
+pub(super) use self::lock::ExecOptions;
+use self::messages::{print_diagnostic, report_failure};
 use super::client::ServerTarget;
-use super::table::escape_truncated;
-use super::{EXIT_FAILURE, EXIT_USAGE};
+use super::output::EXIT_USAGE;
 
 /// With a shorter lease, an ordinary scheduling delay would be enough to stop the job.
 const MIN_TTL: Duration = Duration::from_secs(1);
-
-/// The options of `lockgate exec`.
-#[derive(Clone)]
-pub(super) struct ExecOptions {
-    pub key: String,
-    pub wait: Duration,
-    pub ttl: Duration,
-    pub grace: Duration,
-    pub priority: Option<String>,
-    pub command: Vec<OsString>,
-}
 
 /// Runs as the wrapper or as the supervisor. `server` is evaluated late, because it may read files that can be read only once (pipes).
 pub(super) fn exec(exec: ExecOptions, server: impl FnOnce() -> Result<ServerTarget, ExitCode>) -> ExitCode {
@@ -56,19 +46,4 @@ pub(super) fn exec(exec: ExecOptions, server: impl FnOnce() -> Result<ServerTarg
         },
     };
     outcome.unwrap_or_else(|error| report_failure(&format!("cannot start the command: {error}")))
-}
-
-/// Unlike `eprintln!`, does not panic if the terminal or the pipe is gone.
-fn print_diagnostic(message: &str) {
-    let _ = io::stderr().write_all(format!("lockgate: {message}\n").as_bytes());
-}
-
-fn report_failure(reason: &str) -> ExitCode {
-    print_diagnostic(reason);
-    ExitCode::from(EXIT_FAILURE)
-}
-
-/// Text from the user or the server, made safe for a terminal.
-fn escaped(untrusted: &str) -> String {
-    escape_truncated(untrusted.as_bytes(), usize::MAX)
 }

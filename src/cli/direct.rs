@@ -1,0 +1,117 @@
+//! A blocking connection to one upstream server, for subcommands that bypass Lockgate.
+
+use std::cell::RefCell;
+use std::future::ready;
+use std::io;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::client::{BlockingClient, ServerTarget, error_text};
+use lockgate_core::domain::Db;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_store::companion;
+use lockgate_upstream::call::{CallError, Caller};
+
+/// Timeout for connecting and for each reply.
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone)]
+pub(super) struct DirectConnection {
+    client: Rc<RefCell<BlockingClient>>,
+    /// The database of the URL.
+    pub db: Db,
+}
+
+pub(super) struct ScanPage {
+    /// The cursor of the next page; `None` after the last one.
+    pub next: Option<Vec<u8>>,
+    pub strings: Vec<ScannedString>,
+}
+
+pub(super) struct ScannedString {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    /// `None` for a key without expiry.
+    pub ttl_ms: Option<u64>,
+}
+
+impl DirectConnection {
+    /// Connects within `timeout`.
+    pub(super) fn connect(server: &ServerTarget, timeout: Duration) -> io::Result<DirectConnection> {
+        let client = server.connect(timeout)?;
+        Ok(DirectConnection { client: Rc::new(RefCell::new(client)), db: server.endpoint.db })
+    }
+
+    /// Pipelines the commands and returns their raw replies in order.
+    pub(super) fn pipeline<W: AsRef<[u8]>>(&self, commands: &[Vec<W>]) -> io::Result<Vec<Vec<u8>>> {
+        let mut client = self.client.borrow_mut();
+        for args in commands {
+            let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
+            client.send(&args)?;
+        }
+        commands.iter().map(|_| client.read_reply(Instant::now() + REPLY_TIMEOUT)).collect()
+    }
+
+    /// Subscribes to a channel and unsubscribes again. Returns the raw confirmation or error.
+    pub(super) fn probe_subscribe(&self, channel: &str) -> io::Result<Vec<u8>> {
+        let mut client = self.client.borrow_mut();
+        client.send(&[b"SUBSCRIBE", channel.as_bytes()])?;
+        let reply = client.read_frame(Instant::now() + REPLY_TIMEOUT)?;
+        if reply.first() == Some(&b'>') {
+            client.send(&[b"UNSUBSCRIBE", channel.as_bytes()])?;
+            client.read_frame(Instant::now() + REPLY_TIMEOUT)?;
+        }
+        Ok(reply)
+    }
+
+    /// Sends one command and returns its raw reply.
+    pub(super) fn query<W: AsRef<[u8]>>(&self, args: &[W]) -> io::Result<Vec<u8>> {
+        let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
+        self.client.borrow_mut().call(&args, Instant::now() + REPLY_TIMEOUT)
+    }
+
+    /// Reads one `SCAN` page of the strings that are not Lockgate's own, with the first `max_bytes` of each value. `options` are those of
+    /// `SCAN`. The inner error is the server's refusal.
+    pub(super) fn scan_strings(
+        &self,
+        cursor: &[u8],
+        options: &[&str],
+        max_bytes: usize,
+    ) -> io::Result<Result<ScanPage, String>> {
+        let options = options.iter().map(|option| option.as_bytes());
+        let reply = self.query(&[b"SCAN", cursor].into_iter().chain(options).collect::<Vec<_>>())?;
+        let page = decode(&reply).unwrap_or(Value::Null);
+        let Some([next, Value::Array(keys)]) = page.as_array() else {
+            return Ok(Err(error_text(&reply).unwrap_or_else(|| "unexpected reply to SCAN".to_owned())));
+        };
+        let keys: Vec<&[u8]> =
+            keys.iter().filter_map(Value::as_bytes).filter(|key| !companion::is_reserved(key)).collect();
+        let end = (max_bytes - 1).to_string();
+        let reads = keys.iter().flat_map(|&key| [vec![b"GETRANGE", key, b"0", end.as_bytes()], vec![b"PTTL", key]]);
+        let replies = self.pipeline(&reads.collect::<Vec<Vec<&[u8]>>>())?;
+        let strings = keys.iter().zip(replies.chunks_exact(2)).filter_map(|(key, replies)| {
+            match (decode(&replies[0]).ok()?, decode(&replies[1]).ok()?) {
+                (Value::Bulk(value), Value::Integer(ttl_ms @ -1..)) => {
+                    Some(ScannedString { key: key.to_vec(), value: value.to_vec(), ttl_ms: u64::try_from(ttl_ms).ok() })
+                }
+                // The key was deleted or changed its type since the scan.
+                _ => None,
+            }
+        });
+        let next = next.as_bytes().filter(|next| *next != b"0").map(<[u8]>::to_vec);
+        Ok(Ok(ScanPage { next, strings: strings.collect() }))
+    }
+}
+
+/// Blocks inside `call` and returns a future that is already complete.
+impl Caller for DirectConnection {
+    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+        let mut client = self.client.borrow_mut();
+        ready(match client.send_raw(&request) {
+            Err(error) => Err(CallError::Unavailable(error.to_string())),
+            Ok(()) => {
+                client.read_reply(Instant::now() + REPLY_TIMEOUT).map_err(|error| CallError::Lost(error.to_string()))
+            }
+        })
+    }
+}

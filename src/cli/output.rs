@@ -1,0 +1,52 @@
+//! What subcommands print, and their exit codes.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use lockgate_config::{ConfigProblem, ConfigSources, LoadedConfig, Origin};
+use lockgate_core::text::{escape_json, escape_lines};
+use lockgate_telemetry::log::print_error;
+
+/// Exit code for a failure, or for a blocker found by `lockgate check`.
+pub(super) const EXIT_FAILURE: u8 = 1;
+/// Exit code for an invalid command line.
+pub(super) const EXIT_USAGE: u8 = 2;
+
+/// An error has already been printed, and only its exit code remains.
+pub(super) type Outcome<T = ()> = Result<T, ExitCode>;
+
+/// Prints `text` with its control characters escaped. A closed pipe, as with `| head`, is not a failure.
+pub(super) fn print(text: &str) -> Outcome {
+    let mut out = io::stdout().lock();
+    match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(fail(format_args!("cannot write to standard output: {error}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Prints a JSON array on one line.
+pub(super) fn print_json_array(items: impl Iterator<Item = serde_json::Value>) -> Outcome {
+    print(&escape_json(&format!("{}\n", serde_json::Value::Array(items.collect()))))
+}
+
+/// Prints an error and returns the exit code for a failure.
+pub(super) fn fail(message: impl Display) -> ExitCode {
+    print_error(message);
+    ExitCode::from(EXIT_FAILURE)
+}
+
+pub(super) fn load_config(sources: &ConfigSources) -> Outcome<LoadedConfig> {
+    lockgate_config::load(sources).map_err(|problems| report_config_problems(&problems))
+}
+
+/// Prints each configuration problem on its own line. A problem in a flag is a usage error.
+pub(super) fn report_config_problems(problems: &[ConfigProblem]) -> ExitCode {
+    for problem in problems {
+        print_error(problem);
+    }
+    let is_usage = problems.iter().any(|problem| matches!(problem.origin, Origin::Flag(_)));
+    ExitCode::from(if is_usage { EXIT_USAGE } else { EXIT_FAILURE })
+}
