@@ -1,16 +1,31 @@
-//! What only a quorum needs: routing a client's own commands on lock keys, and checking that a majority can grant locks.
+//! What only a quorum needs: routing a client's own commands on lock keys.
 
 use std::sync::Arc;
 
-use super::{AUDIT_UNAVAILABLE, LockService};
-use lockgate_core::domain::{Db, LockKey};
-use lockgate_health::VoteProblem;
+use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::LockKeyUse;
-use lockgate_store::StoreError;
-use lockgate_store::quorum::{CommandRoute, Eligibility, KeyChange, MasterCallers, PendingReplication};
+use lockgate_store::quorum::{CommandRoute, KeyChange, MasterCallers, PendingReplication};
+use lockgate_store::{Store, StoreError};
 use lockgate_upstream::call::Caller;
 
-impl LockService {
+use crate::call::admission::Admission;
+use crate::call::queue_driver::QueueDriver;
+use crate::error::LockError;
+use crate::shared::Shared;
+
+/// Keeps a client's own writes to lock keys consistent across the masters.
+pub struct QuorumWrites {
+    store: Arc<Store>,
+    queues: Arc<QueueDriver>,
+    admission: Arc<Admission>,
+}
+
+impl QuorumWrites {
+    pub(crate) fn new(shared: &Shared, queues: Arc<QueueDriver>, admission: Arc<Admission>) -> Arc<Self> {
+        let Shared { store, .. } = shared.clone();
+        Arc::new(QuorumWrites { store, queues, admission })
+    }
+
     /// Where a command on the lock keys `keys` runs, or the error line for its client.
     pub async fn route<C: Caller>(
         &self,
@@ -18,9 +33,9 @@ impl LockService {
         keys: &[LockKey],
         usage: LockKeyUse,
     ) -> Result<CommandRoute, String> {
-        match self.store.route(masters, keys, usage).await.map_err(StoreError::into_error_reply)? {
-            CommandRoute::Replicated(pending) if self.is_audit_blocked() && !pending.is_data_only() => {
-                Err(AUDIT_UNAVAILABLE.into())
+        match self.store.route(masters, keys, usage).await.map_err(error_reply)? {
+            CommandRoute::Replicated(pending) if self.admission.is_audit_blocked() && !pending.is_data_only() => {
+                Err(LockError::AuditBlocked.to_string())
             }
             route => Ok(route),
         }
@@ -34,13 +49,13 @@ impl LockService {
         command: &[u8],
         ignored: &[usize],
     ) -> Result<Vec<u8>, String> {
-        if self.is_audit_blocked() {
-            return Err(AUDIT_UNAVAILABLE.into());
+        if self.admission.is_audit_blocked() {
+            return Err(LockError::AuditBlocked.to_string());
         }
         let reply = self.store.broadcast(caller, keys, command, ignored).await;
         // Waiters need not wait for a change notification.
-        keys.iter().for_each(|key| self.recheck_key(key));
-        reply.map_err(StoreError::into_error_reply)
+        keys.iter().for_each(|key| self.queues.recheck_key(key));
+        reply.map_err(error_reply)
     }
 
     /// Copies the effect of a command that ran on the first master to the others.
@@ -52,16 +67,16 @@ impl LockService {
     ) -> Result<(), String> {
         let keys = pending.keys().to_vec();
         let outcome = self.store.replicate(masters, pending, changes).await;
-        keys.iter().for_each(|key| self.recheck_key(key));
-        outcome.map_err(StoreError::into_error_reply)
+        keys.iter().for_each(|key| self.queues.recheck_key(key));
+        outcome.map_err(error_reply)
     }
 
-    /// See [`Store::observe`](lockgate_store::Store::observe).
+    /// See [`Store::record_key_history`].
     pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
         self.store.record_key_history(masters, keys).await;
     }
 
-    /// See [`Store::prepare_set_nx`](lockgate_store::Store::prepare_set_nx).
+    /// See [`Store::prepare_set_nx`].
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
         self.store.prepare_set_nx(masters, key, value).await
     }
@@ -70,28 +85,8 @@ impl LockService {
     pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
         self.store.script_uses_undeclared_keys(command)
     }
-
-    /// Checks the votes of `masters` whenever health is requested, until dropped. `addresses` are in the same order.
-    pub async fn check_votes<C: Caller>(self: &Arc<Self>, masters: &[C], addresses: &[String], db: Db) {
-        let checks = self.probed_masters.votes();
-        loop {
-            checks.requested().await;
-            let started = self.now();
-            let votes = self.store.eligibility(masters, db).await;
-            let problems =
-                addresses.iter().zip(votes).filter_map(|(address, vote)| Some((address.clone(), problem(vote)?)));
-            checks.publish(problems.collect(), started);
-        }
-    }
 }
 
-fn problem(vote: Eligibility) -> Option<VoteProblem> {
-    match vote {
-        Eligibility::Guarded { left_ms, new_run } => Some(VoteProblem::Guarded { left_ms, is_new: new_run.is_some() }),
-        // Without credentials in the URL, locks are taken as the clients' users.
-        Eligibility::Refusing(line) if line.starts_with("NOAUTH") => None,
-        Eligibility::Refusing(line) => Some(VoteProblem::Refusing(line)),
-        // The health probe of each master reports whether it answers.
-        Eligibility::Eligible | Eligibility::Unresponsive => None,
-    }
+fn error_reply(error: StoreError) -> String {
+    LockError::from(error).to_string()
 }

@@ -3,6 +3,8 @@
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 
+use crate::error::LockError;
+
 /// A reply to a `LOCK.*` command.
 #[derive(Debug, Clone, PartialEq)]
 pub enum LockReply {
@@ -17,6 +19,24 @@ pub enum LockReply {
     Map(Vec<(&'static str, LockReply)>),
     /// The error text, starting with its code and without the leading `-`.
     Error(String),
+}
+
+/// The result of a `LOCK.*` command, before an error becomes text.
+pub type CallResult = Result<LockReply, LockError>;
+
+impl From<CallResult> for LockReply {
+    #[inline]
+    fn from(result: CallResult) -> Self {
+        result.unwrap_or_else(|error| LockReply::Error(error.to_string()))
+    }
+}
+
+pub fn integer(number: u64) -> LockReply {
+    LockReply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
+}
+
+pub fn bulk(bytes: impl AsRef<[u8]>) -> LockReply {
+    LockReply::Bulk(bytes.as_ref().to_vec())
 }
 
 impl LockReply {

@@ -5,7 +5,6 @@ use super::server::RedisServer;
 use super::wait::PATIENCE;
 use lockgate_acl::Authorizer;
 use lockgate_config::url::Upstream;
-use lockgate_core::domain::LockKey;
 use lockgate_engine::signing::SigningKey;
 use lockgate_engine::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
@@ -106,7 +105,7 @@ impl Node {
 
     #[track_caller]
     pub fn nodes(&self) -> Vec<LockReply> {
-        items(self.job(async move |coordinator, _| coordinator.nodes()).reply())
+        items(self.run("LOCK.NODES"))
     }
 
     /// How often its watch link has looked at a key, ever.
@@ -120,23 +119,18 @@ impl Node {
 
     #[track_caller]
     pub fn cleanup(&self) -> LockReply {
-        self.job(async move |coordinator, router| coordinator.cleanup(&asker(&router, 0)).await).reply()
+        self.run("LOCK.CLEANUP")
     }
 
     #[track_caller]
     pub fn queue(&self, key: &str, count: Option<u64>) -> Vec<LockReply> {
-        let key = LockKey::new(0, key.as_bytes());
-        let reply = self.job(async move |coordinator, router| coordinator.queue(&asker(&router, 0), key, count).await);
-        items(reply.reply())
+        let command = LockCommand::Queue { key: key.as_bytes().into(), count };
+        items(self.job(async move |coordinator, router| coordinator.run(&asker(&router, 0), command).await).reply())
     }
 
     #[track_caller]
     pub fn promote(&self, key: &str, owner: &str, level: &str) -> LockReply {
-        use lockgate_core::domain::{OwnerId, PriorityLevel};
-        let key = LockKey::new(0, key.as_bytes());
-        let (owner, level) = (OwnerId::new(owner.as_bytes()).unwrap(), PriorityLevel::parse(level.as_bytes()).unwrap());
-        self.job(async move |coordinator, router| coordinator.promote(&asker(&router, 0), key, owner, level).await)
-            .reply()
+        self.run(&format!("LOCK.PROMOTE {key} {owner} {level}"))
     }
 
     /// Stands still, as a process that is stopped, until the sender is dropped.

@@ -5,12 +5,21 @@ use std::sync::Arc;
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::locks::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitId, WaitReport};
 
+use crate::peers::wire::{Args, RESPONSE_BYTES_MAX, number_arg, parse_number};
+
+/// RPC: returns the waits that block the release of some holds.
+pub const BLOCKING_WAITS: &str = "holds";
+/// RPC: returns the keys that an owner may hold.
+pub const LOCKS_OF_OWNER: &str = "locks";
+/// RPC: asks the peer to verify that a wait is a deadlock victim. Returns 1, or 0 if the wait has ended.
+pub const SUSPECT: &str = "suspect";
+/// RPC: returns the edges of the peer's wait-for graph.
+pub const WAIT_EDGES: &str = "waits";
+
 /// Most holds in one request.
 pub const HOLDS_MAX: usize = 1024;
 /// Most bytes of names in one request.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
-/// Most bytes of names in one response.
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// A node's response to a query about holds.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -35,32 +44,26 @@ pub struct Edge {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Edges(pub Vec<Edge>);
 
-/// A wait that a peer is asked to verify as a deadlock victim.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Suspect(pub CallId);
-
-type RpcArgs = Vec<Vec<u8>>;
-
-fn put_number(args: &mut RpcArgs, number: impl ToString) {
-    args.push(number.to_string().into_bytes());
+fn put_number(args: &mut Args, number: impl ToString) {
+    args.push(number_arg(number));
 }
 
-fn put_key(args: &mut RpcArgs, key: &LockKey) {
+fn put_key(args: &mut Args, key: &LockKey) {
     put_number(args, key.db);
     args.push(key.name.to_vec());
 }
 
 /// Appends four arguments: the kind, the name and two numbers.
-fn put_holder(args: &mut RpcArgs, by: Option<&HeldBy>) {
+fn put_holder(args: &mut Args, by: Option<&HeldBy>) {
     match by {
         Some(HeldBy::Owner { owner, fence, since_ms }) => {
             args.extend([b"o".to_vec(), owner.as_bytes().to_vec()]);
             put_number(args, fence.0);
             put_number(args, since_ms);
         }
-        Some(HeldBy::SetNx { display_name: shown, fingerprint: print }) => {
-            args.extend([b"p".to_vec(), shown.to_vec()]);
-            put_number(args, print);
+        Some(HeldBy::SetNx { display_name, fingerprint }) => {
+            args.extend([b"p".to_vec(), display_name.to_vec()]);
+            put_number(args, fingerprint);
             put_number(args, 0);
         }
         None => {
@@ -71,13 +74,13 @@ fn put_holder(args: &mut RpcArgs, by: Option<&HeldBy>) {
     }
 }
 
-fn put_wait(args: &mut RpcArgs, wait_report: &WaitReport) {
-    let Wait { id, connection, owner, display_name: shown, key, level, since_us } = &wait_report.wait;
+fn put_wait(args: &mut Args, wait_report: &WaitReport) {
+    let Wait { id, connection, owner, display_name, key, level, since_us } = &wait_report.wait;
     args.push(id.node.as_bytes().to_vec());
     put_number(args, id.call.0);
     put_number(args, connection);
     put_number(args, u8::from(owner.is_none()));
-    args.push(shown.to_vec());
+    args.push(display_name.to_vec());
     put_key(args, key);
     put_number(args, level.number());
     put_number(args, since_us);
@@ -85,7 +88,7 @@ fn put_wait(args: &mut RpcArgs, wait_report: &WaitReport) {
 }
 
 fn number<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<u64> {
-    std::str::from_utf8(args.next()?).ok()?.parse().ok()
+    parse_number(args.next()?)
 }
 
 fn read_key<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<LockKey> {
@@ -108,11 +111,11 @@ fn read_holder<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option<H
 fn read_wait<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<WaitReport> {
     let node: Arc<str> = std::str::from_utf8(args.next()?).ok()?.into();
     let (call, connection, is_plain) = (CallId(number(args)?), number(args)?, number(args)? == 1);
-    let shown: Arc<[u8]> = args.next()?.into();
+    let display_name: Arc<[u8]> = args.next()?.into();
     let key = read_key(args)?;
     let (level, since_us) = (PriorityLevel::parse(args.next()?)?, number(args)?);
-    let owner = if is_plain { None } else { Some(OwnerId::new(&shown)?) };
-    let wait = Wait { id: WaitId { node, call }, connection, owner, display_name: shown, key, level, since_us };
+    let owner = if is_plain { None } else { Some(OwnerId::new(&display_name)?) };
+    let wait = Wait { id: WaitId { node, call }, connection, owner, display_name, key, level, since_us };
     Some(WaitReport { wait, holder: read_holder(args)? })
 }
 
@@ -130,8 +133,8 @@ pub fn count_fitting_request(holds: &[Hold]) -> usize {
 }
 
 /// Encodes `holds` as RPC arguments.
-pub fn write_holds(holds: &[Hold]) -> RpcArgs {
-    let mut args = RpcArgs::new();
+pub fn write_holds(holds: &[Hold]) -> Args {
+    let mut args = Args::new();
     for hold in holds {
         put_key(&mut args, &hold.key);
         put_holder(&mut args, Some(&hold.holder));
@@ -150,8 +153,8 @@ pub fn read_holds<'a>(args: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Hold>>
 
 impl BlockingWaits {
     /// Encodes the response, omitting entries beyond the size limit.
-    pub fn encode(&self) -> RpcArgs {
-        let (mut args, mut bytes) = (RpcArgs::new(), 0);
+    pub fn encode(&self) -> Args {
+        let (mut args, mut bytes) = (Args::new(), 0);
         let mut fits = |names: &[&[u8]]| {
             let size: usize = names.iter().map(|name| name.len()).sum();
             let fits = bytes + size <= RESPONSE_BYTES_MAX;
@@ -166,15 +169,15 @@ impl BlockingWaits {
                 put_number(&mut args, connection);
             }
         }
-        for WaitEdge { hold, dependency: via, to } in &self.links {
+        for WaitEdge { hold, dependency, to } in &self.links {
             if fits(&[&hold.key.name, hold.holder.display_name(), &to.wait.key.name, &to.wait.display_name]) {
-                let via: &[u8] = match via {
+                let dependency: &[u8] = match dependency {
                     DependencyKind::OwnerWaits => b"owner",
                     DependencyKind::SetNxConnection => b"took",
                     DependencyKind::GrantConnection => b"over",
                     DependencyKind::PipelinedRelease => b"behind",
                 };
-                args.push(via.to_vec());
+                args.push(dependency.to_vec());
                 put_key(&mut args, &hold.key);
                 put_holder(&mut args, Some(&hold.holder));
                 put_wait(&mut args, to);
@@ -195,7 +198,7 @@ impl BlockingWaits {
         let kind = args.next()?;
         let key = read_key(args)?;
         let hold = Hold { key, holder: read_holder(args)?? };
-        let via = match kind {
+        let dependency = match kind {
             b"owner" => DependencyKind::OwnerWaits,
             b"took" => DependencyKind::SetNxConnection,
             b"over" => DependencyKind::GrantConnection,
@@ -206,15 +209,15 @@ impl BlockingWaits {
             }
             _ => return None,
         };
-        self.links.push(WaitEdge { hold, dependency: via, to: read_wait(args)? });
+        self.links.push(WaitEdge { hold, dependency, to: read_wait(args)? });
         Some(())
     }
 }
 
 impl Edges {
     /// Encodes as many edges as fit in one response.
-    pub fn encode(&self) -> RpcArgs {
-        let (mut args, mut bytes) = (RpcArgs::new(), 0);
+    pub fn encode(&self) -> Args {
+        let (mut args, mut bytes) = (Args::new(), 0);
         for Edge { waiter, resource, holder, waited_ms } in &self.0 {
             bytes += waiter.len() + resource.len() + holder.len();
             if bytes > RESPONSE_BYTES_MAX {
@@ -238,8 +241,8 @@ impl Edges {
 }
 
 /// Encodes `keys` as RPC arguments.
-pub fn write_keys(keys: &[LockKey]) -> RpcArgs {
-    let mut args = RpcArgs::new();
+pub fn write_keys(keys: &[LockKey]) -> Args {
+    let mut args = Args::new();
     keys.iter().for_each(|key| put_key(&mut args, key));
     args
 }

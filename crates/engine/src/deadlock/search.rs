@@ -9,20 +9,32 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::super::LockService;
-use super::super::acquire_all::join_all;
-use super::super::rpc::RpcRequest;
-use super::super::shards::Effects;
-use super::codec::{BlockingWaits, count_fitting_request, read_keys};
-use super::report::no_key;
-use super::{Suspect, held_by};
+use futures_util::future::join_all;
 use lockgate_core::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
 use lockgate_core::locks::Event;
 use lockgate_core::locks::merged_graph::{Cycle, MergedWaitGraph};
 use lockgate_core::locks::victim::VictimPolicy;
-use lockgate_core::locks::wait::{HeldBy, Hold, Wait, WaitEdge, WaitReport};
+use lockgate_core::locks::wait::{HeldBy, Hold, Wait, WaitReport};
 use lockgate_core::testing::injected_bug;
+use lockgate_store::Store;
 use lockgate_upstream::router::Router;
+
+use super::Deadlocks;
+use super::codec::{
+    BLOCKING_WAITS, BlockingWaits, LOCKS_OF_OWNER, SUSPECT, count_fitting_request, read_keys, write_holds,
+};
+use super::history::DeadlockHistory;
+use crate::call::queue_driver::QueueDriver;
+use crate::call::shards::Shards;
+use crate::clock::Clock;
+use crate::error::LockError;
+use crate::holds::Holds;
+use crate::peers::membership::Membership;
+use crate::peers::rpc::PeerRpc;
+use crate::peers::rpc::RESPONSE_TIMEOUT;
+use crate::peers::wire::{Request, number_arg};
+use crate::shared::Shared;
+use crate::value::held_by;
 
 /// The interval between periodic searches from new waits, in ms. They find cycles whose parts are on different nodes.
 const SEARCH_INTERVAL_MS: u64 = 200;
@@ -45,34 +57,54 @@ struct SearchPass {
     is_partial: bool,
 }
 
-impl LockService {
-    /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker.
-    pub(in super::super) async fn search_for_deadlocks(self: Arc<Self>, router: Rc<Router>) {
-        if self.deadlocks.is_off() {
-            return;
-        }
-        let (mut next_round, mut rounds) = (self.now(), 0u64);
+/// The task that searches for cycles.
+pub struct DeadlockSearch {
+    clock: Clock,
+    store: Arc<Store>,
+    shards: Arc<Shards>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+    holds: Arc<Holds>,
+    deadlocks: Arc<Deadlocks>,
+    deadlock_history: Arc<DeadlockHistory>,
+    queues: Arc<QueueDriver>,
+}
+
+impl DeadlockSearch {
+    pub fn new(
+        shared: &Shared,
+        deadlocks: Arc<Deadlocks>,
+        deadlock_history: Arc<DeadlockHistory>,
+        queues: Arc<QueueDriver>,
+    ) -> Self {
+        let Shared { clock, store, shards, membership, rpc, holds, .. } = shared.clone();
+        DeadlockSearch { clock, store, shards, membership, rpc, holds, deadlocks, deadlock_history, queues }
+    }
+
+    /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker, and idles while detection is off.
+    pub async fn search_for_deadlocks(&self, router: &Rc<Router>) {
+        let (mut next_round, mut rounds) = (self.clock.now(), 0u64);
         loop {
             let is_empty = self.deadlocks.graph().is_empty();
             tokio::select! {
                 biased;
-                () = self.deadlocks.notify.notified() => {}
-                () = self.sleep_until(next_round), if !is_empty => {}
+                () = self.deadlocks.search_requested() => {}
+                () = self.clock.sleep_until(next_round), if !is_empty => {}
             }
-            let mut starts = std::mem::take(&mut *self.deadlocks.suspects());
-            if self.now() >= next_round {
-                next_round = self.now().plus_ms(SEARCH_INTERVAL_MS);
+            let mut starts = self.deadlocks.take_suspects();
+            if self.clock.now() >= next_round {
+                next_round = self.clock.now().plus_ms(SEARCH_INTERVAL_MS);
                 rounds += 1;
                 starts.extend(self.deadlocks.graph().take_changed_waits(rounds.is_multiple_of(FULL_SEARCH_EVERY)));
             }
             if !starts.is_empty() {
                 let starts: Vec<CallId> = starts.into_iter().collect();
-                self.search(&router, &starts).await;
+                self.search(router, &starts).await;
             }
         }
     }
 
-    async fn search(self: &Arc<Self>, router: &Rc<Router>, starts: &[CallId]) {
+    async fn search(&self, router: &Rc<Router>, starts: &[CallId]) {
         let first = self.run_search_pass(router, starts).await;
         if first.is_partial {
             self.reschedule_search(starts);
@@ -83,7 +115,7 @@ impl LockService {
         tokio::time::sleep(std::time::Duration::from_millis(CONFIRM_AFTER_MS)).await;
         let local_calls = |cycle: &Cycle| -> Vec<CallId> {
             let waits = cycle.steps().iter().map(|step| &step.wait.id);
-            waits.filter(|id| id.node == self.nodes.me.id).map(|id| id.call).collect()
+            waits.filter(|id| id.node == self.membership.me().id).map(|id| id.call).collect()
         };
         let starts: FastSet<CallId> = first.cycles.iter().flat_map(local_calls).collect();
         let starts: Vec<CallId> = starts.into_iter().collect();
@@ -109,8 +141,8 @@ impl LockService {
     }
 
     /// Finds the cycles through the local waits `starts`, from freshly queried state.
-    async fn run_search_pass(self: &Arc<Self>, router: &Rc<Router>, starts: &[CallId]) -> SearchPass {
-        let is_alone = self.nodes.is_alone();
+    async fn run_search_pass(&self, router: &Rc<Router>, starts: &[CallId]) -> SearchPass {
+        let is_alone = self.membership.is_alone();
         let starts: Vec<WaitReport> = {
             let mut graph = self.deadlocks.graph();
             let mut may_be_in_cycle =
@@ -118,15 +150,16 @@ impl LockService {
             let starts: Vec<CallId> = starts.iter().copied().filter(|call| may_be_in_cycle(call)).collect();
             starts.into_iter().filter_map(|call| graph.wait_report(call)).collect::<Vec<WaitReport>>()
         };
-        let starts: Vec<WaitReport> = starts.into_iter().filter_map(|report| self.refresh_wait(report)).collect();
+        let starts: Vec<WaitReport> =
+            starts.into_iter().filter_map(|report| self.deadlocks.refresh_wait(report)).collect();
         if starts.is_empty() {
             return SearchPass::default();
         }
-        let (survey, mut is_partial) = self.collect_wait_graph(&starts).await;
+        let (merged, mut is_partial) = self.collect_wait_graph(&starts).await;
         let mut cycles: Vec<Cycle> = Vec::new();
-        let visited = survey.waits();
+        let visited = merged.waits();
         for start in starts.iter().filter(|start| visited.contains(&start.wait.id)) {
-            if let Some(cycle) = survey.find_cycle(start).filter(|cycle| !cycles.contains(cycle)) {
+            if let Some(cycle) = merged.find_cycle(start).filter(|cycle| !cycles.contains(cycle)) {
                 cycles.push(cycle);
             }
             if cycles.len() == CYCLES_MAX {
@@ -147,18 +180,14 @@ impl LockService {
 
     /// Collects everything that `starts` depend on, directly or indirectly. The flag is `true` if a node did not respond.
     async fn collect_wait_graph(&self, starts: &[WaitReport]) -> (MergedWaitGraph, bool) {
-        let mut survey = MergedWaitGraph::default();
+        let mut merged = MergedWaitGraph::default();
         let (mut queried, mut silent) = (FastSet::default(), Vec::new());
         let mut todo: FastSet<Hold> = starts.iter().filter_map(WaitReport::awaited_hold).collect();
         for _ in 0..ROUNDS_MAX {
             let holds: Vec<Hold> = todo.drain().collect();
-            let BlockingWaits { links, claims } = self.waits_blocking(&holds);
-            survey.add_edges(links);
-            claims.into_iter().for_each(|(hold, connection)| {
-                survey.record_taking_connection(hold, self.nodes.me.id.clone(), connection)
-            });
+            merge(&mut merged, &self.membership.me().id, self.deadlocks.waits_blocking(&holds));
             let mut rest = &holds[..];
-            while !rest.is_empty() && !self.nodes.is_alone() && !injected_bug("deadlock-search-ignores-peers") {
+            while !rest.is_empty() && !self.membership.is_alone() && !injected_bug("deadlock-search-ignores-peers") {
                 // A hold whose names exceed the request size limit is skipped.
                 let fit = count_fitting_request(rest).max(1);
                 let (chunk, others) = rest.split_at(fit);
@@ -166,66 +195,32 @@ impl LockService {
                 if count_fitting_request(chunk) == 0 {
                     continue;
                 }
-                let responses = self.query_peers(&no_key(), &RpcRequest::BlockingWaits(chunk.to_vec()), &silent).await;
+                let responses = self.rpc.query_except(Request::new(BLOCKING_WAITS, write_holds(chunk)), &silent).await;
                 silent.extend(responses.silent);
                 for (node, args) in responses.received {
-                    let BlockingWaits { links, claims } = BlockingWaits::decode(&args);
-                    survey.add_edges(links);
-                    claims
-                        .into_iter()
-                        .for_each(|(hold, connection)| survey.record_taking_connection(hold, node.clone(), connection));
+                    merge(&mut merged, &node, BlockingWaits::decode(&args));
                 }
             }
             queried.extend(holds);
-            todo.extend(survey.holds().difference(&queried).cloned());
+            todo.extend(merged.holds().difference(&queried).cloned());
             if todo.is_empty() {
                 break;
             }
         }
-        (survey, !silent.is_empty())
-    }
-
-    /// The local waits that block the release of `holds`, and the local connections that took them.
-    pub(in super::super) fn waits_blocking(&self, holds: &[Hold]) -> BlockingWaits {
-        let links = self
-            .deadlocks
-            .graph()
-            .hold_dependencies(holds, |hold| self.holds.by_key.connection(&hold.key, &hold.holder));
-        let links = links.into_iter().filter(|link| !self.is_being_undone(&link.hold));
-        let links = links.filter_map(|link| Some(WaitEdge { to: self.refresh_wait(link.to)?, ..link }));
-        let claims = holds
-            .iter()
-            .filter_map(|hold| Some((hold.clone(), self.holds.by_key.connection(&hold.key, &hold.holder)?)));
-        BlockingWaits { links: links.collect(), claims: claims.collect() }
-    }
-
-    /// Updates the wait's priority. Returns `None` if its call has been answered, since the graph keeps a wait until the client gets the
-    /// reply.
-    fn refresh_wait(&self, mut report: WaitReport) -> Option<WaitReport> {
-        let wait = &mut report.wait;
-        let (level, _) =
-            self.shards.read(&wait.key, |line| line.level_and_wait_ms(wait.id.call, self.now())).flatten()?;
-        wait.level = level;
-        Some(report)
-    }
-
-    /// Whether this node is about to undo the hold.
-    fn is_being_undone(&self, hold: &Hold) -> bool {
-        let predicate = |value: &[u8]| held_by(value).as_ref() == Some(&hold.holder);
-        self.shards.read(&hold.key, |line| line.is_undoing_matching(predicate)).unwrap_or(false)
+        (merged, !silent.is_empty())
     }
 
     fn is_waiting(&self, wait: &Wait) -> bool {
-        self.shards.read(&wait.key, |line| line.is_waiting(wait.id.call)).unwrap_or(false)
+        self.shards.read(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
     }
 
     fn are_local_calls_waiting(&self, cycle: &Cycle) -> bool {
-        let mut local_calls = cycle.steps().iter().filter(|step| step.wait.id.node == self.nodes.me.id);
+        let mut local_calls = cycle.steps().iter().filter(|step| step.wait.id.node == self.membership.me().id);
         local_calls.all(|step| self.is_waiting(&step.wait))
     }
 
     /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
-    async fn read_cycle_holders(self: &Arc<Self>, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
+    async fn read_cycle_holders(&self, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
         let keys: FastSet<&LockKey> =
             cycles.iter().flat_map(|cycle| cycle.steps()).map(|step| &step.wait.key).collect();
         let keys: Vec<&LockKey> = keys.into_iter().collect();
@@ -238,7 +233,7 @@ impl LockService {
             for (key, held) in chunk.iter().zip(join_all(reads).await) {
                 let Ok(held) = held else { continue };
                 let value = held.as_ref().map(|held| &*held.value);
-                self.on_holder_observed(key, value);
+                self.deadlocks.on_holder_observed(key, value);
                 if let Some(by) = value.and_then(held_by) {
                     read.insert((*key).clone(), by);
                 }
@@ -248,38 +243,39 @@ impl LockService {
     }
 
     /// Aborts the victim if it is local, and returns its call. Otherwise asks the victim's node to verify the cycle.
-    async fn abort_victim(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
-        let locks = match self.deadlocks.policy() {
+    async fn abort_victim(&self, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
+        let (_, policy) = self.deadlocks.mode_and_policy();
+        let locks = match policy {
             VictimPolicy::FewestLocks => self.count_locks(router, cycle).await?,
             _ => FastMap::default(),
         };
         let count = |wait: &Wait| wait.owner.as_ref().and_then(|owner| locks.get(owner)).copied().unwrap_or(0);
-        let victim = cycle.victim(self.deadlocks.policy(), count)?;
+        let victim = cycle.victim(policy, count)?;
         let call = victim.id.call;
-        if victim.id.node != self.nodes.me.id {
-            let request = RpcRequest::Suspect(Suspect(call));
-            self.nodes.rpc.call(vec![victim.id.node.clone()], &no_key(), &request).await;
+        if victim.id.node != self.membership.me().id {
+            let request = Request::new(SUSPECT, [number_arg(call.0)]);
+            self.rpc.call(RESPONSE_TIMEOUT, vec![victim.id.node.clone()], &request).await;
             return None;
         }
         let line = cycle.describe(&victim.id);
-        let event = Event::Abort { call, error: format!("DEADLOCK {line}").into() };
-        let effects: Effects = self.shards.feed(&victim.key, event, None, self.now())?;
+        let event = Event::Abort { call, error: LockError::Deadlock(line.clone()).to_string().into() };
+        let effects = self.shards.feed(&victim.key, event, None, self.clock.now())?;
         let has_ended = effects.answered_count > 0;
         if has_ended {
-            self.record_deadlock(cycle, victim, &line);
+            self.deadlock_history.record_deadlock(cycle, victim, &line);
         }
-        self.execute_effects(effects, &victim.key, &router.service_caller(victim.key.db));
+        self.queues.execute_effects(effects, &victim.key, &router.service_caller(victim.key.db));
         has_ended.then_some(call)
     }
 
     /// Counts the locks of each owner in `cycle` on all nodes, verifying each upstream. Returns `None` if a node did not respond, because
     /// nodes that did reach it would choose another victim. Later searches retry until it responds or is declared dead.
-    async fn count_locks(self: &Arc<Self>, router: &Rc<Router>, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
+    async fn count_locks(&self, router: &Rc<Router>, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
         let mut locks = FastMap::default();
         for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
-            let mut keys: FastSet<LockKey> = self.keys_held_by(owner).into_iter().collect();
-            let responses = self.query_peers(&no_key(), &RpcRequest::LocksOfOwner(owner.clone()), &[]).await;
-            let reachable = self.partition_peers(&[]).0;
+            let mut keys: FastSet<LockKey> = self.deadlocks.keys_held_by(owner).into_iter().collect();
+            let responses = self.rpc.query(Request::new(LOCKS_OF_OWNER, [owner.as_bytes().to_vec()])).await;
+            let reachable = self.rpc.partition_peers(&[]).0;
             if responses.silent.iter().any(|node| reachable.contains(node))
                 && !injected_bug("count-locks-without-silent-node")
             {
@@ -312,6 +308,14 @@ impl LockService {
             locks.insert(owner.clone(), held);
         }
         Some(locks)
+    }
+}
+
+/// Adds what `node` has reported to the graph.
+fn merge(merged: &mut MergedWaitGraph, node: &Arc<str>, BlockingWaits { links, claims }: BlockingWaits) {
+    merged.add_edges(links);
+    for (hold, connection) in claims {
+        merged.record_taking_connection(hold, node.clone(), connection);
     }
 }
 

@@ -66,7 +66,7 @@ impl<N> Default for HolderIndex<N> {
 impl<N: Clone + Eq + Hash> HolderIndex<N> {
     /// Adds a hold. Without `evict_after` it is always accepted and stays until removed, so the caller must bound such entries.
     pub fn insert(&self, name: &N, key: &LockKey, by: HeldBy, evict_after: Option<MonotonicTime>, now: MonotonicTime) {
-        let mut groups = self.lock();
+        let mut groups = self.groups.lock();
         if evict_after.is_some() && !groups.make_room(now) {
             return;
         }
@@ -98,30 +98,26 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
 
     /// Up to `max` holds of `name`.
     pub fn list(&self, name: &N, max: usize) -> Vec<Hold> {
-        let groups = self.lock();
+        let groups = self.groups.lock();
         let holds = groups.by_name.get(name).into_iter().flatten().take(max);
         holds.map(|(key, hold)| Hold { key: key.clone(), holder: hold.by.clone() }).collect()
     }
 
     /// Calls `read` with the number of holds of `name` and a membership test, both from the same instant.
     pub fn read<T>(&self, name: &N, read: impl FnOnce(usize, &dyn Fn(&LockKey) -> bool) -> T) -> T {
-        let groups = self.lock();
+        let groups = self.groups.lock();
         let holds = groups.by_name.get(name);
         read(holds.map_or(0, FastMap::len), &|key| holds.is_some_and(|holds| holds.contains_key(key)))
     }
 
     pub fn clear(&self) {
-        let mut groups = self.lock();
+        let mut groups = self.groups.lock();
         *groups = HolderGroups::default();
         self.is_used.store(false, Ordering::Release);
     }
 
     fn lock_if_used(&self) -> Option<MutexGuard<'_, HolderGroups<N>>> {
-        self.is_used.load(Ordering::Acquire).then(|| self.lock())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HolderGroups<N>> {
-        self.groups.lock()
+        self.is_used.load(Ordering::Acquire).then(|| self.groups.lock())
     }
 }
 
@@ -140,9 +136,9 @@ mod tests {
         index.remove_if(&"ann", &key("a"), |_| true);
         index.remove_if(&"ann", &key("a"), |_| true);
         assert_eq!(index.read(&"ann", |len, has| (len, has(&key("a")), has(&key("b")))), (1, false, true));
-        assert_eq!(index.lock().len, 2);
+        assert_eq!(index.groups.lock().len, 2);
         index.remove_key(&key("b"));
-        assert!(index.lock().by_name.is_empty());
+        assert!(index.groups.lock().by_name.is_empty());
     }
 
     #[test]
@@ -158,10 +154,10 @@ mod tests {
             );
         };
         (0..ENTRIES_MAX + 10).for_each(|number| insert(number, Some(start.plus_ms(1)), start));
-        assert_eq!(index.lock().len, ENTRIES_MAX);
+        assert_eq!(index.groups.lock().len, ENTRIES_MAX);
         assert_eq!(index.list(&"ann", 128).len(), 128);
         insert(usize::MAX, None, start);
         insert(1, Some(start.plus_ms(2001)), start.plus_ms(2000));
-        assert_eq!(index.lock().len, 2, "an entry that counts against a limit is neither refused nor evicted");
+        assert_eq!(index.groups.lock().len, 2, "an entry that counts against a limit is neither refused nor evicted");
     }
 }

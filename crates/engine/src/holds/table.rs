@@ -195,7 +195,7 @@ impl HoldTable {
 
     /// The number of live holds.
     pub fn count(&self, now: MonotonicTime) -> usize {
-        self.shards.iter().map(|shard| lock_shard(shard).sweep(now)).sum()
+        self.shards.iter().map(|shard| shard.lock().sweep(now)).sum()
     }
 
     fn get(&self, key: &LockKey) -> Option<HoldRecord> {
@@ -205,12 +205,8 @@ impl HoldTable {
 
     fn shard(&self, key: &LockKey) -> (u64, MutexGuard<'_, HoldShard>) {
         let hash = key.cached_hash();
-        (hash, lock_shard(&self.shards[hash as usize % SHARDS]))
+        (hash, self.shards[hash as usize % SHARDS].lock())
     }
-}
-
-fn lock_shard(shard: &Mutex<HoldShard>) -> MutexGuard<'_, HoldShard> {
-    shard.lock()
 }
 
 #[cfg(test)]
@@ -256,7 +252,7 @@ mod tests {
             let key = LockKey::new(0, &number.to_le_bytes());
             holds.record_grant(&key, HoldId(number), None, Some(1), MonotonicTime::default().plus_ms(number));
         }
-        let kept: usize = holds.shards.iter().map(|shard| lock_shard(shard).held.len()).sum();
+        let kept: usize = holds.shards.iter().map(|shard| shard.lock().held.len()).sum();
         assert!(kept <= SHARDS * (SWEEP_THRESHOLD + 1), "{kept}");
     }
 
@@ -304,7 +300,7 @@ mod tests {
                 MonotonicTime::default(),
             );
         }
-        assert!(holds.shards.iter().all(|shard| lock_shard(shard).held.len() <= LINGERING_MAX * 2));
+        assert!(holds.shards.iter().all(|shard| shard.lock().held.len() <= LINGERING_MAX * 2));
         assert_eq!(size_of::<(u64, HoldRecord)>(), 40);
     }
 }

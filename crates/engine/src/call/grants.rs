@@ -1,0 +1,341 @@
+//! Confirms a grant before it is reported to the client: the peers must know the fence offset and, with `wait_replicas`, replicas must have
+//! the grant. A grant that is not replicated in time is undone by its full value.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, OwnerId, ReplicaRequirement, SetNxExpiry};
+use lockgate_core::locks::wait::HeldBy;
+use lockgate_core::locks::{Grant, ValueSpec};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_store::Store;
+use lockgate_store::value::is_same_hold;
+use lockgate_upstream::call::Caller;
+use parking_lot::Mutex;
+
+use super::queue_driver::QueueDriver;
+use super::set_nx_request::set_nx_lease_ms;
+use crate::clock::Clock;
+use crate::context::RequestContext;
+use crate::deadlock::Deadlocks;
+use crate::error::LockError;
+use crate::holds::Holds;
+use crate::holds::table::HoldId;
+use crate::peers::membership::Membership;
+use crate::peers::rpc::PeerRpc;
+use crate::peers::wire::{Args, Request, number_arg};
+use crate::settings::LockSettings;
+use crate::shared::Shared;
+use crate::tasks::BackgroundTasks;
+use crate::value::held_by;
+
+/// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
+const UNDO_TIMEOUT_MS: u64 = 60_000;
+
+/// RPC: announces the fence offset in µs and the highest fence seen. Returns 1 once the peer's fences continue above them.
+const FENCES: &str = "fences";
+
+/// Fences that no client has received yet, each with the number of calls awaiting its confirmation.
+#[derive(Debug, Default)]
+struct UnreportedFences(Mutex<FastMap<LockKey, (Fence, usize)>>);
+
+impl UnreportedFences {
+    /// Registers a call that was granted `fence`. Returns whether no client has received that fence yet.
+    fn begin(&self, key: &LockKey, fence: Fence, is_new: bool) -> bool {
+        let mut unreported = self.0.lock();
+        match unreported.get_mut(key) {
+            Some((known, calls)) if *known == fence => *calls += 1,
+            _ if is_new => drop(unreported.insert(key.clone(), (fence, 1))),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Unregisters a call. Returns whether the fence is still unreported.
+    fn finish(&self, key: &LockKey, fence: Fence, is_reported: bool) -> bool {
+        let mut unreported = self.0.lock();
+        let Some((_, calls)) = unreported.get_mut(key).filter(|(known, _)| *known == fence) else { return false };
+
+        *calls -= 1;
+        if is_reported || *calls == 0 {
+            unreported.remove(key);
+        }
+        !is_reported
+    }
+}
+
+/// A grant awaiting confirmation. Dropping it undoes the grant, unless a client has already received its fence.
+struct PendingGrant<'a, C: Caller> {
+    grants: &'a Arc<Grants>,
+    key: &'a LockKey,
+    grant: &'a Grant,
+    form: &'a ValueSpec,
+    service: &'a C,
+    since: MonotonicTime,
+    is_unreported: bool,
+}
+
+impl<C: Caller> PendingGrant<'_, C> {
+    fn commit(mut self) {
+        if self.is_unreported {
+            self.grants.unreported_fences.finish(self.key, self.grant.fence, true);
+        }
+        self.is_unreported = false;
+    }
+}
+
+impl<C: Caller> Drop for PendingGrant<'_, C> {
+    fn drop(&mut self) {
+        if !self.is_unreported {
+            return;
+        }
+        let (grants, key, grant) = (self.grants, self.key, self.grant);
+        if let ValueSpec::SetNx { value, lease } = self.form {
+            grants.undo_set_nx(key, value.clone(), *lease, self.since, self.service);
+        } else if grants.unreported_fences.finish(key, grant.fence, false) && !injected_bug("keep-unreplicated-grant") {
+            let lease_ms = self.form.lease_ms().unwrap_or(UNDO_TIMEOUT_MS);
+            grants.queues.undo_grant(key, grant.value.clone(), lease_ms, self.service);
+        }
+    }
+}
+
+/// Confirms grants, and records them in the registry of holds.
+pub struct Grants {
+    unreported_fences: UnreportedFences,
+    /// The fence offset (lead over the upstream's clock, in µs) that the other nodes are known to have received.
+    announced_fence_offset_us: AtomicU64,
+    clock: Clock,
+    settings: Arc<LockSettings>,
+    store: Arc<Store>,
+    tasks: Arc<BackgroundTasks>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+    holds: Arc<Holds>,
+    deadlocks: Arc<Deadlocks>,
+    queues: Arc<QueueDriver>,
+}
+
+impl Grants {
+    pub fn new(shared: &Shared, deadlocks: Arc<Deadlocks>, queues: Arc<QueueDriver>) -> Arc<Self> {
+        let Shared { clock, settings, store, tasks, membership, rpc, holds, .. } = shared.clone();
+        Arc::new(Grants {
+            unreported_fences: UnreportedFences::default(),
+            announced_fence_offset_us: AtomicU64::new(0),
+            clock,
+            settings,
+            store,
+            tasks,
+            membership,
+            rpc,
+            holds,
+            deadlocks,
+            queues,
+        })
+    }
+
+    /// Waits until the peers know the fence offset and enough replicas have `grant`. On failure, undoes the
+    /// grant, unless its owner already held it.
+    pub async fn confirm_grant<C: Caller>(
+        self: &Arc<Self>,
+        key: &LockKey,
+        (grant, is_new): (&Grant, bool),
+        form: &ValueSpec,
+        service: &C,
+    ) -> Result<(), LockError> {
+        if !self.needs_grant_confirmation() {
+            return Ok(());
+        }
+        let is_plain = matches!(form, ValueSpec::SetNx { .. });
+        let is_unreported = is_plain || self.unreported_fences.begin(key, grant.fence, is_new);
+        let pending = PendingGrant { grants: self, key, grant, form, service, since: self.clock.now(), is_unreported };
+        if !injected_bug("skip-fence-offset-announcement") {
+            self.announce_fence_offset().await;
+        }
+        match self.wait_for_replicas(key, &grant.value, service).await {
+            Ok(()) => {
+                pending.commit();
+                Ok(())
+            }
+            Err(why) => {
+                let consequence = if is_unreported { "the grant was undone" } else { "the existing hold is unchanged" };
+                Err(LockError::GrantNotReplicated { key: key.clone().into(), why: why.into(), consequence })
+            }
+        }
+    }
+
+    /// Whether a grant must wait for replicas or peers before it is reported.
+    pub fn needs_grant_confirmation(&self) -> bool {
+        self.settings.replicas != ReplicaRequirement::NotRequired || self.has_unannounced_fence_offset()
+    }
+
+    /// Whether fences lead the upstream's clock by more than the peers know, as after a failover that this node noticed first.
+    fn has_unannounced_fence_offset(&self) -> bool {
+        self.store.ahead_us() > self.announced_fence_offset_us.load(Ordering::Relaxed) && !self.membership.is_alone()
+    }
+
+    /// Sends a new fence offset to the peers before a client receives such a fence. Otherwise, losing the counter would let them issue
+    /// lower fences. A silent peer learns it from the next heartbeat.
+    pub async fn announce_fence_offset(&self) {
+        if self.has_unannounced_fence_offset() {
+            let ahead_us = self.store.ahead_us();
+            self.rpc.query(Request::new(FENCES, [ahead_us, self.store.max_fence()].map(number_arg))).await;
+            self.announced_fence_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits until enough replicas have `value`. The error gives the reason for the failure.
+    pub async fn wait_for_replicas<C: Caller>(&self, key: &LockKey, value: &[u8], service: &C) -> Result<(), String> {
+        if self.settings.replicas == ReplicaRequirement::NotRequired {
+            return Ok(());
+        }
+        let replicated = match service.wait_for_replicas(&key.name, self.settings.replicas).await {
+            Ok(Some(replicated)) => replicated,
+            Ok(None) => return Ok(()),
+            Err(error) => return Err(error.to_string()),
+        };
+        if replicated.replicas_acked < replicated.replicas_needed {
+            let (acked, needed) = (replicated.replicas_acked, replicated.replicas_needed);
+            return Err(format!("{acked} of {needed} replicas had it within a second"));
+        }
+        match decode(&replicated.value) {
+            Ok(Value::Bulk(now)) if is_same_hold(now, value) => Ok(()),
+            // The lock was freed meanwhile, or lost in a restart or failover.
+            Ok(_) => Err("the key no longer has this grant".into()),
+            Err(_) => Err("invalid reply from the upstream".into()),
+        }
+    }
+
+    /// Undoes a `SET NX` in the background. Its value does not identify the call, so the key is deleted only if its lease is also no longer
+    /// than what remains of this call's. That excludes all later writes except those within the same round trip.
+    fn undo_set_nx<C: Caller>(
+        self: &Arc<Self>,
+        key: &LockKey,
+        value: Arc<[u8]>,
+        lease: SetNxExpiry,
+        since: MonotonicTime,
+        service: &C,
+    ) {
+        let (grants, key, service) = (self.clone(), key.clone(), service.clone());
+        self.tasks.spawn(async move {
+            let until = grants.clock.now().plus_ms(UNDO_TIMEOUT_MS);
+            let mut failures = 0;
+            while grants.clock.now() < until {
+                let elapsed_ms = grants.clock.now().since_us(since) / 1000;
+                let remaining_max_ms = match lease {
+                    SetNxExpiry::Never => None,
+                    SetNxExpiry::AfterMs(ms) => Some(ms.saturating_sub(elapsed_ms)),
+                    SetNxExpiry::AtUnixMs(_) => Some(u64::MAX >> 12),
+                };
+                if grants.store.undo(&service, &key, &value, remaining_max_ms).await.is_ok() {
+                    grants.queues.recheck_key(&key);
+                    return;
+                }
+                failures += 1;
+                grants.clock.sleep_ms(grants.settings.retry_delay_ms(failures), Some(until)).await;
+            }
+        });
+    }
+
+    /// Records a `LOCK.*` grant, new or repeated. Call it before dropping the guard from `reserve_locks`.
+    pub fn record_grant<C>(
+        &self,
+        ctx: &RequestContext<C>,
+        key: &LockKey,
+        (owner, fence): (&OwnerId, Fence),
+        lease_ms: u64,
+        now: MonotonicTime,
+    ) {
+        // Only a waiting SET NX can block the owner's release on this connection.
+        let connection = self.settings.lock_keys.have_waits().then_some(ctx.session);
+        self.record_hold(key, HoldId::fenced(fence), connection, Some(lease_ms), now);
+        self.index_hold(&ctx.user, key, (owner, fence), Some(lease_ms), now);
+    }
+
+    /// Records the hold that a transfer begins. It counts against the limit of `user`, who made the transfer.
+    pub fn record_transfer(&self, user: &Arc<[u8]>, key: &LockKey, to: (&OwnerId, Fence), left_ms: Option<u64>) {
+        let now = self.clock.now();
+        self.record_hold(key, HoldId::fenced(to.1), None, left_ms, now);
+        self.index_hold(user, key, to, left_ms, now);
+    }
+
+    /// Records a successful `SET NX`. Call it before dropping the guard from `reserve_locks`.
+    pub fn record_set_nx<C>(
+        &self,
+        ctx: &RequestContext<C>,
+        key: &LockKey,
+        value: &[u8],
+        lease: SetNxExpiry,
+        now: MonotonicTime,
+    ) {
+        let lease_ms = set_nx_lease_ms(lease, self.clock.unix_ms_at(now));
+        self.record_hold(key, HoldId::plain(value), Some(ctx.session), lease_ms, now);
+        if self.settings.users.limits(&ctx.user).locks_max.is_some()
+            && let Some(by) = held_by(value)
+        {
+            self.holds.by_user.insert(&ctx.user, key, by, None, now);
+        }
+    }
+
+    fn record_hold(
+        &self,
+        key: &LockKey,
+        id: HoldId,
+        connection: Option<u64>,
+        lease_ms: Option<u64>,
+        now: MonotonicTime,
+    ) {
+        let connection = connection.filter(|_| !self.deadlocks.is_off());
+        self.holds.record_begin(key, id, connection, lease_ms, now);
+        if let Some(connection) = connection {
+            self.deadlocks.record_hold_connection(key, id, connection);
+        }
+    }
+
+    fn index_hold(
+        &self,
+        user: &Arc<[u8]>,
+        key: &LockKey,
+        (owner, fence): (&OwnerId, Fence),
+        lease_ms: Option<u64>,
+        now: MonotonicTime,
+    ) {
+        let by = || HeldBy::Owner { owner: owner.clone(), fence, since_ms: self.clock.unix_ms_at(now) };
+        if let Some(lease_ms) = lease_ms.filter(|_| self.deadlocks.counts_locks()) {
+            self.holds.by_owner.insert(owner, key, by(), Some(now.plus_ms(lease_ms)), now);
+        }
+        if self.settings.users.limits(user).locks_max.is_some() {
+            self.holds.by_user.insert(user, key, by(), None, now);
+        }
+    }
+
+    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+        if request.method != FENCES {
+            return None;
+        }
+        let (offset_us, fence) = (request.number(0)?, request.number(1)?);
+        self.store.observe_fence_offset(offset_us, self.store.upstream_now_us());
+        self.store.observe_fence(fence, self.store.upstream_now_us());
+        Some(vec![number_arg(1)])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fence_is_unreported_until_one_of_its_calls_is_answered() {
+        let (unreported, key) = (UnreportedFences::default(), LockKey::new(0, b"k"));
+        assert!(!unreported.begin(&key, Fence(1), false), "the owner already has this fence");
+        assert!(unreported.begin(&key, Fence(2), true));
+        assert!(unreported.begin(&key, Fence(2), false), "a repeat of an unreported fence");
+        assert!(unreported.finish(&key, Fence(2), false), "the first call fails and undoes the grant");
+        assert!(!unreported.finish(&key, Fence(2), true), "the second call is answered");
+        assert!(unreported.begin(&key, Fence(3), true));
+        assert!(unreported.begin(&key, Fence(3), false));
+        unreported.finish(&key, Fence(3), true);
+        assert!(!unreported.finish(&key, Fence(3), false), "a reported grant is not undone");
+        assert!(unreported.0.lock().is_empty());
+    }
+}

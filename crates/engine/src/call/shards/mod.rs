@@ -1,0 +1,722 @@
+//! The sharded map of wait queues that all workers share. A shard's mutex is held for one step of one queue, never across an await.
+
+mod deliveries;
+pub mod entry;
+#[cfg(feature = "testing")]
+pub mod failpoint;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+
+use lockgate_core::domain::{CallId, FastMap, LockKey, MonotonicTime};
+use lockgate_core::locks::rank::QueuePosition;
+use lockgate_core::locks::{
+    AcquireRequest, AcquireResult, AttemptOutcome, Event, FastPathCall, Grant, GrantStep, QueueSettings, RankInput,
+    WaitQueue,
+};
+use lockgate_core::testing::injected_bug;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+use crate::error::LockError;
+use deliveries::Deliveries;
+use entry::{CallNotification, CallSlot, Effects, NextAction, QueueEntry, Totals};
+
+/// Enough shards that workers rarely contend.
+const SHARDS: usize = 64;
+/// How long to keep trying to undo an orphaned grant while the upstream is unavailable, in ms. After that it is left to expire.
+const UNDO_TIMEOUT_MS: u64 = 60_000;
+
+/// The result of adding a call to its queue.
+#[derive(Debug)]
+pub struct EnqueueResult {
+    /// Wakes the call when it has a notification. `None` on the fast path (see [`FastPathCall`]), where only its own attempt can answer it.
+    pub notify: Option<Arc<Notify>>,
+    pub effects: Effects,
+    /// The memory limit for waiting calls is reached, so this call makes one attempt and does not wait.
+    pub is_over_memory_limit: bool,
+}
+
+/// A waiter's position in the queue of one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WaiterPosition {
+    pub key: LockKey,
+    /// The owner, or the value of a `SET NX`.
+    pub owner: Arc<[u8]>,
+    pub position: QueuePosition,
+}
+
+/// The queues under one mutex.
+#[derive(Debug, Default)]
+struct Shard {
+    entries: FastMap<LockKey, QueueEntry>,
+    /// Calls on keys that have no queue.
+    fast_path: FastMap<LockKey, FastPathCall>,
+    /// Undelivered answers for calls whose queue was aborted.
+    orphaned_notifications: FastMap<CallId, CallNotification>,
+}
+
+impl Shard {
+    fn is_key_idle(&self, key: &LockKey) -> bool {
+        !self.entries.contains_key(key) && !self.fast_path.contains_key(key)
+    }
+}
+
+/// The wait queues of all keys.
+#[derive(Debug)]
+pub struct Shards {
+    shards: Vec<Mutex<Shard>>,
+    last_queue_id: AtomicU64,
+    rules: QueueSettings,
+    /// This field and the next override `rules`, because they can change at run time.
+    waiting_max: AtomicUsize,
+    promote_after_us: AtomicU64,
+    is_closing: AtomicBool,
+    /// Set while the global mode is `off`.
+    is_waiting_disabled: AtomicBool,
+    totals: Arc<Totals>,
+}
+
+impl Shards {
+    /// `waiting_bytes` limits the memory of all waiting calls together.
+    pub fn new(rules: QueueSettings, waiting_bytes: u64) -> Self {
+        let totals = Totals { bytes_max: AtomicU64::new(waiting_bytes), ..Totals::default() };
+        let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
+        Shards {
+            shards,
+            last_queue_id: AtomicU64::new(0),
+            waiting_max: AtomicUsize::new(rules.max_waiters),
+            promote_after_us: AtomicU64::new(rules.promote_after_us),
+            rules,
+            is_closing: AtomicBool::new(false),
+            is_waiting_disabled: AtomicBool::new(false),
+            totals: Arc::new(totals),
+        }
+    }
+
+    /// Sets the waiter and memory limits for all queues, and `promote_after_us` for new ones.
+    pub fn set_rules(&self, waiting_max: usize, waiting_bytes: u64, promote_after_us: u64) {
+        self.totals.bytes_max.store(waiting_bytes, Ordering::Relaxed);
+        self.waiting_max.store(waiting_max, Ordering::Relaxed);
+        self.promote_after_us.store(promote_after_us, Ordering::Relaxed);
+        for shard in &self.shards {
+            let mut shard = shard.lock();
+            shard.entries.values_mut().for_each(|entry| entry.queue.set_max_waiters(waiting_max));
+        }
+    }
+
+    fn rules(&self) -> QueueSettings {
+        QueueSettings {
+            max_waiters: self.waiting_max.load(Ordering::Relaxed),
+            promote_after_us: self.promote_after_us.load(Ordering::Relaxed),
+            ..self.rules
+        }
+    }
+
+    /// Adds a call to the queue of `key`, or to the fast path.
+    pub fn enter(&self, key: &LockKey, mut request: AcquireRequest, now: MonotonicTime) -> EnqueueResult {
+        let mut shard = self.lock(key);
+        if let Some((rank_input, grant_step)) = self.try_fast_path_locked(&mut shard, key, &request, now) {
+            let effects = Effects { next: Some(NextAction::Attempt(rank_input, grant_step)), ..Effects::default() };
+            return EnqueueResult { notify: None, effects, is_over_memory_limit: false };
+        }
+        self.upgrade_fast_path(&mut shard, key);
+        let notify = Arc::new(Notify::new());
+        let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
+        let is_over_memory_limit = (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request);
+        if is_over_memory_limit {
+            (request.may_wait, request.ticket_ms) = (false, 0);
+        }
+        // Checked under the shard's mutex: either `end_waits` has yet to reach this shard, or its flag is visible here.
+        if self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
+            (request.may_wait, request.ticket_ms) = (false, 0);
+        }
+        let call = request.call;
+        entry.slots.insert(call, CallSlot { notification: None, notify: notify.clone(), may_wait: request.may_wait });
+        let effects = self.step(&mut shard, key, Event::Acquire(request), Some(call), true, now).unwrap_or_default();
+        EnqueueResult { notify: Some(notify), effects, is_over_memory_limit }
+    }
+
+    /// Puts a call on the fast path if possible, and returns the input for its attempt. Otherwise changes nothing.
+    pub fn try_fast_path(
+        &self,
+        key: &LockKey,
+        request: &AcquireRequest,
+        now: MonotonicTime,
+    ) -> Option<(RankInput, GrantStep)> {
+        self.try_fast_path_locked(&mut self.lock(key), key, request, now)
+    }
+
+    /// Whether `key` has neither a queue nor a fast-path call on this node.
+    pub fn is_key_idle(&self, key: &LockKey) -> bool {
+        self.lock(key).is_key_idle(key)
+    }
+
+    fn try_fast_path_locked(
+        &self,
+        shard: &mut Shard,
+        key: &LockKey,
+        request: &AcquireRequest,
+        now: MonotonicTime,
+    ) -> Option<(RankInput, GrantStep)> {
+        if !shard.is_key_idle(key) {
+            return None;
+        }
+        let fast_path = FastPathCall::new(request, self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1, now)?;
+        let first_attempt = fast_path.attempt_args(&self.rules());
+        shard.fast_path.insert(key.clone(), fast_path);
+        Some(first_attempt)
+    }
+
+    /// Returns the answer of a fast-path call, if `outcome` affects no other call. Otherwise returns `outcome`, which must be fed to the
+    /// queue.
+    pub fn finish_fast_path(
+        &self,
+        key: &LockKey,
+        call: CallId,
+        outcome: AttemptOutcome,
+    ) -> Result<AcquireResult, AttemptOutcome> {
+        #[cfg(feature = "testing")]
+        if failpoint::is_armed() {
+            return Err(outcome);
+        }
+        let mut shard = self.lock(key);
+        if shard.fast_path.get(key).is_none_or(|fast_path| fast_path.call() != call) {
+            return Err(outcome);
+        }
+        let answer = outcome.into_fast_path_result()?;
+        shard.fast_path.remove(key);
+        Ok(answer)
+    }
+
+    /// The `Notify` that wakes `call`.
+    pub fn call_notify(&self, key: &LockKey, call: CallId) -> Arc<Notify> {
+        let shard = self.shard(key);
+        let slot = shard.entries.get(key).and_then(|entry| entry.slots.get(&call));
+        // A call without a slot already has its final answer.
+        slot.map(|slot| slot.notify.clone()).unwrap_or_default()
+    }
+
+    /// Feeds an event to the queue of `key`. Returns `None` if there is no queue.
+    pub fn feed(&self, key: &LockKey, event: Event, caller: Option<CallId>, now: MonotonicTime) -> Option<Effects> {
+        self.step(&mut self.shard(key), key, event, caller, true, now)
+    }
+
+    /// Like [`Shards::feed`], but only if the queue satisfies `condition`, checked under the same mutex.
+    pub fn feed_if(
+        &self,
+        key: &LockKey,
+        condition: impl FnOnce(&WaitQueue) -> bool,
+        event: Event,
+        now: MonotonicTime,
+    ) -> Option<Effects> {
+        let mut shard = self.shard(key);
+        shard.entries.get(key).filter(|entry| condition(&entry.queue))?;
+        self.step(&mut shard, key, event, None, true, now)
+    }
+
+    /// Like [`Shards::feed`], for a caller without a link. The queue's timer sends any resulting script.
+    pub fn feed_deferred(&self, key: &LockKey, event: Event, now: MonotonicTime) {
+        self.step(&mut self.shard(key), key, event, None, false, now);
+    }
+
+    /// Like [`Shards::feed`], but creates the queue if necessary.
+    pub fn feed_or_create(&self, key: &LockKey, event: Event, now: MonotonicTime) -> Effects {
+        self.step_or_create(&mut self.shard(key), key, event, true, now)
+    }
+
+    fn step_or_create(
+        &self,
+        shard: &mut Shard,
+        key: &LockKey,
+        event: Event,
+        can_send: bool,
+        now: MonotonicTime,
+    ) -> Effects {
+        shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
+        self.step(shard, key, event, None, can_send, now).unwrap_or_default()
+    }
+
+    /// Runs one step of the queue of `key`. A panic aborts only that queue: its calls get an error, a grant in the event is undone, and the
+    /// next call creates a new queue.
+    fn step(
+        &self,
+        shard: &mut Shard,
+        key: &LockKey,
+        event: Event,
+        caller: Option<CallId>,
+        can_send: bool,
+        now: MonotonicTime,
+    ) -> Option<Effects> {
+        let grant = event.grant().cloned();
+        let entry = shard.entries.get_mut(key);
+        let entry = match event.sender_queue_id() {
+            Some(queue_id) => entry.filter(|entry| entry.queue.id() == queue_id),
+            None => entry,
+        };
+        let Some(entry) = entry else { return self.undo_orphaned_grant(shard, key, grant, can_send, now) };
+        let counted = entry.counts();
+        // A panic may leave the step half done, so the queue is discarded afterwards.
+        match catch_unwind(AssertUnwindSafe(|| entry.feed(event, caller, can_send, now))) {
+            Ok(effects) => {
+                Self::remove_if_idle(shard, key);
+                Some(effects)
+            }
+            Err(_) => {
+                self.abort_queue(shard, key, caller, counted);
+                let mut effects = self.undo_orphaned_grant(shard, key, grant, can_send, now).unwrap_or_default();
+                effects.next = caller.map(|_| NextAction::Answer(internal_error(key)));
+                Some(effects)
+            }
+        }
+    }
+
+    /// Undoes a grant whose queue is gone. A `SET NX` is never undone, because its value does not identify the call.
+    fn undo_orphaned_grant(
+        &self,
+        shard: &mut Shard,
+        key: &LockKey,
+        grant: Option<Grant>,
+        can_send: bool,
+        now: MonotonicTime,
+    ) -> Option<Effects> {
+        let Grant { value, .. } = grant.filter(|grant| grant.fence.0 > 0)?;
+        let event = Event::UndoGrant { value, lease_ms: UNDO_TIMEOUT_MS };
+        Some(self.step_or_create(shard, key, event, can_send, now))
+    }
+
+    /// Removes the queue of `key` and fails its calls. `counted` is its share of the totals.
+    fn abort_queue(&self, shard: &mut Shard, key: &LockKey, caller: Option<CallId>, counted: (u64, u64)) {
+        let Some(entry) = shard.entries.remove(key) else { return };
+        tracing::error!(
+            %key, db = key.db, calls = entry.slots.len(),
+            "internal error in this key's queue: its calls failed and the queue was reset; please report this with \
+             the panic above"
+        );
+        self.totals.update(counted, (0, 0));
+        for (call, slot) in entry.slots.into_iter().filter(|(call, _)| Some(*call) != caller) {
+            let notification =
+                slot.notification.filter(|notification| matches!(notification, CallNotification::Answer(_)));
+            shard
+                .orphaned_notifications
+                .insert(call, notification.unwrap_or_else(|| CallNotification::Answer(internal_error(key))));
+            slot.notify.notify_one();
+        }
+        if let Some(timer) = entry.timer {
+            timer.notify_one();
+        }
+    }
+
+    /// Aborts the queue with the ID `queue_id`, after a panic in work whose result it awaits.
+    pub fn abort_queue_by_id(&self, key: &LockKey, queue_id: u64) {
+        let mut shard = self.shard(key);
+        if let Some(counted) =
+            shard.entries.get(key).filter(|entry| entry.queue.id() == queue_id).map(QueueEntry::counts)
+        {
+            self.abort_queue(&mut shard, key, None, counted);
+        }
+    }
+
+    /// Takes the pending notification of `call`, if there is one.
+    pub fn take_notification(&self, key: &LockKey, call: CallId) -> Option<CallNotification> {
+        let mut shard = self.shard(key);
+        let Some(slot) = shard.entries.get_mut(key).and_then(|entry| entry.slots.get_mut(&call)) else {
+            return shard.orphaned_notifications.remove(&call);
+        };
+        let notification = slot.notification.take()?;
+        if matches!(notification, CallNotification::Answer(_)) {
+            shard.entries.get_mut(key)?.slots.remove(&call);
+            Self::remove_if_idle(&mut shard, key);
+        }
+        Some(notification)
+    }
+
+    /// Removes a call whose client disconnected, and undoes its undelivered grant.
+    pub fn leave(&self, key: &LockKey, call: CallId, lease_ms: u64, now: MonotonicTime) -> Option<Effects> {
+        let mut shard = self.shard(key);
+        let notification = match shard.orphaned_notifications.remove(&call) {
+            Some(notification) => Some(notification),
+            None => shard.entries.get_mut(key)?.slots.remove(&call)?.notification,
+        };
+        match notification {
+            // A `SET NX` is never undone, because its value does not identify the call.
+            Some(CallNotification::Answer(AcquireResult::Granted { grant, is_new: true })) if grant.fence.0 > 0 => {
+                let event = Event::UndoGrant { value: grant.value, lease_ms };
+                Some(self.step_or_create(&mut shard, key, event, true, now))
+            }
+            _ => self.step(&mut shard, key, Event::Disconnect(call), None, true, now),
+        }
+    }
+
+    /// Ends the delivery of a blocking call, whose new grant, if any, has been reported or is being undone. Feeds the deferred repeat.
+    pub fn end_delivery(&self, key: &LockKey, call: CallId, now: MonotonicTime) -> Option<Effects> {
+        let mut shard = self.lock(key);
+        let Some(repeat) = shard.entries.get_mut(key)?.deliveries.end(call) else {
+            Self::remove_if_idle(&mut shard, key);
+            return None;
+        };
+        self.step(&mut shard, key, repeat, None, true, now)
+    }
+
+    /// Calls `read` with the queue of `key`, if there is one.
+    pub fn read<T>(&self, key: &LockKey, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
+        self.shard(key).entries.get(key).map(|entry| read(&entry.queue))
+    }
+
+    /// The next tick of the timer that `notify` identifies. `None` means that the timer must stop, and detaches it from the queue.
+    /// `Some(None)` means that it sleeps until notified.
+    pub fn timer_at(&self, key: &LockKey, notify: &Arc<Notify>) -> Option<Option<MonotonicTime>> {
+        let mut shard = self.shard(key);
+        let owns_timer = |entry: &&mut QueueEntry| entry.timer.as_ref().is_some_and(|timer| Arc::ptr_eq(timer, notify));
+        let entry = shard.entries.get_mut(key).filter(owns_timer)?;
+        if entry.queue.needs_timer() {
+            entry.timer_at = entry.queue.wake_at();
+            return Some(entry.timer_at);
+        }
+        entry.timer = None;
+        Self::remove_if_idle(&mut shard, key);
+        None
+    }
+
+    /// Answers all waiting calls, and refuses new waits.
+    pub fn close(&self, now: MonotonicTime) {
+        self.is_closing.store(true, Ordering::SeqCst);
+        self.end_waits(now);
+    }
+
+    /// Enables or disables waiting. Disabling it answers all waiting calls.
+    pub fn set_waiting_allowed(&self, may_wait: bool, now: MonotonicTime) {
+        let was_off = self.is_waiting_disabled.swap(!may_wait, Ordering::SeqCst);
+        if !may_wait && !was_off {
+            self.end_waits(now);
+        }
+    }
+
+    fn end_waits(&self, now: MonotonicTime) {
+        for shard in &self.shards {
+            let mut shard = shard.lock();
+            let keys: Vec<LockKey> = shard.entries.keys().cloned().collect();
+            for key in keys {
+                self.step(&mut shard, &key, Event::Shutdown, None, false, now);
+            }
+        }
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::SeqCst)
+    }
+
+    /// The limit on waiters per key.
+    pub fn waiting_max(&self) -> usize {
+        self.waiting_max.load(Ordering::Relaxed)
+    }
+
+    /// The number of waiters on all keys.
+    pub fn waiting(&self) -> u64 {
+        self.totals.waiting.load(Ordering::Relaxed)
+    }
+
+    /// Bytes held for calls and reserved positions.
+    #[cfg(feature = "testing")]
+    pub fn bytes(&self) -> u64 {
+        self.totals.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Up to `max` keys with their waiter counts, longest queue first.
+    pub fn queues(&self, max: usize) -> Vec<(LockKey, usize)> {
+        let mut queues = Vec::new();
+        for shard in &self.shards {
+            let shard = shard.lock();
+            let waiting = shard.entries.iter().map(|(key, entry)| (key.clone(), entry.queue.waiter_count()));
+            queues.extend(waiting.filter(|(_, waiting)| *waiting > 0));
+        }
+        queues.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));
+        queues.truncate(max);
+        queues
+    }
+
+    /// The longest wait of any queue's first waiter, in ms.
+    pub fn longest_wait_ms(&self, now: MonotonicTime) -> u64 {
+        let of_shard = |shard: &Mutex<Shard>| {
+            let shard = shard.lock();
+            shard.entries.values().filter_map(|entry| Some(entry.queue.waiters(1, now).first()?.waited_ms)).max()
+        };
+        self.shards.iter().filter_map(of_shard).max().unwrap_or(0)
+    }
+
+    /// The positions of up to `max` waiters.
+    pub fn waiter_positions(&self, max: usize) -> Vec<WaiterPosition> {
+        let mut all = Vec::new();
+        for shard in &self.shards {
+            let shard = shard.lock();
+            for (key, entry) in &shard.entries {
+                let waiter_positions = entry.queue.named_positions().into_iter();
+                all.extend(waiter_positions.map(|(owner, position)| WaiterPosition {
+                    key: key.clone(),
+                    owner,
+                    position,
+                }));
+            }
+        }
+        all.truncate(max);
+        all
+    }
+
+    /// Whether any queue has a script to send immediately.
+    pub fn has_urgent_work(&self) -> bool {
+        self.shards.iter().any(|shard| {
+            let shard = shard.lock();
+            shard.entries.values().any(|entry| entry.queue.has_urgent_work())
+        })
+    }
+
+    /// The number of keys with a queue or a fast-path call.
+    pub fn len(&self) -> usize {
+        let keys_of = |shard: &Mutex<Shard>| {
+            let shard = shard.lock();
+            shard.entries.len() + shard.fast_path.len()
+        };
+        self.shards.iter().map(keys_of).sum()
+    }
+
+    /// Locks the shard of `key`, and upgrades a fast-path call on that key to a queue.
+    fn shard(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
+        let mut shard = self.lock(key);
+        self.upgrade_fast_path(&mut shard, key);
+        shard
+    }
+
+    /// Moves the fast-path call on `key`, if there is one, into a new queue.
+    fn upgrade_fast_path(&self, shard: &mut Shard, key: &LockKey) {
+        if shard.fast_path.is_empty() {
+            return;
+        }
+        let Some(fast_path) = shard.fast_path.remove(key) else { return };
+        let slot = (fast_path.call(), CallSlot { notification: None, notify: Arc::default(), may_wait: false });
+        let entry = self.build_entry(fast_path.into_queue(self.rules()), key, [slot]);
+        self.totals.update((0, 0), entry.counts());
+        shard.entries.insert(key.clone(), entry);
+    }
+
+    fn lock(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
+        let index = key.cached_hash() as usize % SHARDS;
+        // `step` catches its panics, and no other code under this mutex modifies a queue.
+        self.shards[index].lock()
+    }
+
+    fn new_entry(&self, key: &LockKey, now: MonotonicTime) -> QueueEntry {
+        self.build_entry(
+            WaitQueue::with_id(self.rules(), self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1, now),
+            key,
+            [],
+        )
+    }
+
+    fn build_entry(
+        &self,
+        queue: WaitQueue,
+        key: &LockKey,
+        slots: impl IntoIterator<Item = (CallId, CallSlot)>,
+    ) -> QueueEntry {
+        QueueEntry {
+            queue,
+            slots: slots.into_iter().collect(),
+            deliveries: Deliveries::default(),
+            timer: None,
+            timer_at: None,
+            totals: self.totals.clone(),
+            key_bytes: key.name.len(),
+        }
+    }
+
+    fn remove_if_idle(shard: &mut Shard, key: &LockKey) {
+        if shard.entries.get(key).is_some_and(QueueEntry::is_idle) && !injected_bug("leak-idle-queues") {
+            shard.entries.remove(key);
+        }
+    }
+}
+
+/// The answer for calls whose queue was aborted.
+fn internal_error(key: &LockKey) -> AcquireResult {
+    AcquireResult::Failed(LockError::QueueAborted(key.clone()).to_string().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::LockSettings;
+    use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
+    use lockgate_core::locks::{Actor, AttemptOutcome, ObservedLock, ValueSpec};
+
+    const NOW: MonotonicTime = MonotonicTime(1_000_000);
+
+    fn key() -> LockKey {
+        LockKey::from_shared_name(0, b"orders:1"[..].into())
+    }
+
+    fn request(call: u64, owner: &str) -> AcquireRequest {
+        let owner = OwnerId::new(owner.as_bytes()).unwrap();
+        AcquireRequest {
+            call: CallId(call),
+            actor: Actor::Owner(owner.clone()),
+            value_spec: ValueSpec::Lock { owner, lease_ms: 1000, meta: b""[..].into() },
+            level: PriorityLevel::Normal,
+            may_wait: true,
+            ticket_ms: 0,
+            max_waiters_override: None,
+            position: None,
+            deadline: None,
+        }
+    }
+
+    fn shards() -> Shards {
+        Shards::new(LockSettings::default().queue_rules(), 1 << 20)
+    }
+
+    /// Adds a call and returns its `Notify` and the input for its attempt.
+    fn enqueue(shards: &Shards, call: u64, owner: &str) -> (Option<Arc<Notify>>, GrantStep) {
+        let entered = shards.enter(&key(), request(call, owner), NOW);
+        match entered.effects.next {
+            Some(NextAction::Attempt(_, grant_step)) => (entered.notify, grant_step),
+            next => panic!("expected an attempt by {owner}: {next:?}"),
+        }
+    }
+
+    fn refused(shards: &Shards, call: u64, grant_step: &GrantStep) -> Effects {
+        let seen =
+            ObservedLock { value: b"someone"[..].into(), remaining_ms: Some(9000), local_call: None, owner: None };
+        let outcome = AttemptOutcome::Refused { observed_lock: seen, registered: None, arrival_us: call };
+        let event = Event::AttemptReply { call: CallId(call), sent: grant_step.sent_script(), outcome };
+        let effects = shards.feed(&key(), event, Some(CallId(call)), NOW).expect("the queue exists");
+        assert!(effects.next.is_none());
+        effects
+    }
+
+    fn granted(shards: &Shards, call: u64, grant_step: &GrantStep) -> Option<Effects> {
+        let grant = Grant { fence: Fence(7), value: b"bob\x1f7"[..].into() };
+        let outcome = AttemptOutcome::Granted { grant, registered: None };
+        shards.feed(
+            &key(),
+            Event::AttemptReply { call: CallId(call), sent: grant_step.sent_script(), outcome },
+            Some(CallId(call)),
+            NOW,
+        )
+    }
+
+    fn is_failure(answer: &AcquireResult) -> bool {
+        matches!(answer, AcquireResult::Failed(line) if line.starts_with("ERR internal error in the queue of 'orders:1'"))
+    }
+
+    #[test]
+    fn only_the_first_waiter_is_reported() {
+        let shards = shards();
+        let waits = |call, owner| {
+            let (_notify, grant_step) = enqueue(&shards, call, owner);
+            refused(&shards, call, &grant_step).has_first_waiter
+        };
+        assert!(waits(1, "ann"), "ann is the first");
+        assert!(!waits(2, "bob"), "ann waits already");
+        for call in [1, 2] {
+            shards.leave(&key(), CallId(call), 0, NOW);
+        }
+        assert!(waits(3, "cat"), "the queue was empty");
+    }
+
+    #[test]
+    fn urgent_work_means_a_pending_upstream_write() {
+        let shards = shards();
+        let (_notify, grant_step) = enqueue(&shards, 1, "ann");
+        assert!(!shards.has_urgent_work(), "only the attempt is pending");
+        refused(&shards, 1, &grant_step);
+        shards.feed_deferred(&key(), Event::UndoGrant { value: b"bob\x1f7"[..].into(), lease_ms: 9000 }, NOW);
+        assert!(shards.has_urgent_work(), "a grant must be undone");
+    }
+
+    #[test]
+    fn a_panicking_step_fails_its_queue_and_the_key_recovers() {
+        let shards = shards();
+        let (_notify, grant_step) = enqueue(&shards, 1, "ann");
+        refused(&shards, 1, &grant_step);
+        let (_notify, grant_step) = enqueue(&shards, 2, "bob");
+        failpoint::arm(|event| matches!(event, Event::AttemptReply { .. }));
+        let effects = granted(&shards, 2, &grant_step).expect("the queue existed");
+        assert!(matches!(&effects.next, Some(NextAction::Answer(answer)) if is_failure(answer)), "{:?}", effects.next);
+        // Bob's call failed, so his grant must be undone by its full value.
+        let hand_over = effects.hand_over.expect("the grant is undone");
+        assert!(matches!(&hand_over.task, HandOverTask::Undo(value) if **value == *b"bob\x1f7"));
+        match shards.take_notification(&key(), CallId(1)) {
+            Some(CallNotification::Answer(answer)) => assert!(is_failure(&answer)),
+            notification => panic!("expected an answer for ann: {notification:?}"),
+        }
+        assert_eq!((shards.waiting(), shards.bytes()), (0, 0));
+        let (_notify, grant_step) = enqueue(&shards, 3, "cat");
+        let effects = granted(&shards, 3, &grant_step).expect("cat's queue exists");
+        assert!(matches!(effects.next, Some(NextAction::Answer(AcquireResult::Granted { .. }))));
+    }
+
+    #[test]
+    fn a_reply_for_an_aborted_queue_grants_nothing() {
+        let shards = shards();
+        let (_notify, late) = enqueue(&shards, 1, "ann");
+        failpoint::arm(|event| matches!(event, Event::KeyChanged));
+        shards.feed_deferred(&key(), Event::KeyChanged, NOW);
+        // A new queue exists by the time that Ann's reply arrives.
+        let (_notify, grant_step) = enqueue(&shards, 2, "bob");
+        refused(&shards, 2, &grant_step);
+        let effects = granted(&shards, 1, &late).expect("the grant is undone");
+        assert!(effects.next.is_none());
+        assert_eq!(shards.read(&key(), |line| line.is_undoing(b"bob\x1f7")), Some(true));
+        assert!(
+            matches!(shards.take_notification(&key(), CallId(1)), Some(CallNotification::Answer(answer)) if is_failure(&answer))
+        );
+        assert_eq!(shards.read(&key(), WaitQueue::waiter_count), Some(1), "bob still waits");
+        assert!(shards.take_notification(&key(), CallId(2)).is_none());
+    }
+
+    #[test]
+    fn an_answer_given_before_a_panic_is_kept() {
+        let shards = shards();
+        let (_notify, grant_step) = enqueue(&shards, 1, "ann");
+        refused(&shards, 1, &grant_step);
+        // Ann has an answer but has not read it yet.
+        shards.feed_deferred(&key(), Event::Shutdown, NOW);
+        let (_notify, _turn) = enqueue(&shards, 2, "bob");
+        failpoint::arm(|event| matches!(event, Event::KeyChanged));
+        shards.feed_deferred(&key(), Event::KeyChanged, NOW);
+        assert!(matches!(
+            shards.take_notification(&key(), CallId(1)),
+            Some(CallNotification::Answer(AcquireResult::ShuttingDown))
+        ));
+        // Leaving without reading the answer must not leak it.
+        shards.leave(&key(), CallId(2), 0, NOW);
+        assert!(shards.take_notification(&key(), CallId(2)).is_none());
+    }
+
+    #[test]
+    fn leaving_with_an_undelivered_grant_undoes_it() {
+        let shards = shards();
+        let (_notify, grant_step) = enqueue(&shards, 1, "ann");
+        let grant = Grant { fence: Fence(7), value: b"ann\x1f7"[..].into() };
+        let outcome = AttemptOutcome::Granted { grant, registered: None };
+        let event = Event::AttemptReply { call: CallId(1), sent: grant_step.sent_script(), outcome };
+        shards.feed(&key(), event, None, NOW).expect("the queue exists");
+        let effects = shards.leave(&key(), CallId(1), 9000, NOW).expect("the call has a grant");
+        let hand_over = effects.hand_over.expect("the grant is undone");
+        assert!(matches!(&hand_over.task, HandOverTask::Undo(value) if **value == *b"ann\x1f7"));
+    }
+
+    #[test]
+    fn changed_rules_apply_to_new_queues() {
+        let shards = shards();
+        shards.set_rules(3, 1 << 20, 5000);
+        for (call, owner) in [(1, "ann"), (2, "bob")] {
+            let entered = shards.enter(&key(), request(call, owner), NOW);
+            let Some(NextAction::Attempt(rank_input, grant_step)) = entered.effects.next else {
+                panic!("expected an attempt by {owner}")
+            };
+            assert_eq!(rank_input.promote_after_us, 5000);
+            refused(&shards, call, &grant_step);
+        }
+    }
+}

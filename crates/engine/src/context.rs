@@ -1,0 +1,35 @@
+//! What a session passes along with each lock command.
+
+use std::sync::Arc;
+
+use lockgate_acl::Authorizer;
+use lockgate_core::domain::Db;
+use lockgate_telemetry::events::EventClient;
+
+use crate::renewal::keepalives::Keepalives;
+
+/// The client's identity and upstream links for one command. Cheap to create.
+#[derive(Clone)]
+pub struct RequestContext<C> {
+    /// The session's logical database.
+    pub db: Db,
+    /// Lockgate's client ID.
+    pub session: u64,
+    /// The upstream user name, for per-user rules and limits.
+    pub user: Arc<[u8]>,
+    /// The link with the client's identity and database, so the upstream's ACL applies.
+    pub caller: C,
+    /// The link with Lockgate's own identity, in the same database.
+    pub service: C,
+    /// The locks renewed for this connection.
+    pub keepalives: Keepalives,
+    /// Decides which locks the client may list.
+    pub authorizer: Authorizer,
+}
+
+impl<C> RequestContext<C> {
+    /// The client's identity for events and the audit log.
+    pub fn client_identity(&self) -> EventClient {
+        EventClient { session: self.session, user: self.user.clone() }
+    }
+}

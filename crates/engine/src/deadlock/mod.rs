@@ -1,0 +1,401 @@
+//! Deadlock state: this node's waits, the holders that they wait for, and the history. `search` finds cycles across nodes and aborts one
+//! call in each.
+//!
+//! Calls register their own waits, and holders come from the values that attempts and the watch link see. Both are only hints. Before a
+//! call is aborted, every wait is verified on its node and every key is read, twice.
+
+pub mod codec;
+pub mod history;
+pub mod search;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use lockgate_core::domain::{CallId, FastSet, LockKey, OwnerId};
+use lockgate_core::locks::victim::VictimPolicy;
+use lockgate_core::locks::wait::{Hold, Wait, WaitEdge, WaitId, WaitReport};
+use lockgate_core::locks::wait_graph::WaitGraph;
+use lockgate_core::locks::{AcquireRequest, ValueSpec};
+use lockgate_core::testing::injected_bug;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+use crate::call::shards::Shards;
+use crate::clock::Clock;
+use crate::holds::Holds;
+use crate::holds::table::HoldId;
+use crate::peers::membership::Membership;
+use crate::peers::wire::{Args, Request, number_arg};
+use crate::settings::DeadlockMode;
+use crate::shared::Shared;
+use crate::value::held_by;
+use codec::{BlockingWaits, Edge, Edges, read_holds, write_keys};
+
+/// Most calls queued for a search. Further ones are covered by the next periodic search.
+const SUSPECTS_MAX: usize = 4096;
+/// Most locks of one owner that a node reports for the `fewest_locks` policy.
+const COUNTED_LOCKS_MAX: usize = 128;
+
+/// Most waits that one node reports.
+const REPORTED_WAITS_MAX: usize = 10_000;
+
+/// This node's wait-for graph, and the waits from which a search must start.
+pub struct Deadlocks {
+    policy: Mutex<(DeadlockMode, VictimPolicy)>,
+    /// Whether the mode is `Off`, readable without the mutex.
+    is_off: AtomicBool,
+    counts_locks: AtomicBool,
+    graph: Mutex<WaitGraph>,
+    /// The number of waits in `graph`. Lets uncontended grants skip its mutex.
+    wait_count: AtomicUsize,
+    suspects: Mutex<FastSet<CallId>>,
+    /// Wakes the search task.
+    notify: Notify,
+    clock: Clock,
+    shards: Arc<Shards>,
+    membership: Arc<Membership>,
+    holds: Arc<Holds>,
+}
+
+impl Deadlocks {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        let Shared { clock, shards, membership, holds, .. } = shared.clone();
+        Arc::new(Deadlocks {
+            policy: Mutex::default(),
+            is_off: AtomicBool::default(),
+            counts_locks: AtomicBool::default(),
+            graph: Mutex::default(),
+            wait_count: AtomicUsize::new(0),
+            suspects: Mutex::default(),
+            notify: Notify::new(),
+            clock,
+            shards,
+            membership,
+            holds,
+        })
+    }
+
+    pub fn configure(&self, mode: DeadlockMode, policy: VictimPolicy) {
+        // The call that closes a cycle is the most recent one.
+        let policy = if mode == DeadlockMode::Prevent { VictimPolicy::Requester } else { policy };
+        let policy = if mode == DeadlockMode::Prevent && injected_bug("prevent-aborts-earlier-waiter") {
+            VictimPolicy::LowestPriority
+        } else {
+            policy
+        };
+        *self.policy.lock() = (mode, policy);
+        self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
+        self.counts_locks.store(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off, Ordering::Relaxed);
+        if !self.counts_locks() {
+            self.holds.by_owner.clear();
+        }
+    }
+
+    pub fn mode_and_policy(&self) -> (DeadlockMode, VictimPolicy) {
+        *self.policy.lock()
+    }
+
+    #[cfg(feature = "testing")]
+    pub fn wait_count(&self) -> usize {
+        self.wait_count.load(Ordering::SeqCst)
+    }
+
+    pub fn is_off(&self) -> bool {
+        self.is_off.load(Ordering::Relaxed)
+    }
+
+    pub fn graph(&self) -> MutexGuard<'_, WaitGraph> {
+        self.graph.lock()
+    }
+
+    /// Whether the victim policy needs to know how many locks each owner holds.
+    pub fn counts_locks(&self) -> bool {
+        self.counts_locks.load(Ordering::Relaxed)
+    }
+
+    /// The hold `id` was taken over `connection` and is already in the registry, where later waiters look it up.
+    pub fn record_hold_connection(&self, key: &LockKey, id: HoldId, connection: u64) {
+        if self.wait_count.load(Ordering::SeqCst) == 0 {
+            return;
+        }
+        // A waiter may have seen the value before this node recorded which connection took the lock.
+        let mut graph = self.graph();
+        if let Some(known) = graph.holder(key).filter(|known| HoldId::of(known) == id).cloned() {
+            graph.set_holder(key, Some(known), Some(connection));
+        }
+    }
+
+    /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
+    pub fn track_pipelined_releases(self: &Arc<Self>, connection: u64) -> Option<PipelinedReleases> {
+        (!self.is_off()).then(|| PipelinedReleases {
+            deadlocks: self.clone(),
+            connection,
+            releases: Vec::new(),
+            published_count: 0,
+        })
+    }
+
+    /// Adds a wait to the graph. The call's attempt found `value` in the key at `arrival_us` (upstream clock).
+    pub fn register_wait(
+        self: &Arc<Self>,
+        request: &AcquireRequest,
+        key: &LockKey,
+        connection: u64,
+        value: Option<&[u8]>,
+        arrival_us: u64,
+    ) -> Option<WaitRegistration> {
+        if self.is_off() {
+            return None;
+        }
+        let owner = match &request.value_spec {
+            ValueSpec::Lock { owner, .. } => Some(owner.clone()),
+            ValueSpec::SetNx { .. } => None,
+        };
+        let wait = Wait {
+            id: WaitId { node: self.membership.me().id.clone(), call: request.call },
+            connection,
+            owner,
+            display_name: request.value_spec.display_owner().into(),
+            key: key.clone(),
+            level: request.level,
+            since_us: arrival_us,
+        };
+        self.wait_count.fetch_add(1, Ordering::SeqCst);
+        {
+            let mut graph = self.graph();
+            graph.add_wait(wait);
+            if value.is_some() || self.last_observed(key).is_some() {
+                self.set_holder(&mut graph, key, value);
+            }
+        }
+        self.schedule_deadlock_search([request.call]);
+        // Starts the periodic search, which sleeps while the graph is empty.
+        self.notify.notify_one();
+        Some(WaitRegistration { deadlocks: self.clone(), call: request.call })
+    }
+
+    /// Records the value that a script or the watch link saw in a key with waiters (`None` if free). The watch link must update the key's
+    /// queue first.
+    pub fn on_holder_observed(&self, key: &LockKey, value: Option<&[u8]>) {
+        if self.is_off() {
+            return;
+        }
+        let waits = {
+            let mut graph = self.graph();
+            if !self.set_holder(&mut graph, key, value) {
+                return;
+            }
+            graph.calls_of_holder(key)
+        };
+        self.schedule_deadlock_search(waits);
+    }
+
+    /// Records who holds `key`; `true` if that is a change. The watch link's value wins over `value`, because a script's reply can be older
+    /// and every later change will be reported.
+    ///
+    /// Both that value and the holder's connection are read under the graph's lock. Otherwise another worker could record newer ones in
+    /// between, and nothing would correct the overwritten edge while the lock stays held.
+    fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
+        let observed = self.last_observed(key);
+        let by = observed
+            .as_deref()
+            .filter(|_| value.is_none() || !injected_bug("prefer-stale-script-holder"))
+            .or(value)
+            .and_then(held_by);
+        let taken_by = by.as_ref().and_then(|by| self.holds.by_key.connection(key, by));
+        graph.set_holder(key, by, taken_by)
+    }
+
+    /// The key's value as the watch link last saw it, if the key is watched.
+    fn last_observed(&self, key: &LockKey) -> Option<Arc<[u8]>> {
+        self.shards.read(key, |queue| queue.last_observed().cloned()).flatten()
+    }
+
+    /// The keys that `owner` may hold through this node.
+    pub fn keys_held_by(&self, owner: &OwnerId) -> Vec<LockKey> {
+        self.holds.by_owner.list(owner, COUNTED_LOCKS_MAX).into_iter().map(|hold| hold.key).collect()
+    }
+
+    /// Schedules a search from waits that may have closed a cycle. A call that no local call waits for is skipped: any cycle through it is
+    /// found by the nodes that wait for it.
+    fn schedule_deadlock_search(&self, calls: impl IntoIterator<Item = CallId>) {
+        let mut graph = self.graph();
+        let is_alone = self.membership.is_alone();
+        let mut has_new = false;
+        for call in calls {
+            if !graph.is_awaited(call) || (is_alone && graph.find_cycle(call).is_none()) {
+                continue;
+            }
+            let mut suspects = self.suspects.lock();
+            if suspects.len() < SUSPECTS_MAX {
+                has_new |= suspects.insert(call);
+            }
+        }
+        drop(graph);
+        if has_new {
+            self.notify.notify_one();
+        }
+    }
+
+    /// Schedules a search after a peer found a cycle whose victim is `call`. Returns whether the call still waits.
+    fn on_suspected_victim(&self, call: CallId) -> bool {
+        let waits = self.graph().wait_report(call).is_some();
+        if waits && self.suspects.lock().insert(call) {
+            self.notify.notify_one();
+        }
+        waits
+    }
+
+    /// The local waits that block the release of `holds`, and the local connections that took them.
+    pub fn waits_blocking(&self, holds: &[Hold]) -> BlockingWaits {
+        let links = self.graph().hold_dependencies(holds, |hold| self.holds.by_key.connection(&hold.key, &hold.holder));
+        let links = links.into_iter().filter(|link| !self.is_being_undone(&link.hold));
+        let links = links.filter_map(|link| Some(WaitEdge { to: self.refresh_wait(link.to)?, ..link }));
+        let claims = holds
+            .iter()
+            .filter_map(|hold| Some((hold.clone(), self.holds.by_key.connection(&hold.key, &hold.holder)?)));
+        BlockingWaits { links: links.collect(), claims: claims.collect() }
+    }
+
+    /// Updates the wait's priority. Returns `None` if its call has been answered, since the graph keeps a wait until the client gets the
+    /// reply.
+    pub fn refresh_wait(&self, mut report: WaitReport) -> Option<WaitReport> {
+        let wait = &mut report.wait;
+        let (level, _) =
+            self.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, self.clock.now())).flatten()?;
+        wait.level = level;
+        Some(report)
+    }
+
+    /// Whether this node is about to undo the hold.
+    fn is_being_undone(&self, hold: &Hold) -> bool {
+        let predicate = |value: &[u8]| held_by(value).as_ref() == Some(&hold.holder);
+        self.shards.read(&hold.key, |queue| queue.is_undoing_matching(predicate)).unwrap_or(false)
+    }
+
+    pub fn local_edges(&self) -> Edges {
+        let waits: Vec<WaitReport> = self.graph().all_waits().take(REPORTED_WAITS_MAX).collect();
+        let now = self.clock.now();
+        let edges = waits.into_iter().filter_map(|WaitReport { wait, holder: by }| {
+            let (_, waited_ms) =
+                self.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, now)).flatten()?;
+            let (waiter, resource) = (wait.display_name.to_vec(), wait.key.name.to_vec());
+            Some(Edge { waiter, resource, holder: by?.display_name().to_vec(), waited_ms })
+        });
+        Edges(edges.collect())
+    }
+
+    /// Resolves when a search may be due.
+    pub async fn search_requested(&self) {
+        self.notify.notified().await;
+    }
+
+    pub fn take_suspects(&self) -> FastSet<CallId> {
+        std::mem::take(&mut self.suspects.lock())
+    }
+
+    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+        Some(match &*request.method {
+            codec::BLOCKING_WAITS => self.waits_blocking(&read_holds(request.args.iter().map(Vec::as_slice))?).encode(),
+            codec::LOCKS_OF_OWNER => write_keys(&self.keys_held_by(&OwnerId::new(request.arg(0)?)?)),
+            codec::SUSPECT => vec![number_arg(u8::from(self.on_suspected_victim(CallId(request.number(0)?))))],
+            codec::WAIT_EDGES => self.local_edges().encode(),
+            _ => return None,
+        })
+    }
+}
+
+/// A call's entry in the wait-for graph. Dropping it removes the wait.
+pub struct WaitRegistration {
+    deadlocks: Arc<Deadlocks>,
+    call: CallId,
+}
+
+impl Drop for WaitRegistration {
+    fn drop(&mut self) {
+        self.deadlocks.graph().remove_wait(self.call);
+        self.deadlocks.wait_count.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// The releases pipelined behind a connection's blocked call. Dropping this removes them from the wait-for graph.
+pub struct PipelinedReleases {
+    deadlocks: Arc<Deadlocks>,
+    connection: u64,
+    releases: Vec<(LockKey, OwnerId)>,
+    /// How many of `releases` are in the graph.
+    published_count: usize,
+}
+
+impl PipelinedReleases {
+    /// Adds a release, which takes effect at the next [`Self::publish`].
+    pub fn add(&mut self, key: LockKey, owner: OwnerId) {
+        self.releases.push((key, owner));
+    }
+
+    /// Adds the new releases to the wait-for graph and schedules a search.
+    pub fn publish(&mut self) {
+        if self.published_count == self.releases.len() {
+            return;
+        }
+        self.published_count = self.releases.len();
+
+        let suspect = {
+            let mut graph = self.deadlocks.graph();
+            graph.set_pipelined_releases(self.connection, self.releases.clone());
+            graph.blocking_call(self.connection)
+        };
+        self.deadlocks.schedule_deadlock_search(suspect);
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.releases.len() >= lockgate_core::locks::wait_graph::MAX_PIPELINED_RELEASES
+    }
+}
+
+impl Drop for PipelinedReleases {
+    fn drop(&mut self) {
+        if self.published_count > 0 {
+            self.deadlocks.graph().set_pipelined_releases(self.connection, Vec::new());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::value::to_observation;
+    use lockgate_core::locks::Event;
+    use lockgate_store::HeldLock;
+
+    #[test]
+    fn a_late_script_reply_does_not_overwrite_a_newer_holder() {
+        let shared = Shared::new(Default::default());
+        let deadlocks = Deadlocks::new(&shared);
+        let (key, now) = (LockKey::new(0, b"k"), shared.clock.now());
+        // Any event that keeps a queue alive will do.
+        shared.shards.feed_or_create(&key, Event::UndoGrant { value: (*b"x").into(), lease_ms: 60_000 }, now);
+        let mut graph = deadlocks.graph();
+        graph.add_wait(Wait {
+            id: WaitId { node: "n".into(), call: shared.call_ids.next() },
+            connection: 1,
+            owner: None,
+            display_name: (*b"bob").into(),
+            key: key.clone(),
+            level: Default::default(),
+            since_us: 0,
+        });
+        std::thread::scope(|scope| {
+            scope.spawn(|| deadlocks.on_holder_observed(&key, Some(b"old")));
+            // Lets that worker reach the graph's lock. If it is late, the test passes without proving anything.
+            std::thread::sleep(Duration::from_millis(100));
+            let seen = Some(to_observation(&shared.store, HeldLock { value: (*b"new").into(), left_ms: None }));
+            shared.shards.feed_deferred(&key, Event::Observed { observed_lock: seen, registered: None }, now);
+            graph.set_holder(&key, held_by(b"new"), None);
+            drop(graph);
+        });
+        assert_eq!(deadlocks.graph().holder(&key), held_by(b"new").as_ref());
+    }
+}

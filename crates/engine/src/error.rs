@@ -1,0 +1,214 @@
+//! Why a lock call fails, and the text of each error reply.
+
+use std::sync::Arc;
+
+use lockgate_core::domain::{LockKey, PriorityLevel};
+use lockgate_resp::protocol::unavailable;
+use lockgate_resp::protocol::unavailable::CommandOutcome;
+use lockgate_store::StoreError;
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::incompatibility::Incompatibility;
+
+/// The error reply for a key with the reserved prefix.
+pub const RESERVED_KEY_ERROR: &str = "ERR keys that begin with 'lockgate:' are reserved and cannot be locks";
+
+/// The failure of a lock call. It displays as the error reply, without the leading `-`.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum LockError {
+    /// A complete error line from the upstream, or one that a wait queue has relayed.
+    #[error("{0}")]
+    Relayed(String),
+    #[error("{RESERVED_KEY_ERROR}")]
+    ReservedKey,
+    /// The owner or META exceeds its limit, as the command's parser words it.
+    #[error("{0}")]
+    TooLong(String),
+    #[error("ERR invalid SCAN reply from the upstream")]
+    InvalidScanReply,
+    #[error("ERR invalid SET NX reply from the upstream; is it a Redis?")]
+    InvalidSetReply,
+    #[error(
+        "ERR internal error in the queue of '{0}'; this call may or may not have got the lock, check LOCK.INFO and try again"
+    )]
+    QueueAborted(LockKey),
+    #[error("DEADLOCK {0}")]
+    Deadlock(String),
+    /// A plain `SET NX` would lock only one master.
+    #[error(
+        "NOPERM quorum locks need scripts, which this user may not run on every master; see 'Upstream permissions' in \
+             docs/operations.md"
+    )]
+    QuorumNeedsScripts,
+
+    #[error("LIMIT the highest priority of user '{user}' is {} (acl.limits.{user}.max_priority)", .max.name())]
+    PriorityLimit { user: String, max: PriorityLevel },
+    #[error("LIMIT user '{user}' has reached the limit of {max} waiting calls (acl.limits.{user}.max_waiting)")]
+    WaitLimit { user: String, max: u64 },
+    #[error("LIMIT user '{user}' has reached the limit of {max} connections (acl.limits.{user}.max_connections)")]
+    ConnectionLimit { user: String, max: u64 },
+    #[error(
+        "LIMIT user '{user}' has reached the limit of {max} held or requested locks (acl.limits.{user}.max_locks); \
+             release one first"
+    )]
+    LockLimit { user: String, max: usize },
+    #[error(
+        "LIMIT renewed locks (KEEPALIVE, EPHEMERAL) have reached their memory limit of 16 times limits.waiting_bytes; \
+             raise it, or acquire the lock without renewal"
+    )]
+    RenewalMemoryFull,
+
+    #[error("QUEUEFULL '{key}' already has {waiting} waiters; raise max_queue or lower the load")]
+    QueueFull { key: LockKey, waiting: usize },
+    #[error(
+        "QUEUEFULL the keys, owners and META of waiting calls have reached limits.waiting_bytes; raise it, shorten them, \
+             or lower the load"
+    )]
+    WaiterMemoryFull,
+
+    #[error("NOREPLICAS '{key}' is not granted: {why}; {consequence}, check INFO replication and wait_replicas")]
+    GrantNotReplicated { key: Box<LockKey>, why: Box<str>, consequence: &'static str },
+    /// A transfer cannot be undone without lowering the fence, so it has taken effect.
+    #[error(
+        "NOREPLICAS '{key}' was transferred, but {why}: a failover would undo it; check LOCK.INFO, INFO replication and \
+             wait_replicas"
+    )]
+    TransferNotReplicated { key: Box<LockKey>, why: Box<str> },
+
+    #[error("{}", unavailable::error_with_outcome(.reason, *.outcome))]
+    Unavailable { reason: String, outcome: CommandOutcome },
+    #[error("{}", unavailable::error_line(.0))]
+    Incompatible(Box<Incompatibility>),
+    #[error("{}", unavailable::SHUTTING_DOWN)]
+    ShuttingDown,
+    #[error("{}", unavailable::AUDIT_UNAVAILABLE)]
+    AuditBlocked,
+    /// The call is not retried, because the lock may have returned to the same owner in between.
+    #[error(
+        "UNAVAILABLE the link to the upstream was lost before the reply: {why}; the lock may or may not have been \
+             {action}, check LOCK.INFO"
+    )]
+    ReplyLost { why: String, action: &'static str },
+    #[error("UNAVAILABLE node '{node}' did not answer in time; it is unknown whether {effect} there, check LOCK.QUEUE")]
+    PeerSilent { node: Arc<str>, effect: &'static str },
+    #[error(
+        "UNAVAILABLE could not queue for '{0}', and fallback = false forbids the plain SET NX; try again, check \
+             Lockgate's log, or set fallback = true"
+    )]
+    FallbackForbidden(LockKey),
+}
+
+/// How statistics and the audit log classify a failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    Permission,
+    Limit,
+    QueueFull,
+    Other,
+}
+
+impl ErrorKind {
+    /// Whether the failure is audited as a denial.
+    pub fn is_denial(self) -> bool {
+        matches!(self, ErrorKind::Permission | ErrorKind::Limit)
+    }
+}
+
+impl LockError {
+    pub fn unavailable(reason: impl ToString, outcome: CommandOutcome) -> Self {
+        LockError::Unavailable { reason: reason.to_string(), outcome }
+    }
+
+    /// The error of a failed script. `outcome` applies if the upstream did not reply.
+    pub fn from_store(error: StoreError, outcome: CommandOutcome) -> Self {
+        match error {
+            StoreError::Call(error) => LockError::unavailable(error, outcome),
+            other => LockError::Relayed(other.to_string()),
+        }
+    }
+
+    /// The error of a script that is never retried. `action` is what it may have done to the lock.
+    pub fn from_store_once(error: StoreError, action: &'static str) -> Self {
+        match error {
+            StoreError::Call(CallError::Lost(why)) => LockError::ReplyLost { why, action },
+            other => other.into(),
+        }
+    }
+
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            LockError::Relayed(line) if is_permission_error(line) => ErrorKind::Permission,
+            LockError::QuorumNeedsScripts => ErrorKind::Permission,
+            LockError::PriorityLimit { .. }
+            | LockError::WaitLimit { .. }
+            | LockError::ConnectionLimit { .. }
+            | LockError::LockLimit { .. }
+            | LockError::RenewalMemoryFull => ErrorKind::Limit,
+            LockError::QueueFull { .. } | LockError::WaiterMemoryFull => ErrorKind::QueueFull,
+            _ => ErrorKind::Other,
+        }
+    }
+}
+
+impl From<StoreError> for LockError {
+    fn from(error: StoreError) -> Self {
+        LockError::from_store(error, CommandOutcome::TryAgain)
+    }
+}
+
+impl From<CallError> for LockError {
+    fn from(error: CallError) -> Self {
+        LockError::unavailable(error, CommandOutcome::TryAgain)
+    }
+}
+
+/// A [`LockError`] as reply text, which keeps its classification.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ErrorReply {
+    pub text: String,
+    pub kind: ErrorKind,
+}
+
+impl From<LockError> for ErrorReply {
+    fn from(error: LockError) -> Self {
+        ErrorReply { text: error.to_string(), kind: error.kind() }
+    }
+}
+
+impl AsRef<[u8]> for ErrorReply {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
+}
+
+/// Whether the error denies a script or a command in it, in the wording of any supported Redis or Valkey version. Includes servers with
+/// scripting disabled (`rename-command EVALSHA ""`).
+pub fn is_permission_error(line: &str) -> bool {
+    line.starts_with("NOPERM")
+        || line.starts_with("ERR unknown command ")
+        || line.contains("ACL failure in script")
+        || line.contains("The user executing the script can't ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permission_errors_in_scripts_are_recognized() {
+        for line in [
+            "NOPERM this user has no permissions to run the 'evalsha' command",
+            "ERR unknown command 'EVALSHA', with args beginning with: '8a79' '3' 'lock:c' ",
+            "ERR The user executing the script can't run this command or subcommand",
+            "ERR The user executing the script can't access at least one of the keys mentioned in the command arguments",
+            "ERR ACL failure in script: User u has no permissions to run the 'exists' command script: 3b0c, on @user_script:1.",
+            "ERR ACL failure in script: No permissions to access a key",
+        ] {
+            assert!(is_permission_error(line), "{line}");
+        }
+        for line in
+            ["OOM command not allowed when used memory > 'maxmemory'.", "READONLY You can't write against a replica."]
+        {
+            assert!(!is_permission_error(line), "{line}");
+        }
+    }
+}

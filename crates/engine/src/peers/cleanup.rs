@@ -1,0 +1,172 @@
+//! Removes the queue registrations of dead nodes, automatically and for `LOCK.CLEANUP`.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockgate_core::domain::{Db, LockKey};
+use lockgate_resp::protocol::unavailable::CommandOutcome;
+use lockgate_store::{Store, StoreError};
+use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::router::Router;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::membership::Membership;
+use crate::call::shards::Shards;
+use crate::clock::Clock;
+use crate::error::LockError;
+use crate::health::compatibility::Compatibility;
+use crate::reply::{CallResult, integer};
+use crate::shared::Shared;
+
+/// The pause after each cleanup scan step, which limits the load on a large database.
+const SCAN_PAUSE: Duration = Duration::from_millis(2);
+/// How often `LOCK.CLEANUP` checks whether the watch link has subscribed, in milliseconds.
+const SUBSCRIPTION_POLL_MS: u64 = 20;
+
+/// Receives the number of registrations removed, or the error.
+type Requester = oneshot::Sender<Result<u64, String>>;
+
+/// The reasons for the next cleanup.
+#[derive(Default)]
+struct PendingCleanup {
+    /// A dead node may have left registrations behind, or the last cleanup failed.
+    is_due: bool,
+    /// The cleanup after startup is done or unnecessary. It waits until there are peers or locks are used.
+    is_initial_done: bool,
+    requesters: Vec<Requester>,
+}
+
+/// Decides when the upstream's queues are cleaned, and cleans them.
+pub struct QueueCleanup {
+    pending: Mutex<PendingCleanup>,
+    clock: Clock,
+    store: Arc<Store>,
+    shards: Arc<Shards>,
+    compatibility: Arc<Compatibility>,
+    membership: Arc<Membership>,
+}
+
+impl QueueCleanup {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        let Shared { clock, store, shards, compatibility, membership, .. } = shared.clone();
+        Arc::new(QueueCleanup { pending: Mutex::default(), clock, store, shards, compatibility, membership })
+    }
+
+    /// Starts a cleanup if one was requested, or if one is due and this node is responsible.
+    pub fn start_if_due(self: &Arc<Self>, router: &Rc<Router>) {
+        let status = self.membership.leadership_status(self.clock.now());
+        let mut pending = self.pending.lock();
+        pending.is_due |= self.membership.roster().take_orphans();
+        if status.peer_is_leader && !status.is_leader {
+            // The leader has seen the same failures and cleans up after them.
+            (pending.is_due, pending.is_initial_done) = (false, true);
+        }
+        let is_due = pending.is_due || (!pending.is_initial_done && (status.has_peers || self.membership.is_in_use()));
+        let is_responsible = status.is_leader || !status.has_peers;
+        if (is_due && is_responsible && self.membership.roster().knows_all_peers(self.clock.now()))
+            || !pending.requesters.is_empty()
+        {
+            (pending.is_due, pending.is_initial_done) = (false, true);
+            // A separate task, so that the leader lease is still renewed.
+            tokio::task::spawn_local(self.clone().clean(router.clone(), std::mem::take(&mut pending.requesters)));
+        }
+    }
+
+    async fn clean(self: Arc<Self>, router: Rc<Router>, requesters: Vec<Requester>) {
+        let removed = catch_panic(self.remove_stale_registrations(&router)).await.unwrap_or_else(|Panicked| {
+            Err(StoreError::Call(CallError::Lost("internal error during cleanup".to_owned())))
+        });
+        match &removed {
+            Ok(0) => {}
+            Ok(removed) => tracing::info!(removed, "removed queue entries left by dead nodes"),
+            Err(error) => {
+                static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+                if self.compatibility.is_compatible()
+                    && let Some(times) = LOG_LIMITER.record()
+                {
+                    tracing::warn!(%error, times, "could not remove queue entries left by dead nodes");
+                }
+                self.pending.lock().is_due = true;
+            }
+        }
+        for requester in requesters {
+            let _ = requester.send(removed.as_ref().copied().map_err(ToString::to_string));
+        }
+    }
+
+    /// Fails the pending `LOCK.CLEANUP` calls, after the housekeeping task has ended.
+    pub fn fail_requests(&self) {
+        self.pending.lock().requesters.clear();
+    }
+
+    /// Removes from all queues the registrations of dead nodes, and this node's own that have no waiter.
+    async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
+        let service = |db: Db| router.service_caller(db);
+        let mut removed = 0;
+        for db in self.store.databases(&service(router.default_db())).await? {
+            let service = service(db);
+            let mut cursor = Some(b"0".to_vec());
+            while let Some(at) = cursor {
+                let scanned = self.store.scan_queues(&service, &at).await?;
+                for queue in scanned.queues {
+                    removed += self.clean_queue(&service, db, &queue).await?;
+                }
+                cursor = scanned.cursor;
+                if cursor.is_some() {
+                    tokio::time::sleep(SCAN_PAUSE).await;
+                }
+            }
+        }
+        Ok(removed)
+    }
+
+    async fn clean_queue<C: Caller>(&self, service: &C, db: Db, queue: &[u8]) -> Result<u64, StoreError> {
+        let Some(name) = self.store.layout().lock_name_of_queue(queue) else { return Ok(0) };
+        let key = LockKey::new(db, name);
+        let mut stale = self.store.registrations(service, queue).await?;
+        stale.retain(|(node, _)| match **node == *self.membership.me().id.as_bytes() {
+            true => self.shards.read(&key, |queue| queue.waiter_count()).unwrap_or(0) == 0,
+            false => !self.membership.roster().is_alive(node),
+        });
+        if stale.is_empty() {
+            return Ok(0);
+        }
+        self.store.remove_registrations(service, queue, &stale).await
+    }
+
+    /// `LOCK.CLEANUP`: returns the number of registrations removed.
+    pub async fn run_command<C: Caller>(&self, caller: &C) -> CallResult {
+        // The cleanup uses Lockgate's own links, so first check that the upstream's ACL lets the client scan queues.
+        self.store.scan_queues(caller, b"0").await?;
+        if !self.discover_peers().await {
+            let reason = "this node is not receiving node messages, so it cannot detect dead nodes; see its log";
+            return Err(LockError::unavailable(reason, CommandOutcome::TryAgain));
+        }
+        let (requester, removed) = oneshot::channel();
+        self.pending.lock().requesters.push(requester);
+        self.membership.wake_housekeeping();
+        let removed = removed.await.map_err(|_| LockError::ShuttingDown)?;
+        removed.map(integer).map_err(|error| {
+            LockError::unavailable(format!("{error}; cleanup is incomplete"), CommandOutcome::TryAgain)
+        })
+    }
+
+    /// Waits until this node knows all its peers, which takes one node timeout after the watch link has subscribed. A link that is
+    /// still connecting, or reconnects meanwhile, gets one more. Returns whether the peers are known.
+    async fn discover_peers(&self) -> bool {
+        let timeout_ms = self.membership.me().timeout_ms;
+        let deadline = self.clock.now().plus_ms(timeout_ms.saturating_mul(2));
+        loop {
+            let (known_at, now) = (self.membership.roster().discovery_complete_at(), self.clock.now());
+            let earliest = known_at.unwrap_or(now.plus_ms(timeout_ms));
+            if earliest <= now || earliest > deadline {
+                return self.membership.roster().knows_all_peers(now);
+            }
+            self.clock.sleep_until(known_at.unwrap_or(now.plus_ms(SUBSCRIPTION_POLL_MS))).await;
+        }
+    }
+}

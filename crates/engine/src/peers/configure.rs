@@ -1,0 +1,91 @@
+//! `LOCK.CONFIG SETALL`: changes settings on all nodes. Each node applies the change as if it had received the command itself.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use lockgate_telemetry::events::{AuditEvent, EventClient, EventHub};
+
+use super::membership::Membership;
+use super::rpc::PeerRpc;
+use super::wire::{Args, Request};
+use crate::clock::Clock;
+use crate::shared::Shared;
+
+/// How long to wait for the peers' responses.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const OK_RESPONSE: &[u8] = b"OK";
+
+/// RPC: applies setting names and values. Returns `OK` or the reason for refusing them.
+const CONFIGURE: &str = "configure";
+
+/// Setting names and values.
+pub type ConfigPairs = [(String, String)];
+
+/// Applies settings to this node's live configuration. The error is a message for the user.
+type ApplyConfigFn = Box<dyn Fn(&ConfigPairs) -> Result<(), String> + Send + Sync>;
+
+/// Sends setting changes to the peers, and applies theirs.
+pub struct PeerConfig {
+    apply: OnceLock<ApplyConfigFn>,
+    clock: Clock,
+    events: Arc<EventHub>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+}
+
+impl PeerConfig {
+    pub(crate) fn new(shared: &Shared) -> Arc<Self> {
+        let Shared { clock, events, membership, rpc, .. } = shared.clone();
+        Arc::new(PeerConfig { apply: OnceLock::new(), clock, events, membership, rpc })
+    }
+
+    /// Registers the callback that applies settings received from peers.
+    pub fn set_config_handler(&self, change: impl Fn(&ConfigPairs) -> Result<(), String> + Send + Sync + 'static) {
+        let _ = self.apply.set(Box::new(change));
+    }
+
+    /// Sets `pairs` on all peers. Returns the peers that failed, with their reasons.
+    pub async fn configure_peers(&self, pairs: &ConfigPairs) -> Vec<(Arc<str>, String)> {
+        if self.membership.is_alone() {
+            return Vec::new();
+        }
+        let (reachable, unreachable) = self.rpc.partition_peers(&[]);
+        let args = pairs.iter().flat_map(|(name, value)| [name, value]);
+        let request = Request::new(CONFIGURE, args.map(|arg| arg.clone().into_bytes()).collect::<Args>());
+        let responses = self.rpc.call(RESPONSE_TIMEOUT, reachable, &request).await;
+        let refused = responses.received.into_iter().filter_map(|(node, args)| match args.first() {
+            Some(status) if status == OK_RESPONSE => None,
+            Some(why) => Some((node, String::from_utf8_lossy(why).into_owned())),
+            None => Some((node, "it has no configuration to change".to_owned())),
+        });
+        let silent = responses.silent.into_iter().chain(unreachable).map(|node| (node, "no reply".to_owned()));
+        refused.chain(silent).collect()
+    }
+
+    /// Applies the settings sent by the node `by`, and returns the RPC response.
+    fn apply_peer_config(&self, pairs: &ConfigPairs, by: &str) -> Args {
+        let Some(change) = self.apply.get() else { return Vec::new() };
+        match change(pairs) {
+            Ok(()) => {
+                let author = EventClient { session: 0, user: format!("(node {by})").as_bytes().into() };
+                for (name, value) in pairs {
+                    let audit_event = AuditEvent::Configured { name: name.clone(), value: value.clone() };
+                    self.events.emit_audit_event(&audit_event, &author, self.clock.unix_ms());
+                    tracing::info!(name, value, node = by, "LOCK.CONFIG SETALL on another node");
+                }
+                vec![OK_RESPONSE.to_vec()]
+            }
+            Err(why) => vec![why.into_bytes()],
+        }
+    }
+
+    pub(crate) fn answer_peer(&self, request: &Request, from: &str) -> Option<Args> {
+        if request.method != CONFIGURE {
+            return None;
+        }
+        let text = |arg: &Vec<u8>| String::from_utf8(arg.clone()).ok();
+        let pairs: Option<Vec<_>> =
+            request.args.chunks(2).map(|pair| Some((text(&pair[0])?, text(pair.get(1)?)?))).collect();
+        Some(self.apply_peer_config(&pairs?, from))
+    }
+}

@@ -1,0 +1,160 @@
+//! Queue positions that a node sends to its peers at shutdown, so that its clients keep them when they retry through another node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use lockgate_core::domain::{CallId, FastMap, LockKey, MonotonicTime};
+use lockgate_core::locks::MIN_UNIQUE_VALUE_BYTES;
+use lockgate_core::locks::rank::QueuePosition;
+use parking_lot::Mutex;
+
+use super::membership::Membership;
+use super::rpc::PeerRpc;
+use super::wire::{Args, Request, number_arg, parse_number};
+use crate::call::shards::{Shards, WaiterPosition};
+use crate::clock::Clock;
+use crate::settings::LockSettings;
+use crate::shared::Shared;
+
+/// Most positions sent to peers, and most stored from them.
+const POSITIONS_MAX: usize = 10_000;
+/// RPC arguments per position: database, key, owner, arrival, first call.
+const ARGS_PER_POSITION: usize = 5;
+
+/// RPC: passes on the queue positions of a node that is shutting down. The response is empty.
+const INHERIT: &str = "stood";
+
+type PositionMap = FastMap<(LockKey, Arc<[u8]>), (QueuePosition, MonotonicTime)>;
+
+/// Positions received from nodes that have shut down.
+pub struct InheritedPositions {
+    positions: Mutex<PositionMap>,
+    /// Lets lookups skip the mutex while the map is empty.
+    has_entries: AtomicBool,
+    clock: Clock,
+    settings: Arc<LockSettings>,
+    shards: Arc<Shards>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+}
+
+impl InheritedPositions {
+    pub fn new(shared: &Shared) -> Arc<Self> {
+        let Shared { clock, settings, shards, membership, rpc, .. } = shared.clone();
+        Arc::new(InheritedPositions {
+            positions: Mutex::default(),
+            has_entries: AtomicBool::new(false),
+            clock,
+            settings,
+            shards,
+            membership,
+            rpc,
+        })
+    }
+
+    fn insert_all(&self, waiters: &[WaiterPosition], until: MonotonicTime, now: MonotonicTime) {
+        let mut positions = self.positions.lock();
+        positions.retain(|_, (_, until)| now < *until);
+        for WaiterPosition { key, owner, position } in
+            waiters.iter().take(POSITIONS_MAX.saturating_sub(positions.len()))
+        {
+            positions.insert((key.clone(), owner.clone()), (*position, until));
+        }
+        self.has_entries.store(!positions.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Removes and returns the position of `owner`, unless it has expired.
+    pub fn take(&self, key: &LockKey, owner: &[u8], now: MonotonicTime) -> Option<QueuePosition> {
+        if !self.has_entries() {
+            return None;
+        }
+        let mut positions = self.positions.lock();
+        let (position, until) = positions.remove(&(key.clone(), owner.into()))?;
+        self.has_entries.store(!positions.is_empty(), Ordering::Relaxed);
+        (now < until).then_some(position)
+    }
+
+    pub fn has_entries(&self) -> bool {
+        self.has_entries.load(Ordering::Relaxed)
+    }
+
+    /// Sends the positions of the local waiters to the peers before shutdown. Resolves when they respond or time out.
+    pub async fn send_positions_to_peers(&self) {
+        if self.membership.is_alone() {
+            return;
+        }
+        let waiters: Vec<WaiterPosition> = self.shards.waiter_positions(POSITIONS_MAX);
+        if !waiters.is_empty() {
+            self.rpc.query(Request::new(INHERIT, encode(&waiters))).await;
+        }
+    }
+
+    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+        if request.method != INHERIT {
+            return None;
+        }
+        let now = self.clock.now();
+        self.insert_all(&decode(&request.args)?, now.plus_ms(self.settings.position_reserved_ms), now);
+        Some(Vec::new())
+    }
+
+    /// Takes the inherited position of a `SET NX`, if its `value` is long enough to identify the caller.
+    pub fn take_inherited_position(&self, key: &LockKey, value: &[u8]) -> Option<QueuePosition> {
+        if value.len() < MIN_UNIQUE_VALUE_BYTES { None } else { self.take(key, value, self.clock.now()) }
+    }
+}
+
+fn encode(waiters: &[WaiterPosition]) -> Args {
+    let fields = |WaiterPosition { key, owner, position }: &WaiterPosition| {
+        [
+            number_arg(key.db),
+            key.name.to_vec(),
+            owner.to_vec(),
+            number_arg(position.arrival_us),
+            number_arg(position.first_call.0),
+        ]
+    };
+    waiters.iter().flat_map(fields).collect()
+}
+
+fn decode(args: &[Vec<u8>]) -> Option<Vec<WaiterPosition>> {
+    let waiter = |args: &[Vec<u8>]| {
+        let [db, name, owner, arrival, first_call] = args else { return None };
+        let position =
+            QueuePosition { arrival_us: parse_number(arrival)?, first_call: CallId(parse_number(first_call)?) };
+        Some(WaiterPosition { key: LockKey::new(parse_number(db)?, name), owner: owner[..].into(), position })
+    };
+    args.chunks(ARGS_PER_POSITION).map(waiter).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waiters(owner: &str, arrival_us: u64) -> WaiterPosition {
+        let position = QueuePosition { arrival_us, first_call: CallId(arrival_us) };
+        WaiterPosition { key: LockKey::new(0, b"k"), owner: owner.as_bytes().into(), position }
+    }
+
+    #[test]
+    fn an_inherited_position_expires_and_can_be_taken_once() {
+        let (inherited, key) = (InheritedPositions::new(&Shared::new(Default::default())), LockKey::new(0, b"k"));
+        assert_eq!(inherited.take(&key, b"ann", MonotonicTime(0)), None);
+        inherited.insert_all(&[waiters("ann", 5), waiters("bob", 6)], MonotonicTime(100), MonotonicTime(0));
+        assert_eq!(inherited.take(&key, b"ann", MonotonicTime(1)).map(|position| position.arrival_us), Some(5));
+        assert_eq!(inherited.take(&key, b"ann", MonotonicTime(1)), None);
+        assert_eq!(inherited.take(&key, b"bob", MonotonicTime(100)), None, "too late");
+        let many_waiters: Vec<WaiterPosition> =
+            (0..2 * POSITIONS_MAX as u64).map(|number| waiters(&format!("w{number}"), number)).collect();
+        inherited.insert_all(&many_waiters, MonotonicTime(200), MonotonicTime(150));
+        assert_eq!(inherited.positions.lock().len(), POSITIONS_MAX);
+    }
+
+    #[test]
+    fn encoding_round_trips() {
+        let all = [waiters("ann", 5), waiters("", u64::MAX)];
+        let args = encode(&all);
+        assert_eq!(decode(&args), Some(all.to_vec()));
+        assert_eq!(decode(&[b"1".to_vec()]), None);
+    }
+}

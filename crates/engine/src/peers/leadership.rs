@@ -1,0 +1,148 @@
+//! Leader election. The leader holds an upstream lock and cleans up after dead nodes.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use lockgate_core::domain::MonotonicTime;
+use lockgate_store::Store;
+use lockgate_upstream::router::Router;
+
+use super::cleanup::QueueCleanup;
+use super::membership::Membership;
+use super::rpc::PeerRpc;
+use super::wire::{Args, Request, number_arg};
+use crate::clock::Clock;
+use crate::shared::Shared;
+
+/// How often a forced election checks for a new leader.
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// RPC: asks the leader to resign. Returns 1, or 0 if the peer is not the leader.
+const RESIGN: &str = "cede";
+
+/// This node's part in the leader election.
+pub struct Leadership {
+    must_resign: AtomicBool,
+    clock: Clock,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+    cleanup: Arc<QueueCleanup>,
+}
+
+impl Leadership {
+    pub fn new(shared: &Shared, cleanup: Arc<QueueCleanup>) -> Arc<Self> {
+        let Shared { clock, store, membership, rpc, .. } = shared.clone();
+        Arc::new(Leadership { must_resign: AtomicBool::new(false), clock, store, membership, rpc, cleanup })
+    }
+
+    /// Competes for leadership and runs cleanups until dropped.
+    pub async fn run_housekeeping(&self, router: &Rc<Router>) {
+        // A node that has resigned does not compete again until this time.
+        let mut abstains_until = self.clock.now();
+        loop {
+            let next_heartbeat = self.clock.now().plus_ms(self.membership.me().heartbeat_ms);
+            // The first cleanup is due as soon as peer discovery completes.
+            let discovery_complete_at = self.membership.roster().discovery_complete_at();
+            let deadlines =
+                [discovery_complete_at, Some(abstains_until)].into_iter().flatten().filter(|at| *at > self.clock.now());
+            let wake_at = deadlines.fold(next_heartbeat, MonotonicTime::min);
+            tokio::select! {
+                biased;
+                () = self.membership.housekeeping_woken() => {}
+                () = self.clock.sleep_until(wake_at) => {}
+            }
+            #[cfg(feature = "testing")]
+            lockgate_telemetry::panic_guard::failpoint::hit("node housekeeping");
+            if self.must_resign.swap(false, Ordering::SeqCst) {
+                self.resign_leadership(router).await;
+                abstains_until = self.clock.now().plus_ms(self.membership.me().timeout_ms);
+                self.membership.request_heartbeat();
+            }
+            if abstains_until <= self.clock.now() {
+                self.update_leadership(router).await;
+            }
+            self.cleanup.start_if_due(router);
+        }
+    }
+
+    /// Acquires, renews or releases the leader lock. A lone node leads without it.
+    async fn update_leadership(&self, router: &Rc<Router>) {
+        let begun = self.clock.now();
+        let status = self.membership.leadership_status(begun);
+        let service = router.service_caller(router.default_db());
+        let should_acquire = status.has_peers
+            && (status.is_leader || !status.peer_is_leader)
+            && self.membership.roster().can_reach_peers(begun);
+        if should_acquire {
+            let lease_ms = self.membership.me().timeout_ms;
+            let until = match self.store.update_leader_lease(&service, &self.leader_value(), lease_ms).await {
+                // Counted from before the request, so that this node never leads beyond the upstream's lease.
+                Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
+                Err(error) => {
+                    tracing::debug!(%error, "could not determine whether this node is the leader");
+                    return;
+                }
+            };
+            if self.membership.roster().set_leader_until(until, self.clock.now()) {
+                match until {
+                    Some(_) => tracing::info!("this node is now the leader"),
+                    None => tracing::info!("this node is no longer the leader"),
+                }
+                self.membership.request_heartbeat();
+            }
+        } else if status.is_leader && !status.has_peers {
+            self.resign_leadership(router).await;
+        }
+    }
+
+    /// Asks the leader to resign. Returns the old and the current leader once they differ, or after two node timeouts.
+    pub async fn force_election(&self) -> (Option<Arc<str>>, Option<Arc<str>>) {
+        let before = self.membership.roster().leader(self.clock.now());
+        if self.membership.is_alone() {
+            return (before.clone(), before);
+        }
+        if !self.request_resignation() {
+            self.rpc.query(Request::new(RESIGN, [])).await;
+        }
+        let until = self.clock.now().plus_ms(self.membership.me().timeout_ms.saturating_mul(2));
+        loop {
+            let leader = self.membership.roster().leader(self.clock.now());
+            if (leader.is_some() && leader != before) || self.clock.now() >= until {
+                return (before, leader);
+            }
+            tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Releases the leader lock, so that the peers need not wait for it to expire.
+    pub async fn resign_leadership(&self, router: &Rc<Router>) {
+        if self.membership.leadership_status(self.clock.now()).is_leader {
+            self.membership.roster().set_leader_until(None, self.clock.now());
+            let service = router.service_caller(router.default_db());
+            if let Err(error) = self.store.update_leader_lease(&service, &self.leader_value(), 0).await {
+                tracing::debug!(%error, "could not step down as leader; the leader lease will expire");
+            }
+        }
+    }
+
+    fn leader_value(&self) -> String {
+        format!("{}:{}", self.membership.me().id, self.membership.me().run_id)
+    }
+
+    /// Makes this node resign if it is the leader, and returns whether it is.
+    fn request_resignation(&self) -> bool {
+        let is_leader = self.membership.leadership_status(self.clock.now()).is_leader;
+        if is_leader {
+            self.must_resign.store(true, Ordering::SeqCst);
+            self.membership.wake_housekeeping();
+        }
+        is_leader
+    }
+
+    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+        (request.method == RESIGN).then(|| vec![number_arg(u8::from(self.request_resignation()))])
+    }
+}

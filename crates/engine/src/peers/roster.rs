@@ -1,0 +1,767 @@
+//! The membership protocol, without I/O. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies on that node's own channel. Nodes
+//! with peers send heartbeats, and a peer that is silent for the node timeout is declared dead. A lone node sends nothing once it has
+//! received its own announcement. No membership state is stored upstream.
+//!
+//! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
+//! replayed message cannot revive a dead node, remove a live one or repeat a request.
+
+use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use lockgate_core::domain::{FastMap, MonotonicTime};
+use tokio::sync::Notify;
+
+use super::lost_nodes::LostNodes;
+use super::presence::{Announcement, LocalNode, Peer};
+use super::signing::{Envelope, VerifyError};
+
+/// Most peers. Further nodes are ignored.
+pub const NODES_MAX: usize = 256;
+/// The longest valid node ID, in bytes.
+const NAME_MAX: usize = 256;
+/// Least time between log lines about messages with an invalid MAC, in ms.
+const AUTH_FAILURE_LOG_INTERVAL_MS: u64 = 60_000;
+
+/// This node's view of its peers and of the leader.
+#[derive(Debug)]
+pub struct Roster {
+    me: LocalNode,
+    /// Notified when a peer joins or leaves.
+    changed: Arc<Notify>,
+    peers: FastMap<Arc<str>, Peer>,
+    /// The last sequence number of each departed peer, by ID and run ID, to reject replays. When the map is full, it is cleared and
+    /// `subscription_id` changes, which invalidates all earlier messages.
+    departed: FastMap<(Arc<str>, u64), u64>,
+    lost: LostNodes,
+    /// Identifies the current subscription, and only increases. An introduction must quote it.
+    subscription_id: u64,
+    /// The start of the current uninterrupted subscription.
+    subscribed_since: Option<MonotonicTime>,
+    /// The start of the current rate-limit window, and the number of introductions in it.
+    introduction_window: (MonotonicTime, usize),
+    /// When a message last failed verification, and when that was last logged.
+    last_auth_failure: Option<(MonotonicTime, MonotonicTime)>,
+    /// When this node last received its own message.
+    last_echo: Option<MonotonicTime>,
+    /// This node has not received its own message since it subscribed or declared a peer dead.
+    must_announce: bool,
+    /// The end and the start of this node's leadership.
+    leadership: Option<(MonotonicTime, MonotonicTime)>,
+    /// A departed peer may have left registrations in the upstream's queues.
+    has_orphans: bool,
+    /// The run ID of the last node that was logged for having this node's ID.
+    reported_duplicate_run_id: u64,
+}
+
+/// What the caller must do after a node message.
+#[derive(Debug, PartialEq, Eq)]
+pub enum MessageAction<'a> {
+    None,
+    /// Send an introduction to the sender.
+    Introduce(Introduction),
+    /// Handle an RPC request or response from a live peer.
+    Rpc {
+        from: &'a str,
+        body: &'a [u8],
+    },
+}
+
+/// The recipient of an introduction.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Introduction {
+    /// The recipient's node ID.
+    pub to: Arc<str>,
+    /// The subscription ID that the recipient announced.
+    pub subscription_id: u64,
+    /// If `false`, the recipient must introduce itself in return.
+    pub knows_recipient: bool,
+}
+
+impl Roster {
+    pub fn new(me: LocalNode, changed: Arc<Notify>) -> Self {
+        Roster {
+            peers: FastMap::default(),
+            departed: FastMap::default(),
+            lost: LostNodes::default(),
+            subscription_id: me.run_id,
+            subscribed_since: None,
+            introduction_window: (MonotonicTime::default(), 0),
+            last_auth_failure: None,
+            last_echo: None,
+            must_announce: false,
+            leadership: None,
+            has_orphans: false,
+            reported_duplicate_run_id: 0,
+            me,
+            changed,
+        }
+    }
+
+    pub fn peers(&self) -> &FastMap<Arc<str>, Peer> {
+        &self.peers
+    }
+
+    pub fn subscription_id(&self) -> u64 {
+        self.subscription_id
+    }
+
+    /// Whether a peer that may have left registrations behind has departed since the last call.
+    pub fn take_orphans(&mut self) -> bool {
+        std::mem::take(&mut self.has_orphans)
+    }
+
+    /// Handles a verified message from one of the node channels.
+    pub fn on_message<'a>(&mut self, envelope: Envelope<'a>, now: MonotonicTime) -> MessageAction<'a> {
+        let is_name = envelope.from.len() <= NAME_MAX && !envelope.from.contains(char::is_control);
+        let is_for_me = envelope.to.is_none_or(|to| *to.id == *self.me.id);
+        if !is_name || !is_for_me {
+            return MessageAction::None;
+        }
+        let announcement = Announcement::decode(envelope.body);
+        if *envelope.from == *self.me.id {
+            return self.on_own_id(&envelope, &announcement, now);
+        }
+        match (envelope.to, announcement.kind) {
+            (None, b"alive") => self.on_heartbeat(&envelope, &announcement, now),
+            (None, b"bye") => self.on_goodbye(&envelope),
+            (Some(_), b"meet") => self.on_introduction(&envelope, &announcement, now),
+            (Some(_), _) => match self.peers.get_mut(envelope.from) {
+                Some(peer) if peer.is_fresh_message(&envelope) => {
+                    peer.record_message(&envelope, now);
+                    MessageAction::Rpc { from: envelope.from, body: envelope.body }
+                }
+                // The sender has not been introduced yet, or the message is a replay.
+                _ => MessageAction::None,
+            },
+            (None, _) => MessageAction::None,
+        }
+    }
+
+    fn on_heartbeat<'a>(
+        &mut self,
+        envelope: &Envelope<'a>,
+        announcement: &Announcement<'_>,
+        now: MonotonicTime,
+    ) -> MessageAction<'a> {
+        let Some(known) = self.peers.get_mut(envelope.from).filter(|peer| peer.run_id >= envelope.run_id) else {
+            return self.plan_introduction(envelope, false, now);
+        };
+        if known.is_fresh_message(envelope) {
+            let has_resubscribed = known.subscription_id != envelope.subscription_id;
+            *known = announcement.to_peer(envelope, now, Some(known));
+            // A peer that has resubscribed needs a new introduction from every node.
+            return if has_resubscribed { self.plan_introduction(envelope, true, now) } else { MessageAction::None };
+        }
+        let needs_introduction = known.run_id == envelope.run_id && known.last_sequence < envelope.sequence;
+        if needs_introduction { self.plan_introduction(envelope, false, now) } else { MessageAction::None }
+    }
+
+    fn on_goodbye<'a>(&mut self, envelope: &Envelope<'a>) -> MessageAction<'a> {
+        if let Some(peer) = self.peers.get(envelope.from).filter(|peer| peer.is_fresh_message(envelope)) {
+            tracing::info!(node = %envelope.from, "a node has left");
+            // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
+            self.has_orphans |= peer.load.waiters > 0;
+            self.remove_peer(envelope.from);
+            self.changed.notify_one();
+        }
+        MessageAction::None
+    }
+
+    /// Handles an introduction. If it addresses the current subscription, its sender counts as alive.
+    fn on_introduction<'a>(
+        &mut self,
+        envelope: &Envelope<'a>,
+        announcement: &Announcement<'_>,
+        now: MonotonicTime,
+    ) -> MessageAction<'a> {
+        if self.is_replay(envelope) {
+            return MessageAction::None;
+        }
+        let is_full = self.peers.len() >= NODES_MAX;
+        match self.peers.entry(envelope.from.into()) {
+            // The message is from an earlier run of the peer, or a replay.
+            Entry::Occupied(known) if known.get().run_id > envelope.run_id => return MessageAction::None,
+            Entry::Occupied(known) if known.get().is_replayed_message(envelope) => return MessageAction::None,
+            Entry::Occupied(mut known) => {
+                let before = Some(known.get()).filter(|peer| peer.run_id == envelope.run_id);
+                let peer = announcement.to_peer(envelope, now, before);
+                known.insert(peer);
+            }
+            Entry::Vacant(_) if is_full => return MessageAction::None,
+            Entry::Vacant(place) => {
+                let peer = announcement.to_peer(envelope, now, None);
+                log_new_peer(envelope.from, &peer);
+                place.insert(peer);
+                self.lost.remove(envelope.from);
+                self.changed.notify_one();
+            }
+        }
+        if announcement.knows_recipient() { MessageAction::None } else { self.plan_introduction(envelope, true, now) }
+    }
+
+    fn on_own_id<'a>(
+        &mut self,
+        envelope: &Envelope<'a>,
+        announcement: &Announcement<'_>,
+        now: MonotonicTime,
+    ) -> MessageAction<'a> {
+        if envelope.run_id == self.me.run_id {
+            if envelope.subscription_id == self.subscription_id {
+                self.last_echo = Some(now);
+                self.must_announce = false;
+            }
+            return MessageAction::None;
+        }
+        if announcement.kind != b"meet" || self.is_replay(envelope) {
+            // Challenge the sender: a live node with the same ID will reply, but a replay of an earlier run will not.
+            return self.plan_introduction(envelope, false, now);
+        }
+        if std::mem::replace(&mut self.reported_duplicate_run_id, envelope.run_id) != envelope.run_id {
+            tracing::error!(
+                id = %self.me.id, address = %announcement.address(),
+                "another node has the same ID; make nodes.id unique, or remove it"
+            );
+        }
+        if announcement.knows_recipient() { MessageAction::None } else { self.plan_introduction(envelope, true, now) }
+    }
+
+    /// Records and logs a message that failed verification, from a client or from a node with another secret.
+    pub fn on_auth_failure(&mut self, why: VerifyError, now: MonotonicTime) {
+        let logged_at = self.last_auth_failure.map(|(_, logged_at)| logged_at);
+        let should_log = logged_at.is_none_or(|logged_at| logged_at.plus_ms(AUTH_FAILURE_LOG_INTERVAL_MS) <= now);
+        self.last_auth_failure = Some((now, logged_at.filter(|_| !should_log).unwrap_or(now)));
+        match why {
+            _ if !should_log => {}
+            VerifyError::InvalidMac => tracing::error!(
+                "ignoring a node message that is not signed with this node's nodes.secret; use the same nodes.secret \
+                 on all nodes (the default is derived from the upstream's password), and do not let clients publish \
+                 on lockgate:*"
+            ),
+            VerifyError::UnsupportedFormat(form) => tracing::error!(
+                form,
+                "a newer node uses an unsupported message format; run only consecutive Lockgate versions together"
+            ),
+        }
+    }
+
+    /// Starts a new subscription ID, which invalidates messages addressed to the old one. `now_us` is Unix time in µs.
+    pub fn begin_subscription(&mut self, now_us: u64) {
+        self.subscription_id = now_us.max(self.subscription_id + 1);
+        self.last_echo = None;
+        self.must_announce = true;
+        self.peers.values_mut().for_each(Peer::require_introduction);
+    }
+
+    /// Declares dead the peers that had been silent for the node timeout at `sent_at`, and returns whether there were any. `sent_at` is the
+    /// send time of a request that the upstream has answered, so all earlier messages have been read, even if this node was paused.
+    pub fn remove_dead_peers(&mut self, sent_at: MonotonicTime) -> bool {
+        let Some(since) = self.subscribed_since else { return false };
+        let timeout_ms = self.me.timeout_ms;
+        let dead: Vec<Arc<str>> = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.last_seen.max(since).plus_ms(timeout_ms) <= sent_at)
+            .map(|(id, _)| id.clone())
+            .collect();
+        for id in &dead {
+            tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
+            self.remove_peer(id);
+            self.lost.insert(id.clone(), sent_at);
+        }
+        if !dead.is_empty() {
+            self.has_orphans = true;
+            self.must_announce = true;
+            self.changed.notify_one();
+        }
+        !dead.is_empty()
+    }
+
+    /// The earliest time at which a peer times out if it stays silent.
+    pub fn next_peer_timeout(&self) -> Option<MonotonicTime> {
+        let since = self.subscribed_since?;
+        self.peers.values().map(|peer| peer.last_seen.max(since).plus_ms(self.me.timeout_ms)).min()
+    }
+
+    /// The current leader. If two nodes briefly both claim leadership, the later one wins. A lone node leads without the lock.
+    pub fn leader(&self, now: MonotonicTime) -> Option<Arc<str>> {
+        let mine = self.leadership.filter(|_| self.is_leader(now)).map(|(_, since)| (since, &self.me.id));
+        let theirs = self.peers.iter().filter_map(|(id, peer)| Some((peer.leader_since?, id)));
+        let leader = mine.into_iter().chain(theirs).max().map(|(_, id)| id.clone());
+        let is_alone = self.peers.is_empty() && self.can_reach_peers(now);
+        leader.or_else(|| is_alone.then(|| self.me.id.clone()))
+    }
+
+    /// Sets the end of this node's leader lease, or clears it. Returns whether its leadership changed.
+    pub fn set_leader_until(&mut self, until: Option<MonotonicTime>, now: MonotonicTime) -> bool {
+        let had = self.is_leader(now);
+        let since = self.leadership.map_or(now, |(_, since)| since);
+        self.leadership = until.map(|until| (until, if had { since } else { now }));
+        had != self.leadership.is_some()
+    }
+
+    /// The largest lead of any peer's fences over the upstream's clock, in µs.
+    pub fn max_fence_offset_us(&self) -> u64 {
+        self.peers.values().map(|peer| peer.load.fence_offset_us).max().unwrap_or(0)
+    }
+
+    /// The highest fence that any peer has seen.
+    pub fn max_fence(&self) -> u64 {
+        self.peers.values().map(|peer| peer.load.fence).max().unwrap_or(0)
+    }
+
+    /// Starts failure detection once the subscription is confirmed.
+    pub fn on_subscribed(&mut self, now: MonotonicTime) {
+        self.subscribed_since.get_or_insert(now);
+    }
+
+    /// Suspends failure detection until the subscription is restored.
+    pub fn on_subscription_lost(&mut self) {
+        self.subscribed_since = None;
+        self.last_echo = None;
+    }
+
+    /// How many nodes recently missed their heartbeats and have not returned. A node that shuts down is not one of them.
+    pub fn lost_count(&self, now: MonotonicTime) -> usize {
+        self.lost.count(now)
+    }
+
+    /// The bit mask of event kinds that the peers' clients subscribe to.
+    pub fn subscribed_event_mask(&self) -> u8 {
+        self.peers.values().fold(0, |mask, peer| mask | peer.load.event_mask)
+    }
+
+    pub fn started_after_this_node(&self, id: &str) -> bool {
+        self.peers.get(id).is_some_and(|peer| peer.started_at_ms >= self.me.started_at_ms)
+    }
+
+    /// The IDs of the live peers.
+    pub fn names(&self) -> BTreeSet<Arc<str>> {
+        self.peers.keys().cloned().collect()
+    }
+
+    /// Whether this node must announce itself even if it is alone. After lost messages, two nodes may have declared each other dead, and
+    /// would both stay silent.
+    pub fn must_announce(&self) -> bool {
+        self.must_announce
+    }
+
+    /// Whether a peer may consider this node alive. True from its first introduction, even while it knows no peers.
+    pub fn may_be_known(&self) -> bool {
+        self.introduction_window.1 > 0
+    }
+
+    /// Whether `id` is this node or a live peer.
+    pub fn is_alive(&self, id: &[u8]) -> bool {
+        let Ok(id) = std::str::from_utf8(id) else { return false };
+        *id == *self.me.id || self.peers.contains_key(id)
+    }
+
+    /// Whether the peer list is complete: the subscription has lasted a node timeout, and no message has recently failed verification.
+    pub fn knows_all_peers(&self, now: MonotonicTime) -> bool {
+        let has_auth_failures =
+            self.last_auth_failure.is_some_and(|(heard, _)| now < heard.plus_ms(self.me.timeout_ms));
+        self.discovery_complete_at().is_some_and(|at| at <= now) && self.can_reach_peers(now) && !has_auth_failures
+    }
+
+    /// When the subscription will have lasted a full node timeout.
+    pub fn discovery_complete_at(&self) -> Option<MonotonicTime> {
+        Some(self.subscribed_since?.plus_ms(self.me.timeout_ms))
+    }
+
+    pub fn is_leader(&self, now: MonotonicTime) -> bool {
+        self.leadership.is_some_and(|(until, _)| now < until)
+    }
+
+    /// A lone node sends no heartbeats, so its last echo stays valid. With peers, the echo must be recent.
+    pub fn can_reach_peers(&self, now: MonotonicTime) -> bool {
+        let is_current =
+            |last_echo: MonotonicTime| self.peers.is_empty() || now < last_echo.plus_ms(self.me.timeout_ms);
+        self.subscribed_since.is_some() && self.last_echo.is_some_and(is_current)
+    }
+
+    /// Removes a peer and remembers its last sequence number.
+    fn remove_peer(&mut self, id: &str) {
+        let Some((id, peer)) = self.peers.remove_entry(id) else { return };
+        if self.departed.len() >= NODES_MAX {
+            self.departed.clear();
+            self.subscription_id += 1;
+        }
+        self.departed.insert((id, peer.run_id), peer.last_sequence);
+    }
+
+    /// Whether the message addresses another subscription, or predates its sender's departure.
+    fn is_replay(&self, envelope: &Envelope<'_>) -> bool {
+        let last = self.departed.get(&(envelope.from.into(), envelope.run_id));
+        envelope.to.is_none_or(|to| to.subscription_id != self.subscription_id)
+            || last.is_some_and(|last| envelope.sequence <= *last)
+    }
+
+    /// Requests an introduction to the sender, at most `NODES_MAX` times per heartbeat.
+    fn plan_introduction<'a>(
+        &mut self,
+        envelope: &Envelope<'a>,
+        knows_recipient: bool,
+        now: MonotonicTime,
+    ) -> MessageAction<'a> {
+        if self.introduction_window.0.plus_ms(self.me.heartbeat_ms) <= now {
+            self.introduction_window = (now, 0);
+        }
+        self.introduction_window.1 += 1;
+        match self.introduction_window.1 <= NODES_MAX {
+            true => MessageAction::Introduce(Introduction {
+                to: envelope.from.into(),
+                subscription_id: envelope.subscription_id,
+                knows_recipient,
+            }),
+            false => MessageAction::None,
+        }
+    }
+}
+
+fn log_new_peer(node: &str, peer: &Peer) {
+    let Peer { address, version, format, .. } = peer;
+    if peer.is_compatible {
+        tracing::info!(%node, %address, %version, "discovered another node");
+    } else {
+        tracing::error!(
+            %node, %address, %version, format,
+            "another node uses an incompatible data format; run only consecutive Lockgate versions together"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::membership::Membership;
+    use crate::peers::presence::Load;
+    use crate::peers::signing::{Recipient, SigningKey};
+    use lockgate_resp::protocol::args::encode_command;
+
+    fn node_with_key(signing_key: SigningKey, id: &str, run_id: u64) -> Membership {
+        let node = Membership::new(
+            LocalNode {
+                id: id.into(),
+                run_id,
+                started_at_ms: 17,
+                address: "127.0.0.1:7379".into(),
+                heartbeat_ms: 1000,
+                timeout_ms: 3000,
+            },
+            signing_key,
+        );
+        node.roster().begin_subscription(run_id);
+        node.roster().on_subscribed(at(0));
+        node
+    }
+
+    fn node(id: &str, run_id: u64) -> Membership {
+        node_with_key(SigningKey::default(), id, run_id)
+    }
+
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime::default().plus_ms(ms)
+    }
+
+    const LOAD: Load = Load { waiters: 2, locks: 1, fence_offset_us: 0, fence: 0, event_mask: 0 };
+
+    fn presence_of(node: &Membership, kind: &str) -> Vec<u8> {
+        node.presence_message(kind, LOAD, at(0))
+    }
+
+    /// Delivers `message` and all resulting introductions between the two nodes. Returns the number of introductions.
+    fn deliver(receiver: &Membership, sender: &Membership, message: &[u8], now: MonotonicTime) -> usize {
+        match receiver.on_message(message, now) {
+            MessageAction::Introduce(recipient) => {
+                1 + deliver(sender, receiver, &receiver.introduction_message(&recipient, LOAD, now), now)
+            }
+            _ => 0,
+        }
+    }
+
+    fn names(node: &Membership) -> Vec<String> {
+        node.peers().into_iter().map(|(id, _)| id.to_string()).collect()
+    }
+
+    /// Two nodes that know each other.
+    fn pair() -> (Membership, Membership) {
+        let (a, b) = (node("a", 1), node("b", 1));
+        assert_eq!(deliver(&a, &b, &presence_of(&b, "alive"), at(0)), 2);
+        (a, b)
+    }
+
+    fn request_from(node: &Membership, to: &str) -> Vec<u8> {
+        node.rpc_message(to, b"*1\r\n$3\r\nask\r\n").expect("it is known")
+    }
+
+    fn is_accepted(news: &MessageAction<'_>) -> bool {
+        matches!(news, MessageAction::Rpc { .. })
+    }
+
+    #[test]
+    fn a_newcomer_announces_itself_and_is_answered() {
+        let (a, b) = pair();
+        assert_eq!((names(&a), names(&b)), (vec!["b".to_owned()], vec!["a".to_owned()]));
+        assert_eq!(deliver(&a, &b, &presence_of(&b, "alive"), at(1005)), 0, "a known peer needs no introduction");
+        let (_, peer) = &a.peers()[0];
+        assert_eq!((peer.load.waiters, peer.load.locks, peer.started_at_ms), (2, 1, 17));
+        assert_eq!((&*peer.address, peer.last_seen, peer.is_compatible), ("127.0.0.1:7379", at(1005), true));
+        let newer = node("b", 2);
+        deliver(&a, &newer, &presence_of(&newer, "alive"), at(1100));
+        assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1200)), MessageAction::None);
+        assert_eq!(a.peers()[0].1.run_id, 2, "messages from an earlier run are ignored");
+        a.on_message(&presence_of(&b, "bye"), at(1300));
+        assert_eq!(names(&a), ["b"]);
+        a.on_message(&presence_of(&newer, "bye"), at(1300));
+        assert!(a.is_alone());
+    }
+
+    #[test]
+    fn nodes_that_start_together_discover_each_other() {
+        let (a, b) = (node("a", 1), node("b", 1));
+        let (from_a, from_b) = (presence_of(&a, "alive"), presence_of(&b, "alive"));
+        deliver(&a, &b, &from_b, at(0));
+        deliver(&b, &a, &from_a, at(0));
+        assert_eq!((names(&a).len(), names(&b).len()), (1, 1));
+    }
+
+    #[test]
+    fn a_node_declared_dead_can_rejoin() {
+        let (a, b) = pair();
+        assert!(a.roster().remove_dead_peers(at(3000)) && a.is_alone());
+        assert_eq!(
+            deliver(&a, &b, &presence_of(&b, "alive"), at(3500)),
+            2,
+            "b still knows a and must introduce itself again"
+        );
+        assert_eq!(names(&a), ["b"]);
+        assert!(
+            is_accepted(&a.on_message(&request_from(&b, "a"), at(3600)))
+                && is_accepted(&b.on_message(&request_from(&a, "b"), at(3600)))
+        );
+    }
+
+    #[test]
+    fn a_silent_node_is_lost_until_it_returns_or_half_an_hour_has_passed() {
+        let (a, b) = pair();
+        a.roster().remove_dead_peers(at(3000));
+        assert_eq!([1_802_999, 1_803_000].map(|ms| a.roster().lost_count(at(ms))), [1, 0]);
+        deliver(&a, &b, &presence_of(&b, "alive"), at(3500));
+        assert_eq!(a.roster().lost_count(at(3500)), 0);
+        a.on_message(&presence_of(&b, "bye"), at(4000));
+        a.roster().remove_dead_peers(at(9000));
+        assert!(a.is_alone() && a.roster().lost_count(at(9000)) == 0, "a shutdown is no loss");
+    }
+
+    #[test]
+    fn a_message_with_another_secret_is_ignored() {
+        let (a, b) = (node("a", 1), node_with_key(SigningKey::from_secret(b"other"), "b", 1));
+        a.on_message(&presence_of(&a, "alive"), at(0));
+        assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1000)), MessageAction::None);
+        assert!(a.is_alone());
+        assert!(!a.roster().knows_all_peers(at(3000)), "a message failed verification recently");
+        assert!(a.roster().knows_all_peers(at(4000)));
+    }
+
+    #[test]
+    fn replayed_messages_are_ignored() {
+        let (a, b) = (node("a", 1), node("b", 1));
+        let MessageAction::Introduce(recipient) = b.on_message(&presence_of(&a, "alive"), at(0)) else {
+            panic!("it answers")
+        };
+        let met = b.introduction_message(&recipient, LOAD, at(0));
+        deliver(&a, &b, &met, at(0));
+        let recorded = [presence_of(&b, "alive"), request_from(&b, "a"), presence_of(&b, "bye")];
+        assert_eq!(a.on_message(&recorded[0], at(10)), MessageAction::None);
+        assert!(is_accepted(&a.on_message(&recorded[1], at(20))));
+        for message in &recorded[..2] {
+            assert_eq!(a.on_message(message, at(500)), MessageAction::None, "a replay is ignored");
+        }
+        assert_eq!(a.peers()[0].1.last_seen, at(20), "a replay is not a sign of life");
+        a.on_message(&recorded[2], at(600));
+        assert!(a.is_alone());
+        // Replays must not revive the departed node.
+        for message in recorded.iter().chain([&met]) {
+            assert!(!is_accepted(&a.on_message(message, at(700))));
+        }
+        assert!(a.is_alone());
+        // Overflow the map of departed nodes.
+        for number in 0..2 * NODES_MAX {
+            let other = node(&format!("n{number}"), 1);
+            deliver(&a, &other, &presence_of(&other, "alive"), at(2000 * number as u64));
+            a.on_message(&presence_of(&other, "bye"), at(2000 * number as u64));
+        }
+        assert!(a.roster().departed.len() <= NODES_MAX);
+        a.on_message(&met, at(9_000_000));
+        assert!(a.is_alone());
+        // A restarted node with the same ID also rejects the replays.
+        let later = node("a", 9);
+        for message in &recorded {
+            assert!(!is_accepted(&later.on_message(message, at(800))));
+        }
+        assert!(later.is_alone());
+    }
+
+    #[test]
+    fn messages_missed_while_unsubscribed_cannot_be_replayed() {
+        let (a, b) = pair();
+        let c = node("c", 1);
+        deliver(&c, &b, &presence_of(&b, "alive"), at(0));
+        a.roster().on_subscription_lost();
+        let missed = [presence_of(&b, "alive"), request_from(&b, "a"), presence_of(&b, "bye")];
+        a.roster().begin_subscription(500);
+        a.roster().on_subscribed(at(1000));
+        let heard = a.peers()[0].1.last_seen;
+        for message in &missed {
+            assert!(!is_accepted(&a.on_message(message, at(1100))));
+        }
+        assert_eq!((names(&a), a.peers()[0].1.last_seen), (vec!["b".to_owned()], heard));
+        // The live peer answers a new announcement.
+        let announced = presence_of(&a, "alive");
+        assert_eq!(deliver(&b, &a, &announced, at(1200)), 1);
+        assert!(is_accepted(&a.on_message(&request_from(&b, "a"), at(1300))));
+        // A message for one node is ignored by another.
+        assert_eq!(c.on_message(&request_from(&b, "a"), at(1300)), MessageAction::None);
+    }
+
+    #[test]
+    fn peers_time_out_only_while_subscribed() {
+        let (a, b) = pair();
+        a.on_message(&presence_of(&b, "alive"), at(100));
+        assert_eq!(a.roster().next_peer_timeout(), Some(at(3100)));
+        assert!(!a.roster().remove_dead_peers(at(3099)));
+        assert_eq!(names(&a), ["b"]);
+        // The link is lost and restored.
+        a.roster().on_subscription_lost();
+        assert!(!a.roster().remove_dead_peers(at(9000)));
+        a.roster().on_subscribed(at(9000));
+        assert!(!a.roster().remove_dead_peers(at(11_999)));
+        assert_eq!(names(&a), ["b"]);
+        assert!(!a.roster().take_orphans());
+        assert!(a.roster().remove_dead_peers(at(12_000)));
+        assert!(a.is_alone() && a.roster().take_orphans());
+    }
+
+    #[test]
+    fn a_heartbeat_request_is_taken_once() {
+        let a = node("a", 1);
+        assert!(!a.take_heartbeat_request());
+        a.request_heartbeat();
+        assert!(a.take_heartbeat_request() && !a.take_heartbeat_request());
+    }
+
+    #[test]
+    fn a_duplicate_id_is_reported_only_after_a_live_reply() {
+        let (a, namesake, later) = (node("a", 1), node("a", 2), node("a", 9));
+        let reported_duplicate = |node: &Membership| node.roster().reported_duplicate_run_id;
+        let alive = presence_of(&namesake, "alive");
+        assert!(matches!(a.on_message(&alive, at(1)), MessageAction::Introduce(_)), "the sender is challenged");
+        assert_eq!(reported_duplicate(&a), 0, "the message may be a replay");
+        let announcement = presence_of(&a, "alive");
+        let MessageAction::Introduce(recipient) = namesake.on_message(&announcement, at(2)) else {
+            panic!("it answers")
+        };
+        let met = namesake.introduction_message(&recipient, LOAD, at(2));
+        a.on_message(&met, at(2));
+        assert_eq!(reported_duplicate(&a), 2);
+        // The reply was addressed to an earlier run of this node.
+        later.on_message(&met, at(3));
+        assert_eq!(reported_duplicate(&later), 0);
+        assert!(a.is_alone() && later.is_alone(), "a duplicate ID is not a peer");
+    }
+
+    #[test]
+    fn receiving_its_own_message_proves_that_a_node_can_publish() {
+        let (a, namesake) = (node("a", 1), node("a", 2));
+        assert!(!a.roster().can_reach_peers(at(0)));
+        a.on_message(&presence_of(&namesake, "alive"), at(1));
+        assert!(!a.roster().can_reach_peers(at(1)), "the message came from another run");
+        a.on_message(&presence_of(&a, "alive"), at(2));
+        assert!(a.roster().can_reach_peers(at(2)) && !a.roster().knows_all_peers(at(2)) && a.is_alone());
+        assert!(
+            a.roster().knows_all_peers(at(3000)) && a.roster().can_reach_peers(at(60_000)),
+            "a lone node needs only one echo"
+        );
+        let b = node("b", 1);
+        deliver(&a, &b, &presence_of(&b, "alive"), at(60_000));
+        assert!(!a.roster().can_reach_peers(at(60_000)), "a node with peers needs a recent echo");
+        a.on_message(&presence_of(&a, "alive"), at(60_000));
+        assert!(a.roster().can_reach_peers(at(60_000)) && !a.roster().can_reach_peers(at(63_000)));
+        a.roster().begin_subscription(99);
+        assert!(!a.roster().can_reach_peers(at(60_001)));
+    }
+
+    #[test]
+    fn the_latest_of_two_leaders_wins() {
+        let (a, b, c) = (node("a", 1), node("b", 1), node("c", 1));
+        a.on_message(&presence_of(&a, "alive"), at(0));
+        assert_eq!(a.roster().leader(at(0)).as_deref(), Some("a"), "a lone node leads");
+        b.roster().set_leader_until(Some(at(3000)), at(0));
+        deliver(&a, &b, &presence_of(&b, "alive"), at(10));
+        assert_eq!(a.roster().leader(at(10)).as_deref(), Some("b"));
+        assert!(a.leadership_status(at(10)).peer_is_leader && !a.roster().take_orphans());
+        c.roster().set_leader_until(Some(at(9000)), at(3100));
+        deliver(&a, &c, &c.presence_message("alive", LOAD, at(3100)), at(3100));
+        assert_eq!(a.roster().leader(at(3100)).as_deref(), Some("c"), "the latest leader wins");
+        a.on_message(&b.presence_message("alive", LOAD, at(3200)), at(3200));
+        assert_eq!(a.roster().leader(at(3200)).as_deref(), Some("c"), "an expired leader stops claiming leadership");
+        assert!(a.roster().set_leader_until(Some(at(6000)), at(3300)));
+        assert_eq!(a.roster().leader(at(3300)).as_deref(), Some("a"));
+        assert!(!a.roster().set_leader_until(Some(at(7000)), at(3400)));
+        assert!(a.leadership_status(at(3400)).is_leader);
+        assert_eq!(a.roster().leader(at(7000)).as_deref(), Some("c"));
+    }
+
+    #[test]
+    fn a_new_introduction_keeps_the_leadership_start_time() {
+        let (a, b) = pair();
+        b.roster().set_leader_until(Some(at(60_000)), at(0));
+        a.on_message(&b.presence_message("alive", LOAD, at(10)), at(10));
+        a.roster().on_subscription_lost();
+        a.roster().begin_subscription(500);
+        a.roster().on_subscribed(at(1000));
+        deliver(&b, &a, &presence_of(&a, "alive"), at(1200));
+        let (_, peer) = &a.peers()[0];
+        assert_eq!((peer.last_seen, peer.leader_since), (at(1200), Some(at(10))));
+    }
+
+    #[test]
+    fn a_node_with_an_incompatible_format_is_marked() {
+        let (a, seal) = (node("a", 1), SigningKey::default());
+        let mut body = Vec::new();
+        encode_command(&["meet", "format", "2", "reads", "2", "and", "more", "knows", "1", "odd one out"], &mut body);
+        let subscription_id = a.roster().subscription_id;
+        let to = Some(Recipient { id: "a", subscription_id });
+        let envelope = Envelope { from: "new", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
+        assert_eq!(a.on_message(&seal.sign(&envelope), at(0)), MessageAction::None);
+        assert!(!a.peers()[0].1.is_compatible);
+        let wrong_subscription = Some(Recipient { id: "a", subscription_id: subscription_id + 1 });
+        for odd in [
+            Envelope { from: "", ..envelope.clone() },
+            Envelope { from: "con\ntrol", ..envelope.clone() },
+            Envelope { from: &"x".repeat(300), ..envelope.clone() },
+            Envelope { from: "other", to: wrong_subscription, ..envelope.clone() },
+            Envelope { from: "other", to: None, ..envelope.clone() },
+            Envelope { from: "other", body: b"", ..envelope.clone() },
+        ] {
+            assert_eq!(a.on_message(&seal.sign(&odd), at(0)), MessageAction::None, "{odd:?}");
+        }
+        for odd in [&b""[..], b"*1\r\n$5\r\nalive\r\n", b"*9\r\n", b"hello"] {
+            assert_eq!(a.on_message(odd, at(0)), MessageAction::None);
+        }
+        assert_eq!(names(&a), ["new"]);
+    }
+
+    #[test]
+    fn peers_and_introductions_are_bounded() {
+        let a = node("a", 1);
+        let mut introductions = 0;
+        for number in 0..2 * NODES_MAX {
+            let other = node(&format!("n{number}"), 1);
+            introductions += deliver(&a, &other, &presence_of(&other, "alive"), at(0));
+        }
+        assert_eq!(a.peers().len(), NODES_MAX);
+        assert_eq!(introductions, 2 * NODES_MAX);
+    }
+}

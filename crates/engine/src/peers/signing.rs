@@ -1,0 +1,208 @@
+//! Authenticates node messages with a MAC under a shared secret, and adds the fields that prevent replays.
+//!
+//! On the wire, a message is a list: format version, sender ID, sender run ID, sender subscription ID, sequence number, recipient ID,
+//! recipient subscription ID, body, MAC. A subscription ID is the start time of a node's current uninterrupted subscription.
+
+use std::fmt;
+use std::num::NonZeroU32;
+
+use lockgate_resp::protocol::args::{args, encode_command};
+use ring::{hmac, pbkdf2};
+
+use super::wire::parse_number;
+
+/// The message format that this release writes.
+const FORMAT: u64 = 1;
+/// The newest format that this release reads. A new format is read for one release before it is written.
+const READABLE_FORMAT_MAX: u64 = 1;
+/// The secret is stretched, so that a captured message is of little use for guessing a weak one.
+const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
+const SALT: &[u8] = b"lockgate: messages between nodes";
+/// The number of fields before the MAC.
+const SIGNED_FIELDS: usize = 8;
+
+/// The HMAC key for node messages.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SigningKey([u8; 64]);
+
+impl fmt::Debug for SigningKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == SigningKey::default() { "without a secret" } else { "***" })
+    }
+}
+
+impl Default for SigningKey {
+    /// No secret: the MAC is only a checksum.
+    fn default() -> Self {
+        SigningKey([0; 64])
+    }
+}
+
+/// A node and its current subscription. A message for an earlier subscription is rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Recipient<'a> {
+    pub id: &'a str,
+    pub subscription_id: u64,
+}
+
+/// A message body with its addressing and replay protection fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Envelope<'a> {
+    /// The sender's node ID.
+    pub from: &'a str,
+    /// The sender's run ID.
+    pub run_id: u64,
+    /// The sender's subscription ID.
+    pub subscription_id: u64,
+    /// Increases with every message of the sender's run.
+    pub sequence: u64,
+    /// `None` for a broadcast.
+    pub to: Option<Recipient<'a>>,
+    pub body: &'a [u8],
+}
+
+/// Why a message was rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VerifyError {
+    /// The MAC does not match, or the message is malformed.
+    InvalidMac,
+    /// The message is authentic, but has this newer format.
+    UnsupportedFormat(u64),
+}
+
+impl SigningKey {
+    /// Derives the key from the nodes' shared secret. Takes several milliseconds.
+    pub fn from_secret(secret: &[u8]) -> Self {
+        let mut key = [0; 64];
+        // Derive one SHA-256 output; HMAC pads keys with zeros anyway.
+        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, PBKDF2_ROUNDS, SALT, secret, &mut key[..32]);
+        SigningKey(key)
+    }
+
+    /// Encodes `envelope` and appends its MAC.
+    pub fn sign(&self, envelope: &Envelope<'_>) -> Vec<u8> {
+        let Envelope { from, run_id, subscription_id, sequence: number, to, body } = envelope;
+        let to_subscription_id = to.map_or(0, |to| to.subscription_id);
+        let [format, run_id, subscription_id, number, to_subscription_id] =
+            [FORMAT, *run_id, *subscription_id, *number, to_subscription_id]
+                .map(|number| number.to_string().into_bytes());
+        let to = to.map_or("", |to| to.id);
+        let mut fields: Vec<&[u8]> = vec![
+            &format,
+            from.as_bytes(),
+            &run_id,
+            &subscription_id,
+            &number,
+            to.as_bytes(),
+            &to_subscription_id,
+            body,
+        ];
+        let mac = self.mac(&fields);
+        fields.push(mac.as_ref());
+        let mut message = Vec::new();
+        encode_command(&fields, &mut message);
+        message
+    }
+
+    /// Verifies and decodes a message. No field is interpreted before the MAC has been checked.
+    pub fn verify<'a>(&self, message: &'a [u8]) -> Result<Envelope<'a>, VerifyError> {
+        let mut fields: Vec<&[u8]> = args(message).collect();
+        let mac = fields.pop().ok_or(VerifyError::InvalidMac)?;
+        hmac::verify(&self.hmac_key(), &encode_fields(&fields), mac).map_err(|_| VerifyError::InvalidMac)?;
+        let format = fields.first().and_then(|format| parse_number(format)).ok_or(VerifyError::InvalidMac)?;
+        if format > READABLE_FORMAT_MAX {
+            return Err(VerifyError::UnsupportedFormat(format));
+        }
+        parse_envelope(&fields).ok_or(VerifyError::InvalidMac)
+    }
+
+    fn mac(&self, fields: &[&[u8]]) -> hmac::Tag {
+        hmac::sign(&self.hmac_key(), &encode_fields(fields))
+    }
+
+    fn hmac_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, &self.0)
+    }
+}
+
+fn encode_fields(fields: &[&[u8]]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    encode_command(fields, &mut encoded);
+    encoded
+}
+
+fn parse_envelope<'a>(fields: &[&'a [u8]]) -> Option<Envelope<'a>> {
+    let text = |at: usize| std::str::from_utf8(fields[at]).ok();
+    if fields.len() < SIGNED_FIELDS {
+        return None;
+    }
+    let to = match text(5)? {
+        "" => None,
+        id => Some(Recipient { id, subscription_id: parse_number(fields[6])? }),
+    };
+    Some(Envelope {
+        from: text(1).filter(|from| !from.is_empty())?,
+        run_id: parse_number(fields[2])?,
+        subscription_id: parse_number(fields[3])?,
+        sequence: parse_number(fields[4])?,
+        to,
+        body: fields[7],
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn envelope() -> Envelope<'static> {
+        let to = Some(Recipient { id: "b", subscription_id: 7 });
+        Envelope { from: "a", run_id: 17, subscription_id: 18, sequence: 3, to, body: b"*1\r\n$3\r\nbye\r\n" }
+    }
+
+    #[test]
+    fn a_message_verifies_only_with_its_signing_key() {
+        let signing_key = SigningKey::from_secret(b"secret");
+        for envelope in [envelope(), Envelope { to: None, body: b"", ..envelope() }] {
+            let message = signing_key.sign(&envelope);
+            assert_eq!(signing_key.verify(&message), Ok(envelope));
+            assert_eq!(SigningKey::from_secret(b"Secret").verify(&message), Err(VerifyError::InvalidMac));
+            assert_eq!(SigningKey::default().verify(&message), Err(VerifyError::InvalidMac));
+        }
+    }
+
+    #[test]
+    fn tampering_is_detected() {
+        let signing_key = SigningKey::default();
+        let message = signing_key.sign(&envelope());
+        for at in 0..message.len() {
+            let mut changed = message.clone();
+            changed[at] ^= 1;
+            // The terminator after an argument is not covered by the MAC.
+            assert!(
+                signing_key.verify(&changed).is_err() || signing_key.verify(&changed) == Ok(envelope()),
+                "byte {at}"
+            );
+            assert!(signing_key.verify(&message[..at]).is_err());
+        }
+        assert_eq!(signing_key.verify(b""), Err(VerifyError::InvalidMac));
+        assert_eq!(signing_key.verify(b"*1\r\n$0\r\n\r\n"), Err(VerifyError::InvalidMac));
+    }
+
+    #[test]
+    fn a_newer_format_is_recognized_if_its_mac_is_valid() {
+        let signing_key = SigningKey::default();
+        let fields: [&[u8]; 3] = [b"2", b"whatever", b"comes"];
+        let mac = signing_key.mac(&fields);
+        let mut message = Vec::new();
+        encode_command(&[fields[0], fields[1], fields[2], mac.as_ref()], &mut message);
+        assert_eq!(signing_key.verify(&message), Err(VerifyError::UnsupportedFormat(2)));
+        let mut forged = Vec::new();
+        encode_command(&[fields[0], fields[1], fields[2], &[0; 32]], &mut forged);
+        assert_eq!(signing_key.verify(&forged), Err(VerifyError::InvalidMac));
+    }
+
+    #[test]
+    fn debug_output_hides_the_key() {
+        assert_eq!(format!("{:?} {:?}", SigningKey::from_secret(b"x"), SigningKey::default()), "*** without a secret");
+    }
+}

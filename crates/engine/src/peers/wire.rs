@@ -1,0 +1,90 @@
+//! The format of RPC requests and responses. Each feature names its own methods and encodes their arguments.
+
+use std::borrow::Cow;
+use std::str::FromStr;
+
+use lockgate_core::domain::LockKey;
+use lockgate_resp::protocol::args::{args, encode_command};
+
+/// The arguments of a request, or the fields of a response.
+pub type Args = Vec<Vec<u8>>;
+
+/// Most bytes of keys, owners and meta in one response.
+pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+pub fn parse_number<T: FromStr>(text: &[u8]) -> Option<T> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+pub fn number_arg(number: impl ToString) -> Vec<u8> {
+    number.to_string().into_bytes()
+}
+
+/// A call of `method` on a peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    pub method: Cow<'static, str>,
+    /// Empty for methods that concern no key.
+    pub key: LockKey,
+    pub args: Args,
+}
+
+impl Request {
+    pub fn new(method: &'static str, args: impl Into<Args>) -> Self {
+        Request::for_key(method, &LockKey::new(0, b""), args)
+    }
+
+    pub fn for_key(method: &'static str, key: &LockKey, args: impl Into<Args>) -> Self {
+        Request { method: method.into(), key: key.clone(), args: args.into() }
+    }
+
+    pub fn arg(&self, index: usize) -> Option<&[u8]> {
+        self.args.get(index).map(Vec::as_slice)
+    }
+
+    pub fn number<T: FromStr>(&self, index: usize) -> Option<T> {
+        parse_number(self.arg(index)?)
+    }
+
+    pub fn encode(&self, id: u64) -> Vec<u8> {
+        encode(&[b"ask", &number_arg(id), self.method.as_bytes(), &number_arg(self.key.db), &self.key.name], &self.args)
+    }
+}
+
+pub fn encode_response(id: u64, fields: &[Vec<u8>]) -> Vec<u8> {
+    encode(&[b"answer", &number_arg(id)], fields)
+}
+
+fn encode(header: &[&[u8]], rest: &[Vec<u8>]) -> Vec<u8> {
+    let fields: Vec<&[u8]> = header.iter().copied().chain(rest.iter().map(Vec::as_slice)).collect();
+    let mut body = Vec::new();
+    encode_command(&fields, &mut body);
+    body
+}
+
+/// A message from this node's channel. A response repeats the ID of its request.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RpcMessage {
+    Request { id: u64, request: Request },
+    Response { id: u64, fields: Args },
+}
+
+impl RpcMessage {
+    /// Returns `None` if `body` is malformed.
+    pub fn decode(body: &[u8]) -> Option<RpcMessage> {
+        let mut fields = args(body);
+        let (tag, id) = (fields.next()?, parse_number(fields.next()?)?);
+        match tag {
+            b"answer" => Some(RpcMessage::Response { id, fields: fields.map(<[u8]>::to_vec).collect() }),
+            b"ask" => {
+                let method = std::str::from_utf8(fields.next()?).ok()?.to_owned().into();
+                let key = LockKey::new(parse_number(fields.next()?)?, fields.next()?);
+                Some(RpcMessage::Request {
+                    id,
+                    request: Request { method, key, args: fields.map(<[u8]>::to_vec).collect() },
+                })
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Queue commands across nodes: POSITION, QUEUE, CANCEL and PROMOTE. Each node knows only its own waiters and queries its
+//! peers. A silent peer is left out, and named if the reply is a list.
+
+use std::sync::Arc;
+
+use lockgate_core::domain::{LockKey, OwnerId, PriorityLevel};
+use lockgate_core::locks::rank::Rank;
+use lockgate_core::locks::{Event, Waiter};
+use lockgate_core::testing::injected_bug;
+use lockgate_store::StoreError;
+use lockgate_upstream::call::Caller;
+
+use super::waiter_list::{LISTED_MAX, decode_waiters, encode_waiters};
+use crate::call::queue_driver::{Access, QueueDriver};
+use crate::call::shards::Shards;
+use crate::clock::Clock;
+use crate::context::RequestContext;
+use crate::error::LockError;
+use crate::peers::membership::Membership;
+use crate::peers::rpc::{PeerRpc, RpcResponses};
+use crate::peers::wire::{Args, Request, number_arg, parse_number};
+use crate::reply::{CallResult, LockReply, integer};
+use crate::shared::Shared;
+use crate::value::holder;
+
+/// RPC: returns the rank of an owner's waiter, or nothing.
+const RANK_OF: &str = "place";
+/// RPC: returns the number of waiters ahead of a rank.
+const COUNT_BEFORE: &str = "before";
+/// RPC: returns up to a number of waiters.
+const LIST_WAITERS: &str = "queue";
+/// RPC: cancels an owner's waiter. Returns 1, or 0 if there is none.
+const CANCEL: &str = "cancel";
+/// RPC: sets the priority of an owner's waiter. Returns the new rank, or nothing.
+const PROMOTE: &str = "promote";
+
+/// A waiter and its node.
+struct ListedWaiter {
+    node: Arc<str>,
+    waiter: Waiter,
+}
+
+/// Finds, lists, cancels and promotes the waiters of one key.
+pub struct QueueQueries {
+    clock: Clock,
+    shards: Arc<Shards>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+    queues: Arc<QueueDriver>,
+}
+
+impl QueueQueries {
+    pub fn new(shared: &Shared, queues: Arc<QueueDriver>) -> Arc<Self> {
+        let Shared { clock, shards, membership, rpc, .. } = shared.clone();
+        Arc::new(QueueQueries { clock, shards, membership, rpc, queues })
+    }
+
+    /// `LOCK.POSITION`: 0 for the holder, the 1-based position for a waiter, or nil.
+    pub async fn position<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, owner: OwnerId) -> CallResult {
+        if self.is_held_by(ctx, &key, &owner).await? {
+            return Ok(LockReply::Integer(0));
+        }
+        let (mut rank, mut silent) = (self.local_rank(&key, owner.as_bytes()), Vec::new());
+        if rank.is_none() {
+            let responses = self.rpc.query(Request::for_key(RANK_OF, &key, [owner.as_bytes().to_vec()])).await;
+            rank = best_rank(&responses);
+            silent = responses.silent;
+        }
+        if let Some(rank) = rank {
+            return Ok(integer(self.global_position(&key, rank, &silent).await));
+        }
+        // The owner may have been granted the lock between the two checks.
+        Ok(if self.is_held_by(ctx, &key, &owner).await? { LockReply::Integer(0) } else { LockReply::Nil })
+    }
+
+    /// A claim does not count as held.
+    async fn is_held_by<C: Caller>(
+        &self,
+        ctx: &RequestContext<C>,
+        key: &LockKey,
+        owner: &OwnerId,
+    ) -> Result<bool, StoreError> {
+        let held = self.queues.read_lock(&ctx.caller, key, Access::Read).await?;
+        Ok(held.is_some_and(|held| !held.is_claim() && holder(&held.value) == owner.as_bytes()))
+    }
+
+    /// `LOCK.CANCEL`: 1 if the owner was waiting on any node, otherwise 0.
+    pub async fn cancel<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, owner: OwnerId) -> CallResult {
+        self.queues.read_lock(&ctx.caller, &key, Access::Update).await?;
+        let mut was_waiting = self.cancel_local_waiter(&key, owner.as_bytes(), || ctx.service.clone());
+        // The owner may also be waiting on another node.
+        let responses = self.rpc.query(Request::for_key(CANCEL, &key, [owner.as_bytes().to_vec()])).await;
+        was_waiting |= responses.received.iter().any(|(_, args)| args.first().is_some_and(|arg| arg == b"1"));
+        match responses.silent.first() {
+            Some(node) if !was_waiting => {
+                Err(LockError::PeerSilent { node: node.clone(), effect: "the call was cancelled" })
+            }
+            _ => Ok(LockReply::Integer(i64::from(was_waiting))),
+        }
+    }
+
+    /// `LOCK.PROMOTE`: the waiter's new position, or nil if the owner is not waiting.
+    pub async fn promote<C: Caller>(
+        &self,
+        ctx: &RequestContext<C>,
+        key: LockKey,
+        owner: OwnerId,
+        level: PriorityLevel,
+    ) -> CallResult {
+        self.queues.read_lock(&ctx.caller, &key, Access::Update).await?;
+        let mut rank = self.promote_local_waiter(&key, owner.as_bytes(), level, || ctx.service.clone());
+        let request = Request::for_key(PROMOTE, &key, [owner.as_bytes().to_vec(), number_arg(level.number())]);
+        let responses = self.rpc.query(request).await;
+        rank = [rank, best_rank(&responses)].into_iter().flatten().min();
+        match (rank, responses.silent.first()) {
+            (Some(rank), _) => Ok(integer(self.global_position(&key, rank, &responses.silent).await)),
+            (None, Some(node)) => Err(LockError::PeerSilent { node: node.clone(), effect: "the waiter was promoted" }),
+            (None, None) => Ok(LockReply::Nil),
+        }
+    }
+
+    /// `LOCK.QUEUE`: the waiters in grant order, at most `count`, and an entry without an owner for each node that did not answer.
+    pub async fn queue<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, count: Option<u64>) -> CallResult {
+        self.queues.read_lock(&ctx.caller, &key, Access::Read).await?;
+        let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX));
+        let waiters = self.local_waiters(&key, count);
+        let me = &self.membership.me().id;
+        let mut listed: Vec<ListedWaiter> =
+            waiters.into_iter().map(|waiter| ListedWaiter { node: me.clone(), waiter }).collect();
+        let mut responses = self.rpc.query(Request::for_key(LIST_WAITERS, &key, [number_arg(count)])).await;
+        let mut last_known_rank: Option<Rank> = None;
+        for (node, args) in std::mem::take(&mut responses.received) {
+            let Some((waiters, is_truncated)) = decode_waiters(&args) else {
+                responses.silent.push(node);
+                continue;
+            };
+            if let Some(last) = waiters.last().filter(|_| is_truncated) {
+                last_known_rank = Some(last_known_rank.map_or(last.rank, |end| end.min(last.rank)));
+            }
+            listed.extend(waiters.into_iter().map(|waiter| ListedWaiter { node: node.clone(), waiter }));
+        }
+        if !injected_bug("skip-queue-merge-sort") {
+            listed.sort_by(|a, b| (a.waiter.rank, &a.node).cmp(&(b.waiter.rank, &b.node)));
+        }
+        // Positions after the end of a truncated list are unknown.
+        if let Some(end) = last_known_rank {
+            listed.retain(|listed| listed.waiter.rank <= end);
+        }
+        listed.truncate(count);
+        responses.silent.sort();
+        let silent = responses.silent.into_iter().map(|node| entry(None, &node));
+        Ok(LockReply::Array(
+            listed.iter().map(|listed| entry(Some(&listed.waiter), &listed.node)).chain(silent).collect(),
+        ))
+    }
+
+    /// The 1-based position of `rank` across all nodes except the `silent` ones.
+    async fn global_position(&self, key: &LockKey, rank: Rank, silent: &[Arc<str>]) -> u64 {
+        let local = self.local_count_before(key, rank);
+        if injected_bug("position-ignores-peers") {
+            return 1 + local;
+        }
+        1 + local
+            + self
+                .rpc
+                .query_except(Request::for_key(COUNT_BEFORE, key, [rank.encode().into_bytes()]), silent)
+                .await
+                .sum()
+    }
+
+    fn local_rank(&self, key: &LockKey, owner: &[u8]) -> Option<Rank> {
+        self.shards.read(key, |queue| queue.rank_of(owner)).flatten()
+    }
+
+    fn local_count_before(&self, key: &LockKey, rank: Rank) -> u64 {
+        self.shards.read(key, |queue| queue.count_before(rank)).unwrap_or(0) as u64
+    }
+
+    fn local_waiters(&self, key: &LockKey, count: usize) -> Vec<Waiter> {
+        self.shards.read(key, |queue| queue.waiters(count, self.clock.now())).unwrap_or_default()
+    }
+
+    /// Returns whether the owner was waiting. Creates a link only in that case.
+    fn cancel_local_waiter<C: Caller>(&self, key: &LockKey, owner: &[u8], service: impl FnOnce() -> C) -> bool {
+        // Check and cancel atomically: a waiter that another worker has just granted was not cancelled.
+        let event = Event::Cancel(owner.into());
+        let effects = self.shards.feed_if(key, |queue| queue.has_cancellable_wait(owner), event, self.clock.now());
+        effects.map(|effects| self.queues.execute_effects(effects, key, &service())).is_some()
+    }
+
+    fn promote_local_waiter<C: Caller>(
+        &self,
+        key: &LockKey,
+        owner: &[u8],
+        level: PriorityLevel,
+        service: impl FnOnce() -> C,
+    ) -> Option<Rank> {
+        self.local_rank(key, owner)?;
+        self.queues.apply_event(key, Event::Promote { owner: owner.into(), level }, &service());
+        self.local_rank(key, owner)
+    }
+
+    /// `service` creates a link to the key's database.
+    pub fn answer_peer<C: Caller>(&self, request: &Request, service: impl FnOnce() -> C) -> Option<Args> {
+        let (key, arg) = (&request.key, request.arg(0)?);
+        let rank = |rank: Option<Rank>| rank.map(|rank| rank.encode().into_bytes()).into_iter().collect();
+        Some(match &*request.method {
+            RANK_OF => rank(self.local_rank(key, arg)),
+            COUNT_BEFORE => vec![number_arg(self.local_count_before(key, Rank::parse(arg)?))],
+            LIST_WAITERS => {
+                let count: usize = parse_number(arg)?;
+                encode_waiters(&self.local_waiters(key, count.min(LISTED_MAX)), count)
+            }
+            CANCEL => vec![number_arg(u8::from(self.cancel_local_waiter(key, arg, service)))],
+            PROMOTE if injected_bug("ignore-remote-promote") => rank(self.local_rank(key, arg)),
+            PROMOTE => rank(self.promote_local_waiter(key, arg, PriorityLevel::parse(request.arg(1)?)?, service)),
+            _ => return None,
+        })
+    }
+}
+
+fn best_rank(responses: &RpcResponses) -> Option<Rank> {
+    responses.received.iter().filter_map(|(_, args)| Rank::parse(args.first()?)).min()
+}
+
+/// The `LOCK.QUEUE` entry for a waiter, or for a silent node.
+fn entry(waiter: Option<&Waiter>, node: &str) -> LockReply {
+    let field = |read: fn(&Waiter) -> LockReply| waiter.map_or(LockReply::Nil, read);
+    LockReply::Map(vec![
+        ("owner", field(|waiter| LockReply::Bulk(waiter.owner.to_vec()))),
+        ("priority", field(|waiter| LockReply::Bulk(waiter.level.name().into()))),
+        ("waited", field(|waiter| integer(waiter.waited_ms))),
+        ("deadline", field(|waiter| waiter.remaining_ms.map_or(LockReply::Nil, integer))),
+        ("node", LockReply::Bulk(node.as_bytes().to_vec())),
+        ("meta", field(|waiter| LockReply::Bulk(waiter.meta.to_vec()))),
+    ])
+}

@@ -1,0 +1,125 @@
+//! Locks that are renewed while their connection is open (KEEPALIVE), and also released when it closes (EPHEMERAL). One timer task serves
+//! all locks of a connection, so each lock costs little more than its key and owner.
+
+mod connection;
+pub mod deadline;
+pub mod first_lease;
+pub mod keepalives;
+pub mod lost_locks;
+pub mod registry;
+mod renewed;
+mod renewer;
+mod signal;
+
+use std::sync::Arc;
+
+use lockgate_core::domain::{Fence, LockKey, OwnerId};
+use lockgate_store::value::is_same_hold;
+use lockgate_store::{HoldOutcome, Store, StoreError};
+use lockgate_telemetry::events::LockEventKind;
+use lockgate_upstream::call::{CallError, Caller};
+
+use crate::call::queue_driver::QueueDriver;
+use crate::call::shards::Shards;
+use crate::clock::Clock;
+use crate::holds::Holds;
+use crate::shared::Shared;
+use crate::stats::Stats;
+use crate::tasks::BackgroundTasks;
+use crate::value::{fence_of, holder};
+use deadline::LeaseOutcome;
+use registry::KeepaliveRegistry;
+
+/// The final lease outlasts `max_hold` by this many ms, plus 1 % for clock drift.
+const FINAL_LEASE_MARGIN_MS: u64 = 50;
+/// The loss reason when the deadline passed before a renewal was confirmed.
+const EXPIRED_REASON: &str = "expired";
+/// Why a key stopped holding the value that was being renewed.
+enum GrantFate {
+    /// Another call of the owner repeated the hold and wrote this value.
+    Repeated(Arc<[u8]>),
+    /// The owner released the lock, or holds it under a new grant.
+    ReleasedByOwner,
+    /// The lock was lost, for this reason.
+    Lost(&'static str),
+}
+
+/// Changes the leases of renewed locks, and records their loss. The timers of all connections share it.
+pub struct Renewals {
+    clock: Clock,
+    store: Arc<Store>,
+    shards: Arc<Shards>,
+    tasks: Arc<BackgroundTasks>,
+    keepalives: Arc<KeepaliveRegistry>,
+    holds: Arc<Holds>,
+    stats: Arc<Stats>,
+    queues: Arc<QueueDriver>,
+}
+
+impl Renewals {
+    pub fn new(shared: &Shared, queues: Arc<QueueDriver>) -> Arc<Self> {
+        let Shared { clock, store, shards, tasks, keepalives, holds, stats, .. } = shared.clone();
+        Arc::new(Renewals { clock, store, shards, tasks, keepalives, holds, stats, queues })
+    }
+
+    /// [`Store::extend`](lockgate_store::Store::extend), which also moves the deadline of a renewed lock.
+    pub async fn set_lease<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        owner: &[u8],
+        fence: Option<Fence>,
+        lease_ms: u64,
+        is_rule_key: bool,
+    ) -> Result<HoldOutcome, StoreError> {
+        let ticket = self.keepalives.begin_extension(key, owner, lease_ms, || self.clock.now());
+        let extended = self.store.extend(caller, key, owner, fence, lease_ms, is_rule_key).await;
+        ticket.finish(LeaseOutcome::of(&extended, |outcome| *outcome == HoldOutcome::Applied));
+        extended
+    }
+
+    /// Reads the key to find out what happened to the grant `value`, whose deadline has not passed.
+    async fn read_grant_fate<C: Caller>(
+        &self,
+        service: &C,
+        key: &LockKey,
+        owner: &OwnerId,
+        value: &[u8],
+    ) -> Result<GrantFate, StoreError> {
+        let held = match self.store.read_holder(service, key, true).await {
+            Ok(held) => held,
+            Err(error) if error.is_wrong_type() => return Ok(GrantFate::Lost("taken")),
+            Err(error) => return Err(error),
+        };
+        Ok(match held {
+            Some(held) if is_same_hold(&held.value, value) => GrantFate::Repeated(held.value),
+            Some(held) if holder(&held.value) == owner.as_bytes() => GrantFate::ReleasedByOwner,
+            Some(_) => GrantFate::Lost("taken"),
+            None => GrantFate::Lost("freed"),
+        })
+    }
+
+    fn record_loss(&self, key: &LockKey, owner: &OwnerId, value: &[u8], reason: &str) {
+        self.holds.by_key.record_end(key, self.clock.now());
+        let fence = fence_of(value);
+        self.stats.emit_event(LockEventKind::Lost { reason }, key, owner.as_bytes(), fence);
+        let fence = fence.map_or(0, |fence| fence.0);
+        tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
+    }
+}
+
+impl LeaseOutcome {
+    /// Classifies a script's result. `is_applied` inspects a successful reply.
+    pub(crate) fn of<T>(result: &Result<T, StoreError>, is_applied: impl FnOnce(&T) -> bool) -> Self {
+        match result {
+            Ok(reply) if is_applied(reply) => LeaseOutcome::Applied,
+            Err(StoreError::Call(CallError::Lost(_)) | StoreError::NoMajority(_)) => LeaseOutcome::Unknown,
+            _ => LeaseOutcome::NotApplied,
+        }
+    }
+}
+
+/// The pause before retrying a failed renewal.
+fn retry_pause_ms(lease_ms: u64) -> u64 {
+    (lease_ms / 16).clamp(1, 1000)
+}

@@ -1,0 +1,265 @@
+//! The process-wide registry of renewed locks. It ensures that a release on one connection is not reported as a loss on another, and that a
+//! lease set on one connection counts on all. Costs nothing while empty.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use dashmap::DashMap;
+use lockgate_core::domain::{FastHasher, LockKey, MonotonicTime};
+
+use super::deadline::{HoldDeadline, LeaseOutcome, deadline_of};
+use super::signal::RenewalSignal;
+
+/// Upper bound on the memory of a renewed lock besides its key and owner, in bytes: three table entries and the rest of its value.
+const ENTRY_OVERHEAD_BYTES: u64 = 512;
+
+fn entry_bytes(key: &LockKey, owner: &[u8]) -> u64 {
+    ENTRY_OVERHEAD_BYTES + (key.name.len() + owner.len()) as u64
+}
+
+#[derive(Debug, Default)]
+struct RenewalEntry {
+    /// One for each connection that renews this owner's lock, the newest last.
+    signals: Box<[Arc<RenewalSignal>]>,
+    /// The owner has released the lock since the latest grant.
+    was_released: bool,
+    deadline: HoldDeadline,
+}
+
+impl RenewalEntry {
+    /// If the deadline moves closer, every connection renews at once, which also restarts its timer.
+    fn change_deadline(&mut self, key: &LockKey, change: impl FnOnce(&mut HoldDeadline)) {
+        let before = self.deadline.get();
+        change(&mut self.deadline);
+        if self.deadline.get() < before {
+            self.signals.iter().for_each(|signal| signal.request_recheck(key));
+        }
+    }
+}
+
+/// A request in flight that sets the lease of a lock. It does nothing unless the lock is renewed. If it is dropped, its outcome is unknown.
+pub struct LeaseRequestGuard<'a> {
+    all: &'a KeepaliveRegistry,
+    key: &'a LockKey,
+    /// The hash of the lock's entry, and the request's ID.
+    request: Option<(u64, u64)>,
+    outcome: LeaseOutcome,
+}
+
+impl LeaseRequestGuard<'_> {
+    pub fn finish(mut self, outcome: LeaseOutcome) {
+        self.outcome = outcome;
+    }
+}
+
+impl Drop for LeaseRequestGuard<'_> {
+    fn drop(&mut self) {
+        if let Some((entry_hash, id)) = self.request
+            && let Some(mut lock) = self.all.locks.get_mut(&entry_hash)
+        {
+            lock.change_deadline(self.key, |deadline| deadline.end(id, self.outcome));
+        }
+    }
+}
+
+/// The renewed locks of all connections in the process.
+#[derive(Debug, Default)]
+pub struct KeepaliveRegistry {
+    /// Keyed by the hash of key and owner. After a collision, a loss might go unreported.
+    locks: DashMap<u64, RenewalEntry, FastHasher>,
+    hasher: FastHasher,
+    count: AtomicUsize,
+    bytes: AtomicU64,
+    /// At this size, no further locks are accepted for renewal.
+    bytes_max: AtomicU64,
+    next_request_id: AtomicU64,
+}
+
+impl KeepaliveRegistry {
+    pub fn new(bytes_max: u64) -> KeepaliveRegistry {
+        KeepaliveRegistry { bytes_max: AtomicU64::new(bytes_max), ..KeepaliveRegistry::default() }
+    }
+
+    /// Changes the memory limit. Existing entries stay.
+    pub fn set_bytes_max(&self, bytes_max: u64) {
+        self.bytes_max.store(bytes_max, Ordering::Relaxed);
+    }
+
+    /// Whether the lock may be renewed within the memory limit. A lock that is already renewed always may.
+    pub fn has_room(&self, key: &LockKey, owner: &[u8]) -> bool {
+        let bytes = self.bytes.load(Ordering::Relaxed).saturating_add(entry_bytes(key, owner));
+        bytes <= self.bytes_max.load(Ordering::Relaxed) || self.is_renewed(key, owner)
+    }
+
+    /// Registers a grant that is renewed by the connection with this `signal`.
+    pub fn register(&self, key: &LockKey, owner: &[u8], signal: &Arc<RenewalSignal>, deadline: MonotonicTime) {
+        self.count.fetch_add(1, Ordering::SeqCst);
+        self.bytes.fetch_add(entry_bytes(key, owner), Ordering::Relaxed);
+        let mut lock = self.locks.entry(self.entry_hash(key, owner)).or_default();
+        lock.was_released = false;
+        lock.change_deadline(key, |known| known.reset(deadline));
+        let older = lock.signals.last().filter(|older| !Arc::ptr_eq(older, signal)).cloned();
+        lock.signals = lock.signals.iter().chain([signal]).cloned().collect();
+        drop(lock);
+        // The lock has a new value, and perhaps a shorter lease than the other connection assumes.
+        if let Some(older) = older {
+            older.request_recheck(key);
+        }
+    }
+
+    /// Removes the registration of the connection with this `signal`.
+    pub fn unregister(&self, key: &LockKey, owner: &[u8], signal: &Arc<RenewalSignal>) {
+        self.locks.remove_if_mut(&self.entry_hash(key, owner), |_, lock| {
+            let mut signals = std::mem::take(&mut lock.signals).into_vec();
+            if let Some(at) = signals.iter().position(|known| Arc::ptr_eq(known, signal)) {
+                signals.remove(at);
+            }
+            lock.signals = signals.into();
+            lock.signals.is_empty()
+        });
+        self.count.fetch_sub(1, Ordering::SeqCst);
+        self.bytes.fetch_sub(entry_bytes(key, owner), Ordering::Relaxed);
+    }
+
+    /// Returns the time at which the lock must be reported as lost. Once it has passed, no reply can change it.
+    pub fn check_deadline(&self, key: &LockKey, owner: &[u8], now: MonotonicTime) -> MonotonicTime {
+        let Some(mut lock) = self.locks.get_mut(&self.entry_hash(key, owner)) else { return now };
+        let deadline = lock.deadline.get();
+        if deadline <= now {
+            lock.deadline.expire();
+        }
+        deadline
+    }
+
+    /// To be called before an extension or a repeat is sent, which replaces the lease with `lease_ms`.
+    pub(crate) fn begin_extension<'a>(
+        &'a self,
+        key: &'a LockKey,
+        owner: &[u8],
+        lease_ms: u64,
+        now: impl FnOnce() -> MonotonicTime,
+    ) -> LeaseRequestGuard<'a> {
+        self.begin_request(key, owner, |deadline, id| {
+            let now = now();
+            deadline.begin(id, now, deadline_of(now, lease_ms), true);
+        })
+    }
+
+    /// Call before sending a renewal. If that succeeds, the deadline becomes `deadline_on_success`.
+    pub fn begin_renewal<'a>(
+        &'a self,
+        key: &'a LockKey,
+        owner: &[u8],
+        now: MonotonicTime,
+        deadline_on_success: MonotonicTime,
+    ) -> LeaseRequestGuard<'a> {
+        self.begin_request(key, owner, |deadline, id| deadline.begin(id, now, deadline_on_success, false))
+    }
+
+    fn begin_request<'a>(
+        &'a self,
+        key: &'a LockKey,
+        owner: &[u8],
+        begin: impl FnOnce(&mut HoldDeadline, u64),
+    ) -> LeaseRequestGuard<'a> {
+        let lock = (self.count() > 0).then(|| self.locks.get_mut(&self.entry_hash(key, owner))).flatten();
+        let request = lock.map(|mut lock| {
+            let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+            lock.change_deadline(key, |deadline| begin(deadline, id));
+            (*lock.key(), id)
+        });
+        LeaseRequestGuard { all: self, key, request, outcome: LeaseOutcome::Unknown }
+    }
+
+    /// Records that the owner released or transferred the lock.
+    pub fn mark_released(&self, key: &LockKey, owner: &[u8]) {
+        if self.count() == 0 {
+            return;
+        }
+        if let Some(mut lock) = self.locks.get_mut(&self.entry_hash(key, owner)) {
+            lock.was_released = true;
+        }
+    }
+
+    /// Makes the renewing connection check the lock immediately, because it was forced or its lease was changed.
+    pub fn request_recheck(&self, key: &LockKey, owner: &[u8]) {
+        if self.count() == 0 {
+            return;
+        }
+        if let Some(signal) = self.locks.get(&self.entry_hash(key, owner)).and_then(|lock| lock.signals.last().cloned())
+        {
+            signal.request_recheck(key);
+        }
+    }
+
+    /// Whether a connection renews this owner's lock.
+    pub fn is_renewed(&self, key: &LockKey, owner: &[u8]) -> bool {
+        self.count() > 0 && self.locks.contains_key(&self.entry_hash(key, owner))
+    }
+
+    /// Whether the owner released or transferred the lock.
+    pub fn was_released(&self, key: &LockKey, owner: &[u8]) -> bool {
+        self.locks.get(&self.entry_hash(key, owner)).is_none_or(|lock| lock.was_released)
+    }
+
+    /// The number of renewed locks on all workers.
+    pub fn count(&self) -> usize {
+        self.count.load(Ordering::SeqCst)
+    }
+
+    fn entry_hash(&self, key: &LockKey, owner: &[u8]) -> u64 {
+        self.hasher.hash_one((key, owner))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_over_one_connection_is_known_to_the_other() {
+        let (all, key, signal) = (KeepaliveRegistry::default(), LockKey::new(0, b"k"), Arc::default());
+        all.register(&key, b"ann", &signal, MonotonicTime(1));
+        all.register(&key, b"ann", &signal, MonotonicTime(1));
+        all.mark_released(&key, b"bob");
+        assert!(!all.was_released(&key, b"ann"));
+        all.mark_released(&key, b"ann");
+        all.unregister(&key, b"ann", &signal);
+        assert!(all.was_released(&key, b"ann"));
+        all.register(&key, b"ann", &signal, MonotonicTime(1));
+        assert!(!all.was_released(&key, b"ann"), "a new grant is a new hold");
+        all.unregister(&key, b"ann", &signal);
+        all.unregister(&key, b"ann", &signal);
+        assert_eq!((all.count(), all.locks.len()), (0, 0));
+    }
+
+    #[test]
+    fn a_recheck_wakes_only_the_renewing_connection() {
+        let (all, key, signal) = (KeepaliveRegistry::default(), LockKey::new(0, b"k"), Arc::<RenewalSignal>::default());
+        all.request_recheck(&key, b"ann");
+        all.register(&key, b"ann", &signal, MonotonicTime(1));
+        all.request_recheck(&key, b"bob");
+        assert_eq!(signal.take_rechecks(), []);
+        all.request_recheck(&key, b"ann");
+        assert_eq!(signal.take_rechecks(), [key]);
+        assert_eq!(signal.take_rechecks(), []);
+    }
+
+    #[test]
+    fn renewed_locks_are_bounded_by_bytes() {
+        let key = |name: &str| LockKey::new(0, name.as_bytes());
+        let (all, signal) = (KeepaliveRegistry::new(2 * entry_bytes(&key("a"), b"ann")), Arc::default());
+        for name in ["a", "b"] {
+            assert!(all.has_room(&key(name), b"ann"));
+            all.register(&key(name), b"ann", &signal, MonotonicTime(1));
+        }
+        assert!(!all.has_room(&key("c"), b"ann"));
+        assert!(all.has_room(&key("a"), b"ann"), "it is renewed already");
+        all.unregister(&key("b"), b"ann", &signal);
+        assert!(all.has_room(&key("c"), b"ann"));
+        assert!(!all.has_room(&key("long"), b"ann"));
+        all.unregister(&key("a"), b"ann", &signal);
+        assert_eq!(all.bytes.load(Ordering::Relaxed), 0);
+    }
+}

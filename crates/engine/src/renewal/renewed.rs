@@ -1,0 +1,202 @@
+//! A connection's renewed locks, ordered by their next renewal. Pure: the time is passed in.
+
+use std::sync::Arc;
+
+use hashbrown::HashTable;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_resp::commands::lock_args::ConnectionBinding;
+
+/// A lock that is being renewed. Its value names the owner.
+#[derive(Debug)]
+pub struct RenewedLock {
+    /// The key's full value.
+    pub value: Arc<[u8]>,
+    pub lease_ms: u64,
+    pub binding: ConnectionBinding,
+    /// When the hold reaches `max_hold`.
+    pub hold_deadline: MonotonicTime,
+    /// The time of the next renewal or of the hold's end. [`IN_FLIGHT`] during a renewal.
+    pub due: MonotonicTime,
+}
+
+/// Sorts after every scheduled renewal.
+const IN_FLIGHT: MonotonicTime = MonotonicTime(u64::MAX);
+
+/// A connection may have 100,000 renewed locks, so each is stored once and indexed by a four-byte position.
+#[derive(Debug, Default)]
+pub struct RenewedLocks {
+    /// A binary min-heap by `due`.
+    heap: Vec<(LockKey, RenewedLock)>,
+    /// Where each key is in `heap`. The limit on renewed locks keeps their number far below 2^32.
+    positions: HashTable<u32>,
+}
+
+impl RenewedLocks {
+    pub fn len(&self) -> usize {
+        self.heap.len()
+    }
+
+    /// Inserts a lock. Returns the key's previous lock, and whether the new one is due first.
+    pub fn insert(&mut self, key: &LockKey, mut lock: RenewedLock) -> (Option<RenewedLock>, bool) {
+        let due = std::mem::replace(&mut lock.due, IN_FLIGHT);
+        let before = self.take(key, |_| true);
+        let RenewedLocks { heap, positions } = self;
+        if heap.len() == heap.capacity() {
+            heap.reserve_exact(1 + heap.len() / 4);
+        }
+        positions.insert_unique(key.cached_hash(), heap.len() as u32, |at| heap[*at as usize].0.cached_hash());
+        heap.push((key.clone(), lock));
+        (before, self.reschedule(key, due))
+    }
+
+    /// Removes and returns the lock of `key` if it satisfies `predicate`.
+    pub fn take(&mut self, key: &LockKey, predicate: impl FnOnce(&RenewedLock) -> bool) -> Option<RenewedLock> {
+        let at = self.position_of(key).filter(|at| predicate(&self.heap[*at].1))?;
+        let last = self.heap.len() - 1;
+        self.swap(at, last);
+        self.positions.find_entry(key.cached_hash(), |position| *position as usize == last).ok()?.remove();
+        let (_, lock) = self.heap.pop()?;
+        if self.heap.is_empty() {
+            *self = RenewedLocks::default();
+        } else if at < last {
+            self.sift(at);
+        }
+        Some(lock)
+    }
+
+    /// Callers must not change `due`; use [`Self::reschedule`].
+    pub fn get_mut(&mut self, key: &LockKey) -> Option<&mut RenewedLock> {
+        self.position_of(key).map(|at| &mut self.heap[at].1)
+    }
+
+    /// Schedules the renewal for `due`, or for the hold's end if that is earlier. Returns whether the lock is due first.
+    pub fn reschedule(&mut self, key: &LockKey, due: MonotonicTime) -> bool {
+        let Some(at) = self.position_of(key) else { return false };
+        let lock = &mut self.heap[at].1;
+        lock.due = due.min(lock.hold_deadline);
+        self.sift(at) == 0
+    }
+
+    pub fn next_due(&self) -> Option<MonotonicTime> {
+        self.heap.first().map(|(_, lock)| lock.due).filter(|due| *due != IN_FLIGHT)
+    }
+
+    /// Returns a lock that is due, and marks its renewal as in flight.
+    pub fn take_due(&mut self, now: MonotonicTime) -> Option<LockKey> {
+        self.next_due().filter(|due| *due <= now)?;
+        self.heap[0].1.due = IN_FLIGHT;
+        let at = self.sift(0);
+        Some(self.heap[at].0.clone())
+    }
+
+    pub fn into_locks(self) -> Vec<(LockKey, RenewedLock)> {
+        self.heap
+    }
+
+    fn position_of(&self, key: &LockKey) -> Option<usize> {
+        self.positions.find(key.cached_hash(), |at| self.heap[*at as usize].0 == *key).map(|at| *at as usize)
+    }
+
+    /// Restores the heap order for the lock at index `at`, and returns its new index.
+    fn sift(&mut self, mut at: usize) -> usize {
+        loop {
+            let due = |at: &usize| self.heap[*at].1.due;
+            let parent = at.checked_sub(1).map(|before| before / 2).filter(|parent| due(parent) > due(&at));
+            let child = (2 * at + 1..self.heap.len()).take(2).min_by_key(due).filter(|child| due(child) < due(&at));
+            let Some(to) = parent.or(child) else { return at };
+            self.swap(at, to);
+            at = to;
+        }
+    }
+
+    fn swap(&mut self, one: usize, other: usize) {
+        let bucket = |at: usize| {
+            self.positions.find_bucket_index(self.heap[at].0.cached_hash(), |position| *position as usize == at)
+        };
+        for (bucket, to) in [(bucket(one), other), (bucket(other), one)] {
+            *bucket
+                .and_then(|bucket| self.positions.get_bucket_mut(bucket))
+                .expect("every lock is in the position index") = to as u32;
+        }
+        self.heap.swap(one, other);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(name: &str) -> LockKey {
+        LockKey::new(0, name.as_bytes())
+    }
+
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime::default().plus_ms(ms)
+    }
+
+    fn lock(due_ms: u64) -> RenewedLock {
+        let value = b"ann"[..].into();
+        RenewedLock {
+            value,
+            lease_ms: 10,
+            binding: ConnectionBinding::KeepAlive,
+            hold_deadline: at(1000),
+            due: at(due_ms),
+        }
+    }
+
+    #[test]
+    fn locks_are_due_in_their_order_and_once() {
+        let mut renewed = RenewedLocks::default();
+        assert!(renewed.insert(&key("b"), lock(20)).1);
+        assert!(renewed.insert(&key("a"), lock(10)).1, "it comes before the other");
+        assert!(!renewed.insert(&key("c"), lock(30)).1);
+        assert_eq!((renewed.next_due(), renewed.take_due(at(9))), (Some(at(10)), None));
+        assert_eq!(renewed.take_due(at(20)), Some(key("a")));
+        assert!(renewed.take(&key("b"), |_| false).is_none() && renewed.take(&key("b"), |_| true).is_some());
+        assert_eq!((renewed.take_due(at(20)), renewed.next_due()), (None, Some(at(30))));
+        assert!(renewed.reschedule(&key("a"), at(25)), "it was renewed");
+        assert!(!renewed.reschedule(&key("b"), at(21)), "the lock was removed");
+        assert_eq!((renewed.take_due(at(99)), renewed.take_due(at(99))), (Some(key("a")), Some(key("c"))));
+        assert_eq!((renewed.take_due(at(99)), renewed.len()), (None, 2));
+        assert!(renewed.reschedule(&key("a"), at(5000)));
+        assert_eq!(renewed.next_due(), Some(at(1000)), "the hold ends before the renewal");
+    }
+
+    #[test]
+    fn the_heap_agrees_with_a_map_under_random_changes() {
+        let (mut renewed, mut model) = (RenewedLocks::default(), std::collections::BTreeMap::new());
+        let mut rng = fastrand::Rng::with_seed(1);
+        for _ in 0..20_000 {
+            let (key, due_ms) = (key(&rng.u8(..60).to_string()), rng.u64(..900));
+            match rng.u8(..4) {
+                0 => {
+                    assert_eq!(renewed.insert(&key, lock(due_ms)).0.is_some(), model.insert(key, at(due_ms)).is_some())
+                }
+                1 => assert_eq!(renewed.take(&key, |_| true).map(|lock| lock.due), model.remove(&key)),
+                2 => {
+                    renewed.reschedule(&key, at(due_ms));
+                    model.entry(key).and_modify(|due| *due = at(due_ms));
+                }
+                _ => {
+                    let soonest = renewed.next_due().filter(|due| *due <= at(due_ms));
+                    assert_eq!(renewed.take_due(at(due_ms)).and_then(|key| model.insert(key, IN_FLIGHT)), soonest);
+                }
+            }
+            assert_eq!(renewed.next_due(), model.values().copied().min().filter(|due| *due != IN_FLIGHT));
+        }
+    }
+
+    #[test]
+    fn repeated_insert_and_take_leaks_nothing() {
+        let mut renewed = RenewedLocks::default();
+        renewed.insert(&key("stays"), lock(1));
+        for round in 0..10_000 {
+            renewed.insert(&key("k"), lock(round));
+            renewed.take(&key("k"), |_| true);
+        }
+        assert_eq!((renewed.len(), renewed.positions.len()), (1, 1));
+        renewed.take(&key("stays"), |_| true);
+        assert_eq!((renewed.len(), renewed.positions.len()), (0, 0));
+    }
+}

@@ -1,0 +1,196 @@
+//! Renews one lock, and handles renewals that fail or come too late.
+
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::locks::Event;
+use lockgate_resp::commands::lock_args::ConnectionBinding;
+use lockgate_telemetry::events::LockEventKind;
+use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
+use lockgate_upstream::call::Caller;
+
+use super::Renewals;
+use super::connection::{KeepaliveConnection, Renewer};
+use super::deadline::{LeaseOutcome, deadline_of};
+use super::renewed::RenewedLock;
+use super::signal::RenewalSignal;
+use super::{EXPIRED_REASON, FINAL_LEASE_MARGIN_MS, GrantFate, retry_pause_ms};
+use crate::holds::HoldEnd;
+use crate::tasks::BackgroundTaskGuard;
+use crate::value::{fence_of, holder};
+
+/// The loss reason for a hold that reached `max_hold`.
+const MAX_HOLD_REASON: &str = "max_hold";
+/// A [`Renewer`] that uses Lockgate's own link to one database.
+pub struct LinkRenewer<C> {
+    pub renewals: Arc<Renewals>,
+    pub caller: C,
+}
+
+impl<C: Caller> Renewer for LinkRenewer<C> {
+    fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>) {
+        tokio::task::spawn_local(async move {
+            let pause_ms = match catch_panic(self.renew_before_deadline(&key, &connection)).await {
+                Ok(pause_ms) => pause_ms,
+                Err(Panicked) => Some(1),
+            };
+            if let (Some(connection), Some(pause_ms)) = (connection.upgrade(), pause_ms) {
+                connection.schedule_renewal(&self.renewals, &key, pause_ms);
+            }
+        });
+    }
+
+    fn on_connection_closed(&self, key: &LockKey, lock: &RenewedLock, signal: &Arc<RenewalSignal>) {
+        let (renewals, owner) = (&self.renewals, holder(&lock.value));
+        renewals.keepalives.unregister(key, owner, signal);
+        if lock.binding != ConnectionBinding::Ephemeral {
+            return;
+        }
+        let held_us = renewals.holds.record_hold_end(key, HoldEnd::Unconfirmed);
+        let fence = fence_of(&lock.value);
+        renewals.stats.emit_event(LockEventKind::Released { held_us }, key, owner, fence);
+        renewals.queues.undo_grant(key, lock.value.clone(), lock.lease_ms, &self.caller);
+    }
+
+    fn begin_background_task(&self) -> BackgroundTaskGuard {
+        self.renewals.tasks.begin()
+    }
+}
+
+impl<C: Caller> LinkRenewer<C> {
+    /// Like [`Self::renew_once`], but reports the lock as lost at its deadline, however long the upstream takes to reply.
+    async fn renew_before_deadline(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
+        let mut renewal = std::pin::pin!(self.renew_once(key, connection));
+        loop {
+            let deadline = self.enforce_deadline(key, connection)?;
+            tokio::select! {
+                biased;
+                pause_ms = &mut renewal => return pause_ms,
+                () = self.renewals.clock.sleep_until(deadline) => {}
+            }
+        }
+    }
+
+    /// Returns the lock's deadline. If it has passed, stops renewing the lock, notifies the holder and returns `None`.
+    fn enforce_deadline(&self, key: &LockKey, weak: &Weak<KeepaliveConnection>) -> Option<MonotonicTime> {
+        let (renewals, connection, now) = (&self.renewals, weak.upgrade()?, self.renewals.clock.now());
+        let (value, hold_deadline) =
+            connection.renewed.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.hold_deadline))?;
+        let owner = holder(&value);
+        let deadline = renewals.keepalives.check_deadline(key, owner, now).min(hold_deadline);
+        if now < deadline {
+            return Some(deadline);
+        }
+        if hold_deadline <= now.plus_ms(FINAL_LEASE_MARGIN_MS) {
+            self.end_at_max_hold(key, &value, weak);
+            return None;
+        }
+        // The key is left to expire, so that the holder has the margin to stop.
+        let lock = connection.renewed.borrow_mut().take(key, |_| true)?;
+        let was_released = renewals.keepalives.was_released(key, owner);
+        renewals.keepalives.unregister(key, owner, connection.signal());
+        if !was_released {
+            connection.report_loss(renewals, key, &lock, EXPIRED_REASON);
+        }
+        None
+    }
+
+    /// Returns the delay until the next renewal in ms, or `None` if renewal has ended.
+    async fn renew_once(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
+        let (value, hold_deadline, lease_ms) = {
+            let connection = connection.upgrade()?;
+            let mut locks = connection.renewed.borrow_mut();
+            let lock = locks.get_mut(key)?;
+            (lock.value.clone(), lock.hold_deadline, lock.lease_ms)
+        };
+        let renewals = &self.renewals;
+        let sent_at = renewals.clock.now();
+        let left_ms = hold_deadline.since_us(sent_at) / 1000;
+        if left_ms == 0 {
+            self.end_at_max_hold(key, &value, connection);
+            return None;
+        }
+        // This node releases the lock at `max_hold`. If the process dies, the lease expires shortly afterwards.
+        let last_ms = left_ms.saturating_add(FINAL_LEASE_MARGIN_MS + left_ms / 100);
+        let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);
+        let deadline_on_success = if is_last { hold_deadline } else { deadline_of(sent_at, lease_ms) };
+        let ticket = renewals.keepalives.begin_renewal(key, holder(&value), sent_at, deadline_on_success);
+        let renewed = renewals.store.renew(&self.caller, key, &value, lease_ms).await;
+        ticket.finish(if matches!(renewed, Ok(true)) { LeaseOutcome::Applied } else { LeaseOutcome::NotApplied });
+        match renewed {
+            Ok(true) => {
+                let now = renewals.clock.now();
+                renewals.holds.by_key.record_extension(key, lease_ms, now);
+                renewals.queues.apply_event(key, Event::Extended { lease_ms }, &self.caller);
+                let pause_ms = if is_last { lease_ms } else { lease_ms / 2 };
+                Some(pause_ms.saturating_sub(now.since_us(sent_at) / 1000).max(1))
+            }
+            // The key holds another value, or none.
+            Ok(false) => self.on_renewal_rejected(key, &value, connection).await,
+            // The key was overwritten with another type.
+            Err(error) if error.is_wrong_type() => self.on_renewal_rejected(key, &value, connection).await,
+            Err(error) => {
+                tracing::debug!(%key, %error, "could not renew a lease; retrying");
+                Some(retry_pause_ms(lease_ms))
+            }
+        }
+    }
+
+    /// Ends a hold that has reached `max_hold`: notifies the holder and hands the lock over.
+    fn end_at_max_hold(&self, key: &LockKey, value: &Arc<[u8]>, connection: &Weak<KeepaliveConnection>) {
+        let renewals = &self.renewals;
+        let Some(connection) = connection.upgrade() else { return };
+        let lock = connection.renewed.borrow_mut().take(key, |lock| Arc::ptr_eq(&lock.value, value));
+        let Some(lock) = lock else { return };
+        renewals.keepalives.unregister(key, holder(value), connection.signal());
+        renewals.holds.unindex(key, None);
+        connection.report_loss(renewals, key, &lock, MAX_HOLD_REASON);
+        renewals.queues.undo_grant(key, value.clone(), lock.lease_ms, &self.caller);
+    }
+
+    /// Handles a renewal that did not find `value` in the key. Returns the delay in ms if renewal continues.
+    async fn on_renewal_rejected(
+        &self,
+        key: &LockKey,
+        value: &Arc<[u8]>,
+        connection: &Weak<KeepaliveConnection>,
+    ) -> Option<u64> {
+        let (renewals, owner) = (&self.renewals, OwnerId::new(holder(value))?);
+        // The entry may have been updated or replaced on this connection while the renewal was in flight.
+        let is_same_grant = |lock: &RenewedLock| Arc::ptr_eq(&lock.value, value);
+        let lease_ms = {
+            let connection = connection.upgrade()?;
+            let mut locks = connection.renewed.borrow_mut();
+            match locks.get_mut(key)? {
+                lock if is_same_grant(lock) => lock.lease_ms,
+                _ => return Some(1),
+            }
+        };
+        let fate = match renewals.keepalives.was_released(key, owner.as_bytes()) {
+            true => Ok(GrantFate::ReleasedByOwner),
+            false => renewals.read_grant_fate(&self.caller, key, &owner, value).await,
+        };
+        let Ok(fate) = fate else { return Some(retry_pause_ms(lease_ms)) };
+        let connection = connection.upgrade()?;
+        let mut locks = connection.renewed.borrow_mut();
+        let lock = locks.get_mut(key)?;
+        if !is_same_grant(lock) {
+            return Some(1);
+        }
+        if let GrantFate::Repeated(now) = fate {
+            // Another call of the owner repeated this hold. Renewal continues, but closing this connection must not release it.
+            (lock.value, lock.binding) = (now, ConnectionBinding::KeepAlive);
+            return Some(1);
+        }
+        let lock = locks.take(key, is_same_grant)?;
+        drop(locks);
+        // The owner may have released the lock on another connection during the read.
+        let was_released = renewals.keepalives.was_released(key, owner.as_bytes());
+        renewals.keepalives.unregister(key, owner.as_bytes(), connection.signal());
+        if let (false, GrantFate::Lost(reason)) = (was_released, fate) {
+            connection.report_loss(renewals, key, &lock, reason);
+        }
+        None
+    }
+}

@@ -1,0 +1,266 @@
+//! The lock service's settings, and the subset that can change at run time.
+
+mod pattern;
+pub mod rules;
+pub mod user_limits;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use lockgate_core::domain::{LockKey, ReplicaRequirement, WallClock};
+use lockgate_core::locks::QueueSettings;
+use lockgate_core::locks::victim::VictimPolicy;
+use lockgate_core::testing::injected_bug;
+use lockgate_health as health;
+use lockgate_health::webhook::Webhook;
+use lockgate_store::KeyLayout;
+
+use crate::peers::signing::SigningKey;
+use rules::{LockKeys, Rule};
+use user_limits::UserLimits;
+
+/// An upstream queue outlives the longest wait by this many ms.
+const QUEUE_TTL_MARGIN_MS: u64 = 60_000;
+
+/// How deadlocks are handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum DeadlockMode {
+    /// Abort one call in each cycle.
+    #[default]
+    Detect,
+    /// Refuse the call that would close a cycle.
+    Prevent,
+    /// Let the waits time out.
+    Off,
+}
+
+/// Which upstream servers decide on grants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Masters {
+    /// A single master per key.
+    #[default]
+    One,
+    /// A majority of several independent masters.
+    Quorum {
+        /// The masters keep their locks across restarts.
+        are_persistent: bool,
+    },
+}
+
+/// Settings of the lock engine. Times are in milliseconds.
+#[derive(Debug, Clone)]
+pub struct LockSettings {
+    /// The lease for calls without a TTL.
+    pub default_ttl_ms: LiveSetting,
+    /// The cap on leases.
+    pub max_ttl_ms: LiveSetting,
+    /// The cap on waits.
+    pub max_wait_ms: LiveSetting,
+    /// Most waiters of one key on this node.
+    pub max_queue: u64,
+    /// Most bytes of keys, owners and meta held by all waiting calls on this node.
+    pub waiting_bytes: u64,
+    /// Longest owner, in bytes.
+    pub owner_max: LiveSetting,
+    /// Longest META, in bytes.
+    pub meta_max: LiveSetting,
+    /// A waiter outranks one of the next higher priority that arrived more than this much later. 0 keeps priorities strict.
+    pub promote_after_ms: u64,
+    /// How long a disconnected client's queue position is reserved.
+    pub position_reserved_ms: u64,
+    /// How often a key with waiters is polled while change notifications are unavailable; 0 for never.
+    pub poll_interval_ms: u64,
+    /// The first retry delay, which doubles after each failure.
+    pub retry_base_ms: u64,
+    /// The longest retry delay. It bounds how late a waiter notices a new master. While the upstream is down, the breaker stops the
+    /// retries.
+    pub retry_max_ms: u64,
+    /// How long a node has to confirm a claim. A dead node delays other waiters by this much.
+    pub claim_ms: u64,
+    /// The `[[lock_keys]]` rules.
+    pub lock_keys: LockKeys,
+    /// Per-user limits.
+    pub users: UserLimits,
+    /// The interval between heartbeats to the peers and the upstream.
+    pub heartbeat_ms: u64,
+    /// A peer that is silent for this long is declared dead.
+    pub node_timeout_ms: u64,
+    /// The client address that this node announces to its peers.
+    pub address: String,
+    /// Authenticates messages between nodes.
+    pub signing_key: SigningKey,
+    /// Most unsent events. Beyond that the oldest are dropped.
+    pub events_buffer: usize,
+    /// How many replicas must have a grant before it is reported.
+    pub replicas: ReplicaRequirement,
+    pub masters: Masters,
+    /// The thresholds for the health score.
+    pub health: health::HealthLimits,
+    /// Receives health alerts.
+    pub webhook: Option<Webhook>,
+    /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
+    pub fallback: bool,
+    pub deadlock_mode: DeadlockMode,
+    /// Chooses the call to abort in a deadlock.
+    pub victim: VictimPolicy,
+    /// This node's ID, which is stored in every lock value, so a short one saves upstream memory. Control characters are removed.
+    pub node: String,
+    /// The naming scheme of companion keys.
+    pub layout: KeyLayout,
+    pub clock: WallClock,
+}
+
+impl Default for LockSettings {
+    fn default() -> Self {
+        LockSettings {
+            default_ttl_ms: LiveSetting::from(30_000),
+            max_ttl_ms: LiveSetting::from(2 * 60 * 60 * 1000),
+            max_wait_ms: LiveSetting::from(10 * 60 * 1000),
+            max_queue: 1000,
+            waiting_bytes: 64 << 20,
+            owner_max: LiveSetting::from(1 << 10),
+            meta_max: LiveSetting::from(4 << 10),
+            promote_after_ms: 0,
+            position_reserved_ms: 5000,
+            poll_interval_ms: 500,
+            retry_base_ms: 50,
+            retry_max_ms: if injected_bug("slow-retry-after-failover") { 2000 } else { 400 },
+            claim_ms: 1000,
+            lock_keys: LockKeys::default(),
+            users: UserLimits::default(),
+            heartbeat_ms: 1000,
+            node_timeout_ms: 3000,
+            address: String::new(),
+            signing_key: SigningKey::default(),
+            events_buffer: 1000,
+            health: health::HealthLimits::default(),
+            webhook: None,
+            replicas: ReplicaRequirement::NotRequired,
+            masters: Masters::One,
+            fallback: true,
+            deadlock_mode: DeadlockMode::Detect,
+            victim: VictimPolicy::default(),
+            node: "lockgate".into(),
+            layout: KeyLayout::default(),
+            clock: WallClock::default(),
+        }
+    }
+}
+
+/// A setting that can change while calls read it. Clones are independent.
+#[derive(Debug)]
+pub struct LiveSetting(AtomicU64);
+
+impl LiveSetting {
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+}
+
+impl From<u64> for LiveSetting {
+    fn from(value: u64) -> Self {
+        LiveSetting(AtomicU64::new(value))
+    }
+}
+
+impl Clone for LiveSetting {
+    fn clone(&self) -> Self {
+        LiveSetting::from(self.get())
+    }
+}
+
+impl LockSettings {
+    /// The effective lease for `ttl_ms` under the global settings.
+    pub fn lease_ms(&self, ttl_ms: Option<u64>) -> u64 {
+        self.lease_ms_for_rule(None, ttl_ms)
+    }
+
+    /// The effective lease for `ttl_ms` under the key's rule and the user's limits.
+    pub fn lease_ms_for_key(&self, key: &LockKey, user: &[u8], ttl_ms: Option<u64>) -> u64 {
+        let lease_ms =
+            self.lock_keys.read(|rules| self.lease_ms_for_rule(rules.find_enforced(&key.name, user), ttl_ms));
+        self.users.cap_lease_ms(user, lease_ms)
+    }
+
+    /// Like [`LockSettings::lease_ms`], but `rule` overrides the global settings.
+    pub fn lease_ms_for_rule(&self, rule: Option<&Rule>, ttl_ms: Option<u64>) -> u64 {
+        let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or_else(|| self.default_ttl_ms.get());
+        let max_ms = rule.and_then(|rule| rule.max_ttl_ms).unwrap_or_else(|| self.max_ttl_ms.get());
+        let max_ms = rule.and_then(|rule| rule.max_hold_ms).map_or(max_ms, |hold_ms| hold_ms.min(max_ms));
+        ttl_ms.unwrap_or(default_ms).clamp(1, max_ms.max(1))
+    }
+
+    /// The longest that `user` may hold `key`, including renewals.
+    pub fn hold_max_ms(&self, key: &LockKey, user: &[u8]) -> Option<u64> {
+        let of_rule =
+            self.lock_keys.read(|rules| rules.find_enforced(&key.name, user).and_then(|rule| rule.max_hold_ms));
+        [of_rule, self.users.limits(user).hold_max_ms].into_iter().flatten().min()
+    }
+
+    /// Whether a rule matches the key's name.
+    #[inline]
+    pub(crate) fn is_rule_key(&self, key: &LockKey) -> bool {
+        self.lock_keys.matches(&key.name[..])
+    }
+
+    /// The pause after `failures` consecutive failures, which doubles with each.
+    pub(crate) fn retry_delay_ms(&self, failures: u32) -> u64 {
+        let doubled = self.retry_base_ms.saturating_mul(1 << failures.saturating_sub(1).min(20));
+        doubled.clamp(1, self.retry_max_ms.max(1))
+    }
+
+    /// The TTL of an upstream queue, which exceeds the longest possible wait.
+    pub(crate) fn queue_ttl_ms(&self) -> u64 {
+        self.max_wait_ms.get().saturating_add(QUEUE_TTL_MARGIN_MS)
+    }
+
+    /// How long a restarted quorum master abstains from voting: the longest lease that it may have forgotten.
+    pub(crate) fn restart_guard_ms(&self) -> u64 {
+        match self.masters {
+            Masters::Quorum { are_persistent: false } => self.max_ttl_ms.get(),
+            Masters::Quorum { are_persistent: true } | Masters::One => 0,
+        }
+    }
+
+    /// The settings that a wait queue needs.
+    pub(crate) fn queue_rules(&self) -> QueueSettings {
+        QueueSettings {
+            promote_after_us: self.promote_after_ms.saturating_mul(1000),
+            max_waiters: if injected_bug("ignore-max-queue") {
+                usize::MAX
+            } else {
+                usize::try_from(self.max_queue).unwrap_or(usize::MAX)
+            },
+            position_reserved_ms: self.position_reserved_ms,
+            poll_interval_ms: self.poll_interval_ms,
+            retry_base_ms: self.retry_base_ms,
+            retry_max_ms: self.retry_max_ms,
+            claim_ms: self.claim_ms.max(1),
+            queue_key_ttl_ms: self.queue_ttl_ms(),
+        }
+    }
+}
+
+/// The limits that can change at run time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockLimits {
+    /// See [`LockSettings::default_ttl_ms`].
+    pub default_ttl_ms: u64,
+    /// See [`LockSettings::max_ttl_ms`].
+    pub max_ttl_ms: u64,
+    /// See [`LockSettings::max_wait_ms`].
+    pub max_wait_ms: u64,
+    /// See [`LockSettings::max_queue`].
+    pub max_queue: u64,
+    /// See [`LockSettings::waiting_bytes`].
+    pub waiting_bytes: u64,
+    /// See [`LockSettings::owner_max`].
+    pub owner_max: u64,
+    /// See [`LockSettings::meta_max`].
+    pub meta_max: u64,
+    /// See [`LockSettings::promote_after_ms`]. Existing queues keep the old value, because their order depends on it.
+    pub promote_after_ms: u64,
+}

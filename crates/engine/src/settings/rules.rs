@@ -1,0 +1,367 @@
+//! The `[[lock_keys]]` rules, which decide by name which keys are locks, and the effect of `mode`:
+//!
+//! | | `on` | `shadow` | `off` |
+//! |---|---|---|---|
+//! | `SET NX` and known lock scripts ([`Rule::effect`]) | follow the rule | forwarded and counted | forwarded |
+//! | `LOCK.*` ([`Rules::allows_waiting`]) | unrestricted | unrestricted | no waiting |
+//!
+//! The first row uses the less active of the global mode and the rule's mode. The second uses only the global mode.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use lockgate_config as config;
+use lockgate_config::Mode;
+use lockgate_core::domain::PriorityLevel;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::lock_scripts::LockScripts;
+use lockgate_store::companion;
+use parking_lot::RwLock;
+
+use super::pattern::Pattern;
+
+/// The rules in order; the first match applies. Clones share the counters.
+#[derive(Debug, Clone, Default)]
+pub struct Rules {
+    global_mode: Mode,
+    rules: Vec<Rule>,
+    scripts: Arc<LockScripts>,
+}
+
+/// One `[[lock_keys]]`. Times are in milliseconds; 0 is none.
+#[derive(Debug, Clone)]
+pub struct Rule {
+    /// The `match` pattern as configured.
+    pub name: Arc<str>,
+    pattern: Pattern,
+    /// The users that the rule applies to. Empty means all.
+    users: Vec<Box<[u8]>>,
+    /// The rule's own mode.
+    mode: Mode,
+    /// The less active of the rule's mode and the global mode.
+    set_nx_mode: Mode,
+    percent: u64,
+    /// How long a refused `SET NX` queues.
+    pub wait_ms: u64,
+    /// The default priority.
+    pub level: Option<PriorityLevel>,
+    /// How long a refused poller's position is reserved.
+    pub ticket_ms: u64,
+    /// A connection that holds a lock may wait for another.
+    pub wait_while_holding: bool,
+    /// `SET NX` bypasses the queue and is forwarded unchanged.
+    pub barge: bool,
+    /// A waiting `SET NX` ends when another command arrives on its connection.
+    pub yields: bool,
+    /// The cap on leases.
+    pub max_ttl_ms: Option<u64>,
+    /// The lease for calls that specify none.
+    pub default_ttl_ms: Option<u64>,
+    /// Most waiters of one key on this node.
+    pub queue_max: Option<u64>,
+    /// The cap on a hold's total duration, including renewals.
+    pub max_hold_ms: Option<u64>,
+    pub counts: Arc<RuleCounts>,
+}
+
+/// The effect of a rule on a key that it matches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RuleEffect {
+    Enforced,
+    /// Calls are only counted.
+    Shadow,
+    /// The rule is off, or the key is outside its `percent`.
+    Disabled,
+}
+
+/// A rule's counters since it was loaded.
+#[derive(Debug, Default)]
+pub struct RuleCounts {
+    /// Intercepted `SET NX` calls.
+    pub intercepted: AtomicU64,
+}
+
+impl Rules {
+    /// Compiles `rules` with the global mode `on`.
+    pub fn of(rules: &[config::RuleConfig]) -> Self {
+        Rules::in_mode(Mode::On, rules)
+    }
+
+    /// Compiles `rules` with the global mode `general`.
+    pub fn in_mode(general: Mode, rules: &[config::RuleConfig]) -> Self {
+        let rules = rules.iter().map(|rule| Rule::of(rule, general)).collect();
+        Rules { global_mode: general, rules, scripts: Arc::default() }
+    }
+
+    /// Sets the scripts that are treated as a `SET NX`.
+    #[must_use]
+    pub fn with_scripts(self, scripts: LockScripts) -> Self {
+        Rules { scripts: Arc::new(scripts), ..self }
+    }
+
+    /// The lock library scripts that are treated as a `SET NX`.
+    pub fn scripts(&self) -> &LockScripts {
+        &self.scripts
+    }
+
+    /// The global mode.
+    pub fn general_mode(&self) -> Mode {
+        self.global_mode
+    }
+
+    pub fn allows_waiting(&self) -> bool {
+        self.global_mode != Mode::Off
+    }
+
+    /// The first rule that matches the key `name` and the upstream `user`. Reserved keys match none.
+    pub fn find(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
+        self.rules
+            .iter()
+            .find(|rule| rule.pattern.matches(name) && rule.is_for(user))
+            .filter(|_| !companion::is_reserved(name))
+    }
+
+    /// Like [`Rules::find`], but only if the rule is enforced for `LOCK.*` on that key.
+    pub fn find_enforced(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
+        self.find(name, user).filter(|rule| rule.effect_in_mode(rule.mode, name) == RuleEffect::Enforced)
+    }
+
+    /// Whether any rule matches the key, regardless of its mode and users.
+    pub fn matches(&self, name: &[u8]) -> bool {
+        self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_reserved(name)
+    }
+
+    pub fn all(&self) -> &[Rule] {
+        &self.rules
+    }
+
+    /// Whether any rule lets a `SET NX` wait.
+    pub fn have_waits(&self) -> bool {
+        self.rules.iter().any(|rule| rule.wait_ms > 0)
+    }
+}
+
+impl Rule {
+    fn of(rule: &config::RuleConfig, general: Mode) -> Self {
+        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Rule {
+            name: rule.pattern.as_str().into(),
+            pattern: Pattern::new(rule.pattern.as_bytes()),
+            users: rule.users.iter().map(|user| user.as_bytes().into()).collect(),
+            mode: rule.mode,
+            set_nx_mode: rule.mode.max(general),
+            percent: rule.percent as u64,
+            wait_ms: rule.wait.map_or(0, ms),
+            level: rule.priority,
+            ticket_ms: rule.poll_ticket.map_or(0, ms),
+            wait_while_holding: rule.wait_while_holding,
+            barge: rule.barge,
+            yields: rule.yields,
+            max_ttl_ms: rule.max_ttl.map(ms),
+            default_ttl_ms: rule.default_ttl.map(ms),
+            queue_max: (rule.max_queue > 0).then_some(rule.max_queue as u64),
+            max_hold_ms: rule.max_hold.map(ms),
+            counts: Arc::default(),
+        }
+    }
+
+    /// The rule's effect on a `SET NX` or a known lock script for the matching key `name`.
+    pub fn effect(&self, name: &[u8]) -> RuleEffect {
+        self.effect_in_mode(self.set_nx_mode, name)
+    }
+
+    fn effect_in_mode(&self, mode: Mode, name: &[u8]) -> RuleEffect {
+        match mode {
+            Mode::Off => RuleEffect::Disabled,
+            _ if self.percent < 100 && percent_bucket(name) >= self.percent => RuleEffect::Disabled,
+            Mode::Shadow => RuleEffect::Shadow,
+            Mode::On => RuleEffect::Enforced,
+        }
+    }
+
+    fn is_for(&self, user: &[u8]) -> bool {
+        self.users.is_empty() || self.users.iter().any(|one| &**one == user) || injected_bug("ignore-rule-users")
+    }
+}
+
+impl RuleCounts {
+    pub fn increment(counter: &AtomicU64) {
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Maps a key to 0..100, identically on all nodes and across restarts, so that `percent` selects the same keys everywhere. The FNV-1a hash
+/// is mixed, because its low bits are biased.
+fn percent_bucket(name: &[u8]) -> u64 {
+    let hash = name
+        .iter()
+        .fold(0xCBF2_9CE4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01B3));
+    let mixed = (hash ^ hash >> 33).wrapping_mul(0xFF51_AFD7_ED55_8CCD);
+    (mixed >> 32) % 100
+}
+
+/// A shared handle to the active rules, which SIGHUP can replace.
+#[derive(Debug, Clone)]
+pub struct LockKeys(Arc<ActiveRules>);
+
+#[derive(Debug)]
+struct ActiveRules {
+    rules: RwLock<Rules>,
+    version: AtomicU64,
+    have_waits: AtomicBool,
+}
+
+impl Default for LockKeys {
+    fn default() -> Self {
+        LockKeys::of(Rules::of(&config::Config::default().lock_keys))
+    }
+}
+
+impl LockKeys {
+    /// Creates one default rule per glob.
+    pub fn new<T: AsRef<str>>(globs: impl IntoIterator<Item = T>) -> Self {
+        let rules: Vec<_> = globs.into_iter().map(|glob| config::RuleConfig::matching(glob.as_ref())).collect();
+        LockKeys::of(Rules::of(&rules))
+    }
+
+    pub fn of(rules: Rules) -> Self {
+        let have_waits = AtomicBool::new(rules.have_waits());
+        LockKeys(Arc::new(ActiveRules { have_waits, rules: RwLock::new(rules), version: AtomicU64::new(0) }))
+    }
+
+    /// Whether any rule matches the key.
+    pub fn matches(&self, name: &[u8]) -> bool {
+        self.read(|rules| rules.matches(name))
+    }
+
+    /// The pattern of the rule that applies to the key `name` and the upstream `user`.
+    pub fn rule_for(&self, name: &[u8], user: &[u8]) -> Option<Arc<str>> {
+        self.read(|rules| rules.find(name, user).map(|rule| rule.name.clone()))
+    }
+
+    /// The global mode.
+    pub fn general_mode(&self) -> Mode {
+        self.read(Rules::general_mode)
+    }
+
+    /// Whether any rule lets a `SET NX` wait. Takes no lock.
+    pub fn have_waits(&self) -> bool {
+        self.0.have_waits.load(Ordering::Relaxed)
+    }
+
+    /// Calls `read` with the active rules, under a read lock.
+    pub fn read<T>(&self, read: impl FnOnce(&Rules) -> T) -> T {
+        read(&self.0.rules.read())
+    }
+
+    /// Replaces the rules for new calls.
+    pub fn replace(&self, rules: Rules) {
+        let mut current = self.0.rules.write();
+        self.0.have_waits.store(rules.have_waits(), Ordering::Relaxed);
+        *current = rules;
+        self.0.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Increases whenever the rules are replaced, so that cached copies can be invalidated.
+    pub fn version(&self) -> u64 {
+        self.0.version.load(Ordering::Acquire)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(globs: &[&str]) -> Vec<config::RuleConfig> {
+        globs.iter().map(|glob| config::RuleConfig::matching(glob)).collect()
+    }
+
+    #[test]
+    fn the_default_rules_know_the_names_that_lock_libraries_use() {
+        let keys = LockKeys::default();
+        for name in ["lock:", "locks:a", "redlock:x", "orders:1:lock", ":lock"] {
+            assert!(keys.matches(name.as_bytes()), "{name}");
+        }
+        for name in ["", "lock", "my:lock:", "LOCK:a"] {
+            assert!(!keys.matches(name.as_bytes()), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_first_rule_that_matches_counts() {
+        let mut both = rules(&["lock:fast:*", "lock:*"]);
+        both[0].mode = Mode::Off;
+        both[1].wait = Some(Duration::from_secs(5));
+        let rules = Rules::of(&both);
+        assert_eq!(rules.find(b"lock:a", b"default").map(|rule| rule.wait_ms), Some(5000));
+        assert_eq!(rules.find(b"lock:fast:a", b"default").map(|rule| &*rule.name), Some("lock:fast:*"));
+        assert!(rules.find_enforced(b"lock:fast:a", b"default").is_none());
+        assert!(rules.matches(b"lock:fast:a"), "it is a lock all the same");
+        assert!(rules.find(b"data", b"default").is_none());
+        assert!(rules.have_waits());
+    }
+
+    #[test]
+    fn a_rule_with_users_applies_only_to_them() {
+        let mut both = rules(&["lock:*", "*"]);
+        both[0].users = vec!["ann".into(), "bob".into()];
+        let rules = Rules::of(&both);
+        assert_eq!(rules.find(b"lock:a", b"bob").map(|rule| &*rule.name), Some("lock:*"));
+        assert_eq!(rules.find(b"lock:a", b"default").map(|rule| &*rule.name), Some("*"));
+    }
+
+    #[test]
+    fn reserved_keys_match_no_rule() {
+        let rules = Rules::of(&rules(&["*"]));
+        assert!(rules.find(b"lockgate:fence", b"default").is_none() && !rules.matches(b"lockgate:fence"));
+        assert!(rules.find(b"lockgate", b"default").is_some());
+    }
+
+    #[test]
+    fn percent_selects_a_stable_share_of_keys() {
+        let mut one = rules(&["*"]);
+        for percent in [0, 1, 25, 50, 99, 100] {
+            one[0].percent = percent;
+            let rules = Rules::of(&one);
+            let is_enforced = |name: &str| rules.find_enforced(name.as_bytes(), b"").is_some();
+            let count = (0..10_000).filter(|i| is_enforced(&format!("lock:{i}"))).count();
+            assert!(count.abs_diff(percent * 100) < 150, "{percent} % of 10,000 keys are {count}");
+        }
+        // Other nodes and later versions have to agree on these.
+        assert_eq!([b"lock:1", b"lock:2", b"lock:3"].map(|name| percent_bucket(name)), [94, 5, 50]);
+    }
+
+    #[test]
+    fn a_shadow_rule_only_counts() {
+        let mut one = rules(&["*"]);
+        one[0].mode = Mode::Shadow;
+        assert_eq!(Rules::of(&one).find(b"a", b"").map(|rule| rule.effect(b"a")), Some(RuleEffect::Shadow));
+        assert!(Rules::of(&one).find_enforced(b"a", b"").is_none());
+    }
+
+    #[test]
+    fn the_global_mode_limits_every_rule() {
+        let mut two = rules(&["a", "b"]);
+        two[1].mode = Mode::Shadow;
+        let effect = |general, name: &[u8]| {
+            let rules = Rules::in_mode(general, &two);
+            let is_enforced = rules.find_enforced(name, b"").is_some();
+            (rules.find(name, b"").map(|rule| rule.effect(name)), is_enforced, rules.allows_waiting())
+        };
+        assert_eq!(effect(Mode::On, b"a"), (Some(RuleEffect::Enforced), true, true));
+        assert_eq!(effect(Mode::Shadow, b"a"), (Some(RuleEffect::Shadow), true, true));
+        assert_eq!(effect(Mode::Off, b"a"), (Some(RuleEffect::Disabled), true, false));
+        assert_eq!(effect(Mode::On, b"b"), (Some(RuleEffect::Shadow), false, true));
+        assert_eq!(effect(Mode::Off, b"b"), (Some(RuleEffect::Disabled), false, false));
+    }
+
+    #[test]
+    fn every_handle_sees_new_rules_at_once() {
+        let (keys, other) = (LockKeys::new(["a"]), LockKeys::new(["b"]));
+        let handle = keys.clone();
+        let before = handle.version();
+        keys.replace(other.read(Rules::clone));
+        assert!(handle.version() > before && handle.matches(b"b") && !handle.matches(b"a"));
+    }
+}

@@ -1,0 +1,311 @@
+//! Per-user limits (`[acl.limits.NAME]`) on priority, leases, hold time, locks, waiters and connections. Users without limits are not
+//! tracked.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use lockgate_config as config;
+use lockgate_core::domain::{LockKey, PriorityLevel, SetNxExpiry};
+use parking_lot::{Mutex, RwLock};
+
+use crate::error::LockError;
+use crate::holds::index::HolderIndex;
+
+/// One user's limits. `None` means unlimited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Limits {
+    /// The highest allowed priority.
+    pub level_max: Option<PriorityLevel>,
+    /// The cap on leases.
+    pub ttl_max_ms: Option<u64>,
+    /// The cap on a hold's total duration.
+    pub hold_max_ms: Option<u64>,
+    /// Most locks held at once, across all nodes.
+    pub locks_max: Option<usize>,
+    /// Most waiting calls on this node.
+    pub waiting_max: Option<u64>,
+    /// Most connections to this node.
+    pub connections_max: Option<u64>,
+}
+
+impl Limits {
+    fn of(limits: &config::UserLimitsConfig) -> Limits {
+        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Limits {
+            level_max: limits.max_priority,
+            ttl_max_ms: limits.max_ttl.map(ms),
+            hold_max_ms: limits.max_hold.map(ms),
+            locks_max: (limits.max_locks > 0).then_some(limits.max_locks),
+            waiting_max: (limits.max_waiting > 0).then_some(limits.max_waiting as u64),
+            connections_max: (limits.max_connections > 0).then_some(limits.max_connections as u64),
+        }
+    }
+
+    /// The longest lease.
+    fn lease_max_ms(&self) -> u64 {
+        self.ttl_max_ms.unwrap_or(u64::MAX).min(self.hold_max_ms.unwrap_or(u64::MAX)).max(1)
+    }
+}
+
+/// A user's current resource usage.
+#[derive(Debug, Default)]
+pub struct UserUsage {
+    waiting: AtomicU64,
+    connections: AtomicU64,
+    /// The number of calls in flight for each key. Granted locks are in the registry of holds.
+    requested: Mutex<HashMap<LockKey, usize>>,
+}
+
+/// A user with limits.
+#[derive(Debug, Clone)]
+struct LimitedUser {
+    limits: Limits,
+    usage: Arc<UserUsage>,
+}
+
+/// A shared handle to the per-user limits, which SIGHUP can replace.
+#[derive(Debug, Clone, Default)]
+pub struct UserLimits(Arc<LimitedUsers>);
+
+#[derive(Debug, Default)]
+struct LimitedUsers {
+    users: RwLock<HashMap<Box<[u8]>, LimitedUser>>,
+    has_limits: AtomicBool,
+}
+
+/// Counts a wait, or requested locks, against a user's limits until dropped.
+#[derive(Debug)]
+pub struct LimitGuard {
+    usage: Arc<UserUsage>,
+    locks: Vec<LockKey>,
+    is_wait: bool,
+}
+
+impl Drop for LimitGuard {
+    fn drop(&mut self) {
+        if !self.locks.is_empty() {
+            let mut requested = self.usage.requested.lock();
+            for key in &self.locks {
+                if let Entry::Occupied(mut calls) = requested.entry(key.clone()) {
+                    *calls.get_mut() -= 1;
+                    if *calls.get() == 0 {
+                        calls.remove();
+                    }
+                }
+            }
+        }
+        if self.is_wait {
+            self.usage.waiting.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+}
+
+/// Counts a connection against its user's limit until dropped.
+#[derive(Debug)]
+pub struct ConnectionPermit {
+    usage: Arc<UserUsage>,
+    user: Box<[u8]>,
+}
+
+impl ConnectionPermit {
+    pub fn belongs_to(&self, user: &[u8]) -> bool {
+        *self.user == *user
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.usage.connections.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Increments `count` unless it has reached `max`, and returns whether it did.
+fn try_increment(count: &AtomicU64, max: u64) -> bool {
+    let one_more = |current: u64| (current < max).then_some(current + 1);
+    count.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).is_ok()
+}
+
+impl UserLimits {
+    pub fn of(limits: &BTreeMap<String, config::UserLimitsConfig>) -> UserLimits {
+        let all = UserLimits::default();
+        all.replace(limits);
+        all
+    }
+
+    /// Replaces the limits and keeps each user's current usage.
+    pub fn replace(&self, limits: &BTreeMap<String, config::UserLimitsConfig>) {
+        let mut users = self.0.users.write();
+        let before = std::mem::take(&mut *users);
+        for (name, limits) in limits {
+            let name: Box<[u8]> = name.as_bytes().into();
+            let usage = before.get(&name).map(|before| before.usage.clone()).unwrap_or_default();
+            users.insert(name, LimitedUser { limits: Limits::of(limits), usage });
+        }
+        self.0.has_limits.store(!users.is_empty(), Ordering::Release);
+    }
+
+    fn find(&self, user: &[u8]) -> Option<LimitedUser> {
+        if !self.has_limits() {
+            return None;
+        }
+        self.0.users.read().get(user).cloned()
+    }
+
+    pub fn limits(&self, user: &[u8]) -> Limits {
+        self.find(user).map(|limited| limited.limits).unwrap_or_default()
+    }
+
+    /// Caps `lease_ms` at the user's limit.
+    pub fn cap_lease_ms(&self, user: &[u8], lease_ms: u64) -> u64 {
+        lease_ms.min(self.limits(user).lease_max_ms())
+    }
+
+    /// Caps the lease of a `SET NX`, which may be absent or absolute. `now_ms` is Unix time.
+    pub fn cap_set_nx_lease(&self, user: &[u8], lease: SetNxExpiry, now_ms: u64) -> SetNxExpiry {
+        let max = self.limits(user).lease_max_ms();
+        match lease {
+            _ if max == u64::MAX => lease,
+            SetNxExpiry::AfterMs(ms) => SetNxExpiry::AfterMs(ms.min(max)),
+            SetNxExpiry::AtUnixMs(at_ms) if at_ms <= now_ms.saturating_add(max) => lease,
+            SetNxExpiry::AtUnixMs(_) | SetNxExpiry::Never => SetNxExpiry::AfterMs(max),
+        }
+    }
+
+    /// Counts a waiting call against `max_waiting`, or returns the error reply.
+    pub(crate) fn reserve_wait(&self, user: &[u8]) -> Result<Option<LimitGuard>, LockError> {
+        let Some(LimitedUser { limits, usage }) = self.find(user) else { return Ok(None) };
+        let Some(max) = limits.waiting_max else { return Ok(None) };
+        if try_increment(&usage.waiting, max) {
+            return Ok(Some(LimitGuard { usage, locks: Vec::new(), is_wait: true }));
+        }
+        Err(LockError::WaitLimit { user: user.escape_ascii().to_string(), max })
+    }
+
+    /// The user's `max_locks` and current usage, if it has that limit.
+    pub(crate) fn lock_quota(&self, user: &[u8]) -> Option<(usize, Arc<UserUsage>)> {
+        let LimitedUser { limits, usage } = self.find(user)?;
+        Some((limits.locks_max?, usage))
+    }
+
+    /// Whether any user has limits.
+    pub fn has_limits(&self) -> bool {
+        self.0.has_limits.load(Ordering::Acquire)
+    }
+
+    /// Counts a connection against `max_connections`, or returns the error reply.
+    pub fn reserve_connection(&self, user: &[u8]) -> Result<Option<ConnectionPermit>, String> {
+        let Some(LimitedUser { limits, usage }) = self.find(user) else { return Ok(None) };
+        let Some(max) = limits.connections_max else { return Ok(None) };
+        if try_increment(&usage.connections, max) {
+            return Ok(Some(ConnectionPermit { usage, user: user.into() }));
+        }
+        Err(LockError::ConnectionLimit { user: user.escape_ascii().to_string(), max }.to_string())
+    }
+}
+
+impl UserUsage {
+    /// Reserves `keys`, unless the user's locks would exceed `max`, including `elsewhere` locks on other nodes.
+    pub fn reserve_locks(
+        self: &Arc<Self>,
+        (index, user): (&HolderIndex<Arc<[u8]>>, &Arc<[u8]>),
+        keys: &[LockKey],
+        elsewhere: usize,
+        max: usize,
+    ) -> Option<LimitGuard> {
+        let mut requested = self.requested.lock();
+        let is_too_many = index.read(user, |held, is_held| {
+            let pending = requested.keys().filter(|key| !is_held(key)).count();
+            let more = keys.iter().filter(|key| !is_held(key) && !requested.contains_key(key)).count();
+            more > 0 && held + pending + elsewhere + more > max
+        });
+        if is_too_many {
+            return None;
+        }
+        // Held keys are counted too: the hold may end now, and this call may take the key again.
+        keys.iter().for_each(|key| *requested.entry(key.clone()).or_default() += 1);
+        Some(LimitGuard { usage: self.clone(), locks: keys.to_vec(), is_wait: false })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lockgate_core::domain::MonotonicTime;
+    use lockgate_core::locks::wait::HeldBy;
+
+    fn limits(change: impl FnOnce(&mut config::UserLimitsConfig)) -> UserLimits {
+        let mut one = config::UserLimitsConfig::default();
+        change(&mut one);
+        UserLimits::of(&BTreeMap::from([("app".to_owned(), one)]))
+    }
+
+    #[test]
+    fn only_listed_users_have_their_leases_capped() {
+        let users = limits(|one| {
+            one.max_ttl = Some(Duration::from_secs(60));
+            one.max_hold = Some(Duration::from_secs(30));
+        });
+        assert_eq!(
+            (users.cap_lease_ms(b"app", 90_000), users.cap_lease_ms(b"app", 5), users.cap_lease_ms(b"other", 90_000)),
+            (30_000, 5, 90_000)
+        );
+        let cap_lease_ms = |lease| users.cap_set_nx_lease(b"app", lease, 1_000_000);
+        assert_eq!(cap_lease_ms(SetNxExpiry::Never), SetNxExpiry::AfterMs(30_000));
+        assert_eq!(cap_lease_ms(SetNxExpiry::AtUnixMs(1_030_000)), SetNxExpiry::AtUnixMs(1_030_000));
+        assert_eq!(cap_lease_ms(SetNxExpiry::AtUnixMs(1_030_001)), SetNxExpiry::AfterMs(30_000));
+        assert_eq!(users.cap_set_nx_lease(b"other", SetNxExpiry::Never, 0), SetNxExpiry::Never);
+    }
+
+    #[test]
+    fn calls_that_wait_are_counted_until_they_end() {
+        let users = limits(|one| one.max_waiting = 1);
+        let first = users.reserve_wait(b"app").expect("there is room");
+        assert!(
+            users.reserve_wait(b"app").is_err_and(|error| error
+                .to_string()
+                .starts_with("LIMIT user 'app' has reached the limit of 1 waiting"))
+        );
+        assert!(users.reserve_wait(b"other").is_ok_and(|guard| guard.is_none()));
+        users.replace(&BTreeMap::from([(
+            "app".to_owned(),
+            config::UserLimitsConfig { max_waiting: 2, ..Default::default() },
+        )]));
+        let second = users.reserve_wait(b"app").expect("two may");
+        assert!(users.reserve_wait(b"app").is_err());
+        drop((first, second));
+        assert!(users.reserve_wait(b"app").is_ok());
+    }
+
+    #[test]
+    fn requesting_a_held_lock_does_not_count_twice() {
+        let users = limits(|one| one.max_locks = 2);
+        let usage = users.find(b"app").expect("the user has limits").usage;
+        let key = |name: &[u8]| LockKey::new(0, name);
+        let (index, user) = (&HolderIndex::default(), &Arc::from(&b"app"[..]));
+        let took = |user: &[u8], key: &LockKey| {
+            index.insert(&user.into(), key, HeldBy::from_set_nx_value(b"me"), None, MonotonicTime(0))
+        };
+        took(b"app", &key(b"a"));
+        took(b"other", &key(b"b"));
+        let asked = usage.reserve_locks((index, user), &[key(b"c")], 0, 2).expect("one more may be");
+        assert!(usage.reserve_locks((index, user), &[key(b"d")], 0, 2).is_none(), "a pending request counts");
+        assert!(usage.reserve_locks((index, user), &[key(b"a")], 0, 2).is_some());
+        drop(asked);
+        assert!(usage.reserve_locks((index, user), &[key(b"d")], 1, 2).is_none(), "one is held elsewhere");
+        index.remove_key(&key(b"a"));
+        assert!(usage.reserve_locks((index, user), &[key(b"d")], 1, 2).is_some());
+        took(b"app", &key(b"a"));
+        let again = usage.reserve_locks((index, user), &[key(b"a")], 0, 2).expect("it is held");
+        index.remove_key(&key(b"a"));
+        took(b"app", &key(b"b"));
+        assert!(
+            usage.reserve_locks((index, user), &[key(b"c")], 0, 2).is_none(),
+            "a requested key counts after its hold ends"
+        );
+        drop(again);
+        assert!(usage.reserve_locks((index, user), &[key(b"c")], 0, 2).is_some());
+    }
+}

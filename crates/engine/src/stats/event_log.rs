@@ -1,0 +1,56 @@
+//! Log lines for lock events. Routine events are logged at `debug`, and long waits at `info`, rate-limited.
+
+use lockgate_core::domain::{Fence, LockKey};
+use lockgate_telemetry::events::{CallEnd, EventClient, LockEventKind};
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+
+/// Waits of at least this many µs are logged at `info`.
+const LONG_WAIT_US: u64 = 10_000_000;
+
+/// Logs a lock event if its level is enabled. Forced, lost and denied locks are logged elsewhere, with more context.
+pub fn log(by: Option<&EventClient>, kind: &LockEventKind<'_>, key: &LockKey, owner: &[u8], fence: Option<Fence>) {
+    let waited_us = match kind {
+        LockEventKind::Acquired { waited_us: Some(us), .. } => *us,
+        LockEventKind::Ended { outcome, elapsed_us, may_wait: true, .. } if *outcome != CallEnd::Granted => *elapsed_us,
+        _ => 0,
+    };
+    if waited_us >= LONG_WAIT_US {
+        log_long_wait(kind, key, owner, waited_us / 1000);
+    }
+    if !tracing::enabled!(tracing::Level::DEBUG) {
+        return;
+    }
+    let (owner, fence, client) = (owner.escape_ascii(), fence.map(|fence| fence.0), by.map(|by| by.session));
+    let ms = |us: &Option<u64>| us.map(|us| us / 1000);
+    match kind {
+        LockEventKind::Acquired { waited_us, lease_ms } => {
+            let waited_ms = ms(waited_us);
+            tracing::debug!(%key, db = key.db, %owner, fence, client, waited_ms, lease_ms, "a lock was granted");
+        }
+        LockEventKind::Released { held_us } => {
+            tracing::debug!(%key, db = key.db, %owner, fence, client, held_ms = ms(held_us), "a lock was released");
+        }
+        LockEventKind::Expired => tracing::debug!(%key, db = key.db, %owner, fence, "a lock has expired"),
+        LockEventKind::Transferred { to, held_us } => {
+            let to = to.escape_ascii();
+            tracing::debug!(%key, db = key.db, %owner, %to, fence, client, held_ms = ms(held_us), "a lock was transferred");
+        }
+        LockEventKind::Queued { level } => {
+            tracing::debug!(%key, db = key.db, %owner, priority = level.name(), "a call is waiting for a lock");
+        }
+        LockEventKind::Ended { outcome, elapsed_us, may_wait: true, .. } if *outcome != CallEnd::Granted => {
+            let why = if *outcome == CallEnd::TimedOut { "timed out" } else { "cancelled" };
+            tracing::debug!(%key, db = key.db, %owner, waited_ms = elapsed_us / 1000, why, "a wait ended without the lock");
+        }
+        _ => {}
+    }
+}
+
+fn log_long_wait(kind: &LockEventKind<'_>, key: &LockKey, owner: &[u8], waited_ms: u64) {
+    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+    let is_granted = matches!(kind, LockEventKind::Acquired { .. });
+    if let Some(times) = LOG_LIMITER.record() {
+        let owner = owner.escape_ascii();
+        tracing::info!(%key, db = key.db, %owner, waited_ms, is_granted, times, "long wait for a lock; see LOCK.SLOWLOG");
+    }
+}

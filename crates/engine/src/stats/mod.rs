@@ -1,0 +1,276 @@
+//! This node's statistics on requests, grants, holds and hand-overs, and the entry point for lock events.
+
+pub mod counters;
+mod event_log;
+pub mod report;
+pub mod shadow;
+mod slow_log;
+pub mod tracker;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use lockgate_core::domain::{Fence, LockKey, MonotonicTime};
+use lockgate_core::locks::GrantRecipient;
+use lockgate_resp::commands::lock_args::SlowLogArgs;
+use lockgate_telemetry::events::{EventClient, EventHub, LockEvent, LockEventKind};
+use parking_lot::Mutex;
+
+use crate::clock::Clock;
+use crate::holds::Holds;
+use crate::holds::leases::Lease;
+use crate::reply::{LockReply, integer};
+use crate::settings::LockSettings;
+use counters::{Counters, Timing};
+use slow_log::{SlowKind, SlowLog};
+
+/// Most claims whose hand-over is timed at once. Further ones are not measured.
+const PENDING_CLAIMS_MAX: usize = 1024;
+/// A claim older than this, in µs, is assumed never to be confirmed.
+const CLAIM_AGE_MAX_US: u64 = 10_000_000;
+/// The start time of the hand-over for each unconfirmed claim of this node.
+#[derive(Debug, Default)]
+struct PendingClaims(HashMap<LockKey, MonotonicTime>);
+
+impl PendingClaims {
+    /// Records that the hand-over of `key` started at `since`.
+    fn insert(&mut self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
+        if self.0.len() >= PENDING_CLAIMS_MAX {
+            // Claims that were declined or expired are never confirmed.
+            self.0.retain(|_, since| now.since_us(*since) < CLAIM_AGE_MAX_US);
+        }
+        if self.0.len() < PENDING_CLAIMS_MAX {
+            self.0.insert(key.clone(), since);
+        }
+    }
+
+    /// Removes a confirmed claim and returns the start of its hand-over, if known.
+    fn take(&mut self, key: &LockKey, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.0.remove(key).filter(|known| now.since_us(*known) < CLAIM_AGE_MAX_US)
+    }
+}
+
+/// Logs, counts and publishes lock events.
+pub struct Stats {
+    counters: Counters,
+    slow_log: SlowLog,
+    /// The start times of hand-overs to this node's claims, which are measured on confirmation.
+    pending_claims: Mutex<PendingClaims>,
+    clock: Clock,
+    settings: Arc<LockSettings>,
+    events: Arc<EventHub>,
+    holds: Arc<Holds>,
+}
+
+impl Stats {
+    pub fn new(clock: Clock, settings: Arc<LockSettings>, events: Arc<EventHub>, holds: Arc<Holds>) -> Self {
+        Stats {
+            counters: Counters::default(),
+            slow_log: SlowLog::default(),
+            pending_claims: Mutex::default(),
+            clock,
+            settings,
+            events,
+            holds,
+        }
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    /// Emits an event that happens now and that no client caused.
+    pub fn emit_event(&self, kind: LockEventKind<'_>, key: &LockKey, owner: &[u8], fence: Option<Fence>) {
+        self.emit_client_event(None, kind, key, owner, fence, self.clock.now());
+    }
+
+    /// Emits the event for a command on `key` that was denied to the client.
+    pub fn emit_denial(&self, by: &EventClient, key: &LockKey, reason: &str) {
+        self.emit_client_event(Some(by), LockEventKind::Denied { reason }, key, b"", None, self.clock.now());
+    }
+
+    /// Logs, counts and publishes an event. `by` is the client that caused it.
+    pub fn emit_client_event(
+        &self,
+        by: Option<&EventClient>,
+        kind: LockEventKind<'_>,
+        key: &LockKey,
+        owner: &[u8],
+        fence: Option<Fence>,
+        now: MonotonicTime,
+    ) {
+        event_log::log(by, &kind, key, owner, fence);
+        let event = LockEvent { kind, key, owner, fence, at_ms: self.clock.unix_ms_at(now), client: by };
+        self.record(&event);
+        if !self.events.has_consumers() {
+            return;
+        }
+        match kind {
+            LockEventKind::Acquired { lease_ms, .. } => {
+                let before = match lease_ms {
+                    Some(lease_ms) => self.holds.by_expiry.insert(key, owner, fence, now.plus_ms(lease_ms)),
+                    None => self.holds.by_expiry.remove(key),
+                };
+                // The previous hold was never released, so its lease expired.
+                if let Some(before) = before.filter(|before| before.expires_at <= now && before.fence != fence) {
+                    self.publish_expiry(&before, now);
+                }
+            }
+            LockEventKind::Released { .. }
+            | LockEventKind::Forced { .. }
+            | LockEventKind::Transferred { .. }
+            | LockEventKind::Expired
+            | LockEventKind::Lost { .. } => {
+                self.holds.by_expiry.remove(key);
+            }
+            _ => {}
+        }
+        self.events.emit_lock_event(&event);
+    }
+
+    /// Updates the counters and the slow log for one event.
+    fn record(&self, event: &LockEvent<'_>) {
+        let LockEvent { kind, key, owner, at_ms, client: by, .. } = event;
+        let held = |us: u64| {
+            self.counters.record_duration(Timing::Hold, us);
+            self.slow_log.record(SlowKind::Hold, us / 1000, key, owner, *at_ms);
+        };
+        match kind {
+            LockEventKind::Requested { rule } => self.counters.record_request(*rule),
+            LockEventKind::Ended { outcome, elapsed_us, may_wait, rule } => {
+                self.counters.record_outcome(*rule, by.map(|by| &*by.user), *outcome, *elapsed_us);
+                if *may_wait {
+                    self.counters.record_duration(Timing::Wait, *elapsed_us);
+                    self.slow_log.record(SlowKind::Wait, elapsed_us / 1000, key, owner, *at_ms);
+                }
+            }
+            LockEventKind::HandedOver { elapsed_us } => self.counters.record_duration(Timing::HandOver, *elapsed_us),
+            LockEventKind::Released { held_us }
+            | LockEventKind::Forced { held_us }
+            | LockEventKind::Transferred { held_us, .. } => {
+                if let Some(us) = held_us {
+                    held(*us);
+                }
+            }
+            LockEventKind::ReleasedAfterExpiry | LockEventKind::Lost { reason: "expired" } => {
+                self.counters.record_expiry()
+            }
+            LockEventKind::Queued { .. }
+            | LockEventKind::Acquired { .. }
+            | LockEventKind::Expired
+            | LockEventKind::Lost { .. }
+            | LockEventKind::Denied { .. }
+            | LockEventKind::Deadlock { .. } => {}
+        }
+    }
+
+    /// Ends the recorded hold of a lock that was found free, and publishes its expiry if its lease is over.
+    pub fn on_found_free(&self, key: &LockKey) {
+        self.holds.by_key.record_end(key, self.clock.now());
+        if let Some(lease) = self.holds.by_expiry.remove(key).filter(|lease| lease.expires_at <= self.clock.now()) {
+            self.publish_expiry(&lease, self.clock.now());
+        }
+    }
+
+    /// Measures the hand-over of a lock that was released or found free at `since`.
+    pub fn record_hand_over(&self, key: &LockKey, handed: &GrantRecipient, since: MonotonicTime) {
+        match handed {
+            GrantRecipient::LocalWaiter { .. } => self.emit_hand_over(key, since, self.clock.now()),
+            GrantRecipient::Claimed { call: Some(_), .. } => {
+                self.pending_claims.lock().insert(key, since, self.clock.now())
+            }
+            // The claiming node measures this hand-over.
+            GrantRecipient::Claimed { call: None, .. } => {}
+        }
+    }
+
+    /// Measures the hand-over to a confirmed claim. If another node wrote the claim, it counts from `since`, when this node first saw it.
+    pub fn record_claim_confirmed(&self, key: &LockKey, since: MonotonicTime) {
+        let now = self.clock.now();
+        let known = self.pending_claims.lock().take(key, now);
+        self.emit_hand_over(key, known.unwrap_or(since), now);
+    }
+
+    /// `LOCK.SLOWLOG`
+    pub fn slow_log(&self, args: SlowLogArgs) -> LockReply {
+        let log = &self.slow_log;
+        match args {
+            SlowLogArgs::Len => integer(log.len() as u64),
+            SlowLogArgs::Reset => {
+                log.reset();
+                LockReply::ok()
+            }
+            SlowLogArgs::Get(max) => {
+                let max = max.map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
+                let replies = log.entries().into_iter().take(max).map(|entry| {
+                    LockReply::Map(vec![
+                        ("id", integer(entry.id)),
+                        ("when", integer(entry.at_ms)),
+                        ("kind", LockReply::Bulk(entry.kind.name().into())),
+                        ("ms", integer(entry.duration_ms)),
+                        ("key", LockReply::Bulk(entry.key)),
+                        ("owner", LockReply::Bulk(entry.owner)),
+                    ])
+                });
+                LockReply::Array(replies.collect())
+            }
+        }
+    }
+
+    fn emit_hand_over(&self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
+        self.emit_client_event(
+            None,
+            LockEventKind::HandedOver { elapsed_us: now.since_us(since) },
+            key,
+            b"",
+            None,
+            now,
+        );
+    }
+
+    fn publish_expiry(&self, Lease { key, owner, fence, .. }: &Lease, now: MonotonicTime) {
+        let at_ms = self.clock.unix_ms_at(now);
+        self.events.emit_lock_event(&LockEvent {
+            kind: LockEventKind::Expired,
+            key,
+            owner,
+            fence: *fence,
+            at_ms,
+            client: None,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: usize) -> LockKey {
+        LockKey::new(0, number.to_string().as_bytes())
+    }
+
+    fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime::default().plus_ms(ms)
+    }
+
+    #[test]
+    fn claims_that_are_never_confirmed_make_room_for_others_when_they_are_old() {
+        let mut pending_claims = PendingClaims::default();
+        (0..PENDING_CLAIMS_MAX)
+            .for_each(|number| pending_claims.insert(&key(number), at(number as u64), at(number as u64)));
+        assert_eq!(pending_claims.take(&key(0), at(9999)), Some(at(0)));
+        assert_eq!(pending_claims.take(&key(0), at(9999)), None, "it is confirmed once");
+        assert_eq!(pending_claims.take(&key(1), at(10_001)), None, "that was another claim");
+        pending_claims.insert(&key(5000), at(9999), at(9999));
+        pending_claims.insert(&key(5001), at(9999), at(9999));
+        assert_eq!(pending_claims.0.len(), PENDING_CLAIMS_MAX);
+        pending_claims.insert(&key(5002), at(9999), at(9999));
+        assert_eq!(pending_claims.take(&key(5002), at(9999)), None, "there is no room: none is old");
+        pending_claims.insert(&key(5003), at(10_500), at(10_500));
+        assert_eq!(pending_claims.take(&key(5003), at(10_500)), Some(at(10_500)));
+        assert_eq!(
+            (pending_claims.take(&key(500), at(10_499)), pending_claims.0.contains_key(&key(501))),
+            (None, true)
+        );
+    }
+}

@@ -1,0 +1,124 @@
+//! The longest waits and holds of this node, for `LOCK.SLOWLOG`.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use lockgate_core::domain::LockKey;
+use parking_lot::Mutex;
+
+/// Most entries per kind. Holds last longer than waits and would displace them in a shared list.
+const ENTRIES_MAX: usize = 64;
+/// Keys and owners are truncated to this many bytes.
+const NAME_MAX: usize = 1024;
+
+/// What a slow log entry measures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SlowKind {
+    /// A wait for a lock, granted or not.
+    Wait,
+    /// A hold that was released through this node.
+    Hold,
+}
+
+impl SlowKind {
+    /// The name in `LOCK.SLOWLOG` replies.
+    pub fn name(self) -> &'static str {
+        match self {
+            SlowKind::Wait => "wait",
+            SlowKind::Hold => "hold",
+        }
+    }
+}
+
+/// One wait or hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlowEntry {
+    /// Increases with every entry on this node.
+    pub id: u64,
+    /// The end of the wait or hold, as Unix time in ms.
+    pub at_ms: u64,
+    pub kind: SlowKind,
+    pub duration_ms: u64,
+    pub key: Vec<u8>,
+    pub owner: Vec<u8>,
+}
+
+/// The longest entries of one kind.
+#[derive(Debug, Default)]
+struct LongestEntries {
+    /// Longest first.
+    entries: Mutex<Vec<SlowEntry>>,
+    /// Durations up to this are not logged. Lets the many short ones skip the mutex.
+    threshold_ms: AtomicU64,
+}
+
+/// The longest waits and holds.
+#[derive(Debug, Default)]
+pub struct SlowLog {
+    longest: [LongestEntries; 2],
+    last_id: AtomicU64,
+}
+
+impl SlowLog {
+    /// Adds an entry if its duration is among the longest.
+    pub fn record(&self, kind: SlowKind, ms: u64, key: &LockKey, owner: &[u8], at_ms: u64) {
+        let longest = &self.longest[kind as usize];
+        if ms <= longest.threshold_ms.load(Ordering::Relaxed) {
+            return;
+        }
+        let truncate = |bytes: &[u8]| bytes[..bytes.len().min(NAME_MAX)].to_vec();
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let entry = SlowEntry { id, at_ms, kind, duration_ms: ms, key: truncate(&key.name), owner: truncate(owner) };
+        let mut entries = longest.entries.lock();
+        let position = entries.partition_point(|known| known.duration_ms >= ms);
+        entries.insert(position, entry);
+        entries.truncate(ENTRIES_MAX);
+        if entries.len() == ENTRIES_MAX {
+            longest.threshold_ms.store(entries[ENTRIES_MAX - 1].duration_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// The entries of both kinds, longest first.
+    pub fn entries(&self) -> Vec<SlowEntry> {
+        let mut entries: Vec<SlowEntry> =
+            self.longest.iter().flat_map(|longest| longest.entries.lock().clone()).collect();
+        entries.sort_by_key(|entry| (std::cmp::Reverse(entry.duration_ms), entry.id));
+        entries
+    }
+
+    pub fn len(&self) -> usize {
+        self.longest.iter().map(|longest| longest.entries.lock().len()).sum()
+    }
+
+    pub fn reset(&self) {
+        for longest in &self.longest {
+            let mut entries = longest.entries.lock();
+            entries.clear();
+            longest.threshold_ms.store(0, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_stay_and_the_shortest_make_room() {
+        let log = SlowLog::default();
+        let key = LockKey::new(0, b"k");
+        for ms in (1..=200).chain([500, 3]) {
+            log.record(SlowKind::Wait, ms, &key, b"ann", 7);
+        }
+        log.record(SlowKind::Hold, 2, &key, b"bob", 7);
+        log.record(SlowKind::Hold, 0, &key, b"bob", 7);
+        let entries = log.entries();
+        assert_eq!((log.len(), entries.len()), (ENTRIES_MAX + 1, ENTRIES_MAX + 1));
+        assert_eq!((entries[0].duration_ms, entries[1].duration_ms), (500, 200));
+        assert_eq!(entries[ENTRIES_MAX - 1].duration_ms, 200 - ENTRIES_MAX as u64 + 2);
+        assert_eq!(entries[ENTRIES_MAX].kind, SlowKind::Hold, "holds have their own list");
+        log.reset();
+        assert_eq!(log.len(), 0);
+        log.record(SlowKind::Wait, 1, &key, b"ann", 7);
+        assert_eq!(log.len(), 1);
+    }
+}

@@ -1,0 +1,103 @@
+//! Futures that must run to completion even if their caller is dropped.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+
+use lockgate_core::testing::injected_bug;
+use tokio::sync::Notify;
+
+/// A future that continues as a background task if it is dropped. A sent script may grant a lock, so its reply must always be processed. No
+/// task is spawned while the caller awaits it.
+///
+/// Must be polled and dropped inside a `LocalSet`.
+pub struct Detached<T: 'static> {
+    work: Option<Pin<Box<dyn Future<Output = T>>>>,
+    tasks: Arc<BackgroundTasks>,
+}
+
+impl<T: 'static> Detached<T> {
+    /// Wraps `work`, which starts on the first poll.
+    pub fn new(tasks: &Arc<BackgroundTasks>, work: impl Future<Output = T> + 'static) -> Self {
+        Detached { work: Some(Box::pin(work)), tasks: tasks.clone() }
+    }
+}
+
+impl<T: 'static> Future for Detached<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
+        // Taken out during the poll, so that a future that panics is not resumed in the background.
+        let Some(mut work) = self.work.take() else { return Poll::Pending };
+        let ready = work.as_mut().poll(cx);
+        if ready.is_pending() {
+            self.work = Some(work);
+        }
+        ready
+    }
+}
+
+impl<T: 'static> Drop for Detached<T> {
+    fn drop(&mut self) {
+        if let Some(work) = self.work.take() {
+            if !injected_bug("drop-script-in-flight") {
+                self.tasks.spawn(work);
+            }
+        }
+    }
+}
+
+/// Counts the running tasks that no session awaits, so that shutdown can wait for them.
+#[derive(Debug, Default)]
+pub struct BackgroundTasks {
+    in_flight: AtomicUsize,
+    all_done: Notify,
+}
+
+/// Counts as one background task until dropped.
+#[derive(Debug)]
+pub struct BackgroundTaskGuard(Arc<BackgroundTasks>);
+
+impl BackgroundTasks {
+    /// Runs `work` on the current `LocalSet`. It counts from now, not from its first poll.
+    pub fn spawn(self: &Arc<Self>, work: impl Future + 'static) {
+        let task_guard = self.begin();
+        tokio::task::spawn_local(async move {
+            let _task_guard = task_guard;
+            work.await;
+        });
+    }
+
+    pub fn begin(self: &Arc<Self>) -> BackgroundTaskGuard {
+        self.in_flight.fetch_add(1, Ordering::SeqCst);
+        BackgroundTaskGuard(self.clone())
+    }
+
+    #[cfg(feature = "testing")]
+    pub fn count(&self) -> usize {
+        self.in_flight.load(Ordering::SeqCst)
+    }
+
+    /// Resolves when no background task is running.
+    pub async fn all_done(&self) {
+        loop {
+            let done = self.all_done.notified();
+            let mut done = std::pin::pin!(done);
+            done.as_mut().enable();
+            if self.in_flight.load(Ordering::SeqCst) == 0 {
+                return;
+            }
+            done.await;
+        }
+    }
+}
+
+impl Drop for BackgroundTaskGuard {
+    fn drop(&mut self) {
+        if self.0.in_flight.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.0.all_done.notify_waiters();
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Publishes this node's events, including those about peers that join or leave.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use lockgate_core::domain::MonotonicTime;
+use lockgate_telemetry::events::{EventHub, SystemEvent};
+
+use super::link::{Link, ReplyKind};
+use crate::clock::Clock;
+use crate::peers::membership::Membership;
+use crate::shared::Shared;
+
+/// Most unacknowledged event publications.
+const EVENTS_IN_FLIGHT_MAX: usize = 1024;
+/// How long events are batched, in ms. The first event after a pause is sent immediately.
+const EVENTS_EVERY_MS: u64 = 5;
+/// Most departed nodes remembered for `NodeUp` events.
+const NODES_DOWN_MAX: usize = 256;
+
+/// Sends events in batches.
+pub struct EventPublisher {
+    in_flight: usize,
+    next_batch_at: MonotonicTime,
+    /// The peers at the last membership check.
+    known_nodes: BTreeSet<Arc<str>>,
+    /// The peers for which a `NodeDown` event was published.
+    nodes_down: BTreeSet<Arc<str>>,
+    clock: Clock,
+    events: Arc<EventHub>,
+    membership: Arc<Membership>,
+}
+
+impl EventPublisher {
+    pub fn new(shared: &Shared) -> Self {
+        let Shared { clock, events, membership, .. } = shared.clone();
+        EventPublisher {
+            in_flight: 0,
+            next_batch_at: MonotonicTime::default(),
+            known_nodes: BTreeSet::new(),
+            nodes_down: BTreeSet::new(),
+            clock,
+            events,
+            membership,
+        }
+    }
+
+    /// Starts over on a new link.
+    pub fn on_connected(&mut self) {
+        (self.in_flight, self.next_batch_at) = (0, MonotonicTime::default());
+    }
+
+    /// Resolves when there may be events to send.
+    pub async fn ready(&mut self, now: MonotonicTime) {
+        if self.next_batch_at <= now {
+            return self.events.event_ready.notified().await;
+        }
+        tokio::select! {
+            biased;
+            () = self.events.buffer_filling.notified() => self.next_batch_at = now,
+            () = self.clock.sleep_until(self.next_batch_at) => {}
+        }
+    }
+
+    /// Like [`Self::send_events`], without waiting for the next batch.
+    pub fn flush(&mut self, link: &mut Link) {
+        self.next_batch_at = MonotonicTime::default();
+        self.send_events(link, self.clock.now());
+    }
+
+    pub fn on_published(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    /// Publishes pending events, up to the in-flight limit. Events that follow shortly after are batched.
+    pub fn send_events(&mut self, link: &mut Link, now: MonotonicTime) {
+        if now < self.next_batch_at {
+            return;
+        }
+        let (events, now_ms) = (&self.events, self.clock.unix_ms());
+        while self.in_flight < EVENTS_IN_FLIGHT_MAX
+            && let Some(event) = events.take_next(now_ms)
+        {
+            for channel in event.channels(events) {
+                link.send(&[b"PUBLISH", &channel, event.text.as_bytes()], ReplyKind::Event);
+                self.in_flight += 1;
+                self.next_batch_at = now.plus_ms(EVENTS_EVERY_MS);
+            }
+        }
+    }
+
+    /// Updates the peers' event subscriptions, and emits events for peers that joined or left.
+    pub fn report_membership_changes(&mut self) {
+        let mask = self.membership.roster().subscribed_event_mask();
+        self.events.set_remote_mask(mask);
+        let names = self.membership.roster().names();
+        let known = &mut self.known_nodes;
+        if names != *known {
+            let at_ms = self.clock.unix_ms_at(self.clock.now());
+            for peer in names.difference(known) {
+                // Peers that were running before this node started have not joined.
+                if self.nodes_down.remove(peer) || self.membership.roster().started_after_this_node(peer) {
+                    self.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
+                }
+            }
+            for peer in known.difference(&names) {
+                self.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
+                if self.nodes_down.len() < NODES_DOWN_MAX {
+                    self.nodes_down.insert(peer.clone());
+                }
+            }
+            *known = names;
+        }
+    }
+}

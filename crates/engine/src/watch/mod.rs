@@ -1,0 +1,120 @@
+//! The watch link: one connection to the master that reads keys with waiters, receives their invalidations and carries node messages.
+//! This file keeps it connected, `driver` runs a connection, and each job on it has a file of its own.
+
+pub mod driver;
+pub mod events;
+pub mod heartbeats;
+mod link;
+pub mod master;
+pub mod peer_calls;
+pub mod probes;
+pub mod tracking;
+pub mod watched_keys;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockgate_upstream::connect::{ConnectError, is_busy};
+use lockgate_upstream::incompatibility::Incompatibility;
+use lockgate_upstream::links::LinkSettings;
+use lockgate_upstream::router::Router;
+
+use crate::call::shards::Shards;
+use crate::clock::Clock;
+use crate::health::UpstreamHealth;
+use crate::health::compatibility::{Compatibility, CompatibilityCheck};
+use crate::peers::membership::Membership;
+use crate::shared::Shared;
+use driver::{LinkEnd, WatchDriver};
+
+/// The longest pause between two attempts to connect.
+const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Keeps the watch link connected.
+pub struct Watcher {
+    clock: Clock,
+    shards: Arc<Shards>,
+    compatibility: Arc<Compatibility>,
+    membership: Arc<Membership>,
+    upstream_health: Arc<UpstreamHealth>,
+}
+
+impl Watcher {
+    pub fn new(shared: &Shared, upstream_health: Arc<UpstreamHealth>) -> Self {
+        let Shared { clock, shards, compatibility, membership, .. } = shared.clone();
+        Watcher { clock, shards, compatibility, membership, upstream_health }
+    }
+
+    /// Connects and reconnects the watch link until the node shuts down.
+    pub async fn watch_upstream(&self, router: &Rc<Router>, driver: &mut WatchDriver) {
+        let mut pause = Duration::ZERO;
+        while !self.membership.is_leaving() {
+            let links = &router.master();
+            match links.connect_watch_link().await {
+                // The server is alive, but would answer every command with -BUSY.
+                Ok(connection) if connection.is_busy => self.upstream_health.health().mark_connected(),
+                Err(ConnectError::Refused(line)) if is_busy(&line) => self.upstream_health.health().mark_connected(),
+                Ok(connection) => {
+                    self.compatibility.record(
+                        CompatibilityCheck::Handshake,
+                        connection.is_cluster.then_some(Incompatibility::UnexpectedCluster),
+                    );
+                    self.upstream_health.health().mark_connected();
+                    let begun = self.clock.now();
+                    match driver.run(connection, links, router).await {
+                        LinkEnd::Left => break,
+                        LinkEnd::Busy => self.upstream_health.health().mark_connected(),
+                        LinkEnd::Lost(why) => {
+                            tracing::debug!(%why, "the watch link was lost");
+                            if !links.is_former() {
+                                self.upstream_health.health().record_failure(&why, self.clock.now());
+                            }
+                            if self.clock.now().since_us(begun) > 1_000_000 {
+                                pause = Duration::ZERO;
+                            }
+                            pause = pause.max(self.min_reconnect_pause(links.settings()));
+                        }
+                    }
+                }
+                // The shared links already log this failure.
+                Err(why @ ConnectError::Unreachable(_)) => {
+                    self.upstream_health.health().record_failure(&why.to_string(), self.clock.now());
+                    tracing::debug!(%why, "no watch link");
+                }
+                Err(ConnectError::Refused(line)) => {
+                    let incompatibility = Incompatibility::from_handshake_error(links.endpoint(), &line);
+                    let why = ConnectError::Refused(line);
+                    self.upstream_health.health().record_failure(&why.to_string(), self.clock.now());
+                    match incompatibility {
+                        Some(incompatibility) => {
+                            self.compatibility.record(CompatibilityCheck::Handshake, Some(incompatibility))
+                        }
+                        None => driver.warn_unavailable(&why),
+                    }
+                }
+            }
+            // Jitter between half and the full pause, so that nodes do not reconnect simultaneously.
+            let sleep = tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
+            tokio::select! {
+                biased;
+                () = sleep => {}
+                () = self.membership.shutdown_announced() => {}
+                () = links.demoted() => {}
+            }
+            if links.is_former() {
+                pause = Duration::ZERO;
+                continue;
+            }
+            let settings = links.settings();
+            pause = (pause * 2).min(settings.retry_max).max(settings.retry_base).min(RECONNECT_PAUSE_MAX);
+        }
+    }
+
+    /// The shortest pause before a lost watch link reconnects. An idle relay waits briefly, so that a client that has just killed all
+    /// connections finds none, as it would without Lockgate.
+    fn min_reconnect_pause(&self, settings: &LinkSettings) -> Duration {
+        let is_idle_relay = settings.is_relay && self.membership.is_alone() && self.shards.waiting() == 0;
+        if is_idle_relay { settings.retry_base.min(RECONNECT_PAUSE_MAX) } else { Duration::ZERO }
+    }
+}

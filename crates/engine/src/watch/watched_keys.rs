@@ -1,0 +1,458 @@
+//! Tracks which keys the watch link must read, and which have tracking armed.
+//!
+//! A key is added when it gets its first waiter, and removed once it is found to have none. All workers add keys, and the watch link's task
+//! consumes them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use lockgate_core::domain::{Db, FastMap, LockKey};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// Below this many keys, those without waiters are not swept.
+const SWEEP_THRESHOLD: usize = 256;
+
+/// The keys with waiters and their watch state.
+#[derive(Debug)]
+pub struct WatchedKeys {
+    table: Mutex<WatchTable>,
+    notify: Notify,
+    read_count: AtomicU64,
+}
+
+#[derive(Debug)]
+struct WatchTable {
+    /// Keyed by name, because invalidations do not include the database.
+    by_name: EntriesByName,
+    count: usize,
+    /// The keys to read, in order. An item is stale unless its entry is still `Pending`.
+    to_read: VecDeque<LockKey>,
+    /// The keys to revisit at the next heartbeat.
+    deferred: Vec<LockKey>,
+    /// The size at which keys without waiters are swept.
+    sweep_at: usize,
+}
+
+#[derive(Debug)]
+struct WatchEntry {
+    db: Db,
+    stage: WatchStage,
+    queue: QueueChanges,
+}
+
+/// The changes to a key's upstream queue since the last heartbeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum QueueChanges {
+    /// No change yet, so the next one triggers an immediate read.
+    None,
+    /// One change has triggered a read.
+    Checked,
+    /// A further change waits for the next heartbeat.
+    Deferred,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WatchStage {
+    /// The key is queued for a read.
+    Pending,
+    /// A read is in flight.
+    Reading {
+        /// The `GET` has been answered, so later changes produce an invalidation.
+        is_armed: bool,
+        /// The key has changed since that `GET`.
+        has_changed: bool,
+    },
+    /// The key has been read, and tracking is armed.
+    Watched,
+    /// The last read failed.
+    Deferred,
+}
+
+impl WatchedKeys {
+    pub fn new() -> Self {
+        let table = WatchTable {
+            by_name: FastMap::default(),
+            count: 0,
+            to_read: VecDeque::new(),
+            deferred: Vec::new(),
+            sweep_at: SWEEP_THRESHOLD,
+        };
+        WatchedKeys { table: Mutex::new(table), notify: Notify::new(), read_count: AtomicU64::new(0) }
+    }
+
+    /// Adds `key`, and calls `report` once with whether tracking is already armed for it.
+    ///
+    /// Both closures run under this mutex, so that the report cannot be reordered with the loss of the link. They may lock a shard.
+    pub fn add_key(&self, key: &LockKey, has_waiters: impl Fn(&LockKey) -> bool, report: impl FnOnce(bool)) {
+        let mut table = self.table.lock();
+        if table.count >= table.sweep_at {
+            table.sweep(has_waiters);
+        }
+        let is_watched = match table.stage_mut(key) {
+            Some(WatchStage::Watched) => true,
+            Some(WatchStage::Pending | WatchStage::Reading { .. }) => false,
+            Some(stage @ WatchStage::Deferred) => {
+                *stage = WatchStage::Pending;
+                table.to_read.push_back(key.clone());
+                false
+            }
+            None => {
+                table.insert(key);
+                false
+            }
+        };
+        report(is_watched);
+        drop(table);
+        if !is_watched {
+            self.notify.notify_one();
+        }
+    }
+
+    /// Resolves when there may be a key to read.
+    pub async fn wait_for_pending(&self) {
+        self.notify.notified().await;
+    }
+
+    /// Returns the next key to read and marks it as `Reading`. Drops keys without waiters along the way.
+    pub fn take_next(&self, has_waiters: impl Fn(&LockKey) -> bool) -> Option<LockKey> {
+        let mut table = self.table.lock();
+        while let Some(key) = table.to_read.pop_front() {
+            match table.stage_mut(&key) {
+                Some(WatchStage::Pending) if !has_waiters(&key) => table.remove(&key),
+                Some(stage @ WatchStage::Pending) => {
+                    *stage = WatchStage::Reading { is_armed: false, has_changed: false };
+                    return Some(key);
+                }
+                _ => {}
+            }
+        }
+        None
+    }
+
+    /// Records that the key's `GET` was answered, so later changes produce an invalidation.
+    pub fn mark_armed(&self, key: &LockKey) {
+        if let Some(WatchStage::Reading { is_armed, .. }) = self.table.lock().stage_mut(key) {
+            *is_armed = true;
+        }
+    }
+
+    /// Marks `key` as watched, or queues another read if it changed during this one.
+    pub fn on_read_complete(&self, key: &LockKey) {
+        self.read_count.fetch_add(1, Ordering::Relaxed);
+        let mut table = self.table.lock();
+        match table.stage_mut(key) {
+            Some(stage @ WatchStage::Reading { has_changed: true, .. }) => {
+                *stage = WatchStage::Pending;
+                table.to_read.push_back(key.clone());
+            }
+            Some(stage @ WatchStage::Reading { .. }) => *stage = WatchStage::Watched,
+            _ => {}
+        }
+    }
+
+    /// Defers `key` until it next gains a first waiter or, with `try_again`, until the next heartbeat.
+    pub fn on_read_failed(&self, key: &LockKey, try_again: bool) {
+        let mut table = self.table.lock();
+        if let Some(stage @ WatchStage::Reading { .. }) = table.stage_mut(key) {
+            *stage = WatchStage::Deferred;
+            if try_again {
+                table.deferred.push(key.clone());
+            }
+        }
+    }
+
+    /// Queues the deferred keys for reading.
+    pub fn on_heartbeat(&self) {
+        let mut table = self.table.lock();
+        for key in std::mem::take(&mut table.deferred) {
+            let Some(entry) = table.entry_mut(&key) else { continue };
+            let changes = std::mem::replace(&mut entry.queue, QueueChanges::None);
+            if entry.stage == WatchStage::Deferred
+                || (entry.stage == WatchStage::Watched && changes == QueueChanges::Deferred)
+            {
+                entry.stage = WatchStage::Pending;
+                table.to_read.push_back(key);
+            }
+        }
+    }
+
+    /// Queues a read of the lock `name` in every database in which it has waiters.
+    pub fn lock_changed(&self, name: &[u8]) {
+        self.table.lock().changed(name);
+    }
+
+    /// Handles a change to the upstream queue of the lock `name`. The first change per heartbeat triggers an immediate read, because the
+    /// queue may have been deleted. Most changes come from the nodes' own scripts, so further ones wait for the next heartbeat, which also
+    /// keeps disagreeing nodes from looping. A read in flight needs no repeat, because it reads the queue last.
+    pub fn queue_changed(&self, name: &[u8]) {
+        let mut table = self.table.lock();
+        let WatchTable { by_name, deferred, to_read, .. } = &mut *table;
+        let Some((name, entries)) = entries_named(by_name, name) else { return };
+        for entry in entries.iter_mut().filter(|entry| entry.stage == WatchStage::Watched) {
+            let key = LockKey::from_shared_name(entry.db, name.clone());
+            match entry.queue {
+                QueueChanges::None => {
+                    (entry.stage, entry.queue) = (WatchStage::Pending, QueueChanges::Checked);
+                    to_read.push_back(key.clone());
+                    deferred.push(key);
+                }
+                QueueChanges::Checked => entry.queue = QueueChanges::Deferred,
+                QueueChanges::Deferred => {}
+            }
+        }
+    }
+
+    /// Handles an invalidation of all keys.
+    pub fn all_changed(&self) {
+        let mut table = self.table.lock();
+        let names: Vec<Arc<[u8]>> = table.by_name.keys().cloned().collect();
+        for name in names {
+            table.changed(&name);
+        }
+    }
+
+    /// Queues all keys for reading on the next link, and calls `report` for each under the mutex.
+    pub fn on_link_lost(&self, mut report: impl FnMut(&LockKey)) {
+        let mut table = self.table.lock();
+        let WatchTable { by_name, to_read, deferred, .. } = &mut *table;
+        to_read.clear();
+        deferred.clear();
+        for (name, entries) in by_name {
+            for entry in entries {
+                let key = LockKey::from_shared_name(entry.db, name.clone());
+                (entry.stage, entry.queue) = (WatchStage::Pending, QueueChanges::None);
+                report(&key);
+                to_read.push_back(key);
+            }
+        }
+    }
+
+    /// The total number of successful reads.
+    pub fn read_count(&self) -> u64 {
+        self.read_count.load(Ordering::Relaxed)
+    }
+
+    #[cfg(test)]
+    fn len(&self) -> usize {
+        self.table.lock().count
+    }
+}
+
+type EntriesByName = FastMap<Arc<[u8]>, Vec<WatchEntry>>;
+
+/// The shared copy of `name`, and its entries.
+fn entries_named<'a>(by_name: &'a mut EntriesByName, name: &[u8]) -> Option<(Arc<[u8]>, &'a mut Vec<WatchEntry>)> {
+    Some((by_name.get_key_value(name)?.0.clone(), by_name.get_mut(name)?))
+}
+
+impl WatchTable {
+    fn entry_mut(&mut self, key: &LockKey) -> Option<&mut WatchEntry> {
+        self.by_name.get_mut(&key.name)?.iter_mut().find(|entry| entry.db == key.db)
+    }
+
+    fn stage_mut(&mut self, key: &LockKey) -> Option<&mut WatchStage> {
+        self.entry_mut(key).map(|entry| &mut entry.stage)
+    }
+
+    fn insert(&mut self, key: &LockKey) {
+        self.by_name.entry(key.name.clone()).or_default().push(WatchEntry {
+            db: key.db,
+            stage: WatchStage::Pending,
+            queue: QueueChanges::None,
+        });
+        self.count += 1;
+        self.to_read.push_back(key.clone());
+    }
+
+    fn remove(&mut self, key: &LockKey) {
+        let Some(entries) = self.by_name.get_mut(&key.name) else { return };
+        let before = entries.len();
+        entries.retain(|entry| entry.db != key.db);
+        self.count -= before - entries.len();
+        if entries.is_empty() {
+            self.by_name.remove(&key.name);
+        }
+    }
+
+    fn changed(&mut self, name: &[u8]) {
+        let Some((name, entries)) = entries_named(&mut self.by_name, name) else { return };
+        for entry in entries {
+            match &mut entry.stage {
+                stage @ WatchStage::Watched => {
+                    *stage = WatchStage::Pending;
+                    self.to_read.push_back(LockKey::from_shared_name(entry.db, name.clone()));
+                }
+                // A change before the `GET` was answered is seen by the read itself.
+                WatchStage::Reading { is_armed: true, has_changed } => *has_changed = true,
+                WatchStage::Reading { .. } | WatchStage::Pending | WatchStage::Deferred => {}
+            }
+        }
+    }
+
+    /// Drops keys without waiters. The next sweep runs when the table has doubled, so the amortized cost is constant.
+    fn sweep(&mut self, has_waiters: impl Fn(&LockKey) -> bool) {
+        let WatchTable { by_name, count, .. } = self;
+        *count = 0;
+        by_name.retain(|name, entries| {
+            entries.retain(|entry| {
+                matches!(entry.stage, WatchStage::Reading { .. })
+                    || has_waiters(&LockKey::from_shared_name(entry.db, name.clone()))
+            });
+            *count += entries.len();
+            !entries.is_empty()
+        });
+        self.sweep_at = SWEEP_THRESHOLD.max(self.count * 2);
+        let mut to_read = std::mem::take(&mut self.to_read);
+        to_read.retain(|key| matches!(self.stage_mut(key), Some(WatchStage::Pending)));
+        self.to_read = to_read;
+        let mut deferred = std::mem::take(&mut self.deferred);
+        deferred.retain(|key| {
+            self.entry_mut(key)
+                .is_some_and(|entry| entry.stage == WatchStage::Deferred || entry.queue != QueueChanges::None)
+        });
+        self.deferred = deferred;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(db: Db, name: &str) -> LockKey {
+        LockKey::new(db, name.as_bytes())
+    }
+
+    fn add_key(keys: &WatchedKeys, key: &LockKey) -> bool {
+        let mut is_watched = false;
+        keys.add_key(key, |_| true, |reported| is_watched = reported);
+        is_watched
+    }
+
+    fn next(keys: &WatchedKeys) -> Option<LockKey> {
+        keys.take_next(|_| true)
+    }
+
+    fn watch_and_read(keys: &WatchedKeys, key: &LockKey) {
+        add_key(keys, key);
+        assert_eq!(next(keys).as_ref(), Some(key));
+        keys.mark_armed(key);
+        keys.on_read_complete(key);
+    }
+
+    #[test]
+    fn a_key_is_read_once_and_then_watched() {
+        let keys = WatchedKeys::new();
+        let k = key(0, "k");
+        assert!(!add_key(&keys, &k) && !add_key(&keys, &k));
+        assert_eq!(next(&keys), Some(k.clone()));
+        assert_eq!(next(&keys), None);
+        assert!(!add_key(&keys, &k), "not watched until the read completes");
+        keys.mark_armed(&k);
+        keys.on_read_complete(&k);
+        assert!(add_key(&keys, &k));
+        assert_eq!(next(&keys), None);
+    }
+
+    #[test]
+    fn a_change_is_read_in_every_database_with_waiters() {
+        let keys = WatchedKeys::new();
+        let (here, there) = (key(0, "k"), key(3, "k"));
+        watch_and_read(&keys, &here);
+        watch_and_read(&keys, &there);
+        watch_and_read(&keys, &key(0, "other"));
+        keys.lock_changed(b"k");
+        keys.lock_changed(b"k");
+        keys.lock_changed(b"nobody waits for this");
+        assert_eq!([next(&keys), next(&keys), next(&keys)], [Some(here), Some(there), None]);
+    }
+
+    #[test]
+    fn a_change_during_a_read_repeats_it_only_if_it_could_be_missed() {
+        let keys = WatchedKeys::new();
+        let k = key(0, "k");
+        add_key(&keys, &k);
+        next(&keys);
+        keys.lock_changed(b"k");
+        keys.mark_armed(&k);
+        keys.queue_changed(b"k");
+        keys.on_read_complete(&k);
+        assert!(add_key(&keys, &k), "both changes preceded their reads");
+        keys.queue_changed(b"k");
+        assert_eq!(next(&keys), Some(k.clone()), "the queue may have been deleted");
+        keys.mark_armed(&k);
+        keys.on_read_complete(&k);
+        keys.queue_changed(b"k");
+        keys.queue_changed(b"k");
+        assert_eq!(next(&keys), None, "one immediate read per heartbeat");
+        keys.on_heartbeat();
+        assert_eq!(next(&keys), Some(k.clone()));
+        keys.mark_armed(&k);
+        keys.all_changed();
+        keys.on_read_complete(&k);
+        assert_eq!(next(&keys), Some(k.clone()));
+        keys.on_read_complete(&k);
+        keys.on_heartbeat();
+        assert_eq!(next(&keys), None);
+    }
+
+    #[test]
+    fn all_keys_are_read_again_after_link_loss() {
+        let keys = WatchedKeys::new();
+        let names = [key(0, "a"), key(0, "b"), key(0, "c")];
+        watch_and_read(&keys, &names[0]);
+        add_key(&keys, &names[1]);
+        next(&keys);
+        add_key(&keys, &names[2]);
+        let mut reported = Vec::new();
+        keys.on_link_lost(|key| reported.push(key.clone()));
+        reported.sort();
+        assert_eq!(reported, names);
+        let mut on_read_complete: Vec<LockKey> = std::iter::from_fn(|| next(&keys)).collect();
+        on_read_complete.sort();
+        assert_eq!(on_read_complete, names);
+    }
+
+    #[test]
+    fn a_failed_read_is_retried_if_transient() {
+        let keys = WatchedKeys::new();
+        let (transient, refused) = (key(0, "a"), key(0, "b"));
+        for (key, try_again) in [(&transient, true), (&refused, false)] {
+            add_key(&keys, key);
+            next(&keys);
+            keys.on_read_failed(key, try_again);
+        }
+        assert_eq!(next(&keys), None);
+        keys.on_heartbeat();
+        assert_eq!((next(&keys), next(&keys)), (Some(transient), None));
+        assert!(!add_key(&keys, &refused));
+        assert_eq!(next(&keys), Some(refused));
+    }
+
+    #[test]
+    fn keys_without_waiters_are_dropped() {
+        let keys = WatchedKeys::new();
+        for number in 0..10 * SWEEP_THRESHOLD {
+            let key = key(0, &number.to_string());
+            keys.add_key(&key, |awaited| *awaited == key, |_| {});
+            keys.take_next(|_| true);
+            keys.mark_armed(&key);
+            keys.on_read_complete(&key);
+        }
+        assert!(keys.len() <= 2 * SWEEP_THRESHOLD, "{}", keys.len());
+        keys.all_changed();
+        assert_eq!(keys.take_next(|_| false), None);
+        assert_eq!(keys.len(), 0);
+    }
+
+    #[test]
+    fn a_name_is_kept_for_each_database_that_waits_for_it() {
+        let keys = WatchedKeys::new();
+        for db in 0..3 {
+            add_key(&keys, &key(db, "k"));
+        }
+        assert_eq!(keys.take_next(|key| key.db == 2), Some(key(2, "k")), "the other keys have no waiters");
+        assert_eq!(keys.len(), 1);
+    }
+}
