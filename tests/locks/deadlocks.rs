@@ -468,6 +468,17 @@ fn switched_off_a_deadlock_is_left_to_its_timeouts() {
 }
 
 #[test]
+fn detection_that_started_as_off_can_be_switched_on() {
+    let stage = Stage::with("[deadlock]\nmode = \"off\"\n");
+    assert_eq!(stage.client().run("LOCK.CONFIG SET deadlock.mode detect").text(), "OK");
+    let (mut a, mut b) = (holding(&stage.lockgate, "a", &["k1"]), holding(&stage.lockgate, "b", &["k2"]));
+    a.waits_for("k2", "a");
+    b.waits_for("k1", "b");
+    let (_, reply) = first_told(&mut [&mut a, &mut b]);
+    assert!(reply.contains("DEADLOCK"), "{reply}");
+}
+
+#[test]
 fn the_graph_tells_who_waits_for_whom_on_all_nodes() {
     let server = RedisServer::start();
     let [x, y] = nodes(&server, "");

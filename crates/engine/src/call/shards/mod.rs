@@ -547,7 +547,7 @@ mod tests {
     use super::*;
     use crate::LockSettings;
     use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
-    use lockgate_core::locks::{Actor, AttemptOutcome, ObservedLock, ValueSpec};
+    use lockgate_core::locks::{Actor, AttemptOutcome, HandOverTask, ObservedLock, ValueSpec};
 
     const NOW: MonotonicTime = MonotonicTime(1_000_000);
 
