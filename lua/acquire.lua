@@ -21,7 +21,7 @@ if exists == 0 and not first then
   local text = string.format('%.0f', fence)
   local last = redis.pcall('SET', counter, text, 'GET')
   if not last or (type(last) == 'string' and (tonumber(last) or 0) < fence) then
-    local written = redis.pcall('SET', lock, ARGV[3] .. '\31' .. text .. ARGV[5], 'PX', ARGV[4])
+    local written = redis.pcall('SET', lock, Value.join(ARGV[3], text, ARGV[5]), 'PX', ARGV[4])
     if written.err then return written end
     return fence
   end
@@ -29,37 +29,38 @@ if exists == 0 and not first then
 end
 local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end
--- include fence.lua
--- include queue.lua
+-- include lib/fence.lua
+-- include lib/queue.lua
 -- include turn.lua
 -- include ask.lua
 if not value then
   local function take()
     local fence = next_fence()
     if type(fence) == 'table' then return fence end
-    local written = redis.pcall('SET', lock, ARGV[3] .. '\31' .. string.format('%.0f', fence) .. ARGV[5], 'PX', ARGV[4])
+    local written = redis.pcall('SET', lock, Value.join(ARGV[3], string.format('%.0f', fence), ARGV[5]), 'PX', ARGV[4])
     if written.err then return written end
     return fence
   end
   return ask_free(take, first, second)
 end
 local owner = ARGV[3]
-local holder, fence, acquired_at, call = value:match('^([^\31]*)\31(%d+)\31[0-3]\31(%d+)\31([^\31]*)\31')
+local holder, fence, _, acquired_at, call = Value.parse(value)
 if holder == owner and (owner ~= '' or fence ~= '0') then
   -- A `+` after the call says that it only repeats: were its answer lost, the hold that another call was told of must not be
   -- taken for its own. The same call sent twice stays what it was, and a claim is nobody's hold yet.
-  local level, mine, meta = ARGV[5]:match('^\31([0-3])\31%d+\31([^\31]*)(\31.*)$')
+  local level, mine, meta = Value.parse_suffix(ARGV[5])
+  local is_claim = Value.marks_claim(call)
   -- A call for several locks only wants to know: its own step takes what its owner holds by another call, or leaves it as it is.
-  if meta == '\31lockgate:bridge' and call:sub(-1) ~= '?' then return {'repeat', value, value} end
-  local is_claim = call:sub(-1) == '?'
-  if not is_claim and call ~= mine then mine = mine .. '+' end
+  -- bug provisional-acquire-rewrites-hold:
+  if Value.marks_provisional(meta) and not is_claim then return {'repeat', value, value} end
+  if not is_claim and call ~= mine then mine = Value.mark_repeat(mine) end
   if is_claim or tonumber(fence) < tonumber(outlived) then
     -- A failover may have brought it back after others were told of higher fences, and after its end.
     fence = next_fence(tonumber(fence))
     if type(fence) == 'table' then return fence end
     fence = string.format('%.0f', fence)
   end
-  local now = owner .. '\31' .. fence .. '\31' .. level .. '\31' .. acquired_at .. '\31' .. mine .. meta
+  local now = Value.encode(owner, fence, level, acquired_at, mine, meta)
   local written = redis.pcall('SET', lock, now, 'PX', ARGV[4])
   if written.err then return written end
   return {'repeat', value, now}

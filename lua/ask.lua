@@ -39,8 +39,9 @@ end
 local function ask_held(value)
   local mine
   local left = redis.call('PTTL', KEYS[1])
-  local is_data = left == -1 and is_rule_key == '0' and not value:find('^[^\31]*\31%d+\31[0-3]\31%d+\31[^\31]*\31')
+  local is_data = left == -1 and is_rule_key == '0' and not Value.is_lock(value)
   -- Nobody waits for data.
+  -- bug queue-behind-data: if is_waiting then
   if is_waiting and not is_data then
     mine = own_registration()
     if goes_before(asker, mine) then

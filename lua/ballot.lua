@@ -18,28 +18,31 @@ if type(value) == 'table' then return value end
 local ended, left = -1, -2
 if value then
   ended, left = 0, redis.call('PTTL', lock)
-  local is_long = value:find('^[^\31]*\31%d+\31[0-3]\31%d+\31[^\31]*\31')
+  local is_long = Value.is_lock(value)
   if ends == 'value' then
     if value == whom then ended = 1 end
     -- A fence that was too low here must not become a grant through a repeat.
-    local kept = ended == 1 and next_fence == 0 and next_value:match('^[^\31]*\31(%d+)\31')
+    local kept = ended == 1 and next_fence == 0 and Value.fence(next_value)
     if kept and redis.pcall('GET', low) == kept then ended = 0 end
   elseif ends == 'anybody' then
     ended = (is_long or is_rule_key == '1') and 1 or -2
   elseif ends == 'owner' then
-    -- include holds.lua
+    -- include lib/holds.lua
     ended = holds(lock, value, whom, fence, is_rule_key)
     if ended == 'no lock' then ended = -2 end
   end
   -- This may have come late: what was granted since then is not meant. Another node's grant ends only by its fence.
+  -- bug late-release-ends-newer-grant: if false then
   if ended == 1 and is_long and ARGV[10] ~= '' then
-    local given, node = value:match('^[^\31]*\31(%d+)\31[0-3]\31%d+\31([^\31]*):')
+    local _, given, _, _, grantor = Value.parse(value)
+    local node = Value.node(grantor)
     local is_known = fence == '' and node == ARGV[10] and tonumber(given) <= tonumber(ARGV[11])
-    if given and given ~= fence and not is_known then ended = 0 end
+    if node and given ~= fence and not is_known then ended = 0 end
   end
 end
 if lease == '' then
   if ended == 1 then
+    -- bug release-keeps-low-fence-marker: local deleted = redis.pcall('DEL', lock)
     local deleted = redis.pcall('DEL', lock, low)
     if type(deleted) == 'table' then return deleted end
   end
@@ -53,10 +56,13 @@ local told = redis.pcall('GET', life)
 local lived, until_ms, is_new, founders = (type(told) == 'string' and told or ''):match('^(%S+) (%d+) ([01])(.*)$')
 local is_told = false
 if lived ~= ARGV[8] then
+  -- bug empty-master-votes-at-once: until_ms, is_new, founders, is_told = now_ms, is_new or '1', founders or '', true
   until_ms, is_new, founders, is_told = now_ms + ARGV[9], is_new or '1', founders or '', true
+  -- bug restored-master-votes-at-once: if lived then until_ms = now_ms end
   if lived then until_ms = now_ms + ARGV[13] end
 end
 until_ms = tonumber(until_ms)
+-- bug stay-new-at-guard-end: if is_new == '1' and until_ms < now_ms then is_new, is_told = '0', true end
 if is_new == '1' and until_ms <= now_ms then is_new, is_told = '0', true end
 if is_told then
   local written = redis.pcall('SET', life, ARGV[8] .. ' ' .. string.format('%.0f', until_ms) .. ' ' .. is_new .. founders)
@@ -64,6 +70,7 @@ if is_told then
 end
 local counts_in_ms, newborn = math.max(until_ms - now_ms, 0), is_new == '1' and ARGV[8] or ''
 -- A value takes the place of another only where that stood: an expired hold must not come back.
+-- bug replace-expired-value: if ended == 0 or ended == -2 then
 if ended == 0 or ended == -2 or (ends == 'value' and ended ~= 1) then
   return {ended, value or '', left, 0, 0, counts_in_ms, newborn}
 end
@@ -74,6 +81,7 @@ local function set_leased(key, text)
 end
 local function not_written(failure)
   -- A holder whose repeat or transfer fails still has the lock.
+  -- bug failed-repeat-deletes-lock: if ended ~= 1 then return failure end
   if ended ~= 1 or ARGV[14] == '1' then return failure end
   -- Out of memory, say: the holder can let go all the same.
   local deleted = redis.pcall('DEL', lock, low)
@@ -89,6 +97,7 @@ if next_fence > 0 then
   local has_forgotten = not last or last >= now_us + 4503599627370496
   -- A server that has forgotten what was given out knows only that clocks differ by less than an hour, and goes on above that.
   if has_forgotten then last = now_us + 4294967296 end
+  -- bug master-forgets-highest-fence: if false then
   if has_forgotten or next_fence > last then
     -- Before the lock: a vote for a fence that is not stored would let the next one be lower.
     local stored = redis.pcall('SET', counter, string.format('%.0f', math.max(next_fence, last)))
@@ -98,6 +107,7 @@ end
 local written = set_leased(lock, next_value)
 if written.err then return not_written(written) end
 -- The node raises a low fence in a second round, but it may die before that.
+-- bug accept-fence-equal-to-counter: if next_fence > 0 and next_fence < last and ARGV[12] ~= '1' then
 if next_fence > 0 and next_fence <= last and ARGV[12] ~= '1' then
   set_leased(low, ARGV[7])
 elseif ended == 1 then

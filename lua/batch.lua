@@ -61,8 +61,8 @@ local function acquire_free(call, at)
   fence = fence or (command('EXISTS', keys[call]) == 0 and reserve(count - call + 1))
   if not fence then return nil end
   local digit = fence % 10
-  if tens ~= fence - digit then tens, tens_text = fence - digit, string.format('\31%.0f', (fence - digit) / 10) end
-  local written = command('SET', keys[call], args[at] .. tens_text .. DIGITS[digit + 1] .. args[at + 2], 'NX', 'PX', args[at + 1])
+  if tens ~= fence - digit then tens, tens_text = fence - digit, string.format('%.0f', (fence - digit) / 10) end
+  local written = command('SET', keys[call], Value.join_digits(args[at], tens_text, DIGITS[digit + 1], args[at + 2]), 'NX', 'PX', args[at + 1])
   if not written or written.err then return nil end
   fence = fence + 1
   return fence - 1
@@ -81,7 +81,7 @@ local function release_own(call, at)
   local value = command('GET', keys[call])
   if not value then return -1 end
   if type(value) == 'table' then return nil end
-  local holder, held_fence, since = value:match('^([^\31]*)\31(%d+)\31[0-3]\31(%d+)\31[^\31?]*\31')
+  local holder, held_fence, since = Value.parse_hold(value)
   if holder ~= args[at] then return nil end
   local terms = args[at + 1]
   local is_any_fence = terms == '\0311\0310' or terms == '\0310\0310'

@@ -6,8 +6,9 @@ local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end
 if not value then return -1 end
 -- A claim is nobody's lock before it is confirmed, and its short lease is what keeps the dead from holding anybody up.
-if value:find('^[^\31]*\31%d+\31[0-3]\31%d+\31[^\31]*%?\31') then return 0 end
--- include holds.lua
+-- bug extend-lengthens-claim:
+if Value.is_claim(value) then return 0 end
+-- include lib/holds.lua
 local outcome = holds(lock, value, owner, fence, is_rule_key)
 if outcome == 'no lock' then return {outcome} end
 if outcome == 0 then return 0 end

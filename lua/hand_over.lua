@@ -12,8 +12,8 @@
 local lock = KEYS[1]
 local what, expected, confirmed, lease, confirmed_call = ARGV[3], ARGV[4], ARGV[5], ARGV[6], ARGV[7]
 local value = redis.pcall('GET', lock)
--- include fence.lua
--- include queue.lua
+-- include lib/fence.lua
+-- include lib/queue.lua
 -- include turn.lua
 if type(value) == 'table' then
   -- No lock: nobody waits for it any more.
@@ -51,7 +51,7 @@ if value and not (what == 'back' and value == expected) then
   register(first, mine)
   return {'held', value, redis.call('PTTL', lock), call_of(first)}
 end
-local given = take_turns(first, second, value and tonumber(value:match('^[^\31]*\31(%d+)\31')))
+local given = take_turns(first, second, value and tonumber(Value.fence(value)))
 if given then
   -- Out of memory, say: what is to be taken back still is.
   if given.err and not value then return given end

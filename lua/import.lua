@@ -5,7 +5,7 @@
 local lock, counter = KEYS[1], KEYS[2]
 local lease, fence, owner, rest = ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 if redis.call('EXISTS', lock) == 1 then return -1 end
--- include fence.lua
+-- include lib/fence.lua
 local value = owner
 if fence == '' then
   fence = fence_after(counter, tonumber(ARGV[1]), 0)
@@ -15,10 +15,11 @@ elseif fence ~= 'none' then
   local time = redis.call('TIME')
   if fence >= time[1] * 1000000 + time[2] + FENCE_AHEAD_MAX then return -2 end
   -- The counter goes above it.
+  -- bug import-keeps-counter: local raised = fence_after(counter, 0, 0)
   local raised = fence_after(counter, fence, 0)
   if type(raised) == 'table' then return raised end
 end
-if fence ~= 'none' then value = owner .. '\31' .. string.format('%.0f', fence) .. rest end
+if fence ~= 'none' then value = Value.join(owner, string.format('%.0f', fence), rest) end
 if lease == '' then
   redis.call('SET', lock, value)
 else

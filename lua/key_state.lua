@@ -25,7 +25,7 @@ local function read(key)
   local value = redis.pcall('GET', key)
   if not value then return 'none', '', {} end
   if type(value) == 'string' then
-    local is_lock = value:find('^[^\31]*\31%d+\31[0-3]\31%d+\31[^\31]*\31')
+    local is_lock = Value.is_lock(value)
     return is_lock and 'lock' or 'string', redis.sha1hex(value), {value}
   end
   if not value.err:find('WRONGTYPE', 1, true) then return value end

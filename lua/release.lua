@@ -12,8 +12,8 @@ local lock, queue, owner, terms, first = KEYS[1], KEYS[3], ARGV[3], ARGV[4], ARG
 local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end
 -- By far the most frequent case is spared the making of functions: the owner holds it, and nobody waits anywhere.
-if value and not first and (terms == '\0311\0310' or terms == '\0310\0310') and value:sub(1, #owner) == owner then
-  local since = value:match('^\31%d+\31[0-3]\31(%d+)\31[^\31?]*\31', #owner + 1)
+if value and not first and (terms == '\0311\0310' or terms == '\0310\0310') then
+  local since = Value.held_since(value, owner)
   if since and redis.call('EXISTS', queue) == 0 then
     local deleted = redis.pcall('DEL', lock)
     if type(deleted) == 'table' then return deleted end
@@ -22,23 +22,26 @@ if value and not first and (terms == '\0311\0310' or terms == '\0310\0310') and 
 end
 local fence, is_rule_key, is_forced = terms:match('^(%d*)\31(%d)\31(%d)$')
 local outcome = -1
+local _, level, since, grantor
 if value then
-  local since = value:match('^[^\31]*\31%d+\31[0-3]\31(%d+)\31[^\31]*\31')
+  _, _, level, since, grantor = Value.parse(value)
   if is_forced == '1' then
     -- What only looks like a lock because it has an expiry (a session, say) is nobody's to free.
+    -- bug force-deletes-any-expiring-key:
     if not since and is_rule_key ~= '1' then return {'no lock'} end
   else
-    -- include holds.lua
+    -- include lib/holds.lua
     outcome = holds(lock, value, owner, fence, is_rule_key)
     if outcome == 'no lock' then return {outcome} end
   end
+  -- bug release-without-compare: if true then outcome = math.max(tonumber(since) or 1, 1) end
   if outcome ~= 0 then outcome = math.max(tonumber(since) or 1, 1) end
 end
 local is_taken = value and is_forced == '1'
 -- A claim for another node's waiter took his registration with it, so that only that node knows who is next there: it becomes a claim of
 -- no call's (`0`), which that node hands on. If it does not, that claim lapses, or is taken by the next who asks.
-local asked, claimant
-if value and outcome ~= 0 then asked, claimant = value:match('^[^\31]*\31%d+(\31[0-3]\31%d+\31)([^\31]*):[^\31:]*%?\31') end
+local claimant = grantor and outcome ~= 0 and Value.claimant(grantor)
+-- bug release-skips-claiming-node: local is_claimed = false
 local is_claimed = claimant and claimant ~= ARGV[2]:match('^%d+\31([^\31]*)\31') and redis.call('PTTL', lock) >= 0
 if not is_claimed and not first and redis.call('EXISTS', queue) == 0 then
   if not value or outcome == 0 then return outcome end
@@ -46,8 +49,8 @@ if not is_claimed and not first and redis.call('EXISTS', queue) == 0 then
   if type(deleted) == 'table' then return deleted end
   return is_taken and {outcome, '', '', 'free', '', value} or outcome
 end
--- include fence.lua
--- include queue.lua
+-- include lib/fence.lua
+-- include lib/queue.lua
 -- include turn.lua
 -- When it was released, for the other nodes: their calls of this owner end with it.
 local function now()
@@ -63,13 +66,13 @@ local function back_to_its_node()
   local _, _, mine = registered()
   others_wait = true
   local waiter = with_newcomer(first, ARGV[6], mine)
-  local turn = '\0310' .. asked .. claimant .. ':0?\31'
+  local turn = Value.encode('', '0', level, since, Value.grantor(claimant, '0', true), '')
   local written = redis.pcall('SET', lock, turn, 'KEEPTTL')
   if written.err then return written end
   register(waiter, mine)
   return {'claimed', turn, '', call_of(waiter)}
 end
-local given = is_claimed and back_to_its_node() or take_turns(first, ARGV[6], value and tonumber(value:match('^[^\31]*\31(%d+)\31')))
+local given = is_claimed and back_to_its_node() or take_turns(first, ARGV[6], value and tonumber(Value.fence(value)))
 -- A counter that cannot be raised (out of memory, say) must not keep the holder from releasing.
 if not given or given.err then
   if value then

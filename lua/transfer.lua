@@ -7,21 +7,21 @@ local lock, from, fence, is_rule_key, lease_ms = KEYS[1], ARGV[2], ARGV[3], ARGV
 local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end
 if not value then return 0 end
--- include holds.lua
+-- include lib/holds.lua
 local outcome = holds(lock, value, from, fence, is_rule_key)
 if outcome == 'no lock' then return {outcome} end
 if outcome == 0 then return 0 end
-local held, level, since, call, meta = value:match('^[^\31]*\31(%d+)\31([0-3])\31(%d+)\31([^\31]*)\31(.*)$')
+local _, held, level, since, call, meta = Value.parse(value)
 -- A claim that nobody has confirmed is nobody's to give away.
-if call and call:sub(-1) == '?' then return 0 end
+-- bug transfer-moves-claim:
+if call and Value.marks_claim(call) then return 0 end
 local left = redis.call('PTTL', lock)
--- include fence.lua
+-- include lib/fence.lua
 local new_fence = fence_after(KEYS[2], tonumber(ARGV[1]), tonumber(ARGV[9]), held and tonumber(held))
 if type(new_fence) == 'table' then return new_fence end
 -- Whoever gives it to himself holds it on.
 local begun = ARGV[5] == from and since or ARGV[6]
-local fields = {ARGV[5], string.format('%.0f', new_fence), level or '1', begun, ARGV[7], meta or ''}
-local moved = table.concat(fields, '\31')
+local moved = Value.encode(ARGV[5], string.format('%.0f', new_fence), level or '1', begun, ARGV[7], meta or '')
 local written
 if lease_ms == '' then
   written = redis.pcall('SET', lock, moved, 'KEEPTTL')

@@ -57,6 +57,7 @@ local function register(waiter, mine)
   end
   redis.pcall('HSET', KEYS[3], me, waiter)
   local left = redis.pcall('PTTL', KEYS[3])
+  -- bug queue-expiry-not-refreshed:
   if type(left) == 'number' and left < tonumber(kept_ms) then redis.pcall('PEXPIRE', KEYS[3], kept_ms) end
 end
 
@@ -77,9 +78,9 @@ local function give(waiter, node, is_newcomer, held)
     if type(fence) == 'table' then return fence end
   end
   local is_claim = is_plain or not is_own or is_newcomer
-  local value = table.concat({
-    owner, string.format('%.0f', fence), level, string.format('%.0f', math.floor(sent_us / 1000)), node .. ':' .. call .. (is_claim and '?' or ''), meta
-  }, '\31')
+  local acquired_at = string.format('%.0f', math.floor(sent_us / 1000))
+  local value = Value.encode(owner, string.format('%.0f', fence), level, acquired_at, Value.grantor(node, call, is_claim), meta)
+  -- bug claim-without-expiry: local written = is_claim and redis.pcall('SET', KEYS[1], value) or redis.pcall('SET', KEYS[1], value, 'PX', lease:sub(2))
   local written = redis.pcall('SET', KEYS[1], value, 'PX', is_claim and claim_ms or lease:sub(2))
   if written.err then return written end
   if not is_claim then
@@ -96,6 +97,7 @@ local function with_newcomer(first, second, mine)
   local sent = mine and tonumber(mine:match('^%d+\31(%d+)'))
   if not sent or sent <= tonumber(knows_until) then return first, second end
   local call = call_of(mine)
+  -- bug stale-registration-as-newcomer: if call == call_of(first) or call == call_of(second) then return first, second end
   if call == left_over or call == call_of(first) or call == call_of(second) then return first, second end
   if goes_before(mine, first) then return mine, first end
   if goes_before(mine, second) then return first, mine end
@@ -121,6 +123,7 @@ local function take_turns(first, second, held)
   end
   if given.err then return given end
   local best = first
+  -- bug hand-over-forgets-next-waiter: if is_own then best = nil end
   if is_own then best = second end
   register(best, mine)
   given[4] = call_of(best)

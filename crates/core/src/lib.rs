@@ -1,6 +1,8 @@
-//! Lock logic without I/O: domain types, the wait queue of a key, and deadlock detection. Time is passed in.
+//! Lock logic without I/O: domain types, the lock value, the wait queue of a key, the grant rule and deadlock detection. Time is passed in.
 
 pub mod domain;
+pub mod grant;
 pub mod locks;
 pub mod testing;
 pub mod text;
+pub mod value;

@@ -66,26 +66,9 @@ impl KeyLayout {
     }
 }
 
-/// The fence counters on each master of a quorum. Calls on different keys reach the masters in different orders, and a fence that arrives
+/// The number of fence counters on each master of a quorum. Calls on different keys reach the masters in different orders, and a fence that arrives
 /// after a higher one on the same counter costs a second round trip. More counters make that rarer.
-const QUORUM_COUNTER_KEYS: [&[u8]; 16] = [
-    b"lockgate:fence:0",
-    b"lockgate:fence:1",
-    b"lockgate:fence:2",
-    b"lockgate:fence:3",
-    b"lockgate:fence:4",
-    b"lockgate:fence:5",
-    b"lockgate:fence:6",
-    b"lockgate:fence:7",
-    b"lockgate:fence:8",
-    b"lockgate:fence:9",
-    b"lockgate:fence:10",
-    b"lockgate:fence:11",
-    b"lockgate:fence:12",
-    b"lockgate:fence:13",
-    b"lockgate:fence:14",
-    b"lockgate:fence:15",
-];
+const QUORUM_COUNTERS: u32 = 16;
 
 /// Returns a key in the slot of `key` that is never created, for writes that must have no effect.
 pub fn absent_key(key: &[u8]) -> Vec<u8> {
@@ -98,9 +81,9 @@ pub fn low_fence_key(key: &LockKey) -> Vec<u8> {
 }
 
 /// Returns the fence counter for `key` on the masters of a quorum. The mapping must be the same on every node and in every version.
-pub fn quorum_counter_key(key: &LockKey) -> &'static [u8] {
+pub fn quorum_counter_key(key: &LockKey) -> Vec<u8> {
     let hash = key.name.iter().fold(0x811C_9DC5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
-    QUORUM_COUNTER_KEYS[(hash >> 16) as usize % QUORUM_COUNTER_KEYS.len()]
+    [FENCE_COUNTER_KEY, b":", itoa::Buffer::new().format((hash >> 16) % QUORUM_COUNTERS).as_bytes()].concat()
 }
 
 /// The key in which a quorum master records its run ID and restart guard, in each database with locks.

@@ -1,6 +1,8 @@
 //! Upstream operations that coordinate nodes: the leader lease, and cleanup of the registrations that dead nodes leave behind.
 
-use super::{Store, StoreError, companion, reply::Reply, script, unexpected_reply};
+use crate::error::{StoreError, unexpected_reply};
+use crate::scripted::Runner;
+use crate::{companion, script};
 use lockgate_core::domain::{CallId, Db, FIELD_SEPARATOR};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
@@ -23,7 +25,16 @@ pub struct QueueScanPage {
     pub queues: Vec<Vec<u8>>,
 }
 
-impl Store {
+/// The keys that nodes share: the leader lease and the queues.
+pub struct NodeStore {
+    pub(crate) runner: Runner,
+}
+
+impl NodeStore {
+    pub(crate) fn new(runner: Runner) -> NodeStore {
+        NodeStore { runner }
+    }
+
     /// Acquires or renews the leader lease for `node`, or gives it up if `lease_ms` is 0. Returns whether `node` is the leader.
     pub async fn update_leader_lease<C: Caller>(
         &self,
@@ -32,10 +43,8 @@ impl Store {
         lease_ms: u64,
     ) -> Result<bool, StoreError> {
         let lease = lease_ms.to_string();
-        match self.run(&script::LEAD, caller, &[companion::LEADER_KEY], &[node.as_bytes(), lease.as_bytes()]).await? {
-            Reply::Integer(is_leader) => Ok(is_leader == 1),
-            _ => Err(unexpected_reply()),
-        }
+        let args = [node.as_bytes(), lease.as_bytes()];
+        Ok(self.runner.run(&script::LEAD, caller, &[companion::LEADER_KEY], &args).await?.integer()? == 1)
     }
 
     /// Lists the databases that are not empty.
@@ -80,10 +89,8 @@ impl Store {
     ) -> Result<u64, StoreError> {
         let args: Vec<&[u8]> =
             registrations.iter().flat_map(|(node, registration)| [&node[..], registration]).collect();
-        match self.run(&script::CLEAN, caller, &[queue], &args).await? {
-            Reply::Integer(removed) => Ok(u64::try_from(removed).unwrap_or(0)),
-            _ => Err(unexpected_reply()),
-        }
+        let removed = self.runner.run(&script::CLEAN, caller, &[queue], &args).await?.integer()?;
+        Ok(u64::try_from(removed).unwrap_or(0))
     }
 }
 
@@ -95,7 +102,7 @@ async fn send_command<C: Caller>(caller: &C, command: &[&[u8]]) -> Result<Vec<u8
 
 fn decode_reply(raw: &[u8]) -> Result<Value<'_>, StoreError> {
     match decode(raw) {
-        Ok(Value::Error(line)) => Err(StoreError::Refused(String::from_utf8_lossy(line).into_owned())),
+        Ok(Value::Error(line)) => Err(StoreError::refused(String::from_utf8_lossy(line))),
         Ok(reply) => Ok(reply),
         Err(_) => Err(unexpected_reply()),
     }
@@ -115,8 +122,9 @@ mod tests {
         let owner = OwnerId::new(b"ann").expect("a valid owner");
         let form = ValueSpec::Lock { owner, lease_ms: 1000, meta: b"x"[..].into() };
         let offer = OfferedWaiter { call, rank, level: PriorityLevel::High, value_spec: form, claim_ms: 1000 };
-        let written = [super::super::encode_registration(&offer)];
-        assert_eq!(registered_call(&written[0]), Some(call));
+        let mut written = crate::scripted::ArgBuffer::new();
+        written.push_offers(&[offer]);
+        assert_eq!(registered_call(written.to_slices()[0]), Some(call));
         assert_eq!(registered_call(b"of another form"), None);
     }
 }

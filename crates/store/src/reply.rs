@@ -1,5 +1,6 @@
 //! Parses the replies of Lockgate's scripts: integers, strings, errors, and arrays of those.
 
+use crate::error::{StoreError, unexpected_reply};
 use lockgate_resp::protocol::number::parse_length_line;
 use lockgate_resp::protocol::script_error;
 
@@ -26,6 +27,22 @@ impl Reply {
         let reply = parse_next(&mut rest, MAX_DEPTH)?;
         rest.is_empty().then_some(reply)
     }
+
+    pub(crate) fn integer(&self) -> Result<i64, StoreError> {
+        if let Reply::Integer(number) = self { Ok(*number) } else { Err(unexpected_reply()) }
+    }
+
+    pub(crate) fn elements(&self) -> Result<&[Reply], StoreError> {
+        if let Reply::Array(elements) = self { Ok(elements) } else { Err(unexpected_reply()) }
+    }
+}
+
+/// Parses the two elements of `TIME` into Unix µs.
+pub fn parse_time_us(secs: &[u8], micros: &[u8]) -> Result<u64, StoreError> {
+    let number = |text: &[u8]| std::str::from_utf8(text).ok()?.parse::<u64>().ok();
+    let at =
+        number(secs).zip(number(micros)).and_then(|(secs, micros)| secs.checked_mul(1_000_000)?.checked_add(micros));
+    at.ok_or_else(unexpected_reply)
 }
 
 fn parse_next(rest: &mut &[u8], depth: usize) -> Option<Reply> {

@@ -15,7 +15,9 @@ use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetN
 use lockgate_core::locks::{RankInput, ValueSpec};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_store::reply::Reply;
-use lockgate_store::{AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, ScriptContext, Store};
+use lockgate_store::{
+    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, ScriptContext, ScriptReply, Store,
+};
 use lockgate_upstream::call::{CallError, Caller};
 
 const KEY_COUNT: usize = 14;
@@ -79,21 +81,21 @@ fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
             ));
         }
     }
-    let now_us = store.upstream_now_us();
+    let now_us = store.fences().upstream_now_us();
     let counter = rng.u8(..8);
     match counter {
         0 => drop(link.run(&format!("SET lockgate:fence {FAR_FUTURE_FENCE}"))),
-        1 => store.observe_master(FAR_FUTURE_FENCE + 1, false),
+        1 => store.fences().observe_master(FAR_FUTURE_FENCE + 1, false),
         2 => {
-            store.observe_master(FAR_FUTURE_FENCE, false);
+            store.fences().observe_master(FAR_FUTURE_FENCE, false);
             link.run(&format!("SET lockgate:fence {FAR_FUTURE_FENCE}"));
         }
-        3 => store.observe_fence_offset(HOUR_MS * 1000, 0),
+        3 => store.fences().observe_fence_offset(HOUR_MS * 1000, 0),
         4 => drop(link.run("SET lockgate:fence rubbish")),
         5 => drop(link.run("HSET lockgate:fence field rubbish")),
         _ => {}
     }
-    if counter < 3 { FAR_FUTURE_FENCE } else { now_us + store.ahead_us() - 1_000_000 }
+    if counter < 3 { FAR_FUTURE_FENCE } else { now_us + store.fences().ahead_us() - 1_000_000 }
 }
 
 fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
@@ -160,7 +162,11 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
         steps.chunks(per_script).flat_map(|steps| poll_ready(store.run_batch(link, steps, CONTEXT)).unwrap()).collect();
     let (mut seen, mut has_fenced) = (Vec::new(), false);
     for (index, (step, reply)) in steps.iter().zip(replies).enumerate() {
-        seen.push(reply.as_ref().map_or_else(|error| error.to_string(), |reply| masked(&reply.0)));
+        seen.push(match &reply {
+            Ok(ScriptReply::Raw(reply)) => masked(reply),
+            Ok(other) => panic!("a script's reply is raw: {other:?}"),
+            Err(error) => error.to_string(),
+        });
         let (BatchOperation::Acquire(attempt), Ok(reply)) = (step.operation, reply) else { continue };
         let grant = match store.parse_acquire_reply(reply, step.key, attempt, &[], CONTEXT, true) {
             Ok(AcquireScriptReply::Granted(grant, _)) if grant.fence.0 > 0 => grant,

@@ -228,13 +228,13 @@ fn a_hold_from_before_a_failover_is_repeated_with_a_higher_fence() {
     };
     assert_eq!(acquire_fence(5), Fence(7), "a repeat keeps its fence");
     // Ann releases the lock and bob acquires it, but a failover loses both writes.
-    store.observe_fence(9, u64::MAX / 2);
-    store.observe_master(link.now_us(), true);
+    store.fences().observe_fence(9, u64::MAX / 2);
+    store.fences().observe_master(link.now_us(), true);
     let new_fence = acquire_fence(6);
     assert!(new_fence > Fence(9), "{new_fence:?}");
     assert_eq!(acquire_fence(7), new_fence);
     // A hold that this node granted and has not seen end keeps its fence.
-    store.observe_master(link.now_us(), true);
+    store.fences().observe_master(link.now_us(), true);
     let context = ScriptContext { active_fence: Some(new_fence), ..CONTEXT };
     let again = poll_ready(store.acquire(&link, key, &fixture.new_attempt("ann", CallId(8)), &[], context, false));
     let Ok(AcquireScriptReply::Repeated(grant, _)) = again else { panic!("{again:?}") };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::spec::{KeyContent, Spec, SpecError};
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
 
 /// Every possible outcome of each command in each key state. The random calls must produce all of them. `~` marks a rare outcome that only
 /// a long run is sure to produce. Commands without an owner (`set_nx`, `clean`, `force`, reads and hand-overs) have no `Own*` states.

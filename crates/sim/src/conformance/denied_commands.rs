@@ -310,7 +310,7 @@ pub(super) fn outcome_table(fixture: &Fixture) -> String {
             let before = fixture.snapshot_locks();
             let label = match run_command(fixture, command) {
                 Ok(label) => label,
-                Err(StoreError::Refused(line)) if is_server_error(&line) => "refused",
+                Err(StoreError::Refused(refusal)) if is_server_error(refusal.line()) => "refused",
                 Err(error) => panic!("{command}, {state}: {error}"),
             };
             format!("{state}: {label}{}", if fixture.snapshot_locks() == before { "" } else { "*" })

@@ -5,7 +5,7 @@ use super::generate::FOREIGN_VALUES;
 use super::server::{MirroredLink, Server, poll_ready};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, WallClock};
 use lockgate_core::locks::{HandOverTask, RankInput, ValueSpec};
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
 use lockgate_store::{AcquireAllAttempt, AcquireAttempt, ScriptContext, Store, StoreError, TransferRequest};
 
 /// A valid registration.

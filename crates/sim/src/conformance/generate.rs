@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use super::spec::PROVISIONAL_META;
 use lockgate_core::domain::{CallId, OwnerId, PriorityLevel, SetNxExpiry};
 use lockgate_core::locks::{OfferedWaiter, RankInput, ValueSpec};
-use lockgate_store::PROVISIONAL_META;
 
 /// Owner names that are prefixes of each other, contain Lua pattern characters, or equal a `SET NX` value.
 pub const OWNERS: [&[u8]; 6] = [b"ann", b"ann2", b"an", b"v", b"b\x00%b?\xff", b"ann?"];

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
-use std::sync::atomic::Ordering;
 
 use super::coverage::{Coverage, KeyState};
 use super::generate::{self, KEYS, LEASES_MS, NODES, QUEUE_TTLS_MS};
@@ -11,9 +10,9 @@ use super::spec::{KeyContent, Sender, Spec, SpecError};
 use lockgate_core::domain::{CallId, Fence, LockKey, WallClock};
 use lockgate_core::locks::rank::{QueuePosition, Rank};
 use lockgate_core::locks::{HandOverTask, OfferedWaiter, ValueSpec};
+use lockgate_core::value::LockValue;
 use lockgate_store::import::{ImportOutcome, ImportedLock};
 use lockgate_store::reply::Reply;
-use lockgate_store::value::LockValue;
 use lockgate_store::{
     AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HoldOutcome,
     ReleaseScriptReply, ScriptContext, Store, StoreError, TransferRequest, companion,
@@ -56,8 +55,8 @@ impl<'a> ConformanceRun<'a> {
         let stores = NODES.map(|node| {
             let store = Store::new(node.into(), WallClock::default(), generate::one_of(&mut rng, &QUEUE_TTLS_MS));
             match rng.u8(..3) {
-                0 => store.floor.store(1, Ordering::Relaxed),
-                1 => store.observe_master(link.now_us(), true),
+                0 => store.fences().set_floor(1),
+                1 => store.fences().observe_master(link.now_us(), true),
                 _ => {}
             }
             store
@@ -115,10 +114,10 @@ impl<'a> ConformanceRun<'a> {
             sent_us: self.sent_us,
             known_until_us,
             stale_call,
-            floor: store.floor.load(Ordering::Relaxed).max(store.max_fence.load(Ordering::Relaxed) + 1),
-            ahead_us: store.ahead_us(),
-            failover_floor: store.failover_floor.load(Ordering::Relaxed),
-            queue_ttl_ms: store.queue_ttl_ms.load(Ordering::Relaxed),
+            floor: store.fences().floor(),
+            ahead_us: store.fences().ahead_us(),
+            failover_floor: store.fences().failover_floor(),
+            queue_ttl_ms: store.queue_ttl_ms(),
         };
         let context = ScriptContext { sent_us: self.sent_us, known_until_us, stale_call, active_fence: None };
         CallSetup { key_index, node, sender, context, offers, is_rule_key: self.rng.bool() }
@@ -158,8 +157,8 @@ impl<'a> ConformanceRun<'a> {
         let real = match real {
             Ok(real) => format!("{real:?}"),
             Err(StoreError::NotALock(_)) => format!("{:?}", SpecError::NotALock),
-            Err(StoreError::Refused(line)) if line.starts_with("WRONGTYPE") => format!("{:?}", SpecError::WrongType),
-            Err(StoreError::Refused(line)) if line.contains("too far ahead") => {
+            Err(error) if error.is_wrong_type() => format!("{:?}", SpecError::WrongType),
+            Err(StoreError::Refused(refusal)) if refusal.line().contains("too far ahead") => {
                 format!("{:?}", SpecError::ImplausibleFence)
             }
             Err(error) => format!("{error:?}"),
@@ -273,7 +272,7 @@ impl<'a> ConformanceRun<'a> {
         let store = &self.stores[setup.node];
         let mut real =
             poll_ready(store.hand_over(&self.link, &key, &task, &setup.offers, setup.context, setup.is_rule_key));
-        let task = store.replace_stale_confirm(&task).unwrap_or(task);
+        let task = store.fences().replace_stale_confirm(&task).unwrap_or(task);
         self.sync_spec();
         let expected =
             self.spec.hand_over(KEYS[setup.key_index], &setup.sender, &task, &setup.offers, setup.is_rule_key);

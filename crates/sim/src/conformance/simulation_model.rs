@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::server::{MirroredLink, poll_ready};
 use crate::wait_queue::owner_id;
@@ -13,8 +12,8 @@ use lockgate_core::locks::{
     AcquireRequest, Actor, AttemptOutcome, Grant, GrantRecipient, GrantStep, HandOverOutcome, HandOverTask,
     OfferedWaiter, RankInput, ReleaseScriptOutcome, ValueSpec,
 };
+use lockgate_core::value::LockValue;
 use lockgate_store::reply::Reply;
-use lockgate_store::value::LockValue;
 use lockgate_store::{
     AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HoldOutcome, ScriptContext, Store, companion,
 };
@@ -46,7 +45,7 @@ impl ModelComparison {
         let store = |node: usize| {
             let store = Store::new(node.to_string().into(), WallClock::default(), 600_000);
             // A floor far above the clock makes fences independent of the time.
-            store.floor.store(5_000_000_000_000_000, Ordering::Relaxed);
+            store.fences().set_floor(5_000_000_000_000_000);
             store
         };
         let stores = (0..NODES).map(store).collect();
@@ -138,7 +137,7 @@ impl ModelComparison {
                 let [Reply::Text(secs), Reply::Text(micros)] = time.as_slice() else {
                     unreachable!("TIME has two elements")
                 };
-                lockgate_store::parse_time_us(secs, micros).unwrap()
+                lockgate_store::reply::parse_time_us(secs, micros).unwrap()
             }
         };
         let request = AcquireRequest {

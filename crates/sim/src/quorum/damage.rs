@@ -16,7 +16,7 @@ pub async fn damage_one_master(world: Rc<Simulation>) {
     master.was_emptied.set(true);
     while !world.faults_disabled.get() {
         let pause = Duration::from_millis(world.random_duration_ms(50, 800));
-        let key = if world.chance(500) { counter } else { RUN_RECORD_KEY };
+        let key = if world.chance(500) { &counter[..] } else { RUN_RECORD_KEY };
         match world.random_range(0, 7) {
             0 => drop(run(&[b"DEL", key])),
             1 => drop(run(&[b"SET", key, if world.chance(500) { b"nan" } else { b"-7" }])),

@@ -2,7 +2,7 @@
 //! restart with or without their data. A checker sees every grant, and asserts that no two owners hold the lock at once and that fences
 //! increase.
 //!
-//! `LOCKGATE_SEEDS=n cargo test --lib store::quorum::simulation` runs n seeds, and `LOCKGATE_SEED=n` replays one.
+//! `LOCKGATE_SEEDS=n cargo test --lib quorum::` runs n seeds, and `LOCKGATE_SEED=n` replays one.
 
 mod checks;
 mod damage;
@@ -22,8 +22,12 @@ use crate::redis::server::{Server, Snapshot};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, WallClock};
 use lockgate_core::locks::{Grant, RankInput, ValueSpec};
 use lockgate_resp::protocol::args::{args, encode_command};
-use lockgate_store::quorum::round::{IndexedReply, PendingReplies, Quorum};
-use lockgate_store::{AcquireAttempt, AcquireScriptReply, HoldOutcome, ScriptContext, Store, TransferRequest};
+use lockgate_store::quorum::fan_out::{IndexedReply, PendingReplies};
+use lockgate_store::quorum::round::Quorum;
+use lockgate_store::{
+    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, HoldOutcome, ScriptContext, Store,
+    TransferRequest,
+};
 use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
 
 /// Unix time at the start of the simulation.
@@ -459,7 +463,7 @@ async fn inject_faults(sim: Rc<Simulation>, nodes: Vec<Rc<Store>>) {
             kind @ (2 | 3) => {
                 let mut server = master.server.borrow_mut();
                 // If all data is lost, only a node that has seen the quorum in use can distinguish it from a new one.
-                let has_seen_quorum = |node: &Rc<Store>| node.quorum.runs_in_use.runs(0).iter().any(Option::is_some);
+                let has_seen_quorum = |node: &Rc<Store>| node.quorum().has_seen_in_use(0);
                 // A deleted record looks like an operator's reset, regardless of what the nodes have seen.
                 let is_remembered = (!sim.scenario.damages_one_master && nodes.iter().all(has_seen_quorum))
                     || sim.masters.iter().any(|other| !std::ptr::eq(other, master) && !other.was_emptied.get());
@@ -675,7 +679,11 @@ fn a_value_left_on_one_master_is_not_a_lock() {
 #[test]
 fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
     block_on_paused(async {
-        let (sim, quorum, key) = (new_simulation(0), Arc::new(Quorum::default()), LockKey::new(0, b"job"));
+        let (sim, quorum, key) = (
+            new_simulation(0),
+            Arc::new(Quorum::new(Arc::new(lockgate_store::FenceAllocator::new(WallClock::default())))),
+            LockKey::new(0, b"job"),
+        );
         let (all, max_minority) = (SimulatedLink::to_quorum(&sim), (sim.masters.len() - 1) / 2);
         for (silent, waits_s) in [(max_minority, 0), (max_minority + 1, 1)] {
             let pending: PendingReplies = (0..silent)
@@ -686,11 +694,11 @@ fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
                     })
                 })
                 .collect();
-            let mut guard = quorum.lock_key(&key).await.expect("the key is idle");
+            let mut guard = quorum.keys().lock(&key).await.expect("the key is idle");
             quorum.process_late_replies(&mut guard, all.masters().expect("a quorum link"), pending, b"");
             drop(guard);
             let since = Instant::now();
-            quorum.lock_key(&key).await.expect("the late replies arrive in time");
+            quorum.keys().lock(&key).await.expect("the late replies arrive in time");
             assert_eq!(since.elapsed().as_secs(), waits_s, "{silent} are silent");
         }
     });
@@ -704,7 +712,11 @@ fn a_client_write_reaches_every_master_and_gets_one_reply() {
         let send = async |argv: &[&str]| {
             let mut request = Vec::new();
             encode_command(argv, &mut request);
-            store.broadcast(&all, std::slice::from_ref(&key), &request, &[]).await.expect("all masters reply")
+            store
+                .client_keys()
+                .broadcast(&all, std::slice::from_ref(&key), &request, &[])
+                .await
+                .expect("all masters reply")
         };
         assert_eq!(send(&["SET", "job", "v"]).await, b"+OK\r\n");
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -765,4 +777,25 @@ fn invariants_hold_with_equal_fences_and_guard_boundaries() {
     each_seed(60, |seed| run_scenario(seed, scenario));
     let ties = checks::TIES.get();
     assert!((ties.fences > 0 && ties.guards > 0) || std::env::var_os("LOCKGATE_SEED").is_some(), "{ties:?}");
+}
+
+#[test]
+fn a_batch_runs_its_calls_in_order_on_a_majority() {
+    block_on_paused(async {
+        let (sim, key) = (new_simulation(0), LockKey::new(0, b"job"));
+        let (store, all) = (Store::new("n".into(), WallClock::new(|| START_US), 1000), SimulatedLink::to_quorum(&sim));
+        sim.faults_disabled.set(true);
+        let [ann, bob] = [(1, "ann"), (2, "bob")].map(|(call, owner)| new_attempt(CallId(call), owner, 60_000));
+        let calls =
+            [BatchOperation::Acquire(&ann), BatchOperation::Acquire(&bob), BatchOperation::Release(b"ann", None)]
+                .map(|operation| BatchScriptCall { key: &key, is_rule_key: false, operation });
+        let context = script_context(&sim);
+        let mut replies = store.run_batch(&all, &calls, context).await.unwrap().into_iter().map(Result::unwrap);
+        let [first, second] = [&ann, &bob]
+            .map(|attempt| store.parse_acquire_reply(replies.next().unwrap(), &key, attempt, &[], context, false));
+        assert!(matches!(first, Ok(AcquireScriptReply::Granted(..))), "{first:?}");
+        assert!(matches!(second, Ok(AcquireScriptReply::Refused(..))), "{second:?}");
+        let released = store.parse_release_reply(replies.next().unwrap(), &key, false, &[], context).unwrap();
+        assert_eq!(released.outcome, HoldOutcome::Applied);
+    });
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sha1_smol::Sha1;
 
-use super::round::MAX_MASTERS;
+use super::fan_out::MAX_MASTERS;
 use lockgate_core::domain::{Db, FastMap};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::encode_command;
@@ -65,22 +65,18 @@ pub type RunIds = [Option<Arc<[u8]>>; MAX_MASTERS];
 pub struct RunsInUse(Mutex<FastMap<Db, RunIds>>);
 
 impl RunsInUse {
-    fn lock(&self) -> MutexGuard<'_, FastMap<Db, RunIds>> {
-        self.0.lock()
-    }
-
     /// Returns the runs that this node has seen in use in `db`.
     pub fn runs(&self, db: Db) -> RunIds {
-        self.lock().get(&db).cloned().unwrap_or_default()
+        self.0.lock().get(&db).cloned().unwrap_or_default()
     }
 
     /// Whether the master was seen in use in this run.
     pub fn contains(&self, (db, index): (Db, usize), run: &ServerRun) -> bool {
-        self.lock().get(&db).is_some_and(|runs| runs[index].as_deref() == Some(run_id(run)))
+        self.0.lock().get(&db).is_some_and(|runs| runs[index].as_deref() == Some(run_id(run)))
     }
 
     fn insert(&self, (db, index): (Db, usize), run: &ServerRun) {
-        self.lock().entry(db).or_default()[index] = Some(run_id(run).into());
+        self.0.lock().entry(db).or_default()[index] = Some(run_id(run).into());
     }
 
     /// Records that `master` is in use in this run, and leaves the marker for other nodes.

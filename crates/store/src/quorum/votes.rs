@@ -3,9 +3,12 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use crate::HeldLock;
-use crate::value::LockValue;
+use crate::error::{ErrorKind, Refusal, StoreError};
+use crate::reply::Reply;
+use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
+use lockgate_core::value::owner_of;
+use lockgate_upstream::call::CallError;
 
 /// Owner names in error messages are truncated to this length.
 const MAX_OWNER_BYTES: usize = 64;
@@ -21,6 +24,18 @@ pub enum TargetState {
     Free,
     /// The key holds data, not a lock.
     Data,
+}
+
+impl TargetState {
+    /// Parses a script's result code for the targeted hold.
+    pub fn from_code(code: i64) -> TargetState {
+        match code {
+            1 => TargetState::Matched,
+            -1 => TargetState::Free,
+            -2 => TargetState::Data,
+            _ => TargetState::OtherHold,
+        }
+    }
 }
 
 /// One master's result for a step.
@@ -40,6 +55,16 @@ pub struct Vote {
 }
 
 impl Vote {
+    /// Creates a vote that reports only the state of the hold.
+    pub fn read_only(target_state: TargetState, previous: Option<HeldLock>) -> Vote {
+        Vote { target_state, previous, is_written: false, max_fence: 0, guard_left_ms: 0, new_run_id: None }
+    }
+
+    /// Whether the master is known not to have `value` after a step that deleted it.
+    pub fn confirms_deletion(&self, value: &[u8]) -> bool {
+        self.target_state == TargetState::Matched || self.previous.as_ref().is_none_or(|held| *held.value != *value)
+    }
+
     /// Whether this vote supports the new value: the key was free or had the hold that the step ended. A restarted master's vote never
     /// does, because its value may be left over from a failed round, in place of a lock that it lost.
     fn is_in_favor(&self) -> bool {
@@ -51,10 +76,28 @@ impl Vote {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MasterResponse {
     Vote(Vote),
-    /// The master's error reply, without the leading `-`.
-    Refused(String),
+    Refused(Refusal),
     /// The master is unavailable or too slow.
     Silent,
+}
+
+impl MasterResponse {
+    /// Parses a script's reply. A transient error, such as from a loading, busy or demoted master, counts as no reply.
+    pub fn parse(response: Result<Vec<u8>, CallError>, to_vote: impl FnOnce(&Reply) -> Option<Vote>) -> MasterResponse {
+        const UNEXPECTED: &str = "ERR unexpected reply to a lock script; is every master a Redis or Valkey?";
+        let Ok(raw) = response else { return MasterResponse::Silent };
+        let refusal = match Reply::parse(&raw) {
+            Some(Reply::Error(line)) => Refusal::new(line),
+            reply => match reply.as_ref().and_then(to_vote) {
+                Some(vote) => return MasterResponse::Vote(vote),
+                None => Refusal::new(UNEXPECTED),
+            },
+        };
+        match refusal.kind() {
+            ErrorKind::ReadOnly | ErrorKind::Busy | ErrorKind::Unavailable => MasterResponse::Silent,
+            _ => MasterResponse::Refused(refusal),
+        }
+    }
 }
 
 /// The response of each master; `None` while it is outstanding.
@@ -70,8 +113,8 @@ pub enum VoteOutcome {
     Held(HeldLock),
     /// Concurrent attempts split the vote, so no value has a majority. Contains the value that the most masters have.
     Split(HeldLock),
-    /// An error reply from the masters, without the leading `-`.
-    Refused(String),
+    /// An error reply from the masters.
+    Refused(Refusal),
     /// Too few masters replied or were eligible to vote.
     Unknown,
 }
@@ -91,7 +134,7 @@ impl Votes {
         self.0.iter().map(new_run_id).collect()
     }
 
-    /// Whether some master is new and there are enough other votes to try [`Quorum::bootstrap`](super::Quorum::bootstrap).
+    /// Whether some master is new and there are enough other votes to try to bootstrap it.
     pub fn can_bootstrap(&self) -> bool {
         let new = self.count(|vote| vote.new_run_id.is_some());
         new > 0 && (new == self.0.len() || new < self.votes().count())
@@ -125,6 +168,24 @@ impl Votes {
 
     pub fn count(&self, predicate: impl Fn(&Vote) -> bool) -> usize {
         self.votes().filter(|vote| predicate(vote)).count()
+    }
+
+    pub fn count_in(&self, state: TargetState) -> usize {
+        self.count(|vote| vote.target_state == state)
+    }
+
+    pub fn has_majority_in(&self, state: TargetState) -> bool {
+        self.count_in(state) >= self.majority()
+    }
+
+    /// Whether a majority of the masters has voted.
+    pub fn has_enough_votes(&self) -> bool {
+        self.votes().count() >= self.majority()
+    }
+
+    /// Whether `count` masters form a majority together with those that have not replied.
+    pub fn may_be_majority(&self, count: usize) -> bool {
+        count + self.silent_count() >= self.majority()
     }
 
     /// The number of masters that have not replied, and so may hold any value.
@@ -182,7 +243,7 @@ impl Votes {
         // A restarted master may have had this hold too.
         let guarded_writes = self.count(|vote| vote.is_written && !vote.is_in_favor());
         match self.most_common_hold() {
-            Some((held, count)) if count + self.silent_count() + guarded_writes >= self.majority() => {
+            Some((held, count)) if self.may_be_majority(count + guarded_writes) => {
                 return VoteOutcome::Held(held);
             }
             Some((held, _)) => return VoteOutcome::Split(held),
@@ -195,19 +256,23 @@ impl Votes {
         refusal.map_or(VoteOutcome::Unknown, |line| VoteOutcome::Refused(line.clone()))
     }
 
-    /// Returns the holder according to the masters. Fails with the verdict to report if too few of them voted.
-    pub fn current_holder(&self) -> Result<Option<HeldLock>, VoteOutcome> {
-        let answers = self.votes().count();
-        if answers < self.majority() {
-            return Err(match self.outcome() {
-                refused @ VoteOutcome::Refused(_) => refused,
-                _ => VoteOutcome::Unknown,
-            });
+    /// Returns the holder of `key` according to the masters. Fails if too few of them voted.
+    pub fn current_holder(&self, key: &LockKey) -> Result<Option<HeldLock>, StoreError> {
+        if !self.has_enough_votes() {
+            return Err(self.to_error(key, false));
         }
-        Ok(self
-            .most_common_hold()
-            .filter(|(_, count)| count + self.silent_count() >= self.majority())
-            .map(|(held, _)| held))
+        Ok(self.most_common_hold().filter(|(_, count)| self.may_be_majority(*count)).map(|(held, _)| held))
+    }
+
+    /// Builds the error for a step that failed for a reason other than a competing holder.
+    pub fn to_error(&self, key: &LockKey, lease_expired: bool) -> StoreError {
+        match self.outcome() {
+            VoteOutcome::Refused(refusal) => StoreError::Refused(refusal),
+            _ if lease_expired => StoreError::NoMajority(format!(
+                "the lease of '{key}' ran out before a majority of masters replied; use a longer TTL"
+            )),
+            _ => StoreError::NoMajority(self.no_majority_message(key)),
+        }
     }
 
     /// Formats the error message for a step on `key` that reached no majority.
@@ -220,7 +285,7 @@ impl Votes {
             separator = ", ";
         };
         if let Some((held, count)) = self.most_common_hold() {
-            let owner = LockValue::parse(&held.value).map_or(&*held.value, |fields| fields.owner);
+            let owner = owner_of(&held.value);
             let owner = owner[..owner.len().min(MAX_OWNER_BYTES)].escape_ascii();
             add(format!("held by {owner} on {count} of {total}"));
         }

@@ -208,7 +208,7 @@ fn arguments(call: &BallotCall, run_id: &str, rng: &mut Rng) -> Vec<String> {
         KeyExpiry::At(ms) => format!("A{ms}"),
         KeyExpiry::After(ms) => format!("{}{ms}", one_of(rng, &['L', 'P'])),
     });
-    let flag = |is_set| String::from_utf8_lossy(lockgate_store::encode_flag(is_set)).into_owned();
+    let flag = |is_set: bool| u8::from(is_set).to_string();
     let (node, known) = sender.unwrap_or_default();
     vec![
         target_kind.into(),

@@ -1,11 +1,13 @@
 //! Specification of `LOCK.ACQUIRE` and `SET NX`.
 
-use super::{Sender, Spec, SpecError, Waiter, encode_lock_value, format_call_field, is_lock, new_grant};
+use super::{
+    PROVISIONAL_META, Sender, Spec, SpecError, Waiter, encode_lock_value, format_call_field, is_lock, new_grant,
+};
 use lockgate_core::domain::FIELD_SEPARATOR;
 use lockgate_core::locks::rank::{QueuePosition, Rank};
 use lockgate_core::locks::{Grant, OfferedWaiter, ValueSpec};
-use lockgate_store::value::LockValue;
-use lockgate_store::{AcquireAttempt, AcquireScriptReply, HeldLock, PROVISIONAL_META};
+use lockgate_core::value::LockValue;
+use lockgate_store::{AcquireAttempt, AcquireScriptReply, HeldLock};
 
 impl Spec {
     /// `arrival_us` is the time at which the real script ran.

@@ -1,8 +1,11 @@
 //! Specification of `LOCK.ACQUIREALL`.
 
-use super::{Ownership, Sender, Spec, SpecError, encode_lock_value, format_call_field, is_lock, new_grant, ownership};
-use lockgate_store::value::LockValue;
-use lockgate_store::{AcquireAllAttempt, AcquireAllReply, AcquiredLock, PROVISIONAL_META};
+use super::{
+    Ownership, PROVISIONAL_META, Sender, Spec, SpecError, encode_lock_value, format_call_field, is_lock, new_grant,
+    ownership,
+};
+use lockgate_core::value::LockValue;
+use lockgate_store::{AcquireAllAttempt, AcquireAllReply, AcquiredLock};
 
 impl Spec {
     /// Acquires all `keys` or none.

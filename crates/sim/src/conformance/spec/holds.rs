@@ -4,8 +4,8 @@ use super::{
     KeyContent, Ownership, Sender, Spec, SpecError, encode_lock_value, format_call_field, is_lock, new_grant, ownership,
 };
 use lockgate_core::domain::{CallId, Fence, PriorityLevel};
+use lockgate_core::value::LockValue;
 use lockgate_store::import::{ImportOutcome, ImportedLock};
-use lockgate_store::value::LockValue;
 use lockgate_store::{HeldLock, HoldOutcome, TransferRequest, TransferredLock};
 
 impl Spec {

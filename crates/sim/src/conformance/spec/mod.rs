@@ -12,7 +12,10 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, FIELD_SEPARATOR, Fence, PriorityLevel, SetNxExpiry};
 use lockgate_core::locks::{Grant, OfferedWaiter, ValueSpec};
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
+
+/// The meta field of a provisional hold, as it is stored.
+pub const PROVISIONAL_META: &[u8] = b"lockgate:bridge";
 
 /// The content of a lock key.
 #[derive(Debug, Clone, PartialEq, Eq)]

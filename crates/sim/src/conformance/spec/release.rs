@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, Fence, SetNxExpiry};
 use lockgate_core::locks::{GrantRecipient, HandOverTask, OfferedWaiter, RegisteredCall, ValueSpec};
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
 use lockgate_store::{HandOverScriptReply, HeldLock, HoldOutcome, ReleaseScriptReply};
 
 impl Spec {

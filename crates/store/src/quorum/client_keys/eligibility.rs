@@ -4,18 +4,19 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::MasterCallers;
-use super::locate::is_denied;
-use crate::quorum::grant_order::ValueTemplate;
-use crate::quorum::round::{ALL_MASTERS, Step, StepTarget};
+use super::locate::{ClientKeys, MasterCallers, is_denied};
+use crate::error::StoreError;
+use crate::lease::Lease;
+use crate::quorum::fan_out::ALL_MASTERS;
+use crate::quorum::step::{Step, StepTarget};
+use crate::quorum::write::Write;
 use crate::reply::Reply;
-use crate::{Store, StoreError};
-use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::domain::{Db, LockKey, SetNxExpiry};
 use lockgate_upstream::call::{CallError, Caller};
 
 const PROBE_KEY: &[u8] = b"lockgate:probe";
 /// An absolute expiry in 1970.
-const EXPIRED_LEASE: &str = "A1";
+const EXPIRED_LEASE: Lease = Lease::SetNx(SetNxExpiry::AtUnixMs(1));
 
 /// Whether a master's vote for a new holder counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,14 +74,15 @@ impl fmt::Display for Eligibility {
     }
 }
 
-impl Store {
+impl ClientKeys {
     /// Returns whether each master could vote for a grant in `db`. Like a lock request, this arms the guard of a restarted master. A new
     /// quorum is not bootstrapped until its first lock.
     pub async fn eligibility<C: Caller>(&self, masters: &[C], db: Db) -> Vec<Eligibility> {
         let key = LockKey::new(db, PROBE_KEY);
         let (votes, _) = self.probe(masters, &key).await;
         let new_runs: Vec<_> = votes.iter().map(Eligibility::new_run).collect();
-        if new_runs.iter().all(Option::is_some) && !self.quorum.was_in_use(masters, db, &new_runs).await {
+        if new_runs.iter().all(Option::is_some) && !self.quorum.restart_guard().was_in_use(masters, db, &new_runs).await
+        {
             return vec![Eligibility::Eligible; votes.len()];
         }
         self.initialize_new_masters(masters, &key, votes).await
@@ -120,18 +122,16 @@ impl Store {
         if new == 0 || (new < votes.len() && !votes.iter().any(is_established)) {
             return votes;
         }
-        let Ok(mut guard) = self.quorum.lock_key(key).await else { return votes };
-        let template = ValueTemplate::literal(b"probe", EXPIRED_LEASE.to_owned());
-        self.run_step(&mut guard, masters, (StepTarget::FreeKey, true), Some(&template), false).await;
+        let Ok(mut guard) = self.quorum.keys().lock(key).await else { return votes };
+        let probe = Write::Literal(b"probe"[..].into(), EXPIRED_LEASE);
+        self.quorum.run_step(&mut guard, masters, (StepTarget::FreeKey, true), Some(&probe)).await;
         drop(guard);
         self.probe(masters, key).await.0
     }
 
     /// Returns each master's eligibility, and whether any master denied the caller's user.
     async fn probe<C: Caller>(&self, masters: &[C], key: &LockKey) -> (Vec<Eligibility>, bool) {
-        let step =
-            Step { new_value: Some((b"probe", EXPIRED_LEASE, 0)), ..Step::without_write(StepTarget::FreeKey, true) };
-        let pending = self.quorum.send_step((masters, ALL_MASTERS), key, step);
+        let pending = self.quorum.send_step((masters, ALL_MASTERS), key, Step::copy(b"probe", EXPIRED_LEASE));
         let replies = self.collect_until_settled(pending, masters.len(), false, |_| false).await;
         let was_denied = replies.iter().flatten().flatten().any(|reply| is_denied(reply));
         (replies.into_iter().map(Eligibility::from_reply).collect(), was_denied)

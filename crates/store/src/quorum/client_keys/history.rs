@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 
 use lockgate_core::domain::LockKey;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Each set keeps between this many and twice as many entries.
 const GENERATION_SIZE: usize = 100_000;
@@ -20,29 +20,25 @@ pub struct KeyHistory {
 
 impl KeyHistory {
     pub fn record_replicated(&self, key: &LockKey, digest: &[u8]) {
-        lock(&self.replicated).insert(self.hash(key, digest));
+        self.replicated.lock().insert(self.hash(key, digest));
     }
 
     pub fn was_replicated(&self, key: &LockKey, digest: &[u8]) -> bool {
-        lock(&self.replicated).contains(self.hash(key, digest))
+        self.replicated.lock().contains(self.hash(key, digest))
     }
 
     pub fn set_data(&self, key: &LockKey, is_data: bool) {
-        let (mut data, hash) = (lock(&self.data), self.hash(key, b""));
+        let (mut data, hash) = (self.data.lock(), self.hash(key, b""));
         if is_data { data.insert(hash) } else { data.remove(hash) }
     }
 
     pub fn is_data(&self, key: &LockKey) -> bool {
-        lock(&self.data).contains(self.hash(key, b""))
+        self.data.lock().contains(self.hash(key, b""))
     }
 
     fn hash(&self, key: &LockKey, digest: &[u8]) -> u64 {
         self.hasher.hash_one((key.db, &key.name, digest))
     }
-}
-
-fn lock(hashes: &Mutex<RecentHashes>) -> MutexGuard<'_, RecentHashes> {
-    hashes.lock()
 }
 
 #[derive(Debug, Default)]

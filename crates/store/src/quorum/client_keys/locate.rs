@@ -8,11 +8,13 @@ use futures_util::FutureExt;
 use futures_util::stream::StreamExt;
 use tokio::time::{Instant, timeout_at};
 
-use super::MasterCallers;
+use super::history::KeyHistory;
 use super::plan::{KeyHints, KeyLocation, Placement};
+use super::script_cache::ScriptCache;
 use super::state::{KEY_STATE_SCRIPT, KeyState, script_request};
-use crate::quorum::round::{ALL_MASTERS, MAX_MASTERS, MasterIndices, PendingReplies};
-use crate::{Store, StoreError};
+use crate::error::StoreError;
+use crate::quorum::fan_out::{ALL_MASTERS, MAX_MASTERS, MasterIndices, PendingReplies};
+use crate::quorum::round::Quorum;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_upstream::call::{CallError, Caller};
@@ -23,7 +25,7 @@ const REQUIRED_WAIT: Duration = Duration::from_secs(3);
 const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The masters that exceeded [`OPTIONAL_WAIT`] and have not answered since. Requests do not wait for them again.
-pub type StalledMasters = [AtomicBool; MAX_MASTERS];
+type StalledMasters = [AtomicBool; MAX_MASTERS];
 
 /// Each master's reply; `None` while it is outstanding.
 pub type MasterReplies = Vec<Option<Result<Vec<u8>, CallError>>>;
@@ -36,16 +38,44 @@ pub fn is_denied(reply: &[u8]) -> bool {
 }
 
 async fn run_key_script_on<C: Caller>(master: &C, keys: &[LockKey], args: &[Vec<u8>]) -> Result<Vec<u8>, CallError> {
-    static DIGEST: LazyLock<String> = LazyLock::new(|| sha1_smol::Sha1::from(KEY_STATE_SCRIPT).digest().to_string());
+    static DIGEST: LazyLock<String> = LazyLock::new(|| sha1_smol::Sha1::from(&*KEY_STATE_SCRIPT).digest().to_string());
     match master.call(script_request([b"EVALSHA", DIGEST.as_bytes()], keys, args)).await? {
         reply if reply.starts_with(b"-NOSCRIPT") => {
-            master.call(script_request([b"EVAL", KEY_STATE_SCRIPT], keys, args)).await
+            master.call(script_request([b"EVAL", KEY_STATE_SCRIPT.as_bytes()], keys, args)).await
         }
         reply => Ok(reply),
     }
 }
 
-impl Store {
+/// Callers for all masters, under the two identities that may be permitted to run Lockgate's own requests.
+#[derive(Clone)]
+pub struct MasterCallers<C> {
+    /// Authenticated as Lockgate's own user, which is tried first.
+    pub service: Vec<C>,
+    /// Authenticated as the client's user.
+    pub client: Vec<C>,
+}
+
+/// Runs clients' own commands on the lock keys of a quorum.
+pub struct ClientKeys {
+    pub(super) quorum: Arc<Quorum>,
+    pub(super) history: KeyHistory,
+    pub(super) scripts: ScriptCache,
+    stalled: Arc<StalledMasters>,
+    pub(crate) compat: crate::nodes::NodeStore,
+}
+
+impl ClientKeys {
+    pub(crate) fn new(quorum: Arc<Quorum>, compat: crate::nodes::NodeStore) -> ClientKeys {
+        ClientKeys {
+            quorum,
+            history: KeyHistory::default(),
+            scripts: ScriptCache::default(),
+            stalled: Arc::default(),
+            compat,
+        }
+    }
+
     /// Finds out which masters store each of `keys`.
     pub(super) async fn locate<C: Caller>(
         &self,
@@ -65,7 +95,7 @@ impl Store {
         let errors: Vec<&Vec<u8>> =
             replies.iter().flatten().flatten().filter(|reply| reply.starts_with(b"-")).collect();
         if !is_collection && errors.len() > replies.len() / 2 {
-            return Err(StoreError::Refused(String::from_utf8_lossy(errors[0][1..].trim_ascii_end()).into_owned()));
+            return Err(StoreError::from_raw_reply(errors[0]));
         }
         let locations: Vec<_> =
             self.parse_locations(&replies, keys, usage).into_iter().map(|(location, _)| location).collect();
@@ -83,7 +113,7 @@ impl Store {
     ) -> Vec<(KeyLocation, KeyHints)> {
         let read = |reply: &Option<Result<Vec<u8>, CallError>>| KeyState::parse_all(reply.as_ref()?.as_ref().ok()?);
         let mut by_master: Vec<_> = replies.iter().map(|reply| read(reply).unwrap_or_default().into_iter()).collect();
-        let history = &self.quorum.routing.history;
+        let history = &self.history;
         let locate = |key: &LockKey| {
             let states: Vec<Option<KeyState>> = by_master.iter_mut().map(Iterator::next).collect();
             let first = states[0].as_ref().filter(|first| first.is_copyable());
@@ -95,7 +125,7 @@ impl Store {
     }
 
     fn record_location(&self, key: &LockKey, location: &KeyLocation, access: KeyAccess) {
-        let history = &self.quorum.routing.history;
+        let history = &self.history;
         match &location.placement {
             Placement::Data => history.set_data(key, true),
             Placement::Quorum(state) if location.is_held() => {
@@ -116,7 +146,7 @@ impl Store {
         args: Vec<Vec<u8>>,
     ) -> PendingReplies {
         let request = Arc::new((keys.to_vec(), args));
-        self.quorum.fan_out_indexed((&masters.service, targets), |index, service| {
+        self.quorum.fan_out().send((&masters.service, targets), |index, service| {
             let (request, client) = (request.clone(), masters.client.get(index).cloned());
             async move {
                 let reply = run_key_script_on(&service, &request.0, &request.1).await?;
@@ -136,7 +166,7 @@ impl Store {
         waits_for_first: bool,
         is_settled: impl Fn(&MasterReplies) -> bool,
     ) -> MasterReplies {
-        let stalled = self.quorum.routing.stalled.clone();
+        let stalled = self.stalled.clone();
         let mut replies: MasterReplies = vec![None; count];
         let (mut deadline, mut has_required) = (Instant::now() + REQUIRED_WAIT, false);
         loop {

@@ -1,7 +1,7 @@
 //! Decides which masters store each key, and from that where a command runs. No I/O.
 
 use super::state::KeyState;
-use crate::StoreError;
+use crate::error::StoreError;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 
@@ -155,7 +155,7 @@ impl RouteRefusal {
                  not run",
                 keys[key]
             )),
-            RouteRefusal::Blocking { key } => StoreError::Refused(format!(
+            RouteRefusal::Blocking { key } => StoreError::refused(format!(
                 "ERR '{}' is a lock key on the masters of a quorum, where a command cannot block; use a non-blocking \
                  command, or a key that matches no lock rule",
                 keys[key]

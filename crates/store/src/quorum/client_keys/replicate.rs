@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::MasterCallers;
-use super::locate::MasterReplies;
+use super::locate::{ClientKeys, MasterCallers, MasterReplies};
 use super::plan::{KeyLocation, Placement};
 use super::state::{KeyChange, KeyState};
-use crate::quorum::round::{ALL_MASTERS, MasterIndices, StepGuard};
-use crate::{Store, StoreError};
+use crate::error::StoreError;
+use crate::quorum::fan_out::{ALL_MASTERS, MasterIndices};
+use crate::quorum::key_guards::StepGuard;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_upstream::call::Caller;
@@ -77,7 +77,7 @@ fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -
     Some(KeyChange { before, after: if after.is_copyable() { after } else { KeyState::absent() } })
 }
 
-impl Store {
+impl ClientKeys {
     /// Copies `changes`, one per key, to the other masters. An error means that the command has run, but no majority has confirmed its
     /// effect on a lock.
     pub async fn replicate<C: Caller>(
@@ -92,7 +92,7 @@ impl Store {
             let (exists, was_quorum) = (change.after.exists(), matches!(location.placement, Placement::Quorum(_)));
             match change_to_copy(change, &location.placement, usage) {
                 Some(change) => copies.push((key, change)),
-                None => self.quorum.routing.history.set_data(key, exists && !was_quorum),
+                None => self.history.set_data(key, exists && !was_quorum),
             }
         }
         for guard in &mut guards {
@@ -133,8 +133,8 @@ impl Store {
     ) -> bool {
         let (KeyChange { before, after }, count) = (change, masters.service.len());
         if after.exists() {
-            self.quorum.routing.history.record_replicated(key, &after.digest);
-            self.quorum.routing.history.set_data(key, false);
+            self.history.record_replicated(key, &after.digest);
+            self.history.set_data(key, false);
         }
         let mut replies = self.compare_and_set((masters, &ALL_MASTERS[1..]), key, before, after).await;
         replies[0] = Some(Ok(b":1\r\n".to_vec()));
@@ -193,7 +193,7 @@ impl Store {
         let mut args = vec![b"replace".to_vec(), kind, digest, new.kind.clone(), pttl];
         args.extend(new.elements.iter().cloned());
         let pending = self.run_key_script((masters, targets), std::slice::from_ref(key), args);
-        // The first master has run the command, so it counts towards the majority that `collect` waits for.
+        // The first master has run the command, so it counts towards the majority that `collect_until_settled` waits for.
         if !targets.contains(&0) {
             pending.push(Box::pin(std::future::ready((0, Ok(Vec::new())))));
         }

@@ -1,11 +1,14 @@
 //! The state of a key on one master, as `lua/key_state.lua` reports it. No I/O.
 
+use std::sync::LazyLock;
+
 use crate::reply::Reply;
+use crate::script::loader;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::cursor::{Cursor, Token};
 use lockgate_resp::protocol::args::encode_command;
 
-pub const KEY_STATE_SCRIPT: &[u8] = include_bytes!("../../../../../lua/key_state.lua");
+pub static KEY_STATE_SCRIPT: LazyLock<String> = LazyLock::new(|| loader::load("key_state.lua"));
 /// The `PTTL`s of two snapshots in one transaction can differ by this much even if the expiry is unchanged.
 const CLOCK_TICK_MS: i64 = 2;
 
@@ -84,7 +87,7 @@ impl KeyChange {
 
 /// Encodes the command that takes a snapshot of `keys`. It uses `EVAL`, because a transaction cannot retry after `NOSCRIPT`.
 pub fn snapshot_request(keys: &[LockKey]) -> Vec<u8> {
-    script_request([b"EVAL", KEY_STATE_SCRIPT], keys, &[b"snapshot".to_vec()])
+    script_request([b"EVAL", KEY_STATE_SCRIPT.as_bytes()], keys, &[b"snapshot".to_vec()])
 }
 
 /// Encodes a script call. `command` is `EVAL` with the text, or `EVALSHA` with the digest.

@@ -1,4 +1,6 @@
-//! Bootstraps a new quorum at its first lock. An empty master cannot tell whether it has lost locks. Only if all masters were new at the
+//! Ignores the votes of a master that may have lost locks, and bootstraps a new quorum at its first lock.
+//!
+//! An empty master cannot tell whether it has lost locks. Only if all masters were new at the
 //! same moment did no lock exist. Several nodes can detect this concurrently, and their writes can be lost. So every master stores the run
 //! IDs of that moment (the founders), and any node that finds a founder still under its guard lifts the guard.
 //!
@@ -6,10 +8,10 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::round::{ALL_MASTERS, Quorum, collect_replies};
-use super::runs::{RunIds, UNKNOWN_RUN_ID, guard_left_ms, on_current_run, run_id};
+use super::fan_out::{ALL_MASTERS, FanOut, collect_replies};
+use super::runs::{RunIds, RunsInUse, UNKNOWN_RUN_ID, guard_left_ms, on_current_run, run_id};
 use super::votes::Votes;
 use crate::companion;
 use crate::reply::Reply;
@@ -79,7 +81,26 @@ fn infer_history(new_runs: &[Option<Arc<str>>], records: &[Option<RunRecord>]) -
     run_ids.map_or(QuorumHistory::Unknown, QuorumHistory::Bootstrapped)
 }
 
-impl Quorum {
+pub struct RestartGuard {
+    /// How long the votes of a restarted master are ignored.
+    guard_ms: AtomicU64,
+    runs_in_use: Arc<RunsInUse>,
+    fan_out: FanOut,
+}
+
+impl RestartGuard {
+    pub fn new(fan_out: FanOut, runs_in_use: Arc<RunsInUse>) -> RestartGuard {
+        RestartGuard { guard_ms: AtomicU64::new(0), runs_in_use, fan_out }
+    }
+
+    pub fn ms(&self) -> u64 {
+        self.guard_ms.load(Ordering::Relaxed)
+    }
+
+    pub fn set_ms(&self, guard_ms: u64) {
+        self.guard_ms.store(guard_ms, Ordering::Relaxed);
+    }
+
     /// Initializes new masters: lifts the guard of founders, keeps it for the others, and updates `votes` accordingly.
     pub async fn bootstrap<C: Caller>(&self, masters: &[C], db: Db, votes: &mut Votes) {
         let new_runs = votes.new_run_ids();
@@ -103,9 +124,8 @@ impl Quorum {
             };
             !was_reset(*index, &seen, &new_runs) || new_runs[*index].as_deref().is_some_and(is_exempt)
         });
-        let (list, guard_ms) =
-            (Rc::<str>::from(founder_run_ids.join(" ")), self.restart_guard_ms.load(Ordering::Relaxed));
-        let pending = self.fan_out_indexed((masters, &targets), |index, master| {
+        let (list, guard_ms) = (Rc::<str>::from(founder_run_ids.join(" ")), self.ms());
+        let pending = self.fan_out.send((masters, &targets), |index, master| {
             let (list, seen, voted_in) = (list.clone(), self.runs_in_use.clone(), new_runs[index].clone());
             on_current_run(master, move |master, run| async move {
                 if voted_in.is_none_or(|voted_run| voted_run.as_bytes() != run_id(&run)) {
@@ -134,7 +154,7 @@ impl Quorum {
 
     /// Returns the runs that this node has seen in use, after asking `targets` for the markers that other nodes have left.
     async fn fetch_runs_in_use<C: Caller>(&self, (masters, targets): (&[C], &[usize]), db: Db) -> RunIds {
-        let pending = self.fan_out_indexed((masters, targets), |index, master| {
+        let pending = self.fan_out.send((masters, targets), |index, master| {
             let seen = self.runs_in_use.clone();
             on_current_run(master, move |master, run| async move {
                 seen.refresh((db, index), &master, &run).await.map(|()| Vec::new())
@@ -147,7 +167,7 @@ impl Quorum {
     async fn read_records<C: Caller>(&self, masters: &[C]) -> Vec<Option<RunRecord>> {
         let mut get = Vec::new();
         encode_command(&[b"GET", companion::RUN_RECORD_KEY], &mut get);
-        let pending = self.fan_out((masters, ALL_MASTERS), |master| {
+        let pending = self.fan_out.send((masters, ALL_MASTERS), |_, master| {
             let get = get.clone();
             async move { master.call(get).await }
         });

@@ -3,25 +3,19 @@
 use std::sync::Arc;
 
 use futures_util::stream::StreamExt;
-use sha1_smol::Sha1;
 
-use super::round::{ALL_MASTERS, PendingReplies, Quorum, collect_votes};
-use super::votes::{MasterResponse, Votes};
-use crate::{Store, StoreError};
+use super::locate::ClientKeys;
+use crate::error::StoreError;
+use crate::quorum::fan_out::{ALL_MASTERS, collect_until};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::uses_undeclared_keys;
-use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::{CallError, Caller};
 
-/// Maximum number of client scripts that are cached for masters that reply `NOSCRIPT`.
-const MAX_CACHED_SCRIPTS: usize = 64;
-/// Longer scripts are not cached.
-const MAX_CACHED_SCRIPT_BYTES: usize = 64 << 10;
-
-impl Store {
+impl ClientKeys {
     /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
     pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
-        let eval_request = self.quorum.cache_or_expand_script(command);
+        let eval_request = self.scripts.cache_or_expand(command);
         let mut argv = args(eval_request.as_deref().unwrap_or(command));
         argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"eval"))
             && argv.next().is_some_and(uses_undeclared_keys)
@@ -36,10 +30,10 @@ impl Store {
         ignored: &[usize],
     ) -> Result<Vec<u8>, StoreError> {
         let Some(masters) = caller.masters() else { return Ok(caller.call(command.to_vec()).await?) };
-        let mut guards = self.lock_keys(keys).await?;
-        let eval_request = self.quorum.cache_or_expand_script(command);
+        let mut guards = self.quorum.keys().lock_all(keys).await?;
+        let eval_request = self.scripts.cache_or_expand(command);
         let command: Arc<[u8]> = command.into();
-        let mut pending = self.quorum.fan_out_indexed((masters, ALL_MASTERS), |index, master| {
+        let mut pending = self.quorum.fan_out().send((masters, ALL_MASTERS), |index, master| {
             let (command, eval_request, is_ignored) = (command.clone(), eval_request.clone(), ignored.contains(&index));
             async move {
                 // On a pipelined link the client's next command could overtake a retry, so send the script's text from the start.
@@ -57,7 +51,11 @@ impl Store {
         let mut replies: Vec<Vec<u8>> = Vec::new();
         let majority = masters.len() / 2 + 1;
         let only_deletes = is_delete(&command);
-        let outcome = await_majority_reply(&mut pending, &mut replies, masters.len(), only_deletes).await;
+        let has_majority = |replies: &Vec<Vec<u8>>| {
+            replies.iter().any(|reply| replies.iter().filter(|other| *other == reply).count() >= majority)
+        };
+        collect_until(&mut pending, &mut replies, |replies, (_, reply)| replies.extend(reply), has_majority).await;
+        let outcome = majority_reply(&replies, masters.len(), only_deletes);
         // The client's command may have replaced this node's value.
         guards.iter_mut().for_each(|guard| guard.state().current_value = None);
         match (&outcome, guards.first_mut()) {
@@ -78,32 +76,6 @@ impl Store {
             })
         })
     }
-}
-
-/// Collects replies until a majority agrees or the timeout expires.
-async fn await_majority_reply(
-    pending: &mut PendingReplies,
-    replies: &mut Vec<Vec<u8>>,
-    total: usize,
-    is_delete: bool,
-) -> Option<Vec<u8>> {
-    let received = std::cell::RefCell::new(std::mem::take(replies));
-    let read = |reply: Result<Vec<u8>, _>| match reply {
-        Ok(reply) => {
-            received.borrow_mut().push(reply);
-            // A placeholder: `gather` only needs to know that a reply has arrived.
-            MasterResponse::Refused(String::new())
-        }
-        Err(_) => MasterResponse::Silent,
-    };
-    let majority = total / 2 + 1;
-    let has_majority = || {
-        let received = received.borrow();
-        received.iter().any(|reply| received.iter().filter(|other| *other == reply).count() >= majority)
-    };
-    collect_votes(pending, &mut Votes::new(total, ALL_MASTERS), read, |_| has_majority()).await;
-    *replies = received.into_inner();
-    majority_reply(replies, total, is_delete)
 }
 
 /// Whether `command` only deletes keys. Such a command cannot grant a lock, so a master that does not reply may be counted as having had
@@ -141,35 +113,6 @@ fn majority_reply(replies: &[Vec<u8>], total: usize, is_delete: bool) -> Option<
     let non_nil = non_nil.max_by_key(|reply| count(reply)).filter(|reply| count(reply) + silent >= majority);
     let fallback = || replies.iter().max_by_key(|reply| count(reply)).filter(|reply| count(reply) + silent >= majority);
     non_nil.or_else(fallback).cloned()
-}
-
-impl Quorum {
-    /// Caches the script of an `EVAL` or `SCRIPT LOAD`. For an `EVALSHA` of a cached script, returns the equivalent `EVAL` command.
-    fn cache_or_expand_script(&self, command: &[u8]) -> Option<Arc<[u8]>> {
-        let argv: Vec<&[u8]> = args(command).collect();
-        let is_arg = |index: usize, name: &[u8]| argv.get(index).is_some_and(|arg| arg.eq_ignore_ascii_case(name));
-        let text = match () {
-            () if is_arg(0, b"eval") => argv.get(1),
-            () if is_arg(0, b"script") && is_arg(1, b"load") => argv.get(2),
-            () => None,
-        };
-        let mut scripts = self.scripts.lock();
-        if let Some(text) = text.filter(|text| text.len() <= MAX_CACHED_SCRIPT_BYTES) {
-            let digest = Sha1::from(text).digest().to_string().into_bytes();
-            if scripts.len() >= MAX_CACHED_SCRIPTS && !scripts.contains_key(&digest) {
-                scripts.clear();
-            }
-            scripts.insert(digest, (*text).into());
-        }
-        if !is_arg(0, b"evalsha") {
-            return None;
-        }
-        let text = scripts.get(&argv.get(1)?.to_ascii_lowercase())?;
-        let mut eval_request = Vec::new();
-        let eval_args: Vec<&[u8]> = [&b"EVAL"[..], text].into_iter().chain(argv.iter().skip(2).copied()).collect();
-        encode_command(&eval_args, &mut eval_request);
-        Some(eval_request.into())
-    }
 }
 
 #[cfg(test)]

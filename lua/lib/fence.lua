@@ -11,6 +11,8 @@ local FENCE_AHEAD_MAX = 4503599627370496
 local function fence_after(counter, floor, ahead_us, held)
   local time = redis.call('TIME')
   local now_us = time[1] * 1000000 + time[2]
+  -- bug ignore-fence-floor: local fence = now_us + ahead_us
+  -- bug fences-ignore-clock: local fence = floor
   local fence = math.max(now_us + ahead_us, floor)
   if held and held < now_us + FENCE_AHEAD_MAX then fence = math.max(fence, held + 1) end
   local last = redis.pcall('SET', counter, string.format('%.0f', fence), 'GET')
@@ -22,6 +24,7 @@ local function fence_after(counter, floor, ahead_us, held)
   elseif last and #last <= 16 and last:find('^%d+$') then
     -- The counter is ahead where the clock was set back, or two fences are given in one microsecond.
     last = tonumber(last)
+    -- bug trust-implausible-counter: if last >= fence then
     if last >= fence and last < now_us + FENCE_AHEAD_MAX then
       fence, is_written = last + 1, false
     end

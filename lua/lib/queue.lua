@@ -23,6 +23,7 @@ local function waiters_in(queue)
   end
   local waiters = {}
   for i = 1, #read, 2 do
+    -- bug accept-malformed-registration: if true then
     if is_waiter(read[i], read[i + 1]) then
       waiters[#waiters + 1], waiters[#waiters + 2] = read[i], read[i + 1]
     else

@@ -4,8 +4,9 @@
 //! no transaction is possible (no permission, no memory, a slot that moves), such a write is sent before and after the script instead, and
 //! the script's reply counts only if both were accepted.
 
-use super::companion;
-use super::script::{Invocation, ScriptSource};
+use super::source::{Invocation, ScriptSource};
+use crate::companion;
+use crate::error::ErrorKind;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::Link;
@@ -151,7 +152,7 @@ async fn probe_write_refusal<C: Caller>(caller: &C, key: &[u8]) -> Result<Option
 }
 
 fn is_denied(reply: &[u8]) -> bool {
-    reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR unknown command ")
+    ErrorKind::of_reply(reply).is_some_and(|kind| kind.is_noperm() || kind == ErrorKind::UnknownCommand)
 }
 
 fn command(args: &[&[u8]]) -> Vec<u8> {

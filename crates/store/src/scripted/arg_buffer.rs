@@ -2,7 +2,9 @@
 
 use smallvec::SmallVec;
 
-use lockgate_core::domain::{CallId, FIELD_SEPARATOR};
+use crate::lease::Lease;
+use lockgate_core::domain::{CallId, FIELD_SEPARATOR, PriorityLevel};
+use lockgate_core::locks::{OfferedWaiter, ValueSpec};
 use lockgate_resp::protocol::number;
 
 /// Initial buffer size, enough for the arguments of most scripts.
@@ -12,7 +14,7 @@ const TYPICAL_ARG_COUNT: usize = 8;
 
 /// The finished arguments, followed by the fields of the current one.
 #[derive(Debug, Default)]
-pub(super) struct ArgBuffer {
+pub struct ArgBuffer {
     bytes: Vec<u8>,
     ends: SmallVec<[usize; TYPICAL_ARG_COUNT]>,
 }
@@ -30,8 +32,10 @@ impl ArgBuffer {
         }
     }
 
-    pub fn bytes(&self) -> &[u8] {
-        &self.bytes
+    /// Lets `write` append to the current argument.
+    pub fn append_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> &mut ArgBuffer {
+        write(&mut self.bytes);
+        self
     }
 
     /// Appends bytes to the current argument.
@@ -44,6 +48,37 @@ impl ArgBuffer {
     pub fn append_number(&mut self, number: u64) -> &mut ArgBuffer {
         number::push_unsigned(number, 1, &mut self.bytes);
         self
+    }
+
+    /// Appends a decimal number, or nothing for `None`.
+    pub fn append_optional(&mut self, number: Option<u64>) -> &mut ArgBuffer {
+        if let Some(number) = number { self.append_number(number) } else { self }
+    }
+
+    pub fn append_flag(&mut self, is_set: bool) -> &mut ArgBuffer {
+        self.bytes.push(b'0' + u8::from(is_set));
+        self
+    }
+
+    pub fn append_lease(&mut self, lease: Lease) -> &mut ArgBuffer {
+        self.append_with(|out| lease.write(out))
+    }
+
+    /// Appends the fields of a registration that follow the rank and the timestamp; see `lua/lib/queue.lua`.
+    pub fn append_waiter(&mut self, call: CallId, level: PriorityLevel, spec: &ValueSpec, claim_ms: u64) {
+        let owner = spec.display_owner();
+        self.end_field().append_number(claim_ms).end_field().append_lease(Lease::of(spec)).end_field();
+        self.append_number(level.number().into()).end_field().append_call_id(call).end_field();
+        self.append_number(owner.len() as u64).end_field().append(owner).append(spec.display_meta());
+    }
+
+    /// Appends the registration of each waiter as an argument.
+    pub fn push_offers(&mut self, offers: &[OfferedWaiter]) {
+        for offer in offers {
+            self.append(offer.rank.encode().as_bytes()).end_field().append_number(0);
+            self.append_waiter(offer.call, offer.level, &offer.value_spec, offer.claim_ms);
+            self.end_arg();
+        }
     }
 
     /// Appends a decimal number, zero-padded to at least `digits` digits.
@@ -74,7 +109,7 @@ impl ArgBuffer {
         self.append(arg).end_arg();
     }
 
-    /// Returns the finished arguments, for [`Script::run`](super::script::Script::run).
+    /// Returns the finished arguments.
     pub fn to_slices(&self) -> SmallVec<[&[u8]; TYPICAL_ARG_COUNT]> {
         let mut start = 0;
         self.ends.iter().map(|end| &self.bytes[std::mem::replace(&mut start, *end)..*end]).collect()

@@ -1,0 +1,268 @@
+//! The format of a lock's value: `owner 0x1F fence 0x1F level 0x1F acquired_at 0x1F node:call 0x1F meta`. Any other value, such as one
+//! written by `SET NX`, is itself the owner. `lua/lib/value.lua` is the same codec for the scripts.
+
+use std::sync::Arc;
+
+use crate::domain::{CallId, FIELD_SEPARATOR, Fence, OwnerId, PriorityLevel};
+use crate::locks::{Grant, LocalCallRef, ValueSpec};
+
+/// The meta field of a provisional hold: a short hold that `LOCK.ACQUIREALL` keeps until it attempts all of its keys.
+const PROVISIONAL_META: &[u8] = b"lockgate:bridge";
+/// Suffixes of the `node:call` field.
+const CLAIM_MARKER: &[u8] = b"?";
+const REPEAT_MARKER: &[u8] = b"+";
+/// Room for the numbers, separators and marker of a value.
+const MAX_FIXED_BYTES: usize = 64;
+
+/// The highest fence. Every fence fits exactly in a double, which some clients use for all numbers.
+pub const MAX_FENCE: u64 = (1 << 53) - 1;
+
+/// The parsed value of a `LOCK.*` lock or a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockValue<'a> {
+    pub owner: &'a [u8],
+    pub fence: Fence,
+    /// The priority with which the lock was requested.
+    pub level: PriorityLevel,
+    /// Start of the hold, in Unix ms.
+    pub acquired_at_ms: u64,
+    /// The node that granted the lock.
+    pub node: &'a [u8],
+    /// The ID of the granted call on that node, in base 36.
+    pub call: &'a [u8],
+    /// Whether an earlier call of the same owner was granted this fence.
+    pub is_repeat: bool,
+    /// Whether this is an unconfirmed claim, in which case the lock has no holder.
+    pub is_claim: bool,
+    /// Client-supplied metadata. It extends to the end of the value and may contain separators.
+    pub meta: &'a [u8],
+}
+
+impl<'a> LockValue<'a> {
+    /// Parses `value`. Returns `None` if it has another format, in which case the whole value is the owner.
+    pub fn parse(value: &'a [u8]) -> Option<Self> {
+        let mut parts = value.splitn(6, |byte| *byte == FIELD_SEPARATOR);
+        let owner = parts.next()?;
+        let fence = parse_decimal(parts.next()?).filter(|fence| *fence <= MAX_FENCE)?;
+        let level = match parts.next()? {
+            [digit @ b'0'..=b'3'] => PriorityLevel::parse(&[*digit])?,
+            _ => return None,
+        };
+        let acquired_at_ms = parse_decimal(parts.next()?)?;
+        let grantor = parts.next()?;
+        let meta = parts.next()?;
+        let (node_and_call, is_claim) =
+            grantor.strip_suffix(CLAIM_MARKER).map_or((grantor, false), |node_and_call| (node_and_call, true));
+        let (node_and_call, is_repeat) = node_and_call
+            .strip_suffix(REPEAT_MARKER)
+            .map_or((node_and_call, false), |node_and_call| (node_and_call, true));
+        let (node, call) = match node_and_call.iter().rposition(|byte| *byte == b':') {
+            Some(colon) => (&node_and_call[..colon], &node_and_call[colon + 1..]),
+            None => (node_and_call, &[][..]),
+        };
+        Some(LockValue { owner, fence: Fence(fence), level, acquired_at_ms, node, call, is_repeat, is_claim, meta })
+    }
+
+    /// Returns the call ID if `node` granted this lock.
+    pub fn call_id_on_node(&self, node: &str) -> Option<CallId> {
+        if self.node == node.as_bytes() { CallId::parse(self.call) } else { None }
+    }
+
+    /// Returns the call that this value names if `node` granted it.
+    pub fn local_call(&self, node: &str) -> Option<LocalCallRef> {
+        let LockValue { fence, is_repeat, is_claim, .. } = *self;
+        Some(LocalCallRef { call: self.call_id_on_node(node)?, fence, is_repeat, is_claim })
+    }
+
+    /// Whether `call` of `node` was the first to be granted this fence.
+    pub fn was_acquired_by(&self, node: &str, call: CallId) -> bool {
+        self.call_id_on_node(node) == Some(call) && !self.is_repeat
+    }
+
+    /// Whether `LOCK.ACQUIREALL` keeps this hold only until it attempts all of its keys. No client knows of it.
+    #[inline]
+    pub fn is_provisional(&self) -> bool {
+        self.meta == PROVISIONAL_META
+    }
+}
+
+/// What a value means for the call that it names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GrantKind {
+    /// The call acquired the lock.
+    First,
+    /// An earlier call of the same owner was granted this fence.
+    Repeat,
+    /// The lock is reserved for the call until its node confirms the claim.
+    Claim,
+}
+
+/// A value to write, without its fence: that is issued last, often by a script.
+#[derive(Debug, Clone, Copy)]
+pub struct NewValue<'a> {
+    pub owner: &'a [u8],
+    pub level: PriorityLevel,
+    /// Start of the hold, in Unix ms.
+    pub acquired_at_ms: u64,
+    pub node: &'a str,
+    pub call: CallId,
+    pub kind: GrantKind,
+    pub meta: &'a [u8],
+}
+
+impl<'a> NewValue<'a> {
+    /// Creates a first grant without metadata.
+    #[inline]
+    pub fn new(owner: &'a [u8], level: PriorityLevel, acquired_at_ms: u64, node: &'a str, call: CallId) -> Self {
+        NewValue { owner, level, acquired_at_ms, node, call, kind: GrantKind::First, meta: b"" }
+    }
+
+    #[inline]
+    pub fn with_meta(self, meta: &'a [u8]) -> Self {
+        NewValue { meta, ..self }
+    }
+
+    /// Marks the hold as provisional, in place of any metadata.
+    pub fn provisional(self) -> Self {
+        self.with_meta(PROVISIONAL_META)
+    }
+
+    /// Appends the part that follows the fence, including its leading separator.
+    pub fn write_suffix(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&[FIELD_SEPARATOR, b'0' + self.level.number(), FIELD_SEPARATOR]);
+        out.extend_from_slice(itoa::Buffer::new().format(self.acquired_at_ms).as_bytes());
+        out.push(FIELD_SEPARATOR);
+        write_grantor(self.node, self.call, out);
+        match self.kind {
+            GrantKind::First => {}
+            GrantKind::Repeat => out.extend_from_slice(REPEAT_MARKER),
+            GrantKind::Claim => out.extend_from_slice(CLAIM_MARKER),
+        }
+        out.push(FIELD_SEPARATOR);
+        out.extend_from_slice(self.meta);
+    }
+
+    /// Returns the full value under `fence`.
+    pub fn to_grant(&self, fence: Fence) -> Grant {
+        let mut value = Vec::with_capacity(self.owner.len() + self.node.len() + self.meta.len() + MAX_FIXED_BYTES);
+        value.extend_from_slice(self.owner);
+        value.push(FIELD_SEPARATOR);
+        value.extend_from_slice(itoa::Buffer::new().format(fence.0).as_bytes());
+        self.write_suffix(&mut value);
+        Grant { fence, value: value.into() }
+    }
+}
+
+/// Appends the `node:call` field.
+pub fn write_grantor(node: &str, call: CallId, out: &mut Vec<u8>) {
+    out.extend_from_slice(node.as_bytes());
+    out.push(b':');
+    call.push(out);
+}
+
+impl ValueSpec {
+    /// Requests a provisional hold; see [`LockValue::is_provisional`].
+    pub fn provisional(owner: OwnerId, lease_ms: u64) -> ValueSpec {
+        ValueSpec::Lock { owner, lease_ms, meta: PROVISIONAL_META.into() }
+    }
+
+    pub fn is_provisional(&self) -> bool {
+        self.display_meta() == PROVISIONAL_META
+    }
+
+    #[inline]
+    pub fn is_set_nx(&self) -> bool {
+        matches!(self, ValueSpec::SetNx { .. })
+    }
+
+    /// Returns the grant that replaces `claim` when it is confirmed, or `None` if `claim` is not a claim.
+    pub fn confirm_claim(&self, claim: &[u8]) -> Option<Grant> {
+        let value: Arc<[u8]> = match self {
+            ValueSpec::SetNx { value, .. } => value.clone(),
+            ValueSpec::Lock { .. } => {
+                let meta = claim.splitn(6, |byte| *byte == FIELD_SEPARATOR).nth(5)?;
+                let (header, rest) = claim.split_at(claim.len() - meta.len() - 1);
+                [header.strip_suffix(CLAIM_MARKER)?, rest].concat().into()
+            }
+        };
+        Some(Grant { fence: LockValue::parse(&value).map_or(Fence(0), |fields| fields.fence), value })
+    }
+}
+
+/// Returns the owner that `value` names, which is the whole value unless it has the lock format.
+pub fn owner_of(value: &[u8]) -> &[u8] {
+    LockValue::parse(value).map_or(value, |fields| fields.owner)
+}
+
+fn parse_decimal(text: &[u8]) -> Option<u64> {
+    let is_plain = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
+    if is_plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
+}
+
+/// Whether two values belong to the same hold. A repeat changes the call ID in the value, but keeps the owner and fence.
+pub fn is_same_hold(current: &[u8], granted: &[u8]) -> bool {
+    current == granted
+        || match (LockValue::parse(current), LockValue::parse(granted)) {
+            (Some(current), Some(granted)) => {
+                (current.owner, current.fence) == (granted.owner, granted.fence) && !current.is_claim
+            }
+            _ => false,
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_a_lock_value_with_binary_meta() {
+        let fields = LockValue::parse(b"ann\x1f17\x1f2\x1f1700000000000\x1fhost:a:1z\x1fbatch\x1f\x007").unwrap();
+        assert_eq!((fields.owner, fields.fence, fields.level), (&b"ann"[..], Fence(17), PriorityLevel::High));
+        assert_eq!((fields.node, fields.meta), (&b"host:a"[..], &b"batch\x1f\x007"[..]));
+        assert_eq!(fields.call_id_on_node("host:a"), CallId::parse(b"1z"));
+        assert_eq!(fields.call_id_on_node("host:b"), None);
+    }
+
+    #[test]
+    fn values_are_written_in_the_stored_format() {
+        let first = NewValue::new(b"ann", PriorityLevel::High, 5, "host:a", CallId(71)).with_meta(b"m\x1f?");
+        let encode = |value: NewValue<'_>| value.to_grant(Fence(17)).value;
+        let [repeat, claim] = [GrantKind::Repeat, GrantKind::Claim].map(|kind| encode(NewValue { kind, ..first }));
+        assert_eq!(*encode(first), *b"ann\x1f17\x1f2\x1f5\x1fhost:a:1z\x1fm\x1f?");
+        assert_eq!(*repeat, *b"ann\x1f17\x1f2\x1f5\x1fhost:a:1z+\x1fm\x1f?");
+        assert_eq!(*claim, *b"ann\x1f17\x1f2\x1f5\x1fhost:a:1z?\x1fm\x1f?");
+        assert_eq!(*encode(first.provisional()), *b"ann\x1f17\x1f2\x1f5\x1fhost:a:1z\x1flockgate:bridge");
+        assert!(LockValue::parse(&encode(first.provisional())).unwrap().is_provisional());
+
+        let spec = ValueSpec::Lock { owner: OwnerId::new(b"ann").unwrap(), lease_ms: 1, meta: Arc::default() };
+        assert_eq!(spec.confirm_claim(&claim), Some(first.to_grant(Fence(17))));
+        assert_eq!(spec.confirm_claim(&repeat), None);
+    }
+
+    #[test]
+    fn other_formats_are_not_parsed() {
+        for value in [
+            "",
+            "ann",
+            "a\x1f1\x1f1\x1f1\x1fn:1",
+            "a\x1fx\x1f1\x1f1\x1fn:1\x1f",
+            "a\x1f1\x1f4\x1f1\x1fn:1\x1f",
+            "a\x1f1\x1f\x1f1\x1fn:1\x1f",
+        ] {
+            assert_eq!(LockValue::parse(value.as_bytes()), None, "{value:?}");
+        }
+    }
+
+    #[test]
+    fn a_repeat_is_the_same_hold() {
+        let value =
+            |owner: &str, fence: u64, call: &str| format!("{owner}\x1f{fence}\x1f1\x1f5\x1fn:{call}\x1f").into_bytes();
+        let granted = value("ann", 7, "a");
+        assert!(is_same_hold(&granted, &granted));
+        assert!(is_same_hold(&value("ann", 7, "b+"), &granted));
+        for other in [value("ann", 8, "a"), value("bob", 7, "a"), value("ann", 7, "a?"), b"x".to_vec()] {
+            assert!(!is_same_hold(&other, &granted));
+        }
+        assert!(is_same_hold(b"x", b"x"), "a SET NX value");
+    }
+}

@@ -1,0 +1,187 @@
+//! Why a lock transition failed. An error line of the upstream is classified once, here.
+
+use lockgate_core::domain::LockKey;
+use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::connect::is_max_clients_error;
+
+/// Why a lock transition failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum StoreError {
+    #[error(transparent)]
+    Refused(Refusal),
+    /// The key holds data: a string that has no expiry, is not in the lock format and matches no lock rule.
+    #[error("ERR '{0}' is not a lock")]
+    NotALock(LockKey),
+    /// Too few masters of a quorum agree.
+    #[error("{}", unavailable::error_line(.0))]
+    NoMajority(String),
+    /// The upstream did not reply.
+    #[error(transparent)]
+    Call(#[from] CallError),
+}
+
+impl StoreError {
+    pub fn into_error_reply(self) -> String {
+        match self {
+            StoreError::Call(error) => unavailable::error_with_outcome(error, CommandOutcome::TryAgain),
+            other => other.to_string(),
+        }
+    }
+
+    /// The kind of the error reply, if there was one.
+    pub fn kind(&self) -> Option<ErrorKind> {
+        if let StoreError::Refused(refusal) = self { Some(refusal.kind) } else { None }
+    }
+
+    /// Whether a retry may succeed soon: the upstream is loading, failing over or busy.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, StoreError::NoMajority(_)) || self.kind().is_some_and(ErrorKind::is_transient)
+    }
+
+    pub fn is_wrong_type(&self) -> bool {
+        self.kind() == Some(ErrorKind::WrongType)
+    }
+
+    /// See [`ErrorKind::is_denied`].
+    pub fn is_denied(&self) -> bool {
+        self.kind().is_some_and(ErrorKind::is_denied)
+    }
+
+    /// Whether the request was sent and may have run, although no reply arrived.
+    pub fn is_reply_lost(&self) -> bool {
+        matches!(self, StoreError::Call(CallError::Lost(_)))
+    }
+
+    /// Creates the error for an error line without the leading `-`.
+    pub fn refused(line: impl Into<String>) -> StoreError {
+        StoreError::Refused(Refusal::new(line))
+    }
+
+    /// Creates the error for a raw error reply.
+    pub(crate) fn from_raw_reply(reply: &[u8]) -> StoreError {
+        StoreError::refused(String::from_utf8_lossy(reply[1..].trim_ascii_end()))
+    }
+}
+
+pub(crate) fn unexpected_reply() -> StoreError {
+    StoreError::refused("ERR unexpected reply to a lock script; is the upstream a Redis or Valkey?")
+}
+
+/// An error reply. It displays as its line, without the leading `-`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{line}")]
+pub struct Refusal {
+    kind: ErrorKind,
+    line: String,
+}
+
+impl Refusal {
+    pub fn new(line: impl Into<String>) -> Refusal {
+        let line = line.into();
+        Refusal { kind: ErrorKind::of(line.as_bytes()), line }
+    }
+
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    pub fn line(&self) -> &str {
+        &self.line
+    }
+}
+
+/// What an error line of the upstream means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The key is not a string.
+    WrongType,
+    /// `NOAUTH`.
+    Unauthenticated,
+    /// `NOPERM` for a key.
+    KeyDenied,
+    /// Any other `NOPERM`.
+    CommandDenied,
+    /// The user may run the script, but not a command in it.
+    DeniedInScript,
+    /// The command is disabled or renamed.
+    UnknownCommand,
+    /// The server is a replica.
+    ReadOnly,
+    /// A script or module is blocking the server.
+    Busy,
+    /// The server is loading, or refuses writes for lack of a master, replicas or a working disk.
+    Unavailable,
+    /// The cluster is down or moving a slot, or the server has too many clients.
+    TryAgain,
+    Other,
+}
+
+impl ErrorKind {
+    /// Classifies an error line without its leading `-`.
+    pub fn of(line: &[u8]) -> ErrorKind {
+        let contains = |text: &[u8]| memchr::memmem::find(line, text).is_some();
+        match line.split(u8::is_ascii_whitespace).next().unwrap_or_default() {
+            b"WRONGTYPE" => ErrorKind::WrongType,
+            b"NOAUTH" => ErrorKind::Unauthenticated,
+            b"NOPERM" if contains(b" key") => ErrorKind::KeyDenied,
+            b"NOPERM" => ErrorKind::CommandDenied,
+            b"READONLY" => ErrorKind::ReadOnly,
+            b"BUSY" => ErrorKind::Busy,
+            b"LOADING" | b"MASTERDOWN" | b"MISCONF" | b"NOREPLICAS" => ErrorKind::Unavailable,
+            b"CLUSTERDOWN" | b"TRYAGAIN" => ErrorKind::TryAgain,
+            _ if is_max_clients_error(line) => ErrorKind::TryAgain,
+            _ if line.starts_with(b"ERR unknown command ") => ErrorKind::UnknownCommand,
+            _ if contains(b"ACL failure in script") || contains(b"The user executing the script can't ") => {
+                ErrorKind::DeniedInScript
+            }
+            _ => ErrorKind::Other,
+        }
+    }
+
+    /// Classifies a raw reply. Returns `None` if it is not an error.
+    pub fn of_reply(reply: &[u8]) -> Option<ErrorKind> {
+        reply.strip_prefix(b"-").map(ErrorKind::of)
+    }
+
+    /// Whether a retry may succeed soon.
+    pub fn is_transient(self) -> bool {
+        matches!(self, ErrorKind::ReadOnly | ErrorKind::Busy | ErrorKind::Unavailable | ErrorKind::TryAgain)
+    }
+
+    /// Whether the error code is `NOPERM`.
+    pub fn is_noperm(self) -> bool {
+        matches!(self, ErrorKind::KeyDenied | ErrorKind::CommandDenied)
+    }
+
+    /// Whether the user cannot run the command or script, for lack of a permission or because a command is disabled.
+    pub fn is_denied(self) -> bool {
+        self.is_noperm() || matches!(self, ErrorKind::DeniedInScript | ErrorKind::UnknownCommand)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_lines_are_classified() {
+        for (line, kind) in [
+            ("WRONGTYPE Operation against a key holding the wrong kind of value", ErrorKind::WrongType),
+            ("NOPERM No permissions to access a key", ErrorKind::KeyDenied),
+            ("NOPERM User ann has no permissions to run the 'evalsha' command", ErrorKind::CommandDenied),
+            ("ERR ACL failure in script: No permissions to access a key", ErrorKind::DeniedInScript),
+            ("ERR unknown command 'EVALSHA'", ErrorKind::UnknownCommand),
+            ("BUSY Redis is busy running a script.", ErrorKind::Busy),
+            ("BUSYKEY Target key name already exists.", ErrorKind::Other),
+            ("LOADING Redis is loading the dataset in memory", ErrorKind::Unavailable),
+            ("ERR max number of clients reached", ErrorKind::TryAgain),
+            ("", ErrorKind::Other),
+        ] {
+            assert_eq!(StoreError::refused(line).kind(), Some(kind), "{line}");
+            assert_eq!(StoreError::refused(line).to_string(), line);
+        }
+        assert_eq!(ErrorKind::of_reply(b"-READONLY\r\n"), Some(ErrorKind::ReadOnly));
+        assert_eq!(ErrorKind::of_reply(b"+BUSY \r\n"), None);
+    }
+}

@@ -1,0 +1,201 @@
+//! Keeps fences increasing across flushes, failovers and clock differences. A fence is a time in µs on the upstream's clock, plus an offset
+//! that grows with every failover.
+
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use lockgate_core::domain::{Fence, WallClock};
+use lockgate_core::locks::HandOverTask;
+use lockgate_core::testing::injected_bug;
+use lockgate_core::value::{LockValue, MAX_FENCE};
+
+/// Largest lead of a fence over the clock that is attributed to clock skew, in µs.
+const MAX_CLOCK_SKEW_US: u64 = 60_000_000;
+
+/// The lowest possible fence (September 2001 in Unix µs). A lower counter must have been flushed.
+const MIN_FENCE: u64 = 1_000_000_000_000_000;
+
+/// A fence further ahead of the clock than this cannot have been issued; see `lua/lib/fence.lua`.
+const MAX_FENCE_LEAD_US: u64 = 1 << 52;
+
+/// How far fences jump when a master with another replication ID takes over. Covers an hour of clock skew.
+const FAILOVER_FENCE_JUMP_US: u64 = 1 << 32;
+
+/// What one node knows about fences. It gives scripts their floor, and issues the fences of a quorum itself.
+pub struct FenceAllocator {
+    clock: WallClock,
+    /// The last measured lead of the upstream's clock over this node's. Basing fences on the upstream's clock alone keeps them increasing
+    /// even if the counter is flushed right after this node raised it.
+    clock_ahead_us: AtomicI64,
+    /// The lowest fence that may be issued.
+    floor: AtomicU64,
+    /// The highest fence that this node has seen.
+    max_fence: AtomicU64,
+    /// The replication ID of the most recently seen master.
+    replication_id: Mutex<Option<Vec<u8>>>,
+    /// How far failovers have moved fences ahead of the upstream's clock.
+    ahead_us: AtomicU64,
+    /// Holds with a lower fence predate the last failover, which may have restored them after they ended. 0 if there was no failover.
+    failover_floor: AtomicU64,
+}
+
+impl FenceAllocator {
+    /// If the counter was flushed while no node was running, fences resume at the upstream's time.
+    pub fn new(clock: WallClock) -> Self {
+        FenceAllocator {
+            clock,
+            clock_ahead_us: AtomicI64::new(0),
+            floor: AtomicU64::new(MIN_FENCE),
+            max_fence: AtomicU64::new(0),
+            replication_id: Mutex::default(),
+            ahead_us: AtomicU64::new(0),
+            failover_floor: AtomicU64::new(0),
+        }
+    }
+
+    /// Records a connection to a master that may have lost counter updates, and raises the floor above every fence that this node has seen.
+    /// With `is_failover` (the replication ID changed), it also jumps above the fences that other nodes may have seen.
+    pub fn observe_master(&self, time_us: u64, is_failover: bool) {
+        let gap = if is_failover { FAILOVER_FENCE_JUMP_US } else { 0 };
+        let ahead_us = self.ahead_us.fetch_add(gap, Ordering::Relaxed) + gap;
+        let above_seen = self.max_fence() + 1;
+        let floor = time_us.saturating_add(ahead_us).max(above_seen).min(MAX_FENCE / 2);
+        self.floor.fetch_max(floor, Ordering::Relaxed);
+        if is_failover {
+            self.failover_floor.fetch_max(floor, Ordering::Relaxed);
+        }
+    }
+
+    /// Records a reading of the upstream's clock, in Unix µs.
+    pub fn observe_upstream_time(&self, time_us: u64) {
+        let ahead_us = i64::try_from(i128::from(time_us) - i128::from(self.clock.unix_us())).unwrap_or(0);
+        self.clock_ahead_us.store(ahead_us, Ordering::Relaxed);
+    }
+
+    /// Estimates the upstream's current time, in Unix µs.
+    pub fn upstream_now_us(&self) -> u64 {
+        if injected_bug("fences-use-node-clock") {
+            return self.clock.unix_us();
+        }
+        self.clock.unix_us().saturating_add_signed(self.clock_ahead_us.load(Ordering::Relaxed))
+    }
+
+    /// Records the replication ID from a master's `INFO` (`None` if it reports none). A changed ID counts as a failover.
+    pub fn observe_replication_id(&self, id: Option<&[u8]>, time_us: u64) {
+        let mut known = self.replication_id.lock();
+        let is_failover = id.is_some() && known.as_deref().is_some_and(|known| Some(known) != id);
+        if let Some(id) = id {
+            *known = Some(id.to_vec());
+        }
+        // The mutex is still held, so two links that reconnect at the same time count as one failover.
+        self.observe_master(time_us, is_failover);
+    }
+
+    /// Whether `id` is the replication ID of the most recently seen master. A missing ID counts as known.
+    pub fn is_known_replication_id(&self, id: Option<&[u8]>) -> bool {
+        let known = self.replication_id.lock();
+        id.is_none() || known.as_deref() == id
+    }
+
+    /// How far this node's fences are ahead of the upstream's clock.
+    pub fn ahead_us(&self) -> u64 {
+        self.ahead_us.load(Ordering::Relaxed)
+    }
+
+    /// The highest fence that this node has seen, or 0.
+    pub fn max_fence(&self) -> u64 {
+        self.max_fence.load(Ordering::Relaxed)
+    }
+
+    /// Adopts another node's fence offset if it is larger than this node's.
+    pub fn observe_fence_offset(&self, ahead_us: u64, now_us: u64) {
+        if ahead_us > self.ahead_us() && ahead_us < MAX_FENCE / 4 {
+            self.ahead_us.fetch_max(ahead_us, Ordering::Relaxed);
+            self.observe_master(now_us, false);
+        }
+    }
+
+    /// Records a fence issued by any node, and adopts its lead over the clock. Any client can overwrite the counter, so implausibly high
+    /// fences are ignored.
+    pub fn observe_fence(&self, fence: u64, now_us: u64) {
+        if fence >= now_us.saturating_add(MAX_FENCE_LEAD_US) {
+            return;
+        }
+        self.raise_max_fence(fence);
+        let ahead_us = fence.saturating_sub(now_us);
+        if (MAX_CLOCK_SKEW_US..MAX_FENCE / 4).contains(&ahead_us) {
+            self.ahead_us.fetch_max(ahead_us, Ordering::Relaxed);
+        }
+    }
+
+    /// Records a fence from a lock's value if it is plausibly ahead of the clock. Other nodes may have seen more failovers than this one,
+    /// but any client can write a value, so only a lead that two further failovers would explain is trusted.
+    pub(crate) fn observe_stored_fence(&self, Fence(fence): Fence) {
+        let max_lead_us = self.ahead_us() + 2 * FAILOVER_FENCE_JUMP_US + MAX_CLOCK_SKEW_US;
+        let now_us = self.upstream_now_us();
+        if fence > now_us + MAX_CLOCK_SKEW_US && fence < now_us.saturating_add(max_lead_us) {
+            self.observe_fence(fence, now_us);
+        }
+    }
+
+    pub(crate) fn raise_max_fence(&self, fence: u64) {
+        self.max_fence.fetch_max(fence, Ordering::Relaxed);
+    }
+
+    /// The lowest fence that may be issued. It covers all databases, so that `SWAPDB` cannot make fences go backwards.
+    pub fn floor(&self) -> u64 {
+        self.floor.load(Ordering::Relaxed).max(self.max_fence() + 1)
+    }
+
+    #[cfg(feature = "testing")]
+    pub fn set_floor(&self, floor: u64) {
+        self.floor.store(floor, Ordering::Relaxed);
+    }
+
+    /// Holds with a lower fence predate the last failover. 0 if there was none.
+    #[inline]
+    pub fn failover_floor(&self) -> u64 {
+        self.failover_floor.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node has seen a failover, which may have restored locks that had already ended.
+    #[inline]
+    pub fn has_seen_failover(&self) -> bool {
+        self.failover_floor() > 0
+    }
+
+    /// Issues a fence above every fence that this node has seen or issued.
+    pub(crate) fn issue(&self) -> Fence {
+        let floor = self.upstream_now_us().saturating_add(self.ahead_us()).max(self.floor.load(Ordering::Relaxed));
+        let next = |last: u64| Some(floor.max(last + 1));
+        let last = self.max_fence.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        Fence(floor.max(last.unwrap_or_default() + 1))
+    }
+
+    /// If `task` confirms a claim from before the current master was seen, returns a task that undoes the claim instead. A failover may
+    /// have restored the claim after higher fences were issued. Its waiter keeps its position.
+    pub fn replace_stale_confirm(&self, task: &HandOverTask) -> Option<HandOverTask> {
+        let HandOverTask::Confirm { claim, .. } = task else { return None };
+        let fence = LockValue::parse(claim)?.fence.0;
+        (1..self.floor.load(Ordering::Relaxed)).contains(&fence).then(|| HandOverTask::Undo(claim.clone()))
+    }
+}
+
+/// Extracts `master_replid` from a reply to `INFO replication`.
+pub fn replication_id(info: &[u8]) -> Option<&[u8]> {
+    let mut lines = info.split(|byte| *byte == b'\n');
+    lines.find_map(|line| line.trim_ascii().strip_prefix(b"master_replid:"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replication_id_is_parsed_from_info() {
+        let info = b"# Replication\r\nrole:master\r\nmaster_replid:ab12\r\nmaster_replid2:0000\r\n";
+        assert_eq!(replication_id(info), Some(&b"ab12"[..]));
+        assert_eq!(replication_id(b"# Replication\r\nrole:master\r\n"), None);
+    }
+}

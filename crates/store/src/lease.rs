@@ -1,0 +1,86 @@
+//! A lease as the scripts take it: `L` and ms for `LOCK.*`; for `SET NX`, `P` and ms, `A` and Unix ms, or `N` for none.
+
+use std::time::Duration;
+
+use lockgate_core::domain::SetNxExpiry;
+use lockgate_core::locks::ValueSpec;
+use lockgate_resp::protocol::number;
+
+/// Fixed allowance for clock drift during a lease, in addition to 1 % of the lease.
+const CLOCK_DRIFT_MS: u64 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lease {
+    LockMs(u64),
+    SetNx(SetNxExpiry),
+}
+
+impl Lease {
+    pub fn of(spec: &ValueSpec) -> Lease {
+        match spec {
+            ValueSpec::Lock { lease_ms, .. } => Lease::LockMs(*lease_ms),
+            ValueSpec::SetNx { lease, .. } => Lease::SetNx(*lease),
+        }
+    }
+
+    /// The lease that continues one with `left_ms` remaining, or one without expiry.
+    pub fn remaining(left_ms: Option<u64>) -> Lease {
+        left_ms.map_or(Lease::SetNx(SetNxExpiry::Never), |ms| Lease::LockMs(ms.max(1)))
+    }
+
+    pub fn write(self, out: &mut Vec<u8>) {
+        let (kind, ms) = match self {
+            Lease::LockMs(ms) => (b'L', ms),
+            Lease::SetNx(SetNxExpiry::AfterMs(ms)) => (b'P', ms),
+            Lease::SetNx(SetNxExpiry::AtUnixMs(at)) => (b'A', at),
+            Lease::SetNx(SetNxExpiry::Never) => return out.push(b'N'),
+        };
+        out.push(kind);
+        number::push_unsigned(ms, 1, out);
+    }
+
+    /// The length in ms; `None` if there is no expiry or an absolute one.
+    pub fn ms(self) -> Option<u64> {
+        match self {
+            Lease::LockMs(ms) | Lease::SetNx(SetNxExpiry::AfterMs(ms)) => Some(ms),
+            Lease::SetNx(_) => None,
+        }
+    }
+
+    /// Whether this is an absolute expiry that has passed at `now_ms`.
+    pub fn has_passed(self, now_ms: u64) -> bool {
+        matches!(self, Lease::SetNx(SetNxExpiry::AtUnixMs(at)) if at <= now_ms)
+    }
+
+    /// Whether a lease requested `elapsed` before `now_ms` has time left after the allowance for clock drift.
+    pub fn is_valid(self, elapsed: Duration, now_ms: u64) -> bool {
+        let elapsed_ms = u64::try_from(elapsed.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
+        let lease_ms = match self {
+            Lease::LockMs(ms) | Lease::SetNx(SetNxExpiry::AfterMs(ms)) => ms,
+            Lease::SetNx(SetNxExpiry::AtUnixMs(at)) => at.saturating_sub(now_ms).saturating_add(elapsed_ms),
+            Lease::SetNx(SetNxExpiry::Never) => return true,
+        };
+        elapsed_ms.saturating_add(lease_ms / 100).saturating_add(CLOCK_DRIFT_MS) < lease_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use SetNxExpiry::{AfterMs, AtUnixMs, Never};
+
+    #[test]
+    fn lease_validity_deducts_elapsed_time_and_clock_drift() {
+        let valid = |lease: Lease, ms| lease.is_valid(Duration::from_millis(ms), 1000);
+        assert!(valid(Lease::LockMs(1000), 987));
+        assert!(!valid(Lease::LockMs(1000), 988), "1 % and 2 ms are deducted for drift");
+        assert!(!valid(Lease::LockMs(2), 0));
+        assert!(valid(Lease::SetNx(Never), 1_000_000));
+        assert!(valid(Lease::SetNx(AtUnixMs(1100)), 50) && !valid(Lease::SetNx(AtUnixMs(1001)), 50));
+        assert_eq!(Lease::LockMs(500).ms(), Some(500));
+        assert_eq!(
+            [AfterMs(70), Never, AtUnixMs(1100)].map(|expiry| Lease::SetNx(expiry).ms()),
+            [Some(70), None, None]
+        );
+    }
+}

@@ -1,0 +1,227 @@
+//! Acquire and hand-over on a quorum.
+
+use std::time::Duration;
+
+use super::key_guards::StepGuard;
+use super::step::StepTarget;
+use super::store::QuorumStore;
+use super::votes::VoteOutcome;
+use super::write::{StepResult, Write};
+use crate::error::{ErrorKind, StoreError, unexpected_reply};
+use crate::lease::Lease;
+use crate::transition::{AcquireScriptReply, GrantInput, HandOverScriptReply, HeldLock};
+use lockgate_core::domain::Fence;
+use lockgate_core::grant::{AcquireAttempt, Candidates, NodeWaiter};
+use lockgate_core::locks::{Grant, HandOverTask, OfferedWaiter, ValueSpec};
+use lockgate_core::testing::injected_bug;
+use lockgate_core::value::{GrantKind, LockValue, NewValue};
+use lockgate_upstream::call::Caller;
+
+/// Maximum number of retries after concurrent attempts by several nodes have split the vote.
+const MAX_RETRIES: u32 = 6;
+/// Upper bound of the first backoff. It doubles with each retry.
+const INITIAL_BACKOFF_MS: u64 = 4;
+/// How soon a key is checked again if no value has a majority.
+const SPLIT_RECHECK_MS: u64 = 50;
+
+/// Sleeps for a random, exponentially growing time, so that competing nodes do not retry simultaneously.
+async fn backoff(retries: u32) {
+    let max_ms = INITIAL_BACKOFF_MS << retries.min(6);
+    tokio::time::sleep(Duration::from_micros(fastrand::u64(500..max_ms * 1000))).await;
+}
+
+fn with_early_recheck(held: HeldLock) -> HeldLock {
+    HeldLock { left_ms: Some(held.left_ms.map_or(SPLIT_RECHECK_MS, |left| left.min(SPLIT_RECHECK_MS))), ..held }
+}
+
+impl<C: Caller> QuorumStore<'_, C> {
+    pub(super) async fn run_acquire(
+        &self,
+        guard: &mut StepGuard,
+        input: &GrantInput<'_>,
+        attempt: &AcquireAttempt,
+    ) -> Result<AcquireScriptReply, StoreError> {
+        let GrantInput { key, offers, context, .. } = *input;
+        let (is_set_nx, may_queue) = (attempt.form.is_set_nx(), attempt.rank_input.may_queue);
+        let (is_lock, at_ms) = (input.is_rule_key || is_set_nx, context.sent_us / 1000);
+        let requester = NodeWaiter::from_attempt(attempt, context);
+        let mut retries = 0;
+        loop {
+            let mut waiters = Candidates::new(offers, guard.state().registered.as_ref(), context);
+            let ahead = waiters.ahead_of(&requester);
+            let next = match ahead {
+                Some(best) => Write::for_waiter(best, self.node, at_ms),
+                None => self.write_for_attempt(attempt, at_ms),
+            };
+            let result = self.quorum.run_step(guard, self.masters, (StepTarget::FreeKey, is_lock), Some(&next)).await;
+            if let Some(grant) = result.grant {
+                if ahead.is_none() {
+                    let has_waiters = guard.state().registered.is_some() || waiters.best().is_some();
+                    let registered = guard.register(waiters.best());
+                    return Ok(AcquireScriptReply::Granted(grant, has_waiters.then_some(registered)));
+                }
+                let recipient = waiters.grant_to_best(grant);
+                if may_queue {
+                    waiters.insert(requester);
+                }
+                let registered = guard.register(waiters.best());
+                return Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, context.sent_us));
+            }
+            let holder = match result.votes.outcome() {
+                VoteOutcome::Held(holder) => holder,
+                VoteOutcome::Split(_) if retries < MAX_RETRIES => {
+                    backoff(retries).await;
+                    retries += 1;
+                    continue;
+                }
+                VoteOutcome::Split(holder) => with_early_recheck(holder),
+                VoteOutcome::Refused(refusal) if is_set_nx && refusal.kind() == ErrorKind::WrongType => {
+                    return Ok(AcquireScriptReply::NotSet);
+                }
+                _ => return Err(result.to_error(key)),
+            };
+            if let Some(repeat) = self.write_for_repeat(attempt, &holder) {
+                match self.repeat_grant(guard, attempt, (&holder, repeat), &result).await? {
+                    Some(repeated) => return Ok(repeated),
+                    None if retries < MAX_RETRIES => {
+                        retries += 1;
+                        continue;
+                    }
+                    None => return Err(result.to_error(key)),
+                }
+            }
+            if is_set_nx && !may_queue {
+                return Ok(AcquireScriptReply::NotSet);
+            }
+            let holder = holder.ensure_lock(key, is_lock)?;
+            let registered = may_queue.then(|| {
+                let state = guard.state();
+                if state.registered.as_ref().is_none_or(|best| requester.offer.rank < best.offer.rank) {
+                    state.registered = Some(requester);
+                }
+                state.registered.as_ref().map(|best| best.offer.call)
+            });
+            return Ok(AcquireScriptReply::Refused(holder, registered, context.sent_us));
+        }
+    }
+
+    /// Returns the value to write for the caller if the key is free.
+    fn write_for_attempt<'a>(&'a self, attempt: &'a AcquireAttempt, at_ms: u64) -> Write<'a> {
+        let lease = Lease::of(&attempt.form);
+        match &attempt.form {
+            ValueSpec::SetNx { value, .. } => Write::Literal(value.clone(), lease),
+            ValueSpec::Lock { owner, meta, .. } => {
+                let value = NewValue::new(owner.as_bytes(), attempt.level, at_ms, self.node, attempt.call);
+                Write::Fenced(value.with_meta(meta), lease)
+            }
+        }
+    }
+
+    /// Returns the value to write if the caller's owner already holds the lock, or `None` if another owner does.
+    fn write_for_repeat<'a>(&'a self, attempt: &'a AcquireAttempt, holder: &HeldLock) -> Option<Write<'a>> {
+        let fields = LockValue::parse(&holder.value)?;
+        let Write::Fenced(value, lease) = self.write_for_attempt(attempt, fields.acquired_at_ms) else { return None };
+        if fields.owner != value.owner || (fields.owner.is_empty() && fields.fence == Fence(0)) {
+            return None;
+        }
+        // A claim's fence was never returned to a client, so it is replaced by a new one.
+        if fields.is_claim {
+            return Some(Write::Fenced(value, lease));
+        }
+        // A provisional request only checks the holder. The final `acquire_all` step takes over holds from the owner's other calls.
+        if attempt.form.is_provisional() {
+            return Some(Write::Literal(holder.value.clone(), lease));
+        }
+        let kind = if fields.was_acquired_by(self.node, attempt.call) { GrantKind::First } else { GrantKind::Repeat };
+        Some(Write::Literal(NewValue { kind, ..value }.to_grant(fields.fence).value, lease))
+    }
+
+    /// Repeats a grant for its holder, with the same fence and a new lease. Returns `None` if the lock has changed in the meantime.
+    async fn repeat_grant(
+        &self,
+        guard: &mut StepGuard,
+        attempt: &AcquireAttempt,
+        (holder, repeat): (&HeldLock, Write<'_>),
+        refused: &StepResult,
+    ) -> Result<Option<AcquireScriptReply>, StoreError> {
+        // A value on a minority is not a hold, and repeating it could give one hold two values. An undelivered value that is waiting to be
+        // undone is not a hold either.
+        let lacks_majority = !refused.votes.has_majority_holder() && !injected_bug("repeat-minority-value");
+        if lacks_majority || self.quorum.is_undelivered(&guard.key, &holder.value) {
+            return Err(refused.to_error(&guard.key));
+        }
+        // Only a provisional request skips the write. Other calls rewrite even an unchanged value, because its lease may have expired since
+        // the votes were cast.
+        let is_unchanged = matches!(&repeat, Write::Literal(value, _) if *value == holder.value);
+        let value = if is_unchanged && (attempt.form.is_provisional() || injected_bug("repeat-trusts-stale-votes")) {
+            holder.value.clone()
+        } else {
+            let replaced = self.quorum.replace(guard, self.masters, &holder.value, &repeat).await;
+            match (replaced.grant, replaced.votes.outcome()) {
+                (Some(grant), _) => grant.value,
+                (None, VoteOutcome::Refused(refusal)) => return Err(StoreError::Refused(refusal)),
+                (None, _) => return Ok(None),
+            }
+        };
+        let fence = LockValue::parse(&value).ok_or_else(unexpected_reply)?.fence;
+        Ok(Some(AcquireScriptReply::Repeated(Grant { fence, value }, holder.value.clone())))
+    }
+
+    pub(super) async fn run_hand_over(
+        &self,
+        guard: &mut StepGuard,
+        input: &GrantInput<'_>,
+        task: &HandOverTask,
+    ) -> Result<HandOverScriptReply, StoreError> {
+        let (key, is_lock) = (input.key, input.accepts_any_value());
+        let mut waiters = Candidates::new(input.offers, guard.state().registered.as_ref(), input.context);
+        if let HandOverTask::Confirm { claim, offer } = task
+            && let Some(confirmed) = self.confirm_claim(guard, claim, offer, waiters.best_after(offer.call)).await?
+        {
+            return Ok(confirmed);
+        }
+        let target = if let HandOverTask::Undo(value) = task { StepTarget::Value(value) } else { StepTarget::FreeKey };
+        let next = waiters.best().map(|best| Write::for_waiter(best, self.node, input.context.sent_us / 1000));
+        let mut result = self.quorum.run_step(guard, self.masters, (target, is_lock), next.as_ref()).await;
+        if result.grant.is_none() && matches!(task, HandOverTask::Undo(_)) && result.votes.most_common_hold().is_none()
+        {
+            // The value to undo was already gone, so try the free key.
+            result = self.quorum.run_step(guard, self.masters, (StepTarget::FreeKey, is_lock), next.as_ref()).await;
+        }
+        if let Some(grant) = result.grant {
+            let recipient = waiters.grant_to_best(grant);
+            return Ok(HandOverScriptReply::HandedToWaiter(recipient, guard.register(waiters.best())));
+        }
+        let holder = match (next, result.votes.outcome()) {
+            // There was no value to write, so only the current holder matters.
+            (None, _) => result.votes.current_holder(key)?,
+            (Some(_), VoteOutcome::Held(holder)) => Some(holder),
+            (Some(_), VoteOutcome::Split(holder)) => Some(with_early_recheck(holder)),
+            _ => return Err(result.to_error(key)),
+        };
+        let registered = guard.register(waiters.best());
+        let Some(holder) = holder else { return Ok(HandOverScriptReply::Free(registered)) };
+        Ok(HandOverScriptReply::StillHeld(holder.ensure_lock(key, is_lock)?, registered))
+    }
+
+    /// Turns a claim into a grant for its waiter, and registers `successor`. Returns `None` if the claim no longer exists.
+    async fn confirm_claim(
+        &self,
+        guard: &mut StepGuard,
+        claim: &[u8],
+        offer: &OfferedWaiter,
+        successor: Option<&NodeWaiter>,
+    ) -> Result<Option<HandOverScriptReply>, StoreError> {
+        let lease = Lease::of(&offer.value_spec);
+        if lease.has_passed(self.quorum.fences().upstream_now_us() / 1000) {
+            return Ok(Some(HandOverScriptReply::Expired(guard.register(successor))));
+        }
+        let grant = offer.value_spec.confirm_claim(claim).ok_or_else(unexpected_reply)?;
+        let result = self.quorum.replace(guard, self.masters, claim, &Write::Literal(grant.value.clone(), lease)).await;
+        match result.grant {
+            Some(_) => Ok(Some(HandOverScriptReply::Confirmed(grant, guard.register(successor)))),
+            None if result.votes.has_enough_votes() => Ok(None),
+            None => Err(result.to_error(&guard.key)),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Chooses where a client's command on lock keys runs.
+
+use std::time::Duration;
+
+use super::locate::{ClientKeys, MasterCallers};
+use super::plan::{self, KeyLocation, RoutePlan};
+use super::replicate::PendingReplication;
+use crate::error::StoreError;
+use lockgate_core::domain::LockKey;
+use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
+use lockgate_upstream::call::Caller;
+
+/// Maximum number of attempts to locate the keys while the masters disagree, as they can while another node's request is in flight.
+const MAX_ATTEMPTS: u32 = 5;
+/// The pause before the second attempt. It doubles with each further attempt.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// Where a command runs.
+pub enum CommandRoute {
+    /// On the first master, like any other command.
+    FirstMaster,
+    /// On this master, which agrees with the majority.
+    Master(usize),
+    /// On every master. The replies of `ignored` do not count.
+    AllMasters {
+        /// Masters that may have lost a lock.
+        ignored: Vec<usize>,
+    },
+    /// On the first master, between two snapshots whose difference is then copied to the others.
+    Replicated(PendingReplication),
+}
+
+impl ClientKeys {
+    /// Chooses where a command on `keys` runs. Fails if the masters' replies allow no safe choice.
+    pub async fn route<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        usage: LockKeyUse,
+    ) -> Result<CommandRoute, StoreError> {
+        let mut guards = Vec::new();
+        if usage.needs_first_master && usage.access.writes_strings() {
+            guards = self.quorum.keys().lock_all(keys).await?;
+        }
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            let locations = self.locate(masters, keys, usage).await?;
+            let index = match plan::choose_route(usage, &locations) {
+                RoutePlan::FirstMaster => return Ok(CommandRoute::FirstMaster),
+                RoutePlan::Master(index) => return Ok(CommandRoute::Master(index)),
+                RoutePlan::AllMasters => {
+                    let ignored = self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
+                    return Ok(CommandRoute::AllMasters { ignored });
+                }
+                RoutePlan::Replicated => {
+                    // A script may only be checking that the lock is free, so the restart guard is applied to scripts after their effect is
+                    // known.
+                    if usage.access == KeyAccess::Create {
+                        self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
+                    }
+                    if guards.is_empty() {
+                        guards = self.quorum.keys().lock_all(keys).await?;
+                    }
+                    return Ok(CommandRoute::Replicated(PendingReplication::new(keys, locations, usage, guards)));
+                }
+                RoutePlan::Refused(refusal) => return Err(refusal.into_error(keys)),
+                RoutePlan::FirstMasterDiffers(index) => index,
+            };
+            if attempt == MAX_ATTEMPTS {
+                return Err(StoreError::NoMajority(format!(
+                    "the first master and the majority of the quorum differ on '{}'; the command has not run, try again",
+                    keys[index]
+                )));
+            }
+            if !self.restore_on_first(masters, keys, &locations).await {
+                tokio::time::sleep(RETRY_PAUSE * (1 << (attempt - 1))).await;
+            }
+        }
+    }
+
+    /// Records the value of a `SET NX`. Returns `true` if the key exists as data on the first master, which a majority vote would miss.
+    pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
+        let is_data = self.history.is_data(key) && {
+            let located =
+                self.locate(masters, std::slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
+            located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_data))
+        };
+        if !is_data {
+            self.history.record_replicated(key, sha1_smol::Sha1::from(value).digest().to_string().as_bytes());
+        }
+        is_data
+    }
+
+    /// Updates the key history with the values that a write has left on several masters.
+    pub async fn record_key_history<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
+        // This is called only to update the history, which a failure leaves unchanged.
+        let _ = self.locate(masters, keys, LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
+    }
+
+    /// Returns the masters whose report of a free lock does not count. Fails if the others are not a majority.
+    async fn masters_to_ignore<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        access: KeyAccess,
+        locations: &[KeyLocation],
+    ) -> Result<Vec<usize>, StoreError> {
+        let may_be_free = locations.iter().position(|location| !location.is_data() && !location.is_held());
+        match may_be_free.filter(|_| access.may_acquire()) {
+            Some(index) => self.ineligible_masters(masters, &keys[index]).await,
+            None => Ok(Vec::new()),
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! The text of clients' scripts, for masters that reply `NOSCRIPT`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sha1_smol::Sha1;
+
+use lockgate_resp::protocol::args::{args, encode_command};
+
+/// Maximum number of client scripts that are cached.
+const MAX_CACHED_SCRIPTS: usize = 64;
+/// Longer scripts are not cached.
+const MAX_CACHED_SCRIPT_BYTES: usize = 64 << 10;
+
+/// Scripts by SHA1 digest.
+#[derive(Default)]
+pub struct ScriptCache(Mutex<HashMap<Vec<u8>, Arc<[u8]>>>);
+
+impl ScriptCache {
+    /// Caches the script of an `EVAL` or `SCRIPT LOAD`. For an `EVALSHA` of a cached script, returns the equivalent `EVAL` command.
+    pub fn cache_or_expand(&self, command: &[u8]) -> Option<Arc<[u8]>> {
+        let argv: Vec<&[u8]> = args(command).collect();
+        let is_arg = |index: usize, name: &[u8]| argv.get(index).is_some_and(|arg| arg.eq_ignore_ascii_case(name));
+        let text = match () {
+            () if is_arg(0, b"eval") => argv.get(1),
+            () if is_arg(0, b"script") && is_arg(1, b"load") => argv.get(2),
+            () => None,
+        };
+        let mut scripts = self.0.lock();
+        if let Some(text) = text.filter(|text| text.len() <= MAX_CACHED_SCRIPT_BYTES) {
+            let digest = Sha1::from(text).digest().to_string().into_bytes();
+            if scripts.len() >= MAX_CACHED_SCRIPTS && !scripts.contains_key(&digest) {
+                scripts.clear();
+            }
+            scripts.insert(digest, (*text).into());
+        }
+        if !is_arg(0, b"evalsha") {
+            return None;
+        }
+        let text = scripts.get(&argv.get(1)?.to_ascii_lowercase())?;
+        let mut eval_request = Vec::new();
+        let eval_args: Vec<&[u8]> = [&b"EVAL"[..], text].into_iter().chain(argv.iter().skip(2).copied()).collect();
+        encode_command(&eval_args, &mut eval_request);
+        Some(eval_request.into())
+    }
+}

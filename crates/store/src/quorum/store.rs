@@ -1,0 +1,217 @@
+//! The [`LockStore`] of a quorum. The transitions that need several steps have files of their own.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::key_guards::StepGuard;
+use super::round::Quorum;
+use super::votes::{TargetState, Votes};
+use super::write::Write;
+use crate::companion;
+use crate::error::StoreError;
+use crate::lease::Lease;
+use crate::lock_store::LockStore;
+use crate::script::{self, Script};
+use crate::scripted::extend_args;
+use crate::transition::{
+    AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, BatchOperation, BatchScriptCall, GrantInput,
+    HandOverScriptReply, HeldLock, HoldOutcome, ReadMode, ReleaseScriptReply, ScriptReply, TransferRequest,
+    TransferredLock,
+};
+use lockgate_core::domain::{Fence, LockKey};
+use lockgate_core::grant::{AcquireAttempt, ScriptContext};
+use lockgate_core::locks::HandOverTask;
+use lockgate_core::testing::injected_bug;
+use lockgate_core::value::{LockValue, NewValue};
+use lockgate_upstream::call::Caller;
+
+pub(crate) struct QuorumStore<'a, C> {
+    pub(super) node: &'a str,
+    pub(super) quorum: &'a Arc<Quorum>,
+    pub(super) masters: &'a [C],
+}
+
+impl<C: Caller> LockStore for QuorumStore<'_, C> {
+    async fn acquire(
+        &self,
+        input: &GrantInput<'_>,
+        attempt: &AcquireAttempt,
+    ) -> Result<AcquireScriptReply, StoreError> {
+        if Lease::of(&attempt.form).has_passed(self.quorum.fences().upstream_now_us() / 1000) {
+            return Ok(AcquireScriptReply::NotSet);
+        }
+        self.run_acquire(&mut self.quorum.keys().lock(input.key).await?, input, attempt).await
+    }
+
+    async fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply, StoreError> {
+        let replacement = self.quorum.fences().replace_stale_confirm(task);
+        let task = replacement.as_ref().unwrap_or(task);
+        self.run_hand_over(&mut self.quorum.keys().lock(input.key).await?, input, task).await
+    }
+
+    async fn release(
+        &self,
+        input: &GrantInput<'_>,
+        owner: Option<&[u8]>,
+        fence: Option<Fence>,
+    ) -> Result<ReleaseScriptReply, StoreError> {
+        self.run_release(&mut self.quorum.keys().lock(input.key).await?, input, owner, fence).await
+    }
+
+    async fn run_batch(
+        &self,
+        calls: &[BatchScriptCall<'_>],
+        context: ScriptContext,
+    ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
+        let mut replies = Vec::with_capacity(calls.len());
+        for &BatchScriptCall { key, is_rule_key, operation } in calls {
+            let input = GrantInput { key, is_rule_key, offers: &[], context };
+            replies.push(match operation {
+                BatchOperation::Acquire(attempt) => {
+                    self.acquire(&input, attempt).await.map(Box::new).map(ScriptReply::Acquire)
+                }
+                BatchOperation::Release(owner, fence) => {
+                    self.release(&input, Some(owner), fence).await.map(Box::new).map(ScriptReply::Release)
+                }
+            });
+        }
+        Ok(replies)
+    }
+
+    async fn acquire_all(
+        &self,
+        keys: &[LockKey],
+        attempt: &AcquireAllAttempt<'_>,
+        is_rule_key: &[bool],
+    ) -> Result<AcquireAllReply, StoreError> {
+        let mut guards = Vec::with_capacity(keys.len());
+        for key in keys {
+            guards.push(self.quorum.keys().lock(key).await?);
+        }
+        self.run_acquire_all(&mut guards, attempt, is_rule_key).await
+    }
+
+    async fn extend(
+        &self,
+        key: &LockKey,
+        (owner, mut fence): (&[u8], Option<Fence>),
+        lease_ms: u64,
+        is_rule_key: bool,
+    ) -> Result<HoldOutcome, StoreError> {
+        let mut guard = self.quorum.keys().lock(key).await?;
+        // Always send a fence, so that a master that receives the request late cannot shorten a later hold of the same owner.
+        if fence.is_none() {
+            let held = self.read_holder(key, ReadMode::Plain, is_rule_key).await?;
+            fence = held.and_then(|held| Some(LockValue::parse(&held.value)?.fence));
+        }
+        let args = extend_args((owner, fence), lease_ms, is_rule_key);
+        self.set_lease(&mut guard, &script::EXTEND, &args.to_slices(), lease_ms).await
+    }
+
+    async fn renew(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool, StoreError> {
+        let (mut guard, lease) = (self.quorum.keys().lock(key).await?, lease_ms.to_string());
+        let outcome = self.set_lease(&mut guard, &script::RENEW, &[value, lease.as_bytes()], lease_ms).await?;
+        Ok(outcome == HoldOutcome::Applied)
+    }
+
+    async fn transfer(
+        &self,
+        key: &LockKey,
+        request: &TransferRequest<'_>,
+        is_rule_key: bool,
+    ) -> Result<Option<TransferredLock>, StoreError> {
+        let TransferRequest { from, fence, to, lease_ms, call, now_ms } = *request;
+        let mut guard = self.quorum.keys().lock(key).await?;
+        let Some(holder) = self.read_holder(key, ReadMode::Plain, is_rule_key).await? else { return Ok(None) };
+        let fields = LockValue::parse(&holder.value);
+        let is_holder = match &fields {
+            Some(fields) => !fields.is_claim && fields.owner == from && fence.is_none_or(|fence| fence == fields.fence),
+            None => *holder.value == *from && fence.is_none(),
+        };
+        if !is_holder {
+            return Ok(None);
+        }
+        if let Some(fields) = &fields {
+            self.quorum.fences().observe_fence(fields.fence.0, self.quorum.fences().upstream_now_us());
+        }
+        let (level, meta) = fields.map(|fields| (fields.level, fields.meta)).unwrap_or_default();
+        let left_ms = lease_ms.or(holder.left_ms);
+        let next =
+            Write::Fenced(NewValue::new(to, level, now_ms, self.node, call).with_meta(meta), Lease::remaining(left_ms));
+        let result = self.quorum.replace(&mut guard, self.masters, &holder.value, &next).await;
+        let Some(grant) = result.grant else { return Err(result.to_error(key)) };
+        let previous_acquired_at_ms = fields.map(|fields| fields.acquired_at_ms).filter(|at_ms| *at_ms > 0);
+        Ok(Some(TransferredLock { grant, left_ms, previous_acquired_at_ms }))
+    }
+
+    async fn read_holder(
+        &self,
+        key: &LockKey,
+        mode: ReadMode,
+        is_rule_key: bool,
+    ) -> Result<Option<HeldLock>, StoreError> {
+        let queue = companion::queue_key(key);
+        let (script, keys): (&'static Script, &[&[u8]]) = match mode {
+            ReadMode::ForUpdate => (&script::MAY_CHANGE, &[&key.name, &queue]),
+            ReadMode::Plain | ReadMode::Confirmed => (&script::LOOK, &[&key.name]),
+        };
+        let (votes, _) = self.quorum.run_script(self.masters, script, (keys, &[]), majority_agrees).await;
+        match votes.current_holder(key) {
+            Ok(None) => Ok(None),
+            Ok(Some(held)) if mode != ReadMode::Confirmed || votes.has_majority_holder() => {
+                held.ensure_lock(key, is_rule_key).map(Some)
+            }
+            Err(error) if mode != ReadMode::Confirmed => Err(error),
+            _ => Err(StoreError::NoMajority(votes.no_majority_message(key))),
+        }
+    }
+}
+
+impl<'a, C: Caller> QuorumStore<'a, C> {
+    pub fn new(node: &'a str, quorum: &'a Arc<Quorum>, masters: &'a [C]) -> Self {
+        QuorumStore { node, quorum, masters }
+    }
+
+    /// Runs a script that sets the lease of a hold. Fails if it is unknown whether a majority did so in time.
+    async fn set_lease(
+        &self,
+        guard: &mut StepGuard,
+        script: &'static Script,
+        args: &[&[u8]],
+        lease_ms: u64,
+    ) -> Result<HoldOutcome, StoreError> {
+        let (started_at, key) = (Instant::now(), &guard.key.clone());
+        let (votes, pending) =
+            self.quorum.run_script(self.masters, script, (&[&key.name], args), majority_agrees).await;
+        let matched = votes.count_in(TargetState::Matched);
+        if matched >= votes.majority() {
+            // Copy the renewed lock to any master that lacks it, even if that master replies last.
+            let is_missing = votes.votes().count() > matched;
+            self.quorum.repair_if_inconsistent(self.masters, key.clone(), pending, (b":1\r\n".to_vec(), is_missing));
+        } else {
+            self.quorum.process_late_replies(guard, self.masters, pending, b"");
+        }
+        if votes.has_majority_in(TargetState::Data) {
+            return Err(StoreError::NotALock(key.clone()));
+        }
+        let miscounted =
+            if injected_bug("extend-succeeds-on-minority") { votes.count_in(TargetState::Free) } else { 0 };
+        if matched + miscounted >= votes.majority() {
+            let is_in_time = Lease::LockMs(lease_ms).is_valid(started_at.elapsed(), 0);
+            return if is_in_time { Ok(HoldOutcome::Applied) } else { Err(votes.to_error(key, true)) };
+        }
+        if votes.may_be_majority(matched) || !votes.has_enough_votes() {
+            return Err(votes.to_error(key, false));
+        }
+        Ok(if votes.count_in(TargetState::OtherHold) > 0 { HoldOutcome::HeldByAnother } else { HoldOutcome::NotHeld })
+    }
+}
+
+/// Whether a majority gave the same reply to a single-master script.
+fn majority_agrees(votes: &Votes) -> bool {
+    votes.count(|vote| vote.target_state == TargetState::OtherHold && vote.previous.is_none()) >= votes.majority()
+        || votes.has_majority_in(TargetState::Matched)
+        || votes.has_majority_in(TargetState::Free)
+        || votes.has_majority_holder()
+}

@@ -1,0 +1,46 @@
+//! Values from failed steps that may remain on masters whose replies were lost. No client was granted them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use lockgate_core::domain::{FastMap, LockKey};
+
+/// Maximum number of keys with tracked values. Beyond that, such values are left to expire.
+const MAX_KEYS: usize = 4096;
+
+/// A value, and its expiry if it has one.
+type Entry = (Arc<[u8]>, Option<Instant>);
+
+/// Tracks each value until it is known to be deleted or its lease ends.
+#[derive(Default)]
+pub struct UndeliveredValues(Mutex<FastMap<LockKey, Vec<Entry>>>);
+
+impl UndeliveredValues {
+    pub fn insert(&self, key: &LockKey, value: Arc<[u8]>, lease_ms: Option<u64>) {
+        let until = lease_ms.map(|ms| Instant::now() + Duration::from_millis(ms));
+        let mut keys = self.0.lock();
+        keys.retain(|_, values| {
+            values.retain(|(_, until)| until.is_none_or(|until| until > Instant::now()));
+            !values.is_empty()
+        });
+        if keys.len() < MAX_KEYS {
+            keys.entry(key.clone()).or_default().push((value, until));
+        }
+    }
+
+    pub fn values(&self, key: &LockKey) -> Vec<Arc<[u8]>> {
+        self.0.lock().get(key).into_iter().flatten().map(|(value, _)| value.clone()).collect()
+    }
+
+    pub fn remove(&self, key: &LockKey, value: &[u8]) {
+        let mut keys = self.0.lock();
+        let Some(values) = keys.get_mut(key) else { return };
+        values.retain(|(other, _)| **other != *value);
+        if values.is_empty() {
+            keys.remove(key);
+        }
+    }
+}

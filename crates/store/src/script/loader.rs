@@ -1,0 +1,134 @@
+//! Assembles the text of a script from the files in `lua/`.
+//!
+//! - `-- include FILE` is replaced by that file.
+//! - `Value.NAME(…)` is replaced by the body of that function in `lib/value.lua`. A server creates each of a script's functions on every
+//!   call, so the codec would otherwise slow down every lock.
+//! - `-- bug ID: CODE` replaces the next line of code while that bug is injected, and is dropped otherwise.
+//! - Comment lines and indentation are removed, because the server hashes the whole text of every `EVAL`.
+
+use lockgate_core::testing::active_bug;
+
+macro_rules! files {
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../../../../lua/", $name)))),*] };
+}
+
+/// The path and source of every file in `lua/`.
+const FILES: &[(&str, &str)] = files! {
+    "acquire.lua" "acquire_all.lua" "ask.lua" "ballot.lua" "batch.lua" "clean.lua" "extend.lua" "found.lua" "hand_over.lua" "import.lua"
+    "key_state.lua" "lead.lua" "look.lua" "may_batch.lua" "may_change.lua" "release.lua" "renew.lua" "set_nx.lua" "transfer.lua"
+    "turn.lua" "undo.lua" "lib/fence.lua" "lib/holds.lua" "lib/queue.lua" "lib/value.lua"
+};
+
+const CODEC_PREFIX: &str = "Value.";
+
+/// Returns the script in `file` as it is sent to the upstream.
+pub fn load(file: &str) -> String {
+    let (mut text, codec) = (expand(&read(file), active_bug()), expand(&read("lib/value.lua"), active_bug()));
+    // The last call has no other call among its arguments.
+    while let Some(start) = text.rfind(CODEC_PREFIX) {
+        let inlined = inline_call(&text[start..], &codec).expect("lib/value.lua defines the function");
+        text.replace_range(start.., &inlined);
+    }
+    text
+}
+
+fn read(file: &str) -> String {
+    // A folder in `LOCKGATE_LUA` takes the place of `lua/`, so that one build can test many mutated scripts.
+    #[cfg(feature = "testing")]
+    if let Some(folder) = std::env::var_os("LOCKGATE_LUA") {
+        return std::fs::read_to_string(std::path::Path::new(&folder).join(file)).expect("LOCKGATE_LUA has every file");
+    }
+    FILES.iter().find(|(name, _)| *name == file).expect("FILES lists every file").1.to_owned()
+}
+
+/// Resolves includes and bug markers, and empties comment lines.
+fn expand(source: &str, bug: Option<&str>) -> String {
+    let (mut text, mut replacement) = (String::new(), None);
+    for line in source.lines().map(str::trim) {
+        if let Some((id, code)) = line.strip_prefix("-- bug ").and_then(|marker| marker.split_once(':')) {
+            replacement = replacement.or((bug == Some(id)).then(|| code.trim()));
+        } else if let Some(file) = line.strip_prefix("-- include ") {
+            text += &expand(&read(file), bug);
+        } else {
+            text.extend([if line.starts_with("--") { "" } else { replacement.take().unwrap_or(line) }, "\n"]);
+        }
+    }
+    text
+}
+
+/// Replaces the call at the start of `text` with the expression that its function in `codec` returns.
+fn inline_call(text: &str, codec: &str) -> Option<String> {
+    let (name, rest) = text.split_at(text.find('(')? + 1);
+    let definition = codec.lines().find_map(|line| line.strip_prefix("function ")?.strip_prefix(name))?;
+    let (parameters, body) = definition.strip_suffix(" end")?.split_once(") return ")?;
+    let (arguments, rest) = split_arguments(rest)?;
+    let parameters: Vec<&str> = parameters.split(", ").collect();
+    if parameters.len() != arguments.len() {
+        return None;
+    }
+    let is_delimiter = |char: char| !char.is_alphanumeric() && char != '_';
+    let (mut inlined, mut is_in_string) = (String::new(), false);
+    for piece in body.split_inclusive(is_delimiter) {
+        let (word, delimiter) = piece.split_at(piece.trim_end_matches(is_delimiter).len());
+        let index = parameters.iter().position(|parameter| *parameter == word).filter(|_| !is_in_string);
+        inlined.extend([index.map_or(word, |index| &arguments[index]), delimiter]);
+        is_in_string ^= delimiter == "'";
+    }
+    Some(inlined + rest)
+}
+
+/// Splits the text after a call's opening parenthesis into the arguments and what follows the call. An argument with an operator is put in
+/// parentheses.
+fn split_arguments(text: &str) -> Option<(Vec<String>, &str)> {
+    let (mut arguments, mut start, mut depth) = (Vec::new(), 0, 0);
+    let (mut is_in_string, mut has_operator) = (false, false);
+    for (index, char) in text.char_indices() {
+        match char {
+            '\'' => is_in_string = !is_in_string,
+            _ if is_in_string => {}
+            ',' | ')' if depth == 0 => {
+                let argument = text[start..index].trim();
+                arguments.push(if has_operator { format!("({argument})") } else { argument.to_owned() });
+                if char == ')' {
+                    return Some((arguments, &text[index + 1..]));
+                }
+                (start, has_operator) = (index + 1, false);
+            }
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' => depth -= 1,
+            ' ' => has_operator |= depth == 0 && index > start,
+            _ => {}
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_script_is_assembled_completely() {
+        for (file, _) in FILES.iter().filter(|(file, _)| *file != "lib/value.lua") {
+            let text = load(file);
+            assert!(!text.contains("--") && !text.contains(CODEC_PREFIX), "{file}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_bug_marker_replaces_the_next_line_only_while_it_is_active() {
+        let source = "a()\n  -- bug one: x:b(1)\n  -- bug two:\n  b()\nc()\n";
+        assert_eq!(expand(source, None), "a()\nb()\nc()\n");
+        assert_eq!(expand(source, Some("one")), "a()\nx:b(1)\nc()\n");
+        assert_eq!(expand(source, Some("two")), "a()\n\nc()\n");
+    }
+
+    #[test]
+    fn a_codec_call_is_replaced_by_its_expression() {
+        let codec = "function Value.join(a, b) return (a .. 'a' .. b:sub(2)) end";
+        let inlined = inline_call("Value.join(f(1, ')'), x or y) + 1", codec);
+        assert_eq!(inlined.as_deref(), Some("(f(1, ')') .. 'a' .. (x or y):sub(2)) + 1"));
+        assert_eq!(inline_call("Value.join(x)", codec), None);
+        assert_eq!(inline_call("Value.split(x, y)", codec), None);
+    }
+}

@@ -1,0 +1,87 @@
+//! The Lua scripts, and how they are assembled and sent.
+
+#[cfg(feature = "testing")]
+pub(crate) mod inspect;
+pub mod loader;
+mod min_replicas;
+mod source;
+
+use std::sync::LazyLock;
+
+use lockgate_upstream::call::{CallError, Caller};
+use min_replicas::{OLD_SERVER_REPLY, VERSION_CHECK};
+use source::{Invocation, ScriptSource};
+
+/// A Lua script that performs one lock transition.
+pub struct Script {
+    /// The source, prefixed with [`VERSION_CHECK`] unless the script is read-only.
+    source: ScriptSource,
+    /// The source without the version check, for [`min_replicas::run`].
+    unchecked: ScriptSource,
+    effect: ScriptEffect,
+}
+
+/// The kind of writes that a script can make.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScriptEffect {
+    Reads,
+    /// The script acquires a lock, which a server that is out of memory refuses.
+    Grants,
+    /// The script can also delete or extend a lock, which a server that is out of memory accepts.
+    Writes,
+}
+
+impl Script {
+    fn new(file: &str, effect: ScriptEffect) -> Self {
+        let text = loader::load(file);
+        let check = if effect == ScriptEffect::Reads { "" } else { VERSION_CHECK };
+        Script { source: ScriptSource::new(format!("{check}{text}")), unchecked: ScriptSource::new(text), effect }
+    }
+
+    /// Runs the script and returns its raw reply.
+    pub async fn run<C: Caller>(
+        &'static self,
+        caller: &C,
+        keys: &[&[u8]],
+        args: &[&[u8]],
+    ) -> Result<Vec<u8>, CallError> {
+        let call = Invocation { keys, args };
+        let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for(call.key())).flatten();
+        let support = link.as_ref().map(|link| link.scripts());
+        if !support.is_some_and(|support| support.is_redis_6.get()) {
+            let send = async |request| caller.call(request).await;
+            let reply = self.source.run(call, support, caller.position().as_deref(), true, send).await?;
+            if reply != OLD_SERVER_REPLY {
+                return Ok(reply);
+            }
+            support.inspect(|support| support.is_redis_6.set(true));
+        }
+        Box::pin(min_replicas::run(&self.unchecked, caller, call, self.effect == ScriptEffect::Grants)).await
+    }
+}
+
+macro_rules! script {
+    ($doc:literal, $name:ident, $file:literal, $effect:ident) => {
+        #[doc = $doc]
+        pub static $name: LazyLock<Script> = LazyLock::new(|| Script::new($file, ScriptEffect::$effect));
+    };
+}
+
+script!("Attempts to acquire a lock.", ACQUIRE, "acquire.lua", Grants);
+script!("Runs `SET NX` on a lock key.", SET_NX, "set_nx.lua", Grants);
+script!("Confirms a claim, undoes a grant or checks the key.", HAND_OVER, "hand_over.lua", Writes);
+script!("Releases a lock and hands it over atomically.", RELEASE, "release.lua", Writes);
+script!("Runs several non-waiting acquires and releases.", BATCH, "batch.lua", Writes);
+script!("Checks whether the user may run batches.", MAY_BATCH, "may_batch.lua", Reads);
+script!("Sets the holder's lease.", EXTEND, "extend.lua", Writes);
+script!("Renews the lease of one grant.", RENEW, "renew.lua", Writes);
+script!("Transfers a lock to another owner.", TRANSFER, "transfer.lua", Writes);
+script!("Acquires several locks, all or none.", ACQUIRE_ALL, "acquire_all.lua", Writes);
+script!("Undoes a `SET NX`.", UNDO, "undo.lua", Writes);
+script!("Reads the holder and the remaining lease.", LOOK, "look.lua", Reads);
+script!("Reads the holder if the user may modify the queue.", MAY_CHANGE, "may_change.lua", Writes);
+script!("Acquires, renews or gives up the leader lease.", LEAD, "lead.lua", Writes);
+script!("Writes an imported lock.", IMPORT, "import.lua", Writes);
+script!("Removes registrations that have no waiter.", CLEAN, "clean.lua", Writes);
+script!("Casts one master's vote in a quorum step.", BALLOT, "ballot.lua", Writes);
+script!("Records the other masters' run IDs on a new master.", FOUND, "found.lua", Writes);

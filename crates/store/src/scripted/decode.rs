@@ -1,0 +1,252 @@
+//! Decodes the replies of the lock scripts, and records the fences in them. The header of each script in `lua/` lists its replies.
+
+use std::sync::Arc;
+
+use crate::error::{StoreError, unexpected_reply};
+use crate::fences::FenceAllocator;
+use crate::reply::Reply::{self, Array, Integer, Text};
+use crate::reply::parse_time_us;
+use crate::transition::{
+    AcquireAllReply, AcquireScriptReply, AcquiredLock, GrantInput, HandOverScriptReply, HeldLock, HoldOutcome,
+    ReleaseScriptReply, TransferredLock,
+};
+use lockgate_core::domain::{CallId, Fence, LockKey};
+use lockgate_core::grant::AcquireAttempt;
+use lockgate_core::locks::{Grant, GrantRecipient, LocalCallRef, RegisteredCall, ValueSpec};
+use lockgate_core::value::{LockValue, MAX_FENCE, NewValue};
+
+pub struct Decoder {
+    node: Arc<str>,
+    fences: Arc<FenceAllocator>,
+}
+
+impl Decoder {
+    pub fn new(node: Arc<str>, fences: Arc<FenceAllocator>) -> Decoder {
+        Decoder { node, fences }
+    }
+
+    pub fn resolve_local_call(&self, value: &[u8]) -> Option<LocalCallRef> {
+        let fields = LockValue::parse(value)?;
+        self.fences.observe_stored_fence(fields.fence);
+        fields.local_call(&self.node)
+    }
+
+    pub(crate) fn acquire(
+        &self,
+        reply: &Reply,
+        input: &GrantInput<'_>,
+        attempt: &AcquireAttempt,
+    ) -> Result<AcquireScriptReply, StoreError> {
+        let is_set_nx = attempt.form.is_set_nx();
+        let grant = |fence: i64| match &attempt.form {
+            ValueSpec::Lock { owner, meta, .. } => {
+                let at_ms = input.context.sent_us / 1000;
+                let value = NewValue::new(owner.as_bytes(), attempt.level, at_ms, &self.node, attempt.call);
+                self.accept_grant(value.with_meta(meta), fence)
+            }
+            ValueSpec::SetNx { value, .. } => Ok(Grant { fence: Fence(0), value: value.clone() }),
+        };
+        let parts = match reply {
+            Integer(0) if is_set_nx => return Ok(AcquireScriptReply::NotSet),
+            Integer(fence) => return Ok(AcquireScriptReply::Granted(grant(*fence)?, None)),
+            reply => reply.elements()?,
+        };
+        match parts {
+            [Text(status), Integer(fence), Text(registered)] if status == b"granted" => {
+                Ok(AcquireScriptReply::Granted(grant(*fence)?, Some(CallId::parse(registered))))
+            }
+            [Text(status), Text(before), Text(current)] if status == b"repeat" => {
+                Ok(AcquireScriptReply::Repeated(parse_grant(current)?, before.as_slice().into()))
+            }
+            [Text(status), Text(value), Integer(pttl), Text(registered), Text(secs), Text(micros)]
+                if status == b"held" =>
+            {
+                let registered = attempt.rank_input.may_queue.then(|| CallId::parse(registered));
+                let held = HeldLock::new(value, *pttl).ensure_lock(input.key, input.is_rule_key || is_set_nx)?;
+                Ok(AcquireScriptReply::Refused(held, registered, parse_time_us(secs, micros)?))
+            }
+            [parts @ .., Text(secs), Text(micros)] => {
+                let (recipient, registered) = self.recipient(parts, input)?;
+                Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, parse_time_us(secs, micros)?))
+            }
+            _ => Err(unexpected_reply()),
+        }
+    }
+
+    /// `confirmed` is the grant that the script was asked to confirm.
+    pub(crate) fn hand_over(
+        &self,
+        reply: &Reply,
+        input: &GrantInput<'_>,
+        confirmed: Option<Grant>,
+    ) -> Result<HandOverScriptReply, StoreError> {
+        Ok(match reply.elements()? {
+            [Text(status), Text(registered)] => match (status.as_slice(), confirmed) {
+                (b"over", _) => HandOverScriptReply::Expired(CallId::parse(registered)),
+                (b"free", _) => HandOverScriptReply::Free(CallId::parse(registered)),
+                (b"confirmed", Some(grant)) => HandOverScriptReply::Confirmed(grant, CallId::parse(registered)),
+                _ => return Err(unexpected_reply()),
+            },
+            [Text(status), Text(value), Integer(pttl), Text(registered)] if status == b"held" => {
+                let held = HeldLock::new(value, *pttl).ensure_lock(input.key, input.accepts_any_value())?;
+                HandOverScriptReply::StillHeld(held, CallId::parse(registered))
+            }
+            parts => {
+                let (recipient, registered) = self.recipient(parts, input)?;
+                HandOverScriptReply::HandedToWaiter(recipient, registered)
+            }
+        })
+    }
+
+    pub(crate) fn release(
+        &self,
+        reply: &Reply,
+        input: &GrantInput<'_>,
+        is_forced: bool,
+    ) -> Result<ReleaseScriptReply, StoreError> {
+        if let Integer(code) = reply {
+            return parse_release_code(*code);
+        }
+        let [Integer(code), Text(secs), Text(micros), parts @ ..] = reply.elements()? else {
+            return Err(not_a_lock_or_unexpected(input.key, reply));
+        };
+        let released_at_us = if secs.is_empty() { None } else { Some(parse_time_us(secs, micros)?) };
+        let result = ReleaseScriptReply { released_at_us, ..parse_release_code(*code)? };
+        let (parts, forced_value) = match (is_forced, parts.split_last(), result.outcome) {
+            (_, _, HoldOutcome::HeldByAnother) => return Ok(result),
+            (true, Some((Text(value), parts)), HoldOutcome::Applied) => (parts, Some(value.as_slice().into())),
+            _ => (parts, None),
+        };
+        let (hand_over, registered) = match parts {
+            [Text(status), Text(registered)] if status == b"free" => (None, CallId::parse(registered)),
+            parts => self.recipient(parts, input).map(|(recipient, registered)| (Some(recipient), registered))?,
+        };
+        Ok(ReleaseScriptReply { hand_over, registered: Some(registered), forced_value, ..result })
+    }
+
+    /// `value` is what the script writes to free keys.
+    pub fn acquire_all(
+        &self,
+        reply: &Reply,
+        keys: &[LockKey],
+        value: NewValue<'_>,
+    ) -> Result<AcquireAllReply, StoreError> {
+        let key_index = |number: i64| {
+            let key_index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
+            key_index.filter(|key_index| *key_index < keys.len()).ok_or_else(unexpected_reply)
+        };
+        match reply.elements()? {
+            [Text(status), entries @ ..] if status == b"granted" && entries.len() == keys.len() => {
+                let locks = entries.iter().map(|entry| self.acquired_lock(entry, value));
+                Ok(AcquireAllReply::Granted(locks.collect::<Result<_, _>>()?))
+            }
+            [Text(status), Integer(number), Integer(is_provisional)] if status == b"in the way" => {
+                Ok(AcquireAllReply::Blocked { key_index: key_index(*number)?, is_provisional: *is_provisional == 1 })
+            }
+            [Text(status), Integer(number)] if status == b"no lock" => {
+                Err(StoreError::NotALock(keys[key_index(*number)?].clone()))
+            }
+            _ => Err(unexpected_reply()),
+        }
+    }
+
+    fn acquired_lock(&self, entry: &Reply, value: NewValue<'_>) -> Result<AcquiredLock, StoreError> {
+        if let Integer(fence) = entry {
+            let fence = parse_fence(*fence)?;
+            self.fences.raise_max_fence(fence.0);
+            return Ok(AcquiredLock { grant: value.to_grant(fence), is_new: true, previous_value: None });
+        }
+        let [Text(before), Text(current)] = entry.elements()? else { return Err(unexpected_reply()) };
+        let grant = parse_grant(current)?;
+        // If the previous value names this call, an earlier attempt acquired the lock and its reply was lost.
+        let is_new = self.resolve_local_call(before).is_some_and(|named| named.call == value.call && !named.is_repeat);
+        Ok(AcquiredLock { grant, is_new, previous_value: Some(before.as_slice().into()) })
+    }
+
+    pub fn transfer(&self, reply: &Reply, key: &LockKey) -> Result<Option<TransferredLock>, StoreError> {
+        if *reply == Integer(0) {
+            return Ok(None);
+        }
+        match reply.elements()? {
+            [Text(status), Text(value), Integer(pttl), Integer(acquired_at_ms)] if status == b"moved" => {
+                let grant = parse_grant(value)?;
+                self.fences.raise_max_fence(grant.fence.0);
+                let previous_acquired_at_ms = u64::try_from(*acquired_at_ms).ok().filter(|at_ms| *at_ms > 0);
+                Ok(Some(TransferredLock { grant, left_ms: u64::try_from(*pttl).ok(), previous_acquired_at_ms }))
+            }
+            _ => Err(not_a_lock_or_unexpected(key, reply)),
+        }
+    }
+
+    /// Parses a hand-over: `handed` or `claimed`, the fence or value, the call, and the registered call.
+    fn recipient(
+        &self,
+        parts: &[Reply],
+        input: &GrantInput<'_>,
+    ) -> Result<(GrantRecipient, RegisteredCall), StoreError> {
+        let [Text(status), given, Text(call), Text(registered)] = parts else { return Err(unexpected_reply()) };
+        let call = CallId::parse(call);
+        let recipient = match (status.as_slice(), given) {
+            (b"claimed", Text(value)) => GrantRecipient::Claimed { call, value: value.as_slice().into() },
+            (b"handed", Integer(fence)) => {
+                let offer = input.offers.iter().find(|offer| Some(offer.call) == call).ok_or_else(unexpected_reply)?;
+                let ValueSpec::Lock { owner, meta, .. } = &offer.value_spec else { return Err(unexpected_reply()) };
+                let at_ms = input.context.sent_us / 1000;
+                let value = NewValue::new(owner.as_bytes(), offer.level, at_ms, &self.node, offer.call).with_meta(meta);
+                GrantRecipient::LocalWaiter { call: offer.call, grant: self.accept_grant(value, *fence)? }
+            }
+            _ => return Err(unexpected_reply()),
+        };
+        Ok((recipient, CallId::parse(registered)))
+    }
+
+    /// Rebuilds the value that a script wrote under `fence`.
+    fn accept_grant(&self, value: NewValue<'_>, fence: i64) -> Result<Grant, StoreError> {
+        let fence = parse_fence(fence)?;
+        self.fences.observe_fence(fence.0, self.fences.upstream_now_us());
+        Ok(value.to_grant(fence))
+    }
+}
+
+/// Parses the reply of `lua/look.lua`.
+pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>, StoreError> {
+    match reply.elements()? {
+        [Text(status)] if status == b"free" => Ok(None),
+        [Text(status), Text(value), Integer(pttl)] if status == b"held" => Ok(Some(HeldLock::new(value, *pttl))),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+fn parse_fence(fence: i64) -> Result<Fence, StoreError> {
+    u64::try_from(fence).ok().filter(|fence| (1..=MAX_FENCE).contains(fence)).map(Fence).ok_or_else(unexpected_reply)
+}
+
+fn parse_grant(value: &[u8]) -> Result<Grant, StoreError> {
+    Ok(Grant { fence: LockValue::parse(value).ok_or_else(unexpected_reply)?.fence, value: value.into() })
+}
+
+/// Parses a release script's result code. A code above 1 means success and is the start of the hold in Unix ms.
+fn parse_release_code(code: i64) -> Result<ReleaseScriptReply, StoreError> {
+    match code {
+        2.. => Ok(ReleaseScriptReply::new(HoldOutcome::Applied, Some(code.unsigned_abs()))),
+        _ => Ok(ReleaseScriptReply::new(parse_hold_outcome(code)?, None)),
+    }
+}
+
+pub fn parse_hold_outcome(code: i64) -> Result<HoldOutcome, StoreError> {
+    match code {
+        1 => Ok(HoldOutcome::Applied),
+        0 => Ok(HoldOutcome::HeldByAnother),
+        -1 => Ok(HoldOutcome::NotHeld),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+pub fn not_a_lock_or_unexpected(key: &LockKey, reply: &Reply) -> StoreError {
+    match reply {
+        Array(parts) if matches!(&parts[..], [Text(status)] if status == b"no lock") => {
+            StoreError::NotALock(key.clone())
+        }
+        _ => unexpected_reply(),
+    }
+}

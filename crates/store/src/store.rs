@@ -1,0 +1,365 @@
+//! The entry point: runs each transition on the [`LockStore`] that fits the caller's upstream.
+
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+
+use crate::companion::KeyLayout;
+use crate::error::StoreError;
+use crate::error::unexpected_reply;
+use crate::fences::FenceAllocator;
+use crate::import::{ImportOutcome, ImportedLock};
+use crate::lock_store::LockStore;
+use crate::nodes::NodeStore;
+use crate::quorum::round::Quorum;
+use crate::quorum::{ClientKeys, QuorumStore};
+use crate::scripted::{Decoder, Encoder, Runner, ScriptedStore};
+use crate::transition::{
+    AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, BatchScriptCall, GrantInput, HandOverScriptReply, HeldLock,
+    HoldOutcome, ReadMode, ReleaseScriptReply, ScriptReply, TransferRequest, TransferredLock,
+};
+use lockgate_core::domain::{Fence, LockKey, WallClock};
+use lockgate_core::grant::{AcquireAttempt, ScriptContext};
+use lockgate_core::locks::{HandOverTask, LocalCallRef, OfferedWaiter};
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::cluster::slot::Slot;
+
+/// Awaits a [`LockStore`] method on the implementation for `$caller`. A quorum's futures are large, so they are boxed to keep the scripted
+/// ones small.
+macro_rules! dispatch {
+    ($store:ident, $caller:ident, $method:ident($($arg:expr),*)) => {
+        match $caller.masters() {
+            None => $store.scripted($caller).$method($($arg),*).await,
+            Some(masters) => Box::pin(QuorumStore::new(&$store.node, &$store.quorum, masters).$method($($arg),*)).await,
+        }
+    };
+}
+
+/// One node's access to the locks on its upstream. In every method, `is_rule_key` says whether the key matches a lock rule.
+pub struct Store {
+    node: Arc<str>,
+    layout: KeyLayout,
+    fences: Arc<FenceAllocator>,
+    encoder: Encoder,
+    decoder: Decoder,
+    runner: Runner,
+    nodes: NodeStore,
+    quorum: Arc<Quorum>,
+    client_keys: ClientKeys,
+    pub recheck_master: Arc<Notify>,
+}
+
+impl Store {
+    /// Creates the store of `node`. `queue_ttl_ms` is how long a queue key lives after its last change.
+    pub fn new(node: Arc<str>, clock: WallClock, queue_ttl_ms: u64) -> Self {
+        let (fences, recheck_master) = (Arc::new(FenceAllocator::new(clock)), Arc::new(Notify::new()));
+        let runner = Runner::new(fences.clone(), recheck_master.clone());
+        let quorum = Arc::new(Quorum::new(fences.clone()));
+        Store {
+            layout: KeyLayout::Plain,
+            encoder: Encoder::new(node.clone(), fences.clone(), queue_ttl_ms),
+            decoder: Decoder::new(node.clone(), fences.clone()),
+            nodes: NodeStore::new(runner.clone()),
+            client_keys: ClientKeys::new(quorum.clone(), NodeStore::new(runner.clone())),
+            node,
+            fences,
+            runner,
+            quorum,
+            recheck_master,
+        }
+    }
+
+    /// Sets the naming scheme for companion keys.
+    pub fn with_layout(self, layout: KeyLayout) -> Self {
+        Store { layout, ..self }
+    }
+
+    pub fn layout(&self) -> KeyLayout {
+        self.layout
+    }
+
+    /// This node's name as it appears in lock values.
+    pub fn node(&self) -> &str {
+        &self.node
+    }
+
+    #[inline]
+    pub fn fences(&self) -> &FenceAllocator {
+        &self.fences
+    }
+
+    pub fn nodes(&self) -> &NodeStore {
+        &self.nodes
+    }
+
+    pub fn client_keys(&self) -> &ClientKeys {
+        &self.client_keys
+    }
+
+    /// Notified when the upstream replies `-READONLY`, so that the master is identified again.
+    pub fn recheck_master(&self) -> &Notify {
+        &self.recheck_master
+    }
+
+    /// Raises the lifetime of queue keys to at least `queue_ttl_ms`, so that they outlive the longest wait.
+    pub fn raise_queue_ttl(&self, queue_ttl_ms: u64) {
+        self.encoder.raise_queue_ttl(queue_ttl_ms);
+    }
+
+    #[cfg(feature = "testing")]
+    pub fn queue_ttl_ms(&self) -> u64 {
+        self.encoder.queue_ttl_ms()
+    }
+
+    #[cfg(feature = "testing")]
+    pub fn quorum(&self) -> &Arc<Quorum> {
+        &self.quorum
+    }
+
+    /// Sets how long a quorum ignores the votes of a restarted master. This must cover the longest lease that the master may have lost.
+    pub fn set_restart_guard_ms(&self, guard_ms: u64) {
+        self.quorum.restart_guard().set_ms(guard_ms);
+    }
+
+    /// Returns the call that the lock value names if it belongs to this node. Also records the value's fence if that is plausibly ahead of
+    /// the clock.
+    pub fn resolve_local_call(&self, value: &[u8]) -> Option<LocalCallRef> {
+        self.decoder.resolve_local_call(value)
+    }
+
+    /// Groups the indices of `keys` by cluster slot, in order of first appearance. Outside a cluster there is one group.
+    pub fn group_by_slot(&self, keys: &[LockKey]) -> Vec<Vec<usize>> {
+        if self.layout == KeyLayout::Plain {
+            return vec![(0..keys.len()).collect()];
+        }
+        let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
+        for (key_index, key) in keys.iter().enumerate() {
+            let slot = Slot::for_key(&key.name);
+            match groups.iter_mut().find(|(group_slot, _)| *group_slot == slot) {
+                Some((_, indices)) => indices.push(key_index),
+                None => groups.push((slot, vec![key_index])),
+            }
+        }
+        groups.into_iter().map(|(_, indices)| indices).collect()
+    }
+
+    fn scripted<'a, C>(&'a self, caller: &'a C) -> ScriptedStore<'a, C> {
+        ScriptedStore::new(self.layout, &self.encoder, &self.decoder, &self.runner, caller)
+    }
+
+    /// Attempts to acquire `key`. A free lock goes to the best-ranked among the caller, this node's `others` and the waiters that other
+    /// nodes have registered.
+    pub async fn acquire<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        attempt: &AcquireAttempt,
+        others: &[OfferedWaiter],
+        context: ScriptContext,
+        is_rule_key: bool,
+    ) -> Result<AcquireScriptReply, StoreError> {
+        let input = GrantInput { key, is_rule_key, offers: others, context };
+        dispatch!(self, caller, acquire(&input, attempt))
+    }
+
+    /// Runs `task` on `key`. A free lock goes to the best-ranked among `offers` and the waiters that other nodes have registered.
+    pub async fn hand_over<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        task: &HandOverTask,
+        offers: &[OfferedWaiter],
+        context: ScriptContext,
+        is_rule_key: bool,
+    ) -> Result<HandOverScriptReply, StoreError> {
+        let input = GrantInput { key, is_rule_key, offers, context };
+        dispatch!(self, caller, hand_over(&input, task))
+    }
+
+    /// Releases `key` and hands it over atomically. The hold must match `owner` and `fence` where they are given; without an owner the
+    /// release is forced.
+    #[expect(clippy::too_many_arguments, reason = "they mirror the script's arguments")]
+    pub async fn release<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        owner: Option<&[u8]>,
+        fence: Option<Fence>,
+        offers: &[OfferedWaiter],
+        context: ScriptContext,
+        is_rule_key: bool,
+    ) -> Result<ReleaseScriptReply, StoreError> {
+        let input = GrantInput { key, is_rule_key, offers, context };
+        dispatch!(self, caller, release(&input, owner, fence))
+    }
+
+    /// Checks whether the user of `caller` may run a batch on arbitrary keys. Returns `None` if the upstream could not answer.
+    pub async fn probe_batch_permission<C: Caller>(&self, caller: &C) -> Option<bool> {
+        self.scripted(caller).probe_batch_permission().await
+    }
+
+    /// Runs `calls` in order and returns one reply per call. In a cluster, a batch must have only one call. A quorum runs them one by one.
+    ///
+    /// # Errors
+    /// Fails if the upstream rejects the whole batch or does not reply.
+    pub async fn run_batch<C: Caller>(
+        &self,
+        caller: &C,
+        calls: &[BatchScriptCall<'_>],
+        context: ScriptContext,
+    ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
+        dispatch!(self, caller, run_batch(calls, context))
+    }
+
+    /// Parses the reply to a batched acquire that was sent with these arguments.
+    #[inline]
+    pub fn parse_acquire_reply(
+        &self,
+        reply: ScriptReply,
+        key: &LockKey,
+        attempt: &AcquireAttempt,
+        offers: &[OfferedWaiter],
+        context: ScriptContext,
+        is_rule_key: bool,
+    ) -> Result<AcquireScriptReply, StoreError> {
+        match reply {
+            ScriptReply::Raw(reply) => {
+                self.decoder.acquire(&reply, &GrantInput { key, is_rule_key, offers, context }, attempt)
+            }
+            ScriptReply::Acquire(result) => Ok(*result),
+            ScriptReply::Release(_) => Err(unexpected_reply()),
+        }
+    }
+
+    /// Parses the reply to a batched release that was sent with these arguments.
+    #[inline]
+    pub fn parse_release_reply(
+        &self,
+        reply: ScriptReply,
+        key: &LockKey,
+        is_forced: bool,
+        offers: &[OfferedWaiter],
+        context: ScriptContext,
+    ) -> Result<ReleaseScriptReply, StoreError> {
+        match reply {
+            ScriptReply::Raw(reply) => {
+                self.decoder.release(&reply, &GrantInput { key, is_rule_key: false, offers, context }, is_forced)
+            }
+            ScriptReply::Release(result) => Ok(*result),
+            ScriptReply::Acquire(_) => Err(unexpected_reply()),
+        }
+    }
+
+    /// Acquires all `keys` or none. The keys must share a slot. Retrying with the same call ID is safe.
+    pub async fn acquire_all<C: Caller>(
+        &self,
+        caller: &C,
+        keys: &[LockKey],
+        request: &AcquireAllAttempt<'_>,
+        is_rule_key: impl Fn(&LockKey) -> bool,
+    ) -> Result<AcquireAllReply, StoreError> {
+        let rule_keys: Vec<bool> = keys.iter().map(is_rule_key).collect();
+        dispatch!(self, caller, acquire_all(keys, request, &rule_keys))
+    }
+
+    /// Takes provisional holds on all free keys or on none, and leaves keys that the owner holds unchanged. `acquire_all` makes the holds
+    /// permanent. Only a cluster needs this, for keys in several slots.
+    pub async fn acquire_provisionally<C: Caller>(
+        &self,
+        caller: &C,
+        keys: &[LockKey],
+        request: &AcquireAllAttempt<'_>,
+        is_rule_key: impl Fn(&LockKey) -> bool,
+    ) -> Result<AcquireAllReply, StoreError> {
+        let rule_keys: Vec<bool> = keys.iter().map(is_rule_key).collect();
+        let value = request.new_value(&self.node).provisional();
+        self.scripted(caller).run_acquire_all(keys, value, request.lease_ms, &rule_keys).await
+    }
+
+    /// Sets the lease of `owner` on `key` to `lease_ms` from now.
+    pub async fn extend<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        owner: &[u8],
+        fence: Option<Fence>,
+        lease_ms: u64,
+        is_rule_key: bool,
+    ) -> Result<HoldOutcome, StoreError> {
+        dispatch!(self, caller, extend(key, (owner, fence), lease_ms, is_rule_key))
+    }
+
+    /// Renews the lease of the grant that wrote `value`. Returns `false` if the key no longer has that value.
+    pub async fn renew<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        value: &[u8],
+        lease_ms: u64,
+    ) -> Result<bool, StoreError> {
+        dispatch!(self, caller, renew(key, value, lease_ms))
+    }
+
+    /// Transfers the lock. Returns `None` if `transfer.from` does not hold it.
+    pub async fn transfer<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        transfer: &TransferRequest<'_>,
+        is_rule_key: bool,
+    ) -> Result<Option<TransferredLock>, StoreError> {
+        dispatch!(self, caller, transfer(key, transfer, is_rule_key))
+    }
+
+    /// Reads the holder of `key`, or `None` if the lock is free.
+    pub async fn read_holder<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        is_rule_key: bool,
+    ) -> Result<Option<HeldLock>, StoreError> {
+        dispatch!(self, caller, read_holder(key, ReadMode::Plain, is_rule_key))
+    }
+
+    /// Like [`Store::read_holder`], but on a quorum it fails unless a majority confirms the hold. `read_holder` assumes that masters that
+    /// do not reply have the lock too.
+    pub async fn read_confirmed_holder<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+    ) -> Result<Option<HeldLock>, StoreError> {
+        dispatch!(self, caller, read_holder(key, ReadMode::Confirmed, true))
+    }
+
+    /// Like [`Store::read_holder`], but fails if the caller's user may not modify the queue of `key`.
+    pub async fn read_holder_for_update<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        is_rule_key: bool,
+    ) -> Result<Option<HeldLock>, StoreError> {
+        dispatch!(self, caller, read_holder(key, ReadMode::ForUpdate, is_rule_key))
+    }
+
+    /// Deletes the `value` that a `SET NX` has just written. A key with more than `left_max_ms` of its lease left belongs to another client
+    /// and is kept. Pass `None` for a value without expiry.
+    pub async fn undo<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        value: &[u8],
+        left_max_ms: Option<u64>,
+    ) -> Result<bool, StoreError> {
+        self.scripted(caller).undo(key, value, left_max_ms).await
+    }
+
+    /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
+    pub async fn import<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        import: &ImportedLock<'_>,
+    ) -> Result<ImportOutcome, StoreError> {
+        self.scripted(caller).import(key, import).await
+    }
+}

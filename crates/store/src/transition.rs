@@ -1,0 +1,241 @@
+//! The arguments and results of lock transitions. They are the same for every kind of upstream.
+
+use std::sync::Arc;
+
+use crate::error::StoreError;
+use crate::reply::Reply;
+use lockgate_core::domain::{CallId, Fence, LockKey, PriorityLevel};
+use lockgate_core::grant::{AcquireAttempt, ScriptContext};
+use lockgate_core::locks::{Grant, GrantRecipient, OfferedWaiter, RegisteredCall};
+use lockgate_core::testing::injected_bug;
+use lockgate_core::value::{LockValue, NewValue};
+
+/// The input of every transition that can grant a lock to a waiter.
+#[derive(Clone, Copy)]
+pub(crate) struct GrantInput<'a> {
+    pub key: &'a LockKey,
+    /// Whether the key matches a lock rule.
+    pub is_rule_key: bool,
+    /// This node's best waiters, best first.
+    pub offers: &'a [OfferedWaiter],
+    pub context: ScriptContext,
+}
+
+impl GrantInput<'_> {
+    /// Whether any string in the key counts as a lock: a rule says so, or a `SET NX` waits for it.
+    pub fn accepts_any_value(&self) -> bool {
+        self.is_rule_key || self.offers.iter().any(|offer| offer.value_spec.is_set_nx())
+    }
+}
+
+/// How a holder is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadMode {
+    /// On a quorum, masters that do not reply are assumed to have the lock too.
+    Plain,
+    /// Fails unless a majority confirms the hold.
+    Confirmed,
+    /// Fails if the user may not modify the key's queue.
+    ForUpdate,
+}
+
+/// A lock that is held, or reserved for a waiter by a claim.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HeldLock {
+    /// The key's full value.
+    pub value: Arc<[u8]>,
+    /// The remaining lease; `None` for no expiry.
+    pub left_ms: Option<u64>,
+}
+
+impl HeldLock {
+    /// Creates the lock from a key's value and `PTTL`.
+    pub(crate) fn new(value: &[u8], pttl: i64) -> HeldLock {
+        HeldLock { value: value.into(), left_ms: u64::try_from(pttl).ok() }
+    }
+
+    /// Fails if the value is data and not a lock.
+    pub(crate) fn ensure_lock(self, key: &LockKey, is_rule_key: bool) -> Result<HeldLock, StoreError> {
+        let is_lock = self.left_ms.is_some() || is_rule_key || LockValue::parse(&self.value).is_some();
+        if is_lock { Ok(self) } else { Err(StoreError::NotALock(key.clone())) }
+    }
+
+    /// Whether the value is a claim that the waiter's node has not confirmed yet. A claimed lock has no holder.
+    pub fn is_claim(&self) -> bool {
+        LockValue::parse(&self.value).is_some_and(|fields| fields.is_claim) && !injected_bug("report-claim-as-hold")
+    }
+}
+
+/// The result of a `LOCK.ACQUIRE` or `SET NX` attempt.
+#[derive(Debug, Clone)]
+pub enum AcquireScriptReply {
+    /// The lock was free and was granted to the caller.
+    Granted(Grant, Option<RegisteredCall>),
+    /// The owner already held the lock and gets a new lease, normally with the same fence. Includes the previous value.
+    Repeated(Grant, Arc<[u8]>),
+    /// The lock was free and went to a waiter that ranks ahead of the caller.
+    HandedToWaiter(GrantRecipient, RegisteredCall, ArrivalUs),
+    /// Another owner holds the lock. The registered call is reported only if the caller waits.
+    Refused(HeldLock, Option<RegisteredCall>, ArrivalUs),
+    /// A `SET NX` failed, and the reply has no details about the holder.
+    NotSet,
+}
+
+/// The arrival time of a refused call, in Unix µs on the upstream's clock.
+pub type ArrivalUs = u64;
+
+/// The result of a release or extension, which only the holder may perform.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HoldOutcome {
+    /// The owner held the lock, and the operation took effect.
+    Applied,
+    /// Another owner holds the lock, or the same owner holds it under another fence.
+    HeldByAnother,
+    /// The lock was free.
+    NotHeld,
+}
+
+/// The result of a release.
+#[derive(Debug, Clone)]
+pub struct ReleaseScriptReply {
+    pub outcome: HoldOutcome,
+    /// The hand-over to the next waiter, if there was one.
+    pub hand_over: Option<GrantRecipient>,
+    /// This node's registered call; `None` if no node has waiters.
+    pub registered: Option<RegisteredCall>,
+    /// Start of the released hold according to its value, in Unix ms.
+    pub acquired_at_ms: Option<u64>,
+    /// The full value that a forced release removed.
+    pub forced_value: Option<Arc<[u8]>>,
+    /// Time of the release, in Unix µs on the upstream's clock. Reported only if other nodes have waiters.
+    pub released_at_us: Option<u64>,
+}
+
+impl ReleaseScriptReply {
+    /// Creates the result of a release that met no waiter.
+    pub(crate) fn new(outcome: HoldOutcome, acquired_at_ms: Option<u64>) -> ReleaseScriptReply {
+        ReleaseScriptReply {
+            outcome,
+            hand_over: None,
+            registered: None,
+            acquired_at_ms,
+            forced_value: None,
+            released_at_us: None,
+        }
+    }
+}
+
+/// The result of the hand-over script.
+#[derive(Debug, Clone)]
+pub enum HandOverScriptReply {
+    /// The lock was free and went to a waiter.
+    HandedToWaiter(GrantRecipient, RegisteredCall),
+    /// The claim was confirmed, and its waiter holds the lock.
+    Confirmed(Grant, RegisteredCall),
+    /// The lock is free and has no waiters.
+    Free(RegisteredCall),
+    /// The call's absolute expiry has passed on the upstream's clock, so its claim was not confirmed. The claim remains.
+    Expired(RegisteredCall),
+    /// The lock is held.
+    StillHeld(HeldLock, RegisteredCall),
+}
+
+/// The arguments of a lock transfer.
+#[derive(Debug, Clone, Copy)]
+pub struct TransferRequest<'a> {
+    /// The current holder.
+    pub from: &'a [u8],
+    /// The fence that the hold must have; `None` accepts any.
+    pub fence: Option<Fence>,
+    /// The new holder.
+    pub to: &'a [u8],
+    /// The new holder's lease; `None` keeps the remaining lease.
+    pub lease_ms: Option<u64>,
+    /// The call ID for the new value, which distinguishes it from the old grant.
+    pub call: CallId,
+    /// Unix time in ms.
+    pub now_ms: u64,
+}
+
+/// The result of a successful transfer.
+#[derive(Debug, Clone)]
+pub struct TransferredLock {
+    /// The new holder's grant.
+    pub grant: Grant,
+    /// The remaining lease; `None` for no expiry.
+    pub left_ms: Option<u64>,
+    /// Start of the previous hold in Unix ms, if known.
+    pub previous_acquired_at_ms: Option<u64>,
+}
+
+/// One attempt to acquire several locks.
+#[derive(Debug, Clone, Copy)]
+pub struct AcquireAllAttempt<'a> {
+    pub owner: &'a [u8],
+    /// The call ID to write into the lock values.
+    pub call: CallId,
+    pub level: PriorityLevel,
+    /// The lease of each lock.
+    pub lease_ms: u64,
+    /// Unix time in ms.
+    pub now_ms: u64,
+}
+
+impl AcquireAllAttempt<'_> {
+    /// The value for each free key.
+    pub(crate) fn new_value<'a>(&'a self, node: &'a str) -> NewValue<'a> {
+        NewValue::new(self.owner, self.level, self.now_ms, node, self.call)
+    }
+}
+
+/// One lock of a successful [`AcquireAllAttempt`].
+#[derive(Debug, Clone)]
+pub struct AcquiredLock {
+    pub grant: Grant,
+    /// `true` if this call acquired the lock, `false` if the owner already held it.
+    pub is_new: bool,
+    /// The previous full value, if the owner already held the lock.
+    pub previous_value: Option<Arc<[u8]>>,
+}
+
+/// The result of an [`AcquireAllAttempt`].
+#[derive(Debug, Clone)]
+pub enum AcquireAllReply {
+    /// All locks were granted. They are listed in key order.
+    Granted(Vec<AcquiredLock>),
+    /// No lock was granted, because a key has another holder or a waiter.
+    Blocked {
+        /// The index of the first such key.
+        key_index: usize,
+        /// The key is under a short provisional hold of another `LOCK.ACQUIREALL`.
+        is_provisional: bool,
+    },
+}
+
+/// One call in a batch. This node must have no waiter for its key.
+#[derive(Debug, Clone, Copy)]
+pub struct BatchScriptCall<'a> {
+    pub key: &'a LockKey,
+    /// Whether the key matches a lock rule.
+    pub is_rule_key: bool,
+    pub operation: BatchOperation<'a>,
+}
+
+/// The operation that a batched call performs.
+#[derive(Debug, Clone, Copy)]
+pub enum BatchOperation<'a> {
+    /// `LOCK.ACQUIRE` or `SET NX` without waiting.
+    Acquire(&'a AcquireAttempt),
+    /// `LOCK.RELEASE` with the owner and an optional fence.
+    Release(&'a [u8], Option<Fence>),
+}
+
+/// The reply to one call of a batch, for `Store::parse_acquire_reply` or `Store::parse_release_reply`.
+#[derive(Debug)]
+pub enum ScriptReply {
+    /// A script's reply.
+    Raw(Reply),
+    /// The results of a quorum, which are boxed to keep the other variant small.
+    Acquire(Box<AcquireScriptReply>),
+    Release(Box<ReleaseScriptReply>),
+}
