@@ -6,7 +6,7 @@ use lockgate_acl::Authorizer;
 use lockgate_core::domain::Db;
 use lockgate_telemetry::events::EventClient;
 
-use crate::renewal::keepalives::Keepalives;
+use crate::renewal::Keepalives;
 
 /// The client's identity and upstream links for one command. Cheap to create.
 #[derive(Clone)]

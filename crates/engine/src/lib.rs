@@ -28,28 +28,24 @@ mod tasks;
 mod value;
 mod watch;
 
-pub use call::batch::{Batch, BatchCallOutcome, BatchReplies, BatchSpan, MaybeReady};
-pub use call::set_nx_request::{SetNx, SetNxAnswer, SetNxTerms};
 #[cfg(feature = "testing")]
 pub use call::shards::failpoint;
-pub use call::stop_waiting::StopWaiting;
+pub use call::{
+    Batch, BatchCallOutcome, BatchReplies, BatchSpan, MaybeReady, SetNx, SetNxAnswer, SetNxTerms, StopWaiting,
+};
 pub use context::RequestContext;
 pub use deadlock::PipelinedReleases;
 pub use error::{ErrorKind, ErrorReply, RESERVED_KEY_ERROR};
 pub use health::UpstreamHealth;
-pub use peers::configure::PeerConfig;
-pub use peers::membership::Membership;
 pub use peers::signing;
-pub use query::queue_lengths::Queues;
+pub use peers::{Membership, PeerConfig};
+pub use query::Queues;
 pub use quorum::QuorumWrites;
-pub use renewal::keepalives::Keepalives;
-pub use renewal::lost_locks::LostLock;
+pub use renewal::{Keepalives, LostLock};
 pub use reply::LockReply;
 pub use service::LockService;
-pub use settings::rules::{LockKeys, Rule, RuleCounts, RuleEffect, Rules};
-pub use settings::user_limits::{ConnectionPermit, Limits, UserLimits};
-pub use settings::{DeadlockMode, LiveSetting, LockLimits, LockSettings, Masters};
-pub use stats::counters::Buckets;
-pub use stats::report::Metrics;
-pub use stats::shadow::{Shadow, ShadowAttempt, ShadowCounts};
-pub use stats::tracker::RequestTracker;
+pub use settings::{
+    ConnectionPermit, DeadlockMode, Limits, LiveSetting, LockKeys, LockLimits, LockSettings, Masters, Rule, RuleCounts,
+    RuleEffect, Rules, UserLimits,
+};
+pub use stats::{Buckets, Metrics, RequestTracker, Shadow, ShadowAttempt, ShadowCounts};

@@ -12,10 +12,10 @@ use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
-use crate::peers::configure::ConfigPairs;
+use crate::peers::ConfigPairs;
 use crate::service::LockService;
-use crate::settings::rules::Rule;
-use crate::stats::shadow::ShadowAttempt;
+use crate::settings::Rule;
+use crate::stats::ShadowAttempt;
 
 impl LockService {
     pub fn health(&self) -> &Health {

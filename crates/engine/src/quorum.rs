@@ -8,8 +8,7 @@ use lockgate_store::quorum::{CommandRoute, KeyChange, MasterCallers, PendingRepl
 use lockgate_store::{Store, StoreError};
 use lockgate_upstream::call::Caller;
 
-use crate::call::admission::Admission;
-use crate::call::queue_driver::QueueDriver;
+use crate::call::{Admission, QueueDriver};
 use crate::error::LockError;
 use crate::shared::Shared;
 

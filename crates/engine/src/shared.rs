@@ -6,17 +6,13 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
 
-use crate::call::ids::CallIds;
-use crate::call::shards::Shards;
+use crate::call::{CallIds, Shards};
 use crate::clock::Clock;
-use crate::health::compatibility::Compatibility;
+use crate::health::Compatibility;
 use crate::holds::Holds;
-use crate::peers::membership::Membership;
-use crate::peers::presence::LocalNode;
-use crate::peers::rpc::PeerRpc;
-use crate::renewal::registry::KeepaliveRegistry;
-use crate::settings::rules::Rules;
-use crate::settings::{LockLimits, LockSettings};
+use crate::peers::{LocalNode, Membership, PeerRpc};
+use crate::renewal::KeepaliveRegistry;
+use crate::settings::{LockLimits, LockSettings, Rules};
 use crate::stats::Stats;
 use crate::tasks::BackgroundTasks;
 

@@ -16,17 +16,14 @@ use super::set_nx_request::SetNx;
 use super::shards::Shards;
 use crate::clock::Clock;
 use crate::context::RequestContext;
-use crate::deadlock::codec::{read_holds, write_holds};
+use crate::deadlock::{read_holds, write_holds};
 use crate::error::{ErrorKind, LockError};
-use crate::health::compatibility::Compatibility;
+use crate::health::Compatibility;
 use crate::holds::Holds;
-use crate::peers::membership::Membership;
-use crate::peers::rpc::PeerRpc;
-use crate::peers::wire::{Args, Request};
-use crate::renewal::registry::KeepaliveRegistry;
+use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request};
+use crate::renewal::KeepaliveRegistry;
 use crate::reply::{CallResult, LockReply};
-use crate::settings::LockSettings;
-use crate::settings::user_limits::LimitGuard;
+use crate::settings::{LimitGuard, LockSettings};
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::value::held_by;
@@ -186,11 +183,6 @@ impl Admission {
             .ok_or_else(|| LockError::LockLimit { user: user.escape_ascii().to_string(), max })
     }
 
-    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
-        let user = request.arg(0).filter(|_| request.method == LOCKS_OF_USER)?;
-        Some(write_holds(&self.holds.by_user.list(&user.into(), usize::MAX)))
-    }
-
     /// Counts and audits the outcome of `command`.
     pub fn record_result<C>(&self, ctx: &RequestContext<C>, command: LockCommand, result: &CallResult) {
         match result {
@@ -219,6 +211,13 @@ impl Admission {
 
     pub fn denied_count(&self) -> u64 {
         self.denied_count.load(Ordering::Relaxed)
+    }
+}
+
+impl PeerHandler for Admission {
+    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
+        let user = request.arg(0).filter(|_| request.method == LOCKS_OF_USER)?;
+        Some(write_holds(&self.holds.by_user.list(&user.into(), usize::MAX)))
     }
 }
 

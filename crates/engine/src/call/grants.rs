@@ -20,11 +20,8 @@ use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::deadlock::Deadlocks;
 use crate::error::LockError;
-use crate::holds::Holds;
-use crate::holds::table::HoldId;
-use crate::peers::membership::Membership;
-use crate::peers::rpc::PeerRpc;
-use crate::peers::wire::{Args, Request, number_arg};
+use crate::holds::{HoldId, Holds};
+use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request, number_arg};
 use crate::settings::LockSettings;
 use crate::shared::Shared;
 use crate::tasks::BackgroundTasks;
@@ -308,8 +305,10 @@ impl Grants {
             self.holds.by_user.insert(user, key, by(), None, now);
         }
     }
+}
 
-    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+impl PeerHandler for Grants {
+    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
         if request.method != FENCES {
             return None;
         }

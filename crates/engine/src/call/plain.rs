@@ -20,8 +20,7 @@ use super::set_nx_request::{SetNx, SetNxAnswer, SetNxTerms};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::settings::LockSettings;
-use crate::settings::rules::Rule;
+use crate::settings::{LockSettings, Rule};
 use crate::shared::Shared;
 
 /// KEYS: the key. Returns: 1, or 0 where the user may not run SETNX on it.

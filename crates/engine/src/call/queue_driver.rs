@@ -14,13 +14,13 @@ use super::shards::Shards;
 use super::shards::entry::{Effects, HandOver};
 use crate::clock::Clock;
 use crate::deadlock::Deadlocks;
-use crate::health::compatibility::Compatibility;
+use crate::health::Compatibility;
 use crate::settings::{LockSettings, Masters};
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::tasks::BackgroundTasks;
 use crate::value::to_observation;
-use crate::watch::watched_keys::WatchedKeys;
+use crate::watch::WatchedKeys;
 
 /// Feeds events to the queues and starts the work that they ask for.
 pub struct QueueDriver {

@@ -17,11 +17,8 @@ use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::holds::{HoldEnd, Holds};
-use crate::peers::membership::Membership;
-use crate::peers::rpc::PeerRpc;
-use crate::peers::wire::{Request, number_arg};
-use crate::renewal::Renewals;
-use crate::renewal::registry::KeepaliveRegistry;
+use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request, number_arg};
+use crate::renewal::{KeepaliveRegistry, Renewals};
 use crate::reply::{CallResult, LockReply, integer};
 use crate::settings::LockSettings;
 use crate::shared::Shared;
@@ -257,9 +254,11 @@ impl Releases {
             self.rpc.broadcast(&Request::for_key(FORCED, key, [owner.as_bytes().to_vec()]));
         }
     }
+}
 
-    /// Handles a peer's notification, which has no response. `service` creates a link to the key's database.
-    pub fn on_peer_notification<C: Caller>(&self, request: &Request, service: impl FnOnce() -> C) {
+impl PeerHandler for Releases {
+    fn answer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
+        let service = || origin.router.service_caller(request.key.db);
         let (key, owner) = (&request.key, || OwnerId::new(request.arg(0)?));
         if request.method == FORCED
             && let Some(owner) = owner()
@@ -273,5 +272,6 @@ impl Releases {
                 self.queues.execute_effects(effects, key, &service());
             }
         }
+        None
     }
 }

@@ -18,7 +18,7 @@ use super::waiter::{WaitResult, Waiters};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::{LockError, is_permission_error};
-use crate::peers::inherited_positions::InheritedPositions;
+use crate::peers::InheritedPositions;
 use crate::shared::Shared;
 
 /// Runs a `SET NX` through its wait queue.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::locks::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitId, WaitReport};
 
-use crate::peers::wire::{Args, RESPONSE_BYTES_MAX, number_arg, parse_number};
+use crate::peers::{Args, RESPONSE_BYTES_MAX, number_arg, parse_number};
 
 /// RPC: returns the waits that block the release of some holds.
 pub const BLOCKING_WAITS: &str = "holds";

@@ -12,8 +12,7 @@ use parking_lot::Mutex;
 use super::Deadlocks;
 use super::codec::{Edge, Edges, WAIT_EDGES};
 use crate::clock::Clock;
-use crate::peers::rpc::PeerRpc;
-use crate::peers::wire::{Args, Request, number_arg, parse_number};
+use crate::peers::{Args, Origin, PeerHandler, PeerRpc, Request, number_arg, parse_number};
 use crate::reply::{LockReply, integer};
 use crate::settings::DeadlockMode;
 use crate::shared::Shared;
@@ -77,10 +76,6 @@ impl DeadlockHistory {
         self.history.lock().iter().take(max).flatten().cloned().collect()
     }
 
-    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
-        (request.method == HISTORY).then(|| request.number(0)).flatten().map(|max| self.encode_history(max))
-    }
-
     /// `LOCK.GRAPH`: one entry per wait with a known holder, longest wait first.
     pub async fn graph_reply(&self) -> LockReply {
         let mut edges = self.deadlocks.local_edges().0;
@@ -121,5 +116,11 @@ impl DeadlockHistory {
             ])
         });
         LockReply::Array(replies.collect())
+    }
+}
+
+impl PeerHandler for DeadlockHistory {
+    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
+        (request.method == HISTORY).then(|| request.number(0)).flatten().map(|max| self.encode_history(max))
     }
 }

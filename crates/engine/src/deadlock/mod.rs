@@ -4,9 +4,13 @@
 //! Calls register their own waits, and holders come from the values that attempts and the watch link see. Both are only hints. Before a
 //! call is aborted, every wait is verified on its node and every key is read, twice.
 
-pub mod codec;
-pub mod history;
-pub mod search;
+mod codec;
+mod history;
+mod search;
+
+pub use codec::{read_holds, write_holds};
+pub use history::DeadlockHistory;
+pub use search::DeadlockSearch;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -20,16 +24,14 @@ use lockgate_core::testing::injected_bug;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::call::shards::Shards;
+use crate::call::Shards;
 use crate::clock::Clock;
-use crate::holds::Holds;
-use crate::holds::table::HoldId;
-use crate::peers::membership::Membership;
-use crate::peers::wire::{Args, Request, number_arg};
+use crate::holds::{HoldId, Holds};
+use crate::peers::{Args, Membership, Origin, PeerHandler, Request, number_arg};
 use crate::settings::DeadlockMode;
 use crate::shared::Shared;
 use crate::value::held_by;
-use codec::{BlockingWaits, Edge, Edges, read_holds, write_keys};
+use codec::{BlockingWaits, Edge, Edges, write_keys};
 
 /// Most calls queued for a search. Further ones are covered by the next periodic search.
 const SUSPECTS_MAX: usize = 4096;
@@ -293,8 +295,10 @@ impl Deadlocks {
     pub fn take_suspects(&self) -> FastSet<CallId> {
         std::mem::take(&mut self.suspects.lock())
     }
+}
 
-    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+impl PeerHandler for Deadlocks {
+    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
         Some(match &*request.method {
             codec::BLOCKING_WAITS => self.waits_blocking(&read_holds(request.args.iter().map(Vec::as_slice))?).encode(),
             codec::LOCKS_OF_OWNER => write_keys(&self.keys_held_by(&OwnerId::new(request.arg(0)?)?)),

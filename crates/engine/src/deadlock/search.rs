@@ -24,15 +24,11 @@ use super::codec::{
     BLOCKING_WAITS, BlockingWaits, LOCKS_OF_OWNER, SUSPECT, count_fitting_request, read_keys, write_holds,
 };
 use super::history::DeadlockHistory;
-use crate::call::queue_driver::QueueDriver;
-use crate::call::shards::Shards;
+use crate::call::{QueueDriver, Shards};
 use crate::clock::Clock;
 use crate::error::LockError;
 use crate::holds::Holds;
-use crate::peers::membership::Membership;
-use crate::peers::rpc::PeerRpc;
-use crate::peers::rpc::RESPONSE_TIMEOUT;
-use crate::peers::wire::{Request, number_arg};
+use crate::peers::{Membership, PeerRpc, RESPONSE_TIMEOUT, Request, number_arg};
 use crate::shared::Shared;
 use crate::value::held_by;
 

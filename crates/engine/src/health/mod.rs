@@ -1,8 +1,11 @@
 //! `LOCK.HEALTH`, upstream health reports and webhook alerts.
 
-pub mod compatibility;
-pub mod webhook;
+mod compatibility;
+mod webhook;
 mod webhook_client;
+
+pub use compatibility::{Compatibility, CompatibilityCheck};
+pub use webhook::Webhooks;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,7 +28,6 @@ use crate::clock::Clock;
 use crate::reply::{LockReply, bulk, integer};
 use crate::settings::LockSettings;
 use crate::shared::Shared;
-use compatibility::Compatibility;
 
 /// Combines the probes of the upstream's servers into health reports.
 pub struct UpstreamHealth {

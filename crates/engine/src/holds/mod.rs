@@ -5,10 +5,15 @@
 //!
 //! The registry is a hint. Locks also end by expiry, by `DEL` or through another node, so read the key before acting on an entry.
 
-pub mod expiry;
-pub mod index;
-pub mod leases;
-pub mod table;
+mod expiry;
+mod index;
+mod leases;
+mod table;
+
+pub use expiry::ExpiryWatcher;
+pub use index::HolderIndex;
+pub use leases::Lease;
+pub use table::HoldId;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,9 +24,8 @@ use lockgate_store::value::LockValue;
 
 use crate::clock::Clock;
 use crate::settings::LockSettings;
-use index::HolderIndex;
 use leases::Leases;
-use table::{HoldId, HoldTable, RecordedHold};
+use table::{HoldTable, RecordedHold};
 
 /// The locks granted through this node.
 pub struct Holds {

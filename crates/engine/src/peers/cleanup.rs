@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::membership::Membership;
-use crate::call::shards::Shards;
+use crate::call::Shards;
 use crate::clock::Clock;
 use crate::error::LockError;
-use crate::health::compatibility::Compatibility;
+use crate::health::Compatibility;
 use crate::reply::{CallResult, integer};
 use crate::shared::Shared;
 

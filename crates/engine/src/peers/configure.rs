@@ -7,7 +7,7 @@ use lockgate_telemetry::events::{AuditEvent, EventClient, EventHub};
 
 use super::membership::Membership;
 use super::rpc::PeerRpc;
-use super::wire::{Args, Request};
+use super::wire::{Args, Origin, PeerHandler, Request};
 use crate::clock::Clock;
 use crate::shared::Shared;
 
@@ -78,14 +78,16 @@ impl PeerConfig {
             Err(why) => vec![why.into_bytes()],
         }
     }
+}
 
-    pub(crate) fn answer_peer(&self, request: &Request, from: &str) -> Option<Args> {
+impl PeerHandler for PeerConfig {
+    fn answer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
         if request.method != CONFIGURE {
             return None;
         }
         let text = |arg: &Vec<u8>| String::from_utf8(arg.clone()).ok();
         let pairs: Option<Vec<_>> =
             request.args.chunks(2).map(|pair| Some((text(&pair[0])?, text(pair.get(1)?)?))).collect();
-        Some(self.apply_peer_config(&pairs?, from))
+        Some(self.apply_peer_config(&pairs?, origin.node))
     }
 }

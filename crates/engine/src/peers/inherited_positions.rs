@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use super::membership::Membership;
 use super::rpc::PeerRpc;
-use super::wire::{Args, Request, number_arg, parse_number};
-use crate::call::shards::{Shards, WaiterPosition};
+use super::wire::{Args, Origin, PeerHandler, Request, number_arg, parse_number};
+use crate::call::{Shards, WaiterPosition};
 use crate::clock::Clock;
 use crate::settings::LockSettings;
 use crate::shared::Shared;
@@ -89,18 +89,20 @@ impl InheritedPositions {
         }
     }
 
-    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+    /// Takes the inherited position of a `SET NX`, if its `value` is long enough to identify the caller.
+    pub fn take_inherited_position(&self, key: &LockKey, value: &[u8]) -> Option<QueuePosition> {
+        if value.len() < MIN_UNIQUE_VALUE_BYTES { None } else { self.take(key, value, self.clock.now()) }
+    }
+}
+
+impl PeerHandler for InheritedPositions {
+    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
         if request.method != INHERIT {
             return None;
         }
         let now = self.clock.now();
         self.insert_all(&decode(&request.args)?, now.plus_ms(self.settings.position_reserved_ms), now);
         Some(Vec::new())
-    }
-
-    /// Takes the inherited position of a `SET NX`, if its `value` is long enough to identify the caller.
-    pub fn take_inherited_position(&self, key: &LockKey, value: &[u8]) -> Option<QueuePosition> {
-        if value.len() < MIN_UNIQUE_VALUE_BYTES { None } else { self.take(key, value, self.clock.now()) }
     }
 }
 

@@ -12,7 +12,7 @@ use lockgate_upstream::router::Router;
 use super::cleanup::QueueCleanup;
 use super::membership::Membership;
 use super::rpc::PeerRpc;
-use super::wire::{Args, Request, number_arg};
+use super::wire::{Args, Origin, PeerHandler, Request, number_arg};
 use crate::clock::Clock;
 use crate::shared::Shared;
 
@@ -141,8 +141,10 @@ impl Leadership {
         }
         is_leader
     }
+}
 
-    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+impl PeerHandler for Leadership {
+    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
         (request.method == RESIGN).then(|| vec![number_arg(u8::from(self.request_resignation()))])
     }
 }

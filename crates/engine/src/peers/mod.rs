@@ -1,13 +1,24 @@
 //! What nodes do together: discovery, RPC, leadership, and the features that exist only between nodes.
 
-pub mod cleanup;
-pub mod configure;
-pub mod inherited_positions;
-pub mod leadership;
+mod cleanup;
+mod configure;
+mod inherited_positions;
+mod leadership;
 mod lost_nodes;
-pub mod membership;
-pub mod presence;
-pub mod roster;
-pub mod rpc;
+mod membership;
+mod presence;
+mod roster;
+mod rpc;
 pub mod signing;
-pub mod wire;
+mod wire;
+
+pub use cleanup::QueueCleanup;
+pub use configure::{ConfigPairs, PeerConfig};
+pub use inherited_positions::InheritedPositions;
+pub use leadership::Leadership;
+pub use membership::{CHANNEL, Membership};
+pub use presence::{FORMAT, Load, LocalNode, Peer};
+pub use roster::{Introduction, MessageAction};
+pub use rpc::{PeerRpc, RESPONSE_TIMEOUT, RpcResponses, channel_of};
+pub use signing::SigningKey;
+pub use wire::{Args, Origin, PeerHandler, RESPONSE_BYTES_MAX, Request, RpcMessage, number_arg, parse_number};

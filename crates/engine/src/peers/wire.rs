@@ -1,10 +1,12 @@
 //! The format of RPC requests and responses. Each feature names its own methods and encodes their arguments.
 
 use std::borrow::Cow;
+use std::rc::Rc;
 use std::str::FromStr;
 
 use lockgate_core::domain::LockKey;
 use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_upstream::router::Router;
 
 /// The arguments of a request, or the fields of a response.
 pub type Args = Vec<Vec<u8>>;
@@ -87,4 +89,16 @@ impl RpcMessage {
             _ => None,
         }
     }
+}
+
+/// The sender of a request, and the links on which a handler can act on it.
+pub struct Origin<'a> {
+    pub node: &'a str,
+    pub router: &'a Rc<Router>,
+}
+
+/// A component that implements RPC methods.
+pub trait PeerHandler {
+    /// Returns the response. `None` for another component's method, a malformed request or a one-way request.
+    fn answer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args>;
 }

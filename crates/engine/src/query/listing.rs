@@ -15,10 +15,10 @@ use lockgate_store::{HeldLock, Store, StoreError, companion};
 use lockgate_upstream::call::{CallError, Caller};
 
 use super::queue_lengths::QueueLengths;
-use crate::call::queue_driver::{Access, QueueDriver};
+use crate::call::{Access, QueueDriver};
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::peers::wire::parse_number;
+use crate::peers::parse_number;
 use crate::reply::{CallResult, LockReply, bulk, integer};
 use crate::settings::LockSettings;
 use crate::shared::Shared;

@@ -1,6 +1,10 @@
 //! Commands that inspect locks and their queues, on all nodes.
 
-pub mod listing;
-pub mod queue_lengths;
+mod listing;
+mod queue_lengths;
 mod waiter_list;
-pub mod waiters;
+mod waiters;
+
+pub use listing::LockListing;
+pub use queue_lengths::{QueueLengths, Queues};
+pub use waiters::QueueQueries;

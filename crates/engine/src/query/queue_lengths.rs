@@ -5,9 +5,8 @@ use std::sync::Arc;
 use lockgate_core::domain::{FastMap, LockKey};
 
 use super::waiter_list::LISTED_MAX;
-use crate::call::shards::Shards;
-use crate::peers::rpc::PeerRpc;
-use crate::peers::wire::{Args, RESPONSE_BYTES_MAX, Request, number_arg, parse_number};
+use crate::call::Shards;
+use crate::peers::{Args, Origin, PeerHandler, PeerRpc, RESPONSE_BYTES_MAX, Request, number_arg, parse_number};
 use crate::shared::Shared;
 
 /// RPC: returns the number of waiters.
@@ -78,8 +77,10 @@ impl QueueLengths {
         let remote: FastMap<LockKey, u64> = queues.into_iter().collect();
         move |key: &LockKey| self.local_waiter_count(key).saturating_add(remote.get(key).copied().unwrap_or(0))
     }
+}
 
-    pub fn answer_peer(&self, request: &Request) -> Option<Args> {
+impl PeerHandler for QueueLengths {
+    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
         match &*request.method {
             COUNT_WAITERS => Some(vec![number_arg(self.local_waiter_count(&request.key))]),
             QUEUES => Some(self.encode_queues(LISTED_MAX.min(request.number(0)?))),

@@ -4,7 +4,7 @@ use lockgate_core::domain::PriorityLevel;
 use lockgate_core::locks::Waiter;
 use lockgate_core::locks::rank::Rank;
 
-use crate::peers::wire::{RESPONSE_BYTES_MAX, parse_number};
+use crate::peers::{RESPONSE_BYTES_MAX, parse_number};
 
 /// Most waiters in one RPC response.
 pub const LISTED_MAX: usize = 10_000;

@@ -11,14 +11,11 @@ use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
 use super::waiter_list::{LISTED_MAX, decode_waiters, encode_waiters};
-use crate::call::queue_driver::{Access, QueueDriver};
-use crate::call::shards::Shards;
+use crate::call::{Access, QueueDriver, Shards};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::peers::membership::Membership;
-use crate::peers::rpc::{PeerRpc, RpcResponses};
-use crate::peers::wire::{Args, Request, number_arg, parse_number};
+use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request, RpcResponses, number_arg, parse_number};
 use crate::reply::{CallResult, LockReply, integer};
 use crate::shared::Shared;
 use crate::value::holder;
@@ -199,9 +196,11 @@ impl QueueQueries {
         self.queues.apply_event(key, Event::Promote { owner: owner.into(), level }, &service());
         self.local_rank(key, owner)
     }
+}
 
-    /// `service` creates a link to the key's database.
-    pub fn answer_peer<C: Caller>(&self, request: &Request, service: impl FnOnce() -> C) -> Option<Args> {
+impl PeerHandler for QueueQueries {
+    fn answer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
+        let service = || origin.router.service_caller(request.key.db);
         let (key, arg) = (&request.key, request.arg(0)?);
         let rank = |rank: Option<Rank>| rank.map(|rank| rank.encode().into_bytes()).into_iter().collect();
         Some(match &*request.method {

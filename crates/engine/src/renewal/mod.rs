@@ -2,14 +2,20 @@
 //! all locks of a connection, so each lock costs little more than its key and owner.
 
 mod connection;
-pub mod deadline;
-pub mod first_lease;
-pub mod keepalives;
-pub mod lost_locks;
-pub mod registry;
+mod deadline;
+mod first_lease;
+mod keepalives;
+mod lost_locks;
+mod registry;
 mod renewed;
 mod renewer;
 mod signal;
+
+pub use deadline::LeaseOutcome;
+pub use first_lease::FirstLease;
+pub use keepalives::{Keepalives, RenewableGrant};
+pub use lost_locks::LostLock;
+pub use registry::KeepaliveRegistry;
 
 use std::sync::Arc;
 
@@ -19,16 +25,13 @@ use lockgate_store::{HoldOutcome, Store, StoreError};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::{CallError, Caller};
 
-use crate::call::queue_driver::QueueDriver;
-use crate::call::shards::Shards;
+use crate::call::{QueueDriver, Shards};
 use crate::clock::Clock;
 use crate::holds::Holds;
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::tasks::BackgroundTasks;
 use crate::value::{fence_of, holder};
-use deadline::LeaseOutcome;
-use registry::KeepaliveRegistry;
 
 /// The final lease outlasts `max_hold` by this many ms, plus 1 % for clock drift.
 const FINAL_LEASE_MARGIN_MS: u64 = 50;

@@ -1,8 +1,11 @@
 //! The lock service's settings, and the subset that can change at run time.
 
 mod pattern;
-pub mod rules;
-pub mod user_limits;
+mod rules;
+mod user_limits;
+
+pub use rules::{LockKeys, Rule, RuleCounts, RuleEffect, Rules};
+pub use user_limits::{ConnectionPermit, LimitGuard, Limits, UserLimits};
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,9 +17,7 @@ use lockgate_health as health;
 use lockgate_health::webhook::Webhook;
 use lockgate_store::KeyLayout;
 
-use crate::peers::signing::SigningKey;
-use rules::{LockKeys, Rule};
-use user_limits::UserLimits;
+use crate::peers::SigningKey;
 
 /// An upstream queue outlives the longest wait by this many ms.
 const QUEUE_TTL_MARGIN_MS: u64 = 60_000;

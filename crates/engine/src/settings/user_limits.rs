@@ -12,7 +12,7 @@ use lockgate_core::domain::{LockKey, PriorityLevel, SetNxExpiry};
 use parking_lot::{Mutex, RwLock};
 
 use crate::error::LockError;
-use crate::holds::index::HolderIndex;
+use crate::holds::HolderIndex;
 
 /// One user's limits. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

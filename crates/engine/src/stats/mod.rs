@@ -1,11 +1,16 @@
 //! This node's statistics on requests, grants, holds and hand-overs, and the entry point for lock events.
 
-pub mod counters;
+mod counters;
 mod event_log;
-pub mod report;
-pub mod shadow;
+mod report;
+mod shadow;
 mod slow_log;
-pub mod tracker;
+mod tracker;
+
+pub use counters::Buckets;
+pub use report::{Metrics, Reports};
+pub use shadow::{Shadow, ShadowAttempt, ShadowCounts};
+pub use tracker::RequestTracker;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,8 +22,7 @@ use lockgate_telemetry::events::{EventClient, EventHub, LockEvent, LockEventKind
 use parking_lot::Mutex;
 
 use crate::clock::Clock;
-use crate::holds::Holds;
-use crate::holds::leases::Lease;
+use crate::holds::{Holds, Lease};
 use crate::reply::{LockReply, integer};
 use crate::settings::LockSettings;
 use counters::{Counters, Timing};

@@ -13,10 +13,10 @@ use lockgate_resp::commands::set_nx::SetNxArgs;
 use parking_lot::Mutex;
 
 use super::counters::{LatencySummary, new_histogram, record, summarize};
-use crate::call::shards::Shards;
+use crate::call::Shards;
 use crate::clock::Clock;
 use crate::reply::{LockReply, integer};
-use crate::settings::rules::Rule;
+use crate::settings::Rule;
 use crate::shared::Shared;
 
 /// A poller that is idle for this many ms has given up.

@@ -6,7 +6,7 @@ use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_telemetry::events::{CallEnd, EventClient, LockEventKind};
 
 use super::Stats;
-use crate::call::set_nx_request::{SetNxAnswer, set_nx_lease_ms};
+use crate::call::{SetNxAnswer, set_nx_lease_ms};
 use crate::error::ErrorKind;
 use crate::reply::{CallResult, LockReply};
 

@@ -22,14 +22,10 @@ use super::master::MasterDetection;
 use super::peer_calls::PeerCalls;
 use super::probes::HealthProbes;
 use super::tracking::KeyTracking;
-use crate::call::queue_driver::QueueDriver;
-use crate::call::shards::Shards;
+use crate::call::{QueueDriver, Shards};
 use crate::clock::Clock;
-use crate::health::UpstreamHealth;
-use crate::health::compatibility::Compatibility;
-use crate::peers::membership::Membership;
-use crate::peers::roster::MessageAction;
-use crate::peers::rpc::PeerRpc;
+use crate::health::{Compatibility, UpstreamHealth};
+use crate::peers::{Membership, MessageAction, PeerRpc};
 use crate::shared::Shared;
 
 /// Most buffered replies and pushes handled before other work runs.

@@ -8,7 +8,7 @@ use lockgate_telemetry::events::{EventHub, SystemEvent};
 
 use super::link::{Link, ReplyKind};
 use crate::clock::Clock;
-use crate::peers::membership::Membership;
+use crate::peers::Membership;
 use crate::shared::Shared;
 
 /// Most unacknowledged event publications.

@@ -7,11 +7,9 @@ use lockgate_core::testing::injected_bug;
 
 use super::link::{Link, ReplyKind, publish, retry_time};
 use crate::clock::Clock;
-use crate::peers::membership::{CHANNEL, Membership};
-use crate::peers::roster::Introduction;
-use crate::peers::rpc::channel_of;
+use crate::peers::{CHANNEL, Introduction, Membership, channel_of};
 use crate::shared::Shared;
-use crate::stats::report::Reports;
+use crate::stats::Reports;
 
 /// Keeps this node known to its peers.
 pub struct Heartbeats {

@@ -12,10 +12,8 @@ use lockgate_upstream::links::Links;
 
 use super::link::{Link, ReplyKind};
 use crate::clock::Clock;
-use crate::health::UpstreamHealth;
-use crate::health::compatibility::{Compatibility, CompatibilityCheck};
-use crate::peers::membership::Membership;
-use crate::peers::wire::parse_number;
+use crate::health::{Compatibility, CompatibilityCheck, UpstreamHealth};
+use crate::peers::{Membership, parse_number};
 use crate::shared::Shared;
 
 /// Follows the role and the replication history of the connected server.

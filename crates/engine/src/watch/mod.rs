@@ -1,15 +1,24 @@
 //! The watch link: one connection to the master that reads keys with waiters, receives their invalidations and carries node messages.
 //! This file keeps it connected, `driver` runs a connection, and each job on it has a file of its own.
 
-pub mod driver;
-pub mod events;
-pub mod heartbeats;
+mod driver;
+mod events;
+mod heartbeats;
 mod link;
-pub mod master;
-pub mod peer_calls;
-pub mod probes;
-pub mod tracking;
-pub mod watched_keys;
+mod master;
+mod peer_calls;
+mod probes;
+mod tracking;
+mod watched_keys;
+
+pub use driver::{WatchDriver, WatchJobs};
+pub use events::EventPublisher;
+pub use heartbeats::Heartbeats;
+pub use master::MasterDetection;
+pub use peer_calls::PeerCalls;
+pub use probes::HealthProbes;
+pub use tracking::KeyTracking;
+pub use watched_keys::WatchedKeys;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,13 +29,12 @@ use lockgate_upstream::incompatibility::Incompatibility;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::Router;
 
-use crate::call::shards::Shards;
+use crate::call::Shards;
 use crate::clock::Clock;
-use crate::health::UpstreamHealth;
-use crate::health::compatibility::{Compatibility, CompatibilityCheck};
-use crate::peers::membership::Membership;
+use crate::health::{Compatibility, CompatibilityCheck, UpstreamHealth};
+use crate::peers::Membership;
 use crate::shared::Shared;
-use driver::{LinkEnd, WatchDriver};
+use driver::LinkEnd;
 
 /// The longest pause between two attempts to connect.
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);

@@ -11,8 +11,7 @@ use lockgate_upstream::incompatibility::Incompatibility;
 use lockgate_upstream::links::Links;
 
 use super::link::{Link, ReplyKind};
-use crate::health::UpstreamHealth;
-use crate::health::compatibility::{Compatibility, CompatibilityCheck};
+use crate::health::{Compatibility, CompatibilityCheck, UpstreamHealth};
 use crate::shared::Shared;
 
 /// Sends the requests that health reports are based on.

@@ -13,11 +13,10 @@ use lockgate_store::value::LockValue;
 use lockgate_store::{HeldLock, Store};
 
 use super::link::{Link, ReplyKind, is_transient_error};
-use crate::call::queue_driver::QueueDriver;
-use crate::call::shards::Shards;
+use crate::call::{QueueDriver, Shards};
 use crate::clock::Clock;
 use crate::deadlock::Deadlocks;
-use crate::peers::membership::Membership;
+use crate::peers::Membership;
 use crate::settings::{LockSettings, Masters};
 use crate::shared::Shared;
 use crate::value::to_observation;

@@ -1,0 +1,196 @@
+//! Live settings, shutdown, and access to the components that the proxy and the admin server use.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockgate_config::Mode;
+use lockgate_core::domain::LockKey;
+use lockgate_core::locks::victim::VictimPolicy;
+use lockgate_health::webhook::Webhook;
+use lockgate_telemetry::events::EventHub;
+use lockgate_upstream::call::Caller;
+
+use super::LockService;
+use crate::context::RequestContext;
+use crate::health::UpstreamHealth;
+use crate::peers::{Membership, PeerConfig};
+use crate::query::Queues;
+use crate::quorum::QuorumWrites;
+use crate::settings::{DeadlockMode, LockKeys, LockLimits, Rules, UserLimits};
+use crate::stats::{Metrics, Shadow};
+
+impl LockService {
+    pub fn set_deadlock_policy(&self, mode: DeadlockMode, victim: VictimPolicy) {
+        self.deadlocks.configure(mode, victim);
+    }
+
+    /// Applies `limits` to new calls. Existing queues also get the new `max_queue`.
+    pub fn set_limits(&self, limits: &LockLimits) {
+        self.shared.set_limits(limits)
+    }
+
+    /// Sets whether a `SET NX` that cannot be queued is forwarded as the plain command.
+    pub fn set_fallback_allowed(&self, is_allowed: bool) {
+        self.plain.set_fallback_allowed(is_allowed)
+    }
+
+    /// Applies new rules and mode to new calls. If waiting is disabled, current waiters get nil. Held locks are still renewed and released.
+    pub fn set_rules(&self, rules: Rules) {
+        let (before, now, may_wait) = (self.mode(), rules.general_mode(), rules.allows_waiting());
+        self.shared.settings.lock_keys.replace(rules);
+        let waiting = self.shared.shards.waiting();
+        self.shared.shards.set_waiting_allowed(may_wait, self.shared.clock.now());
+        if before != now {
+            let (before, mode) = (before.name(), now.name());
+            tracing::warn!(mode, before, waiting, "the mode has changed");
+        }
+    }
+
+    /// The global mode: on, shadow or off.
+    pub fn mode(&self) -> Mode {
+        self.shared.settings.lock_keys.general_mode()
+    }
+
+    pub fn events(&self) -> &Arc<EventHub> {
+        &self.shared.events
+    }
+
+    /// This node's ID.
+    pub fn node(&self) -> &str {
+        self.shared.store.node()
+    }
+
+    /// The `[[lock_keys]]` rules.
+    pub fn lock_keys(&self) -> &LockKeys {
+        &self.shared.settings.lock_keys
+    }
+
+    pub fn user_limits(&self) -> &UserLimits {
+        &self.shared.settings.users
+    }
+
+    /// Whether a rule matches the key's name.
+    pub fn is_lock_key(&self, key: &LockKey) -> bool {
+        self.shared.settings.is_rule_key(key)
+    }
+
+    /// The lock's value, read with the client's identity. `None` if the lock is free or the read fails.
+    pub async fn read_lock_value<C: Caller>(&self, ctx: &RequestContext<C>, key: &LockKey) -> Option<Arc<[u8]>> {
+        self.shared.store.read_holder(&ctx.caller, key, true).await.ok()?.map(|held| held.value)
+    }
+
+    /// Handles a new connection to the master, whose clock showed `time_us` (Unix time in µs). The server may have restarted, so fences
+    /// continue above that time and above all that this node has seen.
+    pub fn on_master_reconnected(&self, time_us: Option<u64>) {
+        if let Some(time_us) = time_us {
+            self.shared.store.observe_upstream_time(time_us);
+        }
+        self.shared.store.observe_master(self.shared.store.upstream_now_us(), false);
+    }
+
+    /// Makes the watch link check whether the master has changed.
+    pub fn request_master_check(&self) {
+        self.shared.store.recheck_master.notify_one();
+    }
+
+    /// Refuses new waits, and answers every waiting call with `-UNAVAILABLE shutting down`.
+    pub fn shut_down(&self) {
+        self.shared.shards.close(self.shared.clock.now());
+    }
+
+    /// Resolves when all background work has finished, such as releasing ephemeral locks and undoing undelivered grants. The workers'
+    /// `LocalSet`s must keep running meanwhile.
+    pub async fn wait_until_idle(&self) {
+        loop {
+            self.shared.tasks.all_done().await;
+            if !self.shared.shards.has_urgent_work() {
+                return;
+            }
+            // The queue's timer has been woken and will send the pending work.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// The number of keys with waiters, a reserved position or a script in flight.
+    pub fn queue_count(&self) -> usize {
+        self.shared.shards.len()
+    }
+
+    /// Describes the resources still held for calls and connections. Must be empty once they have all ended.
+    #[cfg(feature = "testing")]
+    pub fn leaked_resources(&self) -> Vec<String> {
+        let counts = [
+            ("queues", self.shared.shards.len()),
+            ("waiters", usize::try_from(self.shared.shards.waiting()).unwrap_or(usize::MAX)),
+            ("waits in the graph", self.deadlocks.wait_count()),
+            ("renewed locks", self.shared.keepalives.count()),
+            ("background tasks", self.shared.tasks.count()),
+            ("bytes of waiting calls", usize::try_from(self.shared.shards.bytes()).unwrap_or(usize::MAX)),
+        ];
+        counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}")).collect()
+    }
+
+    /// Reports that the key may have changed. If it has waiters, it is read immediately.
+    pub fn recheck_key(&self, key: &LockKey) {
+        self.queues.recheck_key(key)
+    }
+
+    /// Unix time in ms, from the injected clock.
+    pub fn unix_ms(&self) -> u64 {
+        self.shared.clock.unix_ms()
+    }
+
+    /// Up to `max` keys that have waiters on any node.
+    pub fn queues(&self, max: usize) -> impl Future<Output = Queues> {
+        self.queue_lengths.queues(max)
+    }
+
+    /// Asks the leader to resign. Returns the old and the current leader once they differ, or after two node timeouts.
+    pub fn force_election(&self) -> impl Future<Output = (Option<Arc<str>>, Option<Arc<str>>)> {
+        self.leadership.force_election()
+    }
+
+    /// Sends the positions of the local waiters to the peers before shutdown. Resolves when they respond or time out.
+    pub fn send_positions_to_peers(&self) -> impl Future<Output = ()> {
+        self.inherited_positions.send_positions_to_peers()
+    }
+
+    /// Posts events until dropped.
+    pub fn post_events(&self, webhook: &Webhook) -> impl Future<Output = ()> {
+        self.webhooks.post_events(webhook)
+    }
+
+    pub fn metrics(&self) -> Metrics {
+        self.reports.metrics()
+    }
+
+    /// Renders the section, including its title.
+    pub fn info_section(&self) -> String {
+        self.reports.info_section()
+    }
+
+    /// The total number of key reads that the watch link has completed.
+    pub fn key_read_count(&self) -> u64 {
+        self.queues.watched_keys().read_count()
+    }
+
+    pub fn membership(&self) -> &Membership {
+        &self.shared.membership
+    }
+
+    pub fn upstream_health(&self) -> &UpstreamHealth {
+        &self.upstream_health
+    }
+
+    pub fn quorum(&self) -> &QuorumWrites {
+        &self.quorum
+    }
+
+    pub fn shadow(&self) -> &Shadow {
+        &self.shadow
+    }
+
+    pub fn peer_config(&self) -> &PeerConfig {
+        &self.peer_config
+    }
+}
