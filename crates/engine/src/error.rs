@@ -180,13 +180,9 @@ impl AsRef<[u8]> for ErrorReply {
     }
 }
 
-/// Whether the error denies a script or a command in it, in the wording of any supported Redis or Valkey version. Includes servers with
-/// scripting disabled (`rename-command EVALSHA ""`).
+/// Whether an error line of the upstream denies a script or a command in it.
 pub fn is_permission_error(line: &str) -> bool {
-    line.starts_with("NOPERM")
-        || line.starts_with("ERR unknown command ")
-        || line.contains("ACL failure in script")
-        || line.contains("The user executing the script can't ")
+    lockgate_store::ErrorKind::of(line.as_bytes()).is_denied()
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ impl QuorumWrites {
         keys: &[LockKey],
         usage: LockKeyUse,
     ) -> Result<CommandRoute, String> {
-        match self.store.route(masters, keys, usage).await.map_err(error_reply)? {
+        match self.store.client_keys().route(masters, keys, usage).await.map_err(error_reply)? {
             CommandRoute::Replicated(pending) if self.admission.is_audit_blocked() && !pending.is_data_only() => {
                 Err(LockError::AuditBlocked.to_string())
             }
@@ -51,7 +51,7 @@ impl QuorumWrites {
         if self.admission.is_audit_blocked() {
             return Err(LockError::AuditBlocked.to_string());
         }
-        let reply = self.store.broadcast(caller, keys, command, ignored).await;
+        let reply = self.store.client_keys().broadcast(caller, keys, command, ignored).await;
         // Waiters need not wait for a change notification.
         keys.iter().for_each(|key| self.queues.recheck_key(key));
         reply.map_err(error_reply)
@@ -65,24 +65,24 @@ impl QuorumWrites {
         changes: Vec<KeyChange>,
     ) -> Result<(), String> {
         let keys = pending.keys().to_vec();
-        let outcome = self.store.replicate(masters, pending, changes).await;
+        let outcome = self.store.client_keys().replicate(masters, pending, changes).await;
         keys.iter().for_each(|key| self.queues.recheck_key(key));
         outcome.map_err(error_reply)
     }
 
-    /// See [`Store::record_key_history`].
+    /// Updates the key history with the values that a write has left on several masters.
     pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
-        self.store.record_key_history(masters, keys).await;
+        self.store.client_keys().record_key_history(masters, keys).await;
     }
 
-    /// See [`Store::prepare_set_nx`].
+    /// See [`ClientKeys::prepare_set_nx`](lockgate_store::quorum::ClientKeys::prepare_set_nx).
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
-        self.store.prepare_set_nx(masters, key, value).await
+        self.store.client_keys().prepare_set_nx(masters, key, value).await
     }
 
     /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
     pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
-        self.store.script_uses_undeclared_keys(command)
+        self.store.client_keys().script_uses_undeclared_keys(command)
     }
 }
 

@@ -3,13 +3,8 @@
 use lockgate_core::domain::{Fence, OwnerId};
 use lockgate_core::locks::ObservedLock;
 use lockgate_core::locks::wait::HeldBy;
-use lockgate_store::value::LockValue;
-use lockgate_store::{HeldLock, PROVISIONAL_META, Store};
-
-/// The owner in a lock value: the first field of a `LOCK.*` value, or the whole value otherwise.
-pub fn holder(value: &[u8]) -> &[u8] {
-    LockValue::parse(value).map_or(value, |fields| fields.owner)
-}
+use lockgate_core::value::LockValue;
+use lockgate_store::{HeldLock, Store};
 
 pub fn to_observation(store: &Store, held: HeldLock) -> ObservedLock {
     let by =
@@ -26,7 +21,7 @@ pub fn to_observation(store: &Store, held: HeldLock) -> ObservedLock {
 /// owner waits again.
 pub fn held_by(value: &[u8]) -> Option<HeldBy> {
     match LockValue::parse(value) {
-        Some(fields) if fields.is_claim || fields.meta == PROVISIONAL_META => None,
+        Some(fields) if fields.is_claim || fields.is_provisional() => None,
         Some(fields) => Some(HeldBy::Owner {
             owner: OwnerId::new(fields.owner)?,
             fence: fields.fence,

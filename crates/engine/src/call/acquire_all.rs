@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{CallId, LockKey, MonotonicTime, OwnerId, PriorityLevel, ReplicaRequirement};
-use lockgate_core::locks::{AcquireResult, Event};
+use lockgate_core::locks::{AcquireResult, Event, ValueSpec};
 use lockgate_core::testing::injected_bug;
+use lockgate_core::value::LockValue;
 use lockgate_resp::commands::lock_args::{AcquireAllArgs, AcquireArgs, ConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::value::LockValue;
-use lockgate_store::{AcquireAllAttempt, AcquireAllReply, AcquiredLock, PROVISIONAL_META, Store, StoreError};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_store::{AcquireAllAttempt, AcquireAllReply, AcquiredLock, Store, StoreError};
+use lockgate_upstream::call::Caller;
 
 use super::acquire::Acquires;
 use super::admission::Admission;
@@ -26,7 +26,7 @@ use super::grants::Grants;
 use super::ids::CallIds;
 use super::queue_driver::QueueDriver;
 use super::shards::Shards;
-use super::waiter::Waiters;
+use super::waiter::{Waiters, lease_ms_or_zero};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
@@ -271,7 +271,7 @@ impl AcquireAll {
                 }
                 AcquireAllOutcome::Failed(error) => {
                     failures += 1;
-                    all.may_hold |= matches!(error, StoreError::Call(CallError::Lost(_)));
+                    all.may_hold |= error.is_reply_lost();
                     if !self.should_retry_acquire_all(&error, failures, deadline) {
                         return Err(LockError::from_store(error, CommandOutcome::NotGranted));
                     }
@@ -342,10 +342,11 @@ impl AcquireAll {
             ttl_ms: Some(PROVISIONAL_LEASE_MS),
             wait_ms: left_ms,
             level: args.level,
-            meta: PROVISIONAL_META.into(),
+            meta: Arc::default(),
             binding: ConnectionBinding::None,
         };
-        let request = self.acquires.build_acquire_request(&single_key_args, key, &ctx.user);
+        let mut request = self.acquires.build_acquire_request(&single_key_args, key, &ctx.user);
+        request.value_spec = ValueSpec::provisional(args.owner.clone(), lease_ms_or_zero(&request.value_spec));
         let lease = FirstLease::new(PROVISIONAL_LEASE_MS, ConnectionBinding::None, self.clock.now());
         match self.waiters.wait_in_queue(ctx, key, request, None, None, is_connected).await.map_err(Err)? {
             None => Err(Ok(LockReply::Nil)),
@@ -390,7 +391,7 @@ impl AcquireAll {
                     AcquireAllOutcome::Blocked { index, is_provisional }
                 }
                 Err(error) => {
-                    if shared.is_abandoned.get() && matches!(error, StoreError::Call(CallError::Lost(_))) {
+                    if shared.is_abandoned.get() && error.is_reply_lost() {
                         self.undo_unknown_grants(&service, &request).await;
                     }
                     AcquireAllOutcome::Failed(error)
@@ -473,8 +474,8 @@ impl AcquireAll {
     /// Whether the owner held the lock before this call. Provisional holds and grants that are being undone do not count.
     fn was_held(&self, key: &LockKey, taken: &AcquiredLock, shared: &AttemptState) -> bool {
         let Some(before) = taken.previous_value.as_ref().filter(|_| !taken.is_new) else { return false };
-        let is_provisional = shared.was_provisional(before)
-            || LockValue::parse(before).is_some_and(|fields| fields.meta == PROVISIONAL_META);
+        let is_provisional =
+            shared.was_provisional(before) || LockValue::parse(before).is_some_and(|fields| fields.is_provisional());
         !is_provisional && !self.shards.read(key, |queue| queue.is_undoing(before)).unwrap_or(false)
     }
 
@@ -539,12 +540,13 @@ impl AcquireAll {
 
 /// A non-waiting call retries only to learn the outcome of an attempt whose reply was lost.
 fn should_retry_lost_reply(error: &StoreError, failures: u32) -> bool {
-    matches!(error, StoreError::Call(CallError::Lost(_))) && failures < LOST_REPLY_ATTEMPTS_MAX
+    error.is_reply_lost() && failures < LOST_REPLY_ATTEMPTS_MAX
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use lockgate_upstream::call::CallError;
 
     #[test]
     fn a_non_waiting_call_retries_only_lost_replies() {

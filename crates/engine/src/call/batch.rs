@@ -28,7 +28,7 @@ use super::shards::entry::NextAction;
 use super::waiter::{WaiterGuard, Waiters, lease_ms_or_zero};
 use crate::clock::Clock;
 use crate::context::RequestContext;
-use crate::error::is_permission_error;
+
 use crate::holds::Holds;
 use crate::peers::InheritedPositions;
 use crate::renewal::{FirstLease, KeepaliveRegistry};
@@ -240,7 +240,7 @@ impl Batches {
         key: &LockKey,
         request: AcquireRequest,
     ) -> Option<FirstAttempt> {
-        let needs_context = self.store.has_seen_failover() && self.waiters.current_hold_fence(key).is_some();
+        let needs_context = self.store.fences().has_seen_failover() && self.waiters.current_hold_fence(key).is_some();
         if needs_context || self.admission.has_lock_limit(user) {
             return None;
         }
@@ -273,7 +273,7 @@ impl Batches {
         let (replies, was_refused) = match run(&steps).await {
             Ok(replies) => (replies, false),
             // The user's permissions have changed since `may_batch`. Nothing has run, so each call is resent alone.
-            Err(StoreError::Refused(line)) if is_permission_error(&line) => {
+            Err(error) if error.is_denied() => {
                 let mut replies = Vec::new();
                 for step in steps.chunks(1) {
                     replies.extend(Box::pin(run(step)).await.unwrap_or_else(|error| vec![Err(error)]));

@@ -8,9 +8,9 @@ use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, OwnerId, Rep
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_core::testing::injected_bug;
+use lockgate_core::value::is_same_hold;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::Store;
-use lockgate_store::value::is_same_hold;
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
@@ -168,15 +168,16 @@ impl Grants {
 
     /// Whether fences lead the upstream's clock by more than the peers know, as after a failover that this node noticed first.
     fn has_unannounced_fence_offset(&self) -> bool {
-        self.store.ahead_us() > self.announced_fence_offset_us.load(Ordering::Relaxed) && !self.membership.is_alone()
+        self.store.fences().ahead_us() > self.announced_fence_offset_us.load(Ordering::Relaxed)
+            && !self.membership.is_alone()
     }
 
     /// Sends a new fence offset to the peers before a client receives such a fence. Otherwise, losing the counter would let them issue
     /// lower fences. A silent peer learns it from the next heartbeat.
     pub async fn announce_fence_offset(&self) {
         if self.has_unannounced_fence_offset() {
-            let ahead_us = self.store.ahead_us();
-            self.rpc.query(Request::new(FENCES, [ahead_us, self.store.max_fence()].map(number_arg))).await;
+            let ahead_us = self.store.fences().ahead_us();
+            self.rpc.query(Request::new(FENCES, [ahead_us, self.store.fences().max_fence()].map(number_arg))).await;
             self.announced_fence_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
         }
     }
@@ -313,8 +314,8 @@ impl PeerHandler for Grants {
             return None;
         }
         let (offset_us, fence) = (request.number(0)?, request.number(1)?);
-        self.store.observe_fence_offset(offset_us, self.store.upstream_now_us());
-        self.store.observe_fence(fence, self.store.upstream_now_us());
+        self.store.fences().observe_fence_offset(offset_us, self.store.fences().upstream_now_us());
+        self.store.fences().observe_fence(fence, self.store.fences().upstream_now_us());
         Some(vec![number_arg(1)])
     }
 }

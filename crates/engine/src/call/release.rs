@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use lockgate_core::domain::{Fence, LockKey, OwnerId};
 use lockgate_core::locks::{Event, GrantStep, ReleaseScriptOutcome};
 use lockgate_core::testing::injected_bug;
-use lockgate_store::value::LockValue;
+use lockgate_core::value::{LockValue, owner_of};
 use lockgate_store::{HoldOutcome, ReleaseScriptReply, Store, StoreError};
 use lockgate_telemetry::events::{EventClient, LockEventKind};
 use lockgate_upstream::call::{CallError, Caller};
@@ -24,7 +24,7 @@ use crate::settings::LockSettings;
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::tasks::{BackgroundTasks, Detached};
-use crate::value::{fence_of, holder};
+use crate::value::fence_of;
 
 /// One-way RPC: the owner released the key at this upstream time (Unix µs), which ends its earlier calls.
 const RELEASED: &str = "released";
@@ -116,7 +116,7 @@ impl Releases {
         let (outcome, taken) = self.end_hold(ctx, &key, None, None).await?;
         if let Some(value) = taken {
             let fence = LockValue::parse(&value).map_or(0, |fields| fields.fence.0);
-            let (owner, by, user) = (holder(&value).escape_ascii(), ctx.session, ctx.user.escape_ascii());
+            let (owner, by, user) = (owner_of(&value).escape_ascii(), ctx.session, ctx.user.escape_ascii());
             tracing::warn!(%key, %owner, fence, by, %user, "a lock was taken from its holder (LOCK.FORCE)");
             self.broadcast_forced_release(&key, &value);
         }
@@ -216,7 +216,7 @@ impl Releases {
         match outcome {
             HoldOutcome::Applied => {
                 let by_force = owner.is_none();
-                let owner = owner.map(OwnerId::as_bytes).or(taken.as_deref().map(holder)).unwrap_or_default();
+                let owner = owner.map(OwnerId::as_bytes).or(taken.as_deref().map(owner_of)).unwrap_or_default();
                 let held_us = self.holds.record_hold_end(key, HoldEnd::Confirmed { since_ms: *since_ms });
                 let fence = fence.or(taken.as_deref().and_then(fence_of));
                 let what =
@@ -248,7 +248,7 @@ impl Releases {
 
     /// Makes the connection that renews a forced lock recheck it, on any node, so that the holder learns of the loss promptly.
     fn broadcast_forced_release(&self, key: &LockKey, value: &[u8]) {
-        let Some(owner) = OwnerId::new(holder(value)) else { return };
+        let Some(owner) = OwnerId::new(owner_of(value)) else { return };
         self.keepalives.request_recheck(key, owner.as_bytes());
         if !self.membership.is_alone() {
             self.rpc.broadcast(&Request::for_key(FORCED, key, [owner.as_bytes().to_vec()]));

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId};
 use lockgate_core::locks::{Event, Grant};
+use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::TransferArgs;
-use lockgate_store::value::LockValue;
 use lockgate_store::{HoldOutcome, Store, StoreError, TransferRequest, TransferredLock};
 use lockgate_telemetry::events::{EventHub, LockEventKind};
 use lockgate_upstream::call::{CallError, Caller};
@@ -23,7 +23,7 @@ use crate::settings::LockSettings;
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::tasks::{BackgroundTasks, Detached};
-use crate::value::{fence_of, holder};
+use crate::value::fence_of;
 
 /// EXTEND compares before it writes, so it can be retried after a lost reply. Each attempt can take the full reply timeout.
 const EXTEND_ATTEMPTS_MAX: u32 = 2;
@@ -75,7 +75,7 @@ impl HoldUpdates {
         let mut fence = fence;
         if self.settings.hold_max_ms(&key, &ctx.user).is_some()
             && let Ok(Some(held)) = self.queues.read_lock(&ctx.caller, &key, Access::Read).await
-            && holder(&held.value) == owner.as_bytes()
+            && owner_of(&held.value) == owner.as_bytes()
         {
             let left_ms = self.holds.remaining_hold_ms(&key, &ctx.user, &held.value).unwrap_or(u64::MAX);
             if left_ms == 0 {

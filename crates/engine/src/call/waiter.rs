@@ -7,7 +7,7 @@ use std::sync::Arc;
 use lockgate_core::domain::{CallId, Fence, LockKey};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantStep, RankInput, ValueSpec};
 use lockgate_core::testing::injected_bug;
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
 use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptContext, Store, StoreError};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::{CallError, Caller};
@@ -144,7 +144,7 @@ impl Waiters {
         self.holds
             .by_key
             .fence(key, self.clock.now())
-            .filter(|_| !injected_bug("new-fence-on-repeat-after-failover") || self.store.has_seen_failover())
+            .filter(|_| !injected_bug("new-fence-on-repeat-after-failover") || self.store.fences().has_seen_failover())
     }
 
     /// Handles the outcome of the attempt that `call` sent with `grant_step`.

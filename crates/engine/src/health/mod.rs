@@ -15,8 +15,8 @@ use lockgate_core::domain::Db;
 use lockgate_health::{
     Health, HealthReason, HealthReport, LockDistribution, ProbedMasters, Prober, VoteProblem, combine_reports,
 };
-use lockgate_store::Store;
 use lockgate_store::quorum::Eligibility;
+use lockgate_store::{ErrorKind, Store};
 use lockgate_telemetry::events::{EventHub, SystemEvent};
 use lockgate_tls::deciding_periods;
 use lockgate_upstream::call::Caller;
@@ -162,7 +162,7 @@ impl UpstreamHealth {
         loop {
             checks.requested().await;
             let started = self.clock.now();
-            let votes = self.store.eligibility(masters, db).await;
+            let votes = self.store.client_keys().eligibility(masters, db).await;
             let problems =
                 addresses.iter().zip(votes).filter_map(|(address, vote)| Some((address.clone(), problem(vote)?)));
             checks.publish(problems.collect(), started);
@@ -215,7 +215,7 @@ fn problem(vote: Eligibility) -> Option<VoteProblem> {
     match vote {
         Eligibility::Guarded { left_ms, new_run } => Some(VoteProblem::Guarded { left_ms, is_new: new_run.is_some() }),
         // Without credentials in the URL, locks are taken as the clients' users.
-        Eligibility::Refusing(line) if line.starts_with("NOAUTH") => None,
+        Eligibility::Refusing(line) if ErrorKind::of(line.as_bytes()) == ErrorKind::Unauthenticated => None,
         Eligibility::Refusing(line) => Some(VoteProblem::Refusing(line)),
         // The health probe of each master reports whether it answers.
         Eligibility::Eligible | Eligibility::Unresponsive => None,

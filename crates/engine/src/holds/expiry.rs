@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use lockgate_store::value::LockValue;
+use lockgate_core::value::{LockValue, owner_of};
 use lockgate_store::{HeldLock, Store};
 use lockgate_telemetry::events::{EventHub, LockEventKind};
 use lockgate_upstream::router::Router;
@@ -16,7 +16,7 @@ use crate::peers::Membership;
 use crate::query::LockListing;
 use crate::shared::Shared;
 use crate::stats::Stats;
-use crate::value::{fence_of, holder};
+use crate::value::fence_of;
 
 /// Least time between scans for locks that predate a subscriber, in ms. Every dashboard reload is a new subscriber.
 const SCAN_INTERVAL_MIN_MS: u64 = 30_000;
@@ -87,7 +87,7 @@ impl ExpiryWatcher {
                     .filter(|_| !self.holds.by_expiry.contains(&key) && self.should_report_expiry(fields.as_ref()))
                 {
                     let fence = fields.map(|fields| fields.fence);
-                    self.holds.by_expiry.insert(&key, holder(&value), fence, sent_at.plus_ms(left_ms));
+                    self.holds.by_expiry.insert(&key, owner_of(&value), fence, sent_at.plus_ms(left_ms));
                 }
             }
             cursor = next;
@@ -121,7 +121,7 @@ impl ExpiryWatcher {
         // A read that may have run after the lease ended cannot distinguish expiry from deletion, and reports an expiry.
         let is_late = lease.expires_at <= self.clock.now();
         let is_same_hold =
-            held.as_ref().is_some_and(|held| holder(&held.value) == &**owner && fence_of(&held.value) == *fence);
+            held.as_ref().is_some_and(|held| owner_of(&held.value) == &**owner && fence_of(&held.value) == *fence);
         match held {
             Some(HeldLock { left_ms, value }) if is_same_hold => {
                 let fields = LockValue::parse(&value);

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
 use lockgate_core::testing::injected_bug;
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
 
 use crate::clock::Clock;
 use crate::settings::LockSettings;

@@ -107,11 +107,11 @@ impl QueueCleanup {
     async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
         let service = |db: Db| router.service_caller(db);
         let mut removed = 0;
-        for db in self.store.databases(&service(router.default_db())).await? {
+        for db in self.store.nodes().databases(&service(router.default_db())).await? {
             let service = service(db);
             let mut cursor = Some(b"0".to_vec());
             while let Some(at) = cursor {
-                let scanned = self.store.scan_queues(&service, &at).await?;
+                let scanned = self.store.nodes().scan_queues(&service, &at).await?;
                 for queue in scanned.queues {
                     removed += self.clean_queue(&service, db, &queue).await?;
                 }
@@ -127,7 +127,7 @@ impl QueueCleanup {
     async fn clean_queue<C: Caller>(&self, service: &C, db: Db, queue: &[u8]) -> Result<u64, StoreError> {
         let Some(name) = self.store.layout().lock_name_of_queue(queue) else { return Ok(0) };
         let key = LockKey::new(db, name);
-        let mut stale = self.store.registrations(service, queue).await?;
+        let mut stale = self.store.nodes().registrations(service, queue).await?;
         stale.retain(|(node, _)| match **node == *self.membership.me().id.as_bytes() {
             true => self.shards.read(&key, |queue| queue.waiter_count()).unwrap_or(0) == 0,
             false => !self.membership.roster().is_alive(node),
@@ -135,13 +135,13 @@ impl QueueCleanup {
         if stale.is_empty() {
             return Ok(0);
         }
-        self.store.remove_registrations(service, queue, &stale).await
+        self.store.nodes().remove_registrations(service, queue, &stale).await
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.
     pub async fn run_command<C: Caller>(&self, caller: &C) -> CallResult {
         // The cleanup uses Lockgate's own links, so first check that the upstream's ACL lets the client scan queues.
-        self.store.scan_queues(caller, b"0").await?;
+        self.store.nodes().scan_queues(caller, b"0").await?;
         if !self.discover_peers().await {
             let reason = "this node is not receiving node messages, so it cannot detect dead nodes; see its log";
             return Err(LockError::unavailable(reason, CommandOutcome::TryAgain));

@@ -78,7 +78,7 @@ impl Leadership {
             && self.membership.roster().can_reach_peers(begun);
         if should_acquire {
             let lease_ms = self.membership.me().timeout_ms;
-            let until = match self.store.update_leader_lease(&service, &self.leader_value(), lease_ms).await {
+            let until = match self.store.nodes().update_leader_lease(&service, &self.leader_value(), lease_ms).await {
                 // Counted from before the request, so that this node never leads beyond the upstream's lease.
                 Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
                 Err(error) => {
@@ -122,7 +122,7 @@ impl Leadership {
         if self.membership.leadership_status(self.clock.now()).is_leader {
             self.membership.roster().set_leader_until(None, self.clock.now());
             let service = router.service_caller(router.default_db());
-            if let Err(error) = self.store.update_leader_lease(&service, &self.leader_value(), 0).await {
+            if let Err(error) = self.store.nodes().update_leader_lease(&service, &self.leader_value(), 0).await {
                 tracing::debug!(%error, "could not step down as leader; the leader lease will expire");
             }
         }

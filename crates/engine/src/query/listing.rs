@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::ListArgs;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::frame::Value;
-use lockgate_store::value::LockValue;
-use lockgate_store::{HeldLock, Store, StoreError, companion};
+use lockgate_store::{ErrorKind, HeldLock, Store, StoreError, companion};
 use lockgate_upstream::call::{CallError, Caller};
 
 use super::queue_lengths::QueueLengths;
@@ -22,7 +22,6 @@ use crate::peers::parse_number;
 use crate::reply::{CallResult, LockReply, bulk, integer};
 use crate::settings::LockSettings;
 use crate::shared::Shared;
-use crate::value::holder;
 
 /// The default `COUNT`: roughly how many keys one call examines.
 const DEFAULT_COUNT: u64 = 100;
@@ -70,7 +69,7 @@ impl LockListing {
         let wanted = found
             .iter()
             .filter(|(key, _)| ctx.authorizer.can_read_key(&key.name, ctx.db))
-            .filter(|(_, held)| args.owner.as_ref().is_none_or(|owner| holder(&held.value) == &**owner))
+            .filter(|(_, held)| args.owner.as_ref().is_none_or(|owner| owner_of(&held.value) == &**owner))
             .map(|(key, held)| lock_info_reply(key, Some(held), waiting(key)));
         Ok((cursor, wanted.collect()))
     }
@@ -148,7 +147,7 @@ impl LockListing {
             let is_rule_key = self.settings.is_rule_key(&key);
             match self.store.read_holder(&ctx.caller, &key, is_rule_key).await {
                 Ok(held) => Ok(held.map(|held| (key, held))),
-                Err(StoreError::Refused(line)) => skip_key_error(line.as_bytes()).map(|()| None),
+                Err(StoreError::Refused(refusal)) => skip_key_error(refusal.line().as_bytes()).map(|()| None),
                 Err(StoreError::NotALock(_)) => Ok(None),
                 Err(error) => Err(LockError::from(error)),
             }
@@ -158,7 +157,7 @@ impl LockListing {
         for held in reads {
             let Some((key, held)) = held? else { continue };
             let is_lock = LockValue::parse(&held.value).is_some() || self.settings.is_rule_key(&key);
-            let matches_owner = args.owner.as_ref().is_none_or(|owner| holder(&held.value) == &**owner);
+            let matches_owner = args.owner.as_ref().is_none_or(|owner| owner_of(&held.value) == &**owner);
             if is_lock && matches_owner && ctx.authorizer.can_read_key(&key.name, ctx.db) && !held.is_claim() {
                 locks.push(lock_info_reply(&key, Some(&held), waiting(&key)));
             }
@@ -211,8 +210,7 @@ fn lock_info_reply(key: &LockKey, held: Option<&HeldLock>, waiters: u64) -> Lock
 
 /// Ignores errors for a key that the client may not read or whose type changed after the scan. Returns any other error.
 fn skip_key_error(line: &[u8]) -> Result<(), LockError> {
-    let is_about_the_key = line.starts_with(b"WRONGTYPE")
-        || (line.starts_with(b"NOPERM") && memchr::memmem::find(line, b" key").is_some());
+    let is_about_the_key = matches!(ErrorKind::of(line), ErrorKind::WrongType | ErrorKind::KeyDenied);
     if is_about_the_key { Ok(()) } else { Err(LockError::Relayed(String::from_utf8_lossy(line).into_owned())) }
 }
 

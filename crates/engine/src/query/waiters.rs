@@ -7,6 +7,7 @@ use lockgate_core::domain::{LockKey, OwnerId, PriorityLevel};
 use lockgate_core::locks::rank::Rank;
 use lockgate_core::locks::{Event, Waiter};
 use lockgate_core::testing::injected_bug;
+use lockgate_core::value::owner_of;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
@@ -18,7 +19,6 @@ use crate::error::LockError;
 use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request, RpcResponses, number_arg, parse_number};
 use crate::reply::{CallResult, LockReply, integer};
 use crate::shared::Shared;
-use crate::value::holder;
 
 /// RPC: returns the rank of an owner's waiter, or nothing.
 const RANK_OF: &str = "place";
@@ -78,7 +78,7 @@ impl QueueQueries {
         owner: &OwnerId,
     ) -> Result<bool, StoreError> {
         let held = self.queues.read_lock(&ctx.caller, key, Access::Read).await?;
-        Ok(held.is_some_and(|held| !held.is_claim() && holder(&held.value) == owner.as_bytes()))
+        Ok(held.is_some_and(|held| !held.is_claim() && owner_of(&held.value) == owner.as_bytes()))
     }
 
     /// `LOCK.CANCEL`: 1 if the owner was waiting on any node, otherwise 0.

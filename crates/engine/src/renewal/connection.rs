@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::testing::injected_bug;
+use lockgate_core::value::owner_of;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
 use super::Renewals;
@@ -13,7 +14,6 @@ use super::lost_locks::{LostLock, LostLockQueue};
 use super::renewed::{RenewedLock, RenewedLocks};
 use super::signal::RenewalSignal;
 use crate::tasks::BackgroundTaskGuard;
-use crate::value::holder;
 
 /// When a connection closes, its ephemeral locks are released in batches of this size, yielding in between.
 const RELEASE_BATCH_SIZE: usize = 64;
@@ -88,7 +88,7 @@ impl KeepaliveConnection {
     pub fn schedule_renewal(self: &Rc<Self>, renewals: &Arc<Renewals>, key: &LockKey, pause_ms: u64) {
         let (now, mut renewed) = (renewals.clock.now(), self.renewed.borrow_mut());
         let Some(lock) = renewed.get_mut(key) else { return };
-        let deadline = renewals.keepalives.check_deadline(key, holder(&lock.value), now);
+        let deadline = renewals.keepalives.check_deadline(key, owner_of(&lock.value), now);
         let mut due = now.plus_ms(pause_ms);
         if deadline < lock.hold_deadline {
             let left_ms = deadline.since_us(now) / 1000;
@@ -116,7 +116,7 @@ impl KeepaliveConnection {
 
     /// Records the loss of a renewed lock and queues the notification for the client.
     pub fn report_loss(&self, renewals: &Renewals, key: &LockKey, lock: &RenewedLock, reason: &'static str) {
-        let Some(owner) = OwnerId::new(holder(&lock.value)) else { return };
+        let Some(owner) = OwnerId::new(owner_of(&lock.value)) else { return };
         renewals.record_loss(key, &owner, &lock.value, reason);
         self.lost_locks.reserve(self.renewed.borrow().len());
         if !injected_bug("skip-lost-lock-notification") {

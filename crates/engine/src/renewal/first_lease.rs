@@ -5,9 +5,9 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::value::is_same_hold;
 use lockgate_resp::commands::lock_args::ConnectionBinding;
 use lockgate_store::StoreError;
-use lockgate_store::value::is_same_hold;
 use lockgate_upstream::call::Caller;
 
 use super::Renewals;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::value::owner_of;
 use lockgate_resp::commands::lock_args::ConnectionBinding;
 use lockgate_upstream::call::Caller;
 
@@ -15,7 +16,7 @@ use super::deadline::deadline_of;
 use super::lost_locks::LostLock;
 use super::renewed::RenewedLock;
 use super::renewer::LinkRenewer;
-use crate::value::{fence_of, holder};
+use crate::value::fence_of;
 
 /// The locks renewed for one connection. The session gives a clone to each command. Dropping the last clone stops the renewals and releases
 /// the ephemeral locks.
@@ -58,7 +59,7 @@ impl Keepalives {
 
     /// Stops renewing the owner's lock on `key`. Returns `false` if it was not being renewed.
     pub(crate) fn stop_renewing(&self, renewals: &Renewals, key: &LockKey, owner: &OwnerId) -> bool {
-        let is_owners = |lock: &RenewedLock| holder(&lock.value) == owner.as_bytes();
+        let is_owners = |lock: &RenewedLock| owner_of(&lock.value) == owner.as_bytes();
         let has_ended = self.0.renewed.borrow_mut().take(key, is_owners).is_some();
         if has_ended {
             renewals.keepalives.unregister(key, owner.as_bytes(), self.0.signal());
@@ -70,7 +71,7 @@ impl Keepalives {
     /// is left alone.
     pub(crate) fn update_value(&self, key: &LockKey, owner: &OwnerId, value: &Arc<[u8]>) {
         if let Some(lock) = self.0.renewed.borrow_mut().get_mut(key)
-            && holder(&lock.value) == owner.as_bytes()
+            && owner_of(&lock.value) == owner.as_bytes()
             && fence_of(&lock.value) == fence_of(value)
         {
             lock.value = value.clone();
@@ -86,7 +87,7 @@ impl Keepalives {
         renewals.keepalives.register(&key, owner.as_bytes(), self.0.signal(), deadline_of(start, first_lease_ms));
         let (before, is_earliest) = self.0.renewed.borrow_mut().insert(&key, lock);
         if let Some(before) = before {
-            let older = holder(&before.value);
+            let older = owner_of(&before.value);
             // The key has a new owner, so the previous one has lost it, unless it was released on another connection.
             if older != owner.as_bytes() && !renewals.keepalives.was_released(&key, older) {
                 let is_expired = renewals.keepalives.check_deadline(&key, older, now) <= now;

@@ -20,7 +20,7 @@ pub use registry::KeepaliveRegistry;
 use std::sync::Arc;
 
 use lockgate_core::domain::{Fence, LockKey, OwnerId};
-use lockgate_store::value::is_same_hold;
+use lockgate_core::value::{is_same_hold, owner_of};
 use lockgate_store::{HoldOutcome, Store, StoreError};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::{CallError, Caller};
@@ -31,7 +31,7 @@ use crate::holds::Holds;
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::tasks::BackgroundTasks;
-use crate::value::{fence_of, holder};
+use crate::value::fence_of;
 
 /// The final lease outlasts `max_hold` by this many ms, plus 1 % for clock drift.
 const FINAL_LEASE_MARGIN_MS: u64 = 50;
@@ -96,7 +96,7 @@ impl Renewals {
         };
         Ok(match held {
             Some(held) if is_same_hold(&held.value, value) => GrantFate::Repeated(held.value),
-            Some(held) if holder(&held.value) == owner.as_bytes() => GrantFate::ReleasedByOwner,
+            Some(held) if owner_of(&held.value) == owner.as_bytes() => GrantFate::ReleasedByOwner,
             Some(_) => GrantFate::Lost("taken"),
             None => GrantFate::Lost("freed"),
         })

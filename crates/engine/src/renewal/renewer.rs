@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
 use lockgate_core::locks::Event;
+use lockgate_core::value::owner_of;
 use lockgate_resp::commands::lock_args::ConnectionBinding;
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
@@ -18,7 +19,7 @@ use super::signal::RenewalSignal;
 use super::{EXPIRED_REASON, FINAL_LEASE_MARGIN_MS, GrantFate, retry_pause_ms};
 use crate::holds::HoldEnd;
 use crate::tasks::BackgroundTaskGuard;
-use crate::value::{fence_of, holder};
+use crate::value::fence_of;
 
 /// The loss reason for a hold that reached `max_hold`.
 const MAX_HOLD_REASON: &str = "max_hold";
@@ -42,7 +43,7 @@ impl<C: Caller> Renewer for LinkRenewer<C> {
     }
 
     fn on_connection_closed(&self, key: &LockKey, lock: &RenewedLock, signal: &Arc<RenewalSignal>) {
-        let (renewals, owner) = (&self.renewals, holder(&lock.value));
+        let (renewals, owner) = (&self.renewals, owner_of(&lock.value));
         renewals.keepalives.unregister(key, owner, signal);
         if lock.binding != ConnectionBinding::Ephemeral {
             return;
@@ -77,7 +78,7 @@ impl<C: Caller> LinkRenewer<C> {
         let (renewals, connection, now) = (&self.renewals, weak.upgrade()?, self.renewals.clock.now());
         let (value, hold_deadline) =
             connection.renewed.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.hold_deadline))?;
-        let owner = holder(&value);
+        let owner = owner_of(&value);
         let deadline = renewals.keepalives.check_deadline(key, owner, now).min(hold_deadline);
         if now < deadline {
             return Some(deadline);
@@ -115,7 +116,7 @@ impl<C: Caller> LinkRenewer<C> {
         let last_ms = left_ms.saturating_add(FINAL_LEASE_MARGIN_MS + left_ms / 100);
         let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);
         let deadline_on_success = if is_last { hold_deadline } else { deadline_of(sent_at, lease_ms) };
-        let ticket = renewals.keepalives.begin_renewal(key, holder(&value), sent_at, deadline_on_success);
+        let ticket = renewals.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
         let renewed = renewals.store.renew(&self.caller, key, &value, lease_ms).await;
         ticket.finish(if matches!(renewed, Ok(true)) { LeaseOutcome::Applied } else { LeaseOutcome::NotApplied });
         match renewed {
@@ -143,7 +144,7 @@ impl<C: Caller> LinkRenewer<C> {
         let Some(connection) = connection.upgrade() else { return };
         let lock = connection.renewed.borrow_mut().take(key, |lock| Arc::ptr_eq(&lock.value, value));
         let Some(lock) = lock else { return };
-        renewals.keepalives.unregister(key, holder(value), connection.signal());
+        renewals.keepalives.unregister(key, owner_of(value), connection.signal());
         renewals.holds.unindex(key, None);
         connection.report_loss(renewals, key, &lock, MAX_HOLD_REASON);
         renewals.queues.undo_grant(key, value.clone(), lock.lease_ms, &self.caller);
@@ -156,7 +157,7 @@ impl<C: Caller> LinkRenewer<C> {
         value: &Arc<[u8]>,
         connection: &Weak<KeepaliveConnection>,
     ) -> Option<u64> {
-        let (renewals, owner) = (&self.renewals, OwnerId::new(holder(value))?);
+        let (renewals, owner) = (&self.renewals, OwnerId::new(owner_of(value))?);
         // The entry may have been updated or replaced on this connection while the renewal was in flight.
         let is_same_grant = |lock: &RenewedLock| Arc::ptr_eq(&lock.value, value);
         let lease_ms = {

@@ -11,11 +11,10 @@ use lockgate_upstream::call::Caller;
 
 use super::LockService;
 use crate::call::{
-    AcquireAll, Batch, BatchCallOutcome, BatchReplies, BatchSpan, BatchedCall, SetNx, SetNxAnswer, SetNxTerms,
-    StopWaiting,
+    Batch, BatchCallOutcome, BatchReplies, BatchSpan, BatchedCall, SetNx, SetNxAnswer, SetNxTerms, StopWaiting,
 };
 use crate::context::RequestContext;
-use crate::deadlock::{Deadlocks, PipelinedReleases};
+use crate::deadlock::PipelinedReleases;
 use crate::reply::{CallResult, LockReply};
 use crate::settings::Rule;
 use crate::stats::RequestTracker;

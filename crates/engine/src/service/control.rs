@@ -83,14 +83,14 @@ impl LockService {
     /// continue above that time and above all that this node has seen.
     pub fn on_master_reconnected(&self, time_us: Option<u64>) {
         if let Some(time_us) = time_us {
-            self.shared.store.observe_upstream_time(time_us);
+            self.shared.store.fences().observe_upstream_time(time_us);
         }
-        self.shared.store.observe_master(self.shared.store.upstream_now_us(), false);
+        self.shared.store.fences().observe_master(self.shared.store.fences().upstream_now_us(), false);
     }
 
     /// Makes the watch link check whether the master has changed.
     pub fn request_master_check(&self) {
-        self.shared.store.recheck_master.notify_one();
+        self.shared.store.recheck_master().notify_one();
     }
 
     /// Refuses new waits, and answers every waiting call with `-UNAVAILABLE shutting down`.

@@ -245,7 +245,7 @@ impl Reports {
     }
 
     pub fn load(&self) -> Load {
-        let (ahead_us, fence) = (self.store.ahead_us(), self.store.max_fence());
+        let (ahead_us, fence) = (self.store.fences().ahead_us(), self.store.fences().max_fence());
         let (waiters, locks) = (self.shards.waiting(), self.keepalives.count() as u64);
         Load { waiters, locks, fence_offset_us: ahead_us, fence, event_mask: self.events.local_mask() }
     }

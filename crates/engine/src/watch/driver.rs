@@ -165,7 +165,7 @@ impl WatchDriver {
             () = self.events.subscriptions_changed.notified() => self.membership.request_heartbeat(),
             () = self.membership.shutdown_announced() => {}
             () = self.upstream_health.health().details_requested() => {}
-            () = self.store.recheck_master.notified() => self.jobs.master.identify(&mut connection.link),
+            () = self.store.recheck_master().notified() => self.jobs.master.identify(&mut connection.link),
         }
         Ok(())
     }

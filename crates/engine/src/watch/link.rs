@@ -1,7 +1,7 @@
 //! What the jobs on the watch link have in common.
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
-use lockgate_store::StoreError;
+use lockgate_store::ErrorKind;
 use lockgate_upstream::watch::WatchLink;
 
 /// The delay before retrying a denied CLIENT TRACKING or SUBSCRIBE, in ms. The ACL may have changed by then.
@@ -39,7 +39,7 @@ pub enum ReplyKind {
 }
 
 pub fn is_transient_error(refusal: &[u8]) -> bool {
-    StoreError::Refused(String::from_utf8_lossy(refusal).into_owned()).is_transient()
+    ErrorKind::of(refusal).is_transient()
 }
 
 /// When a command that got `refusal` is sent again.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::Value;
-use lockgate_store::{Store, companion, replication_id};
+use lockgate_store::{ErrorKind, Store, companion, replication_id};
 use lockgate_upstream::incompatibility::Incompatibility;
 use lockgate_upstream::links::Links;
 
@@ -92,7 +92,7 @@ impl MasterDetection {
         }
         // A replica can be promoted while the link stays open. A server that denies `INFO` is not checked repeatedly.
         let is_master =
-            text.is_some_and(|text| text.split(|byte| *byte == b'\n').any(|queue| queue.starts_with(b"role:master")));
+            text.is_some_and(|text| text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"role:master")));
         if let Some(text) = text {
             let incompatibility = Incompatibility::from_replication_info(text);
             if incompatibility.is_some() {
@@ -100,10 +100,10 @@ impl MasterDetection {
             }
             self.compatibility.record(CompatibilityCheck::Role, incompatibility);
         }
-        let is_refused = reply.and_then(Value::as_error).is_some_and(|queue| queue.starts_with(b"NOPERM"));
+        let is_refused = reply.and_then(Value::as_error).is_some_and(|line| ErrorKind::of(line).is_noperm());
         self.is_unverified = !is_master && !is_refused;
         let replication_history = text.and_then(replication_id);
-        if !self.is_identified || !self.store.is_known_replication_id(replication_history) {
+        if !self.is_identified || !self.store.fences().is_known_replication_id(replication_history) {
             self.is_identified = true;
             link.send(&[b"TIME"], ReplyKind::Time { replication_history: replication_history.map(<[u8]>::to_vec) });
         }
@@ -111,24 +111,24 @@ impl MasterDetection {
 
     pub fn on_time_reply(&self, reply: Option<&Value<'_>>, replication_history: Option<&[u8]>) {
         if let Some(time_us) = reply.and_then(time_us) {
-            self.store.observe_upstream_time(time_us);
+            self.store.fences().observe_upstream_time(time_us);
         }
-        self.store.observe_replication_id(replication_history, self.store.upstream_now_us());
+        self.store.fences().observe_replication_id(replication_history, self.store.fences().upstream_now_us());
     }
 
     pub fn on_counter_reply(&self, reply: Option<&Value<'_>>) {
         if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {
-            self.store.observe_fence(fence, self.store.upstream_now_us());
+            self.store.fences().observe_fence(fence, self.store.fences().upstream_now_us());
         }
     }
 
     /// Continues above the peers' fences, in case this node started after a failover or noticed it later.
     pub fn adopt_peer_fences(&self) {
         let offset_us = self.membership.roster().max_fence_offset_us();
-        self.store.observe_fence_offset(offset_us, self.store.upstream_now_us());
+        self.store.fences().observe_fence_offset(offset_us, self.store.fences().upstream_now_us());
         if !injected_bug("ignore-peer-fences") {
             let fence = self.membership.roster().max_fence();
-            self.store.observe_fence(fence, self.store.upstream_now_us());
+            self.store.fences().observe_fence(fence, self.store.fences().upstream_now_us());
         }
     }
 }

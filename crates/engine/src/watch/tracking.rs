@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::locks::Event;
+use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::frame::Value;
 use lockgate_store::nodes::registered_call;
-use lockgate_store::value::LockValue;
-use lockgate_store::{HeldLock, Store};
+use lockgate_store::{ErrorKind, HeldLock, Store};
 
 use super::link::{Link, ReplyKind, is_transient_error};
 use crate::call::{QueueDriver, Shards};
@@ -170,7 +170,7 @@ impl KeyTracking {
             _ if self.link.answered_db != Some(key.db) => failure = Some(false),
             Some(Value::Null) => {}
             Some(Value::Bulk(value)) => observed.value = Some((*value).into()),
-            Some(Value::Error(line)) if line.starts_with(b"WRONGTYPE") => observed.is_other_type = true,
+            Some(Value::Error(line)) if ErrorKind::of(line) == ErrorKind::WrongType => observed.is_other_type = true,
             other => failure = Some(self.warn_read_failure(other)),
         }
         self.link.current_read = Some(KeyRead { key, observed, failure });
@@ -196,7 +196,7 @@ impl KeyTracking {
             Some(Value::Bulk(registered)) => Ok(Some(registered.to_vec())),
             Some(Value::Null) => Ok(None),
             // The queue key has the wrong type, which the next script repairs.
-            Some(Value::Error(line)) if line.starts_with(b"WRONGTYPE") => Ok(None),
+            Some(Value::Error(line)) if ErrorKind::of(line) == ErrorKind::WrongType => Ok(None),
             other => Err(self.warn_read_failure(other)),
         };
         self.link.reads_in_flight = self.link.reads_in_flight.saturating_sub(1);
