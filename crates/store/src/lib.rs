@@ -11,6 +11,7 @@ mod lock_store;
 pub mod nodes;
 pub mod quorum;
 pub mod reply;
+mod scan;
 pub mod script;
 mod scripted;
 mod store;
@@ -22,6 +23,7 @@ pub use error::{ErrorKind, Refusal, StoreError};
 pub use fences::{FenceAllocator, replication_id};
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 pub use lockgate_core::value;
+pub use scan::LockPage;
 #[cfg(feature = "testing")]
 pub use script::inspect::{is_renewal, is_transfer, releases_of};
 pub use scripted::MAX_BATCH_CALLS;

@@ -1,6 +1,7 @@
 //! The transitions that every kind of upstream supports.
 
 use crate::error::StoreError;
+use crate::scan::{LockPage, ScanRequest};
 use crate::transition::{
     AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, BatchScriptCall, GrantInput, HandOverScriptReply, HeldLock,
     HoldOutcome, ReadMode, ReleaseScriptReply, ScriptReply, TransferRequest, TransferredLock,
@@ -53,6 +54,8 @@ pub(crate) trait LockStore {
         request: &TransferRequest<'_>,
         is_rule_key: bool,
     ) -> Result<Option<TransferredLock>, StoreError>;
+
+    async fn list_locks(&self, request: &ScanRequest<'_>) -> Result<LockPage, StoreError>;
 
     async fn read_holder(
         &self,

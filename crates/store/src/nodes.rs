@@ -1,10 +1,10 @@
 //! Upstream operations that coordinate nodes: the leader lease, and cleanup of the registrations that dead nodes leave behind.
 
 use crate::error::{StoreError, unexpected_reply};
+use crate::reply::send;
 use crate::scripted::Runner;
 use crate::{companion, script};
 use lockgate_core::domain::{CallId, Db, FIELD_SEPARATOR};
-use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::Caller;
 
@@ -49,7 +49,7 @@ impl NodeStore {
 
     /// Lists the databases that are not empty.
     pub async fn databases<C: Caller>(&self, caller: &C) -> Result<Vec<Db>, StoreError> {
-        let raw = send_command(caller, &[b"INFO", b"keyspace"]).await?;
+        let raw = send(caller, &[b"INFO", b"keyspace"]).await?;
         let text = decode_reply(&raw)?.as_str().ok_or_else(unexpected_reply)?;
         let names = text.lines().filter_map(|line| line.split(':').next()?.strip_prefix("db")?.parse().ok());
         Ok(names.collect())
@@ -58,8 +58,7 @@ impl NodeStore {
     /// Scans one page of queue keys in the caller's database.
     pub async fn scan_queues<C: Caller>(&self, caller: &C, cursor: &[u8]) -> Result<QueueScanPage, StoreError> {
         let pattern = [companion::QUEUE_PREFIX, b"*"].concat();
-        let raw = send_command(caller, &[b"SCAN", cursor, b"MATCH", &pattern, b"COUNT", SCAN_COUNT, b"TYPE", b"hash"])
-            .await?;
+        let raw = send(caller, &[b"SCAN", cursor, b"MATCH", &pattern, b"COUNT", SCAN_COUNT, b"TYPE", b"hash"]).await?;
         let reply = decode_reply(&raw)?;
         let Some([cursor, names]) = reply.as_array() else { return Err(unexpected_reply()) };
         let cursor = cursor.as_bytes().ok_or_else(unexpected_reply)?;
@@ -74,7 +73,7 @@ impl NodeStore {
         caller: &C,
         queue: &[u8],
     ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
-        let raw = send_command(caller, &[b"HGETALL", queue]).await?;
+        let raw = send(caller, &[b"HGETALL", queue]).await?;
         let reply = decode_reply(&raw)?;
         let pairs = reply.pairs().filter_map(|(node, registration)| Some((node.as_bytes()?, registration.as_bytes()?)));
         Ok(pairs.map(|(node, registration)| (node.to_vec(), registration.to_vec())).collect())
@@ -92,12 +91,6 @@ impl NodeStore {
         let removed = self.runner.run(&script::CLEAN, caller, &[queue], &args).await?.integer()?;
         Ok(u64::try_from(removed).unwrap_or(0))
     }
-}
-
-async fn send_command<C: Caller>(caller: &C, command: &[&[u8]]) -> Result<Vec<u8>, StoreError> {
-    let mut request = Vec::new();
-    encode_command(command, &mut request);
-    Ok(caller.call(request).await?)
 }
 
 fn decode_reply(raw: &[u8]) -> Result<Value<'_>, StoreError> {

@@ -1,8 +1,10 @@
-//! Parses the replies of Lockgate's scripts: integers, strings, errors, and arrays of those.
+//! Sends plain commands, and parses the replies of Lockgate's scripts: integers, strings, errors, and arrays of those.
 
 use crate::error::{StoreError, unexpected_reply};
+use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::number::parse_length_line;
 use lockgate_resp::protocol::script_error;
+use lockgate_upstream::call::{CallError, Caller};
 
 /// A parsed RESP reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +37,16 @@ impl Reply {
     pub(crate) fn elements(&self) -> Result<&[Reply], StoreError> {
         if let Reply::Array(elements) = self { Ok(elements) } else { Err(unexpected_reply()) }
     }
+}
+
+/// Sends `command` immediately, and resolves to its raw reply.
+pub(crate) fn send<'a, C: Caller>(
+    caller: &'a C,
+    command: &[&[u8]],
+) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<'a, C> {
+    let mut request = Vec::new();
+    encode_command(command, &mut request);
+    caller.call(request)
 }
 
 /// Parses the two elements of `TIME` into Unix µs.

@@ -13,14 +13,16 @@ use crate::lock_store::LockStore;
 use crate::nodes::NodeStore;
 use crate::quorum::round::Quorum;
 use crate::quorum::{ClientKeys, QuorumStore};
+use crate::scan::{LockPage, ScanRequest};
 use crate::scripted::{Decoder, Encoder, Runner, ScriptedStore};
 use crate::transition::{
     AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, BatchScriptCall, GrantInput, HandOverScriptReply, HeldLock,
     HoldOutcome, ReadMode, ReleaseScriptReply, ScriptReply, TransferRequest, TransferredLock,
 };
-use lockgate_core::domain::{Fence, LockKey, WallClock};
+use lockgate_core::domain::{Db, Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{HandOverTask, LocalCallRef, OfferedWaiter};
+use lockgate_resp::commands::lock_args::ListArgs;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::cluster::slot::Slot;
 
@@ -339,6 +341,23 @@ impl Store {
         is_rule_key: bool,
     ) -> Result<Option<HeldLock>, StoreError> {
         dispatch!(self, caller, read_holder(key, ReadMode::ForUpdate, is_rule_key))
+    }
+
+    /// Returns one page of the held locks in `db`. The owner filter in `args` is left to the caller.
+    pub async fn list_locks<C: Caller>(
+        &self,
+        caller: &C,
+        db: Db,
+        args: &ListArgs,
+        is_rule_key: impl Fn(&LockKey) -> bool,
+    ) -> Result<LockPage, StoreError> {
+        let request = ScanRequest { db, args, is_rule_key: &is_rule_key };
+        dispatch!(self, caller, list_locks(&request))
+    }
+
+    /// Whether one master decides about each lock, so that a plain `SET NX` or `EVAL` can take it.
+    pub fn has_single_master<C: Caller>(caller: &C) -> bool {
+        caller.masters().is_none()
     }
 
     /// Deletes the `value` that a `SET NX` has just written. A key with more than `left_max_ms` of its lease left belongs to another client

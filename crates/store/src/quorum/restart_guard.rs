@@ -14,11 +14,10 @@ use super::fan_out::{ALL_MASTERS, FanOut, collect_replies};
 use super::runs::{RunIds, RunsInUse, UNKNOWN_RUN_ID, guard_left_ms, on_current_run, run_id};
 use super::votes::Votes;
 use crate::companion;
-use crate::reply::Reply;
+use crate::reply::{Reply, send};
 use crate::script::FOUND;
 use lockgate_core::domain::Db;
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::{CallError, Caller};
 
 /// A master's `lockgate:life` record, as written by `lua/ballot.lua` and `lua/found.lua`.
@@ -165,12 +164,8 @@ impl RestartGuard {
     }
 
     async fn read_records<C: Caller>(&self, masters: &[C]) -> Vec<Option<RunRecord>> {
-        let mut get = Vec::new();
-        encode_command(&[b"GET", companion::RUN_RECORD_KEY], &mut get);
-        let pending = self.fan_out.send((masters, ALL_MASTERS), |_, master| {
-            let get = get.clone();
-            async move { master.call(get).await }
-        });
+        let get = |_, master: C| async move { send(&master, &[b"GET", companion::RUN_RECORD_KEY]).await };
+        let pending = self.fan_out.send((masters, ALL_MASTERS), get);
         let parse = |master_reply| match master_reply {
             Some(Reply::Text(text)) => RunRecord::parse(&text),
             _ => None,

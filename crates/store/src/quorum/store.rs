@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::key_guards::StepGuard;
@@ -12,6 +13,8 @@ use crate::companion;
 use crate::error::StoreError;
 use crate::lease::Lease;
 use crate::lock_store::LockStore;
+use crate::reply::send;
+use crate::scan::{LockPage, ScanRequest};
 use crate::script::{self, Script};
 use crate::scripted::extend_args;
 use crate::transition::{
@@ -143,6 +146,33 @@ impl<C: Caller> LockStore for QuorumStore<'_, C> {
         let Some(grant) = result.grant else { return Err(result.to_error(key)) };
         let previous_acquired_at_ms = fields.map(|fields| fields.acquired_at_ms).filter(|at_ms| *at_ms > 0);
         Ok(Some(TransferredLock { grant, left_ms, previous_acquired_at_ms }))
+    }
+
+    /// The masters are scanned in order, with the index encoded in the cursor. Each lock is listed with the first master that has it.
+    async fn list_locks(&self, request: &ScanRequest<'_>) -> Result<LockPage, StoreError> {
+        let count = self.masters.len() as u64;
+        let (index, cursor) = (request.args.cursor % count, request.args.cursor / count);
+        let (earlier, rest) = self.masters.split_at(usize::try_from(index).unwrap_or_default());
+        let (cursor, keys) = match request.scan_keys(&rest[0], cursor).await {
+            // Skip an unreachable master: a lock with a majority is also on another one.
+            Err(StoreError::Call(_)) => Default::default(),
+            page => page?,
+        };
+        let reads = keys.into_iter().map(async |key| {
+            for master in earlier {
+                if send(master, &[b"EXISTS", &key.name]).await.is_ok_and(|reply| reply == b":1\r\n") {
+                    return Ok(None);
+                }
+            }
+            let held = self.read_holder(&key, ReadMode::Plain, (request.is_rule_key)(&key)).await;
+            request.select(key, held)
+        });
+        let locks = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
+        let cursor = match String::from_utf8_lossy(&cursor).parse::<u64>() {
+            Ok(cursor @ 1..) => cursor * count + index,
+            _ => (index + 1) % count,
+        };
+        Ok((cursor.to_string().into_bytes(), locks))
     }
 
     async fn read_holder(

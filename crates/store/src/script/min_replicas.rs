@@ -7,7 +7,7 @@
 use super::source::{Invocation, ScriptSource};
 use crate::companion;
 use crate::error::ErrorKind;
-use lockgate_resp::protocol::args::encode_command;
+use crate::reply::send;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::Link;
 use lockgate_upstream::scripts::Permission;
@@ -77,8 +77,8 @@ async fn in_transaction<C: Caller>(
     script: Vec<u8>,
 ) -> Result<Vec<u8>, TransactionError> {
     // There is no await between these calls, so no other request can end up inside the transaction.
-    let requests = [command(&[b"MULTI"]), command(&[b"DEL", &companion::absent_key(key)]), script, command(&[b"EXEC"])];
-    let [multi, write, script, exec] = requests.map(|request| bound.call(request));
+    let (multi, write) = (send(bound, &[b"MULTI"]), send(bound, &[b"DEL", &companion::absent_key(key)]));
+    let (script, exec) = (bound.call(script), send(bound, &[b"EXEC"]));
     let permission = &link.scripts().multi;
     let multi = multi.await?;
     if multi != b"+OK\r\n" {
@@ -142,7 +142,7 @@ async fn probe_write_refusal<C: Caller>(caller: &C, key: &[u8]) -> Result<Option
         [&[b"PEXPIRE", key, b""], &[b"DEL", &companion::absent_key(key)], &[b"SET", key, b"", b"NX", b"XX"]];
     let mut reply = Vec::new();
     for write in writes {
-        reply = caller.call(command(write)).await?;
+        reply = send(caller, write).await?;
         if !is_denied(&reply) {
             break;
         }
@@ -153,12 +153,6 @@ async fn probe_write_refusal<C: Caller>(caller: &C, key: &[u8]) -> Result<Option
 
 fn is_denied(reply: &[u8]) -> bool {
     ErrorKind::of_reply(reply).is_some_and(|kind| kind.is_noperm() || kind == ErrorKind::UnknownCommand)
-}
-
-fn command(args: &[&[u8]]) -> Vec<u8> {
-    let mut request = Vec::new();
-    encode_command(args, &mut request);
-    request
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use crate::error::{StoreError, unexpected_reply};
 use crate::import::{ImportOutcome, ImportedLock};
 use crate::lock_store::LockStore;
 use crate::reply::Reply;
+use crate::scan::{LockPage, ScanRequest};
 use crate::script::{self, Script};
 use crate::transition::{
     AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, BatchScriptCall, GrantInput, HandOverScriptReply, HeldLock,
@@ -146,6 +147,10 @@ impl<C: Caller> LockStore for ScriptedStore<'_, C> {
         let (args, counter) = (self.encoder.transfer(request, is_rule_key), self.layout.fence_counter_key(key));
         let reply = self.runner.run(&script::TRANSFER, caller, &[&key.name, &counter], &args.to_slices()).await?;
         self.decoder.transfer(&reply, key)
+    }
+
+    async fn list_locks(&self, request: &ScanRequest<'_>) -> Result<LockPage, StoreError> {
+        request.scan_locks(self.caller).await
     }
 
     async fn read_holder(

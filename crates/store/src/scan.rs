@@ -1,0 +1,93 @@
+//! Finds locks on one master with `SCAN`.
+
+use crate::companion;
+use crate::error::{ErrorKind, StoreError};
+use crate::reply::send;
+use crate::transition::HeldLock;
+use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::value::LockValue;
+use lockgate_resp::commands::lock_args::ListArgs;
+use lockgate_resp::protocol::frame::{self, Value};
+use lockgate_upstream::call::Caller;
+
+/// The default `COUNT`: roughly how many keys one page examines.
+const DEFAULT_COUNT: u64 = 100;
+/// The largest `COUNT`, so that one page does not stall other clients.
+const MAX_COUNT: u64 = 1000;
+/// Most bytes read from a value, because any string may be large data. A longer lock value has its owner and meta truncated.
+const MAX_VALUE_BYTES: usize = 4096;
+
+/// The cursor for the next page (`0` at the end), and the locks on this one.
+pub type LockPage = (Vec<u8>, Vec<(LockKey, HeldLock)>);
+
+/// A request for one page of locks.
+pub(crate) struct ScanRequest<'a> {
+    pub db: Db,
+    pub args: &'a ListArgs,
+    pub is_rule_key: &'a dyn Fn(&LockKey) -> bool,
+}
+
+impl ScanRequest<'_> {
+    /// Returns the next cursor and the string keys that are not reserved.
+    pub async fn scan_keys<C: Caller>(&self, caller: &C, cursor: u64) -> Result<(Vec<u8>, Vec<LockKey>), StoreError> {
+        let (cursor, count) = (cursor.to_string(), self.args.count.unwrap_or(DEFAULT_COUNT).min(MAX_COUNT).to_string());
+        let mut command: Vec<&[u8]> = vec![b"SCAN", cursor.as_bytes()];
+        if let Some(pattern) = &self.args.pattern {
+            command.extend([&b"MATCH"[..], pattern]);
+        }
+        command.extend([&b"COUNT"[..], count.as_bytes(), b"TYPE", b"string"]);
+        let reply = send(caller, &command).await?;
+        let page = match frame::decode(&reply) {
+            Ok(Value::Error(line)) => return Err(StoreError::refused(String::from_utf8_lossy(line))),
+            Ok(Value::Array(page)) => page,
+            _ => Vec::new(),
+        };
+        let [next, names] = page.as_slice() else {
+            return Err(StoreError::refused("ERR invalid SCAN reply from the upstream"));
+        };
+        let names = names.as_array().unwrap_or_default().iter().filter_map(Value::as_bytes);
+        let keys = names.filter(|name| !companion::is_reserved(name)).map(|name| LockKey::new(self.db, name));
+        Ok((next.as_bytes().unwrap_or(b"0").to_vec(), keys.collect()))
+    }
+
+    /// Reads one page from a single master.
+    pub async fn scan_locks<C: Caller>(&self, caller: &C) -> Result<LockPage, StoreError> {
+        let (cursor, keys) = self.scan_keys(caller, self.args.cursor).await?;
+        let end = (MAX_VALUE_BYTES - 1).to_string();
+        // Pipeline all reads before awaiting the first reply.
+        let read = |key: LockKey| {
+            (send(caller, &[b"GETRANGE", &key.name, b"0", end.as_bytes()]), send(caller, &[b"PTTL", &key.name]), key)
+        };
+        let mut locks = Vec::new();
+        for (value, pttl, key) in keys.into_iter().map(read).collect::<Vec<_>>() {
+            let (value, pttl) = (value.await?, pttl.await?);
+            let held = match (frame::decode(&value), frame::decode(&pttl)) {
+                // A `PTTL` of -2 means that the key was deleted after the scan.
+                (Ok(Value::Bulk(value)), Ok(Value::Integer(pttl))) if pttl != -2 => {
+                    Ok(Some(HeldLock::new(value, pttl)))
+                }
+                (Ok(Value::Error(line)), _) | (_, Ok(Value::Error(line))) => {
+                    Err(StoreError::refused(String::from_utf8_lossy(line)))
+                }
+                _ => Ok(None),
+            };
+            locks.extend(self.select(key, held)?);
+        }
+        Ok((cursor, locks))
+    }
+
+    /// Returns the entry for a key that was read. Skips data, claims, keys that the user may not read and keys whose type has changed.
+    pub fn select(
+        &self,
+        key: LockKey,
+        read: Result<Option<HeldLock>, StoreError>,
+    ) -> Result<Option<(LockKey, HeldLock)>, StoreError> {
+        let is_lock = |held: &HeldLock| LockValue::parse(&held.value).is_some() || (self.is_rule_key)(&key);
+        match read {
+            Ok(held) => Ok(held.filter(|held| is_lock(held) && !held.is_claim()).map(|held| (key, held))),
+            Err(StoreError::NotALock(_)) => Ok(None),
+            Err(error) if matches!(error.kind(), Some(ErrorKind::WrongType | ErrorKind::KeyDenied)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
